@@ -183,6 +183,11 @@ const ADVANCE: &str = "UPDATE shard SET last_seq = :last_seq WHERE id = :shard A
 const FENCE: &str = "
     UPDATE shard {index:PRIMARY} SET epoch = epoch FROM {batch} WHERE id = :shard AND epoch = :epoch AND owner IS NOT NULL";
 
+/// Like [`FENCE`], for a lease that must not have expired either. See [`ShardRow::can_admit`].
+const FENCE_ADMISSION: &str = "
+    UPDATE shard {index:PRIMARY} SET epoch = epoch
+    FROM {batch} WHERE id = :shard AND epoch = :epoch AND owner IS NOT NULL AND lease_until > :now";
+
 /// A shard's row and its pending changes.
 struct StoredShard {
     loaded: ShardRow,
@@ -196,9 +201,20 @@ struct StoredShard {
 /// The rows are read without locks. Whatever the transaction relied on is verified by a compare-and-swap that is sent
 /// together with the commit, so a host that stalls never holds a shard's row.
 #[derive(Default)]
-pub(crate) struct ShardSet(BTreeMap<ShardId, StoredShard>);
+pub(crate) struct ShardSet {
+    rows: BTreeMap<ShardId, StoredShard>,
+    /// After [`ShardSet::presume_leases`], the shards and epochs that have admitted something, and the time of that.
+    presumed: Option<BTreeMap<(ShardId, u64), Timestamp>>,
+}
 
 impl ShardSet {
+    /// Lets every lease admit without reading its shard, and leaves the whole check to the compare-and-swap.
+    ///
+    /// A lost or expired lease then fails the transaction with a conflict, so its next attempt must load the shards.
+    pub(crate) fn presume_leases(&mut self) {
+        self.presumed.get_or_insert_default();
+    }
+
     /// Loads the shards, unless they are loaded, and then runs the queries that `push` adds. Takes one round trip.
     pub(crate) async fn load_with<H>(
         &mut self,
@@ -206,12 +222,12 @@ impl ShardSet {
         push: impl FnOnce(&mut ReadBatch) -> H,
     ) -> Result<(ReadResults, H), SqlError> {
         let mut reads = ReadBatch::default();
-        let rows = self.0.is_empty().then(|| reads.add(query!(LOAD)));
+        let rows = self.rows.is_empty().then(|| reads.add(query!(LOAD)));
         let handle = push(&mut reads);
         let results = reads.fetch(&mut tx.connection).await?;
         if let Some(rows) = rows {
             for loaded in results.read::<ShardRow, _>(rows)? {
-                self.0.insert(loaded.shard, StoredShard { loaded, current: loaded, needs_fence: false });
+                self.rows.insert(loaded.shard, StoredShard { loaded, current: loaded, needs_fence: false });
             }
         }
         Ok((results, handle))
@@ -219,24 +235,37 @@ impl ShardSet {
 
     /// Returns `true` if the transaction has read the shards.
     pub(crate) fn is_loaded(&self) -> bool {
-        !self.0.is_empty()
+        !self.rows.is_empty()
     }
 
     /// Returns the shard if `lease` is current. The transaction then commits only if it still is.
     pub(crate) fn fence(&mut self, lease: &ShardLease) -> Option<&ShardRow> {
-        let row = self.0.get_mut(&lease.shard).filter(|row| row.current.is_held_by(lease))?;
+        let row = self.rows.get_mut(&lease.shard).filter(|row| row.current.is_held_by(lease))?;
         row.needs_fence = true;
         Some(&row.current)
     }
 
+    /// Returns `true` if `lease` [can admit](ShardRow::can_admit). The transaction then commits only if it is still current.
+    pub(crate) fn fence_admission(&mut self, lease: &ShardLease, shared_now: Option<Timestamp>) -> bool {
+        if !self.is_loaded()
+            && let Some(presumed) = &mut self.presumed
+            && let Some(now) = shared_now
+        {
+            let latest = presumed.entry((lease.shard, lease.epoch)).or_insert(now);
+            *latest = now.max(*latest);
+            return true;
+        }
+        self.fence(lease).is_some_and(|shard| shard.can_admit(lease, shared_now))
+    }
+
     /// Returns the last sequence number of a shard, or `None` if the shard does not exist.
     pub(crate) fn last_seq(&self, shard: ShardId) -> Option<u64> {
-        self.0.get(&shard).map(|row| row.current.last_seq)
+        self.rows.get(&shard).map(|row| row.current.last_seq)
     }
 
     /// Allocates the next sequence number of a shard. Panics if the shard was not loaded.
     pub(crate) fn next_seq(&mut self, shard: ShardId) -> u64 {
-        let row = self.0.get_mut(&shard).expect("shard must be loaded before its messages are written");
+        let row = self.rows.get_mut(&shard).expect("shard must be loaded before its messages are written");
         row.current.last_seq += 1;
         row.current.last_seq
     }
@@ -248,27 +277,31 @@ impl ShardSet {
         request: ShardRequest,
     ) -> Result<Option<ShardLease>, StoreError> {
         let shard = request.shard();
-        let row = self.0.get_mut(&shard).ok_or_else(|| shard_not_found(shard))?;
+        let row = self.rows.get_mut(&shard).ok_or_else(|| shard_not_found(shard))?;
         Ok(row.current.apply(request, tx))
     }
 
     /// Buffers the changes and fences, in id order to avoid deadlocks.
     pub(crate) fn save(self, tx: &mut Transaction<'_>) {
         let mut writes = Vec::new();
-        for StoredShard { loaded, current, needs_fence } in self.0.into_values() {
+        for ((shard, epoch), now) in self.presumed.unwrap_or_default() {
+            writes.push((shard, query!(FENCE_ADMISSION, shard, epoch, now)));
+        }
+        for StoredShard { loaded, current, needs_fence } in self.rows.into_values() {
             let ShardRow { shard, owner, epoch, lease_until: until, last_seq } = current;
             let ShardRow { epoch: old_epoch, lease_until: old_until, .. } = loaded;
             if (owner, epoch) != (loaded.owner, old_epoch) {
-                writes.push(query!(SET_OWNER, shard, owner, epoch, until, old_epoch, old_until));
+                writes.push((shard, query!(SET_OWNER, shard, owner, epoch, until, old_epoch, old_until)));
             } else if until != old_until {
-                writes.push(query!(EXTEND, shard, until, old_epoch, old_until).upkeep());
+                writes.push((shard, query!(EXTEND, shard, until, old_epoch, old_until).upkeep()));
             } else if needs_fence && tx.connection.engine().is_server() {
-                writes.push(query!(FENCE, shard, epoch));
+                writes.push((shard, query!(FENCE, shard, epoch)));
             }
             if last_seq != loaded.last_seq {
-                writes.push(query!(ADVANCE, shard, last_seq, old_seq = loaded.last_seq));
+                writes.push((shard, query!(ADVANCE, shard, last_seq, old_seq = loaded.last_seq)));
             }
         }
-        tx.connection.buffer_exact(writes);
+        writes.sort_by_key(|(shard, _)| *shard);
+        tx.connection.buffer_exact(writes.into_iter().map(|(_, write)| write));
     }
 }

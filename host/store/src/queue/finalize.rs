@@ -230,7 +230,13 @@ pub(crate) async fn finish(
     if attempts.is_empty() {
         return Ok((Vec::new(), Vec::new()));
     }
-    let (locked, handles) = if attempts.iter().any(|attempt| attempt.request.needs_shards()) {
+    // On a server, finishes need the shards only to check leases, which are rarely lost. The first attempt leaves that to
+    // the commit.
+    let presumes_leases = tx.connection.engine().is_server() && tx.attempt == 0;
+    if presumes_leases {
+        shards.presume_leases();
+    }
+    let (locked, handles) = if !presumes_leases && attempts.iter().any(|attempt| attempt.request.needs_shards()) {
         shards.load_with(tx, |reads| FinishReads::add(reads, &attempts)).await?
     } else {
         let mut reads = ReadBatch::default();

@@ -347,7 +347,7 @@ impl<'s> MessageSet<'s> {
         Self::receive(tx, shards, &results, rows)
     }
 
-    /// Adds the query that locks messages to `reads`. The same round trip must load the shards.
+    /// Adds the query that locks messages to `reads`. The same round trip must load the shards, if they are needed.
     pub(crate) fn lock(reads: &mut ReadBatch, mut ids: Vec<MessageId>) -> ReadHandle {
         ids.sort_unstable();
         ids.dedup();
@@ -408,7 +408,7 @@ impl<'s> MessageSet<'s> {
     /// Returns `true` if `lease` allows Publish Admission. The transaction then commits only if it is still current.
     pub(crate) fn fence_admission(&mut self, lease: &ShardLease, now: Timestamp) -> bool {
         let shared_now = self.is_shared.then(|| self.database_time.map_or(now, |time| time.lease));
-        self.shards.fence(lease).is_some_and(|shard| shard.can_admit(lease, shared_now))
+        self.shards.fence_admission(lease, shared_now)
     }
 
     /// Returns `true` if [`Self::record`] would apply `outcome` to a step of `work_item`.
