@@ -109,8 +109,7 @@ CREATE TABLE event (
     chain_route    TEXT COLLATE "C",
     body_bytes     BIGINT NOT NULL,
     header_bytes   BIGINT NOT NULL DEFAULT 0,
-    CONSTRAINT event_id UNIQUE (id),
-    CONSTRAINT event_webhook UNIQUE (dedup_key, tenant, route)
+    CONSTRAINT event_id UNIQUE (id)
 );
 
 CREATE INDEX event_by_receipt ON event (receipt);
@@ -120,6 +119,9 @@ CREATE INDEX event_by_route ON event (route, id);
 CREATE INDEX event_by_chain_route ON event (chain_route, id) WHERE chain_route IS NOT NULL;
 CREATE INDEX event_by_source ON event (source_key, id) WHERE source_key IS NOT NULL;
 CREATE INDEX event_by_type ON event (event_type, id) WHERE event_type IS NOT NULL;
+-- While the table is small, the planner expects one row from any index, and takes the newest. The lookup of a key would
+-- otherwise read all Events of its route.
+ALTER TABLE event ADD CONSTRAINT event_webhook UNIQUE (dedup_key, tenant, route);
 
 CREATE TABLE event_duplicate (
     ordinal     BIGINT NOT NULL,

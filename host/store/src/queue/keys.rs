@@ -33,7 +33,7 @@ use super::event_key::EventKey;
 use crate::StoreError;
 use crate::commit::transaction::{Transaction, check_row_count};
 
-const OWNERS: &str = "
+pub(crate) const OWNERS: &str = "
     SELECT event.tenant, route, dedup_key, event.ordinal, event.id, receipt.id AS receipt_id, receipt.pack,
         receipt.generation, payload_digest, source_key, event_type, in_route_lane,
         work_item.ordinal IS NOT NULL AS has_work_item

@@ -9,6 +9,7 @@ use super::measure::{Costs, start_measured};
 use super::publishing::{acquire, admit, record, shard};
 use super::*;
 use crate::flows::summary;
+use crate::queue::keys;
 
 /// Delivers `rows` events. `source` maps each index to a source key.
 async fn fill(fixture: &Fixture, name: &str, rows: usize, source: impl Fn(usize) -> Option<String>) {
@@ -165,6 +166,17 @@ async fn child_is_found_without_reading_other_events() {
     let id: EventId = raw.connection().query_one(query!("SELECT id FROM event WHERE ordinal = 1")).await.unwrap();
     let cost = fixture.read_cost(query!(summary::CHILD, id)).await;
     assert!(cost < 500, "{cost}");
+}
+
+// MAT-3
+#[apply(all_but_oceanbase)]
+#[tokio::test]
+async fn key_is_found_in_a_new_database_without_reading_other_events() {
+    let fixture = start_measured().await;
+    fill(&fixture, "early", 100, |_| None).await;
+    let route = fixture.webhook(Vec::new()).route;
+    let cost = fixture.read_cost(query!(keys::OWNERS, tenant = &tenant(), route = &route, dedup_key = "late")).await;
+    assert!(cost < 100, "{cost}");
 }
 
 async fn compare_claim_costs(bulk_rows: usize) {
