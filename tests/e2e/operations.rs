@@ -14,3 +14,4 @@ mod releases;
 mod retention;
 mod shutdown;
 pub(crate) mod startup;
+mod statements;

@@ -9,6 +9,7 @@ use forebay_core::model::step::StepErrorKind;
 use forebay_core::model::storage::StorageQuota;
 use forebay_core::model::tenant::{Tenant, TenantDirectory, TenantState};
 use forebay_core::model::trace::TraceContext;
+use forebay_sql::connection::STATEMENTS_SENT;
 
 use super::execution::{assert_settled, cancel, commit_group, wind_down_later};
 use super::flows::{LIMITS, answer, context, done_with, errors, input, purge_everything, request, response, wait};
@@ -34,7 +35,10 @@ impl Resident {
     async fn claim(fixture: &Fixture) -> Self {
         fixture.deliver("first", Some("s")).await;
         fixture.deliver("second", Some("s")).await;
-        let item = fixture.claim(1).await.remove(0);
+        Self::of(fixture, fixture.claim(1).await.remove(0)).await
+    }
+
+    async fn of(fixture: &Fixture, item: ClaimedWorkItem) -> Self {
         let lease = acquire(fixture, fixture.store.shard_of(&tenant(), &request().destination.unwrap()).0).await;
         let cursor = Cursor::new(Origin::Own, Vec::new(), START);
         Self { item, lease, steps: Vec::new(), cursor, update: JournalUpdate::default(), timer: None }
@@ -173,6 +177,39 @@ async fn sequential_step_takes_one_transaction() {
     assert_eq!(RawConnection::open(&fixture).await.count("SELECT count(*) FROM message").await, 0);
     let detail = fixture.store.queries().work_item(run.item.id).await.unwrap().unwrap();
     assert_eq!((detail.state, detail.attempt, fixture.claim(8).await.len()), (WorkState::Done, 1, 1));
+}
+
+/// Returns the result of `operation`, and the statements and transactions that it has taken.
+async fn with_cost<T>(fixture: &Fixture, operation: impl Future<Output = T>) -> (T, (usize, u64)) {
+    let totals = || (STATEMENTS_SENT.get(), fixture.store.attempts_and_conflicts().0);
+    let before = totals();
+    let result = operation.await;
+    let after = totals();
+    (result, (after.0 - before.0, after.1 - before.1))
+}
+
+/// A change that raises a count has to say why. The end-to-end test `operations::statements` has those of PostgreSQL.
+#[tokio::test]
+async fn lone_run_takes_few_statements_and_commits_on_sqlite() {
+    let fixture = Fixture::new().await;
+    // The writer caches the tenant and the generation.
+    fixture.deliver("earlier", None).await;
+    fixture.drain().await;
+
+    let (_, webhook) = with_cost(&fixture, fixture.deliver("lone", Some("s"))).await;
+    let (mut items, claim) = with_cost(&fixture, fixture.claim(1)).await;
+    let mut run = Resident::of(&fixture, items.remove(0)).await;
+    let (_, load) = with_cost(&fixture, fixture.store.work().load_events(&[run.item.event_id])).await;
+    let finish = run.suspension(&fixture, &[], 1);
+    let (_, first_step) = with_cost(&fixture, run.commit(&fixture, finish)).await;
+    let finish = run.suspension(&fixture, &[0], 1);
+    let (_, next_step) = with_cost(&fixture, run.commit(&fixture, finish)).await;
+    let finish = run.completion(&fixture, &[1]);
+    let (_, end) = with_cost(&fixture, run.commit(&fixture, finish)).await;
+    assert_eq!(
+        [webhook, claim, load, first_step, next_step, end],
+        [(15, 1), (16, 1), (1, 0), (10, 1), (10, 1), (13, 1)]
+    );
 }
 
 #[apply(all_engines)]
