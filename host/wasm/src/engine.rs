@@ -36,14 +36,14 @@ pub(super) const TABLES_PER_CALL: u32 = 4;
 pub(super) const TABLE_ELEMENTS_MAX: usize = 20_000;
 /// The most memory that a pool slot keeps resident and resets in place between instances.
 ///
-/// Returning it to the kernel would cause a TLB shootdown after every call. A TypeScript connector fits within
-/// this size. A smaller memory costs only its own size to reset.
-const KEPT_BYTES_MAX: u64 = 2 * 1024 * 1024;
+/// Copying is cheaper than a page fault, but every slot has its own copy. This size holds a Rust pack, or what a
+/// TypeScript pack mostly writes to: the engine's stack, static data and arena. A smaller memory costs only its own size.
+pub(super) const KEPT_BYTES_MAX: u64 = 512 * 1024;
 const WASM_PAGE_BYTES: u64 = 64 * 1024;
 const TABLE_RESIDENT_BYTES: usize = 64 * 1024;
 /// Number of idle slots from which a generation takes over one of them, instead of a slot that has never been used.
 ///
-/// The slots of an unloaded generation stay resident. With wasmtime's default of 100, rollouts add up to 200 MiB.
+/// The slots of an unloaded generation stay resident. With wasmtime's default of 100, rollouts add up to 50 MiB.
 const IDLE_SLOTS_MAX: u32 = 32;
 /// Maximum size of wasmtime's per-instance metadata.
 const INSTANCE_BYTES_MAX: usize = 1024 * 1024;
@@ -134,7 +134,7 @@ fn slots(options: &GuestOptions) -> u32 {
 ///
 /// Nothing can free that memory, and small runs that grow just before they end leave it in every slot. All slots
 /// together therefore keep no more than the size of the budget.
-pub(super) fn kept_bytes(options: &GuestOptions) -> u64 {
+fn kept_bytes(options: &GuestOptions) -> u64 {
     let pages = options.budget_bytes / u64::from(slots(options)) / WASM_PAGE_BYTES;
     KEPT_BYTES_MAX.min(pages * WASM_PAGE_BYTES)
 }
@@ -168,6 +168,8 @@ fn pool(options: &GuestOptions) -> Result<PoolingAllocationConfig, LoadError> {
 mod tests {
     use std::path::PathBuf;
 
+    use wasmparser::{Parser, Payload};
+
     use super::*;
     use crate::tests::options;
 
@@ -176,7 +178,7 @@ mod tests {
     fn all_slots_together_keep_no_more_than_the_budget() {
         // There are also four slots for calls, and two for trials.
         for (budget_mib, parked_max, kept_kib) in
-            [(1_024, 4, 2_048), (128, 58, 2_048), (128, 59, 1_984), (128, 1_018, 128), (16, 1_018, 0)]
+            [(1_024, 4, 512), (128, 250, 512), (128, 251, 448), (128, 1_018, 128), (16, 1_018, 0)]
         {
             let options = GuestOptions {
                 instances_max: 4,
@@ -186,5 +188,17 @@ mod tests {
             };
             assert_eq!(kept_bytes(&options), kept_kib * 1_024, "{budget_mib} MiB, {parked_max} parked");
         }
+    }
+
+    #[test]
+    fn slot_keeps_the_arena_of_the_javascript_engine() {
+        // Before it has loaded a pack, the engine's memory holds just its stack, its static data and the arena.
+        let engine = include_bytes!("../../../sdk/runtime/engine.wasm");
+        let memory = Parser::new(0).parse_all(engine).find_map(|payload| match payload.unwrap() {
+            Payload::MemorySection(memories) => memories.into_iter().next(),
+            _ => None,
+        });
+        let bytes = memory.unwrap().unwrap().initial * WASM_PAGE_BYTES;
+        assert!(bytes <= KEPT_BYTES_MAX, "the arena ends near {bytes}: see sdk/engine/src/arena.rs");
     }
 }

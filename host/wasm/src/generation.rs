@@ -60,8 +60,6 @@ struct SharedEngine {
     /// Permits for the pool's slots for trial instantiations.
     trials: Arc<Semaphore>,
     memory_bytes_max: u64,
-    /// See [`engine::kept_bytes`].
-    kept_bytes: u64,
     instances_max: usize,
     /// Number of live [`LoadedGeneration`]s.
     loaded_generations: AtomicUsize,
@@ -97,7 +95,6 @@ impl GuestHost {
             compiler: Arc::new(Compiler::new(&pool.engine, &options.cache_dir, options.compile_limits, env)?),
             trials: Arc::new(Semaphore::new(engine::TRIALS_MAX as usize)),
             memory_bytes_max: options.memory_bytes_max,
-            kept_bytes: engine::kept_bytes(&options),
             instances_max: options.instances_max as usize,
             loaded_generations: AtomicUsize::new(0),
             log_rates: Arc::default(),
@@ -151,8 +148,7 @@ impl GuestHost {
         blocking(move || {
             let _permit = permit;
             let linked = link_and_validate(&shared.pool.engine, &manifest, &compiled)?;
-            // A pool slot that has been used before has its own copy of the beginning.
-            let image_bytes = Outline::read(&component).image_bytes.saturating_sub(shared.kept_bytes);
+            let image_bytes = Outline::read(&component).image_bytes;
             Ok(LoadedGeneration::new(shared, number, manifest, Some(linked), image_bytes))
         })
         .await

@@ -3,9 +3,10 @@
 //! The pass takes linear time and little memory, whatever the input. Its limits only give common mistakes a fast and
 //! precise error. What protects the host is the process in which components are compiled (see `compile`).
 
-use wasmparser::{DataKind, ElementItems, KnownCustom, Parser, Payload};
+use wasmparser::{Data, DataKind, ElementItems, KnownCustom, Operator, Parser, Payload};
 
 use super::LoadError;
+use super::engine::KEPT_BYTES_MAX;
 use super::origin::Origin;
 
 /// Cranelift needs about 300 bytes of memory per byte of a function. CPython's largest has 0.4 MB.
@@ -23,7 +24,7 @@ pub(super) struct Outline<'a> {
     pub(super) origin: Origin,
     /// The largest code section.
     pub(super) main_code: &'a [u8],
-    /// The size of the data with which the memories of one core module begin, for the module that has most.
+    /// The initial data that instances can share, for the core module that has most.
     pub(super) image_bytes: u64,
     largest_function_bytes: usize,
     functions: usize,
@@ -64,12 +65,7 @@ impl<'a> Outline<'a> {
                     }
                 }
                 Payload::DataSection(segments) => {
-                    let mut bytes = 0;
-                    for segment in segments.into_iter().map_while(Result::ok) {
-                        if matches!(segment.kind, DataKind::Active { .. }) {
-                            bytes += segment.data.len() as u64;
-                        }
-                    }
+                    let bytes = segments.into_iter().map_while(Result::ok).map(|data| shared_bytes(&data)).sum();
                     outline.image_bytes = outline.image_bytes.max(bytes);
                 }
                 Payload::ExportSection(exports) => {
@@ -115,5 +111,31 @@ impl<'a> Outline<'a> {
         } else {
             return Ok(());
         }))
+    }
+}
+
+/// Returns how much of a segment lies above the start of the memory, of which each pool slot keeps its own copy.
+fn shared_bytes(segment: &Data<'_>) -> u64 {
+    let DataKind::Active { offset_expr, .. } = &segment.kind else { return 0 };
+    let Ok(Operator::I32Const { value }) = offset_expr.get_operators_reader().read() else { return 0 };
+    let start = u64::from(value.cast_unsigned());
+    let end = start + segment.data.len() as u64;
+    end.saturating_sub(start.max(KEPT_BYTES_MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // GST-13
+    #[test]
+    fn image_is_shared_only_above_what_a_slot_keeps() {
+        let (across, above) = (KEPT_BYTES_MAX - 1, KEPT_BYTES_MAX + 100);
+        let module = format!(
+            r#"(module (memory 16) (data "passive") (data (i32.const 0) "below")
+                (data (i32.const {across}) "across") (data (i32.const {above}) "above"))"#
+        );
+        let shared = "cross".len() + "above".len();
+        assert_eq!(Outline::read(&wat::parse_str(module).unwrap()).image_bytes, shared as u64);
     }
 }

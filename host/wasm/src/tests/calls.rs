@@ -1,6 +1,8 @@
 //! Tests with the `hostile` example pack. Each misbehavior must produce the right failure class and a useful message,
 //! without affecting other calls.
 
+use std::collections::HashMap;
+
 use expect_test::{Expect, expect};
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::DueAction;
@@ -357,30 +359,50 @@ fn rollouts_reuse_the_slots_of_earlier_generations() {
     assert!(slots <= 32, "{slots} idle slots keep memory resident");
 }
 
-// GST-1, GST-5: covers both the resident and the decommitted part of the slot's memory.
+// GST-1, GST-5: covers the part of a slot that stays resident, the rest of the image, and grown memory.
 #[test]
-fn reused_pool_slot_has_clean_memory() {
-    let engine = engine::start(&GuestOptions { instances_max: 1, ..options(cache()) }).unwrap();
-    let module = |text: &str| wasmtime::Module::new(&engine, wat::parse_str(text).unwrap()).unwrap();
-    const LAST: usize = 3_000_000;
-    let with_data = module(&format!(
-        r#"(module (memory (export "memory") 64) (data (i32.const 0) "first") (data (i32.const {LAST}) "last"))"#
-    ));
-    let without_data = module(r#"(module (memory (export "memory") 72))"#);
-    for round in 0..16 {
-        let mut store = wasmtime::Store::new(&engine, ());
-        store.set_fuel(1_000_000).unwrap();
-        let has_data = round % 3 != 2;
-        let instance =
-            wasmtime::Instance::new(&mut store, if has_data { &with_data } else { &without_data }, &[]).unwrap();
-        let memory = instance.get_memory(&mut store, "memory").unwrap();
-        let data = memory.data_mut(&mut store);
-        if has_data {
-            assert_eq!((&data[..5], &data[LAST..LAST + 4]), (&b"first"[..], &b"last"[..]), "round {round}");
-            data[..5].fill(0);
-            data[LAST..LAST + 4].fill(0);
+fn no_instance_sees_what_an_earlier_one_left_in_its_slot() {
+    const PAGE_BYTES: usize = 64 * 1024;
+    const GROWN_PAGES: usize = 32;
+    let kept_pages = usize::try_from(engine::KEPT_BYTES_MAX).unwrap() / PAGE_BYTES;
+    // This pool has fewer slots than there are packs, so they take over each other's.
+    let engine = engine::start(&GuestOptions { instances_max: 1, parked_max: 0, ..options(cache()) }).unwrap();
+    // The size of a pack's memory, and the pages that have data.
+    let layouts = [
+        (2, vec![0]),
+        (kept_pages, vec![kept_pages - 1]),
+        (kept_pages + 8, vec![0, kept_pages - 1, kept_pages, kept_pages + 7]),
+        (kept_pages + 8, vec![kept_pages + 2]),
+        (kept_pages + 16, vec![]),
+    ];
+    let mut last_users = HashMap::new();
+    let (mut reuses, mut takeovers) = (0, 0);
+    for (pack, (pages, data_pages)) in layouts.iter().cycle().take(30).enumerate() {
+        let text = format!("pack {pack}");
+        let mut expected = vec![0; GROWN_PAGES * PAGE_BYTES];
+        let mut segments = Vec::new();
+        for address in data_pages.iter().map(|page| page * PAGE_BYTES) {
+            expected[address..][..text.len()].copy_from_slice(text.as_bytes());
+            segments.push(format!(r#"(data (i32.const {address}) "{text}")"#));
         }
-        assert!(data.iter().all(|byte| *byte == 0), "round {round}");
-        data.fill(0xA5);
+        let source = format!(r#"(module (memory (export "memory") {pages}) {})"#, segments.concat());
+        let module = wasmtime::Module::new(&engine, wat::parse_str(source).unwrap()).unwrap();
+        for _ in 0..2 {
+            let mut store = wasmtime::Store::new(&engine, ());
+            store.set_fuel(1_000_000).unwrap();
+            let instance = wasmtime::Instance::new(&mut store, &module, &[]).unwrap();
+            let memory = instance.get_memory(&mut store, "memory").unwrap();
+            assert_eq!(memory.data_size(&store), pages * PAGE_BYTES, "{text}");
+            memory.grow(&mut store, (GROWN_PAGES - pages) as u64).unwrap();
+            let is_clean = memory.data(&store) == expected;
+            assert!(is_clean, "{text}");
+            memory.data_mut(&mut store).fill(0xA5);
+            match last_users.insert(memory.data_ptr(&store), pack) {
+                Some(last_user) if last_user == pack => reuses += 1,
+                Some(_) => takeovers += 1,
+                None => {}
+            }
+        }
     }
+    assert!(reuses >= 20 && takeovers >= 20, "{reuses} reuses, {takeovers} takeovers");
 }

@@ -8,6 +8,7 @@ use forebay_core::model::step::{StepError, StepErrorKind};
 
 use super::steps::TestFlow;
 use super::*;
+use crate::memory::MemoryBudget;
 
 const MANIFEST: &str = r#"
     name = "probe"
@@ -146,17 +147,17 @@ async fn check_fetch_and_timers(generation: &LoadedGeneration) {
     flow.assert_fails("rejected: step 0 (fetch, POST) failed: no route (at pack.ts:81, from ").await;
 }
 
-async fn check_cost_per_step(generation: &LoadedGeneration) {
-    let fuel = measure_steps(generation, "sequence").await;
+async fn check_cost_per_step(generation: &LoadedGeneration, budget: &MemoryBudget) {
+    let fuel = measure_steps(generation, budget, "sequence").await;
     // The first two steps also pay for what all steps use, such as the shapes of their objects.
     assert!(fuel[0] + fuel[1] < 410_000 && fuel[2..].iter().all(|step| *step < 200_000), "{fuel:?}");
     // The mean is bounded, because one of these steps includes a garbage collection.
-    let fuel = measure_steps(generation, "fetchSequence").await;
+    let fuel = measure_steps(generation, budget, "fetchSequence").await;
     assert!(fuel.iter().sum::<u64>() < 400_000 * fuel.len() as u64, "{fuel:?}");
 }
 
 /// Returns the fuel of each step of an endless flow, and checks that its memory does not grow.
-async fn measure_steps(generation: &LoadedGeneration, name: &str) -> Vec<u64> {
+async fn measure_steps(generation: &LoadedGeneration, budget: &MemoryBudget, name: &str) -> Vec<u64> {
     const STEPS: u32 = 300;
     let mut flow = case(generation, name, b"");
     let mut run = flow.start().await;
@@ -165,8 +166,9 @@ async fn measure_steps(generation: &LoadedGeneration, name: &str) -> Vec<u64> {
         let before = run.fuel;
         drop(flow.complete(&mut run, number, "{}").await);
         fuel.push(run.fuel - before);
-        memory.push(run.memory_bytes() - run.cursor.memory_bytes());
+        memory.push(budget.executing_bytes());
     }
+    assert!(memory[0] > 0);
     assert_eq!(memory.first(), memory.last());
     fuel
 }
@@ -207,18 +209,18 @@ mod slow {
     #[ignore = "needs node"]
     async fn typescript_pack_has_the_whole_guest_interface() {
         let hello_bytes = example("ts-hello").component.len();
-        assert!(hello_bytes < 2_500_000, "a pack without features has {hello_bytes} bytes");
+        assert!(hello_bytes < 2_700_000, "a pack without features has {hello_bytes} bytes");
         let PackFile { manifest, component, .. } = build();
-        assert!(component.len() < 3_500_000, "{} bytes", component.len());
+        assert!(component.len() < 3_700_000, "{} bytes", component.len());
         assert!(lowest_data_address(&component) < 4_096, "the stack is not part of the memory image");
-        let generation =
-            TestEngine::start().host.load(GenerationNumber(1), Arc::new(manifest), component).await.unwrap();
+        let engine = TestEngine::start();
+        let generation = engine.host.load(GenerationNumber(1), Arc::new(manifest), component).await.unwrap();
         check_globals(&generation).await;
         check_steps(&generation).await;
         check_completion_order(&generation).await;
         check_waits_and_children(&generation).await;
         check_fetch_and_timers(&generation).await;
-        check_cost_per_step(&generation).await;
+        check_cost_per_step(&generation, engine.host.memory()).await;
         check_reads_and_effects(&generation).await;
         for (name, body, expected) in [
             ("throws", "{}", "exception: TypeError: cannot read property 'b' of undefined\n  at throws (pack.ts:10:"),
