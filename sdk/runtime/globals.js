@@ -19,8 +19,6 @@ import { virtualDate, virtualRandom } from "./sdk/virtual.js";
 import { mapStack } from "./stack.js";
 import { decodeUtf8, encodeUtf8 } from "./utf8.js";
 
-/** Roughly what a short call allocates. */
-const CALL_HEAP_BYTES = 64 * 1024;
 
 export { building };
 
@@ -60,8 +58,6 @@ export function finishBuilding() {
     fingerprint: (bytes) => codecs.digest("sha256", null, bytes).subarray(0, 16).toHex(),
   });
   provideSettings((name) => config.get(toText(name)) ?? undefined);
-  // If a garbage collection is nearly due, it happens now. Otherwise it could double the cost of every call.
-  void [new ArrayBuffer(CALL_HEAP_BYTES), {}];
 }
 
 /** The steps of the flow. An instance runs only one. */
