@@ -28,6 +28,8 @@
 
 extern int JS_PrepareFreeze(JSContext *ctx);
 extern int JS_Freeze(JSContext *ctx, size_t region_size);
+extern JSValue JS_DecodePlainJSON(JSContext *ctx, const uint8_t *bytes, size_t length);
+extern JSValue JS_EncodePlainJSON(JSContext *ctx, JSValueConst value);
 
 static bool is_frozen;
 
@@ -159,11 +161,29 @@ static void add_function(JSContext *ctx, JSValueConst object, const char *name, 
     JS_SetPropertyStr(ctx, object, name, JS_NewCFunction(ctx, function, name, 1));
 }
 
+#ifdef PATCHED
+// These two are members of `forebayEngine` in a pack.
+
+static JSValue js_decode_plain_json(JSContext *ctx, JSValueConst this_val, int argc, JSValueConst *argv) {
+    size_t length;
+    const uint8_t *bytes = JS_GetUint8Array(ctx, &length, argv[0]);
+    return bytes ? JS_DecodePlainJSON(ctx, bytes, length) : JS_EXCEPTION;
+}
+
+static JSValue js_encode_plain_json(JSContext *ctx, JSValueConst this_val, int argc, JSValueConst *argv) {
+    return JS_EncodePlainJSON(ctx, argv[0]);
+}
+#endif
+
 // Returns `$262`.
 static JSValue add_globals(JSContext *ctx) {
     JSValue global = JS_GetGlobalObject(ctx);
     add_function(ctx, global, "print", js_print);
     add_function(ctx, global, "gc", js_gc);
+#ifdef PATCHED
+    add_function(ctx, global, "decodePlainJson", js_decode_plain_json);
+    add_function(ctx, global, "encodePlainJson", js_encode_plain_json);
+#endif
 
     JSValue host = JS_NewObject(ctx);
     add_function(ctx, host, "createRealm", js_create_realm);
