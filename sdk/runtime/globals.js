@@ -25,6 +25,8 @@ export { building };
 Object.assign(codec, {
   encode: encodeUtf8,
   decode: decodeUtf8,
+  encodePlainJson: forebayEngine.encodePlainJson ?? codec.encodePlainJson,
+  decodePlainJson: forebayEngine.decodePlainJson ?? codec.decodePlainJson,
   decodeText() {
     throw needHost("reads a body");
   },
@@ -54,7 +56,6 @@ export function finishBuilding() {
   finishLoading();
   Object.assign(codec, {
     decodeText: codecs.decodeText,
-    decodePlainJson: codecs.decodePlainJson,
     fingerprint: (bytes) => codecs.digest("sha256", null, bytes).subarray(0, 16).toHex(),
   });
   provideSettings((name) => config.get(toText(name)) ?? undefined);

@@ -5,6 +5,7 @@ use rquickjs::{Ctx, Function, IntoJs, Object, Result, TypedArray, Value};
 use crate::bindings::forebay::connector::codecs::{self, Algorithm};
 use crate::bindings::forebay::connector::{clock, config, log, random, steps};
 use crate::jobs;
+use crate::json;
 use crate::keys;
 use crate::progress;
 use crate::values::{Wit, with_bytes};
@@ -26,6 +27,8 @@ pub(crate) fn create<'js>(ctx: &Ctx<'js>) -> Result<Object<'js>> {
         "runJobs": jobs::run,
         "encodeUtf8": |Wit::<String>(text)| Wit(text.into_bytes()),
         "decodeUtf8": decode_utf8,
+        "encodePlainJson": json::encode_plain,
+        "decodePlainJson": json::decode_plain,
     );
     let steps = object!(ctx,
         "start": |Wit(step)| steps::start(&step),
@@ -44,7 +47,6 @@ pub(crate) fn create<'js>(ctx: &Ctx<'js>) -> Result<Object<'js>> {
         "decodeText": |Wit::<String>(label), bytes: Bytes| {
             Wit(with_bytes(&bytes, |bytes| codecs::decode_text(&label, bytes)))
         },
-        "decodePlainJson": |bytes: Bytes| Wit(with_bytes(&bytes, codecs::decode_plain_json)),
         "digest": |Wit::<Algorithm>(algorithm), Wit::<Option<Vec<u8>>>(key), bytes: Bytes| {
             Wit(with_bytes(&bytes, |bytes| codecs::digest(algorithm, key.as_deref(), bytes)))
         },

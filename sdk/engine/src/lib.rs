@@ -7,8 +7,10 @@
 //! `make binaries` builds this crate into `sdk/runtime/engine.wasm`.
 
 mod arena;
+mod fields;
 mod imports;
 mod jobs;
+mod json;
 mod keys;
 mod memory;
 mod progress;

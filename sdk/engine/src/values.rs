@@ -13,6 +13,7 @@
 use rquickjs::{Array, BigInt, Ctx, Error, FromJs, IntoJs, Object, Result, TypedArray, Value};
 
 use crate::bindings::forebay::connector::{codecs, log, steps, types};
+use crate::fields::{Field, field};
 use crate::keys;
 
 /// A type that JavaScript receives.
@@ -161,15 +162,19 @@ impl<A: Lower, B: Lower> Lower for (A, B) {
 impl<T: Lower, E: Lower> Lower for std::result::Result<T, E> {
     fn lower(value: Value<'_>) -> Result<Self> {
         let object = Object::from_value(value)?;
-        match field::<String>(&object, "tag")?.as_str() {
-            "ok" => field(&object, "val").map(Ok),
-            _ => field(&object, "val").map(Err),
+        match lower_field::<String>(&object, field!("tag"))?.as_str() {
+            "ok" => lower_field(&object, field!("val")).map(Ok),
+            _ => lower_field(&object, field!("val")).map(Err),
         }
     }
 }
 
-fn field<T: Lower>(object: &Object<'_>, name: &str) -> Result<T> {
-    T::lower(object.get(name)?)
+fn lift_field(object: &Object<'_>, field: Field, value: impl Lift) -> Result<()> {
+    field.set(object, &value.lift(object.ctx())?)
+}
+
+fn lower_field<T: Lower>(object: &Object<'_>, field: Field) -> Result<T> {
+    T::lower(field.get(object)?)
 }
 
 fn unknown_case(kind: &'static str, name: String) -> Error {
@@ -192,7 +197,7 @@ macro_rules! lift_records {
             fn lift<'js>(self, ctx: &Ctx<'js>) -> Result<Value<'js>> {
                 let Self { $($field),+ } = self;
                 let object = Object::new(ctx.clone())?;
-                $(object.set(name!($field $($name)?), Wit($field))?;)+
+                $(lift_field(&object, field!(name!($field $($name)?)), $field)?;)+
                 Ok(object.into_value())
             }
         }
@@ -204,7 +209,7 @@ macro_rules! lower_records {
         impl Lower for $type {
             fn lower(value: Value<'_>) -> Result<Self> {
                 let object = Object::from_value(value)?;
-                Ok(Self { $($field: field(&object, name!($field $($name)?))?),+ })
+                Ok(Self { $($field: lower_field(&object, field!(name!($field $($name)?)))?),+ })
             }
         }
     )+};
@@ -217,8 +222,8 @@ macro_rules! lift_variants {
                 let object = Object::new(ctx.clone())?;
                 match self {
                     $(Self::$case $(($payload))? => {
-                        object.set("tag", $tag)?;
-                        $(object.set(stringify!($payload), Wit($payload))?;)?
+                        field!("tag").set(&object, &$tag.into_js(ctx)?)?;
+                        $(lift_field(&object, field!(stringify!($payload)), $payload)?;)?
                     })+
                 }
                 Ok(object.into_value())
@@ -232,9 +237,9 @@ macro_rules! lower_variants {
         impl Lower for $type {
             fn lower(value: Value<'_>) -> Result<Self> {
                 let object = Object::from_value(value)?;
-                let tag: String = field(&object, "tag")?;
+                let tag: String = lower_field(&object, field!("tag"))?;
                 match tag.as_str() {
-                    $($tag => Ok(Self::$case $((field(&object, stringify!($payload))?))?),)+
+                    $($tag => Ok(Self::$case $((lower_field(&object, field!(stringify!($payload)))?))?),)+
                     _ => Err(unknown_case(stringify!($type), tag)),
                 }
             }

@@ -5,7 +5,7 @@ import { BodySource } from "./body-source.js";
 import { parseFormData } from "./form-data.js";
 import type { FetchHeaders } from "./headers.js";
 import { type Part, copyParts, extract, readParts, tagOf } from "./parts.js";
-import { codec, decodeBody, encode, parseJson } from "./text.js";
+import { decodeBody, encode, parseBody } from "./text.js";
 
 /**
  * The property with the body. It is not private, because `fetch` and the subclasses need it.
@@ -81,9 +81,7 @@ export abstract class Body {
 }
 
 function toJson(parts: Part[], body: Body): unknown {
-  const bytes = readParts(parts);
-  const plain = codec.decodePlainJson(bytes);
-  return plain ? JSON.parse(plain) : parseJson(decodeBody(bytes, body));
+  return parseBody(readParts(parts), body);
 }
 
 function consume<T>(body: Body, convert: (parts: Part[], body: Body) => T): Promise<T> {

@@ -28,8 +28,11 @@ export const codec = {
     }
   },
 
-  /** Returns the text of a document if it is known to need no more than `JSON.parse`. */
-  decodePlainJson: (_bytes: Uint8Array): string | null => null,
+  /** A shortcut for {@link encodeJson}. Returns `undefined` if JSON might lose a part of the value. */
+  encodePlainJson: (_value: unknown): Uint8Array | undefined => undefined,
+
+  /** A shortcut for {@link parseJson} of UTF-8. Returns `undefined` if the document is invalid or unusual. */
+  decodePlainJson: (_bytes: Uint8Array): unknown => undefined,
 
   /** Parses JSON with large integers. Node.js 20 does not pass the source of a number to a reviver. */
   parseExactly(text: string): unknown {
@@ -120,6 +123,8 @@ export function stringifyJson(value: unknown, space?: string | number): string |
  * @internal
  */
 export function encodeJson(value: unknown, label = "value"): Uint8Array {
+  const plain = codec.encodePlainJson(value);
+  if (plain) return plain;
   let text: string | undefined;
   isSuspect = false;
   try {
@@ -189,11 +194,20 @@ function findLossOfInstance(value: any): Loss | undefined {
   return lost(`an instance of ${name} without public fields`, "copy what you need into an object, or add `toJSON`");
 }
 
+/**
+ * Decodes a body and parses it, like {@link parseJson}.
+ *
+ * @internal
+ */
+export function parseBody(bytes: Uint8Array, source?: Labelled): unknown {
+  const plain = codec.decodePlainJson(bytes);
+  return plain === undefined ? parseJson(decodeBody(bytes, source)) : plain;
+}
+
 /** @internal */
 export function decodeJson<T>(bytes: Uint8Array, label: string, source?: Labelled): T {
   try {
-    const plain = codec.decodePlainJson(bytes);
-    return plain ? JSON.parse(plain) : parseJson(decodeBody(bytes, source));
+    return parseBody(bytes, source) as T;
   } catch (error) {
     // The parser's message may quote the input.
     throw error instanceof SyntaxError ? Failure.invalidInput(`the ${label} is not JSON`) : error;

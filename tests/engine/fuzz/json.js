@@ -1,7 +1,7 @@
 // Generates and mutates JSON texts and values, and compares our fast paths with QuickJS's own code.
 //
 // Each case is checked twice. In this process, an argument that the standard ignores selects QuickJS's code (see
-// sdk/engine/quickjs/patches/10-json.patch). The printed hash of all outcomes is also compared with an unpatched engine.
+// sdk/engine/quickjs/patches/10-json.patch). The printed hash of all outcomes must match the unpatched engine's.
 
 const CASES_PER_SEED = 25;
 
@@ -228,12 +228,12 @@ function describe(value) {
   if (typeof value === "bigint") return `${value}n`;
   if (typeof value !== "object" || value === null) return Object.is(value, -0) ? "-0" : `${value}`;
   const isArray = Array.isArray(value);
-  const isOrdinary = Object.getPrototypeOf(value) === (isArray ? Array : Object).prototype && Object.isExtensible(value);
+  const isOrdinary = Object.getPrototypeOf(value) === (isArray ? Array : Object).prototype;
   const properties = Reflect.ownKeys(value).map((key) => {
     const { value: member, writable, enumerable, configurable } = Object.getOwnPropertyDescriptor(value, key);
     return `${describe(key)} ${+writable}${+enumerable}${+configurable} ${describe(member)}`;
   });
-  return `(${isArray} ${isOrdinary} ${properties})`;
+  return `(${isArray} ${isOrdinary} ${Object.isExtensible(value)} ${properties})`;
 }
 
 /** Changes some objects within `value`. That would also change others, if they shared their shapes wrongly. */
@@ -302,7 +302,8 @@ function keepLargeInteger(_, value, { source }) {
 function checkDecoding(text) {
   const valid = toUtf8(text.toWellFormed()).toHex();
   const position = 2 * below(valid.length / 2 + 1);
-  const bytes = Uint8Array.fromHex(valid.slice(0, position) + (oneIn(4) ? pick(INVALID_UTF8) : "") + valid.slice(position));
+  const damage = oneIn(4) ? pick(INVALID_UTF8) : "";
+  const bytes = Uint8Array.fromHex(valid.slice(0, position) + damage + valid.slice(position));
   const value = globalThis.decodePlainJson?.(bytes);
   if (value === undefined) return;
   const expected = outcomeOf(() => JSON.parse(fromUtf8(bytes), keepLargeInteger));
@@ -311,9 +312,9 @@ function checkDecoding(text) {
 
 /** A replacer that throws if JSON would lose or convert a value. */
 function requirePlain(key, value) {
-  const isObject = typeof value === "object" && value !== null;
-  const isInstance = isObject && !Array.isArray(value) && ![Object.prototype, null].includes(Object.getPrototypeOf(value));
-  const isLost = typeof value === "number" ? !isFinite(value) : typeof value === "function" || typeof value === "symbol";
+  const isObject = typeof value === "object" && value !== null && !Array.isArray(value);
+  const isInstance = isObject && ![Object.prototype, null].includes(Object.getPrototypeOf(value));
+  const isLost = typeof value === "number" ? !isFinite(value) : ["function", "symbol"].includes(typeof value);
   if (isInstance || isLost || value !== this[key]) throw new Error(`${key} is not plain`);
   return value;
 }
