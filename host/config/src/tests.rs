@@ -278,7 +278,7 @@ fn checks_cross_key_constraints() {
         &[],
         expect![[r#"
             invalid configuration:
-              forebay.toml line 1: `tenants` is invalid: `A` is not a valid tenant name: use 1-63 characters (a-z, 0-9, `-`, `_`) starting with a letter or digit
+              forebay.toml line 1: `tenants` is invalid: `A` is not a valid tenant name: use 1-62 characters (a-z, 0-9, `-`, `_`) starting with a letter or digit
               forebay.toml line 1: `tenants` contains `a` twice
               forebay.toml line 4: `intake.body_max_mib` must not exceed a quarter of `memory.buffers_mib`
               forebay.toml line 8: `admin.listen` must differ from `intake.listen`

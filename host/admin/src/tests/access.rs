@@ -135,7 +135,7 @@ async fn invalid_requests_return_descriptive_errors() {
         400 {"error":{"code":"invalid","message":"`42` is not an event id: expected `evt_` and 32 hex digits"}}
         400 {"error":{"code":"invalid","message":"`evt_00000000000000000000000000000000` is not a run id: expected `run_` and 32 hex digits"}}
         400 {"error":{"code":"invalid","message":"parameter `status`: unknown variant `finished`, expected one of `queued`, `running`, `waiting`, `retrying`, `cancelling`, `succeeded`, `ignored`, `failed`, `cancelled`"}}
-        400 {"error":{"code":"invalid","message":"parameter `tenant`: `A` is not a valid tenant name: use 1-63 characters (a-z, 0-9, `-`, `_`) starting with a letter or digit"}}
+        400 {"error":{"code":"invalid","message":"parameter `tenant`: `A` is not a valid tenant name: use 1-62 characters (a-z, 0-9, `-`, `_`) starting with a letter or digit"}}
         400 {"error":{"code":"invalid","message":"parameter `limit`: must be an integer from 1 to 1000"}}
         400 {"error":{"code":"invalid","message":"parameter `limit`: must be an integer from 1 to 1000"}}
         400 {"error":{"code":"invalid","message":"parameter `after`: `msg_00000000000000000000000000000000` is not an event id: expected `evt_` and 32 hex digits"}}

@@ -24,6 +24,9 @@ pub struct ParseNameError {
 /// The names that [`check_name`] accepts, as a regular expression.
 const NAME_PATTERN: &str = "[a-z0-9][a-z0-9_-]{0,62}";
 const SYNTAX_HINT: &str = "use 1-63 characters (a-z, 0-9, `-`, `_`) starting with a letter or digit";
+/// The same for [`check_owner_name`].
+const OWNER_PATTERN: &str = "[a-z0-9][a-z0-9_-]{0,61}";
+const OWNER_HINT: &str = "use 1-62 characters (a-z, 0-9, `-`, `_`) starting with a letter or digit";
 
 fn check_name(text: &str) -> Result<(), &'static str> {
     let bytes = text.as_bytes();
@@ -33,12 +36,14 @@ fn check_name(text: &str) -> Result<(), &'static str> {
     if is_valid { Ok(()) } else { Err(SYNTAX_HINT) }
 }
 
-/// Also accepts the name of a [notifier](TenantName::notifier), because messages and lanes can have one.
+/// A tenant's name leaves room for the prefix of its [notifier](TenantName::notifier).
+fn check_owner_name(text: &str) -> Result<(), &'static str> {
+    if text.len() < NAME_BYTES_MAX && check_name(text).is_ok() { Ok(()) } else { Err(OWNER_HINT) }
+}
+
+/// Also accepts the name of a notifier, because messages and lanes can have one.
 fn check_tenant_name(text: &str) -> Result<(), &'static str> {
-    if text.len() > NAME_BYTES_MAX {
-        return Err(SYNTAX_HINT);
-    }
-    check_name(text.strip_prefix(NOTIFIER_PREFIX).unwrap_or(text))
+    check_owner_name(text.strip_prefix(NOTIFIER_PREFIX).unwrap_or(text))
 }
 
 /// Also rejects a pasted key, which would otherwise appear in every "missing secret" error.
@@ -58,7 +63,7 @@ fn check_credential_name(text: &str) -> Result<(), &'static str> {
 
 fn check_destination_name(text: &str) -> Result<(), &'static str> {
     match text.split_once('.') {
-        Some((owner, name)) => check_name(owner).and(check_name(name)),
+        Some((owner, name)) => check_owner_name(owner).and(check_name(name)),
         None => check_name(text.strip_prefix(TIMER_PREFIX).unwrap_or(text)),
     }
 }
@@ -121,7 +126,7 @@ macro_rules! name {
 
 name!(
     /// Name of a tenant, which has its own events, secrets and share of every queue.
-    TenantName, "tenant", check_tenant_name, format!("({NAME_PATTERN}|{NOTIFIER_PREFIX}[a-z0-9][a-z0-9_-]{{0,61}})")
+    TenantName, "tenant", check_tenant_name, format!("{NOTIFIER_PREFIX}?{OWNER_PATTERN}")
 );
 name!(
     /// Name of a pack.
@@ -166,13 +171,9 @@ const NOTIFIER_PREFIX: char = '_';
 
 impl TenantName {
     /// Returns the owner of the notifications about this tenant, such as `_acme` (NTF-3).
-    ///
-    /// A name of the maximum length loses its last character, so two tenants can share one notifier.
     #[must_use]
     pub fn notifier(&self) -> Self {
-        let mut name = format!("{NOTIFIER_PREFIX}{self}");
-        name.truncate(NAME_BYTES_MAX);
-        Self(name.into())
+        Self(format!("{NOTIFIER_PREFIX}{self}").into())
     }
 
     /// Returns `true` for the name of a [notifier](Self::notifier), which can be neither configured nor created.
@@ -219,7 +220,7 @@ name!(
     /// | `acme.hooks` | A destination that tenant `acme` owns |
     /// | `timer:github` | A pack's timers |
     /// | `type:invoice.paid` | The subscribers of a type. Only in a guest's output, and never stored |
-    DestinationName, "destination", check_destination_name, format!("({TIMER_PREFIX}|{NAME_PATTERN}[.])?{NAME_PATTERN}")
+    DestinationName, "destination", check_destination_name, format!("({TIMER_PREFIX}|{OWNER_PATTERN}[.])?{NAME_PATTERN}")
 );
 
 /// Cannot collide with configured names, which never contain a colon.
@@ -311,10 +312,10 @@ mod tests {
 
     #[test]
     fn names_are_validated_on_parse() {
-        for valid in ["a", "0", "github", "acme-2_eu", &"x".repeat(63)] {
+        for valid in ["a", "0", "github", "acme-2_eu", &"x".repeat(62)] {
             assert_eq!(valid.parse::<TenantName>().unwrap().as_str(), valid);
         }
-        for invalid in ["", "-a", "_", "__a", "A", "a/b", "a.b", "ä", "a b", &"x".repeat(64)] {
+        for invalid in ["", "-a", "_", "__a", "A", "a/b", "a.b", "ä", "a b", &"x".repeat(63)] {
             assert!(invalid.parse::<TenantName>().is_err(), "{invalid:?}");
         }
     }
@@ -322,14 +323,17 @@ mod tests {
     // NTF-3
     #[test]
     fn notifier_is_a_reserved_name_that_owns_no_destination() {
-        for name in ["acme", &"x".repeat(63)] {
+        for name in ["acme", &"x".repeat(62)] {
             let tenant: TenantName = name.parse().unwrap();
             let notifier = tenant.notifier();
+            assert_eq!(notifier.as_str(), format!("_{name}"), "no other tenant has the same");
             assert!(notifier.is_reserved() && !tenant.is_reserved());
             assert_eq!(notifier.as_str().parse::<TenantName>().unwrap(), notifier);
             assert!(DestinationName::within(Some(&notifier), "hooks").is_err());
         }
         assert!("_a".parse::<PackName>().is_err());
+        let longest = "x".repeat(NAME_BYTES_MAX);
+        assert!(longest.parse::<PackName>().is_ok() && format!("{longest}.hooks").parse::<DestinationName>().is_err());
     }
 
     #[test]

@@ -10,7 +10,7 @@ import { runTable } from "./runs.js";
 import { tenantTable } from "./tenants.js";
 
 const ROWS = 5;
-const TENANT_NAME = /^[a-z0-9][a-z0-9_-]{0,62}$/;
+const TENANT_NAME = /^[a-z0-9][a-z0-9_-]{0,61}$/;
 /** @type {[title: string, "runs" | "events" | "messages", parameter: "tag" | "type" | "key", render: Function][]} */
 const SEARCHES = [
   ["Runs with this tag", "runs", "tag", runTable],
