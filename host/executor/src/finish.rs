@@ -66,9 +66,9 @@ pub(super) fn commit_delay_max(execution: Option<&Execution>) -> Duration {
 /// Result of recording an outcome.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum RecordResult {
-    /// The outcome is durable, along with those of this many followers. The store may have refused the last of these
-    /// items, which has then failed as `account_changed`.
-    Applied { followers: usize, last_is_refused: bool },
+    /// The outcome is durable, along with those of this many followers. If the store has failed or postponed the last of
+    /// these items (APP-26), `overruled` is what counts for it.
+    Applied { followers: usize, overruled: Option<Tally> },
     /// The outcome is durable and this successor was claimed with it.
     Continued(Box<ClaimedWorkItem>),
     /// The outcome is not known to be recorded: the execution has lost its lease or its answers, or a commit without a
@@ -86,8 +86,10 @@ pub(super) enum RecordResult {
 impl RecordResult {
     /// Returns what to count for an item whose execution has ended as `executed`. The run itself is at position 0.
     pub(super) fn tally(&self, position: usize, executed: Tally) -> Tally {
-        let is_refused = *self == Self::Applied { followers: position, last_is_refused: true };
-        if is_refused { Tally::ACCOUNT_CHANGED } else { executed }
+        match self {
+            Self::Applied { followers, overruled: Some(tally) } if *followers == position => *tally,
+            _ => executed,
+        }
     }
 
     /// Returns the number of items that are known to be recorded: the run, and the first followers of its streak.
@@ -329,19 +331,22 @@ impl Recorder {
             match result {
                 Ok(FinishOutcome::Continued(successor)) => return RecordResult::Continued(successor),
                 Ok(FinishOutcome::Applied | FinishOutcome::Admitted(_)) => {
-                    return RecordResult::Applied { followers: finish.followers.len(), last_is_refused: false };
+                    return RecordResult::Applied { followers: finish.followers.len(), overruled: None };
                 }
                 Ok(FinishOutcome::Truncated(followers)) => {
-                    return RecordResult::Applied { followers, last_is_refused: false };
+                    return RecordResult::Applied { followers, overruled: None };
                 }
                 Ok(FinishOutcome::AccountChanged(followers)) => {
-                    return RecordResult::Applied { followers, last_is_refused: true };
+                    return RecordResult::Applied { followers, overruled: Some(Tally::ACCOUNT_CHANGED) };
+                }
+                Ok(FinishOutcome::Postponed(followers)) => {
+                    return RecordResult::Applied { followers, overruled: Some(Tally::POSTPONED) };
                 }
                 // Without a claim the row was never processing, so `already_applied` could not tell.
                 Ok(FinishOutcome::NotRecorded) if maybe_committed && lease.is_none() => return RecordResult::Abandoned,
                 Ok(FinishOutcome::NotRecorded) if maybe_committed && already_applied(item, store).await => {
                     tracing::trace!("an unconfirmed commit had recorded the outcome");
-                    return RecordResult::Applied { followers: finish.followers.len(), last_is_refused: false };
+                    return RecordResult::Applied { followers: finish.followers.len(), overruled: None };
                 }
                 Ok(FinishOutcome::NotRecorded) => return RecordResult::NotRecorded,
                 // No retry is needed: the publisher records the dropped answers, and the run waits for a claim.

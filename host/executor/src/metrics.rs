@@ -116,13 +116,13 @@ impl StageTimes {
 }
 
 /// What the metrics count of a [`Disposition`].
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Tally {
     outcome: Outcome,
     messages: usize,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Outcome {
     Done(Conclusion),
     Suspended,
@@ -134,6 +134,8 @@ impl Tally {
     /// That of a run whose result the store has refused.
     pub(super) const ACCOUNT_CHANGED: Self =
         Self { outcome: Outcome::Failed(FailureClass::AccountChanged), messages: 0 };
+    /// That of a run whose result the store has discarded for now.
+    pub(super) const POSTPONED: Self = Self { outcome: Outcome::Released, messages: 0 };
 }
 
 impl From<&Disposition> for Tally {

@@ -330,6 +330,40 @@ async fn failed_connect_of_another_account_loses_no_records() -> anyhow::Result<
     Ok(())
 }
 
+// APP-26
+#[tokio::test(flavor = "multi_thread")]
+async fn early_webhook_changes_state_only_if_its_grant_is_kept() -> anyhow::Result<()> {
+    let host = Host::start_with("{/id}".into(), CONNECT_FLOW).await?;
+    let env = &host.0;
+    // Connects `account`, whose flow goes on with `last_ops` once an early webhook has tried to change the state.
+    let connect = async |account: &str, attempt: usize, last_ops: Vec<Value>| {
+        host.set_connect_flow([vec![register_hook(), wait_for(account)], last_ops].concat().into()).await?;
+        let deliver = async {
+            env.await_requests("/api/hooks", attempt).await?;
+            let released = async || env.sum("forebay_executions_total", "released").await;
+            let before = released().await?;
+            let event = host.deliver(&host.registered_secret()?, json!(["increment"])).await?;
+            wait::until("the webhook is postponed", released, |count| *count > before).await?;
+            host.signal(account).await.map(|()| event)
+        };
+        let (_, event) = tokio::try_join!(host.enter("crm", account, json!({"id": account})), deliver)?;
+        host.settled().await.map(|_| event)
+    };
+    let early = connect("account-a", 1, Vec::new()).await?;
+    assert_eq!(env.results(&early).await?, ["1"]);
+    host.disconnect().await?;
+    host.settled().await?;
+
+    let early = connect("account-b", 2, vec![json!({"reject_unless": "never"})]).await?;
+    assert_eq!(env.finished(&early, 0).await?["failure"]["class"], "account_changed");
+
+    host.set_connect_flow(json!([register_hook()])).await?;
+    host.connect("crm", "account-a").await?;
+    host.settled().await?;
+    assert_eq!(env.results(&host.deliver(&host.registered_secret()?, json!(["increment"])).await?).await?, ["2"]);
+    Ok(())
+}
+
 // APP-25
 #[tokio::test(flavor = "multi_thread")]
 async fn route_that_a_connect_flow_registers_belongs_to_its_grant() -> anyhow::Result<()> {

@@ -53,7 +53,7 @@ pub enum FailureClass {
     /// A replay might have repeated a write that had succeeded. Permanent.
     RepeatedWrite,
     /// The run began under an account that has been replaced, and has tried to read from the new one, or to change
-    /// state or timers. Permanent.
+    /// state or timers. Or it has tried to change those while a connect flow waits for it. Permanent.
     AccountChanged,
     /// A batch read failed transiently: the provider timed out, was overloaded or returned an error. Or the host
     /// could not read a blob.

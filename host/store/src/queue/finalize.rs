@@ -16,11 +16,13 @@
 //! with; lock their lanes and read the successors; then write and commit. Runs that only suspend skip the second. On
 //! a server, children that end take one more to lock their parents.
 
+mod accounts;
+
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use forebay_core::model::account::{ACCOUNT_CHANGED, AccountStamp, Accounts};
+use forebay_core::model::account::{AccountStamp, Accounts};
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::flow::{FlowChanges, GuestUsage};
 use forebay_core::model::ids::{EventId, LeaseToken, MessageId, WorkItemId};
@@ -249,7 +251,7 @@ pub(crate) async fn finish(
     let items: Vec<LockedItem> = locked.read(handles.items)?;
     let rows: HashMap<_, _> = items.into_iter().map(|row| (row.id, row)).collect();
     for attempt in &mut attempts {
-        fence_accounts(&mut attempt.request, &rows);
+        accounts::fence(tx, &mut attempt.request, &rows).await?;
     }
     let finishes = || attempts.iter().map(|attempt| &attempt.request);
 
@@ -301,29 +303,6 @@ pub(crate) async fn finish(
         references::add(tx, timer.message.id.as_bytes(), &timer.tenant, &timer.message.body).await?;
     }
     Ok((results, plan.emitted))
-}
-
-/// Changes the results of those items of `finish` that began under an account that has been replaced (APP-26).
-fn fence_accounts(finish: &mut Finish, rows: &HashMap<WorkItemId, LockedItem>) {
-    let followers = finish.followers.iter_mut().map(|(id, disposition)| (*id, disposition));
-    for (id, disposition) in followers.chain([(finish.work_item_id, &mut finish.disposition)]) {
-        let pack_apps = disposition.changes().map_or(&[][..], |changes| changes.pack_apps.as_slice());
-        if !rows.get(&id).is_some_and(|row| row.current_accounts.is_outdated(&row.accounts, pack_apps)) {
-            continue;
-        }
-        match disposition {
-            Disposition::Done { changes: Some(changes), .. } if changes.changes_source() => {
-                let FlowChanges { input, began_at, log, tags, progress, usage, .. } = std::mem::take(&mut **changes);
-                let changes =
-                    FlowChanges { input, began_at, log, tags, progress, usage, ..FlowChanges::default() }.boxed();
-                let failure = Failure::new(FailureClass::AccountChanged, ACCOUNT_CHANGED);
-                *disposition = Disposition::Dead { failure, leaves_lane: true, changes };
-            }
-            // No replay could succeed, so it must not hold up the new account's events.
-            Disposition::Dead { leaves_lane, .. } => *leaves_lane = true,
-            _ => {}
-        }
-    }
 }
 
 /// Returns the parents that wait for the items that `finish` may end.
@@ -420,11 +399,13 @@ impl Plan<'_> {
                 taken += 1;
             }
         }
-        let last_failure = self.updates.last().and_then(|update| update.failure.as_ref());
-        if last_failure.is_some_and(|failure| failure.class == FailureClass::AccountChanged) {
-            return Ok(FinishOutcome::AccountChanged(taken));
-        }
-        Ok(if taken == offered { FinishOutcome::Applied } else { FinishOutcome::Truncated(taken) })
+        let last = self.updates.last().expect("the head has been added");
+        Ok(match &last.failure {
+            Some(failure) if failure.class == FailureClass::AccountChanged => FinishOutcome::AccountChanged(taken),
+            None if last.state == WorkState::Delayed => FinishOutcome::Postponed(taken),
+            _ if taken == offered => FinishOutcome::Applied,
+            _ => FinishOutcome::Truncated(taken),
+        })
     }
 
     /// Only the owner's finish takes the row, so that a repeat of it in this group sees a lost lease.

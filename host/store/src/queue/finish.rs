@@ -152,6 +152,9 @@ pub enum FinishOutcome {
     /// Like `Truncated`, but the last item that was committed has failed as `account_changed`, whatever its result was
     /// (APP-26).
     AccountChanged(usize),
+    /// Like `Truncated`, but the last item was postponed. The store does that by itself to one that would change its
+    /// source under a grant that is undecided (APP-26).
+    Postponed(usize),
     /// The result was committed, and the source's latest waiting item was claimed for the caller.
     Continued(Box<ClaimedWorkItem>),
     /// The result was committed, and these of [`Finish::admissions`] are admitted. The other steps are messages.

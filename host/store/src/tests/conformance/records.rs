@@ -1,7 +1,9 @@
 //! Steps that read and write records.
 
+use bytes::Bytes;
 use forebay_core::model::account::{Account, AppLink, Succession};
-use forebay_core::model::flow::FlowChanges;
+use forebay_core::model::flow::{FlowChanges, TimerKey};
+use forebay_core::model::message::NewMessage;
 use forebay_core::model::record::{Record, RecordCall, RecordId, RecordKind, RecordRange, RecordWrite};
 use forebay_core::model::step::Operation;
 use futures_util::future::join_all;
@@ -294,6 +296,19 @@ async fn deletion_of_a_prefix_spares_the_keys_around_it() {
     assert_eq!(keys(&perform(&fixture, list("", None, 9)).await), ["a", "b"]);
 }
 
+fn state_id() -> RecordId {
+    RecordId { kind: RecordKind::State, ..record_id("s") }
+}
+
+fn set_state(value: &'static str) -> FlowChanges {
+    let state = Record { value: value.into(), version: 0, updated_at: START, expire_at: None };
+    FlowChanges { state: Some((state_id(), Some(state))), ..FlowChanges::default() }
+}
+
+fn set_timer(action: Option<MessageId>) -> FlowChanges {
+    FlowChanges { timers: vec![(TimerKey([1; 32]), action)], ..FlowChanges::default() }
+}
+
 /// A tenant that has the account `a` at the app `crm`.
 struct Connected<'f> {
     fixture: &'f Fixture,
@@ -341,6 +356,26 @@ impl<'f> Connected<'f> {
         self.perform_as(AppLink::Grant("crm".parse().unwrap(), self.account.last_grant()), operation).await
     }
 
+    /// Stores a run of the latest grant, as its connect flows and their routes cause them.
+    async fn enqueue_for_grant(&self, kind: WebhookKind, source: Option<&str>) -> WorkItemId {
+        let event = self.fixture.event(&format!("{:?}", self.fixture.entropy()), source, "{}");
+        let id = event.work_item_id;
+        let app = Some(AppLink::Grant("crm".parse().unwrap(), self.account.last_grant()));
+        self.fixture.store.work().enqueue(Webhook { kind, app, ..self.fixture.webhook(vec![event]) }).await.unwrap();
+        id
+    }
+
+    /// Claims a run once any postponement has passed, and ends it with `changes`.
+    async fn end(&self, id: WorkItemId, messages: Vec<NewMessage>, changes: FlowChanges) -> FinishOutcome {
+        self.fixture.advance(Duration::from_secs(1));
+        let item = Execution::claim(self.fixture, id).await.item;
+        self.fixture.finish(&item, done_with(messages, changes)).await
+    }
+
+    async fn state(&self) -> Option<Bytes> {
+        self.fixture.store.records().get(&state_id(), START).await.unwrap().map(|state| state.value)
+    }
+
     async fn copies(&self) -> i64 {
         self.fixture.assert_counters_match().await;
         let mut connection = RawConnection::open(self.fixture).await;
@@ -375,6 +410,70 @@ async fn refused_grant_leaves_the_records_of_the_present_account() {
         let feed = fixture.store.records().changes(&record_id("changed"), FeedCursor::default(), 99).await.unwrap();
         assert_eq!(feed.unwrap().items[0].value.as_ref().unwrap().to_string(), "1");
     }
+}
+
+// APP-26
+#[apply(all_engines)]
+#[tokio::test]
+async fn state_and_timers_change_only_once_the_grant_is_kept() {
+    let fixture = start().await;
+    let mut crm = Connected::new(&fixture).await;
+    let action = fixture.action("nudge", START + Duration::from_secs(3_600));
+    let timer = action.id;
+    let run = crm.enqueue_for_grant(WebhookKind::Provider, Some("s")).await;
+    let changes = FlowChanges { timers: set_timer(Some(timer)).timers, ..set_state("old") };
+    assert_eq!(crm.end(run, vec![action], changes).await, FinishOutcome::Applied);
+
+    for is_kept in [false, true] {
+        crm.begin_grant(Succession::Fresh).await;
+        let early = crm.enqueue_for_grant(WebhookKind::Provider, Some("s")).await;
+        for changes in [set_state("new"), set_timer(None)] {
+            assert_eq!(crm.end(early, vec![], changes).await, FinishOutcome::Postponed(0));
+        }
+        if is_kept {
+            crm.account.keep_grant(Some("b".to_owned()));
+        } else {
+            crm.account.refuse_grant();
+        }
+        crm.save().await;
+        let outcome = crm.end(early, vec![], FlowChanges { timers: set_timer(None).timers, ..set_state("new") }).await;
+        assert_eq!(outcome, if is_kept { FinishOutcome::Applied } else { FinishOutcome::AccountChanged(0) });
+        assert_eq!(crm.state().await.unwrap(), if is_kept { "new" } else { "old" });
+        let query = FlowQuery { timers: vec![timer], ..FlowQuery::default() };
+        let flows = fixture.store.journals().load_flows(query, START).await.unwrap();
+        assert_eq!(flows.current_timers.is_empty(), is_kept);
+    }
+    fixture.assert_counters_match().await;
+}
+
+// APP-26
+#[apply(all_engines)]
+#[tokio::test]
+async fn connect_flow_never_waits_for_the_decision_on_its_grant() {
+    let fixture = start().await;
+    let mut crm = Connected::new(&fixture).await;
+    crm.begin_grant(Succession::Fresh).await;
+    let start_child = async |parent: WorkItemId, operation: Operation| {
+        Execution::claim(&fixture, parent).await.start([operation]).suspend().await;
+        children(&fixture, parent).await[0]
+    };
+    for (kind, operation, source, expected) in [
+        (WebhookKind::Connection, call(None), "s", FinishOutcome::AccountChanged(0)),
+        (WebhookKind::Connection, spawn(None), "t", FinishOutcome::Postponed(0)),
+        (WebhookKind::Provider, call(None), "u", FinishOutcome::Postponed(0)),
+    ] {
+        let child = start_child(crm.enqueue_for_grant(kind, None).await, operation).await;
+        let grandchild = start_child(child, call(Some(source))).await;
+        assert_eq!(crm.end(grandchild, vec![], set_state("new")).await, expected);
+        if expected == FinishOutcome::AccountChanged(0) {
+            assert!(error_message(&fixture, child, 0).await.contains("a connect flow waits for"));
+        }
+    }
+    assert_eq!(crm.state().await, None);
+
+    // It has no source, so its timers are its own.
+    let flow = crm.enqueue_for_grant(WebhookKind::Connection, None).await;
+    assert_eq!(crm.end(flow, vec![], set_timer(None)).await, FinishOutcome::Applied);
 }
 
 // APP-26

@@ -1,0 +1,106 @@
+//! Keeps runs from changing the state and timers of another account's source (APP-26).
+//!
+//! A source has one state, and one timer of each name, whichever account has written them. A run of a replaced account
+//! therefore fails instead of changing them. A run whose grant may yet be refused is postponed, and executed again.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use forebay_core::model::account::{ACCOUNT_CHANGED, Standing};
+use forebay_core::model::failure::{Failure, FailureClass};
+use forebay_core::model::flow::FlowChanges;
+use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::origin::RunOrigin;
+use forebay_sql::{SqlError, query, row_struct};
+
+use super::LockedItem;
+use crate::commit::transaction::Transaction;
+use crate::queue::finish::{Disposition, Finish};
+
+/// A run is postponed by this fraction of its age. Most grants are decided within seconds, but a forced removal leaves
+/// one undecided until the tenant connects again.
+const DELAY_DIVISOR: u32 = 8;
+const DELAY_MIN: Duration = Duration::from_millis(250);
+const DELAY_MAX: Duration = Duration::from_secs(60);
+
+const AWAITED_BY_CONNECT_FLOW: &str = "a run that a connect flow waits for cannot change the state or timers of its \
+    source, because they may be another account's. Start it without waiting for it, or use records";
+
+const SOURCE_KEY: &str = "SELECT source_key FROM event WHERE id = :id";
+
+const CALLER: &str = "
+    SELECT CASE WHEN own.parent_step IS NOT NULL THEN own.parent_id END AS awaited_by,
+        (SELECT origin FROM work_item WHERE work_item.id = coalesce(own.chain_id, own.id)) AS chain_origin
+    FROM work_item AS own WHERE own.id = :id";
+
+row_struct! {
+    /// A run that waits for a child.
+    struct Caller {
+        awaited_by: Option<WorkItemId>,
+        /// The origin of its first execution.
+        chain_origin: Option<RunOrigin>,
+    }
+}
+
+/// Changes the results of those items of `finish` whose account has been replaced, or whose grant is undecided.
+pub(super) async fn fence(
+    tx: &mut Transaction<'_>,
+    finish: &mut Finish,
+    rows: &HashMap<WorkItemId, LockedItem>,
+) -> Result<(), SqlError> {
+    let mut items = vec![(finish.work_item_id, &mut finish.disposition)];
+    items.extend(finish.followers.iter_mut().map(|(id, disposition)| (*id, disposition)));
+    for (id, disposition) in items {
+        let Some(row) = rows.get(&id) else { continue };
+        let pack_apps = disposition.changes().map_or(&[][..], |changes| changes.pack_apps.as_slice());
+        let is_outdated = row.current_accounts.is_outdated(&row.accounts, pack_apps);
+        match disposition {
+            Disposition::Done { changes: Some(changes), .. } if changes.changes_source() => {
+                if is_outdated {
+                    *disposition = refuse(changes, ACCOUNT_CHANGED);
+                } else if row.current_accounts.standing(&row.accounts) == Standing::Provisional
+                    && has_source_key(tx, row).await?
+                {
+                    // The grant is decided only after its connect flows have ended, so they must not wait for that.
+                    *disposition = if is_awaited_by_connect_flow(tx, row).await? {
+                        refuse(changes, AWAITED_BY_CONNECT_FLOW)
+                    } else {
+                        let delay = (finish.now.since(row.run_after) / DELAY_DIVISOR).clamp(DELAY_MIN, DELAY_MAX);
+                        Disposition::Postpone { run_after: finish.now + delay }
+                    };
+                }
+            }
+            // No replay could succeed, so it must not hold up the new account's events.
+            Disposition::Dead { leaves_lane, .. } if is_outdated => *leaves_lane = true,
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Returns a failure that keeps only the diagnostics of `changes`.
+fn refuse(changes: &mut FlowChanges, message: &str) -> Disposition {
+    let FlowChanges { input, began_at, log, tags, progress, usage, .. } = std::mem::take(changes);
+    let changes = FlowChanges { input, began_at, log, tags, progress, usage, ..FlowChanges::default() }.boxed();
+    Disposition::Dead { failure: Failure::new(FailureClass::AccountChanged, message), leaves_lane: true, changes }
+}
+
+/// Without a source key, a run has no state, and shares its timers with no other Event.
+async fn has_source_key(tx: &mut Transaction<'_>, row: &LockedItem) -> Result<bool, SqlError> {
+    let key: Option<Option<String>> = tx.connection.query_optional(query!(SOURCE_KEY, id = row.event_id)).await?;
+    Ok(key.flatten().is_some())
+}
+
+/// Returns `true` if a connect flow waits for the run, directly or through other children.
+async fn is_awaited_by_connect_flow(tx: &mut Transaction<'_>, row: &LockedItem) -> Result<bool, SqlError> {
+    let mut next = row.awaited_by;
+    while let Some(id) = next {
+        let caller: Option<Caller> = tx.connection.query_optional(query!(CALLER, id)).await?;
+        let Some(caller) = caller else { break };
+        if caller.chain_origin == Some(RunOrigin::Connection) {
+            return Ok(true);
+        }
+        next = caller.awaited_by;
+    }
+    Ok(false)
+}
