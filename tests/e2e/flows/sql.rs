@@ -231,6 +231,22 @@ async fn refusals_go_to_the_flow_and_mistakes_wait_for_the_operator() -> anyhow:
 }
 
 // DST-1
+#[tokio::test(flavor = "multi_thread")]
+async fn credential_without_a_login_is_reported_instead_of_tried() -> anyhow::Result<()> {
+    let mut env = TestEnv::prepare("", "").await?;
+    env.start_hosts().await?;
+    env.api("PUT", "credentials/token?shared=true", json!({"type": "bearer", "token": "not-a-password"})).await?;
+    for (credential, reason) in [("none", "is not set"), ("token", "needs a user and a password")] {
+        // Nothing listens there, so an attempt to log in would give another reason.
+        let settings = json!({"url": "postgres://127.0.0.1:1/app?sslmode=disable", "credential": credential});
+        let notes = env.api("PUT", "destinations/db", settings).await?["notes"].to_string();
+        let note = notes.split_once("cannot connect: ").with_context(|| notes.clone())?.1;
+        assert!(note.contains(reason), "{notes}");
+    }
+    Ok(())
+}
+
+// DST-1
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn rules_of_destinations_apply() -> anyhow::Result<()> {
