@@ -44,17 +44,22 @@ function fuzzerBatches() {
 
 /** Reads a list from the YAML at the start of a test, in either of its notations. */
 function list(metadata, key) {
-  const [, inline, block] = metadata.match(new RegExp(`^\\s*${key}:\\s*(?:\\[([^\\]]*)\\]|((?:\\s*- .*)+))`, "m")) ?? [];
+  const [, inline, block] = metadata.match(new RegExp(`^\\s*${key}:\\s*(?:\\[([^\\]]*)\\]|((?:^ *- .*\\s)+))`, "m")) ?? [];
   return (inline ?? block ?? "").match(/\w[\w./-]*/g) ?? [];
 }
 
 /** Returns where a statement seems to begin, no later than the first assertion. The heap is frozen there. */
 function chooseOffset(path, text) {
+  const metadataEnd = text.indexOf("---*/");
   const offsets = [];
-  for (const match of text.matchAll(/^(?=[\w$])(?<=[;}]\s*(?:\/\/.*\s*)*)/gm)) {
-    if (match.index < text.indexOf("---*/")) continue;
-    offsets.push(match.index);
-    if (/^(assert|verify)/.test(text.slice(match.index))) break;
+  let previous = "";
+  for (const { 0: line, index } of text.matchAll(/^.+/gm)) {
+    if (line.startsWith("//")) continue;
+    const isStatement = /^[\w$]/.test(line) && /[;}]$/.test(previous) && index > metadataEnd;
+    previous = line;
+    if (!isStatement) continue;
+    offsets.push(index);
+    if (/^(assert|verify)/.test(line)) break;
   }
   return offsets.length > 0 ? offsets[choose(offsets.length, path)] : 0;
 }
