@@ -2,9 +2,11 @@
 
 import { ambient, optionalGlobal } from "./ambient.js";
 import { toHostDue } from "./duration.js";
+import { FetchHeaders } from "./headers.js";
 import { type Part, copyBytes, copyParts, sizeOf, sliceParts } from "./parts.js";
+import type { Header } from "./payload.js";
 import { responseOf } from "./steps.js";
-import { type Labelled, encode } from "./text.js";
+import { encode } from "./text.js";
 
 const CHUNK_BYTES = 1024 * 1024;
 /** Clients parse events byte by byte. At about 7,000 units of fuel each, this takes a fraction of a second. */
@@ -26,14 +28,14 @@ type Stream = Partial<Pick<ReadableStream, "locked" | "getReader" | "tee"> & Asy
 export class BodySource {
   /** `undefined` if the bytes come from a stream of the flow. */
   readonly #parts: Part[] | undefined;
-  /** Set if the bytes have come from the host. */
-  readonly #response: Labelled | undefined;
+  /** Set if the bytes have come from the host. A reference to the `Response` would be a cycle, which is freed late. */
+  readonly #hostHeaders: Header[] | undefined;
   #stream: Stream | undefined;
   isUsed = false;
 
-  constructor(parts: Part[] | undefined, stream?: Stream, response?: Labelled) {
+  constructor(parts: Part[] | undefined, stream?: Stream, hostHeaders?: Header[]) {
     this.#parts = parts;
-    this.#response = response;
+    this.#hostHeaders = hostHeaders;
     this.#stream = stream;
   }
 
@@ -47,7 +49,8 @@ export class BodySource {
 
   get stream(): Stream {
     if (!this.#stream) {
-      this.#stream = Object.defineProperty(this.#createStream(), SOURCE, { value: this });
+      const stream = createStream(this, chunksOf(this.#parts!, this.#hostHeaders));
+      this.#stream = Object.defineProperty(stream, SOURCE, { value: this });
       if (this.isUsed) this.#stream.getReader?.();
     }
     return this.#stream;
@@ -64,7 +67,7 @@ export class BodySource {
 
   /** Consumes the body. */
   take(): Part[] | Promise<Part[]> {
-    this.checkUsable();
+    if (this.isUsed || this.#stream) this.checkUsable();
     this.isUsed = true;
     if (!this.#parts) return drain(this.#stream!);
     this.#stream?.getReader?.();
@@ -73,46 +76,46 @@ export class BodySource {
 
   clone(): BodySource {
     this.checkUsable();
-    if (this.#parts) return new BodySource(this.#parts, undefined, this.#response);
+    if (this.#parts) return new BodySource(this.#parts, undefined, this.#hostHeaders);
     if (!this.#stream!.tee) throw new TypeError("a body that is an iterable cannot be cloned: use a ReadableStream");
     const [own, other] = this.#stream!.tee();
     this.#stream = own;
     return new BodySource(undefined, other);
   }
+}
 
-  #createStream(): Stream {
-    const chunks = chunksOf(this.#parts!, this.#response);
-    let isCancelled = false;
-    const cancel = async () => void (this.isUsed = isCancelled = true);
-    const Readable = optionalGlobal("ReadableStream");
-    if (!Readable) {
-      // The pack mentions no other member of a stream, or the build would have included the class.
-      const iterate = async function* (source: BodySource) {
-        source.checkUsable();
-        source.isUsed = true;
-        yield* chunks;
-      };
-      return { locked: false, cancel, [Symbol.asyncIterator]: () => iterate(this) } as Stream;
-    }
-    const pull = async (controller: ReadableByteStreamController) => {
-      this.isUsed = true;
-      const { done, value } = await chunks.next();
-      if (isCancelled) return;
-      if (!done) return controller.enqueue(value);
-      controller.close();
-      controller.byobRequest?.respond(0);
+function createStream(source: BodySource, chunks: ReturnType<typeof chunksOf>): Stream {
+  let isCancelled = false;
+  const cancel = async () => void (source.isUsed = isCancelled = true);
+  const Readable = optionalGlobal("ReadableStream");
+  if (!Readable) {
+    // The pack mentions no other member of a stream, or the build would have included the class.
+    const iterate = async function* () {
+      source.checkUsable();
+      source.isUsed = true;
+      yield* chunks;
     };
-    return new Readable({ type: "bytes", pull, cancel });
+    return { locked: false, cancel, [Symbol.asyncIterator]: iterate } as Stream;
   }
+  const pull = async (controller: ReadableByteStreamController) => {
+    source.isUsed = true;
+    const { done, value } = await chunks.next();
+    if (isCancelled) return;
+    if (!done) return controller.enqueue(value);
+    controller.close();
+    controller.byobRequest?.respond(0);
+  };
+  return new Readable({ type: "bytes", pull, cancel });
 }
 
 /**
  * A body from the host can be of any size, and the flow must not run out of fuel or time while it reads one. An empty
  * sleep between two chunks renews its limits, as waiting for the network would.
  */
-async function* chunksOf(parts: Part[], response?: Labelled): AsyncGenerator<Uint8Array<ArrayBuffer>, void> {
-  const length = EVENT_TYPES.test(response?.declaredType() ?? "") ? EVENT_CHUNK_BYTES : CHUNK_BYTES;
-  const pauses = ambient.steps?.hasStarted && (response !== undefined || parts.some((part) => "id" in part));
+async function* chunksOf(parts: Part[], hostHeaders?: Header[]): AsyncGenerator<Uint8Array<ArrayBuffer>, void> {
+  const type = hostHeaders && FetchHeaders.fromHost(hostHeaders).get("content-type");
+  const length = EVENT_TYPES.test(type ?? "") ? EVENT_CHUNK_BYTES : CHUNK_BYTES;
+  const pauses = ambient.steps?.hasStarted && (hostHeaders !== undefined || parts.some((part) => "id" in part));
   for (let start = 0, size = sizeOf(parts); start < size; start += length) {
     if (pauses && start > 0) await ambient.steps.start({ tag: "sleep", val: toHostDue(0) }, responseOf, "pause");
     yield copyParts(sliceParts(parts, start, start + length));

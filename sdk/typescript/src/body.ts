@@ -14,6 +14,9 @@ import { decodeBody, encode, parseBody } from "./text.js";
  */
 export const BODY = Symbol("body");
 
+/** @internal */
+export const TEXT_TYPE = "text/plain;charset=UTF-8";
+
 /**
  * Converts the body of a request or response, and adds the content type that it implies unless there is one.
  *
@@ -29,7 +32,7 @@ export function toBodySource(body: any, headers: FetchHeaders): BodySource {
       throw new TypeError("a body must be text, bytes, a Blob, FormData or a stream: use JSON.stringify for objects");
     }
   }
-  const type = extracted ? extracted.type : "text/plain;charset=UTF-8";
+  const type = extracted ? extracted.type : TEXT_TYPE;
   if (type && !headers.has("content-type")) headers.set("content-type", type);
   return new BodySource(extracted ? extracted.parts : [encode(body)]);
 }

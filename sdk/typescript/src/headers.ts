@@ -4,10 +4,16 @@ import type { Header } from "./payload.js";
 import { codec, decodeLatin1, encodeLatin1 } from "./text.js";
 
 const NAME = /^[\w!#$%&'*+.^`|~-]+$/;
-/** A value that needs no trimming. Nearly all are. */
-const PLAIN_VALUE = /^(?! )[ -~]*(?<! )$/;
-/** A regular expression takes 300 units of fuel per character, so other checks are cheaper for longer values. */
-const SHORT_VALUE_MAX = 32;
+
+/** Names that need no check, with their lowercase forms. A regular expression takes 300 units of fuel per character. */
+const COMMON_NAMES = new Map<unknown, string>();
+for (const name of ["Accept", "Authorization", "Content-Length", "Content-Type", "Idempotency-Key", "User-Agent"]) {
+  const lowercase = name.toLowerCase();
+  COMMON_NAMES.set(name, lowercase).set(lowercase, lowercase);
+}
+
+const JSON_TYPE = "application/json";
+const JSON_TYPE_BYTES = encodeLatin1(JSON_TYPE);
 
 /** Headers that describe the connection or the coding of the response, which are the host's business. */
 const DROPPED = new Set([
@@ -27,24 +33,76 @@ const DROPPED = new Set([
 ]);
 
 function toName(name: unknown): string {
+  const common = COMMON_NAMES.get(name);
+  if (common) return common;
   const text = `${name}`;
   if (!NAME.test(text)) throw new TypeError("a header name is invalid");
   return text.toLowerCase();
 }
 
-function isPlainAscii(text: string): boolean {
-  if (text.includes("\n") || text.includes("\r") || text.includes("\0")) return false;
-  return text.trim() === text && codec.encode(text).length === text.length;
+/** Returns the bytes of a value that is valid, in ASCII and needs no trimming. Nearly all are. */
+function encodePlainValue(text: string): Uint8Array | undefined {
+  if (text === JSON_TYPE) return JSON_TYPE_BYTES;
+  if (text.includes("\n") || text.includes("\r") || text.includes("\0")) return undefined;
+  if (text.trim().length !== text.length) return undefined;
+  const bytes = codec.encode(text);
+  return bytes.length === text.length ? bytes : undefined;
 }
 
 function toValue(value: unknown, name: string): string {
   const text = `${value}`;
-  if (text.length <= SHORT_VALUE_MAX ? PLAIN_VALUE.test(text) : isPlainAscii(text)) return text;
+  if (encodePlainValue(text)) return text;
   const trimmed = text.replace(/^[\t\n\r ]+|[\t\n\r ]+$/g, "");
   if (/[\0\r\n\u0100-\uffff]/.test(trimmed)) {
     throw new TypeError(`the header \`${name}\` has a line break, a NUL or a character outside Latin-1`);
   }
   return trimmed;
+}
+
+const join = (name: string, earlier: string, value: string) => `${earlier}${name === "cookie" ? ";" : ","} ${value}`;
+
+/** Calls `append` for each header of an object or a list of pairs. `target` is an argument to save a closure. */
+function appendAll<T>(init: any, target: T, append: (target: T, name: unknown, value: unknown) => void): void {
+  if (typeof init !== "object" || init === null) throw new TypeError("headers must be an object or a list of pairs");
+  if (Symbol.iterator in init) {
+    for (const pair of init) {
+      const items = typeof pair === "object" ? [...pair] : [];
+      if (items.length !== 2) throw new TypeError("each header must be a pair of a name and a value");
+      append(target, items[0], items[1]);
+    }
+  } else {
+    const names = Object.keys(init);
+    for (let index = 0; index < names.length; index++) append(target, names[index], init[names[index]]);
+  }
+}
+
+const appendToHeaders = (headers: FetchHeaders, name: unknown, value: unknown) => headers.append(name, value);
+
+function appendToList(list: Header[], key: unknown, value: unknown): void {
+  const name = toName(key);
+  const text = `${value}`;
+  const bytes = encodePlainValue(text) ?? encodeLatin1(toValue(text, name));
+  const earlier = findHeader(list, name);
+  if (earlier) earlier.value = encodeLatin1(join(name, decodeLatin1(earlier.value), decodeLatin1(bytes)));
+  else if (!DROPPED.has(name)) list.push({ name, value: bytes });
+}
+
+/** @internal */
+export function findHeader(list: Header[], name: string): Header | undefined {
+  for (let index = 0; index < list.length; index++) if (list[index].name === name) return list[index];
+  return undefined;
+}
+
+/**
+ * Returns the headers to send for the `headers` of a request, without creating a `Headers`.
+ *
+ * @internal
+ */
+export function toHostHeaders(init: unknown): Header[] {
+  if (init instanceof FetchHeaders) return FetchHeaders.toHost(init);
+  const list: Header[] = [];
+  if (init !== undefined) appendAll(init, list, appendToList);
+  return list;
 }
 
 /** @internal */
@@ -60,16 +118,8 @@ export class FetchHeaders {
     if (init instanceof FetchHeaders) {
       this.#values = new Map(init.#values);
       this.#cookies = init.#cookies?.slice();
-    } else if (typeof init !== "object" || init === null) {
-      throw new TypeError("headers must be an object or a list of pairs");
-    } else if (Symbol.iterator in init) {
-      for (const pair of init as Iterable<Iterable<unknown>>) {
-        const items = typeof pair === "object" ? [...pair] : [];
-        if (items.length !== 2) throw new TypeError("each header must be a pair of a name and a value");
-        this.append(items[0], items[1]);
-      }
     } else {
-      for (const name of Object.keys(init)) this.append(name, (init as Record<string, unknown>)[name]);
+      appendAll(init, this, appendToHeaders);
     }
   }
 
@@ -158,7 +208,7 @@ export class FetchHeaders {
 
   #add(name: string, value: string): void {
     const earlier = this.#values.get(name);
-    this.#values.set(name, earlier === undefined ? value : `${earlier}${name === "cookie" ? ";" : ","} ${value}`);
+    this.#values.set(name, earlier === undefined ? value : join(name, earlier, value));
     if (name === "set-cookie") (this.#cookies ??= []).push(value);
   }
 }

@@ -8,7 +8,7 @@ import { STEP } from "./failure.js";
 import { FetchHeaders } from "./headers.js";
 import { REDIRECT_STATUSES } from "./http.js";
 import { partsOf } from "./parts.js";
-import { type RequestState, normalizeUrl } from "./request.js";
+import { normalizeUrl } from "./request.js";
 import { encode, stringifyJson } from "./text.js";
 
 /** The host does not record reason phrases, which HTTP/2 does not have. Clients put them in their error messages. */
@@ -91,12 +91,12 @@ export class FetchResponse extends Body {
     this[BODY] = body == null ? null : toBodySource(body, this.#headers);
   }
 
-  static fromHost(fetched: Fetched, { url, method }: RequestState, handle?: number): FetchResponse {
+  static fromHost(fetched: Fetched, method: string, url: string, handle?: number): FetchResponse {
     fetched.url = url;
     fetched.handle = handle;
     const response = new FetchResponse(FETCHED, fetched);
     const hasBody = method !== "HEAD" && !forbidsBody(fetched.status);
-    response[BODY] = hasBody ? new BodySource(partsOf(fetched), undefined, response) : null;
+    response[BODY] = hasBody ? new BodySource(partsOf(fetched), undefined, fetched.headers) : null;
     return response;
   }
 

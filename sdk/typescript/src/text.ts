@@ -72,6 +72,12 @@ export interface Labelled {
   declaredType(): string | undefined;
 }
 
+/** Scanning a longer body takes more fuel than looking up its content type. */
+const SCANNED_BYTES_MAX = 4_096;
+
+/** UTF-16 and ISO-2022-JP can be valid UTF-8 too, but then have NUL or ESC. */
+const hasNulOrEscape = (bytes: Uint8Array) => bytes.includes(0) || bytes.includes(0x1b);
+
 /**
  * Decodes a body. Valid UTF-8 is taken as such, because servers often mislabel it.
  *
@@ -79,11 +85,10 @@ export interface Labelled {
  */
 export function decodeBody(bytes: Uint8Array, source?: Labelled): string {
   const { text, isLossy } = codec.decodeText("utf-8", bytes)!;
-  // UTF-16 and ISO-2022-JP can be valid UTF-8 too, but then have NUL or ESC.
-  if (!isLossy && !bytes.includes(0) && !bytes.includes(0x1b)) return withoutMark(text);
+  if (!isLossy && bytes.length <= SCANNED_BYTES_MAX && !hasNulOrEscape(bytes)) return withoutMark(text);
   const marked = { 0xefbb: "utf-8", 0xfeff: "utf-16be", 0xfffe: "utf-16le" }[(bytes[0] << 8) | bytes[1]];
   const label = marked ?? /;\s*charset\s*=\s*"?([^\s";]+)/i.exec(source?.declaredType() ?? "")?.[1];
-  const applies = label && (isLossy || /utf-16|2022/i.test(label));
+  const applies = label && (isLossy || (/utf-16|2022/i.test(label) && hasNulOrEscape(bytes)));
   return withoutMark((applies ? codec.decodeText(label, bytes)?.text : undefined) ?? text);
 }
 

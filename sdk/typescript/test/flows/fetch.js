@@ -52,6 +52,77 @@ test("a long header is checked like a short one", () => {
   assert.deepEqual([...new Headers({ a: ` ${long}\n`, b: `${long}é` }).values()], [long, `${long}é`]);
 });
 
+const HEADERS = [
+  undefined,
+  null,
+  "text",
+  { "Content-Type": "application/json", ACCEPT: "*/*", "x-empty": "" },
+  { a: "1", B: "2", A: "é", cookie: "c=1", Cookie: "d=2", "set-cookie": "e", "Set-Cookie": "f" },
+  { host: "a", Host: "b", "Content-Length": 7, 2: null, 1: undefined, list: [1, 2] },
+  { a: " b\t", b: "\r\nc\n", c: "\xa0d\xa0", d: "\ve\f", e: "\x7f\x01\t\x80", f: " ", g: "é " },
+  ...["a\nb", "a\rb", "a\0", "€", "\ud800", "\ufeffa", Symbol("a")].map((value) => ({ host: value })),
+  ...["", "a b", "a:", "é", "\u212a", "__proto__"].map((name) => ({ [name]: "a" })),
+  [["b", 1], ["content-type", ""], ["B", 2]],
+  [["a"]],
+  ["ab"],
+  new Map([["a", "1"]]),
+  new Headers({ b: "é", a: "1", te: "2" }),
+  Object.create({ inherited: "1" }),
+];
+
+/** Returns the arguments of calls that take the common path of `fetch`, or narrowly miss it. */
+function commonCalls() {
+  const methods = [undefined, null, "GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "post"];
+  const bodies = [undefined, null, "", "é😀\ud800", 0];
+  const signals = [null, {}, new AbortController().signal, AbortSignal.abort("aborted")];
+  let reads = 0;
+  const counted = { enumerable: true, get: () => `${++reads}` };
+  const inits = [
+    undefined,
+    null,
+    ...methods.flatMap((method) => bodies.map((body) => ({ method, body }))),
+    ...HEADERS.flatMap((headers) => [{ headers }, { method: "POST", headers, body: "a" }]),
+    ...signals.map((signal) => ({ signal })),
+    { integrity: "sha256-a" },
+    Object.defineProperty({ method: "PUT", headers: Object.defineProperty({}, "a", counted) }, "body", counted),
+  ];
+  return [...inits.map((init) => [`${API}/a`, init]), [`${API}/é \ud800?a=b#c`], [`${API}/a/../b`]];
+}
+
+// GST-7
+test("the common path of fetch sends and throws what the general one does", async () => {
+  async function trace(toInput) {
+    const host = new TestHost({
+      async run() {
+        const outcomes = [];
+        for (const [url, init] of commonCalls()) {
+          const read = async (response) => [response.url, await response.text()];
+          outcomes.push(await fetch(toInput(url), init).then(read, String));
+        }
+        return outcomes;
+      },
+    });
+    commonCalls().forEach(() => host.respond("api", 200, { body: "b" }));
+    const outcomes = await resultOf(host);
+    const headersOf = ({ headers }) => headers.map(({ name, value }) => `${name}: ${value.toHex()}`);
+    return [outcomes, host.requests.map((sent) => [sent.method, sent.url, headersOf(sent), sent.body.toHex()])];
+  }
+  const common = await trace((url) => url);
+  // Only a string takes the common path.
+  assert.deepEqual(common, await trace((url) => ({ toString: () => url })));
+  assert.ok(common[1].length > 50);
+});
+
+test("a long body is decoded like a short one", async () => {
+  const decode = (bytes, charset) => new Response(bytes, { headers: { "content-type": `a/b; ${charset}` } }).text();
+  for (const hex of ["6162", "6100", "c3a9", "e961", "1b2442242a1b2842"]) {
+    for (const charset of ["", "charset=utf-8", "charset=latin1", "charset=utf-16le", "charset=iso-2022-jp"]) {
+      const short = await decode(Uint8Array.fromHex(`${hex}2020`), charset);
+      assert.ok((await decode(Uint8Array.fromHex(`${hex}2020`.repeat(2_000)), charset)) === short.repeat(2_000));
+    }
+  }
+});
+
 test("fetch honours its options", async () => {
   const attempt = (init, status) => {
     const run = () => fetch(API, init).then(({ status, body }) => [status, body], (error) => error.name);
