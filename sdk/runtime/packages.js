@@ -1,5 +1,7 @@
 // Exceptions to the rule that a package is bundled as for a browser.
 
+import { createHash } from "node:crypto";
+import { readFileSync } from "node:fs";
 import { createRequire } from "node:module";
 
 /** Packages whose build for Node.js works, while that for browsers needs a DOM, or lacks `Buffer` or GitHub's keys. */
@@ -14,6 +16,32 @@ const REPLACEMENTS = {
   // `"jsx": "react-jsxdev"` selects this module, which is empty in React's build for production.
   "react/jsx-dev-runtime": 'export { Fragment, jsx as jsxDEV } from "react/jsx-runtime";',
 };
+
+/**
+ * The SHA-256 digests of the two modules of json-with-bigint 3.5.14, which sdk/typescript/test/json-with-bigint.test.js
+ * compares with their shortcut. Other versions may treat other values specially, so they are left as they are.
+ */
+const JSON_WITH_BIGINT = [
+  "66211940f101071a362a64013422c233be840dab2fbf66407e855629009bcbfa",
+  "b5dcbd2cdf094679a29649c9bf1eaf8c14f3102f2fbc37c30998b980e3658494",
+];
+
+/**
+ * Octokit parses every response with that package, whose reviver takes 900 units of fuel per byte. The engine's reader
+ * makes the same integers a `BigInt`. It takes UTF-8, which has no lone surrogates, and declines anything unusual.
+ */
+const JSON_SHORTCUT = `
+  if (reviver === undefined && text.isWellFormed()) {
+    const value = forebayEngine.decodePlainJson?.(forebayEngine.encodeUtf8(text));
+    if (value !== undefined) return value;
+  }`;
+
+function addJsonShortcut({ path }) {
+  const source = readFileSync(path, "utf8");
+  if (!JSON_WITH_BIGINT.includes(createHash("sha256").update(source).digest("hex"))) return undefined;
+  // No line is added, so that stacks still match the file.
+  return { contents: source.replace("let reviverFailed = false;", `$&${JSON_SHORTCUT.replaceAll("\n", "")}`) };
+}
 
 export const packages = {
   name: "packages",
@@ -49,5 +77,7 @@ export const packages = {
     onLoad({ filter: /\/core-js(-pure)?\/internals\/check-correctness-of-iteration\.js$/ }, () => ({
       contents: "module.exports = () => true;",
     }));
+
+    onLoad({ filter: /\/json-with-bigint\.c?js$/ }, addJsonShortcut);
   },
 };
