@@ -1,6 +1,8 @@
 //! Tests that run the example packs and hand-written components in a real engine.
 
 mod batch_reads;
+#[cfg(all(target_os = "linux", target_arch = "x86_64"))]
+mod budgets;
 mod caching;
 mod calls;
 mod examples;

@@ -13,6 +13,7 @@ pub(super) struct TestFlow<'a> {
     pub(super) generation: &'a LoadedGeneration,
     pub(super) event: Event,
     pub(super) journal: Vec<Step>,
+    pub(super) response_headers: Vec<Header>,
     origin: Origin,
     /// The time of the latest response.
     now: Timestamp,
@@ -20,7 +21,8 @@ pub(super) struct TestFlow<'a> {
 
 impl<'a> TestFlow<'a> {
     pub(super) fn new(generation: &'a LoadedGeneration, event: Event) -> Self {
-        Self { generation, now: event.received_at, event, journal: Vec::new(), origin: Origin::Own }
+        let now = event.received_at;
+        Self { generation, now, event, journal: Vec::new(), response_headers: Vec::new(), origin: Origin::Own }
     }
 
     pub(super) fn scripted(generation: &'a LoadedGeneration, ops: Value) -> Self {
@@ -51,7 +53,7 @@ impl<'a> TestFlow<'a> {
     }
 
     /// Answers one step of a parked run, which continues until it ends or is parked again.
-    pub(super) async fn complete(&mut self, run: &mut Run, number: u32, body: &'static str) -> Outcome {
+    pub(super) async fn complete(&mut self, run: &mut Run, number: u32, body: impl Into<Bytes>) -> Outcome {
         self.respond(number, body);
         let (response, at) = self.journal[number as usize].finished.clone().unwrap();
         run.cursor.finish(number, Finished::new(response, at));
@@ -82,9 +84,9 @@ impl<'a> TestFlow<'a> {
     }
 
     /// Records a response that arrives one second after the previous one.
-    fn respond(&mut self, number: u32, body: &'static str) {
+    fn respond(&mut self, number: u32, body: impl Into<Bytes>) {
         self.now = self.now + Duration::from_secs(1);
-        let response = StepResponse::new(200, Vec::new(), body);
+        let response = StepResponse::new(200, self.response_headers.clone(), body);
         self.journal[number as usize].finished = Some((Ok(response), self.now));
     }
 

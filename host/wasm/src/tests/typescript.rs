@@ -147,30 +147,18 @@ async fn check_fetch_and_timers(generation: &LoadedGeneration) {
     flow.assert_fails("rejected: step 0 (fetch, POST) failed: no route (at pack.ts:81, from ").await;
 }
 
-async fn check_cost_per_step(generation: &LoadedGeneration, budget: &MemoryBudget) {
-    let fuel = measure_steps(generation, budget, "sequence").await;
-    // The first two steps also pay for what all steps use, such as the shapes of their objects.
-    assert!(fuel[0] + fuel[1] < 410_000 && fuel[2..].iter().all(|step| *step < 200_000), "{fuel:?}");
-    // The mean is bounded, because one of these steps includes a garbage collection.
-    let fuel = measure_steps(generation, budget, "fetchSequence").await;
-    assert!(fuel.iter().sum::<u64>() < 400_000 * fuel.len() as u64, "{fuel:?}");
-}
-
-/// Returns the fuel of each step of an endless flow, and checks that its memory does not grow.
-async fn measure_steps(generation: &LoadedGeneration, budget: &MemoryBudget, name: &str) -> Vec<u64> {
-    const STEPS: u32 = 300;
-    let mut flow = case(generation, name, b"");
-    let mut run = flow.start().await;
-    let (mut fuel, mut memory) = (Vec::new(), Vec::new());
-    for number in 0..STEPS {
-        let before = run.fuel;
-        drop(flow.complete(&mut run, number, "{}").await);
-        fuel.push(run.fuel - before);
-        memory.push(budget.executing_bytes());
+/// `budgets.rs` checks the fuel of a step.
+async fn check_memory_of_endless_flows(generation: &LoadedGeneration) {
+    for name in ["sequence", "fetchSequence"] {
+        let mut flow = case(generation, name, b"");
+        let mut run = flow.start().await;
+        let mut memory = Vec::new();
+        for number in 0..300 {
+            drop(flow.complete(&mut run, number, "{}").await);
+            memory.push(run.memory_bytes() - run.cursor.memory_bytes());
+        }
+        assert_eq!(memory.first(), memory.last(), "{name}");
     }
-    assert!(memory[0] > 0);
-    assert_eq!(memory.first(), memory.last());
-    fuel
 }
 
 async fn check_reads_and_effects(generation: &LoadedGeneration) {
@@ -220,7 +208,7 @@ mod slow {
         check_completion_order(&generation).await;
         check_waits_and_children(&generation).await;
         check_fetch_and_timers(&generation).await;
-        check_cost_per_step(&generation, engine.host.memory()).await;
+        check_memory_of_endless_flows(&generation, engine.host.memory()).await;
         check_reads_and_effects(&generation).await;
         for (name, body, expected) in [
             ("throws", "{}", "exception: TypeError: cannot read property 'b' of undefined\n  at throws (pack.ts:10:"),
