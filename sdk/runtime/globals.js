@@ -43,13 +43,15 @@ Object.assign(codec, {
 const standardStringify = JSON.stringify;
 JSON.stringify = function stringify(value, replacer, space) {
   if (!replacer) return stringifyJson(value, space);
-  if (typeof replacer !== "function") return standardStringify(value, replacer, space);
-  function replace(key, original) {
+  return standardStringify(value, typeof replacer === "function" ? withBigInts(replacer) : replacer, space);
+};
+
+function withBigInts(replacer) {
+  return function replace(key, original) {
     const result = replacer.call(this, key, original);
     return typeof result === "bigint" ? JSON.rawJSON(`${result}`) : result;
-  }
-  return standardStringify(value, replace, space);
-};
+  };
+}
 
 /** Connects the globals to the host. Called last before the snapshot is taken. */
 export function finishBuilding() {

@@ -32,7 +32,7 @@ const JSON_WITH_BIGINT = [
  */
 const JSON_SHORTCUT = `
   if (reviver === undefined && text.isWellFormed()) {
-    const value = forebayEngine.decodePlainJson?.(forebayEngine.encodeUtf8(text));
+    const value = forebayEngine.decodePlainJson(forebayEngine.encodeUtf8(text));
     if (value !== undefined) return value;
   }`;
 
