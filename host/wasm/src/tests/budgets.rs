@@ -15,12 +15,12 @@ use super::*;
 #[rustfmt::skip]
 const BUDGETS: [(Cost, &str, Response, u64); 7] = [
     (Cost::StepFuel,     "steps",            Response::Small,      60_000),
-    (Cost::StepFuel,     "ts-steps",         Response::Small,     420_000),
-    (Cost::StepFuel,     "ts-steps-fetch",   Response::Small,     430_000),
-    (Cost::StepFuel,     "ts-steps",         Response::List,   12_800_000),
-    (Cost::RunFuel,      "ts-steps-clients", Response::Small,   9_000_000),
-    (Cost::RunFuel,      "ts-steps-clients", Response::Events, 45_000_000),
-    (Cost::WrittenPages, "ts-steps-clients", Response::Small,         310),
+    (Cost::StepFuel,     "ts-steps",         Response::Small,     234_000),
+    (Cost::StepFuel,     "ts-steps-fetch",   Response::Small,     272_000),
+    (Cost::StepFuel,     "ts-steps",         Response::List,    3_600_000),
+    (Cost::RunFuel,      "ts-steps-clients", Response::Small,   7_800_000),
+    (Cost::RunFuel,      "ts-steps-clients", Response::Events, 12_100_000),
+    (Cost::WrittenPages, "ts-steps-clients", Response::Small,          47),
 ];
 /// How far a figure may be from its budget. A gain must be recorded too, or it could be lost again unnoticed.
 const MARGIN_PERCENT: u64 = 5;
