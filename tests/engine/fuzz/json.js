@@ -57,8 +57,9 @@ function randomKeys(earlier) {
 // Texts
 
 const NUMBERS = `0 -0 -0.0 0e0 -0e-1 0.1 2147483647 2147483648 -2147483648 -2147483649 4294967296 999999999999999
-  9007199254740991 9007199254740993 18446744073709551616 18446744073709551617 0.000000000000001 1e21 1E+2 1e-7 1e308
-  1e309 -1e999999999999999999999 5e-324 2e-324 1.7976931348623157e308 -0.0000012345678901234567`.split(/\s+/);
+  9007199254740991 9007199254740992 -9007199254740992 9007199254740993 18446744073709551616 18446744073709551617
+  0.000000000000001 1e21 1E+2 1e-7 1e308 1e309 -1e999999999999999999999 5e-324 2e-324 1.7976931348623157e308
+  -0.0000012345678901234567`.split(/\s+/);
 
 /** What mutations insert. */
 const FRAGMENTS = [
@@ -105,6 +106,22 @@ function randomText(depth, earlier) {
   }
 }
 
+/** Returns a list of records whose keys differ slightly from one to the next, so that the guesses are almost right. */
+function recordsText() {
+  const keys = times(1 + below(4), () => letters(1 + below(13)));
+  function nextRecord() {
+    const index = below(keys.length);
+    const position = below(keys[index].length + 1);
+    const change = below(5);
+    if (change === 0) keys[index] = keys[index].slice(0, position) + letters(1) + keys[index].slice(position + 1);
+    if (change === 1) keys[index] = keys[index].slice(0, position);
+    if (change === 2) keys.push(letters(5));
+    if (change === 3 && keys.length > 1) keys.pop();
+    return `{${keys.map((key) => `"${key}":${oneIn(4) ? numberText() : "[1]"}`)}}`;
+  }
+  return `[${times(2 + below(4), nextRecord)}]`;
+}
+
 /** Nests a text to about the depth at which the fast paths decline. */
 function nestText(text) {
   for (let levels = 58 + below(10); levels > 0; levels--) text = oneIn(2) ? `[${text}]` : `{"a":${text}}`;
@@ -113,6 +130,7 @@ function nestText(text) {
 
 function mutate(text) {
   if (oneIn(6)) return text.slice(0, below(text.length + 1));
+  if (oneIn(4)) return text.replace(/[[\]{}:,]/g, (mark) => (oneIn(20) ? pick("[]{}:,") : mark));
   const position = oneIn(8) ? text.length : below(text.length + 1);
   return text.slice(0, position) + (oneIn(4) ? "" : pick(FRAGMENTS)) + text.slice(position + below(2));
 }
@@ -340,6 +358,7 @@ function fuzz(seed) {
     const value = oneIn(20) ? pick(FROZEN_VALUES) : randomValue(below(4), pick([2, 8, 1000]), earlier);
     checkText(oneIn(30) ? nestText(text) : text);
     checkText(mutate(text));
+    checkText(oneIn(2) ? recordsText() : mutate(recordsText()));
     // A mutation of a short text more often hits a number or an escape.
     for (let tries = 0; tries < 4; tries++) checkText(mutate(randomText(0, earlier)));
     checkValue(oneIn(30) ? nestValue(value) : value);
