@@ -25,8 +25,8 @@ export { building };
 Object.assign(codec, {
   encode: encodeUtf8,
   decode: decodeUtf8,
-  encodePlainJson: forebayEngine.encodePlainJson ?? codec.encodePlainJson,
-  decodePlainJson: forebayEngine.decodePlainJson ?? codec.decodePlainJson,
+  encodePlainJson: forebayEngine.encodePlainJson,
+  decodePlainJson: forebayEngine.decodePlainJson,
   decodeText() {
     throw needHost("reads a body");
   },

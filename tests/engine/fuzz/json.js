@@ -130,8 +130,8 @@ function nestText(text) {
 
 function mutate(text) {
   if (oneIn(6)) return text.slice(0, below(text.length + 1));
-  if (oneIn(4)) return text.replace(/[[\]{}:,]/g, (mark) => (oneIn(20) ? pick("[]{}:,") : mark));
   const position = oneIn(8) ? text.length : below(text.length + 1);
+  if (oneIn(3)) return text.slice(0, position) + text.slice(position).replace(/[[\]{}:,]/, pick("[]{}:,"));
   return text.slice(0, position) + (oneIn(4) ? "" : pick(FRAGMENTS)) + text.slice(position + below(2));
 }
 
