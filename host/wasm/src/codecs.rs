@@ -12,7 +12,7 @@ use super::contract::{PACKAGE, Stop, VERSION};
 use super::limits::charge_fuel;
 use super::output::bad_output;
 
-/// Fuel for a byte that is decoded from another encoding, scanned or hashed.
+/// Fuel for a byte that is decoded from another encoding, or hashed.
 const TRANSFORM_FUEL: u64 = 8;
 /// An HMAC of nothing still hashes this many bytes.
 const DIGEST_OVERHEAD_BYTES: usize = 512;
@@ -28,10 +28,6 @@ pub(super) fn add_codecs_to_linker<State: 'static>(
     interface.func_wrap("decode-text", |mut store, (label, bytes): (String, Vec<u8>)| {
         charge_fuel(&mut store, (label.len() + bytes.len()) as u64 * TRANSFORM_FUEL)?;
         Ok((decode_text(&label, &bytes),))
-    })?;
-    interface.func_wrap("decode-plain-json", |mut store, (bytes,): (Vec<u8>,)| {
-        charge_fuel(&mut store, bytes.len() as u64 * TRANSFORM_FUEL)?;
-        Ok((String::from_utf8(bytes).ok().filter(|text| is_plain_json(text)),))
     })?;
     interface.func_wrap("digest", |mut store, (algorithm, key, bytes): (Algorithm, Option<Vec<u8>>, Vec<u8>)| {
         let hashed = DIGEST_OVERHEAD_BYTES + key.as_ref().map_or(0, Vec::len) + bytes.len();
@@ -118,20 +114,6 @@ pub fn decode_text(label: &str, bytes: &[u8]) -> Option<DecodedText> {
     Some(DecodedText { encoding: encoding.name().to_ascii_lowercase(), text: text.into_owned(), is_lossy })
 }
 
-/// Returns `true` if a parser that makes every number a double can take `text` as it is.
-///
-/// Digits within a string may be taken for a number, which only costs the guest time.
-pub fn is_plain_json(text: &str) -> bool {
-    /// 2^53 - 1, above which doubles no longer tell all integers apart.
-    const SAFE_MAX: &[u8] = b"9007199254740991";
-    let is_unsafe = |token: &[u8]| {
-        let digits = token.strip_prefix(b"-").unwrap_or(token);
-        (digits.len(), digits) > (SAFE_MAX.len(), SAFE_MAX) && digits.iter().all(u8::is_ascii_digit)
-    };
-    let mut tokens = text.as_bytes().split(|byte| matches!(byte, b':' | b',' | b'[' | b']' | b'}' | ..=b' '));
-    !text.starts_with('\u{feff}') && !text.contains(['\0', '\x1b']) && !tokens.any(is_unsafe)
-}
-
 fn digest(algorithm: Algorithm, key: Option<&[u8]>, bytes: &[u8]) -> Vec<u8> {
     let mut hasher = start_digest(algorithm, key);
     hasher.add(bytes);
@@ -196,18 +178,6 @@ mod tests {
         assert_eq!(digests.remove(1).unwrap().finish(), digest(Algorithm::Sha256, None, b"a"));
         assert!(digests.get(first).is_err() && digests.remove(u32::MAX).is_err());
         assert_eq!(digests.insert(start_digest(Algorithm::Md5, None)).unwrap(), first);
-    }
-
-    // GST-8
-    #[test]
-    fn json_with_an_integer_that_a_double_may_round_is_not_plain() {
-        for text in ["9007199254740992", r#"{"a":-10000000000000000}"#, "[1,\n9007199254740993\t]", "\u{feff}1", "1\0"]
-        {
-            assert!(!is_plain_json(text), "{text}");
-        }
-        for text in ["[-9007199254740991]", r#"["9007199254740993"]"#, "0.90071992547409930", "9007199254740993e0"] {
-            assert!(is_plain_json(text), "{text}");
-        }
     }
 
     #[test]

@@ -59,7 +59,7 @@ use forebay_core::model::time::{Due, Timestamp};
 pub use self::blobs::BlobSource;
 pub use self::check::{ComponentInterfaces, short_name};
 #[doc(hidden)]
-pub use self::codecs::{decode_text, is_plain_json};
+pub use self::codecs::decode_text;
 pub use self::compile::{CompileLimits, compiler_entry_point};
 pub use self::contract::ReadResponse;
 pub use self::cores::{CROWDED_OUT_AFTER, turns_max};

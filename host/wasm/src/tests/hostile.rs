@@ -124,14 +124,15 @@ impl WatGuest {
 async fn loops_of_bulk_operations_and_of_host_calls_yield_and_end_at_their_deadline() {
     let imports = r#"
         (import "forebay:connector/diagnostics@0.1.0" "reached" (func $free (param i32 i32)))
-        (import "forebay:connector/codecs@0.1.0" "decode-plain-json" (func $charged (param i32 i32 i32)))"#;
+        (import "forebay:connector/codecs@0.1.0" "decode-text" (func $charged (param i32 i32 i32 i32 i32)))"#;
     let engine = TestEngine::start();
     let healthy = NOOP_GUEST.load(&engine).await.unwrap();
     let event = event("hostile", &[], "{}");
     for run in [
         "(loop $again (memory.fill (i32.const 0) (i32.const 1) (i32.const 4000000)) (br $again)) unreachable",
         "(loop $again (call $free (i32.const 1000000) (i32.const 500000)) (br $again)) unreachable",
-        "(loop $again (call $charged (i32.const 8000) (i32.const 1) (i32.const 4096)) (br $again)) unreachable",
+        "(loop $again (call $charged (i32.const 8000) (i32.const 1) (i32.const 8000) (i32.const 1) (i32.const 4096))
+            (br $again)) unreachable",
     ] {
         let guest = WatGuest { imports, memory: "(memory (export \"memory\") 64)", run, ..NOOP_GUEST };
         let mut manifest = example("hostile").manifest;
