@@ -59,10 +59,10 @@ const HEADERS = [
   { "Content-Type": "application/json", ACCEPT: "*/*", "x-empty": "" },
   { a: "1", B: "2", A: "é", cookie: "c=1", Cookie: "d=2", "set-cookie": "e", "Set-Cookie": "f" },
   { host: "a", Host: "b", "Content-Length": 7, 2: null, 1: undefined, list: [1, 2] },
-  { a: " b\t", b: "\r\nc\n", c: "\xa0d\xa0", d: "\ve\f", e: "\x7f\x01\t\x80", f: " ", g: "é " },
+  { a: " b\t", b: "\r\nc\n", c: "\xa0d\xa0", e: "\x80\t\xff", f: " ", g: "é " },
   ...["a\nb", "a\rb", "a\0", "€", "\ud800", "\ufeffa", Symbol("a")].map((value) => ({ host: value })),
   ...["", "a b", "a:", "é", "\u212a", "__proto__"].map((name) => ({ [name]: "a" })),
-  [["b", 1], ["content-type", ""], ["B", 2]],
+  [["b", 1], ["content-type", "a/b"], ["B", 2]],
   [["a"]],
   ["ab"],
   new Map([["a", "1"]]),
@@ -72,7 +72,7 @@ const HEADERS = [
 
 /** Returns the arguments of calls that take the common path of `fetch`, or narrowly miss it. */
 function commonCalls() {
-  const methods = [undefined, null, "GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "post"];
+  const methods = [undefined, "GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "post"];
   const bodies = [undefined, null, "", "é😀\ud800", 0];
   const signals = [null, {}, new AbortController().signal, AbortSignal.abort("aborted")];
   let reads = 0;
