@@ -797,11 +797,13 @@ impl Cursor {
     }
 
     /// Adds the outcome of a step that the cursor [awaits](Self::awaits). It need not be stored yet.
-    pub fn finish(&mut self, number: u32, finished: Finished) {
-        let outcome = finished.outcome.clone();
-        if let Some((entry, outcome)) = self.open.remove(number).zip(outcome) {
-            self.insert(StepEntry { finished: Some(finished), ..entry });
-            self.load(number, outcome);
+    pub fn finish(&mut self, number: u32, mut finished: Finished) {
+        let Some(entry) = self.open.remove(number) else { return };
+        // Inserting would drop a large response, which could not be read from the store yet.
+        let response = finished.outcome.take_if(|outcome| outcome.is_ok());
+        self.insert(StepEntry { finished: Some(finished), ..entry });
+        if let Some(response) = response {
+            self.load(number, response);
         }
     }
 
