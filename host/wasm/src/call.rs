@@ -10,7 +10,7 @@
 //! Fuel, the deadline and the log budget apply to a segment. Only `run` can have more than one (see `instance`).
 
 use std::future::poll_fn;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, OnceLock};
 
 use forebay_core::model::failure::{Failure, FailureClass};
@@ -73,14 +73,15 @@ impl PermitSource {
     }
 
     /// Runs `guest`, whose instance has `charge`, on the tenant's turns.
+    ///
+    /// The caller pins it, because a future that is passed by value would be stored twice in this one.
     pub(super) async fn compute<T>(
         &self,
         charge: &Charge,
         deadline: &Deadline,
         limits: &GuestLimits,
-        guest: impl Future<Output = T>,
+        mut guest: Pin<&mut impl Future<Output = T>>,
     ) -> Result<T, Failure> {
-        let mut guest = pin!(guest);
         let watched = poll_fn(|context| charge.watch_image(|| guest.as_mut().poll(context)));
         self.pool.cores.compute(&self.caller, deadline, watched).await.map_err(|stopped| match stopped {
             Stopped::Deadline => deadline_failure(deadline.limit(), limits, ""),
@@ -106,7 +107,7 @@ impl PermitSource {
         state.memory.charge = Some(Arc::clone(&charge));
         let guest =
             async { Ok(invoke(Call::instantiate(&self.pool.engine, linked, state, deadline, permits).await?).await) };
-        self.compute(&charge, deadline, &limits, guest).await?
+        self.compute(&charge, deadline, &limits, pin!(guest)).await?
     }
 
     async fn acquire_until(&self, deadline: Instant) -> Result<Permits, Failure> {

@@ -327,7 +327,8 @@ impl LoadedGeneration {
             let result = flow.call_prepare(&mut call.store, &event, invocation.state).await;
             call.finish(result)
         };
-        let result = source.call(self.linked(), state, &deadline, prepare).await;
+        // Boxed, so that the runs of packs without readers do not allocate its state.
+        let result = Box::pin(source.call(self.linked(), state, &deadline, prepare)).await;
         let (result, fuel) = result.unwrap_or_else(|failure| (Err(failure), 0));
         (result.and_then(|reads| validate_reads(reads, &self.manifest)), fuel)
     }

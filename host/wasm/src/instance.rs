@@ -5,6 +5,7 @@
 //! a waker. The holder takes it, and polls again only after it has left a [`Resumption`], or to unwind the guest.
 
 use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -156,7 +157,7 @@ impl Instance for Guest {
             let source = self.source.clone();
             let limits = self.limits;
             let charge = Arc::clone(&self.charge);
-            let segment = source.compute(&charge, &deadline, &limits, self.execute()).await;
+            let segment = source.compute(&charge, &deadline, &limits, pin!(self.execute())).await;
             segment.unwrap_or_else(|failure| Err(failure).into())
         })
     }

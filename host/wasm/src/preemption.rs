@@ -9,10 +9,12 @@
 //!
 //! Wasmtime runs the call hook before a yield for fuel too, so the hook is where both kinds of loop meet their deadline.
 
+use std::future::poll_fn;
+use std::task::Poll;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use forebay_platform::env;
+use futures_util::future::BoxFuture;
 use wasmtime::{CallHook, CallHookHandler, Store, StoreContextMut, Trap};
 
 use super::cores::yield_once;
@@ -31,23 +33,34 @@ pub(super) fn enable(store: &mut Store<CallState>) -> wasmtime::Result<()> {
 
 struct Checkpoint;
 
-#[async_trait]
 impl CallHookHandler<CallState> for Checkpoint {
-    async fn handle_call_event(
-        &self,
-        mut store: StoreContextMut<'_, CallState>,
+    /// This is what `async_trait` would generate, except that it allocates only for a check. Wasmtime calls it twice for
+    /// each call between host and guest, including one for every string and list that it copies into the guest.
+    fn handle_call_event<'hook, 'store, 'future>(
+        &'hook self,
+        store: StoreContextMut<'store, CallState>,
         event: CallHook,
-    ) -> wasmtime::Result<()> {
-        let state = store.data_mut();
-        if !matches!(event, CallHook::CallingHost) || env::instant() < state.checked_at + CHECK_INTERVAL {
-            return Ok(());
+    ) -> BoxFuture<'future, wasmtime::Result<()>>
+    where
+        'hook: 'future,
+        'store: 'future,
+    {
+        if matches!(event, CallHook::CallingHost) && env::instant() >= store.data().checked_at + CHECK_INTERVAL {
+            return Box::pin(check(store));
         }
-        if state.deadline.as_ref().is_none_or(Deadline::has_passed) {
-            // Unlike dropping the call, a trap produces a backtrace.
-            return Err(Trap::Interrupt.into());
-        }
-        yield_once().await;
-        state.checked_at = env::instant();
-        Ok(())
+        // Unlike `ready`, this future has no size.
+        Box::pin(poll_fn(|_| Poll::Ready(Ok(()))))
     }
+}
+
+/// Traps if the deadline has passed, and otherwise yields.
+async fn check(mut store: StoreContextMut<'_, CallState>) -> wasmtime::Result<()> {
+    let state = store.data_mut();
+    if state.deadline.as_ref().is_none_or(Deadline::has_passed) {
+        // Unlike dropping the call, a trap produces a backtrace.
+        return Err(Trap::Interrupt.into());
+    }
+    yield_once().await;
+    state.checked_at = env::instant();
+    Ok(())
 }
