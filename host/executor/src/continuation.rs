@@ -107,12 +107,12 @@ impl AnsweredRun<'_> {
         let processing = recorder.metrics.begin_processing(item.id);
         let right = ExecutionRight::Answers { slot: &slot, answered_at };
         let Some(Executed { disposition, policy, times, span, execution }) =
-            runner.execute(right, &item, &mut input, Entry::Resident(Box::new(execution))).await
+            runner.execute(right, &item, &mut input, Entry::Resident(execution)).await
         else {
             return;
         };
 
-        let delay_max = commit_delay_max(execution.as_ref());
+        let delay_max = commit_delay_max(execution.as_deref());
         let can_commit =
             !answers.iter().any(Answer::is_withdrawn) && can_commit_without_lease(&disposition, policy.coalescing);
         let ends = can_commit && matches!(disposition, Disposition::Done { .. });

@@ -345,7 +345,7 @@ impl Shared {
             && run.catch_up(&row.item, &journal).await
         {
             self.metrics.resumed_by_claim.increment(1);
-            return self.execute(row, run.input, Entry::Resident(Box::new(run.execution)), Some(guard)).await;
+            return self.execute(row, run.input, Entry::Resident(run.execution), Some(guard)).await;
         }
         tracing::trace!("a resident run is out of date, and is replayed");
         drop(guard);
@@ -539,7 +539,7 @@ impl Shared {
         else {
             return;
         };
-        row.commit_delay_max = commit_delay_max(execution.as_ref());
+        row.commit_delay_max = commit_delay_max(execution.as_deref());
         let has_suspended = matches!(disposition, Disposition::Wait { .. });
         if row.item.journal_bytes == 0 {
             self.expects_suspension.store(has_suspended, Ordering::Relaxed);

@@ -83,13 +83,14 @@ pub(super) struct LiveRun {
     pub(super) item: ClaimedWorkItem,
     /// Without its bodies, which only the first segment needs.
     pub(super) input: Input,
-    pub(super) execution: Execution,
+    /// Boxed, because it is large and each step moves it through several futures.
+    pub(super) execution: Box<Execution>,
     /// The steps whose outcomes the guest has seen, although they may not be stored. Only a claim can find out.
     pub(super) unconfirmed: Vec<u32>,
 }
 
 impl LiveRun {
-    pub(super) fn new(item: ClaimedWorkItem, input: Input, execution: Execution) -> Self {
+    pub(super) fn new(item: ClaimedWorkItem, input: Input, execution: Box<Execution>) -> Self {
         Self { item, input: input.into_resumed(execution.seen().clone()), execution, unconfirmed: Vec::new() }
     }
 

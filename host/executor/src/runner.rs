@@ -1,6 +1,7 @@
 //! Runs one loaded item through its flow, and decides what to record.
 
 use std::panic::AssertUnwindSafe;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -37,7 +38,7 @@ use super::span::{self, Timing};
 
 type LoadedFlow = (Arc<dyn Flow>, RouteLanePolicy);
 /// What to record or the failure of the attempt, and the execution unless it was interrupted.
-type Concluded = (Result<Disposition, Failure>, Option<Execution>);
+type Concluded = (Result<Disposition, Failure>, Option<Box<Execution>>);
 
 /// Extra time for a flow to report its own timeout, which is more informative than the executor's.
 const DEADLINE_GRACE: Duration = Duration::from_millis(100);
@@ -74,7 +75,7 @@ pub(super) struct Executed {
     pub(super) times: StageTimes,
     pub(super) span: Operation,
     /// The guest, unless it was interrupted or did not start.
-    pub(super) execution: Option<Execution>,
+    pub(super) execution: Option<Box<Execution>>,
 }
 
 impl FlowRunner {
@@ -101,7 +102,7 @@ impl FlowRunner {
             }
         };
         let mut timing = span::start(item, &input.event, times);
-        let mut log = LogBuffer::default();
+        let mut log = None;
         let ((outcome, execution), policy) = match self.flow_for(item, &input.event) {
             Err(failure) => ((Err(failure), None), RouteLanePolicy::DEFAULT),
             Ok(None) => ((Ok(Disposition::Release), None), RouteLanePolicy::DEFAULT),
@@ -111,12 +112,12 @@ impl FlowRunner {
                 ((Ok(outcome::without_output(note, true, FlowChanges::default())), None), policy)
             }
             Ok(Some((flow, policy))) => {
-                log = match &entry {
+                let log = log.insert(match &entry {
                     Entry::Start(_) => LogBuffer::new(flow.manifest()),
                     Entry::Resident(execution) => execution.log.clone(),
-                };
-                let flow_run = self.run_flow(&flow, item, input, (right, entry), &log, &mut timing);
-                let (outcome, execution) = self.isolate(row.map(|row| &row.lease), flow_run).await?;
+                });
+                let flow_run = self.run_flow(&flow, item, input, (right, entry), log, &mut timing);
+                let (outcome, execution) = self.isolate(row.map(|row| &row.lease), pin!(flow_run)).await?;
                 match outcome {
                     // Host overload is not the event's fault, so it does not consume an attempt.
                     Err(failure) if failure.class == FailureClass::NotRun => {
@@ -129,7 +130,7 @@ impl FlowRunner {
         let ExecutorDeps { options, env, .. } = &*self.deps;
         let fail = |failure| outcome::failure_disposition(failure, item, policy.failed_head, &options.retry, env.now());
         let mut disposition = outcome.unwrap_or_else(fail);
-        let keys = execution.as_ref().map(Execution::output_keys);
+        let keys = execution.as_deref().map(Execution::output_keys);
         if let (Disposition::Done { messages, .. }, Some(keys)) = (&mut disposition, keys)
             && !self.address(messages, keys, &input.event).await
         {
@@ -139,6 +140,7 @@ impl FlowRunner {
             *changes = self.unrecorded_input(item, input);
         }
         let usage = execution.as_ref().map(|execution| execution.run().usage).filter(|usage| usage.fuel > 0);
+        let log = log.unwrap_or_default();
         disposition.set_diagnostics(
             execution.as_ref().map(|execution| execution.began_at),
             log.lines(),
@@ -255,7 +257,7 @@ impl FlowRunner {
     async fn isolate(
         &self,
         lease: Option<&LeaseGuard>,
-        flow_run: impl Future<Output = Result<Concluded, Failure>>,
+        flow_run: Pin<&mut impl Future<Output = Result<Concluded, Failure>>>,
     ) -> Option<Concluded> {
         let result = tokio::select! {
             biased;
@@ -302,11 +304,11 @@ impl FlowRunner {
                 let settings = self.settings(&input.event)?;
                 let start =
                     Start::new(item, input, Arc::clone(flow), seed, settings, log.clone(), self.deps.env.now())?;
-                self.start(slot, start, item, input, ticket, timing).await?
+                Box::new(self.start(slot, start, item, input, ticket, timing).await?)
             }
             Entry::Resident(execution) => {
                 timing.operation.begin_stage("run");
-                *execution
+                execution
             }
         };
         let run_start = self.monotonic();
@@ -383,7 +385,7 @@ impl FlowRunner {
             timing.times.run = self.monotonic().saturating_sub(run_start);
             Ok(execution)
         };
-        deadline.timeout(DEADLINE_GRACE, execution).await.unwrap_or_else(|| {
+        deadline.timeout(DEADLINE_GRACE, pin!(execution)).await.unwrap_or_else(|| {
             Err(Failure::new(FailureClass::Deadline, format!("flow exceeded its deadline of {} ms", limit.as_millis())))
         })
     }
