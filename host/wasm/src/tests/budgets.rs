@@ -70,7 +70,10 @@ impl Response {
                 format!(r#"{text:.<1022}"}}"#)
             }
             Self::List => {
-                let item = |id: u32| json!({ "id": id, "name": format!("check-{id}"), "state": "success", "labels": ["ci"], "token": "" });
+                let item = |id: u32| {
+                    let name = format!("check-{id}");
+                    json!({ "id": id, "name": name, "state": "success", "labels": ["ci"], "token": "" })
+                };
                 json!({ "items": Vec::from_iter((0..500).map(item)) }).to_string()
             }
             Self::Events => format!(r#"{{"events":[{}],"token":"{TOKEN}"}}"#, EVENTS.join(",")),
