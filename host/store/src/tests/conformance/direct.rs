@@ -208,7 +208,7 @@ async fn lone_run_takes_few_statements_and_commits_on_sqlite() {
     let (_, end) = with_cost(&fixture, run.commit(&fixture, finish)).await;
     assert_eq!(
         [webhook, claim, load, first_step, next_step, end],
-        [(15, 1), (16, 1), (1, 0), (10, 1), (10, 1), (13, 1)]
+        [(15, 1), (10, 1), (1, 0), (10, 1), (10, 1), (13, 1)]
     );
 }
 
