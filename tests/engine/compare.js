@@ -44,7 +44,8 @@ function fuzzerBatches() {
 
 /** Reads a list from the YAML at the start of a test, in either of its notations. */
 function list(metadata, key) {
-  const [, inline, block] = metadata.match(new RegExp(`^\\s*${key}:\\s*(?:\\[([^\\]]*)\\]|((?:^ *- .*\\s)+))`, "m")) ?? [];
+  const pattern = new RegExp(`^\\s*${key}:\\s*(?:\\[([^\\]]*)\\]|((?:^ *- .*\\s)+))`, "m");
+  const [, inline, block] = metadata.match(pattern) ?? [];
   return (inline ?? block ?? "").match(/\w[\w./-]*/g) ?? [];
 }
 
@@ -111,7 +112,7 @@ function testBatches() {
   return batches;
 }
 
-/** Returns what the driver prints before its first test or seed, and then for each of them, beginning with the command. */
+/** Returns what the driver prints while it loads, and then the command and the output of each test or seed. */
 function run(driver, commands) {
   const env = { TZ: "UTC", ASAN_OPTIONS: "detect_leaks=0:allocator_may_return_null=1" };
   return new Promise((resolve, reject) => {
@@ -128,14 +129,13 @@ function examine(batch, expected, actual = "") {
   const expectedLines = expected.split("\n");
   const actualLines = actual.split("\n");
   const subject = `${batch.fuzzer ?? ""} ${expectedLines[0]}`.trim();
-  if (actual !== expected) {
-    let line = 0;
-    while (actualLines[line] === expectedLines[line]) line += 1;
-    return `${subject}\n  unpatched: ${expectedLines[line]}\n  patched:   ${actualLines[line]}`;
-  }
-  // A test may fail on both engines, but a fuzzer may not.
+  // A test may throw on both engines, but a fuzzer may not.
   const failure = actualLines.find((line) => line.startsWith(batch.fuzzer ? "!!! " : "!!! crashed"));
-  return failure && `${subject}\n  both: ${failure}`;
+  if (failure) return `${subject}\n  ${failure}`;
+  if (actual === expected) return undefined;
+  const line = expectedLines.findIndex((text, index) => text !== actualLines[index]);
+  if (line === -1) return `${subject}\n  only patched: ${actualLines[expectedLines.length]}`;
+  return `${subject}\n  unpatched: ${expectedLines[line]}\n  patched:   ${actualLines[line]}`;
 }
 
 async function compare(batch, totals) {
@@ -167,7 +167,7 @@ async function main() {
   await Promise.all(Array.from({ length: Number(process.env.JOBS || availableParallelism()) }, work));
 
   const { seeds, tests, passing, findings } = totals;
-  console.log(`${findings} finding(s) in ${seeds} seeds and ${tests} tests, of which ${passing} pass without the patches`);
+  console.log(`${findings} finding(s) in ${seeds} seeds and ${tests} tests, of which ${passing} pass unpatched`);
   if (passing < PASSING_SHARE_MIN * tests) throw new Error("too few tests pass without the patches");
   process.exitCode = findings === 0 ? 0 : 1;
 }
