@@ -8,7 +8,6 @@ use forebay_core::model::step::{StepError, StepErrorKind};
 
 use super::steps::TestFlow;
 use super::*;
-use crate::memory::MemoryBudget;
 
 const MANIFEST: &str = r#"
     name = "probe"
@@ -208,7 +207,7 @@ mod slow {
         check_completion_order(&generation).await;
         check_waits_and_children(&generation).await;
         check_fetch_and_timers(&generation).await;
-        check_memory_of_endless_flows(&generation, engine.host.memory()).await;
+        check_memory_of_endless_flows(&generation).await;
         check_reads_and_effects(&generation).await;
         for (name, body, expected) in [
             ("throws", "{}", "exception: TypeError: cannot read property 'b' of undefined\n  at throws (pack.ts:10:"),
