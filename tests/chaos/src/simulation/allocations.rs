@@ -31,14 +31,24 @@ use super::{libc, script};
 
 /// A flow that runs alone pays for whole transactions. In a burst, it shares them with the others.
 const BUDGETS: [Budget; 2] = [
-    Budget { flows: 1, webhook: Allocated { count: 1, bytes: 1 }, step: Allocated { count: 1, bytes: 1 } },
-    Budget { flows: 32, webhook: Allocated { count: 1, bytes: 1 }, step: Allocated { count: 1, bytes: 1 } },
+    Budget {
+        flows: 1,
+        webhook: Allocated { count: 946, bytes: 310_000 },
+        step: Allocated { count: 404, bytes: 136_500 },
+        // The driver of SQLite allocates whenever it has to wait for its thread, which depends on the real machine.
+        margin_percent: 15,
+    },
+    Budget {
+        flows: 32,
+        webhook: Allocated { count: 308, bytes: 139_000 },
+        step: Allocated { count: 233, bytes: 98_000 },
+        margin_percent: 5,
+    },
 ];
-/// How far a figure may be from its budget. A gain must be recorded too, or it could be lost again unnoticed.
-const MARGIN_PERCENT: u64 = 5;
 const REMEDY: &str = "If a figure has risen, look for a new statement, clone or boxed future on the path of every \
     webhook or step: `heaptrack` on this test's binary, with ALLOCATIONS_DIR set to an empty directory, shows who \
-    allocates. If it has fallen, or the cost is justified, put the new figure into `BUDGETS`, and say why in the commit.";
+    allocates. If it has fallen, or the cost is justified, put the new figure into `BUDGETS`, and say why in the \
+    commit.";
 
 /// The variable that makes the test count in its own process, with the host's files in the given directory.
 const DIR_VARIABLE: &str = "ALLOCATIONS_DIR";
@@ -58,6 +68,8 @@ struct Budget {
     webhook: Allocated,
     /// What each step adds to that.
     step: Allocated,
+    /// How far a figure may be from these. A gain must be recorded too, or it could be lost again unnoticed.
+    margin_percent: u64,
 }
 
 #[test]
@@ -88,30 +100,30 @@ async fn check_budgets(dir: &Path) -> anyhow::Result<()> {
     let api = Receiver::start(move |_| reply.clone()).await?;
     let mut client = start_host(dir, api.address).await?;
     let mut is_within_budgets = true;
-    for Budget { flows, webhook: webhook_budget, step: step_budget } in BUDGETS {
+    for Budget { flows, webhook: webhook_budget, step: step_budget, margin_percent } in BUDGETS {
         let webhook = client.cost_of_flow(flows, 0).await?;
         let whole = client.cost_of_flow(flows, STEPS).await?;
         let step =
             Allocated { count: (whole.count - webhook.count) / STEPS, bytes: (whole.bytes - webhook.bytes) / STEPS };
         for (name, actual, budget) in [("webhook", webhook, webhook_budget), ("step", step, step_budget)] {
-            eprintln!("With {flows} at once, a {name} has {actual:?}. Its budget is {budget:?}.");
-            is_within_budgets &= is_near(actual.count, budget.count) && is_near(actual.bytes, budget.bytes);
+            eprintln!("With {flows} at once, a {name} has {actual:?}. Its budget is {budget:?} ± {margin_percent}%.");
+            is_within_budgets &= is_near(actual.count, budget.count, margin_percent);
+            is_within_budgets &= is_near(actual.bytes, budget.bytes, margin_percent);
         }
     }
-    ensure!(is_within_budgets, "A figure is more than {MARGIN_PERCENT}% from its budget. {REMEDY}");
+    ensure!(is_within_budgets, "A figure is outside its budget. {REMEDY}");
     Ok(())
 }
 
-fn is_near(actual: u64, budget: u64) -> bool {
-    actual.abs_diff(budget) * 100 <= budget * MARGIN_PERCENT
+fn is_near(actual: u64, budget: u64, margin_percent: u64) -> bool {
+    actual.abs_diff(budget) * 100 <= budget * margin_percent
 }
 
 /// Starts a host with default settings, and waits until it is ready.
 async fn start_host(dir: &Path, api: SocketAddr) -> anyhow::Result<Client> {
     let file = dir.join("forebay.toml");
     let destination = format!("[destinations.api]\nurl = 'http://{api}/api'");
-    let extra = std::env::var("ALLOCATIONS_EXTRA").unwrap_or_default();
-    std::fs::write(&file, format!("log.level = 'warn'\n{LOOPBACK_ALLOWED}{destination}\n{extra}"))?;
+    std::fs::write(&file, format!("log.level = 'warn'\n{LOOPBACK_ALLOWED}{destination}"))?;
     let config = Config::load(&Sources { file: Some(&file), ..Sources::default() })?;
     // The log's subscriber formats the fields of spans, even if no line is ever written.
     telemetry::init_logging(&config.log);
@@ -151,7 +163,6 @@ impl Client {
             try_join_all(pushes).await?;
             env::sleep(ROUND_TIME).await;
             let Allocated { count, bytes } = allocator::take();
-            eprintln!("round {flows} {steps}: {} {}", count / flows, bytes / flows);
             least = Allocated { count: least.count.min(count / flows), bytes: least.bytes.min(bytes / flows) };
             self.sent += flows;
             let stats = get(self.admin, "/api/v1/stats").await?.json()?;

@@ -1,7 +1,7 @@
 //! The global allocator of the test binary, which counts what the simulated host allocates.
 //!
-//! The crate `allocation-counter` counts a single thread, and would miss the rows that SQLite's threads read. What C and
-//! C++ libraries allocate for themselves is not counted.
+//! The crate `allocation-counter` counts a single thread, and would miss the rows that SQLite's threads read. What
+//! C and C++ libraries allocate for themselves is not counted.
 
 #![allow(unsafe_code, reason = "an allocator cannot be written without it")]
 
