@@ -154,7 +154,8 @@ async fn check_memory_of_endless_flows(generation: &LoadedGeneration) {
         let mut memory = Vec::new();
         for number in 0..300 {
             drop(flow.complete(&mut run, number, "{}").await);
-            memory.push(run.memory_bytes() - run.cursor.memory_bytes());
+            // This is the linear memory. `Run::memory_bytes` also depends on the page faults of this thread.
+            memory.push(run.usage.memory_bytes);
         }
         assert_eq!(memory.first(), memory.last(), "{name}");
     }
