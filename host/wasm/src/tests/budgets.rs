@@ -14,7 +14,7 @@ use super::*;
 /// A change that raises one of these has to say why in its commit.
 #[rustfmt::skip]
 const BUDGETS: [(Cost, &str, Response, u64); 7] = [
-    (Cost::StepFuel,     "steps",            Response::Small,      60_000),
+    (Cost::StepFuel,     "steps",            Response::Small,      34_000),
     (Cost::StepFuel,     "ts-steps",         Response::Small,     234_000),
     (Cost::StepFuel,     "ts-steps-fetch",   Response::Small,     272_000),
     (Cost::StepFuel,     "ts-steps",         Response::List,    3_600_000),
