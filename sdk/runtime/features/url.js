@@ -28,6 +28,11 @@ function encodeSurrogatePairs(input) {
 }
 
 parser.basicURLParse = (input, options) => {
+  // Stripe's client assigns the default port to each of its URLs.
+  if (options?.stateOverride === "port" && input === "443" && options.url.scheme === "https") {
+    options.url.port = null;
+    return options.url;
+  }
   const match = !options?.url && !NEEDS_NORMALIZATION.test(input) && PLAIN_URL.exec(input);
   if (!match) return basicURLParse(encodeSurrogatePairs(input), options);
   const [, scheme, host, path = "/", query = null] = match;

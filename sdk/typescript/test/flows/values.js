@@ -36,6 +36,12 @@ test("a value that JSON would lose is refused wherever it leaves the flow", asyn
   assert.equal(JSON.stringify([new Map(), NaN]), "[{},null]");
 });
 
+test("a URL omits the port 443 only for HTTPS", () => {
+  const withPort = (url) => Object.assign(new URL(url), { port: 443 }).href;
+  assert.equal(withPort("https://a.test:8443/b"), "https://a.test/b");
+  assert.equal(withPort("http://a.test/b"), "http://a.test:443/b");
+});
+
 // GST-8
 test("other values survive a child", async () => {
   const instance = Object.assign(new Private(), { name: "public" });
