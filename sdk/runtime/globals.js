@@ -7,6 +7,7 @@ import random from "host:random";
 import stepHost from "host:steps";
 
 import "./jobs.js";
+import "./shapes.js";
 import { console } from "./console.js";
 import { building, finishLoading, needClock, needHost } from "./load-time.js";
 import { ambient } from "./sdk/ambient.js";

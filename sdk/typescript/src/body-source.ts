@@ -26,12 +26,13 @@ type Stream = Partial<Pick<ReadableStream, "locked" | "getReader" | "tee"> & Asy
 
 /** @internal */
 export class BodySource {
+  /** This comes first because `keepShapes` cannot go past a private field. */
+  isUsed = false;
   /** `undefined` if the bytes come from a stream of the flow. */
   readonly #parts: Part[] | undefined;
   /** Set if the bytes have come from the host. A reference to the `Response` would be a cycle, which is freed late. */
   readonly #hostHeaders: Header[] | undefined;
   #stream: Stream | undefined;
-  isUsed = false;
 
   constructor(parts: Part[] | undefined, stream?: Stream, hostHeaders?: Header[]) {
     this.#parts = parts;
@@ -67,10 +68,11 @@ export class BodySource {
 
   /** Consumes the body. */
   take(): Part[] | Promise<Part[]> {
-    if (this.isUsed || this.#stream) this.checkUsable();
+    const stream = this.#stream;
+    if (this.isUsed || stream) this.checkUsable();
     this.isUsed = true;
-    if (!this.#parts) return drain(this.#stream!);
-    this.#stream?.getReader?.();
+    if (!this.#parts) return drain(stream!);
+    stream?.getReader?.();
     return this.#parts;
   }
 

@@ -82,7 +82,7 @@ function appendToList(list: Header[], key: unknown, value: unknown): void {
   const name = toName(key);
   const text = `${value}`;
   const bytes = encodePlainValue(text) ?? encodeLatin1(toValue(text, name));
-  const earlier = findHeader(list, name);
+  const earlier = list.length > 0 && findHeader(list, name);
   if (earlier) earlier.value = encodeLatin1(join(name, decodeLatin1(earlier.value), decodeLatin1(bytes)));
   else if (!DROPPED.has(name)) list.push({ name, value: bytes });
 }

@@ -9,6 +9,7 @@ import { FetchHeaders } from "./headers.js";
 import { REDIRECT_STATUSES } from "./http.js";
 import { partsOf } from "./parts.js";
 import { normalizeUrl } from "./request.js";
+import { keepShapes } from "./shapes.js";
 import { encode, stringifyJson } from "./text.js";
 
 /** The host does not record reason phrases, which HTTP/2 does not have. Clients put them in their error messages. */
@@ -95,7 +96,7 @@ export class FetchResponse extends Body {
     fetched.url = url;
     fetched.handle = handle;
     const response = new FetchResponse(FETCHED, fetched);
-    const hasBody = method !== "HEAD" && !forbidsBody(fetched.status);
+    const hasBody = method !== "HEAD" && (fetched.status === 200 || !forbidsBody(fetched.status));
     response[BODY] = hasBody ? new BodySource(partsOf(fetched), undefined, fetched.headers) : null;
     return response;
   }
@@ -164,6 +165,11 @@ export class FetchResponse extends Body {
     return "Response";
   }
 }
+
+// These are a response before and after it has got its body, and a body.
+keepShapes(FetchResponse.error());
+keepShapes(new FetchResponse());
+keepShapes(new BodySource([]));
 
 /** Returns the closest of the manifest's URLs above `url`, or else its origin. */
 function baseOf(url: string): string {

@@ -13,6 +13,7 @@ import type { Completion, HostDue, HostErrorKind, HostResponse, Outcome, Step, S
 import { type Due, checkDue, minutes, toHostDue } from "./duration.js";
 import { Failure, StepError, findCancellation, unwrapFailure } from "./failure.js";
 import { Watched } from "./race.js";
+import { keepShapes } from "./shapes.js";
 
 /** How long a flow whose function has settled serves its timers and sleeps. */
 const LINGER_MS = minutes(5);
@@ -69,6 +70,8 @@ type StepPromise<T = unknown> = Promise<T> & {
   /** Removes the listener from the request's signal. */
   [UNLISTEN]?: Task;
 };
+
+keepShapes(Object.assign(Promise.resolve(), { [RESOLVERS]: null, [READER]: null, [CONTEXT]: null, [HANDLE]: null }));
 
 /** A sleep or wait. A wait has a step only while the flow wants its result. */
 interface Wait {

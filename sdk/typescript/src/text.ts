@@ -112,7 +112,11 @@ export function stringifyJson(value: unknown, space?: string | number): string |
   } catch (error) {
     if (!(error instanceof TypeError)) throw error;
   }
-  // Integers are written as marked strings, and then unquoted. The mark grows until no other string has it.
+  return stringifyWithBigInts(value, space);
+}
+
+/** Writes integers as marked strings, and then unquotes them. The mark grows until no other string has it. */
+function stringifyWithBigInts(value: unknown, space?: string | number): string {
   for (let mark = "integer:"; ; mark += mark) {
     let surplus = 0;
     const quote = (_: string, value: unknown) => (typeof value === "bigint" ? (surplus--, mark + value) : value);

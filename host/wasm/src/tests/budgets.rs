@@ -15,12 +15,12 @@ use super::*;
 #[rustfmt::skip]
 const BUDGETS: [(Cost, &str, Response, u64); 7] = [
     (Cost::StepFuel,     "steps",            Response::Small,      34_000),
-    (Cost::StepFuel,     "ts-steps",         Response::Small,     234_000),
-    (Cost::StepFuel,     "ts-steps-fetch",   Response::Small,     272_000),
+    (Cost::StepFuel,     "ts-steps",         Response::Small,     222_000),
+    (Cost::StepFuel,     "ts-steps-fetch",   Response::Small,     251_000),
     (Cost::StepFuel,     "ts-steps",         Response::List,    3_600_000),
-    (Cost::RunFuel,      "ts-steps-clients", Response::Small,   6_650_000),
-    (Cost::RunFuel,      "ts-steps-clients", Response::Events, 11_000_000),
-    (Cost::WrittenPages, "ts-steps-clients", Response::Small,          47),
+    (Cost::RunFuel,      "ts-steps-clients", Response::Small,   6_450_000),
+    (Cost::RunFuel,      "ts-steps-clients", Response::Events, 10_800_000),
+    (Cost::WrittenPages, "ts-steps-clients", Response::Small,          48),
 ];
 /// How far a figure may be from its budget. A gain must be recorded too, or it could be lost again unnoticed.
 const MARGIN_PERCENT: u64 = 5;

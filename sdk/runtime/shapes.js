@@ -1,0 +1,39 @@
+// Keeps the shapes of the objects that nearly every run creates.
+
+import { keepShapes } from "./sdk/shapes.js";
+
+const BUILT_IN = [
+  () => {},
+  async () => {},
+  function () {},
+  /a/,
+  /a/.exec("a"),
+  [].values(),
+  new Map(),
+  new Map().keys(),
+  new Set(),
+  new Uint8Array(),
+  new ArrayBuffer(),
+  Object.create(null),
+  Promise.withResolvers(),
+];
+for (const sample of BUILT_IN) keepShapes(sample);
+
+/** The keys of plain objects, in the order in which they are added. */
+const RECORDS = [
+  // The result of an iterator, and the descriptor with which the bundle names a function.
+  ["value", "done"],
+  ["value", "configurable"],
+  // The usual arguments of `fetch`.
+  ["method", "headers", "body"],
+  ["content-type"],
+  ["Content-Type"],
+  // What a request exchanges with the host.
+  ["tag", "val"],
+  ["name", "value"],
+  ["method", "path", "headers", "body"],
+  ["destination", "request", "options"],
+  ["handle", "outcome", "elapsed"],
+  ["status", "headers", "body", "blob", "redirectedTo", "url", "handle"],
+];
+for (const keys of RECORDS) keepShapes(Object.fromEntries(keys.map((key) => [key, null])));
