@@ -24,12 +24,6 @@ const SQLITE_SCRIPT_MAX: usize = 16;
 
 const SELECT_NOW: &str = "SELECT {now}";
 
-#[cfg(feature = "test-util")]
-thread_local! {
-    /// The number of statements that the tasks of this thread have sent, without those that a [`Session`] adds.
-    pub static STATEMENTS_SENT: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
-}
-
 /// The future of a request. It does not hold the iterator of queries, which would keep callers from being `Send`.
 type Pending<'a, T> = BoxFuture<'a, Result<T, SqlError>>;
 
@@ -299,8 +293,6 @@ impl Connection<'_> {
             all.extend(commands);
             self.has_sent_change = self.has_sent_change || all.iter().any(Command::is_change);
             let opening = self.opening.take().map(|query| insert_opening(&mut all, query, self.engine()));
-            #[cfg(feature = "test-util")]
-            STATEMENTS_SENT.set(STATEMENTS_SENT.get() + all.len());
             #[cfg(feature = "test-util")]
             if let Some(sent) = &mut self.sent {
                 sent.extend(all.iter().map(|command| command.text().to_owned()));

@@ -113,7 +113,9 @@ impl Host {
 
     /// Sends a script to the registered route, and returns its event.
     async fn deliver(&self, secret: &str, ops: Value) -> anyhow::Result<String> {
-        self.webhook(&format!("/in/{TENANT}/hook"), secret, json!({"key": "1", "ops": ops})).await?;
+        // An equal body would be a duplicate.
+        let number = self.0.harness.admin().events().await?.len();
+        self.webhook(&format!("/in/{TENANT}/hook"), secret, json!({"key": "1", "number": number, "ops": ops})).await?;
         // The response of this provider's preset names no events.
         let events = self.0.harness.admin().events().await?;
         let newest = events.iter().find(|event| event["route"] == "hook").context("no event")?;

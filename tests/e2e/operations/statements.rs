@@ -1,7 +1,8 @@
 //! What a lone webhook, step and run cost PostgreSQL, according to its log. A change that raises a count has to say why.
 //!
-//! Heartbeats and polls can only add to a count, so the test takes the lowest of many. The store's test
-//! `lone_run_takes_few_statements_and_commits_on_sqlite` has the counts of SQLite.
+//! The frequent polls are left out, because their number depends on time. Heartbeats and the other polls can only add to a
+//! count, so the test takes the lowest of many. The store's test `lone_run_takes_few_statements_and_commits_on_sqlite` has
+//! the counts of SQLite.
 
 use std::collections::HashMap;
 
@@ -19,7 +20,7 @@ use crate::support::wait;
 
 const WEBHOOK_MAX: Cost = Cost { statements: 20, commits: 1 };
 const STEP_MAX: Cost = Cost { statements: 11, commits: 1 };
-const ONE_STEP_RUN_MAX: Cost = Cost { statements: 60, commits: 4 };
+const ONE_STEP_RUN_MAX: Cost = Cost { statements: 54, commits: 4 };
 
 /// The test fails if heartbeats and polls seem to have disturbed this many runs in a row.
 const RUNS_MAX: usize = 60;
@@ -29,6 +30,16 @@ const STORES_WEBHOOK: &str = "INSERT INTO receipt";
 const STORES_STEP: &str = "INSERT INTO step";
 const ENDS_STEP: &str = "SET finished_at = batch";
 const WRITES: &str = "UPDATE commit_witness";
+
+/// The start of the guard, which precedes a read outside a transaction.
+const GUARD: &str = "SELECT num_nulls(";
+/// The starts of the reads that a timer repeats several times a second. The last one asks for the time.
+const POLLS: [&str; 4] = [
+    "SELECT wake_at FROM work_item",
+    "SELECT work_item_id FROM wind_down",
+    "SELECT pack, generation, state, total",
+    "SELECT (SELECT floor(extract(epoch",
+];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Cost {
@@ -51,11 +62,11 @@ impl Cost {
     }
 }
 
-/// The statements of a transaction, or one that was sent outside any.
+/// The statements of a transaction, or a read outside any with its guard.
 #[derive(Debug)]
 struct Transaction(Vec<String>);
 
-/// Returns the transactions in the server's log, in the order in which they have ended.
+/// Returns the transactions in the server's log, in the order in which they have ended, without [`POLLS`].
 fn transactions(server: &DatabaseServer) -> anyhow::Result<Vec<Transaction>> {
     let log = server.log()?;
     let mut open = HashMap::<&str, Vec<String>>::new();
@@ -68,10 +79,19 @@ fn transactions(server: &DatabaseServer) -> anyhow::Result<Vec<Transaction>> {
             continue;
         }
         let statements = open.entry(prefix.rsplit('[').next().unwrap_or_default()).or_default();
+        let statement = statement.trim_start();
         statements.push(statement.to_owned());
-        let is_end = ["COMMIT", "END", "ROLLBACK"].iter().any(|end| statement.starts_with(end));
-        if is_end || !statements[0].starts_with("BEGIN") {
-            ended.push(Transaction(std::mem::take(statements)));
+        let is_end = if statements[0].starts_with("BEGIN") {
+            ["COMMIT", "END", "ROLLBACK"].iter().any(|end| statement.starts_with(end))
+        } else {
+            !statement.starts_with(GUARD)
+        };
+        if !is_end {
+            continue;
+        }
+        let transaction = Transaction(std::mem::take(statements));
+        if !POLLS.iter().any(|poll| statement.starts_with(poll)) {
+            ended.push(transaction);
         }
     }
     Ok(ended)

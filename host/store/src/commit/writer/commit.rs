@@ -209,6 +209,8 @@ impl Task {
         let outages = self.deps.outages.clone();
         #[cfg(any(test, feature = "test-util"))]
         let fault = self.deps.faults.take_fault();
+        #[cfg(test)]
+        let faults = self.deps.faults.clone();
         if let Some(durability) = &self.durability {
             durability.check()?;
         }
@@ -220,6 +222,8 @@ impl Task {
         let sequences = conn.sequences.clone();
         let authority = std::mem::take(&mut conn.authority);
         let mut connection = conn.connection();
+        #[cfg(test)]
+        connection.sent.get_or_insert_default();
         connection.begin();
         let witness = witness.begin(&mut connection);
         let clock = choose_clock(&connection, lease_clock, &env);
@@ -271,6 +275,8 @@ impl Task {
             Err(CommitError::BeforeCommit(error)) => return Err(rollback(connection, error).await),
             Err(CommitError::DuringCommit(error)) => return Err(AttemptError::from_commit(error)),
         }
+        #[cfg(test)]
+        faults.record_statements(connection.sent.as_deref().unwrap_or_default());
         #[cfg(any(test, feature = "test-util"))]
         CommitFault::trigger(fault, CommitFault::AfterCommit)?;
         conn.authority = authority;

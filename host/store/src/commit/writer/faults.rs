@@ -43,6 +43,9 @@ struct FaultPlan {
     /// Number of transaction attempts started.
     attempts: AtomicU64,
     conflicts: AtomicU64,
+    /// Number of statements in the transactions that have committed.
+    #[cfg(test)]
+    statements: AtomicU64,
 }
 
 impl FaultInjector {
@@ -55,6 +58,12 @@ impl FaultInjector {
     /// Counts a transaction conflict.
     pub(crate) fn record_conflict(&self) {
         self.0.conflicts.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Counts the statements of a committed transaction.
+    #[cfg(test)]
+    pub(crate) fn record_statements(&self, sent: &[String]) {
+        self.0.statements.fetch_add(sent.len() as u64, Ordering::Relaxed);
     }
 
     /// Waits while a test has paused syncing.
@@ -83,6 +92,12 @@ impl Store {
     pub fn attempts_and_conflicts(&self) -> (u64, u64) {
         let plan = self.fault_plan();
         (plan.attempts.load(Ordering::Relaxed), plan.conflicts.load(Ordering::Relaxed))
+    }
+
+    /// Returns the number of statements in the transactions that have committed.
+    #[cfg(test)]
+    pub(crate) fn committed_statements(&self) -> u64 {
+        self.fault_plan().statements.load(Ordering::Relaxed)
     }
 
     /// Blocks WAL syncs until the returned guard is dropped.

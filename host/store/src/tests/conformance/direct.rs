@@ -9,7 +9,6 @@ use forebay_core::model::step::StepErrorKind;
 use forebay_core::model::storage::StorageQuota;
 use forebay_core::model::tenant::{Tenant, TenantDirectory, TenantState};
 use forebay_core::model::trace::TraceContext;
-use forebay_sql::connection::STATEMENTS_SENT;
 
 use super::execution::{assert_settled, cancel, commit_group, wind_down_later};
 use super::flows::{LIMITS, answer, context, done_with, errors, input, purge_everything, request, response, wait};
@@ -180,8 +179,8 @@ async fn sequential_step_takes_one_transaction() {
 }
 
 /// Returns the result of `operation`, and the statements and transactions that it has taken.
-async fn with_cost<T>(fixture: &Fixture, operation: impl Future<Output = T>) -> (T, (usize, u64)) {
-    let totals = || (STATEMENTS_SENT.get(), fixture.store.attempts_and_conflicts().0);
+async fn with_cost<T>(fixture: &Fixture, operation: impl Future<Output = T>) -> (T, (u64, u64)) {
+    let totals = || (fixture.store.committed_statements(), fixture.store.attempts_and_conflicts().0);
     let before = totals();
     let result = operation.await;
     let after = totals();
@@ -199,17 +198,13 @@ async fn lone_run_takes_few_statements_and_commits_on_sqlite() {
     let (_, webhook) = with_cost(&fixture, fixture.deliver("lone", Some("s"))).await;
     let (mut items, claim) = with_cost(&fixture, fixture.claim(1)).await;
     let mut run = Resident::of(&fixture, items.remove(0)).await;
-    let (_, load) = with_cost(&fixture, fixture.store.work().load_events(&[run.item.event_id])).await;
     let finish = run.suspension(&fixture, &[], 1);
     let (_, first_step) = with_cost(&fixture, run.commit(&fixture, finish)).await;
     let finish = run.suspension(&fixture, &[0], 1);
     let (_, next_step) = with_cost(&fixture, run.commit(&fixture, finish)).await;
     let finish = run.completion(&fixture, &[1]);
     let (_, end) = with_cost(&fixture, run.commit(&fixture, finish)).await;
-    assert_eq!(
-        [webhook, claim, load, first_step, next_step, end],
-        [(15, 1), (10, 1), (1, 0), (10, 1), (10, 1), (13, 1)]
-    );
+    assert_eq!([webhook, claim, first_step, next_step, end], [(15, 1), (10, 1), (10, 1), (10, 1), (13, 1)]);
 }
 
 #[apply(all_engines)]
