@@ -113,9 +113,7 @@ impl Host {
 
     /// Sends a script to the registered route, and returns its event.
     async fn deliver(&self, secret: &str, ops: Value) -> anyhow::Result<String> {
-        // An equal body would be a duplicate.
-        let number = self.0.harness.admin().events().await?.len();
-        self.webhook(&format!("/in/{TENANT}/hook"), secret, json!({"key": "1", "number": number, "ops": ops})).await?;
+        self.webhook(&format!("/in/{TENANT}/hook"), secret, json!({"key": "1", "ops": ops})).await?;
         // The response of this provider's preset names no events.
         let events = self.0.harness.admin().events().await?;
         let newest = events.iter().find(|event| event["route"] == "hook").context("no event")?;
@@ -348,7 +346,8 @@ async fn early_webhook_changes_state_only_if_its_grant_is_kept() -> anyhow::Resu
             wait::until("the webhook is postponed", released, |count| *count > before).await?;
             host.signal(account).await.map(|()| event)
         };
-        let (_, event) = tokio::try_join!(host.enter("crm", account, json!({"id": account})), deliver)?;
+        let key = format!("key-of-{account}");
+        let (_, event) = tokio::try_join!(host.enter("crm", &key, json!({"id": account})), deliver)?;
         host.settled().await.map(|_| event)
     };
     let early = connect("account-a", 1, Vec::new()).await?;
@@ -363,6 +362,19 @@ async fn early_webhook_changes_state_only_if_its_grant_is_kept() -> anyhow::Resu
     host.connect("crm", "account-a").await?;
     host.settled().await?;
     assert_eq!(env.results(&host.deliver(&host.registered_secret()?, json!(["increment"])).await?).await?, ["2"]);
+    Ok(())
+}
+
+// APP-25
+#[tokio::test(flavor = "multi_thread")]
+async fn account_that_is_named_by_its_key_is_refused() -> anyhow::Result<()> {
+    let host = Host::start("{/id}".into()).await?;
+    let key = "the-key-of-the-customer";
+    for account in [key.to_owned(), format!("user:{key}")] {
+        let response = host.enter("crm", key, json!({"id": account})).await?;
+        assert!(String::from_utf8_lossy(&response.body).contains("must not contain a key"), "{response:?}");
+        assert_eq!(host.settled().await?, Value::Null);
+    }
     Ok(())
 }
 

@@ -14,6 +14,7 @@ use super::app_spec::AppKeys;
 use super::oauth::Tokens;
 use super::template::{self, Variables};
 use super::{Credentials, Document};
+use crate::access::Access;
 
 const ACCOUNT_BYTES_MAX: usize = 255;
 const API_URL_BYTES_MAX: usize = 2_048;
@@ -106,6 +107,10 @@ impl Credentials {
             }
             if is_secret(account) {
                 return Err(Refusal::InvalidAccount("must not contain a token".to_owned()));
+            }
+            // The response to a check is masked, so all accounts that are named by their keys would look the same.
+            if account.contains(&"*".repeat(Access::MASKED_WORD_BYTES_MIN)) {
+                return Err(Refusal::InvalidAccount("must not contain a key, or asterisks in its place".to_owned()));
             }
             if document.is_connection() && document.revealed.account.as_ref().is_some_and(|old| old != account) {
                 return Err(Refusal::AccountMismatch);
