@@ -18,9 +18,9 @@ use serde_json::json;
 use crate::support::harness::{Harness, edit_config};
 use crate::support::wait;
 
-const WEBHOOK_MAX: Cost = Cost { statements: 20, commits: 1 };
-const STEP_MAX: Cost = Cost { statements: 11, commits: 1 };
-const ONE_STEP_RUN_MAX: Cost = Cost { statements: 54, commits: 4 };
+const WEBHOOK: Cost = Cost { statements: 20, commits: 1 };
+const STEP: Cost = Cost { statements: 11, commits: 1 };
+const ONE_STEP_RUN: Cost = Cost { statements: 54, commits: 4 };
 
 /// The test fails if heartbeats and polls seem to have disturbed this many runs in a row.
 const RUNS_MAX: usize = 60;
@@ -32,7 +32,7 @@ const ENDS_STEP: &str = "SET finished_at = batch";
 const WRITES: &str = "UPDATE commit_witness";
 
 /// The start of the guard, which precedes a read outside a transaction.
-const GUARD: &str = "SELECT num_nulls(";
+const GUARD: &str = "SELECT num_nulls( 1 / ";
 /// The starts of the reads that a timer repeats several times a second. The last one asks for the time.
 const POLLS: [&str; 4] = [
     "SELECT wake_at FROM work_item",
@@ -139,7 +139,7 @@ async fn assert_period(
         let Some(period) = cheapest_period(&transactions[earlier..], marker) else { continue };
         let cost = Cost::of(period);
         if cost.is_within(limit) {
-            println!("from one `{marker}` to the next: {cost:?}");
+            ensure!(cost == limit, "{cost:?} is below {limit:?}, so lower that: {period:#?}");
             break;
         }
         ensure!(runs < RUNS_MAX, "{cost:?} exceeds {limit:?}: {period:#?}");
@@ -163,12 +163,11 @@ async fn lone_run_takes_few_statements_and_commits() -> anyhow::Result<()> {
 
     // The first step waits for the shards and the pack.
     run(&host, &server, 2).await?;
-    assert_period(&host, &server, 1, STORES_WEBHOOK, ONE_STEP_RUN_MAX).await?;
-    assert_period(&host, &server, 10, STORES_STEP, STEP_MAX).await?;
+    assert_period(&host, &server, 1, STORES_WEBHOOK, ONE_STEP_RUN).await?;
+    assert_period(&host, &server, 10, STORES_STEP, STEP).await?;
     let transactions = transactions(&server)?;
     let webhooks = positions(&transactions, STORES_WEBHOOK).into_iter().map(|index| &transactions[index..=index]);
     let webhook = webhooks.min_by_key(|webhook| Cost::of(webhook)).unwrap_or_default();
-    println!("a webhook: {:?}", Cost::of(webhook));
-    ensure!(Cost::of(webhook).is_within(WEBHOOK_MAX), "{webhook:#?}");
+    ensure!(Cost::of(webhook) == WEBHOOK, "{:?} is not {WEBHOOK:?}: {webhook:#?}", Cost::of(webhook));
     Ok(())
 }
