@@ -206,7 +206,7 @@ fn cancellation_follows_requests_in_flight_and_allows_compensation() {
 }
 
 // RPT-1
-#[test]
+#[cfg_attr(test, test)]
 fn progress_passes_to_a_successor() {
     let mut host = TestHost::new();
     assert_eq!(host.progress::<u32>(), None);
