@@ -237,16 +237,7 @@ impl Task {
         let result =
             apply(&mut pending.group, &mut tx, retry, &env).await.inspect_err(|error| sync_failure.observe(error));
         let needs_witness = tx.needs_witness(pending.group.len());
-        let mut changes = Changes {
-            commit: None,
-            any: tx.connection.has_changes(),
-            work: tx.take_changed_work(),
-            ready_rows: tx.ready_rows,
-            milestones: std::mem::take(&mut tx.milestones),
-            feeds: std::mem::take(&mut tx.feeds),
-            gates: tx.gates_changed,
-            resources: tx.resources_changed,
-        };
+        let mut changes = take_changes(&mut tx);
         let Transaction { mut connection, authority, .. } = tx;
         let accepted = match result {
             Ok(accepted) => accepted,
@@ -284,6 +275,20 @@ impl Task {
             clock_steps::follow(&env, history);
         }
         Ok(changes)
+    }
+}
+
+/// Returns what has to be announced if `tx` commits.
+fn take_changes(tx: &mut Transaction<'_>) -> Changes {
+    Changes {
+        commit: None,
+        any: tx.connection.has_changes(),
+        work: tx.take_changed_work(),
+        ready_rows: tx.ready_rows,
+        milestones: std::mem::take(&mut tx.milestones),
+        feeds: std::mem::take(&mut tx.feeds),
+        gates: tx.gates_changed,
+        resources: tx.resources_changed,
     }
 }
 
