@@ -2,6 +2,7 @@
 //!
 //! A source has one state, and one timer of each name, whichever account has written them. A run of a replaced account
 //! therefore fails instead of changing them. A run whose grant may yet be refused is postponed, and executed again.
+//! A connect flow itself is exempt, because the decision waits for it.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -34,7 +35,7 @@ const CALLER: &str = "
     FROM work_item AS own WHERE own.id = :id";
 
 row_struct! {
-    /// A run that waits for a child.
+    /// A run in a line of callers.
     struct Caller {
         awaited_by: Option<WorkItemId>,
         /// The origin of its first execution.
@@ -62,12 +63,14 @@ pub(super) async fn fence(
                     && has_source_key(tx, row).await?
                 {
                     // The grant is decided only after its connect flows have ended, so they must not wait for that.
-                    *disposition = if is_awaited_by_connect_flow(tx, row).await? {
-                        refuse(changes, AWAITED_BY_CONNECT_FLOW)
-                    } else {
-                        let delay = (finish.now.since(row.run_after) / DELAY_DIVISOR).clamp(DELAY_MIN, DELAY_MAX);
-                        Disposition::Postpone { run_after: finish.now + delay }
-                    };
+                    match waiting_connect_flow(tx, id).await? {
+                        Some(flow) if flow == id => {}
+                        Some(_) => *disposition = refuse(changes, AWAITED_BY_CONNECT_FLOW),
+                        None => {
+                            let delay = (finish.now.since(row.run_after) / DELAY_DIVISOR).clamp(DELAY_MIN, DELAY_MAX);
+                            *disposition = Disposition::Postpone { run_after: finish.now + delay };
+                        }
+                    }
                 }
             }
             // No replay could succeed, so it must not hold up the new account's events.
@@ -91,16 +94,16 @@ async fn has_source_key(tx: &mut Transaction<'_>, row: &LockedItem) -> Result<bo
     Ok(key.flatten().is_some())
 }
 
-/// Returns `true` if a connect flow waits for the run, directly or through other children.
-async fn is_awaited_by_connect_flow(tx: &mut Transaction<'_>, row: &LockedItem) -> Result<bool, SqlError> {
-    let mut next = row.awaited_by;
+/// Returns the connect flow that `run` is, or that waits for it, directly or through other children.
+async fn waiting_connect_flow(tx: &mut Transaction<'_>, run: WorkItemId) -> Result<Option<WorkItemId>, SqlError> {
+    let mut next = Some(run);
     while let Some(id) = next {
         let caller: Option<Caller> = tx.connection.query_optional(query!(CALLER, id)).await?;
         let Some(caller) = caller else { break };
         if caller.chain_origin == Some(RunOrigin::Connection) {
-            return Ok(true);
+            return Ok(Some(id));
         }
         next = caller.awaited_by;
     }
-    Ok(false)
+    Ok(None)
 }

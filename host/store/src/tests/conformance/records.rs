@@ -471,8 +471,8 @@ async fn connect_flow_never_waits_for_the_decision_on_its_grant() {
     }
     assert_eq!(crm.state().await, None);
 
-    // It has no source, so its timers are its own.
-    let flow = crm.enqueue_for_grant(WebhookKind::Connection, None).await;
+    // The decision waits for the connect flow itself.
+    let flow = crm.enqueue_for_grant(WebhookKind::Connection, Some("connection:crm")).await;
     assert_eq!(crm.end(flow, vec![], set_timer(None)).await, FinishOutcome::Applied);
 }
 
