@@ -122,7 +122,7 @@ test-sdk: build ## Test the Rust and TypeScript SDKs
 .PHONY: test-crates
 test-crates: build ## Use common crates and API clients in Rust packs
 	@.ci/setup packs
-	for pack in tests/packs/crates guest-examples/refund-bot-rust; do forebay pack test $$pack; done
+	for pack in tests/packs/crates tests/packs/refund-bot-rust; do forebay pack test $$pack; done
 
 # For the level of optimization, see `forebay` in tests/e2e/support/programs.rs.
 .PHONY: test-tutorial

@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 
 use crate::support::paths;
 
-/// Copies an example into `parent`, with the component that was built before the tests in place of its source. Returns
-/// its directory.
+/// Copies an example or a test pack into `parent`, with the component that was built before the tests in place of its
+/// source. Returns its directory.
 fn prebuilt_example(name: &str, parent: &Path) -> anyhow::Result<PathBuf> {
     let pack = forebay_builder::testing::example(name);
     let dir = parent.join(name);
@@ -25,7 +25,7 @@ fn prebuilt_example(name: &str, parent: &Path) -> anyhow::Result<PathBuf> {
     std::fs::write(dir.join("pack.toml"), format!("{manifest}\n[build]\nkind = 'component'\n"))?;
     std::fs::write(dir.join("component.wasm"), pack.component)?;
     std::fs::create_dir(dir.join("fixtures"))?;
-    for entry in std::fs::read_dir(paths::root().join("guest-examples").join(name).join("fixtures"))? {
+    for entry in std::fs::read_dir(paths::fixtures(name))? {
         let entry = entry?;
         std::fs::copy(entry.path(), dir.join("fixtures").join(entry.file_name()))?;
     }

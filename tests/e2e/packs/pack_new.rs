@@ -120,11 +120,18 @@ fn check_unit_tests(pack: &Path) -> anyhow::Result<()> {
 
 #[test]
 fn rust_examples_pass_their_fixtures() -> anyhow::Result<()> {
-    // Its clients take minutes to compile, so `make test-crates` tests it.
-    for name in examples_with("src/lib.rs")?.iter().filter(|name| *name != "refund-bot-rust") {
-        check_fixtures(name)?;
+    for name in examples_with("src/lib.rs")? {
+        check_fixtures(&name)?;
     }
     Ok(())
+}
+
+/// Connectors in `tests/packs`. `refund-bot-rust` takes minutes to compile, so `make test-crates` tests it.
+const TEST_CONNECTORS: [&str; 7] = ["backfill", "comment-poller", "dunning", "export", "github", "pr-bot", "relay"];
+
+#[test]
+fn test_connectors_pass_their_fixtures() -> anyhow::Result<()> {
+    TEST_CONNECTORS.into_iter().try_for_each(check_fixtures)
 }
 
 /// Examples whose npm packages take long to install and bundle.

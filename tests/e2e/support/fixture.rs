@@ -1,4 +1,4 @@
-//! Loads the fixtures of the example packs as webhook requests.
+//! Loads the fixtures of packs as webhook requests.
 
 use std::collections::BTreeMap;
 
@@ -24,9 +24,9 @@ pub(crate) struct Fixture {
     pub(crate) expected: Value,
 }
 
-/// Loads the single-request fixtures of an example pack, sorted by name.
+/// Loads the single-request fixtures of a pack, sorted by name.
 pub(crate) fn load_all(pack: &str) -> anyhow::Result<Vec<Fixture>> {
-    let dir = paths::root().join("guest-examples").join(pack).join("fixtures");
+    let dir = paths::fixtures(pack);
     let mut fixtures = Vec::new();
     for entry in std::fs::read_dir(&dir).with_context(|| dir.display().to_string())? {
         let path = entry?.path();

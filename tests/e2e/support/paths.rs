@@ -1,4 +1,4 @@
-//! Paths of build artifacts.
+//! Paths of build artifacts and fixtures.
 
 use std::path::PathBuf;
 
@@ -8,4 +8,11 @@ pub(crate) use forebay_testkit::paths::{programs_directory, root, target_directo
 /// Returns the `forebay` binary. The end-to-end suite is a test of its package, so Cargo has just built it.
 pub(crate) fn binary() -> PathBuf {
     forebay_testkit::paths::profile_directory().join("forebay")
+}
+
+/// Returns the directory with the fixtures of a pack in `guest-examples` or `tests/packs`.
+pub(crate) fn fixtures(name: &str) -> PathBuf {
+    let example = root().join("guest-examples").join(name);
+    let dir = if example.join("pack.toml").exists() { example } else { root().join("tests/packs").join(name) };
+    dir.join("fixtures")
 }
