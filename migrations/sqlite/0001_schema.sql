@@ -99,7 +99,7 @@ INSERT INTO mark (name, value)
 VALUES ('coverage', 0), ('gates', 0), ('incident_report', 0), ('parked', 0), ('resources', 0), ('rewinds', 0),
     ('request_ms', 30000), ('clock_steps', 0);
 
--- The latest steps of the clock by which delays have been moved. See `AcceptedStep`.
+-- The latest steps of the clock by which delays have been moved. See `AcceptedJump`.
 CREATE TABLE clock_step (
     number        INTEGER NOT NULL PRIMARY KEY,
     step_ms       INTEGER NOT NULL,

@@ -1,4 +1,11 @@
 //! Authentication and origin checks for the admin listener. Authorization follows in `endpoint`.
+//!
+//! The [`guard`] middleware runs first on every request, and turns its bearer token into a [`Caller`]. That token is
+//! either the admin token from the configuration, which allows everything, or an API token from the store. A host
+//! without an admin token listens only on loopback, and treats a request without a token as an admin's.
+//!
+//! Once a request is authenticated, its connection moves from the listener's limit for anonymous connections to a quota
+//! of this module, so that anonymous clients cannot crowd out authenticated ones.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -35,7 +42,8 @@ pub(crate) struct AccessControl {
     deps: AdminDeps,
     throttle: Throttle,
     admin_connections: Arc<Quota>,
-    /// Connections whose first authenticated request was a send. They are apart so that they cannot lock out operators.
+    /// Connections whose first authenticated request was of [`Class::Send`]. They have a quota of their own, so that a
+    /// busy application cannot lock out operators.
     send_connections: Arc<Quota>,
 }
 
@@ -60,16 +68,20 @@ impl AccessControl {
         }
     }
 
+    /// Looks up an API token, and returns its caller if the token may be used now.
     async fn check_token(&self, presented: &PresentedToken) -> Result<Caller, ApiError> {
         let services = self.deps.services()?;
         let resources = services.resources();
         let token = match resources.verify_token(presented) {
             Some(token) => token,
             None => {
-                // Another host may have created it since the last poll. Concurrent lookups share one query, so guesses
-                // take nothing from a new token. Store errors are not for anonymous clients.
+                // Another host may have created the token since this one last polled. Concurrent lookups share one
+                // query, so clients that guess tokens cannot delay a valid one.
                 let synced = tokio::time::timeout(LOOKUP_TIMEOUT, resources.sync()).await;
-                synced.ok().and_then(Result::ok).ok_or(ApiError::Timeout)?;
+                if !matches!(synced, Ok(Ok(_))) {
+                    // A store error is reported as a timeout too, because an anonymous client must not see its details.
+                    return Err(ApiError::Timeout);
+                }
                 resources.verify_token(presented).ok_or(ApiError::Unauthorized)?
             }
         };

@@ -1,11 +1,15 @@
 //! The audit log: records every request that may change something (ACC-5), and reads of payloads (ACC-18).
 //!
+//! `endpoint` creates an [`Audit`] for each such request. For a change, it calls [`Audit::begin`] before the handler
+//! and [`Audit::finish`] after it. For a read, it calls [`Audit::record_read`]. Entries count against the storage quota
+//! of the tenant whose token has made the request, which is why this module also refuses requests ([`check_quota`]).
+//!
 //! Invariants:
 //! - An entry is durable before the handler runs, so there is no change without one. Its status is added afterwards,
 //!   and stays unknown after a crash, a timeout or a disconnect.
 //! - The entry of a read is durable before its response is sent. Clients poll, so a repeated read shares that entry.
-//! - Values are recorded only if the operation lists them in [`Operation::audit_values`]. Until the handler has accepted
-//!   them, whatever resembles a misplaced secret is redacted too.
+//! - Values are recorded only if the operation lists them in [`Operation::audit_values`]. Until the handler has
+//!   accepted them, whatever resembles a misplaced secret is redacted too.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -40,7 +44,8 @@ const READ_PERIOD_MS: i64 = 10 * 60_000;
 const RECENT_READS_MAX: usize = 16_384;
 /// Time that a read waits for its entry to be stored.
 const READ_ENTRY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Length of the periods in which a token's calls of one operation share an entry, at [`QuotaLevel::Runaway`].
+/// Length of the periods in which a token's calls of one operation share an entry, once its tenant has exceeded its
+/// storage quota as far as [`QuotaLevel::Runaway`].
 const RUNAWAY_PERIOD_MS: i64 = 60_000;
 
 /// Digests of the reads that this host has recorded.
@@ -130,7 +135,8 @@ impl<'a> Audit<'a> {
         details: Option<&AuditDetails>,
         recent: &RecentReads,
     ) -> Result<(), ApiError> {
-        // A handler reports details for a read that must always have its own entry, such as that of a seed.
+        // A handler reports details for a read that must always have its own entry, such as the export of the seed of a
+        // run's random values.
         let is_routine = details.is_none();
         let AuditEntry { actor, address, at, .. } = &self.entry;
         let period = at.as_millis() / READ_PERIOD_MS;
@@ -138,7 +144,8 @@ impl<'a> Audit<'a> {
         if is_routine && (actor == Caller::LOCAL || recent.0.lock().await.contains(&digest)) {
             return Ok(());
         }
-        // Someone must be able to investigate a database that takes no writes.
+        // If the entry cannot be stored, the admin token may still read, with only the line in the host's log as a
+        // record. Someone must be able to investigate a database that accepts no writes.
         let is_log_enough = is_routine && actor == Caller::ADMIN_TOKEN;
         self.extend(details);
         self.entry.tenant = tenant;
@@ -161,8 +168,7 @@ impl<'a> Audit<'a> {
 
     /// Returns the tenant that owns the rows of a batch, if there is only one.
     async fn batch_owner(&self, ids: &[Value]) -> Result<Option<TenantName>, StoreError> {
-        let row = |id: &str| id.parse().map(RowId::Message).or_else(|_| id.parse().map(RowId::WorkItem)).ok();
-        let rows: Vec<_> = ids.iter().filter_map(Value::as_str).filter_map(row).take(BATCH_IDS_MAX).collect();
+        let rows: Vec<_> = ids.iter().filter_map(Value::as_str).filter_map(parse_row_id).take(BATCH_IDS_MAX).collect();
         if rows.is_empty() {
             return Ok(None);
         }
@@ -170,6 +176,7 @@ impl<'a> Audit<'a> {
         Ok(if owners.len() == 1 { owners.pop_first() } else { None })
     }
 
+    /// Adds query parameters or body fields to the entry, without the values that the operation does not list.
     fn add(&mut self, fields: impl IntoIterator<Item = (String, Value)>) {
         for (name, value) in fields.into_iter().filter(|(name, _)| name != "tenant") {
             let is_listed = self.operation.audit.unwrap_or_default().contains(&name.as_str());
@@ -179,10 +186,19 @@ impl<'a> Audit<'a> {
         }
     }
 
+    /// Returns a copy of the entry in which every path segment or value that looks like a secret is masked.
     fn redacted(&self) -> AuditEntry {
         let path = self.entry.path.split('/').map(quotable).collect::<Vec<_>>().join("/");
         let details = self.entry.details.iter().map(|(name, value)| (name.clone(), redact(value))).collect();
         AuditEntry { path, details, ..self.entry.clone() }
+    }
+}
+
+/// Parses the ID of a message or a run.
+fn parse_row_id(id: &str) -> Option<RowId> {
+    match id.parse() {
+        Ok(message) => Some(RowId::Message(message)),
+        Err(_) => id.parse().ok().map(RowId::WorkItem),
     }
 }
 
@@ -196,7 +212,8 @@ fn entry_id(deps: &AdminDeps, operation: &Operation, caller: &Caller, at: Timest
     if !has_reached(deps, caller, QuotaLevel::Runaway) {
         return AuditId::new(at, deps.env.id_entropy());
     }
-    // No quota refuses a remedy, so its entries need another bound: within a period, each overwrites the last (QUO-4).
+    // `check_quota` never refuses a request that could reduce the usage, so the entries of those need another bound.
+    // Within a period, they all get the same ID, and each overwrites the previous one (QUO-4).
     let period = Timestamp::from_millis(at.as_millis() / RUNAWAY_PERIOD_MS * RUNAWAY_PERIOD_MS);
     let digest = Sha256::digest(format!("{} {}", caller.name, operation.id));
     AuditId::new(period, std::array::from_fn(|index| digest[index]))
@@ -209,26 +226,29 @@ fn is_audited(operation: &Operation, caller: &Caller) -> bool {
     if operation.method == Method::GET {
         return caller.has_role(Role::Read);
     }
-    // What an application does with its messages and runs is traffic, whereas an operator intervenes.
+    // An application's sends and cancellations are ordinary traffic, and are not audited. The same request from an
+    // operator is an intervention, and is audited.
     match operation.class {
         Class::Send if caller.has_role(Role::Send) => caller.has_role(Role::Operate),
-        // To a token that may read, the response shows the payload of what it has changed.
+        // The response shows a token with the role `read` the payload of what it has changed, so this is audited as a
+        // read of a payload would be.
         Class::Application if caller.has_role(Role::Send) => caller.has_role(Role::Read),
         _ => true,
     }
 }
 
-/// Returns `true` for the dry run with which clients precede a replay or redrive. It changes nothing, and an entry for it
-/// would look like a second one. A repeated `dry_run` never reaches the handler.
-pub(crate) fn is_forecast(operation: &Operation, uri: &Uri) -> bool {
+/// Returns `true` for the dry run that clients send before a replay or redrive. It changes nothing, and its entry would
+/// look like a second replay. A request cannot also pass `dry_run=false`, because `endpoint` rejects repeated
+/// parameters.
+pub(crate) fn is_unaudited_dry_run(operation: &Operation, uri: &Uri) -> bool {
     matches!(operation.id, "replay_runs" | "redrive_messages")
         && uri.query().unwrap_or_default().split('&').any(|pair| pair == "dry_run=true")
 }
 
-/// Refuses a request whose entry would add to the usage of a tenant that is far over its quota (QUO-4). One that has
-/// only just reached it can still repair its destinations and rotate its secrets.
+/// Refuses a request whose entry would add to the usage of a tenant that is far over its quota (QUO-4). A tenant that
+/// has only just reached its quota can still repair its destinations and rotate its secrets.
 pub(crate) fn check_quota(deps: &AdminDeps, operation: &Operation, caller: &Caller) -> Result<(), ApiError> {
-    // These find, stop or delete whatever is filling the quota.
+    // These operations find, stop or delete whatever is filling the quota, so they are always allowed.
     let is_remedy = matches!(operation.method, Method::GET | Method::DELETE)
         || matches!(operation.id, "cancel_message" | "cancel_messages" | "cancel_run" | "cancel_runs" | "set_gate");
     if !is_remedy && is_audited(operation, caller) && has_reached(deps, caller, QuotaLevel::Overrun) {
@@ -237,6 +257,7 @@ pub(crate) fn check_quota(deps: &AdminDeps, operation: &Operation, caller: &Call
     Ok(())
 }
 
+/// Returns `true` if the caller is limited to a tenant whose storage usage is at `level` or above.
 fn has_reached(deps: &AdminDeps, caller: &Caller, level: QuotaLevel) -> bool {
     caller.tenant.as_ref().is_some_and(|tenant| deps.store.tenants().directory().level(tenant) >= level)
 }

@@ -1,7 +1,12 @@
-//! Parsing and reporting for batch operations.
+//! Parsing and reporting for batch operations, which cancel, replay or redrive a list of runs or messages.
 //!
-//! A bulk operation is a search followed by batches of IDs, sorted by `position`. The client does the sorting, because no
-//! index of a shared database is in source order. Every request is thus bounded, and the host keeps no job state.
+//! A handler narrows the request's IDs with [`Batch::confine`] and [`Batch::retain`], applies its operation to those
+//! that remain, and responds with [`Batch::summarize`]. An ID that is refused does not fail the request: it is reported
+//! as *skipped*, with its error.
+//!
+//! To act on all matches of a search, a client runs the search, sorts the results by their `position` (the order in
+//! which they were queued), and sends the IDs in batches. The client does the sorting, because no index of a shared
+//! database has that order. Every request is thus bounded, and the host keeps no job state.
 
 use std::fmt::Display;
 
@@ -14,7 +19,7 @@ use utoipa::ToSchema;
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::operation::{Content, JsonContent};
-use crate::scope::{Caller, check_wholes};
+use crate::scope::{Caller, check_change_rights};
 
 /// The request body of a batch operation.
 #[derive(Deserialize)]
@@ -46,7 +51,7 @@ pub(crate) struct Batch<Id> {
 }
 
 impl<Id: Display + Copy> Batch<Id> {
-    /// Sets aside the IDs outside the caller's tenant, and those that are part of something that it may not change.
+    /// Skips the IDs of other tenants, and the IDs that belong to a run or a pack that the caller may not change.
     pub(crate) async fn confine(
         deps: &AdminDeps,
         caller: &Caller,
@@ -61,10 +66,15 @@ impl<Id: Display + Copy> Batch<Id> {
         }
         let rows: Vec<_> = ids.iter().copied().map(row).collect();
         let owners = deps.store.queries().owners(&rows).await?;
+        let rights = check_change_rights(deps, caller, &rows).await?;
         let mut batch = Self { ids: Vec::new(), skipped: Vec::new() };
-        for ((id, owner), whole) in ids.into_iter().zip(owners).zip(check_wholes(deps, caller, &rows).await?) {
-            let is_foreign = caller.tenant.is_some() && owner != caller.tenant;
-            match if is_foreign { Err(deps.not_found(row(id))) } else { whole } {
+        for ((id, owner), allowed) in ids.into_iter().zip(owners).zip(rights) {
+            if caller.tenant.is_some() && owner != caller.tenant {
+                // A tenant must not learn that another tenant's row exists.
+                batch.skipped.push(skipped(id, &deps.not_found(row(id))));
+                continue;
+            }
+            match allowed {
                 Ok(()) => batch.ids.push(id),
                 Err(error) => batch.skipped.push(skipped(id, &error)),
             }
@@ -72,7 +82,7 @@ impl<Id: Display + Copy> Batch<Id> {
         Ok(batch)
     }
 
-    /// Also sets aside the IDs for which `check` fails with a client error.
+    /// Also skips the IDs for which `check` fails with a client error. Any other error fails the request.
     pub(crate) async fn retain<Check>(mut self, check: impl Fn(Id) -> Check) -> Result<Self, ApiError>
     where
         Check: Future<Output = Result<(), ApiError>>,

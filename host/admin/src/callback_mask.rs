@@ -1,7 +1,12 @@
 //! Finds the tokens of callback URLs in the JSON of a response, and replaces them with asterisks (ACC-14).
 //!
-//! A flow can encode a URL before it hands it on, and the API itself shows a binary body in base64. Encoded text is
-//! therefore decoded on trial, and masked as a whole if it contains a token.
+//! A flow can create a callback URL, `…/callbacks/TOKEN`, and give it to another service. Whoever knows the token can
+//! resume the run, so `redact::callback_urls` passes every response to a caller other than an operator through
+//! [`mask`]. A token consists of hexadecimal digits. The first 40 name the run and the step, and the rest are secret.
+//!
+//! A flow can encode the URL before it hands it on, and the API itself shows a binary body in base64. So every *word*,
+//! a long sequence of characters that could be base64, hex or percent-encoding, is also decoded in each of those ways,
+//! and is masked as a whole if a result contains a token.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -9,7 +14,7 @@ use std::ops::Range;
 use forebay_core::model::signal::CallbackToken;
 use forebay_core::model::url::decode_fully;
 
-/// Maximum number of encodings around each other that are undone, such as base64 within a binary body.
+/// Maximum number of nested encodings that are undone, such as base64 within a binary body.
 const ENCODINGS_MAX: usize = 3;
 /// Maximum size of the slash before a token, which may be escaped for JSON or for a URL, even repeatedly.
 const SEPARATOR_BYTES_MAX: usize = 8;
@@ -17,11 +22,12 @@ const SEPARATOR_BYTES_MAX: usize = 8;
 const PUBLIC_DIGITS: usize = 40;
 /// The leading digits of a token's step number, which are 0.
 const ZERO_DIGITS: Range<usize> = 32..35;
-/// Number of digits in a probe. An encoded token has at least 52 in whole groups, and so covers a whole probe.
+/// Length of a *probe*: a chunk of a word that is decoded to find out whether the whole word is worth decoding. An
+/// encoded token has at least 52 digits in whole groups, so it always covers a whole probe.
 const PROBE_DIGITS: usize = 24;
 const PATH_WORD: &[u8] = b"callbacks";
 
-/// Returns `None` if `json` contains no token.
+/// Returns a copy of `json` with the tokens masked, or `None` if it contains no token.
 pub(crate) fn mask(json: &[u8]) -> Option<Vec<u8>> {
     let mut masked = None;
     for range in plain_tokens(json) {
@@ -35,9 +41,10 @@ pub(crate) fn mask(json: &[u8]) -> Option<Vec<u8>> {
     masked
 }
 
-/// Finds the tokens that follow their path, and whole ones that stand alone.
+/// Finds the unencoded tokens: those that follow `callbacks/`, and complete ones that stand alone.
 ///
-/// The former count even if they are cut off, as at the end of an excerpt, because a few digits could be guessed.
+/// A token after that path counts even if it is cut off, as at the end of an excerpt, because a few missing digits
+/// could be guessed.
 fn plain_tokens(text: &[u8]) -> Vec<Range<usize>> {
     let mut tokens = Vec::new();
     let mut end = 0;
@@ -60,7 +67,7 @@ fn plain_tokens(text: &[u8]) -> Vec<Range<usize>> {
     tokens
 }
 
-/// Finds the stretches of `text` that could be an encoded token. None begins or ends within an escape of JSON.
+/// Finds the words of `text` that are long enough to be an encoded token. No word begins or ends within a JSON escape.
 fn words(text: &[u8]) -> Vec<Range<usize>> {
     let mut words = Vec::new();
     let mut start = 0;
@@ -88,30 +95,39 @@ fn is_in_word(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/' | b'-' | b'_' | b'%' | b'\\' | b'\r' | b'\n')
 }
 
-/// Returns `true` if undoing up to `depth` encodings of `word` yields a token. The word itself has been searched.
+/// Returns `true` if undoing up to `depth` encodings of `word` yields a token. The caller has already searched `word`
+/// for unencoded tokens.
 fn encodes_token(word: &[u8], depth: usize) -> bool {
     let text = unescape(word);
     if text.len() < word.len() && !plain_tokens(&text).is_empty() {
         return true;
     }
-    trials(&text).any(|decoded| {
-        !plain_tokens(&decoded).is_empty()
-            || depth > 1 && words(&decoded).into_iter().any(|inner| encodes_token(&decoded[inner], depth - 1))
-    })
+    for decoded in trial_decodings(&text) {
+        if !plain_tokens(&decoded).is_empty() {
+            return true;
+        }
+        if depth > 1 && words(&decoded).into_iter().any(|inner| encodes_token(&decoded[inner], depth - 1)) {
+            return true;
+        }
+    }
+    false
 }
 
 /// Decodes `text` in each way that could yield a token.
-fn trials(text: &[u8]) -> impl Iterator<Item = Vec<u8>> {
-    // Other text may precede the encoded part, so each alignment is tried.
-    let ways = [Encoding::Base64, Encoding::Hex]
-        .into_iter()
-        .flat_map(|encoding| (0..encoding.group_digits()).map(move |skipped| (encoding, skipped)));
-    ways.filter_map(move |(encoding, skipped)| {
-        let digits = text.get(skipped..)?;
-        // A token is a word at every depth. Most probes end at their first byte, so they cost a fraction of a pass.
-        let has_word = digits.chunks_exact(PROBE_DIGITS).any(|probe| encoding.decode(probe).all(is_in_word));
-        has_word.then(|| encoding.decode(digits).collect())
+fn trial_decodings(text: &[u8]) -> impl Iterator<Item = Vec<u8>> {
+    [Encoding::Base64, Encoding::Hex].into_iter().flat_map(move |encoding| {
+        // Other text may precede the encoded part, so each alignment is tried.
+        (0..encoding.group_digits()).filter_map(move |skipped| decode_if_promising(encoding, text.get(skipped..)?))
     })
+}
+
+/// Decodes `digits`, unless the probes show that the result cannot contain a token.
+///
+/// A token consists only of the characters of a word, however often it has been encoded. So at least one probe must
+/// decode to such characters. Most probes fail at their first byte, which is far cheaper than decoding everything.
+fn decode_if_promising(encoding: Encoding, digits: &[u8]) -> Option<Vec<u8>> {
+    let has_word = digits.chunks_exact(PROBE_DIGITS).any(|probe| encoding.decode(probe).all(is_in_word));
+    if has_word { Some(encoding.decode(digits).collect()) } else { None }
 }
 
 /// Undoes percent-encoding, and removes backslashes and line breaks.
@@ -133,7 +149,7 @@ fn unescape(word: &[u8]) -> Cow<'_, [u8]> {
 
 #[derive(Clone, Copy)]
 enum Encoding {
-    /// In either alphabet.
+    /// The standard or the URL-safe alphabet.
     Base64,
     Hex,
 }
@@ -166,6 +182,7 @@ impl Encoding {
             let (value, bits) = self.digit(byte);
             pending = (pending << bits) | value;
             pending_bits += bits;
+            // Nothing is yielded until eight bits are pending.
             pending_bits = pending_bits.checked_sub(8)?;
             Some((pending >> pending_bits).to_le_bytes()[0])
         })
@@ -220,7 +237,7 @@ mod tests {
     #[test]
     fn long_word_is_decoded_only_if_it_encodes_text() {
         for (unit, expected) in [("A1", 0), ("aB3", 0), ("Zx09Qw7", 0), ("0", 0), ("Y2FsbGJhY2tz", 1)] {
-            assert_eq!(trials(unit.repeat(1_000).as_bytes()).count(), expected, "{unit}");
+            assert_eq!(trial_decodings(unit.repeat(1_000).as_bytes()).count(), expected, "{unit}");
         }
     }
 

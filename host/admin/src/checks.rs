@@ -1,12 +1,12 @@
 //! The health checks of a running host, which `/readyz` serves to load balancers, `forebay doctor` and the console.
 //!
-//! Each component words its own findings. To add a check, return its finding from a component that [`Checks::run`]
-//! already asks, or add one line there. A critical finding makes the host unready.
+//! Each component describes its own problems as [`Finding`]s, and a critical finding makes the host unready. To add a
+//! check, return its finding from a component that [`Checks::run`] already asks, or add one line there.
 
 use std::time::Duration;
 
 use forebay_api as api;
-use forebay_core::clock::PendingStep;
+use forebay_core::clock::PendingJump;
 use forebay_core::health::{Finding, SECRETS_CHECK, Severity};
 use forebay_timeline::Timeline;
 use tokio::sync::Mutex;
@@ -30,15 +30,23 @@ pub(crate) enum Disclosure {
 /// Runs the checks. Concurrent requests share a single store probe.
 #[derive(Default)]
 pub(crate) struct Checks {
-    /// The monotonic time and the result of the latest probe.
-    last_probe: Mutex<Option<(Duration, Option<Finding>)>>,
+    last_probe: Mutex<Option<StoreProbe>>,
+}
+
+/// The result of checking that the store is reachable.
+struct StoreProbe {
+    /// Monotonic time at which the probe ended.
+    ended_at: Duration,
+    /// `None` if the store has answered.
+    problem: Option<Finding>,
 }
 
 impl Checks {
     /// Returns whether the host is ready, and its problems, the most severe first.
     pub(crate) async fn readiness(&self, deps: &AdminDeps, disclosure: Disclosure) -> api::Readiness {
         let mut findings = self.run(deps, disclosure).await;
-        // A secret that only some tenants have may be meant for those alone, so it is no lasting cause for a warning.
+        // The check of secrets warns about one that only some tenants have. That may be intended, so only its failures
+        // are reported here.
         findings.retain(|finding| match finding.name.as_str() {
             SECRETS_CHECK => finding.severity >= Severity::Failure,
             _ => finding.is_problem(),
@@ -48,7 +56,7 @@ impl Checks {
         if disclosure == Disclosure::Verdict {
             let redacted = Finding::critical("readiness", "the host is not ready")
                 .with_remedy("send the admin token to see the reasons");
-            findings = Vec::from_iter((!ready).then_some(redacted));
+            findings = if ready { Vec::new() } else { vec![redacted] };
         }
         api::Readiness { ready, findings }
     }
@@ -57,7 +65,7 @@ impl Checks {
         let mut findings = Vec::from_iter(self.probe_store(deps).await);
         findings.extend(deps.store.health().failing_operations());
         findings.extend(deps.store.health().check_snapshots());
-        findings.extend(deps.env.guard.pending().iter().map(PendingStep::finding));
+        findings.extend(deps.env.guard.pending().iter().map(PendingJump::finding));
         findings.extend(deps.retention.finding());
         let stage = deps.stage.borrow().clone();
         match stage {
@@ -83,7 +91,7 @@ impl Checks {
                         findings.extend(rewinds.findings());
                     }
                     let check = destinations.findings(supervisor.declared_destinations());
-                    // The probe reports a failure of the store.
+                    // An error is ignored here, because `probe_store` has already reported a failure of the store.
                     if let Ok(Ok(results)) = tokio::time::timeout(DESTINATIONS_TIMEOUT, check).await {
                         findings.extend(results);
                     }
@@ -96,17 +104,18 @@ impl Checks {
     async fn probe_store(&self, deps: &AdminDeps) -> Option<Finding> {
         let mut last_probe = self.last_probe.lock().await;
         let clock = &deps.env.clock;
-        if let Some((at, result)) = &*last_probe
-            && clock.monotonic() < *at + PROBE_CACHE_TTL
+        if let Some(probe) = &*last_probe
+            && clock.monotonic() < probe.ended_at + PROBE_CACHE_TTL
         {
-            return result.clone();
+            return probe.problem.clone();
         }
-        let result = deps.store.health().check_reachable().await.err();
-        *last_probe = Some((clock.monotonic(), result.clone()));
-        result
+        let problem = deps.store.health().check_reachable().await.err();
+        *last_probe = Some(StoreProbe { ended_at: clock.monotonic(), problem: problem.clone() });
+        problem
     }
 }
 
+/// Checks the timeline, which keeps messages until they are due, in shards that each have one owning host.
 fn check_timeline(timeline: &Timeline) -> Vec<Finding> {
     const NAME: &str = "timeline";
     let mut findings = Vec::new();
@@ -122,7 +131,8 @@ fn check_timeline(timeline: &Timeline) -> Vec<Finding> {
         };
         findings.push(Finding::critical(NAME, format!("the timeline is not publishing: {cause}")).with_remedy(remedy));
     } else if !timeline.all_shards_owned() {
-        // All survivors take over shards at once, so a failover must not make them unready.
+        // This is only a warning. When a host fails, all the others take over its shards at the same time, and they
+        // must not all become unready.
         findings.push(Finding::warning(NAME, "some shards are moving or recovering"));
     }
     findings

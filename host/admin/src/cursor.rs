@@ -1,7 +1,8 @@
 //! Encrypts the page cursors of a tenant's searches (ACC-2).
 //!
-//! A search scans a window of a shared index, so its cursor can be the ID of another tenant's row. A keyed permutation
-//! hides that ID. It also maps any ID that the tenant passes in to a random one, so none can be probed for.
+//! The lists of events, runs and messages scan a bounded window of an index that all tenants share. The cursor is the
+//! last ID scanned, which can be that of another tenant's row. A keyed permutation of the 16 bytes hides that ID. It
+//! also maps any ID that the tenant passes in to a random one, so the tenant cannot test whether an ID exists.
 
 use sha2::{Digest, Sha256};
 

@@ -1,4 +1,8 @@
 //! The components of a host that handlers work with.
+//!
+//! The server builds an [`AdminDeps`] at startup, and it becomes the state of the axum router. The admin listener also
+//! answers while the host is starting or stopping, so the components that exist only in between are apart in
+//! [`Services`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -54,7 +58,7 @@ pub enum Stage {
 pub struct Services {
     /// Runs packs and processes events.
     pub supervisor: Supervisor,
-    /// Holds messages until they are due.
+    /// Keeps messages until they are due.
     pub timeline: Timeline,
     /// Delivers messages to destinations.
     pub publisher: Publisher,
@@ -79,7 +83,8 @@ impl AdminDeps {
         }
     }
 
-    /// Like [`Self::services`], but first catches up with the changes that other hosts have made to resources.
+    /// Like [`Self::services`], but first catches up with the changes that other hosts have made to the cached
+    /// configuration, such as tenants, credentials and destinations.
     pub(crate) async fn synced_services(&self) -> Result<Arc<Services>, ApiError> {
         let services = self.services()?;
         services.resources().sync().await?;
@@ -124,7 +129,6 @@ impl Services {
     }
 
     pub(crate) fn check_tenant(&self, tenant: &TenantName) -> Result<(), ApiError> {
-        let not_found = || ApiError::NotFound(format!("tenant `{tenant}`"));
-        self.supervisor.serves(tenant).then_some(()).ok_or_else(not_found)
+        if self.supervisor.serves(tenant) { Ok(()) } else { Err(ApiError::NotFound(format!("tenant `{tenant}`"))) }
     }
 }

@@ -1,12 +1,17 @@
-//! Applies what an [`Operation`] declares, before its handler runs: limits, authorization and auditing.
+//! The middleware that applies what an [`Operation`] declares around its handler: limits, authorization and auditing.
+//!
+//! `access` has already authenticated the request. [`limit`] then receives its body, waits for the end of a run if it
+//! asks for that, and takes its permits. [`Endpoint::call`] authorizes it, records it in the audit log and runs the
+//! handler. Requests of [`Class::Send`] go through [`authorize_send`] instead of [`limit`], because their handlers
+//! apply intake's limits.
 //!
 //! Invariants (ACC-8):
-//! - A request takes its permit only once its body has arrived and it has [waited](Operation::waits), so a client cannot
-//!   prolong the hold.
+//! - A request takes its permit only once its body has arrived and it has [waited](Operation::waits), so a slow client
+//!   cannot occupy a permit.
 //! - A tenant's request runs to its end even if the client disconnects. The database would go on working for a
-//!   cancelled one, which no limit would then count.
-//! - Tenants take turns at a few threads for [large](Operation::large) responses, which bounds the memory and the CPU
-//!   time spent on building them.
+//!   cancelled request, which no limit would then count.
+//! - Tenants share a few threads for [large](Operation::large) responses, which bounds the memory and the CPU time
+//!   spent on building them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,7 +33,7 @@ use tokio::time::{timeout, timeout_at};
 
 use crate::AdminOptions;
 use crate::access::{AccessControl, denied, guard, reauthenticate};
-use crate::audit::{Audit, AuditDetails, RecentReads, check_quota, is_forecast};
+use crate::audit::{Audit, AuditDetails, RecentReads, check_quota, is_unaudited_dry_run};
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::extract::{Query, WaitTime, read_json};
@@ -50,15 +55,31 @@ struct Limits {
     responses: ResponseBudget,
     /// Threads for tenants' large responses.
     threads: Arc<FairSemaphore>,
+    /// Each tenant's share of the database.
     store: RequestShares,
     waits: Arc<Waits>,
     recent_reads: RecentReads,
 }
 
+/// The state of the middleware of one operation.
 struct Endpoint {
     operation: Arc<Operation>,
     deps: AdminDeps,
     limits: Arc<Limits>,
+}
+
+/// A request body that is ready for the handler.
+struct ReceivedBody {
+    body: Body,
+    /// A copy for the audit log and the checks of options. It is empty unless the body is JSON and has been buffered.
+    json: Bytes,
+}
+
+impl ReceivedBody {
+    /// Wraps a body that the handler reads by itself.
+    fn unbuffered(body: Body) -> Self {
+        Self { body, json: Bytes::new() }
+    }
 }
 
 /// Routes each operation to its handler, behind the checks that it declares.
@@ -78,7 +99,8 @@ pub(crate) fn router(
     });
     let operators = Quota::with_reserve(REQUESTS_MAX);
     let applications = Quota::with_reserve(APPLICATION_REQUESTS_MAX);
-    operations.iter().fold(Router::new(), |router, operation| {
+    let mut router = Router::new();
+    for operation in operations {
         let endpoint =
             Arc::new(Endpoint { operation: Arc::clone(operation), deps: deps.clone(), limits: Arc::clone(&limits) });
         let handler = operation.handler.clone();
@@ -89,10 +111,15 @@ pub(crate) fn router(
             Class::Send => handler
                 .route_layer((from_fn_with_state(endpoint, authorize_send), Extension(Arc::clone(&limits.waits)))),
         };
-        router.route(operation.path, handler.route_layer(from_fn_with_state((access.clone(), operation.class), guard)))
-    })
+        // The layer that is added last runs first.
+        let handler = handler.route_layer(from_fn_with_state((access.clone(), operation.class), guard));
+        router = router.route(operation.path, handler);
+    }
+    router
 }
 
+/// Middleware that runs a request within `quota`, which limits the concurrent requests of its class, and within the
+/// operation's timeout.
 async fn limit(
     State((endpoint, quota)): State<(Arc<Endpoint>, Arc<Quota>)>,
     caller: Caller,
@@ -101,7 +128,7 @@ async fn limit(
 ) -> Result<Response, ApiError> {
     let (mut parts, body) = request.into_parts();
     let body = endpoint.receive(body).await;
-    let _turn = if endpoint.operation.waits { endpoint.wait(&caller, &mut parts).await? } else { None };
+    let _read_slot = if endpoint.operation.waits { endpoint.wait(&caller, &mut parts).await? } else { None };
     let tenant = caller.tenant.clone();
     let request_permit = quota.acquire(tenant.as_ref(), 1).map_err(|_| denied(ApiError::Busy))?;
     let is_large = endpoint.operation.is_large;
@@ -114,12 +141,13 @@ async fn limit(
         response_permit.attach(response.map_err(|_| ApiError::Timeout)??).await
     };
     let Some(tenant) = tenant else { return respond.await };
+    // A tenant's request gets a task of its own, so that a disconnect does not cancel it.
     let respond = limits.store.scope(tenant.clone(), Box::pin(respond));
     let task = if is_large {
-        let turn =
+        let thread_slot =
             timeout_at(deadline, limits.threads.acquire(Some(&tenant), 1)).await.map_err(|_| ApiError::Timeout)?;
         env::spawn_blocking_future(async move {
-            let _turn = turn;
+            let _thread_slot = thread_slot;
             respond.await
         })
     } else {
@@ -129,6 +157,7 @@ async fn limit(
     task.await.unwrap_or(Err(ApiError::NotServing))
 }
 
+/// Middleware for [`Class::Send`]. It leaves the body unread, and limits only the memory of the response.
 async fn authorize_send(
     State(endpoint): State<Arc<Endpoint>>,
     caller: Caller,
@@ -137,59 +166,70 @@ async fn authorize_send(
 ) -> Result<Response, ApiError> {
     let (parts, body) = request.into_parts();
     let response_permit = endpoint.limits.responses.admit(caller.tenant.as_ref(), &endpoint.operation)?;
-    response_permit.attach(endpoint.call(&caller, parts, Ok((body, Bytes::new())), next).await?).await
+    response_permit.attach(endpoint.call(&caller, parts, Ok(ReceivedBody::unbuffered(body)), next).await?).await
 }
 
 impl Endpoint {
-    /// Waits for the end of the request's run, if it asks for that. Returns its turn to go on.
+    /// Waits for the end of the run `{id}`, if the request has a `wait_ms`. Returns the slot in which the handler may
+    /// then read the run (see `waits`), or `None` if the request has not waited.
     async fn wait(self: &Arc<Self>, caller: &Caller, parts: &mut Parts) -> Result<Option<FairPermit>, ApiError> {
         let Self { deps, limits, .. } = &**self;
-        // The usual checks follow, and report a bad parameter.
+        // An invalid `wait_ms` is ignored here. The handler reports it, after the caller has been authorized.
         let query = Query::<WaitTime>::from_request_parts(parts, deps).await;
         let Ok(Some(duration)) = query.and_then(|Query(wait)| wait.duration()) else { return Ok(None) };
         let _waiting = limits.waits.admit(caller)?;
+        // The request is authorized before it waits, and again afterwards in `call`. The first check runs in another
+        // task, which needs its own copies.
         let endpoint = Arc::clone(self);
         let own_caller = caller.clone();
         let mut own_parts = parts.clone();
         limits.waits.read(caller, async move { endpoint.authorize(&own_caller, &mut own_parts).await }).await?;
         self.check_query(parts)?;
         wait_for_end(deps, scope::run_in_path(deps, parts).await?, duration).await?;
-        Ok(Some(limits.waits.turn(caller).await))
+        Ok(Some(limits.waits.acquire_read_slot(caller).await))
     }
 
-    /// Buffers the body if it is JSON. Returns the body for the handler, and the JSON for the audit log.
-    async fn receive(&self, body: Body) -> Result<(Body, Bytes), ApiError> {
-        let Some(Content::Json { .. }) = self.operation.body else { return Ok((body, Bytes::new())) };
+    /// Buffers the body if the operation takes JSON.
+    async fn receive(&self, body: Body) -> Result<ReceivedBody, ApiError> {
+        let Some(Content::Json { .. }) = self.operation.body else { return Ok(ReceivedBody::unbuffered(body)) };
         let late =
             |_| ApiError::Invalid(format!("the request body did not arrive within {} s", BODY_TIMEOUT.as_secs()));
         let json = timeout(BODY_TIMEOUT, read_json(body)).await.map_err(late)??;
-        Ok((json.clone().into(), json))
+        Ok(ReceivedBody { body: json.clone().into(), json })
     }
 
-    /// Runs the handler. A bad `body` is reported only to a caller that is authorized.
+    /// Authorizes and audits the request, and runs the handler. An error in `body` is reported only to an authorized
+    /// caller.
     async fn call(
         &self,
         caller: &Caller,
         mut parts: Parts,
-        body: Result<(Body, Bytes), ApiError>,
+        body: Result<ReceivedBody, ApiError>,
         next: Next,
     ) -> Result<Response, ApiError> {
         let Self { operation, deps, .. } = self;
         check_quota(deps, operation, caller).map_err(denied)?;
         let is_read = parts.method.is_safe();
         let authorized = self.authorize(caller, &mut parts).await;
-        let (tenant, mut audit) = match (authorized, Audit::new(deps, operation, caller, &parts)) {
-            (Ok(tenant), audit) => (tenant, audit),
-            (Err(error), Some(audit)) if !is_read && error.code().status_code().is_client_error() => {
-                audit.finish(error.code().status_code()).await;
+        let mut audit = Audit::new(deps, operation, caller, &parts);
+        let tenant = match authorized {
+            Ok(tenant) => tenant,
+            Err(error) => {
+                // An attempt at a change is recorded even though it is refused.
+                let status = error.code().status_code();
+                if !is_read
+                    && status.is_client_error()
+                    && let Some(audit) = audit
+                {
+                    audit.finish(status).await;
+                }
                 return Err(error);
             }
-            (Err(error), _) => return Err(error),
         };
-        let (body, json) = body?;
-        let is_forecast = is_forecast(operation, &parts.uri);
+        let ReceivedBody { body, json } = body?;
+        let is_dry_run = is_unaudited_dry_run(operation, &parts.uri);
         if !is_read
-            && !is_forecast
+            && !is_dry_run
             && let Some(audit) = &mut audit
         {
             audit.begin(tenant.clone(), &json).await?;
@@ -201,11 +241,11 @@ impl Endpoint {
         };
         let Some(mut audit) = audit else { return Ok(response) };
         let details = response.extensions().get::<AuditDetails>();
-        if is_forecast {
+        if is_dry_run {
             if details.is_none() && response.status().is_success() {
                 return Ok(response);
             }
-            // It was refused, or shows a part of a journal (ACC-18).
+            // The dry run needs an entry after all: it was refused, or its response quotes steps of a journal (ACC-18).
             audit.begin(tenant.clone(), &json).await?;
         }
         if !is_read {
@@ -238,7 +278,8 @@ impl Endpoint {
         if changes_connection && let Some(tenant) = &tenant {
             scope::check_connector(deps, caller, tenant).map_err(denied)?;
         }
-        // The caller may have been admitted only for the runs that applications start. A list selects those itself.
+        // The role `send` is enough only for the runs that an application could have started, so a caller that lacks
+        // the operation's regular role is checked against this run. The handler of a list filters the runs itself.
         if operation.limited_role == Some(Role::Send)
             && operation.scope == Scope::Run
             && caller.check(operation.role, operation.scope).is_err()

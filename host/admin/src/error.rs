@@ -1,4 +1,7 @@
 //! API errors and their JSON responses: `{"error":{"code":"…","message":"…"}}`.
+//!
+//! Every handler returns an [`ApiError`]. [`ApiError::code`] maps it to one of the `error_codes`, which determines the
+//! HTTP status. A message never quotes a rejected value that could be a secret.
 
 use axum::Json;
 use axum::response::{IntoResponse, Response};
@@ -18,7 +21,8 @@ const MESSAGE_BYTES_MAX: usize = 8 * 1_024;
 /// Error returned by an admin API handler.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ApiError {
-    /// An error that only one place returns, which therefore has its text. `state` is that of a message or a run.
+    /// An error whose code and text are given where it is returned. If the state of a message or a run is the cause,
+    /// `state` names it.
     #[error("{message}")]
     Refused { code: Code, message: String, state: Option<&'static str> },
     /// The request does not match its OpenAPI schema. The message names the offending parameter.
@@ -123,7 +127,8 @@ impl ApiError {
         }
     }
 
-    /// Replaces the message of a failure of the store, which can name the database's address and user (ACC-11).
+    /// If `response` reports a failure of the store, replaces its message with a generic one. The original can name the
+    /// database's address and user, which a tenant must not see (ACC-11).
     pub(crate) fn hide_store_details(response: Response) -> Response {
         let hidden = [error_codes::STORE_UNAVAILABLE, error_codes::STORE_UNKNOWN, error_codes::STORE_UNUSABLE];
         let Some(code) = response.extensions().get::<Code>().copied().filter(|code| hidden.contains(code)) else {
@@ -158,6 +163,7 @@ fn without_rejected_value(message: &str) -> String {
     // Search from the end, because the value can contain anything.
     let end = rest.rfind(", expected ").or_else(|| rest.rfind(", there are no ")).unwrap_or(rest.len());
     let (value, tail) = rest.split_at(end);
+    // A name is kept if it is safe to quote. Of any other value, only its type is kept, such as `string` or `integer`.
     if prefix.ends_with('`') {
         format!("{head}{}`{tail}", quotable(value.trim_end_matches('`')))
     } else {

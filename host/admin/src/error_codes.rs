@@ -1,4 +1,7 @@
 //! Error codes of the admin API, grouped by HTTP status.
+//!
+//! A client decides what to do by the `code` in an error response. Each operation declares the codes that it can
+//! return, and the OpenAPI document lists them with the descriptions below.
 
 use http::StatusCode;
 

@@ -1,6 +1,8 @@
-//! The arguments and return types of handlers. Each one adds itself to the operation's documentation.
+//! The axum extractors and return types of handlers.
 //!
-//! A malformed value is rejected with an error that names it.
+//! They replace axum's own for two reasons. A malformed value is rejected with an [`ApiError`] that names it. And each
+//! type implements [`Describe`], so that a handler's signature determines the parameters, the request body and the
+//! response in the OpenAPI document.
 
 use std::convert::Infallible;
 use std::fmt::Display;
@@ -81,6 +83,7 @@ impl<S: Send + Sync, T: FromStr<Err: Display>, const INDEX: usize> FromRequestPa
 
 impl<T: PartialSchema, const INDEX: usize> Describe for Path<T, INDEX> {
     fn describe(operation: &mut Operation) {
+        // Splitting at the braces puts the names of the placeholders at the odd positions.
         let name = operation.path.split(['{', '}']).nth(2 * INDEX + 1).expect("the path has too few placeholders");
         let parameter = ParameterBuilder::new().name(name).parameter_in(ParameterIn::Path).required(Required::True);
         operation.parameters.push(parameter.schema(Some(T::schema())).build());
@@ -94,7 +97,8 @@ pub(crate) struct Name(pub(crate) String);
 impl Name {
     /// Parses the name of a secret or credential, which is also rejected if it looks like the value itself.
     pub(crate) fn parse<T: FromStr<Err = ParseNameError>>(&self) -> Result<T, ApiError> {
-        // All names have the same syntax.
+        // All kinds of names have the syntax of a tenant's name. So if the text parses as one, it matches the schema,
+        // and an error is a `422` instead of a `400`.
         let kind = if self.0.parse::<TenantName>().is_ok() { ApiError::Unprocessable } else { ApiError::Invalid };
         self.0.parse().map_err(|error: ParseNameError| kind(error.to_string()))
     }
@@ -270,6 +274,8 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
 
     async fn from_request(request: Request, _state: &S) -> Result<Self, ApiError> {
         let body = read_json(request.into_body()).await?;
+        // JSON Schema counts `5.0` as an integer and serde does not, so a failure is retried with such numbers
+        // converted.
         let parsed = serde_json::from_slice(&body).or_else(|error| {
             let mut value: Value = serde_json::from_slice(&body)?;
             if convert_whole_floats(&mut value) { serde_json::from_value(value) } else { Err(error) }
@@ -290,10 +296,12 @@ pub(crate) async fn read_json(body: Body) -> Result<Bytes, ApiError> {
     // Buffering fails only if the body is too large or the client disconnected, in which case the response is not seen.
     let too_large = |_| ApiError::TooLarge(REQUEST_BYTES_MAX);
     let json = to_bytes(body, REQUEST_BYTES_MAX).await.map_err(too_large)?;
-    reject_array(&json).map(|()| json)
+    reject_array(&json)?;
+    Ok(json)
 }
 
-/// Fails for an array. Serde would read a struct from one that lists its fields, which the audit log could not record.
+/// Fails if `json` is an array. Serde would accept the values of a struct's fields as an array, but the audit log can
+/// only record fields that have names.
 pub(crate) fn reject_array(json: &[u8]) -> Result<(), ApiError> {
     let is_array = json.trim_ascii_start().starts_with(b"[");
     if is_array { Err(ApiError::invalid("the request body must be a JSON object")) } else { Ok(()) }

@@ -1,4 +1,8 @@
 //! Describes the URLs at which tenants receive webhooks.
+//!
+//! Webhooks arrive at the intake listener, which is separate from the admin listener. The server passes its address and
+//! its table of routes to the admin API as [`IntakeRoutes`], so that handlers can list the URLs, and build the links at
+//! which a customer connects an account.
 
 use std::net::SocketAddr;
 
@@ -27,9 +31,14 @@ pub struct IntakeRoutes {
 
 /// Returns the base of the URLs that the host hands out for connections: links, redirect URIs and routes.
 ///
-/// The intake listener's own address only serves if nothing else can reach it.
+/// This is `public_url` if that is set. Otherwise it is the intake listener's own address, but only on loopback. The
+/// host cannot know under which name browsers reach any other address, and `None` is returned.
 pub fn connection_base(public_url: Option<&str>, scheme: &str, address: SocketAddr) -> Option<String> {
-    public_url.map(str::to_owned).or_else(|| address.ip().is_loopback().then(|| console::origin(scheme, address)))
+    match public_url {
+        Some(url) => Some(url.to_owned()),
+        None if address.ip().is_loopback() => Some(console::origin(scheme, address)),
+        None => None,
+    }
 }
 
 impl IntakeRoutes {
@@ -55,7 +64,11 @@ impl IntakeRoutes {
             verification: verification.to_owned(),
             secret: if app.is_none() { entry.route.verification.secret().cloned() } else { None },
             app,
-            problem: self.apps.check_route(entry, &self.secrets, self.public_url.as_deref()).err(),
+            problem: self
+                .apps
+                .check_route(entry, &self.secrets, self.public_url.as_deref())
+                .err()
+                .map(|error| error.to_string()),
         }
     }
 }

@@ -1,4 +1,8 @@
 //! Generates the OpenAPI 3.1 document from the declared operations.
+//!
+//! [`document`] is served at `/api/v1/openapi.json`, and its result is checked in as `docs/reference/openapi.json`.
+//! This module writes the paths, with the access rules and error codes of each [`Operation`]. `schemas` rewrites the
+//! JSON schemas that utoipa has derived from the request and response types.
 
 mod schemas;
 

@@ -50,7 +50,8 @@ pub(crate) struct Operation {
     /// Role that a token needs, or `None` if any token will do.
     pub(crate) role: Option<Role>,
     pub(crate) scope: Scope,
-    /// A second role that also suffices. `send` and `connect` do so only for the rows that belong to applications.
+    /// A second role that also suffices. `send` does so only for the runs that an application could have started, and
+    /// `connect` only for what belongs to a connection.
     pub(crate) limited_role: Option<Role>,
     /// The options that need more rights than the operation itself.
     pub(crate) options: Vec<RestrictedOption>,
@@ -274,7 +275,7 @@ impl Operation {
         Self { limited_role: Some(Role::Send), ..self }
     }
 
-    /// Also allows the role `connect`. The handler must refuse it any credential that is not a connection.
+    /// Also allows the role `connect`. The handler must show such a caller only what belongs to a connection.
     pub(crate) fn admits_connectors(self) -> Self {
         Self { limited_role: Some(Role::Connect), ..self }
     }
@@ -303,8 +304,8 @@ impl Operation {
         Self { timeout, ..self }
     }
 
-    /// Declares that the handler loads whole bodies, journals or all lanes. Tenants then take turns at it, so it must not
-    /// wait for anything that a tenant controls.
+    /// Declares that the handler loads whole bodies, journals or all Destination Lanes. Tenants share a few threads for
+    /// such handlers, so it must not wait for anything that a tenant controls.
     pub(crate) fn large(self) -> Self {
         Self { is_large: true, ..self }
     }

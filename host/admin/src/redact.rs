@@ -1,16 +1,16 @@
-//! What the token of a tenant does not see of its own rows (ACC-9).
+//! Removes from a response what its caller must not see. Handlers call these functions just before they respond.
 //!
-//! A shared destination belongs to the operator, and its responses can echo a secret of its URL or carry data of other
-//! tenants. A tenant gets their statuses, but neither their content nor the diagnostics of a flow that has seen it.
-//! Masking would not do: it finds only verbatim copies, and confirms guesses at what it masks.
-//!
-//! A result and a response are what a flow has chosen to give to the tenant, so they are not hidden. Progress is
-//! meant for the application, and tends to describe the latest response, so it is hidden like a note.
-//!
-//! A callback URL is a credential for sending a signal. It is masked for everyone but operators (ACC-14).
-//!
-//! A token that may not read gets no payloads or responses from the operations that it may call (ACC-2), and only the
-//! origin of an absolute URL, which is often a credential too (URL-2).
+//! There are three rules:
+//! - **A tenant's token sees nothing that a shared destination has returned** (ACC-9). A shared destination is one that
+//!   the operator has configured for all tenants. Its responses can echo a secret of its URL, or carry data of other
+//!   tenants. A tenant gets their statuses, but neither their content nor the *diagnostics* of a flow that has seen it:
+//!   the flow's log, note, progress and failure message. Masking the secrets would not be enough, because it finds only
+//!   verbatim copies, and confirms guesses at what it masks. A flow's result, and its response to a webhook, are not
+//!   hidden, since the flow has chosen to give them to the tenant.
+//! - **A token without the role `read` sees no payloads** (ACC-2). Of an absolute URL, which is often a credential, it
+//!   gets only the origin (URL-2). A *monitor*, whose token has the role `monitor` but not `read`, can list everything,
+//!   so it also loses the keys, tags and results that derive from payloads (ACC-17).
+//! - **Only operators see callback URLs** (ACC-14), because whoever knows one can send a signal to its run.
 
 use std::collections::HashMap;
 
@@ -35,13 +35,15 @@ const NEEDS_READ: &str = "(hidden from tokens without the role `read`)";
 /// Prefix of the types of operational events, which describe all tenants.
 pub(crate) const OPERATIONAL_TYPE_PREFIX: &str = "forebay.";
 
-/// Replaces a position in a shard, which counts the messages of all tenants (ACC-2).
+/// For a tenant's token, replaces the sort key of a message with its time of creation. The real key is a sequence
+/// number of the shard, and would reveal how many messages the other tenants send (ACC-2).
 pub(crate) fn position(caller: &Caller, message: &mut api::MessageSummary) {
     if caller.tenant.is_some() {
         message.position = message.created_at.as_millis().unsigned_abs();
     }
 }
 
+/// Returns an event, with its runs and messages, as `caller` may see it.
 pub(crate) fn event(deps: &AdminDeps, caller: &Caller, mut detail: api::EventDetail) -> api::EventDetail {
     for item in &mut detail.runs {
         run(deps, caller, item);
@@ -122,6 +124,7 @@ fn response_error(status: Option<u16>, error: &mut Option<String>) {
     }
 }
 
+/// Returns a message as `caller` may see it.
 pub(crate) fn message(caller: &Caller, mut detail: api::MessageDetail) -> api::MessageDetail {
     position(caller, &mut detail.summary);
     if caller.only_monitors() {
@@ -139,6 +142,7 @@ pub(crate) fn message(caller: &Caller, mut detail: api::MessageDetail) -> api::M
     if sees_responses(caller, destination) {
         return detail;
     }
+    // The host itself has sent this message as an operational event, so its body describes all tenants.
     if event_id.is_none() && event_type.as_ref().is_some_and(|name| name.starts_with(OPERATIONAL_TYPE_PREFIX)) {
         detail.body.withhold();
     }
@@ -146,6 +150,8 @@ pub(crate) fn message(caller: &Caller, mut detail: api::MessageDetail) -> api::M
     detail
 }
 
+/// Hides the responses of shared destinations in an execution, and the diagnostics that may quote them. For a token
+/// without the role `read`, every destination counts as shared.
 pub(crate) fn run(deps: &AdminDeps, caller: &Caller, run: &mut api::Execution) {
     if !caller.has_role(Role::Read) {
         for step in run.steps.iter_mut().filter(|step| step.kind == StepKind::Request) {
@@ -156,8 +162,12 @@ pub(crate) fn run(deps: &AdminDeps, caller: &Caller, run: &mut api::Execution) {
         return;
     }
     if may_quote_shared(deps, caller, run, run.failure.is_some()) {
-        let failure = run.failure.as_mut().map(|failure| &mut failure.message);
-        run.note.iter_mut().chain(failure).for_each(|text| WITHHELD.clone_into(text));
+        if let Some(note) = &mut run.note {
+            WITHHELD.clone_into(note);
+        }
+        if let Some(failure) = &mut run.failure {
+            WITHHELD.clone_into(&mut failure.message);
+        }
     }
     if run.progress.is_some() && progress_may_quote_shared(deps, caller, run) {
         run.progress = None;
@@ -173,15 +183,19 @@ pub(crate) fn run(deps: &AdminDeps, caller: &Caller, run: &mut api::Execution) {
             step.excerpt = None;
             step.redirected_to = None;
         }
-        // If the flow has asked for retries, the error ends with its reason.
-        let hides = |error: &&mut StepError| (is_shared && step.retries > 0) || is_child_failure(step.kind, error);
-        step.error.iter_mut().filter(hides).for_each(|error| WITHHELD.clone_into(&mut error.message));
+        // If the flow has asked for retries, the error ends with the flow's reason, which may quote the response.
+        if let Some(error) = &mut step.error
+            && ((is_shared && step.retries > 0) || is_child_failure(step.kind, error))
+        {
+            WITHHELD.clone_into(&mut error.message);
+        }
     }
 }
 
 /// Returns runs as `caller` may see them. The class of an error is never hidden.
 ///
-/// The role `send` is as good as `read` for the runs that it may start, because a run has nothing but their outcome.
+/// A token with the role `send` sees the result, error and progress of the runs that it may start, even without `read`.
+/// Unlike an execution, a run shows no other payloads.
 pub(crate) async fn runs(
     deps: &AdminDeps,
     caller: &Caller,
@@ -194,7 +208,8 @@ pub(crate) async fn runs(
     let mut runs = Vec::new();
     let mut with_diagnostics = Vec::new();
     for StoredRun { mut listed, start, .. } in stored {
-        // A token that is no monitor has been admitted only for runs that it may start.
+        // Only a monitor needs this check. Any other token without `read` has been admitted only for runs that it may
+        // start.
         if caller.only_monitors() && !manifests.iter().any(|manifest| start.is_offered(manifest)) {
             listed.source_key = None;
             listed.tags.clear();
@@ -211,7 +226,8 @@ pub(crate) async fn runs(
     if with_diagnostics.is_empty() {
         return Ok(runs);
     }
-    // A tenant gets these as their execution would show them, which depends on its steps.
+    // Whether a tenant may see the error and the progress of a run depends on the steps of its latest execution. So
+    // that execution is loaded and redacted as for the role `read`, and what is left of both is copied to the run.
     let reader = Caller { roles: vec![Role::Read], ..caller.clone() };
     let ids = Vec::from_iter(with_diagnostics.iter().map(|&index| runs[index].run.execution_id));
     let mut shown = HashMap::new();
@@ -230,6 +246,7 @@ pub(crate) async fn runs(
     Ok(runs)
 }
 
+/// Like [`run`], and also redacts the execution's log and journal.
 pub(crate) fn run_detail(deps: &AdminDeps, caller: &Caller, detail: &mut api::ExecutionDetail) {
     if !caller.has_role(Role::Read) {
         detail.logs = api::Logs { lines: Vec::new(), truncated: false, withheld: true };
@@ -247,8 +264,11 @@ pub(crate) fn run_detail(deps: &AdminDeps, caller: &Caller, detail: &mut api::Ex
     run(deps, caller, &mut detail.execution);
     for step in detail.journal.iter_mut().flat_map(|journal| &mut journal.steps) {
         let is_shared = is_shared_request(caller, step.kind, &step.target);
-        let hides = |error: &&mut StepError| is_shared || is_child_failure(step.kind, error);
-        step.error.iter_mut().filter(hides).for_each(|error| WITHHELD.clone_into(&mut error.message));
+        if let Some(error) = &mut step.error
+            && (is_shared || is_child_failure(step.kind, error))
+        {
+            WITHHELD.clone_into(&mut error.message);
+        }
         if is_shared && let Some(response) = &mut step.response {
             response.headers.clear();
             response.body.withhold();
@@ -257,6 +277,7 @@ pub(crate) fn run_detail(deps: &AdminDeps, caller: &Caller, detail: &mut api::Ex
     }
 }
 
+/// Returns `true` if `caller` may see what `destination` has returned.
 fn sees_responses(caller: &Caller, destination: &DestinationName) -> bool {
     caller.manages(destination) && caller.has_role(Role::Read)
 }
@@ -269,28 +290,34 @@ fn keep_origin(path_or_url: &mut String) {
     }
 }
 
-/// Returns `true` if the diagnostics of a run's flow may contain what the caller must not see. `lacks_reads` says that the
-/// run may have read records without recording them, as it does when it fails.
+/// Returns `true` if the diagnostics of a run's flow may quote a response that the caller must not see.
+///
+/// A flow gets such a response from a request step, from the failure of a child, or from a *read*, which the host
+/// performs for it with one of the pack's `readers`. `lacks_reads` says that the run may have made reads without
+/// recording them, as it does when it fails.
 fn may_quote_shared(deps: &AdminDeps, caller: &Caller, run: &api::Execution, lacks_reads: bool) -> bool {
-    // Nothing tells any longer whom it has called.
+    // Retention has deleted the steps, so it is unknown which destinations the flow has called.
     if run.journal_pruned {
         return true;
     }
-    let may_have_read = || {
-        let manifest = deps.services().ok().and_then(|services| services.supervisor.active_manifest(&run.pack));
-        manifest.is_none_or(|manifest| !manifest.readers.is_empty())
-    };
     let has_shared_steps = run.step_destinations.iter().any(|destination| !sees_responses(caller, destination));
-    has_shared_steps || run.failed_child_count > 0 || run.reads.is_some() || (lacks_reads && may_have_read())
+    has_shared_steps || run.failed_child_count > 0 || run.reads.is_some() || (lacks_reads && may_have_read(deps, run))
+}
+
+/// Returns `false` only if the run's pack is known to have no readers.
+fn may_have_read(deps: &AdminDeps, run: &api::Execution) -> bool {
+    let Ok(services) = deps.services() else { return true };
+    services.supervisor.active_manifest(&run.pack).is_none_or(|manifest| !manifest.readers.is_empty())
 }
 
 /// Like [`may_quote_shared`], for the progress of an execution.
 fn progress_may_quote_shared(deps: &AdminDeps, caller: &Caller, run: &api::Execution) -> bool {
-    // It may have been set by an earlier execution, whose steps are not known here.
+    // The progress may have been set by an earlier execution of the run, whose steps are not known here.
     let may_be_inherited = run.chain_id.is_some();
     may_be_inherited || may_quote_shared(deps, caller, run, run.failure.is_some())
 }
 
+/// Returns `true` if a step is a request to a destination whose responses `caller` may not see.
 fn is_shared_request(caller: &Caller, kind: StepKind, target: &str) -> bool {
     // A request without a destination was refused.
     kind == StepKind::Request
@@ -298,7 +325,7 @@ fn is_shared_request(caller: &Caller, kind: StepKind, target: &str) -> bool {
         && !target.parse().is_ok_and(|destination| sees_responses(caller, &destination))
 }
 
-/// Such an error quotes the failure of the child, which may have seen a shared destination.
+/// Returns `true` if `error` quotes the failure of a child run, which may have seen a shared destination.
 fn is_child_failure(kind: StepKind, error: &StepError) -> bool {
     kind == StepKind::Call && error.kind == StepErrorKind::Failed
 }
@@ -338,7 +365,8 @@ pub(crate) fn check_fixture(caller: &Caller, recording: &Recording, fixture: &Sc
         let reason = "the run has callback URLs, which only an operator of all tenants may see";
         return Err(ApiError::Forbidden(reason.to_owned()));
     }
-    // The failure of a child may quote a shared destination too.
+    // Responses are keyed by destination, by `flow:NAME` for a child, or by `step:KIND`. A child's never counts as the
+    // tenant's own, because its failure may quote a shared destination.
     let is_own = |name: &str| name.starts_with("step:") || name.parse().is_ok_and(|name| caller.manages(&name));
     let has_shared_steps = responses.any(|(name, _)| !is_own(name));
     if has_shared_steps || recording.input.reads != RecordedReads::NONE {

@@ -1,9 +1,12 @@
-//! The memory of responses that clients have not read yet (ACC-8).
+//! Bounds the memory of responses that clients have not read yet (ACC-8).
 //!
-//! A response counts against its caller until the last byte is written or the connection closes, which the listener's
-//! write deadline ensures. The response to a read is dropped if it exceeds the caller's share. That of a change must be
-//! delivered, so a change is refused beforehand if the share is used up. So is a large read that would probably be
-//! built in vain.
+//! `endpoint` calls [`ResponseBudget::admit`] before a handler runs, and [`ResponsePermit::attach`] on its response.
+//! The response then counts against its caller's share until the last byte is written or the connection closes. The
+//! listener's write deadline ensures that one of the two happens.
+//!
+//! The response to a read is replaced with an error if it exceeds the share. The response to a change must be
+//! delivered, so a change is instead refused before it starts if the share is used up. A large read is also refused
+//! before it starts if its response would probably not fit.
 
 use std::sync::Arc;
 
@@ -70,6 +73,7 @@ impl ResponseBudget {
             (false, true) => 0,
             (false, false) => 1,
         };
+        // This only tests for room. The permit is dropped at once, and `attach` counts the real size.
         if quota.acquire(tenant, expected_bytes).is_err() {
             return Err(denied(ApiError::UnreadResponses));
         }

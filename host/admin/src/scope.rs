@@ -3,8 +3,9 @@
 //! Each operation declares a [`Role`] and a [`Scope`], which [`Caller::check`] and [`confine`] enforce. To a token that
 //! is limited to a tenant, the rows of other tenants do not exist.
 //!
-//! Changing a part needs the rights to the whole (ACC-10): an emitted message is part of its run, and runs, state and
-//! settings are part of their pack. [`confine`] and `Batch::confine` apply this to every operation.
+//! To change a row, a caller also needs the rights to whatever contains it (ACC-10): a message that a flow has emitted
+//! is part of its run, and runs, state and settings are part of their pack. [`confine`] and `Batch::confine` apply this
+//! rule to every operation, through [`check_change_rights`] and [`check_pack`].
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -86,14 +87,16 @@ impl Caller {
         self.has_role(Role::Monitor) && !self.has_role(Role::Read)
     }
 
-    /// Returns `false` for a tenant that merely uses `destination`.
+    /// Returns `true` if the caller's tenant owns `destination`, or the caller is not limited to a tenant.
     pub(crate) fn manages(&self, destination: &DestinationName) -> bool {
         self.tenant.is_none() || self.tenant == destination.owner()
     }
 
     /// Fails if the caller may not use an operation with these requirements, whatever its arguments.
     pub(crate) fn check(&self, role: Option<Role>, scope: Scope) -> Result<(), ApiError> {
-        if let Some(role) = role.filter(|role| !self.has_role(*role)) {
+        if let Some(role) = role
+            && !self.has_role(role)
+        {
             return Err(ApiError::Forbidden(format!("token `{}` lacks the role `{role}`", self.name)));
         }
         if scope == Scope::Host { self.require_host("use this operation: ask an operator") } else { Ok(()) }
@@ -167,13 +170,15 @@ pub(crate) async fn confine(
         return Err(deps.not_found(row));
     }
     if !parts.method.is_safe() {
-        check_wholes(deps, caller, &[row]).await?.into_iter().collect::<Result<(), _>>()?;
+        for allowed in check_change_rights(deps, caller, &[row]).await? {
+            allowed?;
+        }
     }
     Ok(owner)
 }
 
-/// Returns, for each row, why the caller may not change what the row is a part of.
-pub(crate) async fn check_wholes(
+/// Checks that the caller may change the run or pack that each row is a part of. Returns one result for each row.
+pub(crate) async fn check_change_rights(
     deps: &AdminDeps,
     caller: &Caller,
     rows: &[RowId],
@@ -182,21 +187,40 @@ pub(crate) async fn check_wholes(
         return Ok(rows.iter().map(|_| Ok(())).collect());
     }
     let owners = deps.store.queries().owners(rows).await?;
-    let check = |((row, pack), owner): ((&RowId, Option<PackName>), Option<TenantName>)| match (row, pack) {
-        _ if owner.as_ref().is_some_and(TenantName::is_reserved) => Err(ApiError::Forbidden(
-            "this message is a notification, so changing it needs the role `operate` for all tenants".to_owned(),
-        )),
-        (_, None) => Ok(()),
-        // Moving a timer or failing a request steers the run, which is more than an application may do even to its own.
-        (RowId::Message(_), Some(_)) if !caller.has_role(Role::Operate) => Err(ApiError::Forbidden(
-            "this message is part of a run, so changing it needs the role `operate`".to_owned(),
-        )),
-        (_, Some(pack)) => check_pack(deps, caller, &pack),
-    };
-    Ok(rows.iter().zip(deps.store.queries().packs_of(rows).await?).zip(owners).map(check).collect())
+    let packs = deps.store.queries().packs_of(rows).await?;
+    let mut results = Vec::with_capacity(rows.len());
+    for ((row, owner), pack) in rows.iter().zip(owners).zip(packs) {
+        results.push(check_change_right(deps, caller, *row, owner.as_ref(), pack.as_ref()));
+    }
+    Ok(results)
 }
 
-/// Fails if the caller's tenant does not have `pack`, which is the operator's and reaches the operator's destinations.
+/// Checks one row for a caller that is not an operator. `pack` is `None` if no pack has produced the row.
+fn check_change_right(
+    deps: &AdminDeps,
+    caller: &Caller,
+    row: RowId,
+    owner: Option<&TenantName>,
+    pack: Option<&PackName>,
+) -> Result<(), ApiError> {
+    // The host stores its notifications to the application under reserved tenant names.
+    if owner.is_some_and(TenantName::is_reserved) {
+        return Err(ApiError::Forbidden(
+            "this message is a notification, so changing it needs the role `operate` for all tenants".to_owned(),
+        ));
+    }
+    let Some(pack) = pack else { return Ok(()) };
+    // Moving a timer or failing a request steers the run, which an application may not do even to its own runs.
+    if matches!(row, RowId::Message(_)) && !caller.has_role(Role::Operate) {
+        return Err(ApiError::Forbidden(
+            "this message is part of a run, so changing it needs the role `operate`".to_owned(),
+        ));
+    }
+    check_pack(deps, caller, pack)
+}
+
+/// Fails if the caller is limited to a tenant that has not been given `pack`. A pack is the operator's code, and
+/// reaches the operator's destinations.
 pub(crate) fn check_pack(deps: &AdminDeps, caller: &Caller, pack: &PackName) -> Result<(), ApiError> {
     let Some(tenant) = &caller.tenant else { return Ok(()) };
     let services = deps.services()?;
@@ -206,9 +230,10 @@ pub(crate) fn check_pack(deps: &AdminDeps, caller: &Caller, pack: &PackName) -> 
     caller.require_host(&format!("use pack `{pack}`, which the tenant does not have"))
 }
 
-/// Keeps an application from the operator's own connections, such as when a user signs up as `default` (ACC-20).
+/// Stops an application from changing the connections of a tenant in the host's configuration file. Such a tenant is
+/// the operator's own, and one of the application's users could sign up under its name, such as `default` (ACC-20).
 ///
-/// An operator who wants it to connect a tenant of the configuration limits its token to that tenant, or adds `connect`.
+/// To allow this, an operator limits the application's token to that tenant, or gives it the role `connect` explicitly.
 pub(crate) fn check_connector(deps: &AdminDeps, caller: &Caller, tenant: &TenantName) -> Result<(), ApiError> {
     let is_trusted = caller.tenant.is_some() || caller.roles.contains(&Role::Connect) || caller.has_role(Role::Admin);
     if is_trusted || !deps.services()?.resources().tenants().is_configured(tenant) {
@@ -222,8 +247,9 @@ pub(crate) fn check_connector(deps: &AdminDeps, caller: &Caller, tenant: &Tenant
 
 /// Returns `true` if the role `send` suffices for a request about the run `id` (ACC-15).
 ///
-/// It reads all runs that it could have started, but cancels only those of offered flows. The runs of a schedule are the
-/// pack's, whoever has asked for one.
+/// That role may read every run that it could have started: the runs of the flows that the manifest offers in
+/// `api.flows`, and those of a connection's schedules. It may cancel only the former, because the run of a schedule
+/// belongs to the pack, even if an application has requested it.
 pub(crate) async fn admits_starter(deps: &AdminDeps, id: WorkItemId, method: &Method) -> Result<bool, ApiError> {
     let start = deps.store.queries().run_start(id).await?.ok_or_else(|| deps.not_found(RowId::WorkItem(id)))?;
     let Some(manifest) = deps.services()?.supervisor.active_manifest(&start.pack) else { return Ok(false) };

@@ -1,8 +1,11 @@
 //! Everything that the token of a tenant may do (ACC-16, ACC-19). Whatever is not allowed here is refused.
 //!
-//! [`ALLOWED`] lists the operations and their options, and is checked before any handler runs. The functions below it
-//! say which runs, messages and gates are the tenant's own. The others belong to a pack or to the operator, although
-//! they are stored under the tenant's name.
+//! [`ALLOWED`] lists the operations and their options, and is checked before any handler runs. Handlers then call the
+//! `check_*` functions below it, which say which runs, messages and gates (the settings that pause or close a
+//! destination) are the tenant's own. The others belong to a pack or to the operator, although they are stored under
+//! the tenant's name.
+//!
+//! A tenant's *own* destination is one named `TENANT.NAME`. Any other is *shared*, and belongs to the operator.
 
 use forebay_api::{self as api, RunStatus};
 use forebay_core::model::ids::{MessageId, WorkItemId};
@@ -34,7 +37,7 @@ const DESTINATION_OPTIONS: &str = "version reorder preset url secret credential 
     deadline_ms attempts_max retry_initial_ms retry_max_ms pack_retries uncertain permanent_statuses response_rules \
     redirect_hosts rate_limit in_flight_initial in_flight_messages in_flight_mib";
 
-/// Those of them that a tenant cannot change once an operator has set them.
+/// The options of a destination that a tenant cannot change once an operator has set them.
 const DESTINATION_LIMITS: &str = "rate_limit in_flight_initial in_flight_messages in_flight_mib";
 
 /// The operations that a tenant's token may call if it has their role, each with the query parameters and body fields
@@ -149,8 +152,11 @@ pub(crate) fn check_options(caller: &Caller, operation: &str, query: &str, json:
     Ok(())
 }
 
-/// Fails if a tenant's token changes a key of its destination that is not listed. A preset can add one without naming
-/// it, and a replacement can remove one that an operator has set. `tenant_keys` are those of `old` that it has set.
+/// Fails if a tenant's token changes a key of its destination that is not in [`DESTINATION_OPTIONS`], or a limit that
+/// an operator has set. `tenant_keys` are the keys of `old` that the tenant has set itself.
+///
+/// [`check_options`] is not enough for this. A preset can add a key that the request does not name, and a replacement
+/// can remove a key by omitting it.
 pub(crate) fn check_destination_keys(
     caller: &Caller,
     old: &Map<String, Value>,
@@ -172,13 +178,15 @@ pub(crate) async fn check_cancel(deps: &AdminDeps, caller: &Caller, id: WorkItem
         return Ok(());
     }
     let services = deps.services()?;
-    // The runs of a flow's timers share its Event, so that alone does not tell.
+    // The prefix in the key of the run's Event shows that a tenant's token has sent that Event. The origin is checked
+    // too, because the runs of the flow's timers have the same Event.
     if let Some(StoredRun { listed, start, .. }) = deps.store.queries().run(id).await?
         && start.origin == RunOrigin::Api
         && start.dedup_key.contains(TENANT_KEY_PREFIX)
         && services.supervisor.active_manifest(&start.pack).is_some_and(|manifest| start.is_offered_flow(&manifest))
     {
-        // The children and timers that a finished chain has left behind are the pack's.
+        // Cancelling a run that has ended would cancel the children and timers that it has left, which belong to the
+        // pack.
         if listed.run.status.is_terminal() && listed.run.status != RunStatus::Cancelled {
             return Err(ApiError::new(codes::ALREADY_ENDED, "too late to cancel: the run has ended"));
         }
@@ -193,7 +201,7 @@ pub(crate) async fn check_replay(deps: &AdminDeps, caller: &Caller, id: WorkItem
         return Ok(());
     }
     let run = deps.store.queries().work_item(id).await?.ok_or_else(|| deps.not_found(RowId::WorkItem(id)))?;
-    // This is not left to the store, because the run could succeed in between.
+    // The store checks this too, but by then a run that is still executing could have succeeded.
     if !run.status.is_terminal() {
         return Err(ApiError::new(codes::NOT_FINISHED, "the run has not ended, so it cannot be replayed"));
     }
@@ -207,7 +215,8 @@ pub(crate) async fn check_replay(deps: &AdminDeps, caller: &Caller, id: WorkItem
     if deps.store.queries().is_given_up(id).await? {
         return caller.require_host("replay a run that has been skipped or cancelled");
     }
-    // A replay sends a failed request again. The run itself lists only its latest steps.
+    // A replay sends a failed request again, which is not for the tenant to decide if a shared destination may have
+    // received it. `run` has only the latest steps, so the whole journal is read.
     let mut start = 0;
     while start < run.step_count {
         let steps = deps.store.journals().step_summaries(id, start).await?;
@@ -258,7 +267,8 @@ pub(crate) async fn check_message(
     if caller.manages(&message.summary.destination) {
         return Ok(());
     }
-    // The send API adds this header only for a tenant's token. A message with an Event can have any, from its webhook.
+    // The send API adds this header only for a tenant's token. It proves nothing on a message with an Event, because
+    // such a message can have any header from its webhook.
     let is_marked = message.headers.iter().any(|header| header.name == Access::REQUIRES_BINDING);
     if !is_marked || message.summary.event_id.is_some() {
         return caller.require_host("change a message that it has not sent, unless that goes to its own destination");

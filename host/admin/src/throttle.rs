@@ -1,8 +1,8 @@
 //! Logs and throttles requests with a wrong, revoked or expired token (ACC-13).
 //!
-//! A token is always checked first, and only a failure comes here. Nobody can therefore lock out a valid token, even
-//! from the same proxy address. For the same reason, one allowance serves all clients: it needs no memory per address,
-//! and changing addresses gains nothing.
+//! `access` always checks a token first, and calls [`Throttle::refuse`] only if that fails. Nobody can therefore lock
+//! out a valid token, even from the same proxy address. This lets all clients share one token bucket, which needs no
+//! memory per address, and which an attacker cannot evade by changing addresses.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,8 +18,9 @@ use crate::error_codes as codes;
 
 pub(crate) const TOKEN_FAILURES: &str = "forebay_admin_token_failures_total";
 
-/// Number of failures that are answered at once, and the time in which one of them is regained.
+/// Size of the bucket: the number of failures that are answered without a delay.
 const BURST: u64 = 10;
+/// Time in which the bucket regains room for one failure.
 const REGAIN_MS: u64 = 1_000;
 /// Delay of the response to any further failure.
 const DELAY: Duration = Duration::from_millis(100);
@@ -56,9 +57,7 @@ impl Throttle {
             tracing::warn!(%address, reason, failures, "refused an API token");
         }
         let now = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
-        let spend =
-            |regained_at: u64| Some(regained_at.max(now) + REGAIN_MS).filter(|at| at - now <= BURST * REGAIN_MS);
-        if self.regained_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, spend).is_ok() {
+        if self.try_spend(now) {
             return error;
         }
         tokio::select! {
@@ -69,5 +68,14 @@ impl Throttle {
             codes::TOO_MANY_FAILURES,
             "the token is unknown, revoked or expired, and too many requests have had such a token: use a valid one",
         )
+    }
+
+    /// Counts a failure at the monotonic time `now_ms`. Returns `false` if the bucket is empty.
+    fn try_spend(&self, now_ms: u64) -> bool {
+        let updated = self.regained_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |regained_at| {
+            let regained_at = regained_at.max(now_ms) + REGAIN_MS;
+            (regained_at - now_ms <= BURST * REGAIN_MS).then_some(regained_at)
+        });
+        updated.is_ok()
     }
 }

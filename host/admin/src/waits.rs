@@ -1,8 +1,11 @@
 //! Limits on the requests that wait for the end of a run (RUN-2).
 //!
+//! A request that starts or shows a run can pass `wait_ms`, and then stays open for up to a minute. Such requests would
+//! use up the API's ordinary limit on concurrent requests, so `endpoint` and `handlers::start` count them here instead.
+//!
 //! Invariants:
-//! - A waiting request holds only its connection. It has no request permit, thread or read connection.
-//! - Many runs can end at once, so the requests take turns at the reads before and after their waits.
+//! - A waiting request occupies only its connection. It has no request permit, thread or database connection.
+//! - Many runs can end at once, so the reads before and after the waits share a few slots, fairly among tenants.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,19 +24,23 @@ use crate::error_codes as codes;
 use crate::scope::Caller;
 
 /// Number of requests that read at once.
-const TURNS: usize = 4;
+const READ_SLOTS: usize = 4;
 
 /// The limits that all waiting requests share.
 pub(crate) struct Waits {
     callers: Arc<Quota>,
-    turns: Arc<FairSemaphore>,
+    read_slots: Arc<FairSemaphore>,
     store: RequestShares,
 }
 
 impl Waits {
     /// Lets waiting requests have three quarters of `connections_max`, so that they lock out no others.
     pub(crate) fn new(connections_max: usize, store: RequestShares) -> Self {
-        Self { callers: Quota::with_reserve(connections_max * 3 / 4), turns: FairSemaphore::strict(TURNS), store }
+        Self {
+            callers: Quota::with_reserve(connections_max * 3 / 4),
+            read_slots: FairSemaphore::strict(READ_SLOTS),
+            store,
+        }
     }
 
     /// Counts a request that is going to wait, until the permit is dropped.
@@ -42,22 +49,22 @@ impl Waits {
         self.callers.acquire(caller.tenant.as_ref(), 1).map_err(|_| denied(ApiError::new(codes::BUSY, message)))
     }
 
-    /// Waits for the caller's turn to read.
-    pub(crate) async fn turn(&self, caller: &Caller) -> FairPermit {
-        self.turns.acquire(caller.tenant.as_ref(), 1).await
+    /// Waits for a slot in which the caller may read from the store.
+    pub(crate) async fn acquire_read_slot(&self, caller: &Caller) -> FairPermit {
+        self.read_slots.acquire(caller.tenant.as_ref(), 1).await
     }
 
-    /// Runs `read` in the caller's turn, and to its end even if the client disconnects.
+    /// Runs `read` in a slot. It gets a task of its own, so that it runs to its end even if the client disconnects.
     pub(crate) async fn read<T: Send + 'static>(
         &self,
         caller: &Caller,
         read: impl Future<Output = Result<T, ApiError>> + Send + 'static,
     ) -> Result<T, ApiError> {
-        let turn = self.turn(caller).await;
+        let slot = self.acquire_read_slot(caller).await;
         let tenant = caller.tenant.clone();
         let store = self.store.clone();
         let task = env::spawn("run request", async move {
-            let _turn = turn;
+            let _slot = slot;
             match tenant {
                 Some(tenant) => store.scope(tenant, read).await,
                 None => read.await,

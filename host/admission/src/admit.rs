@@ -1,4 +1,9 @@
-//! The admission pipeline for one request. Cheaper checks run first.
+//! The path of one request through intake, from its headers to its response. Cheaper checks run first.
+//!
+//! `router` calls [`Intake::handle`] for each request. That answers a provider's URL verification (a *handshake*), or
+//! reads the body, verifies its signature, takes a *permit* from the *budget* that bounds the requests waiting for the
+//! store, and stores the webhook. Only then does it send the response that the route declares. Requests to a run's
+//! callback URL continue in `callback`, and those to a route that all tenants of an app share in `distribute`.
 //!
 //! Invariants:
 //! - A budget permit is acquired after verification and held until the store responds, even if the client disconnects.
@@ -63,11 +68,11 @@ pub(super) struct Intake {
     /// Limits the lookups of callback tokens.
     lookups: Semaphore,
     pub(super) apps: Apps,
-    /// Limits the writes that park the events of connected accounts.
+    /// Limits the writes that park events (store them until a tenant can take them) for accounts that have a tenant.
     parking: Arc<Semaphore>,
-    /// The same for unknown accounts, in events.
+    /// Limits the events that are being parked for accounts that no tenant has connected.
     pub(super) parking_unknown: Arc<Semaphore>,
-    /// Limits the writes that tie signatures to accounts. A flood of events to park must not hold them up.
+    /// Limits the writes that tie signatures to accounts. It is separate, so that parking cannot delay them.
     claiming: Semaphore,
     /// Unfinished requests and store writes. Closed at shutdown.
     unfinished: TaskTracker,
@@ -132,7 +137,8 @@ impl Intake {
     /// Serves until `stop` is cancelled, then drains and returns.
     ///
     /// During the drain every request gets a response. Complete requests are processed normally. New requests, and
-    /// those still incomplete after `body_grace`, get a `503`. Callers that still wait for a flow then get the fallback.
+    /// those still incomplete after `body_grace`, get a `503`. Callers that still wait for a flow then get the
+    /// fallback.
     pub(super) async fn serve(self: Arc<Self>, listener: Listener, body_grace: Duration, stop: CancellationToken) {
         let drained = CancellationToken::new();
         let entropy = Arc::clone(&self.env.entropy);
@@ -204,6 +210,7 @@ impl Intake {
         connection: &Connection,
     ) -> Response<Full<Bytes>> {
         let _unfinished = self.unfinished.token();
+        // The body's memory stays reserved until the page has been served.
         let _upload;
         if page.has_body() {
             let deadline = env::deadline(self.options.deadline);
@@ -220,6 +227,7 @@ impl Intake {
         self.apps.credentials().serve_link(page).await.map(Full::new)
     }
 
+    /// Takes a request up to the point at which it is durable, answered or rejected.
     async fn admit(
         &self,
         target: Target,
@@ -304,6 +312,7 @@ impl Intake {
         self.store_webhook(webhook, permit, span, deadline).await
     }
 
+    /// Stores a webhook that already has a permit, and records the result in its span.
     async fn store_webhook(
         &self,
         webhook: Webhook,
@@ -341,6 +350,7 @@ impl Intake {
         }
     }
 
+    /// Waits for the response of the webhook's flow, until the deadline, an eviction or the end of the shutdown grace.
     async fn wait_for_flow(
         &self,
         accepted: &Accepted,
@@ -397,7 +407,7 @@ impl Intake {
         Ok((bytes, upload))
     }
 
-    /// Validates a request. A costly one waits for its tenant's turn on the blocking pool, and can be evicted until then.
+    /// Validates a request. A costly one first waits for a slot on the blocking pool, and can be evicted until then.
     async fn validate(
         &self,
         submission: Submission,
@@ -407,16 +417,16 @@ impl Intake {
         if submission.is_cheap() {
             return submission.validate();
         }
-        let turn = tokio::select! {
-            turn = timeout_at(deadline, self.budget.wait_for_core(submission.entry.tenant.as_ref())) => {
-                turn.map_err(|_| Rejection::TenantFull)?
+        let slot = tokio::select! {
+            slot = timeout_at(deadline, self.budget.wait_for_core(submission.entry.tenant.as_ref())) => {
+                slot.map_err(|_| Rejection::TenantFull)?
             }
             () = upload.evicted() => return Err(Rejection::UploadsFull),
         };
         upload.complete()?;
         let task = env::spawn_blocking(move || {
             // The task outlives a dropped request, so it has to own the permits for its memory and its core.
-            let _held = (upload, turn);
+            let _permits = (upload, slot);
             submission.validate()
         });
         // Joining fails only on panic or runtime shutdown. The `503` makes the sender retry.
@@ -455,10 +465,11 @@ impl Intake {
                 (receipt_id, events, counts, DedupStatus::Duplicate)
             }
             EnqueueOutcome::OverQuota => return Err(Rejection::QuotaExceeded),
-            // No route refuses a reused key.
+            // Routes never refuse a reused dedup key, so this is a second request to a callback URL.
             EnqueueOutcome::Conflict => return Err(Rejection::CallbackUsed),
         };
         self.metrics.record_events(&counts);
+        // For a duplicate, the store returns the ID of the earlier Event, and this request has created no run.
         let new_run = (events[0] == first_event).then_some(first_run);
         let duplicates = (counts.duplicates + counts.variants) as usize;
         Ok(Accepted { receipt_id, events, duplicates, new_run, dedup })

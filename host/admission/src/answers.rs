@@ -1,5 +1,9 @@
 //! Waits for the response of a flow, on behalf of the caller whose webhook started it (ANS-1, ANS-2).
 //!
+//! A route can declare that its flow chooses the HTTP response, as a chat command needs. Once the webhook is durable,
+//! intake calls [`Answers::wait`], which gets that response from the store when the run has recorded it. If there is
+//! none in time, the caller gets the route's *fallback*, which is a constant response in the manifest.
+//!
 //! Invariants:
 //! - The webhook is durable, and holds nothing of the admission budget any more. The caller keeps only its connection.
 //! - Waiting callers get half of the listener's connections. Unauthenticated clients cannot evict that many, and other
@@ -77,6 +81,8 @@ impl Answers {
             RunResponse::Loaded(response) => return Ok(response),
             RunResponse::Large { step, bytes } => (step, bytes),
         };
+        // A large response is loaded only once its memory is reserved. The permit lives until the body has been
+        // written.
         let permit = self.bytes.acquire(tenant, bytes as usize).map_err(|_| Fallback::Full)?;
         match self.store.journals().steps(run, step..step + 1).await?.pop().map(|step| step.operation) {
             Some(Operation::Respond(StepResponse { status, headers, body, .. })) => {

@@ -1,7 +1,11 @@
 //! Finds the tenant of an event on the route of an app, and gives parked events to it (APP-15, APP-19).
 //!
-//! A parked event keeps the dedup key that it arrived with. In all other respects it is admitted when it is handed over,
-//! by the generation that is active then.
+//! An *app* is an operator's client at a provider, which sends the webhooks of all customers to one route. Each event
+//! names an *account* at that provider, and belongs to the tenant that has connected that account. An event that no
+//! tenant can take yet is *parked*: it is stored without a run, until [`Apps::hand_over`] admits it for a tenant.
+//!
+//! A parked event keeps the dedup key that it arrived with. In all other respects it is admitted when it is handed
+//! over, by the generation that is active then.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,7 +40,7 @@ use sha2::{Digest, Sha256};
 use super::hand_over::{CHECK, REMEDY};
 use super::keys::{self, Extent};
 use super::metrics::PARKING;
-use super::routes::{RouteEntry, RouteTable};
+use super::routes::{RouteEntry, RouteError, RouteTable};
 use super::split::COMPANION_HEADER;
 use super::validate::{IdEntropy, derive_entropy, order_ids};
 use super::verify;
@@ -70,7 +74,8 @@ struct Dropped {
     log: RateLimitedLog,
 }
 
-/// The routes that one pack has for one app. They share source lanes, so their parked events are handed over together.
+/// The routes that one pack has for one app. They share ordering lanes, so their parked events are handed over
+/// together.
 pub(super) struct PackRoutes {
     pub(super) app: CredentialName,
     pack: PackName,
@@ -138,31 +143,38 @@ impl Apps {
 
     /// Returns a failure for each route of an app that cannot verify requests.
     pub fn check_secrets(&self, secrets: &Secrets, public_url: Option<&str>) -> Vec<Finding> {
-        let check = |entry: RouteEntry| {
-            let problem = self.check_route(&entry, secrets, public_url).err()?;
-            let detail = format!("route `{}` of pack `{}` rejects webhooks: {problem}", entry.route.path, entry.pack);
-            Some(Finding::failure(SECRETS_CHECK, detail))
-        };
-        self.routes.app_routes().into_iter().filter_map(check).collect()
+        let mut findings = Vec::new();
+        for entry in self.routes.app_routes() {
+            if let Err(problem) = self.check_route(&entry, secrets, public_url) {
+                let path = &entry.route.path;
+                let detail = format!("route `{path}` of pack `{}` rejects webhooks: {problem}", entry.pack);
+                findings.push(Finding::failure(SECRETS_CHECK, detail));
+            }
+        }
+        findings
     }
 
     /// Checks that a route can verify requests.
     ///
     /// # Errors
     ///
-    /// A message for the operator if a secret is missing or invalid, or the signature needs an unset `public_url`.
-    pub fn check_route(&self, entry: &RouteEntry, secrets: &Secrets, public_url: Option<&str>) -> Result<(), String> {
+    /// [`RouteError`] if a secret is missing or invalid, or the signature needs an unset `public_url`.
+    pub fn check_route(
+        &self,
+        entry: &RouteEntry,
+        secrets: &Secrets,
+        public_url: Option<&str>,
+    ) -> Result<(), RouteError> {
         let route = &entry.route;
         let Some(app) = app_of(entry) else {
-            return entry.check_secrets(secrets, public_url).into_iter().try_for_each(|(_, result)| result);
+            return entry.check_secrets(secrets, public_url).into_iter().try_for_each(|check| check.result);
         };
         entry.check_public_url(public_url)?;
-        let values = self.secrets(app, route).map_err(|error| error.to_string())?;
+        let values = self.secrets(app, route)?;
         verify::check_secrets(&route.verification, &values)
-            .map_err(|expected| format!("a webhook secret of app `{app}` is not a valid key: expected {expected}"))?;
-        let token = route.handshake.as_ref().and_then(Handshake::secret);
-        if let Some(name) = token {
-            secrets.get_shared(name).map_err(|error| error.to_string())?;
+            .map_err(|expected| RouteError::InvalidAppKey { app: app.clone(), expected })?;
+        if let Some(token_name) = route.handshake.as_ref().and_then(Handshake::secret) {
+            secrets.get_shared(token_name)?;
         }
         Ok(())
     }
@@ -198,7 +210,8 @@ impl Apps {
         self.credentials().webhook_secrets(app)
     }
 
-    /// Returns `true` if any route of `app` lets a request change its account. It would accept the others' requests too.
+    /// Returns `true` if on any route of `app`, a request could name another account and keep its signature. One such
+    /// route affects all, because it would also accept the signed requests that were sent to the others.
     pub(super) fn has_movable_accounts(&self, app: &CredentialName) -> bool {
         self.routes.app_routes().iter().any(|entry| app_of(entry) == Some(app) && entry.route.has_movable_account())
     }
@@ -224,12 +237,12 @@ impl Apps {
         if account.is_empty() {
             return Err(ParkedReason::AccountMissing);
         }
-        let keeps_account = |tenant: &TenantName| {
-            !self
-                .credentials()
-                .is_account_provisional(&CredentialId { tenant: Some(tenant.clone()), name: app.clone() })
-        };
-        let tenant = self.owner(app, account).filter(keeps_account).ok_or(ParkedReason::NotConnected)?;
+        let tenant = self.owner(app, account).ok_or(ParkedReason::NotConnected)?;
+        // The connect flows may yet refuse the account, and then its events must not have reached this tenant.
+        if self.credentials().is_account_provisional(&CredentialId { tenant: Some(tenant.clone()), name: app.clone() })
+        {
+            return Err(ParkedReason::NotConnected);
+        }
         let tenants = self.tenants.resources().tenants();
         if tenants.is_disabled(&tenant) {
             Err(ParkedReason::TenantDisabled)
@@ -270,13 +283,14 @@ impl Apps {
         if recipient().is_err() {
             return Ok(HandedOver::default());
         }
-        let _turn = self.handing_over.lock().await;
+        let _guard = self.handing_over.lock().await;
         let names = Vec::from_iter(routes.entries.iter().map(|entry| entry.route.path.clone()));
         let oldest = PageRequest { after: None, limit: PARKED_PAGE_MAX };
         let page = self.store.parked().events(&routes.app, account, &names, oldest).await?;
         if page.items.is_empty() {
             return Ok(HandedOver { events: 0, is_complete: page.next.is_none() });
         }
+        // The cache may have been stale, so the recipient is determined again.
         self.sync().await?;
         let Ok(tenant) = recipient() else { return Ok(HandedOver::default()) };
         let Some(link) = self.link(&tenant, &routes.app, account) else { return Ok(HandedOver::default()) };
@@ -284,22 +298,25 @@ impl Apps {
         let now = self.env.now();
         let mut seed = IdEntropy::default();
         self.env.entropy.fill(seed.as_flattened_mut());
-        let readmit = |(position, event): (usize, ParkedEvent)| {
-            let entry = routes.get(&event.route)?;
+        let mut webhooks = Vec::new();
+        for (position, event) in page.items.into_iter().enumerate() {
+            let Some(entry) = routes.get(&event.route) else { continue };
             let ordinal = event.ordinal;
             let webhook = readmit(entry, tenant.clone(), event, now, derive_entropy(&seed, position));
-            Some((ordinal, Webhook { app: Some(link.clone()), ..webhook }))
-        };
-        let mut webhooks = Vec::from_iter(page.items.into_iter().enumerate().filter_map(readmit));
+            webhooks.push((ordinal, Webhook { app: Some(link.clone()), ..webhook }));
+        }
         order_ids(webhooks.iter_mut().flat_map(|(_, webhook)| &mut webhook.events).collect());
         let outcomes = self.store.parked().hand_over(webhooks).await?;
-        let is_taken = |outcome: &&Result<_, _>| {
-            matches!(outcome, Ok(EnqueueOutcome::Stored { .. } | EnqueueOutcome::Duplicate { .. }))
-        };
-        let events = outcomes.iter().filter(is_taken).count();
+        let events = outcomes
+            .iter()
+            .filter(|outcome| matches!(outcome, Ok(EnqueueOutcome::Stored { .. } | EnqueueOutcome::Duplicate { .. })))
+            .count();
         counter!(PARKING, "outcome" => "handed_over").increment(events as u64);
         let is_complete = page.next.is_none() && events == outcomes.len();
-        outcomes.into_iter().find_map(Result::err).map_or(Ok(HandedOver { events, is_complete }), Err)
+        if let Some(error) = outcomes.into_iter().find_map(Result::err) {
+            return Err(error);
+        }
+        Ok(HandedOver { events, is_complete })
     }
 }
 
@@ -328,6 +345,7 @@ fn readmit(entry: &RouteEntry, tenant: TenantName, parked: ParkedEvent, now: Tim
     let parse = |header: &Header| Some((header.name.parse().ok()?, HeaderValue::from_bytes(&header.value).ok()?));
     let map: HeaderMap = headers.iter().filter_map(parse).collect();
     let keys = keys::extract(&entry.route, &map, &body, Extent::Request);
+    // The source key is extracted again, so its anomaly is replaced. The others stay as they were at the arrival.
     let is_about_source = |anomaly: &Anomaly| *anomaly == Anomaly::SourceKeyMissing;
     let anomalies = anomalies.iter().filter(|anomaly| !is_about_source(anomaly));
     let event = NewEvent {

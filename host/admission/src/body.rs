@@ -1,4 +1,7 @@
-//! Reads request bodies within the upload pool.
+//! Reads request bodies into memory, before they can be authenticated.
+//!
+//! Anyone can send a body, so its memory is reserved from the *upload pool*, a fixed amount that all such bodies share.
+//! When the pool runs out, the oldest incomplete body is evicted.
 //!
 //! Invariants:
 //! - Memory is reserved before it is allocated, and is at most twice the bytes actually received. A large

@@ -1,9 +1,15 @@
 //! The admission budget: limits on authenticated requests that are waiting for the store (ADM-1).
 //!
+//! Each request takes a [`RequestPermit`] for itself and its bytes. If there is no room, it gets a `503` at once
+//! instead of queueing, which bounds memory when the database is slow. Webhooks have one [`Budget`], and the send API
+//! another. On the route of an app, which all tenants share, each event names an *account* at the provider. That is
+//! *connected* if it belongs to a tenant, and otherwise *unknown*.
+//!
 //! Invariants:
-//! - A webhook holds a permit only once it is complete and authenticated, so its client cannot prolong the hold (ADM-8).
+//! - A webhook holds a permit only once it is complete and authenticated, so its client cannot prolong that (ADM-8).
 //! - If there are several tenants, each must leave part of the budget free for the others (ADM-8).
-//! - Events of unknown accounts have a budget of their own, so that a flood of them takes nothing from tenants (APP-18).
+//! - Events of unknown accounts have a budget of their own, so that a flood of them takes nothing from tenants
+//!   (APP-18).
 //! - A permit is released on drop, and lives as long as the body it accounts for.
 //! - Admitted requests wait by tenant for the cores that process large bodies, and for the writer's queue. That queue
 //!   is served in order, so it must stay short for a small request not to wait behind large ones (SHR-4).
@@ -31,9 +37,13 @@ const APP_REQUESTS_MAX: usize = 256;
 pub(super) struct Budget {
     requests: Arc<Quota>,
     bytes: Arc<Quota>,
+    /// For the events of unknown accounts.
     unknown: AppBudget,
+    /// For the events of connected accounts whose tenant has used up its share.
     spare: AppBudget,
+    /// Slots for processing large bodies on the blocking pool.
     cores: Arc<FairSemaphore>,
+    /// Keeps the queue of the store's writer short.
     queued_bytes: Arc<FairSemaphore>,
     tenants: TenantDirectory,
 }
@@ -105,7 +115,7 @@ impl Budget {
         }
     }
 
-    /// Waits for the turn of `tenant` to process a large body on the blocking pool.
+    /// Waits for a slot in which `tenant` may process a large body on the blocking pool.
     pub(super) async fn wait_for_core(&self, tenant: Option<&TenantName>) -> FairPermit {
         self.cores.acquire(tenant, 1).await
     }
@@ -115,6 +125,8 @@ impl Budget {
 pub(super) struct RequestPermit {
     request: Permit,
     bytes: Permit,
+    /// What to wait for before entering the writer's queue. `None` if there is no other tenant to be fair to, and for
+    /// the permits of an [`AppBudget`].
     queue: Option<(TenantName, Arc<FairSemaphore>)>,
 }
 

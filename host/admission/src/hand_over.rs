@@ -1,7 +1,12 @@
 //! The task that hands over parked events once a tenant can take them, and reports those that pile up (APP-19).
 //!
-//! Many changes can release an event: a connection, a tenant's state, packs or quota, and an activation. Instead of
-//! following them all, every host passes over the accounts that have parked events. With none, a pass is one empty read.
+//! On the route of an app, which all tenants share, each event names an *account* at the provider. It is *parked*
+//! (stored without a run) if no tenant has connected that account, or if its tenant cannot take it. *Handing over*
+//! admits it for the tenant later.
+//!
+//! Many changes can make that possible: a new connection, a tenant's state, packs or quota, and a pack's activation.
+//! Instead of following them all, every host polls the accounts that have parked events. If there are none, a pass is
+//! one empty read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,7 +29,7 @@ pub(super) const REMEDY: &str = "see `forebay event parked`, and fix the reason 
 const PASS_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause between two pages of accounts, which bounds what a flood of unknown ones costs.
 const PAGE_INTERVAL: Duration = Duration::from_millis(200);
-/// Maximum number of pages that one account hands over in a pass. That is enough for its bound.
+/// Maximum number of pages that one account hands over in a pass. That covers all that it can have parked.
 const PAGES_PER_ACCOUNT_MAX: usize = 64;
 
 /// Runs until `stop` is cancelled.
@@ -73,7 +78,7 @@ async fn visit_accounts(apps: &Apps) -> Result<Vec<Finding>, StoreError> {
     loop {
         let page = apps.store.parked().list(0, PageRequest { after, limit: PAGE_ROWS_MAX }).await?;
         for parked in page.items {
-            // One account's failure must not hold up the others.
+            // One account's failure must not delay the others.
             if let Err(error) = drain(apps, &parked).await {
                 failure = Some(Finding::failure(CHECK, format!("failed to hand over parked events: {error}")));
             }
@@ -87,18 +92,26 @@ async fn visit_accounts(apps: &Apps) -> Result<Vec<Finding>, StoreError> {
         }
         env::sleep(PAGE_INTERVAL).await;
     }
-    let describe = |((app, severity), count): ((CredentialName, Severity), usize)| {
-        let state = if severity == Severity::Failure {
-            "at their bound, which can drop or refuse more"
-        } else {
-            "near their bound"
-        };
-        let detail = format!("the parked events of {count} of the accounts of app `{app}` are {state}");
-        Finding::new(CHECK, severity, detail).with_remedy(REMEDY)
-    };
-    Ok(crowded.into_iter().map(describe).chain(failure).collect())
+    let mut findings = Vec::new();
+    for ((app, severity), count) in crowded {
+        findings.push(crowded_accounts(&app, severity, count));
+    }
+    findings.extend(failure);
+    Ok(findings)
 }
 
+/// Reports that `count` accounts of `app` are near their bound of parked events, or at it if `severity` is a failure.
+fn crowded_accounts(app: &CredentialName, severity: Severity, count: usize) -> Finding {
+    let state = if severity == Severity::Failure {
+        "at their bound, which can drop or refuse more"
+    } else {
+        "near their bound"
+    };
+    let detail = format!("the parked events of {count} of the accounts of app `{app}` are {state}");
+    Finding::new(CHECK, severity, detail).with_remedy(REMEDY)
+}
+
+/// Hands over the parked events of one account page by page, if its tenant can take them.
 async fn drain(apps: &Apps, parked: &ParkedAccount) -> Result<(), StoreError> {
     let Some(routes) = apps.check_parked(parked).ok().and_then(|entry| apps.pack_routes(&entry)) else { return Ok(()) };
     for _ in 0..PAGES_PER_ACCOUNT_MAX {
@@ -118,5 +131,11 @@ fn check_app(app: &CredentialName, total: Amount) -> Option<Finding> {
 }
 
 fn severity(amount: Amount, bound: Amount) -> Option<Severity> {
-    if amount.reaches(bound) { Some(Severity::Failure) } else { amount.approaches(bound).then_some(Severity::Warning) }
+    if amount.reaches(bound) {
+        Some(Severity::Failure)
+    } else if amount.approaches(bound) {
+        Some(Severity::Warning)
+    } else {
+        None
+    }
 }

@@ -1,5 +1,9 @@
 //! Extracts an event's dedup key, source key, type and queue class according to its route's rules.
 //!
+//! The *dedup key* recognizes a provider's retry of an event. The *source key* names the object that the event is
+//! about, so that the runs for one object can execute in order. A rule reads a header, a form field or a JSON pointer.
+//! An [`Anomaly`] is a flag that is stored with the event, to show that something was unusual.
+//!
 //! The request is already authenticated, so extraction never fails (ADM-7):
 //! - A missing dedup key or source key is an [`Anomaly`].
 //! - A queue class rule that matches nothing yields its fallback class.
@@ -23,9 +27,9 @@ use super::pointer::{self, NotJson};
 /// The values that a route's rules select from one event.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Keys {
-    /// `None` if the key is missing, or the route declares none.
+    /// The dedup key. `None` if it is missing, or the route declares none.
     pub(super) webhook: Option<String>,
-    /// `None` if the key is missing, or the route uses it for neither lanes, projections nor signals.
+    /// The source key. `None` if it is missing, or the route neither orders, coalesces nor signals by it.
     pub(super) source: Option<String>,
     pub(super) event_type: Option<String>,
     pub(super) queue_class: QueueClass,
@@ -60,6 +64,7 @@ pub(super) fn extract(route: &Route, headers: &HeaderMap, body: &[u8], extent: E
     let fields = Fields { headers, body, json, pointers, values: pointer::find(json, pointers) };
 
     let webhook = webhook_rule.and_then(|rule| fields.dedup_key(rule, extent)).and_then(normalize);
+    // A sender must not be able to collide with the idempotency key of a request to the API.
     let webhook = webhook.map(|key| if key.starts_with(API_KEY_PREFIX) { hash_key(key.as_bytes()) } else { key });
     let source = source_rule.and_then(|rule| fields.value(rule)).and_then(normalize);
     let lacks_webhook = webhook_rule.is_some() && webhook.is_none();
@@ -82,7 +87,8 @@ pub(super) fn extract(route: &Route, headers: &HeaderMap, body: &[u8], extent: E
 pub(super) fn account(rule: &KeyRule, headers: &HeaderMap, body: &[u8]) -> Option<String> {
     let payload = form::payload(body);
     let json = payload.as_deref().unwrap_or(body);
-    Fields { headers, body, json, pointers: [None; 4], values: Ok([const { None }; 4]) }.value(rule).and_then(normalize)
+    let fields = Fields { headers, body, json, pointers: [None; 4], values: Ok([const { None }; 4]) };
+    fields.value(rule).and_then(normalize)
 }
 
 /// The input of an event's rules.
@@ -91,7 +97,8 @@ struct Fields<'a> {
     body: &'a [u8],
     /// The document that pointers refer to.
     json: &'a [u8],
-    /// The leading pointer of each rule. One pass has found their `values`.
+    /// The pointer that each rule tries first. Their `values` were found together, so that the JSON is parsed only
+    /// once.
     pointers: [Option<&'a str>; 4],
     values: Result<[Option<String>; 4], NotJson>,
 }

@@ -18,8 +18,9 @@
 //! `body` on.
 //! A browser's request for a link (`/connect/…`) is no webhook, and goes straight to `tenants`.
 //!
-//! A request to the route of an app has no tenant. `validate` groups its events by account, and `admit::distribute` stores
-//! each group for the tenant that `apps` finds, or parks it. `hand_over` gives parked events to their tenants later.
+//! A request to the route of an app has no tenant. `validate` groups its events by account, and `admit::distribute`
+//! stores each group for the tenant that `apps` finds, or parks it. `hand_over` gives parked events to their tenants
+//! later.
 //!
 //! Invariants:
 //! - Overload is detected before any durable work and gets an immediate `503` with `Retry-After`.
@@ -70,7 +71,7 @@ pub use metrics::describe;
 pub use recipient::Recipient;
 pub use rejections::RejectionLog;
 pub use response::retry_after;
-pub use routes::{ActiveGeneration, RouteConflict, RouteEntry, RouteTable};
+pub use routes::{ActiveGeneration, RouteConflict, RouteEntry, RouteError, RouteTable};
 pub use sample::Sample;
 pub use send::{SendAdmission, SendPermit, SendRejection};
 use tokio_util::sync::CancellationToken;
@@ -95,7 +96,8 @@ pub struct IntakeOptions {
     pub tenants: TenantDirectory,
     /// Maximum size of one body, in bytes.
     pub body_bytes_max: usize,
-    /// Time limit from the end of the request headers until the webhook is durable. Reading the headers has a separate timeout.
+    /// Time limit from the end of the request headers until the webhook is durable. Reading the headers has a separate
+    /// timeout.
     pub deadline: Duration,
     /// External base URL of the listener, without a path. Required by schemes that sign the URL.
     pub public_url: Option<String>,
@@ -111,7 +113,8 @@ pub struct IntakeDeps {
     pub secrets: Secrets,
     /// The secrets and accounts of apps, and the pages of links.
     pub apps: Apps,
-    /// Parses the manifest of a stored generation. It is passed in, because the crate that has the parser runs guests (A6).
+    /// Parses the manifest of a stored generation. It is passed in, because the crate that has the parser runs guests
+    /// (A6).
     pub parse_manifest: fn(&str) -> Option<Manifest>,
     /// Records rejected requests.
     pub rejections: RejectionLog,

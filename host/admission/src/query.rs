@@ -1,4 +1,7 @@
-//! Masks what a route or a callback URL knows to be secret in the query of a request (FWD-4).
+//! Masks the secrets in the query of a request, before the query is stored with its event (FWD-4).
+//!
+//! Flows and operators can read a stored query, and some providers put their token or signature into it. This module
+//! says which parameters a route or a run's callback URL knows to be secret, and [`retain`] masks their values.
 
 use forebay_core::model::query::{RetainedQuery, retain};
 use forebay_core::model::signal::CallbackToken;
@@ -22,11 +25,11 @@ pub(super) fn of_webhook(query: &str, verification: &Verification, secrets: &[Se
         Verification::Signature { scheme, .. } => vec![scheme.header.as_str()],
     };
     let digests = Vec::from_iter(secrets.iter().map(|secret| Sha256::digest(secret.expose())));
-    let is_secret = |text: &str| {
+    retain(query, &names, |text| {
+        // Digests are compared in constant time, so that timing reveals neither a secret nor its length.
         let digest = Sha256::digest(Vec::from_iter(percent_decode_str(text)));
         digests.iter().any(|secret| bool::from(secret.ct_eq(&digest)))
-    };
-    retain(query, &names, is_secret)
+    })
 }
 
 /// Masks the parameters that repeat the callback's URL.

@@ -1,7 +1,10 @@
 //! Builds the Events that arrive on no route: flows and signals from the API, the requests to callback URLs, the
 //! flows of connections and the ticks of schedules.
 //!
-//! A caller can act on an error, so a key that it reuses with other content is refused instead of stored.
+//! Each is returned as a [`Webhook`], which is the store's input for any Event, so that all take the same path into the
+//! queue. The *dedup key* makes a repeated submission harmless, and the *source key* orders the runs that share it.
+//! Unlike a provider, a caller of the API can act on an error, so a dedup key that it reuses with other content is
+//! refused instead of stored.
 
 use bytes::Bytes;
 use forebay_core::model::anomaly::{Anomalies, Anomaly};
@@ -116,7 +119,10 @@ impl Recipient {
         webhook
     }
 
-    /// Dedup keys are unique per route, and the flows, signals and routes of all packs can have the same name.
+    /// Returns the dedup key of a request to the API. Without an idempotency key, it is unique.
+    ///
+    /// It has the kind and the pack, because dedup keys are scoped only by route, and the flows, signals and routes of
+    /// all packs can have the same name.
     fn dedup_key(&self, kind: &str, idempotency_key: Option<&str>, env: &Env) -> String {
         match idempotency_key {
             Some(key) => format!("{API_KEY_PREFIX}{kind}:{}:{key}", self.pack),
@@ -178,7 +184,7 @@ impl Recipient {
 
 /// Returns the headers that a flow receives of a request to its callback URL.
 ///
-/// A proxy may have copied the URL into one of them.
+/// Any header that contains the secret token is left out, because a proxy may have copied the URL into one.
 fn callback_headers(headers: &HeaderMap, token: &CallbackToken) -> Vec<Header> {
     let token = token.to_string();
     let retained = headers.iter().filter(|(name, value)| {

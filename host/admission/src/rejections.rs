@@ -40,8 +40,17 @@ pub struct RejectionLog {
     groups: Arc<Mutex<BTreeMap<GroupKey, VecDeque<api::Rejection>>>>,
 }
 
-/// A route, its tenant's ID and a reason. All unknown paths share `None`, so that a scanner cannot create groups.
-type GroupKey = (Option<(Option<TenantName>, RouteName)>, Option<u64>, &'static str);
+/// What the rejections of a group have in common.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct GroupKey {
+    /// `None` for the route of an app, and for an unknown path.
+    tenant: Option<TenantName>,
+    /// All unknown paths share `None`, so that a scanner cannot create groups.
+    route: Option<RouteName>,
+    /// Tells the tenant from an erased one of the same name.
+    tenant_id: Option<u64>,
+    reason: &'static str,
+}
 
 impl RejectionLog {
     /// Returns up to `limit` matching entries, most recent first.
@@ -58,15 +67,19 @@ impl RejectionLog {
 
     /// Drops the entries of erased tenants, even if their names are in use again (TEN-6).
     pub fn forget_erased(&self, tenants: &TenantDirectory) {
-        let current_id = |(tenant, _): &(Option<TenantName>, RouteName)| Some(tenants.get(tenant.as_ref()?)?.id);
-        self.groups.lock().retain(|(route, id, _), _| route.as_ref().and_then(current_id) == *id);
+        self.groups.lock().retain(|key, _| {
+            let current = key.tenant.as_ref().and_then(|name| tenants.get(name));
+            current.map(|tenant| tenant.id) == key.tenant_id
+        });
     }
 
+    /// Adds an entry for a rejected request, or only counts it if its group has a recent one.
     pub(super) fn record(&self, rejection: Rejection, request: &Parts, routes: &RouteTable, now: Timestamp) {
         let entry = intended_route(routes, request.uri.path());
-        let route = entry.as_ref().map(|entry| (entry.tenant.clone(), entry.route.path.clone()));
-        let tenant_id = route.as_ref().and_then(|(tenant, _)| routes.tenant_id(tenant.as_ref()?));
-        let key = (route.clone(), tenant_id, rejection.reason());
+        let tenant = entry.as_ref().and_then(|entry| entry.tenant.clone());
+        let route = entry.as_ref().map(|entry| entry.route.path.clone());
+        let tenant_id = tenant.as_ref().and_then(|tenant| routes.tenant_id(tenant));
+        let key = GroupKey { tenant: tenant.clone(), route: route.clone(), tenant_id, reason: rejection.reason() };
         let mut groups = self.groups.lock();
         if groups.len() >= GROUPS_MAX && !groups.contains_key(&key) {
             let stalest = groups.iter().min_by_key(|(_, group)| group.front().map(|entry| entry.last_at));
@@ -83,12 +96,11 @@ impl RejectionLog {
         let names = request.headers.keys().filter(|name| name.as_str().len() <= HEADER_NAME_BYTES_MAX);
         let header_names: Vec<_> = names.take(HEADER_NAMES_MAX).map(ToString::to_string).collect();
         group.truncate(ENTRIES_PER_GROUP_MAX - 1);
-        let (tenant, route) = route.unzip();
         group.push_front(api::Rejection {
             at: now,
             last_at: now,
             count: 1,
-            tenant: tenant.flatten(),
+            tenant,
             route,
             status: rejection.status().as_u16(),
             reason: rejection.reason().to_owned(),

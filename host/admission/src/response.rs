@@ -18,7 +18,8 @@ const RETRY_AFTER_SECONDS_MAX: u16 = 30;
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 
-/// Keep a browser from running, framing or embedding a response as part of the shared origin, and a cache from storing it.
+/// Keep a browser from running, framing or embedding a response as part of the shared origin, and a cache from storing
+/// it.
 const PROTECTIVE_HEADERS: [(&str, &str); 5] = [
     ("cache-control", "no-store"),
     ("content-security-policy", "sandbox; default-src 'none'; frame-ancestors 'none'"),
@@ -27,6 +28,8 @@ const PROTECTIVE_HEADERS: [(&str, &str); 5] = [
     ("x-content-type-options", "nosniff"),
 ];
 
+/// Defines [`Rejection`] from groups of the form `STATUS "code" "message" { Variant "reason" … }`. The variants of a
+/// group get the same response, and differ only in their reason.
 macro_rules! rejections {
     ($($status:ident $code:literal $message:literal { $($(#[$doc:meta])* $name:ident $reason:literal)+ })+) => {
         /// Reason for rejecting a request.
@@ -234,7 +237,7 @@ pub(super) fn chosen(StepResponse { status, headers, body, .. }: &StepResponse) 
     protect(response)
 }
 
-/// Confines a response whose content a pack, a tenant or the sender influences (ANS-3).
+/// Adds [`PROTECTIVE_HEADERS`] to a response whose content a pack, a tenant or the sender influences (ANS-3).
 fn protect(mut response: Response<Full<Bytes>>) -> Response<Full<Bytes>> {
     let has_body = !response.body().is_end_stream();
     let headers = response.headers_mut();

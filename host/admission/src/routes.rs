@@ -1,4 +1,8 @@
-//! The routing table, which maps request paths to a pack and generation.
+//! The routing table, which maps request paths to a pack and its active *generation* (an installed version).
+//!
+//! The supervisor replaces the table when packs change, and intake looks up every request in it. An ordinary route is
+//! served at `/in/TENANT/ROUTE`. The route of an *app* is served at `/in/ROUTE`, because its provider sends the events
+//! of all tenants to one URL. The health checks also use the table, to find routes whose secrets are unusable.
 //!
 //! Invariants:
 //! - The table is replaced atomically. A request uses the same entry from lookup to response.
@@ -14,12 +18,13 @@ use forebay_core::health::{self, Finding};
 use forebay_core::model::account::AppLink;
 use forebay_core::model::handshake::Handshake;
 use forebay_core::model::ids::ReceiptId;
-use forebay_core::model::names::{PackName, SecretName, TenantName};
+use forebay_core::model::names::{CredentialName, PackName, SecretName, TenantName};
 use forebay_core::model::pack::{GenerationNumber, Manifest, Route};
 use forebay_core::model::tenant::{TenantDirectory, TenantState};
 use forebay_core::model::time::Timestamp;
-use forebay_platform::secrets::Secrets;
+use forebay_platform::secrets::{SecretError, Secrets};
 use forebay_store::{NewEvent, Webhook, WebhookKind};
+use forebay_tenants::TenantError;
 use parking_lot::RwLock;
 
 use super::verify;
@@ -126,37 +131,89 @@ impl RouteEntry {
     }
 
     /// Checks that `public_url` is set if the route's signature covers the URL.
-    pub(super) fn check_public_url(&self, public_url: Option<&str>) -> Result<(), String> {
+    pub(super) fn check_public_url(&self, public_url: Option<&str>) -> Result<(), RouteError> {
         if public_url.is_none() && self.route.verification.signs_uri() {
-            return Err("the signature covers the webhook URL: set `intake.public_url`".to_owned());
+            return Err(RouteError::PublicUrlUnset);
         }
         Ok(())
     }
 
     /// Checks the route's verification secret and handshake token, if it has them and belongs to a tenant.
-    ///
-    /// Returns a description of what needs each of them, and a message for the operator if it is not usable.
-    pub(super) fn check_secrets(&self, secrets: &Secrets, public_url: Option<&str>) -> Vec<(String, SecretCheck)> {
+    pub(super) fn check_secrets(&self, secrets: &Secrets, public_url: Option<&str>) -> Vec<SecretCheck> {
         let Some(tenant) = &self.tenant else { return Vec::new() };
         let Route { path, verification, handshake, .. } = &*self.route;
         let consumer = format!("route `{path}` of pack `{}`", self.pack);
-        let get = |name: &SecretName| secrets.get(tenant, name).map_err(|error| error.to_string());
-        let check_key = |name: &SecretName| {
-            self.check_public_url(public_url)?;
-            verify::check_secrets(verification, &get(name)?).map_err(|expected| {
-                format!("secret `{name}` for tenant `{tenant}` is not a valid key: expected {expected}")
-            })
-        };
-        // A tenant has no registered secret until it has connected.
-        let supplied = verification.secret().filter(|name| Some(*name) != self.route.registered_secret());
-        let key = supplied.map(|name| (consumer.clone(), check_key(name)));
-        let token = handshake.as_ref().and_then(Handshake::secret);
-        let token = token.map(|name| (format!("the handshake of {consumer}"), get(name).map(drop)));
-        key.into_iter().chain(token).collect()
+        let mut checks = Vec::new();
+        // A secret that a connect flow registers at the provider does not exist until the tenant has connected.
+        if let Some(name) = verification.secret()
+            && Some(name) != self.route.registered_secret()
+        {
+            let result = self.check_key(tenant, name, secrets, public_url);
+            checks.push(SecretCheck { consumer: consumer.clone(), result });
+        }
+        if let Some(name) = handshake.as_ref().and_then(Handshake::secret) {
+            let result = secrets.get(tenant, name).map(drop).map_err(RouteError::Secret);
+            checks.push(SecretCheck { consumer: format!("the handshake of {consumer}"), result });
+        }
+        checks
+    }
+
+    /// Checks that the route can verify the requests of `tenant` with the secret `name`.
+    fn check_key(
+        &self,
+        tenant: &TenantName,
+        name: &SecretName,
+        secrets: &Secrets,
+        public_url: Option<&str>,
+    ) -> Result<(), RouteError> {
+        self.check_public_url(public_url)?;
+        let values = secrets.get(tenant, name)?;
+        verify::check_secrets(&self.route.verification, &values).map_err(|expected| RouteError::InvalidKey {
+            tenant: tenant.clone(),
+            name: name.clone(),
+            expected,
+        })
     }
 }
 
-type SecretCheck = Result<(), String>;
+/// The result of checking one secret of a route.
+pub(super) struct SecretCheck {
+    /// Describes what needs the secret: the route, or its handshake.
+    consumer: String,
+    pub(super) result: Result<(), RouteError>,
+}
+
+/// Reason why a route cannot verify requests. The messages are for the operator.
+#[derive(Debug, thiserror::Error)]
+pub enum RouteError {
+    /// The signature covers the URL, and the host does not know its own.
+    #[error("the signature covers the webhook URL: set `intake.public_url`")]
+    PublicUrlUnset,
+    /// The verification secret or the handshake token cannot be loaded.
+    #[error(transparent)]
+    Secret(#[from] SecretError),
+    /// The route's app is missing or unreadable, or has no secret for webhooks.
+    #[error(transparent)]
+    App(#[from] TenantError),
+    /// A tenant's secret does not have the format that the route's verification needs.
+    #[error("secret `{name}` for tenant `{tenant}` is not a valid key: expected {expected}")]
+    InvalidKey {
+        /// The tenant whose requests the secret verifies.
+        tenant: TenantName,
+        /// The secret's name.
+        name: SecretName,
+        /// A description of the format.
+        expected: &'static str,
+    },
+    /// Like [`Self::InvalidKey`], for the webhook secrets of an app.
+    #[error("a webhook secret of app `{app}` is not a valid key: expected {expected}")]
+    InvalidAppKey {
+        /// The app's name.
+        app: CredentialName,
+        /// A description of the format.
+        expected: &'static str,
+    },
+}
 
 /// Error returned when two routes cannot both be served, because they share a path or a secret (ADM-9).
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -164,15 +221,12 @@ type SecretCheck = Result<(), String>;
 pub struct RouteConflict(String);
 
 /// Checks that a secret with which a handshake signs is used only by routes that have the same handshake.
+///
+/// Such a handshake signs a value that the caller chooses, and only its own route knows not to accept that as a
+/// webhook.
 fn check_purposes(routes: &[&Route]) -> Result<(), RouteConflict> {
     for signer in routes.iter().filter(|route| route.signing_handshake().is_some()) {
-        let secret = signer.verification.secret();
-        let has_other_purpose = |other: &&&Route| {
-            let verifies = other.app.is_some() == signer.app.is_some() && other.verification.secret() == secret;
-            let is_token = signer.app.is_none() && other.handshake.as_ref().and_then(Handshake::secret) == secret;
-            other.handshake != signer.handshake && (verifies || is_token)
-        };
-        if let Some(other) = routes.iter().find(has_other_purpose) {
+        if let Some(other) = routes.iter().find(|other| uses_secret_otherwise(signer, other)) {
             return Err(RouteConflict(format!(
                 "the handshake of route `{}` signs with the secret that route `{}` uses for something else: give it a \
                  `secret` or an `app` of its own",
@@ -181,6 +235,14 @@ fn check_purposes(routes: &[&Route]) -> Result<(), RouteConflict> {
         }
     }
     Ok(())
+}
+
+/// Returns `true` if `other` has another handshake than `signer`, but verifies with its secret or uses it as a token.
+fn uses_secret_otherwise(signer: &Route, other: &Route) -> bool {
+    let secret = signer.verification.secret();
+    let verifies = other.app.is_some() == signer.app.is_some() && other.verification.secret() == secret;
+    let is_token = signer.app.is_none() && other.handshake.as_ref().and_then(Handshake::secret) == secret;
+    other.handshake != signer.handshake && (verifies || is_token)
 }
 
 impl RouteTable {
@@ -223,7 +285,7 @@ impl RouteTable {
         self.entries.read().generation(tenant, pack).cloned()
     }
 
-    /// Returns `true` if `pack` is active, and a forward.
+    /// Returns `true` if `pack` is active, and is a forward: a pack without code, which passes its webhooks on.
     pub fn is_forward(&self, pack: &PackName) -> bool {
         self.entries.read().by_pack.get(pack).is_some_and(|active| active.manifest.forward.is_some())
     }
@@ -240,7 +302,8 @@ impl RouteTable {
         for tenant in configured.iter().chain(&sample) {
             // The lookups read files, which must not happen under the lock.
             let entries = self.list(tenant);
-            for (consumer, result) in entries.iter().flat_map(|entry| entry.check_secrets(secrets, public_url)) {
+            let checks = entries.iter().flat_map(|entry| entry.check_secrets(secrets, public_url));
+            for SecretCheck { consumer, result } in checks {
                 let lookups = by_consumer.entry(consumer).or_default();
                 if result.is_ok() || tenants.is_configured(tenant) {
                     lookups.push((tenant, result));

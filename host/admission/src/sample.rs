@@ -1,4 +1,6 @@
 //! Applies the real admission rules to a sample request, without a listener or a store.
+//!
+//! The tools for pack authors use this to turn a fixture's request into the events that a running host would store.
 
 use std::sync::Arc;
 
@@ -64,31 +66,16 @@ impl Sample<'_> {
                 submission.to_accounts(app).into_iter().map(to_webhook).collect()
             }
         };
-        let events = || webhooks.iter().flat_map(|webhook| webhook.events.iter().map(move |event| (webhook, event)));
-        let to_event = |(webhook, new_event): (&Webhook, &NewEvent)| Event {
-            id: new_event.id,
-            receipt_id: webhook.receipt_id,
-            tenant: webhook.tenant.clone(),
-            pack: webhook.pack.clone(),
-            generation: webhook.generation,
-            route: webhook.route.clone(),
-            source_key: new_event.source_key.clone(),
-            dedup_key: new_event.dedup_key.clone(),
-            event_type: new_event.event_type.clone(),
-            payload_digest: new_event.payload_digest,
-            identity: [0; 32],
-            chain_route: None,
-            content_type: webhook.content_type.clone(),
-            headers: webhook.headers.clone(),
-            body: new_event.body.clone(),
-            received_at: webhook.received_at,
-            trace: None,
-        };
-        let anomalies = events().flat_map(|(_, event)| event.anomalies.iter()).collect();
-        (events().map(to_event).collect(), anomalies)
+        let mut events = Vec::new();
+        for webhook in &webhooks {
+            events.extend(webhook.events.iter().map(|event| as_stored(webhook, event)));
+        }
+        let new_events = webhooks.iter().flat_map(|webhook| &webhook.events);
+        (events, new_events.flat_map(|event| event.anomalies.iter()).collect())
     }
 
-    /// Returns the events of each account, or nothing unless the route belongs to an app. Does not verify the signature.
+    /// Returns the events of each account, or nothing unless the route belongs to an app. Does not verify the
+    /// signature.
     pub fn accounts(self) -> Vec<AccountEvents> {
         self.route.app.as_ref().map(|app| self.submission().to_accounts(app)).unwrap_or_default()
     }
@@ -109,5 +96,28 @@ impl Sample<'_> {
             time: self.received_at.into(),
             entropy: [self.entropy; 3],
         }
+    }
+}
+
+/// Returns the Event that the store would make of one of the events of `webhook`.
+fn as_stored(webhook: &Webhook, new_event: &NewEvent) -> Event {
+    Event {
+        id: new_event.id,
+        receipt_id: webhook.receipt_id,
+        tenant: webhook.tenant.clone(),
+        pack: webhook.pack.clone(),
+        generation: webhook.generation,
+        route: webhook.route.clone(),
+        source_key: new_event.source_key.clone(),
+        dedup_key: new_event.dedup_key.clone(),
+        event_type: new_event.event_type.clone(),
+        payload_digest: new_event.payload_digest,
+        identity: [0; 32],
+        chain_route: None,
+        content_type: webhook.content_type.clone(),
+        headers: webhook.headers.clone(),
+        body: new_event.body.clone(),
+        received_at: webhook.received_at,
+        trace: None,
     }
 }

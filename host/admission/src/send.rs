@@ -1,5 +1,8 @@
 //! Applies intake's admission rules to what applications submit through the API: messages, flows and signals (SND-3,
-//! RUN-1). All of them count as sends.
+//! RUN-1). All of them count as *sends*.
+//!
+//! The admin API calls [`SendAdmission::receive`] to read a body under a *permit* of the *budget*, which bounds the
+//! requests and bytes that wait for the store. It parses the body, and passes the permit back to store the result.
 //!
 //! Invariants:
 //! - Sends have a budget of their own. An application can retry, while many providers cannot, so a burst of sends must
@@ -124,11 +127,11 @@ impl SendAdmission {
         Ok((bytes, permit))
     }
 
-    /// Waits for the turn of `tenant` to parse a large request on the blocking pool.
+    /// Waits for a slot in which `tenant` may parse a large request on the blocking pool.
     ///
     /// # Errors
     ///
-    /// [`SendRejection::TenantBusy`] if the turn has not come by `deadline`.
+    /// [`SendRejection::TenantBusy`] if no slot is free by `deadline`.
     pub async fn wait_for_core(&self, tenant: &TenantName, deadline: Instant) -> Result<FairPermit, SendRejection> {
         timeout_at(deadline, self.budget.wait_for_core(Some(tenant))).await.map_err(|_| SendRejection::TenantBusy)
     }

@@ -1,5 +1,9 @@
 //! Splits a request body into its individual events.
 //!
+//! Some providers batch events in a JSON array, which a route names as its *event list*. Each element then becomes an
+//! event of its own. The JSON around the array is the *companion*, which every event of the request carries as a
+//! header.
+//!
 //! Invariants:
 //! - Elements are never re-serialized. Each is a slice of the body, preserving numbers, member order and whitespace.
 //! - No element is dropped. Whatever cannot be split becomes one flagged event (ADM-7).
@@ -52,18 +56,26 @@ fn split_list(body: &Bytes, list: &EventList) -> Result<Split, Anomaly> {
     let array = array.ok_or(Anomaly::EventListMissing)?;
     let elements = serde_json::Deserializer::from_str(array).deserialize_seq(Elements);
     let elements = elements.ok().filter(|elements| !elements.is_empty()).ok_or(Anomaly::EventListMissing)?;
-    let part = |(position, element): (usize, &str)| {
+    let mut parts = Vec::with_capacity(elements.len());
+    for (position, element) in elements.into_iter().map(RawValue::get).enumerate() {
         if position == ELEMENTS_MAX {
-            let rest = &array[element.as_ptr().addr() - array.as_ptr().addr()..];
+            // This element and all that follow stay together, as an array of their own.
+            let rest = &array[offset_in(array, element)..];
             let body = format!("[{rest}").into();
-            return Part { body, extent: Extent::Unsplit, anomaly: Some(Anomaly::BatchRemainder) };
+            parts.push(Part { body, extent: Extent::Unsplit, anomaly: Some(Anomaly::BatchRemainder) });
+            break;
         }
-        let anomaly = (position >= list.events_max as usize).then_some(Anomaly::TooManyEvents);
-        Part { body: body.slice_ref(element.as_bytes()), extent: Extent::Element(position), anomaly }
-    };
-    let (before, rest) = document.split_at(array.as_ptr().addr() - document.as_ptr().addr());
-    let companion = (!before.is_empty()).then(|| format!("{before}[]{}", &rest[array.len()..]).into());
-    Ok(Split { parts: elements.into_iter().map(RawValue::get).enumerate().map(part).collect(), companion })
+        let anomaly = if position >= list.events_max as usize { Some(Anomaly::TooManyEvents) } else { None };
+        parts.push(Part { body: body.slice_ref(element.as_bytes()), extent: Extent::Element(position), anomaly });
+    }
+    let (before, rest) = document.split_at(offset_in(document, array));
+    let companion = if before.is_empty() { None } else { Some(format!("{before}[]{}", &rest[array.len()..]).into()) };
+    Ok(Split { parts, companion })
+}
+
+/// Returns the position in `whole` at which `part`, which must be a slice of it, begins.
+fn offset_in(whole: &str, part: &str) -> usize {
+    part.as_ptr().addr() - whole.as_ptr().addr()
 }
 
 /// Collects up to [`ELEMENTS_MAX`] array elements, and the first one of the remainder.

@@ -1,9 +1,12 @@
 //! Memory for bodies that are not yet authenticated (ADM-8).
 //!
-//! Anyone can start an upload, so holding this memory must not deny it to others. When it runs out, the oldest
-//! incomplete upload is evicted. To displace an upload, other clients must therefore fill the pool within the time that
-//! it takes. The uploads of tenants that hold more than their share go first (SHR-5). An upload counts as incomplete
-//! until its verification starts. Those for the routes of apps have no tenant yet, and count as one more.
+//! A signature can only be checked once the whole body has arrived, so intake reserves each body's memory from this
+//! pool as it reads. Anyone can start an upload, so occupying this memory must not deny it to others. When it runs out,
+//! the oldest incomplete upload is evicted. To displace an honest upload, other clients must therefore fill the whole
+//! pool within the time that this upload takes.
+//!
+//! The uploads of tenants that have more than their share are evicted first (SHR-5). An upload counts as incomplete
+//! until its verification starts. Uploads to a route that all tenants share count together as one more tenant.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
@@ -53,7 +56,8 @@ impl Pool {
         reservation.eviction
     }
 
-    /// Returns the oldest incomplete upload of a tenant that holds at least `bytes_min` besides one of its uploads.
+    /// Chooses an upload to evict: the oldest incomplete one of a tenant that would still have `bytes_min` without one
+    /// of its incomplete uploads. With `0`, any tenant qualifies.
     fn oldest(&self, bytes_min: usize) -> Option<u64> {
         let is_candidate = |Reservation { tenant, bytes, eviction }: &Reservation| {
             eviction.is_some() && self.bytes_by_tenant.get(tenant).map_or(0, |held| held - bytes) >= bytes_min
@@ -99,10 +103,13 @@ impl Upload {
             return Err(Rejection::UploadsFull);
         }
         while pool.bytes + bytes > uploads.bytes_max {
-            // As under the share rule, a tenant can count on half of its fair share, and on one upload of any size.
+            // Each tenant is guaranteed half of an equal share, and one upload of any size on top of that.
             let guarantee = uploads.bytes_max / (2 * pool.bytes_by_tenant.len().max(1));
-            let oldest = pool.oldest(guarantee).or_else(|| pool.oldest(0)).filter(|oldest| *oldest != id);
-            if let Some(eviction) = pool.release(oldest.ok_or(Rejection::UploadsFull)?) {
+            let oldest = pool.oldest(guarantee).or_else(|| pool.oldest(0)).ok_or(Rejection::UploadsFull)?;
+            if oldest == id {
+                return Err(Rejection::UploadsFull);
+            }
+            if let Some(eviction) = pool.release(oldest) {
                 eviction.cancel();
             }
         }

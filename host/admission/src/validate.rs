@@ -1,5 +1,10 @@
 //! Verifies a fully received request and converts it into a webhook.
 //!
+//! Intake builds a [`Submission`] once it has the whole body. [`Submission::validate`] checks the signature, answers a
+//! provider's URL verification (a *handshake*), splits a batch into events, and gives each its IDs and keys. Whatever
+//! is odd about an authentic request becomes an [`Anomaly`], a flag on the stored event, and never a rejection. On the
+//! route of an *app*, which all tenants share, the events are grouped by the provider's *account* that each names.
+//!
 //! This module uses no I/O, clock or random source, so large bodies can be validated on the blocking pool.
 
 use std::collections::HashMap;
@@ -66,6 +71,7 @@ struct Envelope {
     /// The body, or the payload of its form if only that is authenticated.
     body: Bytes,
     content_type: String,
+    /// The JSON around the list of events, if the body is a batch.
     companion: Option<Bytes>,
     query: Option<Header>,
     anomalies: Anomalies,
@@ -97,7 +103,7 @@ impl Submission {
             SignedRequest { method: Method::POST.as_str(), uri: &self.uri, headers: &self.headers, body: &self.body };
         let mut now = self.time.trusted;
         let mut verdict = verify(&self.entry.route.verification, signed, &self.secrets, now);
-        // After a step of the clock, the sender may agree with either time (TL-14).
+        // After a jump of the wall clock, the sender may agree with the time before it or with the new one (TL-14).
         if matches!(verdict, Err(Rejection::SignatureStale)) && self.time.shown != now {
             now = self.time.shown;
             verdict = verify(&self.entry.route.verification, signed, &self.secrets, now);
@@ -154,6 +160,7 @@ impl Submission {
     pub(super) fn to_accounts(&self, app: &AppRoute) -> Vec<AccountEvents> {
         let (Envelope { body, content_type, companion, query, anomalies }, parts) = self.open();
         let route = &*self.entry.route;
+        // Such a body may have been signed for another purpose than a webhook, so its events get no account.
         let is_foreign = self.has_unsigned_account(app.account.location()) && !is_json_container(&body);
         let anomalies: Anomalies = anomalies.iter().chain(is_foreign.then_some(Anomaly::BodyNotJson)).collect();
         let of_request = match &app.account {
@@ -206,7 +213,7 @@ impl Submission {
     /// Separates the bodies of the events from what they have in common.
     fn open(&self) -> (Envelope, Vec<Part>) {
         let route = &self.entry.route;
-        let payload = route.verification.signs_payload().then(|| form::payload(&self.body)).flatten();
+        let payload = if route.verification.signs_payload() { form::payload(&self.body) } else { None };
         let (body, mut content_type) = match payload {
             // The form around the payload is not authenticated.
             Some(payload) => (payload.into(), "application/json".to_owned()),
@@ -295,7 +302,8 @@ pub(super) fn derive_entropy(seed: &IdEntropy, position: usize) -> IdEntropy {
     entropy
 }
 
-/// Redistributes the IDs of events that have the same time, so that lists, which are in the order of IDs, keep theirs.
+/// Reassigns the IDs of `events` in ascending order. Events are listed by ID, and IDs with the same time would
+/// otherwise be in a random order.
 pub(super) fn order_ids(events: Vec<&mut NewEvent>) {
     let mut ids = Vec::from_iter(events.iter().map(|event| event.id));
     ids.sort_unstable();

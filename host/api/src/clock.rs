@@ -1,4 +1,7 @@
-//! Response types for the state of a host's clocks.
+//! Response types for `GET /api/v1/clock`.
+//!
+//! When a wall clock suddenly jumps, the host keeps using the *trusted time*, which leaves the jump out, until the jump
+//! is accepted. The names of the API call a jump a `step`.
 
 use forebay_core::clock::ClockName;
 use forebay_core::model::time::Timestamp;
@@ -9,17 +12,17 @@ use macro_rules_attribute::apply;
 pub struct Clock {
     /// The trusted time. On a database server, it comes from that server's clock.
     pub now: Timestamp,
-    /// The steps that were pending when the request arrived.
+    /// The jumps that were pending when the request arrived.
     pub steps: Vec<ClockStep>,
 }
 
 /// A sudden change of a clock, which may be an error or a correction.
 #[apply(response!)]
 pub struct ClockStep {
-    /// The clock that has stepped.
+    /// The clock that has jumped.
     pub clock: ClockName,
     /// The time that it shows minus the trusted time, in milliseconds.
     pub step_ms: i64,
-    /// Milliseconds until the host accepts the step without any confirmation.
+    /// Milliseconds until the host accepts the jump without any confirmation.
     pub accepted_in_ms: u64,
 }

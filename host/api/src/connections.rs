@@ -1,4 +1,8 @@
 //! Request and response types for connections, which link a tenant to its account at an app.
+//!
+//! An *app* is the operator's OAuth2 client at a provider, or a form in which a customer enters a key. A connection
+//! contains the *grant*: the tokens or the key that the customer has given. A pack can declare *connect flows*, which
+//! run with a new grant and may refuse it.
 
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::{CredentialName, TenantName};

@@ -1,4 +1,7 @@
 //! Request and response types for destinations.
+//!
+//! A *destination* is a configured API, receiver or database that packs may send to. It is defined in the configuration
+//! file or through the API. A request has the keys of the configuration file, so only the responses have types here.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,8 @@
 //! Types for the erasure of runs.
+//!
+//! `POST /api/v1/runs/erase` deletes the data about one person: the runs that an ID, a key or a tag selects, and
+//! everything that derives from them. The response also lists the *remnants*, which may contain the same data but are
+//! not deleted.
 
 use forebay_core::model::event::KeyKind;
 use forebay_core::model::ids::{EventId, WorkItemId};

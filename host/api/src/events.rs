@@ -1,4 +1,8 @@
 //! Response types for events.
+//!
+//! An *event* is the stored record of a webhook, a schedule's tick, a flow's input or a signal. A *signal* starts no
+//! flow, but ends the wait of a run. An event's *source key* identifies the object that it is about, and its *dedup
+//! key* identifies the event itself when a provider sends it again.
 
 use forebay_core::model::anomaly::Anomaly;
 use forebay_core::model::failure::FailureClass;

@@ -1,4 +1,9 @@
 //! Response types for executions, of which a run has one or more.
+//!
+//! A run gets a further execution when its flow continues with an empty journal (a *successor*), or when an operator
+//! replays it. The store's queries return [`Execution`] directly. Its *ordering lanes* are the queues in which runs
+//! execute one after another, such as the runs of one source. In a *projection*, a source's events are coalesced into
+//! one active and one queued run.
 
 use forebay_core::model::failure::Failure;
 use forebay_core::model::flow::GuestUsage;
@@ -62,7 +67,7 @@ pub struct Execution {
     pub pack: PackName,
     /// Pack generation that executes the run.
     pub generation: GenerationNumber,
-    /// Source key of the run's lane, or null if it has none.
+    /// Source key of the run's ordering lane, or null if it has none.
     pub source_key: Option<String>,
     /// The tags that it has added or inherited.
     pub tags: Vec<String>,
@@ -122,9 +127,9 @@ pub struct Execution {
 /// Why a queued run does not execute.
 #[apply(named_enum!)]
 pub enum QueueReason {
-    /// It is next in its lanes, and waits for a free executor.
+    /// It is next in its ordering lanes, and waits for a free executor.
     Executor,
-    /// It is behind an earlier run in one of its lanes.
+    /// It is behind an earlier run in one of its ordering lanes.
     EarlierRun,
     /// All work is on hold, or its tenant is disabled or far over its quota.
     Hold,

@@ -1,4 +1,8 @@
-//! The format of a pack's `NAME.request.json` fixtures. The API exports stored runs in it.
+//! The format of a pack's `NAME.request.json` fixtures, which are the inputs of `forebay pack test`.
+//!
+//! A fixture is a [`Scenario`]: a list of webhooks and other inputs, each with the *stubs*, or prepared responses, that
+//! answer the steps of its flow. Authors write fixtures by hand, and the API exports stored runs in the same format.
+//! The fields that mention a *recorded* response, and [`StoredEvent`], let such an export reproduce the run exactly.
 //!
 //! `docs/reference/fixtures.md` describes the format for pack authors.
 
@@ -51,7 +55,7 @@ macro_rules! with_body {
 
             /// Creates a value that has only a body.
             pub fn with_bytes(bytes: &[u8]) -> Self {
-                let (body, body_text, body_base64) = encode(bytes);
+                let Content { body, body_text, body_base64 } = encode(bytes);
                 Self { $($field: None,)* body, body_text, body_base64 }
             }
         }
@@ -81,7 +85,7 @@ pub struct Scenario {
     /// The values of the initial records, by key.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub records: BTreeMap<String, Box<RawValue>>,
-    /// The fixture's steps, in order.
+    /// The fixture's entries, in order.
     pub scenario: Vec<Entry>,
 }
 
@@ -255,7 +259,8 @@ impl From<Step> for Response {
     }
 }
 
-/// Omits credentials. Of a cookie that is set, it keeps the name and the attributes, which a flow may depend on.
+/// Converts headers for a fixture, and omits those that carry credentials. Of a `set-cookie`, only the value is masked,
+/// because a flow may depend on the name and the attributes.
 pub fn header_map(headers: Vec<Header>) -> Headers {
     let mut lists = BTreeMap::<String, Vec<String>>::new();
     for header in headers {
@@ -265,11 +270,14 @@ pub fn header_map(headers: Vec<Header>) -> Headers {
             lists.entry(name).or_default().push(value);
         }
     }
-    let shorten = |mut list: Vec<String>| match list.len() {
+    lists.into_iter().map(|(name, list)| (name, header_values(list))).collect()
+}
+
+fn header_values(mut list: Vec<String>) -> HeaderValues {
+    match list.len() {
         1 => HeaderValues::One(list.remove(0)),
         _ => HeaderValues::Many(list),
-    };
-    lists.into_iter().map(|(name, list)| (name, shorten(list))).collect()
+    }
 }
 
 fn mask_cookie(text: &str) -> String {
@@ -286,15 +294,16 @@ fn decode(json: Option<&RawValue>, text: Option<&str>, base64: Option<&str>) -> 
 }
 
 /// Chooses the most readable form that preserves every byte.
-fn encode(bytes: &[u8]) -> (Option<Box<RawValue>>, Option<String>, Option<String>) {
+fn encode(bytes: &[u8]) -> Content {
     // JSON takes six bytes for most control characters.
     let is_readable = |text: &&str| text.bytes().all(|byte| byte >= b' ' || byte.is_ascii_whitespace());
     let Some(text) = std::str::from_utf8(bytes).ok().filter(is_readable) else {
-        return (None, None, Some(BASE64.encode(bytes)));
+        return Content { body_base64: Some(BASE64.encode(bytes)), ..Content::default() };
     };
+    // Parsing trims whitespace around the JSON, and a `body` of `null` would be read back as no body.
     match RawValue::from_string(text.to_owned()) {
-        Ok(json) if json.get() == text && text != "null" => (Some(json), None, None),
-        _ => (None, Some(text.to_owned()), None),
+        Ok(json) if json.get() == text && text != "null" => Content { body: Some(json), ..Content::default() },
+        _ => Content { body_text: Some(text.to_owned()), ..Content::default() },
     }
 }
 

@@ -1,4 +1,9 @@
 //! Response types for steps, journals and records.
+//!
+//! A *step* is an operation that the host carries out for a flow, such as a request or a sleep. The *journal* is the
+//! record of one execution's steps and their outcomes. [`Step`] summarizes a step, and [`JournalStep`] has its complete
+//! request and response. *Records* are the key-value data that a pack keeps for a tenant, including the *state* of each
+//! source, the object that a series of events is about.
 
 use std::collections::BTreeMap;
 
@@ -116,13 +121,21 @@ pub struct Wait {
 impl Wait {
     /// Describes `step`, unless it has finished.
     pub fn of(step: &Step) -> Option<Self> {
-        let has_time = |waiting: &&StepProgress| step.kind.has_timer() || waiting.state == MessageState::RetryWait;
-        (step.state == StepState::Pending).then(|| Self {
+        if step.state != StepState::Pending {
+            return None;
+        }
+        let until = match &step.waiting {
+            Some(waiting) if step.kind.has_timer() || waiting.state == MessageState::RetryWait => {
+                Some(waiting.eligible_at)
+            }
+            _ => None,
+        };
+        Some(Self {
             step: step.number,
             kind: step.kind,
             target: step.target.clone(),
             key: if step.kind == StepKind::Wait { step.path.clone() } else { None },
-            until: step.waiting.as_ref().filter(has_time).map(|waiting| waiting.eligible_at),
+            until,
         })
     }
 }

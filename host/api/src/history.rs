@@ -1,4 +1,6 @@
 //! Response types for the traffic history.
+//!
+//! `GET /api/v1/stats?history=RANGE` returns a [`History`], from which the console draws its charts.
 
 use forebay_core::model::time::Timestamp;
 use macro_rules_attribute::apply;

@@ -1,4 +1,10 @@
 //! Request and response types for Destination Lanes and gates.
+//!
+//! A *lane* is the queue of one tenant's messages to one destination, and its *gate* says whether it is open, paused or
+//! closed. Lanes are kept in *shards*, each of which one host owns.
+//!
+//! The host also measures how long lanes wait for service. The *envelope* is a load, with the bounds on those waits
+//! that are promised under it.
 
 use forebay_core::lanes::{BlockReason, Envelope, HostLoad, LimitReason};
 use forebay_core::model::destination_lane::Gate;

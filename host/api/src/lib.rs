@@ -4,7 +4,8 @@
 //! become the descriptions in `docs/reference/openapi.json`.
 //!
 //! Timestamps are RFC 3339 in UTC with millisecond precision. Binary data is UTF-8 text or base64. List responses put
-//! their results in `items`. The host calls a *run* a chain, and an *execution* a WorkItem.
+//! their results in `items`. What the API calls an *execution* is a WorkItem in the host, and a *run* is a chain of
+//! those. That is why the IDs of both have the type `WorkItemId`.
 
 /// Declares a response object. It always has all of its fields, so the schema also requires those that may be null.
 macro_rules! response {
@@ -147,7 +148,13 @@ pub struct List<T> {
 /// Replaces numbers like `5.0`, which are integers in JSON Schema but not in serde. Returns whether there were any.
 pub fn convert_whole_floats(value: &mut Value) -> bool {
     match value {
-        Value::Object(fields) => fields.values_mut().map(convert_whole_floats).filter(|found| *found).count() > 0,
+        Value::Object(fields) => {
+            let mut has_converted = false;
+            for field in fields.values_mut() {
+                has_converted |= convert_whole_floats(field);
+            }
+            has_converted
+        }
         Value::Number(number) if number.is_f64() => {
             let is_whole = |float: &f64| float.fract() == 0.0 && (i64::MIN as f64..u64::MAX as f64).contains(float);
             let Some(float) = number.as_f64().filter(is_whole) else { return false };

@@ -1,4 +1,8 @@
 //! Request and response types for messages.
+//!
+//! A *message* is an outgoing request that the host queues and delivers. Besides those that flows emit and applications
+//! send, messages also carry the requests and timers of a flow's steps, and *actions*, which are timers that a pack
+//! sets for itself.
 
 use forebay_core::lanes::BlockReason;
 use forebay_core::model::ids::{EventId, MessageId, ShardId, WorkItemId};

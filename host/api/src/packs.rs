@@ -1,4 +1,7 @@
 //! Request and response types for packs and generations.
+//!
+//! A *generation* is an installed, immutable version of a pack, such as `orders@3`. *Activating* one makes it receive
+//! the new events. *Draining* one moves its unfinished runs to another generation, or fails them.
 
 use std::collections::BTreeMap;
 

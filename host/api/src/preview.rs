@@ -1,4 +1,7 @@
 //! Request and response types for previews and flow outcomes. Pack test fixtures use the same outcome format.
+//!
+//! A *preview* runs past events with another generation (installed version) of a pack, without side effects, and
+//! compares each [`Outcome`] with that of a baseline.
 
 use std::ops::AddAssign;
 

@@ -1,4 +1,8 @@
 //! Response types for peeking at a pack's queue.
+//!
+//! Runs that must execute one after another, such as those of one source, wait in an *ordering lane*, and only its
+//! first run, the *head*, can be claimed. The response lists the runs that no other run blocks, and only counts the
+//! rest.
 
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::names::TenantName;
@@ -13,13 +17,13 @@ use crate::RunStatus;
 /// Response to `GET /api/v1/packs/{pack}/queue`.
 #[apply(response!)]
 pub struct Queue {
-    /// Lane heads and runs without a lane, in claim order. Queued runs are grouped by tenant.
+    /// The heads of ordering lanes and the runs that are in none, in claim order. Queued runs are grouped by tenant.
     pub items: Vec<QueuedRun>,
-    /// Number of runs blocked behind a lane head, including failed heads.
+    /// Number of runs blocked behind the head of an ordering lane, including failed heads.
     pub blocked: u64,
 }
 
-/// A run that is at the head of its lanes or has no lane.
+/// A run that is at the head of its ordering lanes, or is in none.
 #[apply(response!)]
 pub struct QueuedRun {
     /// Run ID.

@@ -1,4 +1,7 @@
 //! Response types for intake's rejection log.
+//!
+//! Each host remembers in memory the webhook requests that it has recently refused, so that an operator can find out
+//! why a provider's webhooks do not arrive.
 
 use forebay_core::model::names::{RouteName, TenantName};
 use forebay_core::model::time::Timestamp;

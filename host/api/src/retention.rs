@@ -1,4 +1,7 @@
 //! Response types for retention.
+//!
+//! Retention is the background task that deletes finished events, runs, journals and messages once their retention
+//! period is over. A *pass* goes through all of them once. `GET /api/v1/stats?retention=true` returns [`Retention`].
 
 use std::ops::AddAssign;
 

@@ -1,4 +1,8 @@
-//! Rewinds, and the hold that follows a restore.
+//! Types for rewinds, and for the hold that follows a restore.
+//!
+//! A *rewind* is the loss of the database's latest commits. The *hold* stops delivery and flows on all hosts until an
+//! operator releases it, so that work that had already been done is not repeated unchecked. `GET /api/v1/stats` returns
+//! [`Rewinds`], and the readiness check reports its [`findings`](Rewinds::findings).
 
 use forebay_core::health::Finding;
 use forebay_core::model::time::Timestamp;
@@ -59,15 +63,18 @@ impl Rewinds {
 
     /// Returns warnings for the hold, for suspended tokens and for each rewind that has not been acknowledged.
     pub fn findings(&self) -> Vec<Finding> {
-        let hold = self.held.then(|| {
-            Finding::warning("hold", "delivery and flows are held on all hosts, while webhooks are accepted")
-                .with_remedy("cancel the runs and messages that must not be repeated, then `forebay rewind --release`")
-        });
-        let tokens = self.tokens_suspended.then(|| {
-            Finding::warning("tokens", "only `admin.token` works, because the restore may have undone revocations")
-                .with_remedy("review `forebay token show`, then `forebay rewind --resume-tokens`")
-        });
-        self.open().map(Rewind::finding).chain(hold).chain(tokens).collect()
+        let mut findings = Vec::from_iter(self.open().map(Rewind::finding));
+        if self.held {
+            let detail = "delivery and flows are held on all hosts, while webhooks are accepted";
+            let remedy = "cancel the runs and messages that must not be repeated, then `forebay rewind --release`";
+            findings.push(Finding::warning("hold", detail).with_remedy(remedy));
+        }
+        if self.tokens_suspended {
+            let detail = "only `admin.token` works, because the restore may have undone revocations";
+            let remedy = "review `forebay token show`, then `forebay rewind --resume-tokens`";
+            findings.push(Finding::warning("tokens", detail).with_remedy(remedy));
+        }
+        findings
     }
 }
 

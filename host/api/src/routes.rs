@@ -1,4 +1,6 @@
 //! Response types for intake's routes.
+//!
+//! A *route* is a URL at which a pack receives webhooks, with the rules that verify the requests to it.
 
 use forebay_core::model::names::{CredentialName, PackName, RouteName, SecretName};
 use forebay_core::model::pack::GenerationNumber;

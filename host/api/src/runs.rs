@@ -1,4 +1,7 @@
 //! Response types for runs.
+//!
+//! A *run* is one whole job, as applications see it. Its steps and its log are in its executions (see `executions`). A
+//! *replay* is a new execution that an operator starts, usually after a failure.
 
 use forebay_core::model::failure::Failure;
 use forebay_core::model::ids::{EventId, WorkItemId};
@@ -59,7 +62,7 @@ pub struct Waiting {
 /// Why a run waits.
 #[apply(named_enum!)]
 pub enum WaitReason {
-    /// It or its request waits for its turn.
+    /// It or its request is in a queue.
     Queued,
     /// It is behind an earlier run of its source or route.
     EarlierRun,
@@ -75,7 +78,7 @@ pub enum WaitReason {
     Request,
     /// Its flow or a request has failed, and will be tried again.
     Retry,
-    /// A rate limit holds its request back, or the destination has asked for a pause.
+    /// A rate limit postpones its request, or the destination has asked for a pause.
     RateLimit,
     /// An operator has paused or closed the destination.
     DestinationPaused,
@@ -176,7 +179,7 @@ impl Serialize for RawJson {
     }
 }
 
-/// A raw value cannot be read from within a flattened struct.
+/// Deserializes through a `Value`, because serde cannot read a `RawValue` from within a flattened struct.
 impl<'de> Deserialize<'de> for RawJson {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         serde_json::Value::deserialize(deserializer).map(|value| Self::from_value(&value))

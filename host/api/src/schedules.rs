@@ -1,4 +1,7 @@
 //! Request and response types for the schedules of one tenant.
+//!
+//! A pack's manifest declares its schedules, each of which starts a run at every *tick*. One tenant's can be paused, or
+//! given another period.
 
 use forebay_core::model::names::{CredentialName, RouteName};
 use forebay_core::model::time::Timestamp;

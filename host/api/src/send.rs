@@ -1,4 +1,7 @@
 //! Request and response types of the send API.
+//!
+//! With `POST /api/v1/messages`, an application has the host deliver messages directly, without a pack. The handler
+//! parses the body with [`SendBody::parse`].
 
 use std::collections::BTreeMap;
 
@@ -136,14 +139,17 @@ impl SendBody {
 
 /// Applies the limits while parsing, because a map of short strings needs far more memory than its JSON.
 fn bounded_headers<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeMap<String, String>, D::Error> {
-    let json = Some(<&RawValue>::deserialize(deserializer)?.get()).filter(|json| json.len() <= HEADERS_BYTES_MAX);
-    let headers: Option<BTreeMap<_, _>> = json.and_then(|json| serde_json::from_str(json).ok());
-    // One header is left for the type.
-    headers.filter(|headers| headers.len() < HEADERS_MAX).ok_or_else(|| {
-        Error::custom(format_args!(
-            "`headers` must map fewer than {HEADERS_MAX} names to strings, within {HEADERS_BYTES_MAX} bytes"
-        ))
-    })
+    let json = <&RawValue>::deserialize(deserializer)?.get();
+    // The count must stay below the maximum, because the host adds a header for the message's type.
+    if json.len() <= HEADERS_BYTES_MAX
+        && let Ok(headers) = serde_json::from_str::<BTreeMap<String, String>>(json)
+        && headers.len() < HEADERS_MAX
+    {
+        return Ok(headers);
+    }
+    Err(Error::custom(format_args!(
+        "`headers` must map fewer than {HEADERS_MAX} names to strings, within {HEADERS_BYTES_MAX} bytes"
+    )))
 }
 
 /// Also accepts `5.0`. The request as a whole cannot be converted, because message bodies are kept as written.

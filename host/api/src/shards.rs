@@ -1,4 +1,9 @@
 //! Response types for Delay Shards.
+//!
+//! A *shard* is a partition of the pending messages. One host at a time owns it under a lease, and runs an *actor* for
+//! it. The actor keeps a local *index* of the messages, by applying the shard's *feed*, which is its rows in sequence
+//! order. A *checkpoint* is a copy of the index in the object store. The actor gives a turn to each *work class*, a
+//! category of its work such as expiry.
 
 use std::fmt;
 

@@ -1,4 +1,7 @@
 //! Request and response types for starting flows and sending signals.
+//!
+//! An application starts a run of a pack's flow with `POST /api/v1/runs`. With `POST /api/v1/signals`, it ends the wait
+//! of a run that expects a *signal* with the same name and key.
 
 use forebay_core::model::ids::EventId;
 use forebay_core::model::names::{PackName, RouteName, SignalName};

@@ -1,4 +1,7 @@
 //! Response types for statistics.
+//!
+//! The counts normally come from counters that the store maintains, so they are cheap to read. A run is *claimable* if
+//! a host could take it from the queue and execute it now.
 
 use std::collections::BTreeMap;
 

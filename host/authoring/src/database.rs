@@ -1,4 +1,8 @@
-//! The database that an author names for `forebay dev` and `forebay pack test`.
+//! Connects `forebay dev` and `forebay pack test` to a database that a pack's author names with `--destination`.
+//!
+//! A pack declares named SQL statements in its manifest, and a flow calls one as a step. In tests, `TestDatabase` runs
+//! those calls on the real database. A statement may have a *business key*, which must take effect only once. The
+//! driver enforces that with a *receipt*, a row that it commits together with the write.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -52,10 +56,14 @@ pub(crate) struct TestDatabase {
     address: ServerAddress,
     statements: BTreeMap<String, Statement>,
     bytes_max: usize,
+    /// The connection, while no call is using it.
     idle: Mutex<Option<Session>>,
 }
 
-/// The tenant of one test. Tests repeat their IDs, so each is a new incarnation, which has spent no business key.
+/// The made-up creation time of one test's tenant.
+///
+/// All tests use the same tenant name and IDs. A random creation time makes each test's tenant a new one to the
+/// database, so the business keys of earlier tests do not count as used.
 pub(crate) struct Incarnation(Timestamp);
 
 impl Incarnation {
@@ -92,7 +100,7 @@ impl TestDatabase {
         Ok(Self { name, address, statements, bytes_max, idle: Mutex::new(Some(session)) })
     }
 
-    /// Carries out a step. It fails at once for whatever would make a host wait or retry.
+    /// Runs the statement that a step calls. Where a real host would wait or retry, the step fails at once.
     pub(crate) async fn call(
         &self,
         tenant: &TenantName,

@@ -2,15 +2,28 @@
 
 use jiff::{Span, SpanRelativeTo};
 
+/// Why a text is not a valid duration.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum ParseDurationError {
+    /// The text does not have the syntax of a duration.
+    #[error("use a duration like 90s, 15m, 2h or 1d")]
+    Malformed,
+    /// The duration has months or years.
+    #[error("months and years vary in length: use days")]
+    VariableLength,
+    /// The duration is negative.
+    #[error("duration must not be negative")]
+    Negative,
+}
+
 /// Parses a duration such as `90s`, `2h 30m` or `1d` into milliseconds. A day is 24 hours.
 ///
 /// # Errors
 ///
-/// A message for the user if the duration is malformed or negative, or has months or years.
-pub fn parse_delay_ms(text: &str) -> Result<u64, String> {
-    let span: Span = text.parse().map_err(|_| "use a duration like 90s, 15m, 2h or 1d".to_owned())?;
-    let duration = span
-        .to_duration(SpanRelativeTo::days_are_24_hours())
-        .map_err(|_| "months and years vary in length: use days".to_owned())?;
-    u64::try_from(duration.as_millis()).map_err(|_| "duration must not be negative".to_owned())
+/// Fails if the duration is malformed or negative, or has months or years.
+pub fn parse_delay_ms(text: &str) -> Result<u64, ParseDurationError> {
+    let span: Span = text.parse().map_err(|_| ParseDurationError::Malformed)?;
+    let duration =
+        span.to_duration(SpanRelativeTo::days_are_24_hours()).map_err(|_| ParseDurationError::VariableLength)?;
+    u64::try_from(duration.as_millis()).map_err(|_| ParseDurationError::Negative)
 }

@@ -1,4 +1,9 @@
-//! Pack fixtures: sample webhooks and scenarios stored next to the manifest.
+//! Reads and validates the fixtures of a pack, for `forebay pack test` and `forebay dev`.
+//!
+//! A *fixture* is a file `fixtures/NAME.request.json` next to the manifest. It contains a *scenario*, which is a list
+//! of *entries*: a webhook, a signal, an advance of the clock, and so on. In the *short form*, the file is just one
+//! entry. The [`scenario`] module plays a fixture, and `forebay pack test` compares the result with
+//! `NAME.expected.json`.
 
 pub mod scenario;
 #[cfg(test)]

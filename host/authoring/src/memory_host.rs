@@ -1,11 +1,14 @@
-//! Runs one tenant's flows without a store or a real clock, for the fixtures and unit tests of packs. It uses the network
-//! only for a database that the author has named.
+//! Runs one tenant's flows without a store or a real clock, for the fixtures and unit tests of packs. It uses the
+//! network only for a database that the author has named.
 //!
-//! A [`Rerun`] decides what each execution commits. This module stands in only for the store and the
-//! timeline, by applying those commits in memory. It keeps the order of lanes, but a failed flow is not retried.
+//! A [`Rerun`], which is the executor's code for a run that is not stored, decides what each execution commits. This
+//! module stands in for the store and the timeline, by applying those commits in memory. *Stubs*, which are canned
+//! responses, answer the requests. Runs in one *ordering lane*, such as those of one source, execute one after another
+//! as on a real host, but a failed flow is not retried.
 //!
-//! Executing takes no simulated time. The caller moves the clock, and runs receive their outcomes one by one as it passes
-//! them. A run that has ended is replayed once from its journal, so that both ways of resuming a run are tested.
+//! Executing takes no simulated time. Whatever will happen to a step later waits on the *agenda*, and happens when the
+//! caller moves the clock past it. A *playback* is a run that was exported from a real host, and receives its outcomes
+//! in the recorded order. Each run that ends is also put through a journal replay, to test both ways of resuming it.
 
 pub(crate) mod blobs;
 mod effects;
@@ -49,24 +52,25 @@ pub(crate) type RunIndex = usize;
 /// A run and the number of one of its steps.
 pub(crate) type StepKey = (RunIndex, u32);
 
-/// The position of an outcome that was not recorded.
+/// The agenda position of an outcome that has no recorded one. It sorts after all recorded positions.
 const UNPLACED: u32 = u32::MAX;
 
-/// Stands for a run's timer in a [`StepKey`].
+/// Takes the place of a step number in a [`StepKey`], for the timer that wakes the run itself.
 const TIMER: u32 = u32::MAX;
 
-/// The end of a step that lies ahead.
+/// The outcome that a stub gives to a step, and when.
 #[derive(Debug, Clone)]
 pub(crate) struct Answer {
     /// The outcome.
     pub(crate) outcome: StepOutcome,
     /// Time at which it arrives.
     pub(crate) at: Timestamp,
-    /// How a real run received it. The order of the positions can differ from that of the times.
+    /// In a playback, how the real run received the outcome. It may have received its outcomes in another order than
+    /// that of their times.
     pub(crate) reception: Option<Reception>,
 }
 
-/// Takes the place of what a step does.
+/// A canned result that replaces a whole step, so that the step has no effect of its own.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Stub {
     /// The time at which the last attempt of a recorded request began.
@@ -92,15 +96,38 @@ pub(crate) struct RunReport {
     pub(crate) created_at: Timestamp,
     /// Its steps and outcome.
     pub(crate) trace: FlowTrace,
-    /// Describes how a replay of the flow differed, if it did.
+    /// Describes how the journal replay of the flow differed, if it did.
     pub(crate) replay_difference: Option<String>,
 }
 
-/// Runs that execute one at a time.
+/// Identifies a queue of runs that execute one at a time.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Lane {
+enum OrderingLane {
     Source(String),
     Route(RouteName),
+}
+
+/// Orders the agenda: by recorded position first, and then by time.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct AgendaKey {
+    /// In a playback, the place of the outcome in the order in which the real run received them. Otherwise `UNPLACED`.
+    position: u32,
+    at: Timestamp,
+    step: StepKey,
+}
+
+impl AgendaKey {
+    /// Returns the key of an entry that is ordered only by its time.
+    fn unplaced(at: Timestamp, step: StepKey) -> Self {
+        Self { position: UNPLACED, at, step }
+    }
+}
+
+/// A named timer that a flow has set. It starts a new run when it fires.
+struct PendingTimer {
+    due_at: Timestamp,
+    key: TimerKey,
+    input: RunInput,
 }
 
 /// An entry of the agenda.
@@ -140,33 +167,35 @@ pub(crate) struct MemoryHost {
     pub(crate) states: BTreeMap<String, Record>,
     /// The other records, by key.
     pub(crate) records: BTreeMap<String, Record>,
-    /// The number of the latest round, and of that in which each record was last written.
+    /// The number of the latest round. A flow begins a round in order to delete, later, the records that it has not
+    /// written since.
     last_round: u64,
+    /// The round in which each record was last written.
     seen_rounds: BTreeMap<String, u64>,
     /// Pending timers, in firing order.
-    timers: Vec<(Timestamp, TimerKey, RunInput)>,
+    timers: Vec<PendingTimer>,
     /// Timers that have fired, and whose runs have not begun. They can still be cancelled.
     fired: BTreeMap<TimerKey, RunIndex>,
     /// The run that has set each timer last.
     setters: BTreeMap<TimerKey, RunIndex>,
     pub(crate) runs: Vec<HostedRun>,
-    /// The unfinished runs of each lane, in order.
-    lanes: BTreeMap<Lane, VecDeque<RunIndex>>,
+    /// The unfinished runs of each ordering lane, in order.
+    lanes: BTreeMap<OrderingLane, VecDeque<RunIndex>>,
     /// Runs that can begin.
     startable: BTreeSet<RunIndex>,
     /// Runs that have begun, and may be able to continue.
     woken: BTreeSet<RunIndex>,
     /// Runs whose guests wait in memory.
     parked: BTreeSet<RunIndex>,
-    /// The ends of steps, by recorded position and time. A step that has ended otherwise keeps its entry.
-    agenda: BTreeMap<(u32, Timestamp, StepKey), Scheduled>,
+    /// What will happen to steps later. If a step ends in another way first, its entry stays and is ignored.
+    agenda: BTreeMap<AgendaKey, Scheduled>,
     signals: Signals,
     /// Number of times that runs have asked to continue as new ones.
     continuations: u32,
 }
 
 impl MemoryHost {
-    /// Number of waiting guests that stay in memory. Other runs are resumed by a replay.
+    /// Number of waiting guests that stay in memory. Other runs are resumed by a journal replay.
     pub(crate) const PARKED_MAX: u32 = 16;
     /// Number of successors after which no further one starts.
     pub(crate) const SUCCESSORS_MAX: u32 = 1_000;
@@ -237,7 +266,7 @@ impl MemoryHost {
 
     /// Makes the timer of the next run that is created fire at this position and time. That run must be a playback.
     pub(crate) fn record_timer(&mut self, position: u32, at: Timestamp) {
-        self.agenda.insert((position, at, (self.runs.len(), TIMER)), Scheduled::Fire);
+        self.agenda.insert(AgendaKey { position, at, step: (self.runs.len(), TIMER) }, Scheduled::Fire);
     }
 
     /// Creates a run for each input. They share one batch of reads, unless one might depend on another's state.
@@ -266,12 +295,12 @@ impl MemoryHost {
 
     /// Moves the clock to the next step or named timer that is due by `until`, and settles.
     pub(crate) async fn fire_next(&mut self, until: Timestamp) -> Option<Fired> {
-        let timer = self.timers.first().map(|(due_at, ..)| *due_at).filter(|due_at| *due_at <= until);
+        let timer = self.timers.first().map(|timer| timer.due_at).filter(|due_at| *due_at <= until);
         let fired = if self.end_next_step(timer.unwrap_or(until)) {
             Fired::Step
         } else {
             self.now = self.now.max(timer?);
-            let (_, key, input) = self.timers.remove(0);
+            let PendingTimer { key, input, .. } = self.timers.remove(0);
             let run = self.create(input);
             self.runs[self.setters[&key]].family.timer_runs.push(run);
             self.fired.insert(key, run);
@@ -284,13 +313,13 @@ impl MemoryHost {
     /// Returns when a step or a named timer is next due, unless runs can only reach their maximum age.
     pub(crate) fn next_due(&self) -> Option<Timestamp> {
         let step = self.agenda.iter().find(|(_, scheduled)| !matches!(scheduled, Scheduled::Expiry(_)));
-        let timer = self.timers.first().map(|(due_at, ..)| *due_at);
-        step.map(|((_, at, _), _)| *at).into_iter().chain(timer).min()
+        let timer = self.timers.first().map(|timer| timer.due_at);
+        step.map(|(key, _)| key.at).into_iter().chain(timer).min()
     }
 
     /// Lets time pass until every run has ended or would wait forever. Named timers do not fire.
     pub(crate) async fn run_out(&mut self) {
-        while let Some(((_, at, step), scheduled)) = self.agenda.pop_first() {
+        while let Some((AgendaKey { at, step, .. }, scheduled)) = self.agenda.pop_first() {
             if !matches!(scheduled, Scheduled::Expiry(_)) {
                 self.carry_out(step, scheduled, at);
                 self.settle().await;
@@ -305,13 +334,18 @@ impl MemoryHost {
 
     /// Carries out what is next on the agenda, if it is due by `until` and its run has begun.
     fn end_next_step(&mut self, until: Timestamp) -> bool {
-        let is_due = |&(_, at, (run, _)): &(u32, Timestamp, StepKey)| at <= until && self.runs[run].has_begun;
-        let Some(entry) = self.agenda.first_entry().filter(|entry| is_due(entry.key())) else { return false };
-        let ((_, at, step), scheduled) = entry.remove_entry();
+        let Some(entry) = self.agenda.first_entry() else { return false };
+        let AgendaKey { at, step, .. } = *entry.key();
+        let (run, _) = step;
+        if at > until || !self.runs[run].has_begun {
+            return false;
+        }
+        let scheduled = entry.remove();
         self.carry_out(step, scheduled, at);
         true
     }
 
+    /// Applies an entry of the agenda that is due `at` this time, and wakes its run if that can go on.
     fn carry_out(&mut self, (index, number): StepKey, scheduled: Scheduled, at: Timestamp) {
         let run = &mut self.runs[index];
         let wakes = match scheduled {
@@ -351,7 +385,7 @@ impl MemoryHost {
         self.carry_out(step, Scheduled::End { outcome, sent_at: None, reception: None }, self.now);
     }
 
-    /// Adds a run to the end of its lanes.
+    /// Adds a run to the end of its ordering lanes.
     fn create(&mut self, input: RunInput) -> RunIndex {
         let event = &input.event;
         let route = self.flow.manifest().routes.iter().find(|route| route.path == event.route);
@@ -359,8 +393,8 @@ impl MemoryHost {
             Some(route) if input.timer.is_none() => route.ordering,
             _ => Ordering::Source,
         };
-        let source = if ordering == Ordering::None { None } else { event.source_key.clone().map(Lane::Source) };
-        let route = (ordering == Ordering::Route).then(|| Lane::Route(event.route.clone()));
+        let source = if ordering == Ordering::None { None } else { event.source_key.clone().map(OrderingLane::Source) };
+        let route = (ordering == Ordering::Route).then(|| OrderingLane::Route(event.route.clone()));
         let lanes = Vec::from_iter(source.into_iter().chain(route));
         for lane in &lanes {
             self.lanes.entry(lane.clone()).or_default().push_back(self.runs.len());
@@ -369,7 +403,7 @@ impl MemoryHost {
     }
 
     /// Adds a run that already has its place in `lanes`.
-    fn add_run(&mut self, mut input: RunInput, lanes: Vec<Lane>) -> RunIndex {
+    fn add_run(&mut self, mut input: RunInput, lanes: Vec<OrderingLane>) -> RunIndex {
         let index = self.runs.len();
         input.settings = Some(Arc::clone(&self.settings));
         input.reads = self.reads.clone().unwrap_or(RecordedReads::NONE);
@@ -380,7 +414,7 @@ impl MemoryHost {
         index
     }
 
-    /// Lets a run begin if it is the first in all of its lanes.
+    /// Lets a run begin if it is the first in all of its ordering lanes.
     fn promote(&mut self, index: RunIndex) {
         let run = &self.runs[index];
         if !run.has_begun && run.lanes.iter().all(|lane| self.lanes[lane].front() == Some(&index)) {
@@ -432,24 +466,28 @@ impl MemoryHost {
         }
         for (key, id) in changes.timers {
             self.setters.insert(key, index);
-            self.timers.retain(|(_, pending, _)| *pending != key);
+            self.timers.retain(|timer| timer.key != key);
             if let Some(run) = self.fired.remove(&key) {
                 self.runs[run].is_obsolete = !self.runs[run].has_begun;
             }
-            self.timers.extend(id.and_then(|id| timer(event, id, messages)).map(|(at, input)| (at, key, input)));
+            // A timer without a message has been cancelled.
+            if let Some(id) = id {
+                self.timers.extend(pending_timer(event, key, id, messages));
+            }
         }
-        self.timers.sort_by_key(|(due_at, ..)| *due_at);
+        self.timers.sort_by_key(|timer| timer.due_at);
     }
 
+    /// Returns the state of the event's source, unless that has expired.
     fn state(&self, event: &Event) -> Option<Bytes> {
         let state = self.states.get(event.source_key.as_ref()?)?;
         state.expire_at.is_none_or(|expire_at| self.now < expire_at).then(|| state.value.clone())
     }
 }
 
-/// Returns the due time and the input of the timer that is the message `id`.
-fn timer(event: &Event, id: MessageId, messages: &[NewMessage]) -> Option<(Timestamp, RunInput)> {
+/// Builds a timer from the message `id`, which is how a real host would store it.
+fn pending_timer(event: &Event, key: TimerKey, id: MessageId, messages: &[NewMessage]) -> Option<PendingTimer> {
     let NewMessage { body, due_at, action, .. } = messages.iter().find(|message| message.id == id)?.clone();
     let timer = DueAction { id, name: action?.name, body, due_at };
-    Some((due_at, RunInput::new(event.clone(), Some(timer))))
+    Some(PendingTimer { due_at, key, input: RunInput::new(event.clone(), Some(timer)) })
 }

@@ -1,4 +1,4 @@
-//! The host behind the `TestHost` of each SDK (GST-15).
+//! The simulated host on which a pack's unit tests run its flows, through the `TestHost` of either SDK (GST-15).
 //!
 //! A client sends a `Request` with commands, and receives a `report` of all that its flows have done. Both are JSON. The
 //! commands play entries as a fixture does, so the built pack runs under the executor's and the publisher's own code.
@@ -109,7 +109,7 @@ impl<'a> TestHosts<'a> {
                 break;
             }
         }
-        // All hosts share the engine's instances.
+        // All hosts share the engine's few instances, so none may keep a waiting guest in memory between requests.
         host.player.host.evict_all();
         result?;
         if let Some(difference) = host.player.host.runs.iter().find_map(|run| run.replay_difference.as_ref()) {
@@ -154,11 +154,12 @@ impl TestHost<'_> {
 
     async fn advance(&mut self, until: Timestamp) -> anyhow::Result<()> {
         let mut timers = 0;
-        while self.step(until, &mut timers).await? {}
+        while self.process_next(until, &mut timers).await? {}
         self.player.host.now = self.player.host.now.max(until);
         Ok(())
     }
 
+    /// Lets time pass until a run and its successors have ended. Fails if they never would.
     async fn finish(&mut self, mut index: RunIndex) -> anyhow::Result<()> {
         ensure!(index < self.player.host.run_count(), "there is no run {index}");
         let mut timers = 0;
@@ -183,12 +184,13 @@ impl TestHost<'_> {
                     None => bail!("the run cannot end: {}", host.runs[index].describe_wait()),
                 }
             };
-            self.step(due_at, &mut timers).await?;
+            self.process_next(due_at, &mut timers).await?;
         }
     }
 
-    /// Carries out the next thing that is due by `until`, and returns whether there was one. It counts named `timers`.
-    async fn step(&mut self, until: Timestamp, timers: &mut usize) -> anyhow::Result<bool> {
+    /// Carries out the next step, timer or planned action that is due by `until`, and returns whether there was one.
+    /// `timers` counts the named timers that have fired, to stop a flow that sets them without end.
+    async fn process_next(&mut self, until: Timestamp, timers: &mut usize) -> anyhow::Result<bool> {
         let action = self.next_action().filter(|(at, _)| *at <= until);
         let host = &mut self.player.host;
         match (host.fire_next(action.map_or(until, |(at, _)| at)).await, action) {
@@ -213,11 +215,17 @@ impl TestHost<'_> {
     /// Returns the time and the index of the next action. A request to a callback URL waits until that exists.
     fn next_action(&self) -> Option<(Timestamp, usize)> {
         let callbacks = self.player.host.callbacks().len();
-        let possible = self.planned.iter().enumerate().filter(|(_, (_, action))| match action {
-            Action::Play(entry) => entry.callback.is_none_or(|number| number <= callbacks),
-            Action::Cancel { .. } => true,
-        });
-        possible.map(|(index, (at, _))| (*at, index)).min()
+        let mut next: Option<(Timestamp, usize)> = None;
+        for (index, (at, action)) in self.planned.iter().enumerate() {
+            let is_possible = match action {
+                Action::Play(entry) => entry.callback.is_none_or(|number| number <= callbacks),
+                Action::Cancel { .. } => true,
+            };
+            if is_possible && next.is_none_or(|(earliest, _)| *at < earliest) {
+                next = Some((*at, index));
+            }
+        }
+        next
     }
 
     async fn act(&mut self, action: Action) -> anyhow::Result<()> {

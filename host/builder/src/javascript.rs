@@ -30,7 +30,7 @@ const TOOLS: Tools = Tools {
 /// The build script, the engine and the runtime that it bundles.
 const SCRIPTS: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/scripts.rs"));
 
-/// Where the scripts are in the work directory. `build.js` says why.
+/// Where the scripts are in the work directory. `sdk/runtime/build.js` explains why that is inside `node_modules`.
 const SCRIPTS_DIRECTORY: &str = "node_modules/forebay";
 
 /// Names and contents of the TypeScript SDK's source files.
@@ -76,6 +76,7 @@ pub struct Bundler {
 }
 
 impl Bundler {
+    /// Builds the component of `job`. The script of the previous call is reused if it has the same job.
     pub(crate) fn compile(
         &mut self,
         job: Job,
@@ -100,7 +101,8 @@ impl Bundler {
     }
 }
 
-/// A running `build.js`, which describes its protocol.
+/// A running `build.js`. Each line on its standard input starts a build. It reports on standard error, where lines that
+/// start with `forebay:` name the source files and the result.
 #[derive(Debug)]
 struct Script {
     job: Job,
@@ -160,7 +162,7 @@ impl Script {
 
 impl Drop for Script {
     fn drop(&mut self) {
-        // This closes the script's input first, which ends it.
+        // `wait` first closes the script's standard input, which makes the script exit.
         let _ = self.node.wait();
     }
 }

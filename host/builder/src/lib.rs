@@ -1,4 +1,4 @@
-//! Implementation of `forebay pack build`.
+//! Builds a pack file from a connector's manifest and sources, for `forebay pack` and `forebay dev` and for the tests.
 //!
 //! Cargo compiles a Rust pack to a wasm32-wasip1 core module, which `wasi` turns into a component.
 //! TypeScript packs are built with Node.js. The host's load-time checks run before the pack file is written.
@@ -173,11 +173,16 @@ pub fn rebuild_pack(
         BuildRule::JavaScript(module) => {
             let job = Job::new(&manifest, options.dir, &module, &[])?;
             let tools = options.tools();
-            let type_check = (module.check_types && options.checks != BuildChecks::None)
-                .then(|| TypeCheck::start(&job.pack_dir, &job.entry, &tools, progress))
-                .transpose()?;
+            // The type checker is a separate process, which runs while the bundler does.
+            let type_check = if module.check_types && options.checks != BuildChecks::None {
+                Some(TypeCheck::start(&job.pack_dir, &job.entry, &tools, progress)?)
+            } else {
+                None
+            };
             let component = bundler.compile(job, &tools, progress)?;
-            type_check.map(|check| check.finish(progress)).transpose()?;
+            if let Some(check) = type_check {
+                check.finish(progress)?;
+            }
             component
         }
     };
@@ -254,7 +259,7 @@ fn compile(
     let metadata = Metadata::parse(&json)?;
 
     let name = metadata.module_name(&crate_manifest).ok_or_else(|| no_module(&crate_manifest))?;
-    // The metadata has the crate's path, its version and the versions of its dependencies.
+    // The hash of the metadata identifies the crate, since it covers its path, version and dependencies.
     let lock = ModuleLock::acquire(target_directory, name, fnv1a(json))
         .map_err(|error| LoadError(format!("failed to lock a file in {}: {error}", target_directory.display())))?;
 

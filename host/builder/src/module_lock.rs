@@ -35,7 +35,7 @@ impl ModuleLock {
         Ok(Self { _file: file, changes })
     }
 
-    /// Returns the flag for the final crate. It has no effect on the module.
+    /// Returns the compiler flag that carries the count, for the pack's own crate. It does not affect the module.
     pub(crate) fn flag(&self) -> String {
         format!("--cfg=forebay_build=\"{}\"", self.changes)
     }

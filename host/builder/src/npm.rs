@@ -52,7 +52,7 @@ impl Tools {
         lock.lock().map_err(io_error)?;
         self.install(&tools_dir, progress)?;
         let work_dir = tempfile::Builder::new().prefix(WORK_DIR_PREFIX).tempdir_in(&tools_dir).map_err(io_error)?;
-        // The build does not depend on this.
+        // A failure to clean up must not fail the build.
         let _ = remove_abandoned(&tools_dir, work_dir.path());
         Ok(work_dir)
     }

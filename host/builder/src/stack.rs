@@ -15,15 +15,15 @@ const BASE_BYTES: u32 = 128 * 1024;
 const LARGE_FRAME_BYTES: u32 = 8 * 1024;
 /// How many large frames may be on the stack at once.
 const LARGE_FRAMES_MAX: usize = 16;
-/// That of a main thread on Linux.
+/// The stack size of a main thread on Linux.
 const STACK_BYTES_MAX: u32 = 8 << 20;
 /// The number of instructions within which a function reserves its frame, even without optimizations.
 const PROLOGUE_LENGTH: usize = 8;
 
 /// Returns the module that `link` builds with the size of stack that it needs.
 ///
-/// That is known only after a first build. `hint` is a file that remembers it, which saves the second build next time
-/// and has no effect on the result.
+/// The size is known only after a first build. `hint` is a file that remembers it, which saves the second build next
+/// time and has no effect on the result.
 pub(crate) fn link_with_enough(
     hint: &Path,
     mut link: impl FnMut(u32) -> Result<Vec<u8>, LoadError>,

@@ -109,7 +109,7 @@ pub fn compile(file: &Path) {
     if pack.manifest.forward.is_some() || !machine_code(&pack.component).is_empty() {
         return;
     }
-    // Packs take turns, so that only the first one in JavaScript compiles their common engine.
+    // Packs compile one at a time, so that only the first one in JavaScript compiles their common engine.
     let _lock = lock("compiler");
     // The calling test may already be on a runtime.
     let compiler = std::thread::spawn(move || {
@@ -124,7 +124,7 @@ async fn load(pack: PackFile) -> anyhow::Result<()> {
         cache_dir: shared_cache(),
         instances_max: 1,
         parked_max: 1,
-        turns_max: 2,
+        time_slices_max: 2,
         memory_bytes_max: pack.manifest.limits.memory_bytes,
         budget_bytes: u64::MAX / 2,
         compile_limits: CompileLimits { memory_bytes: 4 << 30, cpu_time: Duration::from_secs(600), threads: 4 },

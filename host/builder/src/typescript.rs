@@ -65,7 +65,8 @@ impl TypeCheck {
         Ok(Self { compiler, work_dir })
     }
 
-    /// Lets other work go first. The launcher has not started the compiler yet, so that inherits the priority.
+    /// Lowers the check's CPU priority. Call it right after the start, so that the compiler inherits the priority from
+    /// the launcher script.
     pub(crate) fn lower_priority(&self) {
         let _ = rustix::process::setpriority_process(Some(Pid::from_child(&self.compiler)), NICENESS);
     }

@@ -9,7 +9,8 @@ use crate::{PackBuildOptions, TARGET_DIRECTORY_NAME};
 use forebay_wasm::{BuildRule, ManifestWithBuild, parse_with_build};
 use forebay_wasm::{LoadError, PackFile};
 
-/// The limits only have to stop a test that has run away. Its flows run in the pack, under the limits of that.
+/// The manifest of the tests' pack. Its limits only have to stop a runaway test, because the flows that a test starts
+/// run in the tested pack, under that pack's limits.
 const MANIFEST: &str = r#"
 name = "unit-tests"
 version = "0.0.0"

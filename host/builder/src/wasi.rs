@@ -8,10 +8,11 @@ use forebay_wasm::LoadError;
 use wasmparser::{FuncType, Import, Parser, Payload, TypeRef};
 
 const MODULE: &str = "wasi_snapshot_preview1";
-/// The functions that work.
+/// The WASI functions that are implemented, in WebAssembly text. `componentize` appends a failing stub for each other
+/// one.
 const ADAPTER: &str = include_str!("wasi.wat");
 
-/// The C library takes this for the end of the directories that it may open.
+/// The C library looks for preopened directories until it gets this error, and so finds none.
 const EBADF: u32 = 8;
 const ENOTSUP: u32 = 58;
 
@@ -20,9 +21,9 @@ const NO_EXIT: &str = "a pack cannot exit its process: return from the flow inst
 const NO_FILES: &str = "a pack has no files: use `include_bytes!`, a setting or `ctx.records()` instead";
 const NO_SOCKETS: &str = "a pack has no sockets: use `ctx.destination` or `ctx.client` instead";
 
-/// Wraps a core module in a component, and warns of what it could try in vain.
+/// Wraps a core module in a component, and warns if it imports functions for sleeping, files or sockets.
 ///
-/// These are not errors, because libraries often link such code without using it, or fall back on something else.
+/// Such imports are not errors, because libraries often link that code without using it, or have a fallback.
 pub(crate) fn componentize(module: &[u8], progress: &mut dyn FnMut(&str)) -> Result<Vec<u8>, LoadError> {
     let mut imports = imported_functions(module).map_err(|error| LoadError(format!("invalid module: {error}")))?;
     let Some(functions) = imports.remove(MODULE) else { return forebay_wasm::componentize(module, Vec::new()) };

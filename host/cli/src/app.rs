@@ -1,4 +1,8 @@
 //! `forebay app`: defines the providers that customers connect to.
+//!
+//! An *app* is an OAuth2 client that the operator has registered at a provider, or a form in which a customer enters a
+//! key. The API stores it as a shared credential, so these commands use the endpoints of credentials, and refuse a name
+//! that belongs to an ordinary credential.
 
 use std::fmt::Display;
 
@@ -94,7 +98,8 @@ impl Target {
         path(&self.name).param("force", self.force.then_some(true))
     }
 
-    /// Returns the app's status, if it exists. Fails if it is a credential, for which there is the subcommand `verb`.
+    /// Returns the app's status, if it exists. If the name belongs to a credential, fails with the advice to use
+    /// `forebay credential VERB`.
     async fn find(&self, client: &Client, verb: &str) -> Result<Option<Credential>, CliError> {
         let Some(response) = client.find(path(&self.name).as_str()).await? else { return Ok(None) };
         let app = response.json()?;
@@ -133,20 +138,14 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
 
 async fn set(target: &Target, keys: &KeyArguments) -> Result<(), CliError> {
     let name = &target.name;
-    let not_an_app = || {
-        CliError::Usage(format!(
-            "an app is `oauth2` with an `authorize_url`, or a `form` with `fields`: for a key of your own, use \
-             `forebay credential set {name}`"
-        ))
-    };
     if keys.kind.as_deref().is_some_and(|word| !word.contains('=') && !TYPES.contains(&word)) {
-        return Err(not_an_app());
+        return Err(not_an_app(name));
     }
     let client = Client::new(&target.host)?;
     let current = target.find(&client, if keys.is_patch() { "set" } else { "delete" }).await?;
     let edit = keys.read(&Types::load(), current.as_ref())?;
     if !keys.is_patch() && !edit.sets("authorize_url") && !edit.sets("fields") {
-        return Err(not_an_app());
+        return Err(not_an_app(name));
     }
     let response = edit.send(&client, target.query()).await?;
     if let Edit::Replace(_, Some(preset)) = &edit
@@ -161,12 +160,19 @@ async fn set(target: &Target, keys: &KeyArguments) -> Result<(), CliError> {
     response.print(&target.host, format_app)
 }
 
+fn not_an_app(name: &CredentialName) -> CliError {
+    CliError::Usage(format!(
+        "an app is `oauth2` with an `authorize_url`, or a `form` with `fields`: for a key of your own, use \
+         `forebay credential set {name}`"
+    ))
+}
+
 fn not_found(name: &CredentialName) -> CliError {
     CliError::NotFound(format!("app `{name}` not found"))
 }
 
 fn refuse_credential(found: &Credential, verb: &str) -> Result<(), CliError> {
-    // What the host cannot decrypt may be either.
+    // The host reports no type if it cannot decrypt the entry, which may then be an app or a credential.
     if found.app.is_some() || found.kind.is_none() {
         return Ok(());
     }

@@ -1,7 +1,10 @@
-//! Bulk replay, redrive and cancel.
+//! The bulk forms of `forebay run replay`, `run cancel`, `message redrive` and `message cancel`, which act on
+//! everything that matches some filters. A *replay* here is an operator's: it executes a finished run again. A
+//! *redrive* sends a failed message again.
 //!
-//! An operation runs its search to the end, sorts the matches into source order and submits them in batches. The
-//! selection is fixed before the first change, so work that fails again is not picked up twice.
+//! An operation runs its search to the end, sorts the matches into the order in which they were first queued, and
+//! submits them to the admin API in batches. The selection is fixed before the first change, so work that fails again
+//! is not picked up twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, IsTerminal, Write};
@@ -60,8 +63,8 @@ impl ReplayOptions {
 
     /// Asks the host what would become of the replays.
     ///
-    /// This precedes every replay. The host would accept one that could repeat a write, which would then fail,
-    /// and whose failure cannot show the requests.
+    /// Every replay is checked like this first. The host would otherwise accept a replay that could repeat a write.
+    /// That replay would fail later, with an error that cannot show the requests that differ.
     pub(super) async fn forecast(self, client: &Client, ids: Vec<String>) -> Result<api::Replays, CliError> {
         client.post_json(self.query().param("dry_run", Some(true)).as_str(), &api::Batch { ids }).await?.json()
     }
@@ -92,6 +95,7 @@ pub(super) struct Bulk {
 /// A selected item.
 #[derive(Clone)]
 struct Target {
+    /// The API's sort key, which gives the order in which the items were first queued.
     position: u64,
     id: String,
 }
@@ -102,7 +106,7 @@ struct Match {
     /// The latest execution of the run, or the matching ones of the event.
     executions: Vec<WorkItemId>,
     has_ended: bool,
-    /// Whether it is behind an earlier run in one of its lanes.
+    /// Whether it is behind an earlier run in one of its ordering lanes.
     is_blocked: bool,
 }
 
@@ -183,11 +187,7 @@ impl Bulk {
         if options.generation.is_some() && selection.runs.pack.is_none() {
             return Err(CliError::Usage("generations are numbered per pack: add --pack".to_owned()));
         }
-        let runs = |Match { position, mut executions, .. }| {
-            executions.sort_unstable_by(|a, b| b.cmp(a));
-            executions.into_iter().map(move |id| Target { position, id: id.to_string() })
-        };
-        let mut targets = self.select_runs(selection, runs).await?;
+        let mut targets = self.select_runs(selection, replay_targets).await?;
         if let Some(newest) = resume.map(|id| id.to_string()) {
             targets.retain(|target| target.id <= newest);
         }
@@ -202,7 +202,8 @@ impl Bulk {
             progress(&format!("{} of {} checked", index * api::BATCH_IDS_MAX, targets.len()));
             let ids = Vec::from_iter(batch.iter().map(|target| target.id.clone()));
             let api::Replays { result, replays, conflicts, unchecked } = options.forecast(&self.client, ids).await?;
-            // A run that has succeeded stays in the list after its replay, which is a run of its own.
+            // `replays` are those that exist already. A successful run still matches after its replay, because that
+            // replay is a run of its own, so it is not counted again.
             report.matched -= replays.len();
             let mut excluded = BTreeSet::from_iter(replays.iter().map(|replay| replay.replay_of.to_string()));
             excluded.extend(result.skipped.iter().map(|skipped| skipped.id.clone()));
@@ -248,12 +249,9 @@ impl Bulk {
                 "the timer of a step cannot be cancelled: use `forebay run cancel`".to_owned(),
             ));
         }
-        // One search per state would miss a message that changes state in between.
-        let unfinished = |message: api::MessageSummary| {
-            let is_selected = if self.dry_run { message.state.is_pending() } else { !message.state.is_terminal() };
-            (is_selected && message.kind != MessageKind::Timer).then(|| message_target(&message))
-        };
-        let targets = self.select_messages(filter, unfinished).await?;
+        // The states are filtered here, because one search per state would miss a message that changes state in
+        // between.
+        let targets = self.select_messages(filter, |message| cancel_target(&message, self.dry_run)).await?;
         self.apply("/api/v1/messages/cancel", &targets, "messages", "cancelled").await
     }
 
@@ -263,16 +261,7 @@ impl Bulk {
             return Err(CliError::Usage("--status must be that of a run that has not ended".to_owned()));
         }
         let mut ended = Vec::new();
-        let unfinished = |Match { position, mut executions, has_ended, is_blocked }| {
-            // Even a run that shows no steps may have started another, because retention deletes journals early.
-            if has_ended {
-                ended.append(&mut executions);
-            }
-            // Blocked runs go first. They would otherwise start as soon as the heads of their lanes are cancelled.
-            let position = if is_blocked { 0 } else { position };
-            executions.into_iter().map(move |id| Target { position, id: id.to_string() })
-        };
-        let targets = self.select_runs(selection, unfinished).await?;
+        let targets = self.select_runs(selection, |found| split_for_cancel(found, &mut ended)).await?;
         let result = self.apply(operation.as_str(), &targets, "runs", "cancelled").await;
         if !self.dry_run && !targets.is_empty() {
             note(
@@ -315,9 +304,8 @@ impl Bulk {
         mut to_targets: impl FnMut(Match) -> I,
     ) -> Result<Vec<Target>, CliError> {
         self.check_key(selection.missing_for_key())?;
-        let place: fn(&api::EventSummary) -> String =
-            |event| format!("--tenant {} --pack {} --flow {}", event.tenant, event.pack, event.route);
-        let place = selection.key.is_some().then_some(place);
+        let place: Option<fn(&api::EventSummary) -> String> =
+            if selection.key.is_some() { Some(event_place) } else { None };
         match selection.into_search() {
             RunSearch::Runs(query) => self.select(query, None, |run: api::ListedRun| to_targets(run.into())).await,
             RunSearch::Events(query) => {
@@ -332,13 +320,13 @@ impl Bulk {
         to_targets: impl FnMut(api::MessageSummary) -> I,
     ) -> Result<Vec<Target>, CliError> {
         self.check_key(filter.missing_for_key())?;
-        let place: fn(&api::MessageSummary) -> String =
-            |message| format!("--tenant {} --destination {}", message.tenant, message.destination);
-        let place = filter.key.is_some().then_some(place);
+        let place: Option<fn(&api::MessageSummary) -> String> =
+            if filter.key.is_some() { Some(message_place) } else { None };
         self.select(filter.into_query(), place, to_targets).await
     }
 
-    /// Refuses to change anything by a key that lacks the `missing` options (ERA-5).
+    /// Refuses to change anything by a key alone, because the same key can identify unrelated things. `missing` names
+    /// the options that would make it unambiguous (ERA-5).
     fn check_key(&self, missing: Option<&str>) -> Result<(), CliError> {
         match missing {
             Some(options) if !self.dry_run => Err(CliError::Usage(format!(
@@ -388,7 +376,8 @@ impl Bulk {
             after = page.next;
             if after.is_none() {
                 self.check_places(&places)?;
-                // Lists are newest first, which decides between equal positions.
+                // The list is newest first. After reversing it, the stable sort puts the older of two equal positions
+                // first.
                 targets.reverse();
                 targets.sort_by_key(|target| target.position);
                 return Ok(targets);
@@ -440,6 +429,41 @@ impl Bulk {
         print_as(self.json, &report, &text)?;
         if self.dry_run || counts.is_empty() { Ok(()) } else { Err(CliError::Conflict(format!("skipped: {counts}"))) }
     }
+}
+
+/// Returns the executions of a match, newest first like the list that they come from.
+fn replay_targets(Match { position, mut executions, .. }: Match) -> impl Iterator<Item = Target> {
+    executions.sort_unstable_by(|a, b| b.cmp(a));
+    executions.into_iter().map(move |id| Target { position, id: id.to_string() })
+}
+
+/// Selects a message if a bulk cancellation applies to it. A dry run counts only those that are sure to be cancelled.
+fn cancel_target(message: &api::MessageSummary, dry_run: bool) -> Option<Target> {
+    let is_selected = if dry_run { message.state.is_pending() } else { !message.state.is_terminal() };
+    (is_selected && message.kind != MessageKind::Timer).then(|| message_target(message))
+}
+
+/// Returns the executions of a match to cancel. If its run has ended, they go into `ended` instead.
+fn split_for_cancel(found: Match, ended: &mut Vec<WorkItemId>) -> Vec<Target> {
+    let Match { position, executions, has_ended, is_blocked } = found;
+    // Even a run that shows no steps may have started another, because retention deletes journals early.
+    if has_ended {
+        ended.extend(executions);
+        return Vec::new();
+    }
+    // Blocked runs go first. They would otherwise start as soon as the heads of their ordering lanes are cancelled.
+    let position = if is_blocked { 0 } else { position };
+    executions.into_iter().map(|id| Target { position, id: id.to_string() }).collect()
+}
+
+/// Returns the options that narrow a search by key to where `event` is.
+fn event_place(event: &api::EventSummary) -> String {
+    format!("--tenant {} --pack {} --flow {}", event.tenant, event.pack, event.route)
+}
+
+/// Returns the options that narrow a search by key to where `message` is.
+fn message_place(message: &api::MessageSummary) -> String {
+    format!("--tenant {} --destination {}", message.tenant, message.destination)
 }
 
 fn message_target(message: &api::MessageSummary) -> Target {

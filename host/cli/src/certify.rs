@@ -1,4 +1,9 @@
-//! `forebay certify`: puts a temporary host under the worst case of its envelope, and checks the registered bounds (DRR-9).
+//! `forebay certify`: tests whether this machine meets the bounds in the configuration's `[envelope]` (DRR-9).
+//!
+//! An *envelope* is a load, with bounds on two waits of a Destination Lane (one tenant's queue of messages to one
+//! destination) under that load. *Discovery* is the time until the scheduler notices that the lane is ready. The
+//! *service gap* is the time for which a ready lane waits to send. The command starts a temporary host, and puts it
+//! under the worst case of that load.
 //!
 //! The verdict rests on two independent records: the host's own evidence, and the times at which a receiver saw the
 //! messages and steps arrive. A scheduler that starves a lane cannot pass by failing to notice.
@@ -168,6 +173,7 @@ fn connect(address: SocketAddr) -> Result<Client, CliError> {
     Ok(Client::with_url(&url, None)?.without_token())
 }
 
+/// Checks that the load has reached the envelope's, and that no wait has exceeded its bound.
 fn judge(api::ServiceGaps { envelope, items }: &api::ServiceGaps, arrivals: &Arrivals, seconds: u64) -> Vec<Check> {
     let highest = |figure: fn(&api::ServiceWindow) -> u64| items.iter().map(figure).max().unwrap_or(0);
     let at_least = |amount: u32| Bound::AtLeast(amount.into());

@@ -197,7 +197,7 @@ impl Client {
 
 fn read_ca_file(file: &Path) -> Result<Vec<Certificate>, CliError> {
     let invalid = |reason: String| CliError::Usage(format!("--ca-file: {} {reason}", file.display()));
-    forebay_platform::outbound::check_ca_file(file).map_err(invalid)?;
+    forebay_platform::outbound::check_ca_file(file).map_err(|error| invalid(error.to_string()))?;
     Certificate::from_pem_bundle(&std::fs::read(file)?).map_err(|error| invalid(with_sources(&error)))
 }
 

@@ -1,4 +1,7 @@
-//! `forebay clock`: shows the time that a host trusts, and accepts a step of a clock.
+//! `forebay clock`: shows the time that a host trusts, and accepts a clock jump.
+//!
+//! A *jump* is a sudden change of the host's or the database's wall clock, which the API calls a step. The host keeps
+//! to the old time until the jump has lasted for a while or an operator accepts it.
 
 use std::fmt::Write;
 
@@ -9,7 +12,7 @@ use super::client::{Client, HostArguments};
 use super::exit::CliError;
 
 const HELP: &str = "\
-After a step of its own clock or the database's, delays keep their length, and a named time must be reached by both \
+After a jump of its own clock or the database's, delays keep their length, and a named time must be reached by both \
 the old and the new time. The host accepts the new time by itself after `timeline.clock_step_seconds`. If that time \
 is wrong, correct the clock before then, and do not restart the host.
 

@@ -1,4 +1,8 @@
 //! `forebay connection`: connects tenants to apps, shows their connections and disconnects them.
+//!
+//! An *app* defines how customers connect to one provider. A *connection* records that one tenant has done so, and
+//! contains its *grant*: the OAuth2 tokens or the key. A *link* is a single-use URL at which the customer gives that
+//! grant.
 
 mod delete;
 
@@ -173,6 +177,7 @@ async fn show_owner(app: &CredentialName, account: &str, host: &HostArguments) -
     response.print(host, |found: List<Connection>| connection_table(&found.items))
 }
 
+/// Prints a link, and polls until the connection has a newer grant than before, or the link has expired.
 async fn connect(target: &Target, link: LinkArguments) -> Result<(), CliError> {
     let client = Client::new(&target.host)?;
     let connected_at = target.find(&client).await?.and_then(|connection| connection.connected_at);

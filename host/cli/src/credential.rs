@@ -1,6 +1,7 @@
 //! `forebay credential`: stores, authorizes and re-encrypts credentials. Secrets are never taken as arguments.
 //!
-//! Apps and connections are stored in the same way, so their commands use the modules below.
+//! A *credential* is a password, key or OAuth2 client that the host adds to the requests to a destination. Apps and
+//! connections are stored in the same way, so `forebay app` and `forebay connection` also use the modules below.
 
 pub(crate) mod authorize;
 pub(crate) mod keys;
@@ -165,10 +166,12 @@ fn read_trimmed(source: impl Read) -> io::Result<String> {
     Ok(secret.trim_end_matches(['\r', '\n']).to_owned())
 }
 
+/// Asks the host to re-encrypt a batch of credentials, until a request finds nothing that it can re-encrypt.
 async fn rekey(host: &HostArguments, mut change: Option<SeedKeyChange>) -> Result<(), CliError> {
     let client = Client::new(host)?;
     let mut total = 0;
     loop {
+        // Only the first request changes the seed key, or each batch would replace it again.
         let query = Query::new("/api/v1/rekey").param("seed_key", change.take());
         let Rekeyed { key_id, seed_key, rekeyed, remaining } = client.post(query.as_str()).await?.json()?;
         total += rekeyed;

@@ -1,4 +1,7 @@
 //! `forebay cutover`: moves a pack's events from legacy workers to the pack.
+//!
+//! A *legacy worker* is a program that polls an inbox table. A cutover goes through the stages that `HELP` lists, and
+//! each invocation asks the host for one of them, or shows the status.
 
 use std::io::{self, Write};
 
@@ -48,6 +51,7 @@ pub(super) struct Arguments {
 pub(super) async fn run(Arguments { pack, step, lease, host }: Arguments) -> Result<(), CliError> {
     let client = Client::new(&host)?;
     let path = format!("/api/v1/packs/{pack}/cutover");
+    // The host backfills one batch per request, so that request is repeated until the cutover can move on.
     let response = loop {
         let Some(step) = step else { break client.get(&path).await? };
         let response = client.post_json(&path, &api::CutoverRequest { step, lease_ms: lease }).await?;

@@ -61,10 +61,6 @@ async fn present(tour: &mut Tour, args: &Arguments, signals: &mut ShutdownSignal
         () = env::sleep(TIMEOUT) => Err(anyhow!("timed out after {} s", TIMEOUT.as_secs())),
         () = signals.next() => return Err(CliError::Failed("the demo was interrupted".to_owned())),
     };
-    let explain = |error: anyhow::Error, tour: &Tour| match CliError::from(error) {
-        CliError::Failed(text) => CliError::Failed(format!("the demo failed: {text}{}", tour.host.log_tail())),
-        other => other,
-    };
     outcome.map_err(|error| explain(error, tour))?;
     let forebay = program();
     if !args.stay {
@@ -89,6 +85,14 @@ async fn present(tour: &mut Tour, args: &Arguments, signals: &mut ShutdownSignal
         () = signals.next() => return Ok(()),
     };
     Err(explain(anyhow!("the host exited ({status})"), tour))
+}
+
+/// Converts an error of the tour, and appends the end of the host's log to it.
+fn explain(error: anyhow::Error, tour: &Tour) -> CliError {
+    match CliError::from(error) {
+        CliError::Failed(text) => CliError::Failed(format!("the demo failed: {text}{}", tour.host.log_tail())),
+        other => other,
+    }
 }
 
 fn first_connector(forebay: &str) -> String {

@@ -1,4 +1,7 @@
 //! `forebay destination`: inspects, sets and deletes destinations at runtime.
+//!
+//! A *destination* is an API or receiver that packs may send to. A *binding* gives one tenant its own URL, credential
+//! or rate limit for a destination that all tenants share.
 
 use std::fmt::Display;
 
@@ -15,6 +18,7 @@ use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;
 use super::output::{NONE, Table, display_or, format_fields, join_any, optional, plural, sanitize};
 use super::search;
+use super::usage::NotAPair;
 
 /// Subcommands of `forebay destination`.
 #[derive(Debug, Subcommand)]
@@ -167,9 +171,9 @@ enum PendingPolicy {
 }
 
 /// Parses `KEY=VALUE`, converting the value to the key's type. Validation is left to the host.
-fn parse_setting(text: &str) -> Result<(String, Value), String> {
+fn parse_setting(text: &str) -> Result<(String, Value), NotAPair> {
     // A secret in base64 can end with `=`, and the host would quote it as an unknown key.
-    let (key, value) = text.split_once('=').filter(|(key, _)| !may_be_credential(key)).ok_or("expected KEY=VALUE")?;
+    let (key, value) = text.split_once('=').filter(|(key, _)| !may_be_credential(key)).ok_or(NotAPair)?;
     Ok((key.to_owned(), parse_destination_value(key, value)))
 }
 

@@ -79,7 +79,7 @@ const DEFAULT_ADMIN: &str = "127.0.0.1:8081";
 const DATA_DIR: &str = ".forebay";
 /// Interval between scans for changed files. A change is noticed after one to two of them.
 const POLL_INTERVAL: Duration = Duration::from_millis(40);
-/// A dev host has no traffic that its compiler could hold up.
+/// Threads for compiling a pack. A dev host can use several, because it has no traffic that they could slow down.
 const COMPILER_THREADS: u32 = 4;
 /// Capacity of the stdin line channel.
 const LINES_MAX: usize = 16;
@@ -175,6 +175,7 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
 }
 
 impl DevSession {
+    /// Prepares the data directory, secrets and destinations, and starts the host. No pack is built yet.
     async fn open(args: &Arguments, build_tx: mpsc::Sender<BuildResult>) -> Result<(Self, RunningApp), CliError> {
         let env = Env::system();
         let data = std::path::absolute(args.data.clone().unwrap_or_else(|| args.dirs[0].join(DATA_DIR)))?;
@@ -231,11 +232,12 @@ impl DevSession {
         if args.data.is_none() && args.config.is_none() {
             deactivate_all_but(&client, &Vec::from_iter(manifests().map(|manifest| &manifest.name))).await?;
         }
-        let builder = |(index, pack): (PackIndex, &WatchedPack)| {
+        let mut builders = Vec::new();
+        for (index, pack) in packs.iter().enumerate() {
             let output = data.join(format!("dev-{index}.fpk"));
-            Arc::new(Builder::new(pack.dir.clone(), output, args.target_directory.clone(), Arc::clone(&client)))
-        };
-        let builders = packs.iter().enumerate().map(builder).collect();
+            let builder = Builder::new(pack.dir.clone(), output, args.target_directory.clone(), Arc::clone(&client));
+            builders.push(Arc::new(builder));
+        }
         let generates_secrets = args.secrets.is_none();
         let session = Self {
             packs,
@@ -263,11 +265,12 @@ impl DevSession {
 
     /// Lists the fixtures currently on disk.
     fn fixtures(&self) -> Vec<FixtureName> {
-        let pack_fixtures = |(pack, watched): (PackIndex, &WatchedPack)| {
+        let mut fixtures = Vec::new();
+        for (pack, watched) in self.packs.iter().enumerate() {
             let names = fixture::names(&watched.dir.join(fixture::DIR)).unwrap_or_default();
-            names.into_iter().map(move |name| FixtureName { pack, name })
-        };
-        self.packs.iter().enumerate().flat_map(pack_fixtures).collect()
+            fixtures.extend(names.into_iter().map(|name| FixtureName { pack, name }));
+        }
+        fixtures
     }
 
     /// Runs the event loop until the user quits or a signal arrives.
@@ -347,8 +350,8 @@ impl DevSession {
     async fn finish_build(&mut self, state: &mut DevState, index: PackIndex, outcome: BuildOutcome) -> Vec<Action> {
         let ActivePack { manifest, generation, summary } = match outcome {
             Ok(pack) => pack,
-            Err(text) => {
-                print_line(text.trim());
+            Err(error) => {
+                print_line(error.to_string().trim());
                 let suffix = if state.is_active(index) { "; the previous version keeps serving" } else { "" };
                 print_line(&format!("failed to build {}{suffix}", self.packs[index].dir.display()));
                 return state.finish_build(index);
@@ -430,7 +433,7 @@ fn load_config(args: &Arguments, document: Option<serde_json::Value>) -> Result<
         flags: vec![
             flag("--intake", "intake.listen", &args.intake),
             flag("--admin", "admin.listen", &args.admin),
-            // A flow that cannot be replayed should fail during development, not after a restart in production.
+            // A flow whose journal replay fails should do so during development, not after a restart in production.
             flag("forebay dev", "inbound.replay_percent", "100"),
         ],
     })?;
@@ -467,6 +470,7 @@ fn stdin_lines() -> io::Result<mpsc::Receiver<String>> {
     Ok(rx)
 }
 
+/// Handles a request to the local receiver, which stands in for destinations, by printing it.
 async fn print_delivery(uri: Uri, body: Bytes) -> (StatusCode, String) {
     if let Some(call) = uri.path().strip_prefix(destinations::NO_DATABASE_PATH) {
         let reason = destinations::describe_missing_database(call.split('/').next().unwrap_or(call));

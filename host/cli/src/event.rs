@@ -76,8 +76,9 @@ Examples:
 Exit code 3: the event does not exist.";
 
 const PRIORITIZE_HELP: &str = "\
-The host claims the run before all others if an executor is free and the limiter allows it. Lanes, delays and leases still \
-apply. To run a finished event again, use `forebay run replay`. `forebay run show --pack NAME` shows the head of the queue.
+The host claims the run before all others if an executor is free and the limiter allows it. Ordering lanes, delays and \
+leases still apply. To run a finished event again, use `forebay run replay`. `forebay run show --pack NAME` shows \
+the head of the queue.
 
 Examples:
   forebay event prioritize evt_019a…

@@ -1,4 +1,8 @@
 //! `forebay forward`: builds a configuration with one `[forward.NAME]` table, and serves it.
+//!
+//! This is a shortcut to a host that verifies one provider's webhooks and forwards them to URLs, without a pack or a
+//! configuration file. Secrets from the environment are saved in the data directory, so a later start needs no
+//! variables.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -10,7 +14,7 @@ use clap::builder::PossibleValuesParser;
 use forebay_admin::console_url;
 use forebay_core::model::handshake::Handshake;
 use forebay_core::model::hash::fnv1a;
-use forebay_core::model::names::DestinationName;
+use forebay_core::model::names::{DestinationName, ParseNameError};
 use forebay_core::model::url;
 use forebay_server::{LaunchOptions, Sources};
 use forebay_toml_schema::to_toml;
@@ -139,16 +143,25 @@ struct Target {
     url: Uri,
 }
 
+/// Why a `--to` argument is invalid. The messages are phrased to follow the name of the flag.
+#[derive(Debug, thiserror::Error)]
+enum TargetError {
+    #[error("is invalid: {0}")]
+    Name(#[from] ParseNameError),
+    #[error(transparent)]
+    Url(#[from] url::UrlError),
+}
+
 impl Target {
     /// Errors do not quote `text`, because a URL may contain a token.
-    fn parse(text: &str) -> Result<Self, String> {
+    fn parse(text: &str) -> Result<Self, TargetError> {
         let (name, url) = match text.split_once('=').filter(|(name, _)| !name.contains('/')) {
             Some((name, url)) => (name.to_owned(), url),
             // A name that depended on the position would send pending events to the wrong URL after a change.
             None => (format!("url-{:08x}", fnv1a(text.bytes()) & 0xffff_ffff), text),
         };
-        let name = DestinationName::parse_configured(&name).map_err(|error| format!("is invalid: {error}"))?;
-        Ok(Self { name, url: url::parse(url).map_err(|error| error.to_string())? })
+        let name = DestinationName::parse_configured(&name)?;
+        Ok(Self { name, url: url::parse(url)? })
     }
 
     /// Returns the networks to allow because the operator has named an address explicitly.
@@ -211,12 +224,14 @@ impl Drop for ImportedSecrets {
 /// Atomically replaces a file that only its owner can read.
 fn write_private(directory: &Path, name: &str, content: &[u8]) -> Result<(), CliError> {
     let path = directory.join(name);
-    let write = || -> std::io::Result<()> {
-        create_private_dir(directory)?;
-        let mut file = NamedTempFile::new_in(directory)?;
-        file.write_all(content)?;
-        file.as_file().sync_all()?;
-        Ok(file.into_temp_path().persist(&path)?)
-    };
-    write().map_err(|error| CliError::Failed(format!("failed to write {}: {error}", path.display())))
+    replace_file(directory, &path, content)
+        .map_err(|error| CliError::Failed(format!("failed to write {}: {error}", path.display())))
+}
+
+fn replace_file(directory: &Path, path: &Path, content: &[u8]) -> std::io::Result<()> {
+    create_private_dir(directory)?;
+    let mut file = NamedTempFile::new_in(directory)?;
+    file.write_all(content)?;
+    file.as_file().sync_all()?;
+    Ok(file.into_temp_path().persist(path)?)
 }

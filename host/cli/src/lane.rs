@@ -1,4 +1,8 @@
 //! `forebay lane`: inspects, pauses, closes and resumes Destination Lanes.
+//!
+//! A *lane* is one tenant's queue of messages to one destination. Its *gate* is the operator's setting: open, paused or
+//! closed. Its *circuit* is a circuit breaker, which the host trips when the destination keeps failing. A *gap* is the
+//! time for which a ready lane has waited for service, and the configuration's `[envelope]` sets a bound on it.
 
 use std::fmt::Write;
 use std::str::FromStr;

@@ -58,8 +58,9 @@ use exit::CliError;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Idle threads take blocking work in turn. With Tokio's ten seconds, a few such tasks per second keep all the threads
-/// of a burst alive, each with a heap of several MiB.
+/// Time after which an idle thread of the blocking pool exits. Tokio rotates tasks among the idle threads, so with its
+/// default of ten seconds, a few tasks per second keep all the threads of a burst alive, each with a heap of several
+/// MiB.
 const IDLE_THREAD_LIFETIME: Duration = Duration::from_millis(100);
 
 /// Receive webhooks, and handle them with code that continues after a crash
@@ -141,7 +142,7 @@ enum Command {
     Restore(backup::RestoreArguments),
     /// Show what a restore or failover has lost, and release held work
     Rewind(rewind::Arguments),
-    /// Show the time that a host trusts, or accept a step of a clock
+    /// Show the time that a host trusts, or accept a clock jump
     Clock(clock::Arguments),
     /// Diagnose setup problems and suggest fixes
     Doctor(doctor::Arguments),
@@ -154,6 +155,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
+    // A host compiles each pack in a child process, for which it runs this same binary.
     if let Some(code) = forebay_wasm::compiler_entry_point() {
         return code;
     }

@@ -1,4 +1,8 @@
 //! `forebay message`: sends, inspects, cancels, reschedules, redrives and resolves messages.
+//!
+//! A *message* is an outgoing request that the host queues and delivers. *Redriving* sends a failed one again. A
+//! message is *uncertain* if the receiver may or may not have processed it, and *resolving* it records which is the
+//! case.
 
 mod send;
 

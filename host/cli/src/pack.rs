@@ -1,4 +1,7 @@
 //! `forebay pack`: creates, builds, tests and rolls out packs.
+//!
+//! A *pack* is a connector in one file. Installing it on a host creates a numbered, immutable *generation*, such as
+//! `orders@3`. This module dispatches the subcommands, and has the helpers that they share.
 
 mod build;
 pub(super) mod diff;
@@ -14,7 +17,7 @@ mod unit_tests;
 use std::str::FromStr;
 
 use clap::Subcommand;
-use forebay_core::model::names::PackName;
+use forebay_core::model::names::{PackName, ParseNameError};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_wasm::read_pack_file;
 
@@ -96,17 +99,28 @@ pub(super) struct GenerationName {
     number: GenerationNumber,
 }
 
-impl FromStr for GenerationName {
-    type Err = String;
+/// Why a `PACK@N` argument is invalid.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ParseGenerationError {
+    #[error("expected PACK@N, such as {0}@1; see `forebay pack show`")]
+    MissingNumber(String),
+    #[error(transparent)]
+    InvalidPack(#[from] ParseNameError),
+    #[error("invalid generation `{0}`: expected a positive integer")]
+    InvalidNumber(String),
+}
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        let (pack, number) = text
-            .split_once('@')
-            .ok_or_else(|| format!("expected PACK@N, such as {text}@1; see `forebay pack show`"))?;
-        let pack = pack.parse().map_err(|error| format!("{error}"))?;
+impl FromStr for GenerationName {
+    type Err = ParseGenerationError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let Some((pack, number)) = text.split_once('@') else {
+            return Err(ParseGenerationError::MissingNumber(text.to_owned()));
+        };
+        let pack = pack.parse::<PackName>()?;
         match number.parse() {
             Ok(number @ 1..) => Ok(Self { pack, number: GenerationNumber(number) }),
-            Ok(0) | Err(_) => Err(format!("invalid generation `{number}`: expected a positive integer")),
+            Ok(0) | Err(_) => Err(ParseGenerationError::InvalidNumber(number.to_owned())),
         }
     }
 }

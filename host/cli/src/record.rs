@@ -1,4 +1,7 @@
 //! `forebay record`: inspects and deletes the records of packs, which include the state of their sources.
+//!
+//! A *record* is a value that a pack's flows keep under a key, for one tenant. The *state* of a source, which is the
+//! object that some events are about, is stored as a record of a separate kind.
 
 use clap::{Args, Subcommand};
 use forebay_api as api;

@@ -1,4 +1,8 @@
 //! `forebay rewind`: shows and acknowledges what the database has lost, and holds or releases work.
+//!
+//! A *rewind* is the loss of the database's latest commits, as after a restore or a failover to a lagging replica.
+//! During a *hold*, hosts accept input but run and send nothing, so that the operator can first review what would be
+//! repeated.
 
 use clap::Args;
 use forebay_api as api;
@@ -41,6 +45,7 @@ pub(super) async fn run(
     Arguments { acknowledge, hold, release, resume_tokens, host }: Arguments,
 ) -> Result<(), CliError> {
     let client = Client::new(&host)?;
+    // `None` leaves the hold as it is.
     let held = (hold || release).then_some(hold);
     let response = match (held, acknowledge) {
         (None, None) if !resume_tokens => client.get("/api/v1/stats").await?.field("rewinds")?,

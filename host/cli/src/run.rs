@@ -1,4 +1,8 @@
 //! `forebay run`: lists, inspects, starts, signals, cancels and replays runs.
+//!
+//! A *run* is one whole job, and consists of one or more *executions*. Runs that must execute in order queue in an
+//! *ordering lane*, whose first run is its *head*. This module declares the subcommands, and its submodules implement
+//! most.
 
 mod control;
 mod erase;
@@ -39,8 +43,8 @@ const SHOW_HELP: &str = "\
 A run is followed by its latest execution, with the steps, children and log, unless the token lacks the role `monitor`. \
 With --json, that is the field `execution`. The ID of a later execution selects that one.
 
-The queue lists lane heads and runs that have no lane, by tenant and claim order. Runs that are blocked behind a head \
-are only counted. Executors that prefer a queue class claim that class first.
+The queue lists the heads of ordering lanes and the runs that are in none, by tenant and claim order. Runs that are \
+blocked behind a head are only counted. Executors that prefer a queue class claim that class first.
 
 Examples:
   forebay run show run_019a…
@@ -92,7 +96,7 @@ pub(super) enum Command {
     /// Irrevocably delete the runs that an ID, key or tag selects, with everything that derives from them
     #[command(after_help = erase::HELP)]
     Erase(erase::Arguments),
-    /// Skip a failed run to unblock its lane (for routes where `failed_head.failed` is `block`)
+    /// Skip a failed run to unblock its ordering lane (for routes where `failed_head.failed` is `block`)
     #[command(after_help = "Examples:\n  forebay run skip run_019a…\n\nExit code 4: the run is no failed lane head.")]
     Skip {
         /// Run ID

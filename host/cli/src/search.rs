@@ -1,4 +1,7 @@
 //! Search filters and pagination, shared by the commands that list and the bulk operations.
+//!
+//! Each filter struct is a group of clap arguments that turns into the query string of an admin API endpoint. The host
+//! scans a bounded number of rows per request, so a page can be short or empty although more matches follow.
 
 use clap::Args;
 use forebay_api::{List, RunStatus, SignalState};
@@ -161,7 +164,7 @@ pub(super) enum RunSearch {
 }
 
 impl RunSelection {
-    /// Returns the options that a key still needs to stand for only one thing (ERA-5).
+    /// Returns the options that must accompany `--key`, because the same key can identify unrelated things (ERA-5).
     pub(super) fn missing_for_key(&self) -> Option<&'static str> {
         let is_vague = self.key.is_some() && (self.key_kind.is_none() || self.runs.flow.is_none());
         is_vague.then_some("--key-kind and --flow")
@@ -213,7 +216,7 @@ pub(super) struct MessageFilter {
 }
 
 impl MessageFilter {
-    /// Returns the options that a key still needs to stand for only one thing (ERA-5).
+    /// Returns the options that must accompany `--key`, because the same key can identify unrelated things (ERA-5).
     pub(super) fn missing_for_key(&self) -> Option<&'static str> {
         let is_vague = self.key.is_some() && (self.key_kind.is_none() || self.destination.is_none());
         is_vague.then_some("--key-kind and --destination")

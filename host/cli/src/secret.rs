@@ -11,7 +11,9 @@ use crate::output::{NONE, Table, display_or};
 use crate::search;
 
 pub(super) const HELP: &str = "\
-Stored secrets are encrypted, cannot be read back, and take precedence over files of the same name.
+Stored secrets are encrypted and cannot be read back. One that an operator has stored takes precedence over a file of \
+the same name. A tenant's token cannot store a secret that a file provides, and a file that is added later takes \
+precedence over the tenant's secret.
 
 Examples:
   forebay secret set github --tenant acme

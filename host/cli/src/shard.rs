@@ -1,4 +1,8 @@
 //! `forebay shard`: checkpoints Delay Shards and changes their number.
+//!
+//! A *Delay Shard* is a partition of the pending messages, which one host owns. A *checkpoint* is a snapshot of a
+//! shard's index, from which another host can take the shard over quickly. Checkpointing goes through the admin API,
+//! whereas resizing opens the store directly.
 
 use clap::{Args, Subcommand};
 use forebay_api as api;
@@ -54,8 +58,12 @@ pub(super) struct CheckpointArguments {
     host: HostArguments,
 }
 
-fn parse_shard(text: &str) -> Result<u16, String> {
-    text.parse().map_err(|_| "expected a shard number; see `forebay status shards`".to_owned())
+#[derive(Debug, thiserror::Error)]
+#[error("expected a shard number; see `forebay status shards`")]
+struct InvalidShard;
+
+fn parse_shard(text: &str) -> Result<u16, InvalidShard> {
+    text.parse().map_err(|_| InvalidShard)
 }
 
 pub(super) async fn run(command: Command) -> Result<(), CliError> {

@@ -55,10 +55,6 @@ enum Report {
 
 pub(super) async fn run(Arguments { report, exact, pack, host }: Arguments) -> Result<(), CliError> {
     let client = Client::new(&host)?;
-    let history = async |range: &str| {
-        let query = Query::new("/api/v1/stats").param("history", Some(range));
-        client.get(query.as_str()).await?.field("history")?.print(&host, |history| format_history(&history))
-    };
     match report {
         None => {
             let query = Query::new("/api/v1/stats").param("exact", exact.then_some(true)).param("pack", pack);
@@ -66,9 +62,9 @@ pub(super) async fn run(Arguments { report, exact, pack, host }: Arguments) -> R
                 format_table(&report.rewinds.findings()) + &format_stats(&report.stats)
             })
         }
-        Some(Report::LastHour) => history("hour").await,
-        Some(Report::LastDay) => history("day").await,
-        Some(Report::LastWeek) => history("week").await,
+        Some(Report::LastHour) => print_history(&client, &host, "hour").await,
+        Some(Report::LastDay) => print_history(&client, &host, "day").await,
+        Some(Report::LastWeek) => print_history(&client, &host, "week").await,
         Some(Report::Shards) => {
             client.get("/api/v1/shards").await?.print(&host, |list: api::Shards| shards::shard_table(&list.items))
         }
@@ -77,6 +73,11 @@ pub(super) async fn run(Arguments { report, exact, pack, host }: Arguments) -> R
             response.field("retention")?.print(&host, |status| retention::format_retention(&status))
         }
     }
+}
+
+async fn print_history(client: &Client, host: &HostArguments, range: &str) -> Result<(), CliError> {
+    let query = Query::new("/api/v1/stats").param("history", Some(range));
+    client.get(query.as_str()).await?.field("history")?.print(host, |history| format_history(&history))
 }
 
 fn format_history(history: &api::History) -> String {

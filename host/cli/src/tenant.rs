@@ -61,8 +61,8 @@ pub(super) enum Command {
     Set {
         #[command(flatten)]
         args: SetArguments,
-        /// Suspension holds the tenant's deliveries, timers and schedules. Disabling also holds its runs, and refuses
-        /// its webhooks, sends and tokens
+        /// Suspension postpones the tenant's deliveries, timers and schedules. Disabling also postpones its runs, and
+        /// refuses its webhooks, sends and tokens
         #[arg(long, value_parser = one_of([TenantState::Active, TenantState::Suspended, TenantState::Disabled]))]
         state: Option<TenantState>,
     },
@@ -128,6 +128,7 @@ impl Target {
 }
 
 impl SetArguments {
+    /// Returns the patch to send. In it, `None` leaves a setting as it is, and `Some(None)` restores its default.
     fn settings(&self, state: Option<TenantState>) -> Result<TenantSettings, ParseNameError> {
         let packs: Option<Vec<_>> =
             self.packs.as_ref().map(|names| names.split_terminator(',').map(str::parse).collect()).transpose()?;
@@ -178,8 +179,10 @@ async fn follow_erasure(target: &Target) -> Result<(), CliError> {
     let mut shown = String::new();
     eprintln!("erasing {name}; this continues if you stop waiting");
     while let Some(Tenant { erasure: Some(erasure), .. }) = target.find().await? {
-        if std::mem::replace(&mut shown, format_erasure(&erasure)) != shown {
-            eprintln!("erased {shown}");
+        let progress = format_erasure(&erasure);
+        if progress != shown {
+            eprintln!("erased {progress}");
+            shown = progress;
         }
         env::sleep(POLL_INTERVAL).await;
     }

@@ -28,7 +28,12 @@ pub(super) fn report(error: &clap::Error) -> ExitCode {
     ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(exit::USAGE))
 }
 
+/// An argument does not have the form `KEY=VALUE`.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("expected KEY=VALUE")]
+pub(super) struct NotAPair;
+
 /// Parses a `KEY=VALUE` argument.
-pub(super) fn parse_pair(text: &str) -> Result<(String, String), &'static str> {
-    text.split_once('=').map(|(key, value)| (key.to_owned(), value.to_owned())).ok_or("expected KEY=VALUE")
+pub(super) fn parse_pair(text: &str) -> Result<(String, String), NotAPair> {
+    text.split_once('=').map(|(key, value)| (key.to_owned(), value.to_owned())).ok_or(NotAPair)
 }

@@ -1,4 +1,8 @@
-//! The top-level document, and the constraints between its keys.
+//! The top level of `forebay.toml`, and the constraints between its keys.
+//!
+//! [`Config::load`] merges the sources and deserializes them into `RawConfig`, whose schema has already enforced types
+//! and ranges. `check` then turns that into a [`Config`]. Each check adds its problems to one `Report` and goes on, so
+//! that the operator sees all of them at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -118,7 +122,7 @@ pub struct Config {
     pub store: StoreConfig,
     /// Delay Shard settings.
     pub timeline: TimelineConfig,
-    /// The registered bounds on the waits of lanes.
+    /// The bounds on how long a Destination Lane waits for service, and the load up to which they apply.
     pub envelope: Envelope,
     /// Shard checkpoint settings.
     pub checkpoints: CheckpointsConfig,
@@ -160,11 +164,12 @@ impl Config {
     /// Fails if a source cannot be read or parsed, or a key is invalid. The error lists the problems found.
     pub fn load(sources: &Sources<'_>) -> Result<Self, ConfigError> {
         let mut report = Report::default();
-        let merged = sources.merge(&SCHEMA, &mut report);
-        match merged.and_then(|(document, warnings)| Some((report.deserialize(document)?, warnings))) {
-            Some((raw, warnings)) => check(raw, report, warnings),
-            None => Err(ConfigError { problems: report.into_messages() }),
+        if let Some((document, warnings)) = sources.merge(&SCHEMA, &mut report)
+            && let Some(raw) = report.deserialize(document)
+        {
+            return check(raw, report, warnings);
         }
+        Err(ConfigError { problems: report.into_messages() })
     }
 
     /// Returns the in-flight limits shared by all destinations.
@@ -180,7 +185,8 @@ impl Config {
     }
 }
 
-/// What `publish.in_flight_max` is taken to be, so that a destination is valid on all hosts or on none.
+/// The value against which destinations are validated if `publish.in_flight_max` is unset. The actual default depends
+/// on the machine, but a destination must be valid on all hosts or on none.
 const IN_FLIGHT_MAX_DEFAULT: usize = 2_048;
 
 fn in_flight_max(publish: &PublishConfig, memory: &MemoryConfig) -> InFlightMax {
@@ -194,10 +200,19 @@ pub struct ConfigError {
     pub(super) problems: Vec<String>,
 }
 
+/// Why `intake.public_url` is invalid. The messages are phrased to follow the key's name.
+#[derive(Debug, thiserror::Error)]
+enum PublicUrlError {
+    #[error(transparent)]
+    Invalid(#[from] url::UrlError),
+    #[error("must not contain a query")]
+    HasQuery,
+}
+
 /// Validates `intake.public_url` and strips trailing slashes, so that a request path can be appended.
-fn parse_public_url(text: &str) -> Result<String, String> {
-    if url::parse(text).map_err(|error| error.to_string())?.query().is_some() {
-        return Err("must not contain a query".to_owned());
+fn parse_public_url(text: &str) -> Result<String, PublicUrlError> {
+    if url::parse(text)?.query().is_some() {
+        return Err(PublicUrlError::HasQuery);
     }
     Ok(text.trim_end_matches('/').to_owned())
 }
@@ -341,14 +356,15 @@ fn check_proxy(raw: &RawProxy, report: &mut Report) -> Option<Proxy> {
 
 /// Returns the valid `networks`, and reports the others.
 fn check_networks(key: &str, networks: &[String], report: &mut Report) -> Vec<IpNet> {
-    let parse = |network: &String| {
-        let parsed = network.parse().ok();
-        if parsed.is_none() {
+    let mut valid = Vec::new();
+    for network in networks {
+        if let Ok(parsed) = network.parse::<IpNet>() {
+            valid.push(parsed);
+        } else {
             let network = quotable(network);
             let reason = format!("contains `{network}`, which is not a CIDR network such as 10.20.0.0/16 or fd00::/8");
             report.reject(key, reason);
         }
-        parsed
-    };
-    networks.iter().filter_map(parse).collect()
+    }
+    valid
 }

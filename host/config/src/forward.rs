@@ -1,4 +1,7 @@
 //! `[forward.NAME]`: turns a few keys into a pack that runs the built-in forwarding flow.
+//!
+//! The table is translated into a pack manifest, which is validated like any other. The operator has never seen that
+//! manifest, so each of its problems is reported under the key of the table from which it derives.
 
 use forebay_core::model::destination::Destinations;
 use forebay_core::model::destination_lane::Ordering;
@@ -32,17 +35,41 @@ section! {
     }
 }
 
+/// A value that should be a name, but is not. The messages are phrased to follow the key.
+#[derive(Debug, Clone, Copy, thiserror::Error)]
+enum InvalidName {
+    #[error("must contain destination names: put each URL in a `[destinations.NAME]` table")]
+    Destination,
+    #[error("must be the name of a file in the secrets directory, not its content")]
+    Secret,
+}
+
+impl InvalidName {
+    /// Returns the key of the table that has the value.
+    fn key(self) -> &'static str {
+        match self {
+            Self::Destination => "to",
+            Self::Secret => "secret",
+        }
+    }
+}
+
 impl RawForward {
     /// Builds the pack, recording any problems in `report`.
     pub(super) fn check(self, name: &str, intake: &IntakeConfig, report: &mut Report) -> Option<PackFile> {
         // Schema validation has already reported missing keys.
-        let document = self.to_manifest(name, self.verify.as_deref()?, self.to.as_deref()?);
-        let mut reject = |key: &str, reason: &str| report.reject(&format!("forward.{name}{key}"), reason);
-        let document = document.map_err(|(key, reason)| reject(key, reason)).ok()?;
+        let document = match self.to_manifest(name, self.verify.as_deref()?, self.to.as_deref()?) {
+            Ok(document) => document,
+            Err(error) => {
+                report.reject(&format!("forward.{name}.{}", error.key()), error);
+                return None;
+            }
+        };
         let mut manifest_report = Report::default();
         let Some(pack) = PackFile::from_document(&document, &mut manifest_report) else {
             for Problem { key, reason } in manifest_report.into_problems() {
-                reject(key.as_deref().map_or("", source_key), &reason);
+                let suffix = key.as_deref().map_or("", source_key);
+                report.reject(&format!("forward.{name}{suffix}"), reason);
             }
             return None;
         };
@@ -59,13 +86,13 @@ impl RawForward {
     }
 
     /// Returns the pack's manifest. Values that may be misplaced credentials are checked here, so that no error quotes
-    /// them. An error consists of the key's path within the table, and the reason.
-    fn to_manifest(&self, name: &str, verify: &str, to: &[String]) -> Result<Value, (&'static str, &'static str)> {
+    /// them.
+    fn to_manifest(&self, name: &str, verify: &str, to: &[String]) -> Result<Value, InvalidName> {
         if to.iter().any(|name| DestinationName::parse_configured(name).is_err()) {
-            return Err((".to", "must contain destination names: put each URL in a `[destinations.NAME]` table"));
+            return Err(InvalidName::Destination);
         }
         if self.secret.as_ref().is_some_and(|secret| secret.parse::<SecretName>().is_err()) {
-            return Err((".secret", "must be the name of a file in the secrets directory, not its content"));
+            return Err(InvalidName::Secret);
         }
         let mut route = json!({ "path": name, "verify": verify });
         if let Some(secret) = self.secret.as_deref().or((verify != "plain").then_some(name)) {
@@ -85,7 +112,8 @@ impl RawForward {
     }
 }
 
-/// Returns the key of the table from which `manifest_key` derives. The others derive from the table's name.
+/// Returns the key of the table from which `manifest_key` derives, with a leading dot. It is empty for the manifest
+/// keys that derive from the table's name.
 fn source_key(manifest_key: &str) -> &'static str {
     const KEYS: [(&str, &str); 4] = [
         ("destinations", ".to"),
@@ -99,14 +127,16 @@ fn source_key(manifest_key: &str) -> &'static str {
 /// Returns warnings about the destinations of a forward.
 pub(super) fn check_destinations(pack: &PackFile, destinations: &Destinations) -> Vec<String> {
     let is_ordered = pack.manifest.routes.iter().any(|route| route.source_key.is_some());
-    let check = |name| match destinations.get(name) {
-        None => {
-            Some(format!("`[destinations.{name}]` is missing: forwarded events wait unless the API has created it"))
-        }
-        Some(destination) if is_ordered && destination.ordering == Ordering::None => {
-            Some(format!("`[destinations.{name}]` ignores the order of `order_by`: add `ordering = \"exact\"`"))
-        }
-        Some(_) => None,
-    };
-    pack.manifest.destination_names().filter_map(check).collect()
+    let mut warnings = Vec::new();
+    for name in pack.manifest.destination_names() {
+        let problem = match destinations.get(name) {
+            None => "is missing: forwarded events wait unless the API has created it",
+            Some(destination) if is_ordered && destination.ordering == Ordering::None => {
+                "ignores the order of `order_by`: add `ordering = \"exact\"`"
+            }
+            Some(_) => continue,
+        };
+        warnings.push(format!("`[destinations.{name}]` {problem}"));
+    }
+    warnings
 }

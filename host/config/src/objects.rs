@@ -1,4 +1,7 @@
 //! The `[objects]` section, which says where blobs and checkpoints are stored, and the `[checkpoints]` section.
+//!
+//! A *blob* is a response body that is too large for the database. A *checkpoint* is a snapshot of a Delay Shard's
+//! index of pending messages, from which another host can take the shard over quickly.
 
 use std::collections::HashSet;
 use std::path::PathBuf;
@@ -55,7 +58,7 @@ section! {
 }
 
 impl RawObjects {
-    /// A bucket's server may have its certificate from an authority in `ca_file`.
+    /// Validates the section. `ca_file` has further CA certificates to trust for a bucket's server.
     pub(super) fn check(self, ca_file: Option<PathBuf>, report: &mut Report) -> ObjectsConfig {
         ObjectsConfig { reserve_bytes: self.reserve_bytes, location: self.into_location(ca_file, report) }
     }
@@ -85,19 +88,15 @@ impl RawObjects {
         if prefix.contains(['&', '=']) {
             report.reject("objects.location", "must have a `?` before its first parameter");
         }
-        let mut require = |key, value: Option<String>| {
-            if value.is_none() {
-                report.reject(key, "is required for a bucket");
-            }
-            value.unwrap_or_default()
-        };
+        let access_key_id = require("objects.access_key_id", self.access_key_id, report);
+        let secret_access_key = require("objects.secret_access_key", self.secret_access_key, report);
         let mut location = S3Location {
             bucket: bucket.to_owned(),
             prefix: prefix.to_owned(),
             region: "us-east-1".to_owned(),
             endpoint: None,
-            access_key_id: require("objects.access_key_id", self.access_key_id),
-            secret_access_key: Secret::new(require("objects.secret_access_key", self.secret_access_key).into_bytes()),
+            access_key_id,
+            secret_access_key: Secret::new(secret_access_key.into_bytes()),
             ca_file,
         };
         let mut names = HashSet::new();
@@ -112,18 +111,36 @@ impl RawObjects {
     }
 }
 
+/// Returns the value of a key that a bucket needs. If it is unset, reports that and returns an empty string.
+fn require(key: &str, value: Option<String>, report: &mut Report) -> String {
+    if value.is_none() {
+        report.reject(key, "is required for a bucket");
+    }
+    value.unwrap_or_default()
+}
+
+/// Why a parameter of a bucket's URL is invalid. The messages are phrased to follow `objects.location`.
+#[derive(Debug, thiserror::Error)]
+enum ParameterError {
+    #[error("has an `endpoint` that {0} (example: https://s3.example.com:9000)")]
+    InvalidEndpoint(#[from] url::UrlError),
+    #[error("must separate its parameters with `&`")]
+    WrongSeparator,
+    #[error("takes only the parameters `region=REGION` and `endpoint=URL`, separated by `&`")]
+    Unknown,
+}
+
 /// Applies one `name=value` from the query of a bucket's URL.
-fn set_parameter(location: &mut S3Location, parameter: &str) -> Result<(), String> {
+fn set_parameter(location: &mut S3Location, parameter: &str) -> Result<(), ParameterError> {
     match parameter.split_once('=') {
         Some(("region", region)) if is_name(region) => location.region = region.to_owned(),
         Some(("endpoint", endpoint)) => {
-            let invalid = |error| format!("has an `endpoint` that {error} (example: https://s3.example.com:9000)");
-            if url::parse(endpoint).map_err(invalid)?.query().is_some() {
-                return Err("must separate its parameters with `&`".to_owned());
+            if url::parse(endpoint)?.query().is_some() {
+                return Err(ParameterError::WrongSeparator);
             }
             location.endpoint = Some(endpoint.to_owned());
         }
-        _ => return Err("takes only the parameters `region=REGION` and `endpoint=URL`, separated by `&`".to_owned()),
+        _ => return Err(ParameterError::Unknown),
     }
     Ok(())
 }

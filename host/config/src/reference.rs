@@ -35,12 +35,13 @@ pub fn reference() -> String {
     let mut markdown = format!("{INTRODUCTION}\n## Top level\n");
     write_keys(&mut markdown, &SCHEMA, Some(""));
     for (name, section) in properties(&SCHEMA).filter(|(_, schema)| schema["type"] == "object") {
-        let (title, table, prefix) = match &section["additionalProperties"] {
-            entry @ Value::Object(_) => {
-                (format!("{name}.NAME"), entry, (name == "forward").then(|| format!("{name}.NAME.")))
-            }
-            _ => (name.to_owned(), section, Some(format!("{name}."))),
-        };
+        // A section such as `[destinations.NAME]` is a map of tables that all have one schema.
+        let entry = &section["additionalProperties"];
+        let is_map = entry.is_object();
+        let title = if is_map { format!("{name}.NAME") } else { name.to_owned() };
+        let table = if is_map { entry } else { section };
+        let has_variables = !is_map || name == "forward";
+        let prefix = has_variables.then(|| format!("{title}."));
         let _ = writeln!(markdown, "\n## `[{title}]`\n\n{}", description(table).replace(". ", ".\n"));
         write_keys(&mut markdown, table, prefix.as_deref());
     }
@@ -55,6 +56,7 @@ pub fn reference() -> String {
 fn write_keys(markdown: &mut String, table: &Value, prefix: Option<&str>) {
     markdown.push_str("\n| key | type | default | environment variable | description |\n|---|---|---|---|---|\n");
     let code = |text: Option<String>| text.map_or_else(|| "–".to_owned(), |text| format!("`{text}`"));
+    // The tables at the top level are sections, which get headings of their own.
     for (name, key) in properties(table).filter(|(_, schema)| schema["type"] != "object" || prefix != Some("")) {
         let value_type = format_type(name, key);
         let default = code(key.get("default").map(Value::to_string));

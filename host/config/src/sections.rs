@@ -1,4 +1,7 @@
-//! The sections that components use as they are parsed.
+//! The sections of `forebay.toml` that need no conversion after parsing, with the values that derive from them.
+//!
+//! In `section!`, each field is followed by its default. The doc comments are user documentation: they become the
+//! descriptions in the JSON Schema and in `docs/reference/configuration.md`.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -79,18 +82,19 @@ section! {
         /// share the database, or after a restart with executors.
         #[schemars(range(min = 0, max = 1_024))]
         pub workers_per_pack: Option<u32> = None,
-        /// Maximum `running` runs per pack, across all hosts that share the database. Setting it makes the
-        /// hosts take turns when they claim, and on a database server adds a claim to each step. If unset, each host applies a local limit of three times
-        /// `inbound.workers_per_pack`: per executor, one running item and two whose outcome is being recorded.
+        /// Maximum `running` runs per pack, across all hosts that share the database. If it is set, only one host at a
+        /// time can claim a pack's runs, and on a database server each step needs an additional claim. If unset, each
+        /// host applies a local limit of three times `inbound.workers_per_pack`: per executor, one running item and two
+        /// whose outcome is being recorded.
         #[schemars(range(min = 1, max = 65_536))]
         pub max_processing_rows: Option<u32> = None,
         /// Executor allocation for packs that mix `bulk` events with other classes. Both profiles reserve a quarter of
         /// the executors for interactive and default work, and share half among all classes, oldest first. The last
         /// quarter serves only bulk work (`reserved`), or all classes with bulk first (`default-heavy`).
         pub queue_profile: Profile = Profile::Reserved,
-        /// Share of suspensions at which a run is dropped from memory although it fits, so that a flow that cannot be
-        /// replayed fails now and not after a restart. Beyond 32 steps, the share falls with the length of the run.
-        /// `forebay dev` uses 100.
+        /// Share of suspensions at which a run is dropped from memory although it fits, so that a flow whose journal
+        /// replay does not work fails now and not after a restart. Beyond 32 steps, the share falls with the length of
+        /// the run. `forebay dev` uses 100.
         #[schemars(range(min = 0, max = 100))]
         pub replay_percent: u8 = 0,
         /// Log the duration of each stage at `info` level, whenever a run starts or continues.
@@ -154,12 +158,12 @@ section! {
         #[serde(rename = "lease_seconds", with = "Seconds")]
         #[schemars(range(min = 2, max = 3_600))]
         pub lease: Duration = Duration::from_secs(6),
-        /// Time for which a step of the host's or the database's clock must last before the new time is trusted.
-        /// Until then, a named time must be reached by both times. Delays keep their length. With `0`, every step is
+        /// Time for which a jump of the host's or the database's clock must last before the new time is trusted.
+        /// Until then, a named time must be reached by both times. Delays keep their length. With `0`, every jump is
         /// trusted at once, and counts as time that has passed.
         #[serde(rename = "clock_step_seconds", with = "Seconds")]
         #[schemars(range(min = 0, max = 86_400))]
-        pub clock_step: Duration = Duration::from_secs(300),
+        pub accept_jump_after: Duration = Duration::from_secs(300),
         /// Shard weights, as `shard=weight` entries (`0=4`). They divide each tenant's share while shards compete
         /// for in-flight permits. Weights range from 1 to 1,000 and default to 1.
         pub shard_weights: Vec<String> = Vec::new(),
@@ -193,7 +197,7 @@ section! {
         /// Size of those messages and steps, in KiB per second.
         #[schemars(range(min = 1, max = 1_000_000))]
         pub kib_per_second: u32 = Envelope::CERTIFIED.load.kib_per_second,
-        /// Lanes that take turns with the permits of the tenant whose lane waits.
+        /// Lanes of one tenant that share its permits, counted for the tenant whose lane waits.
         #[schemars(range(min = 1, max = 10_000))]
         pub lanes_per_tenant: u32 = Envelope::CERTIFIED.load.lanes_per_tenant,
         /// Mean time that the destinations of that tenant take to answer.
@@ -298,7 +302,7 @@ section! {
         /// Days to retain entries of the audit log.
         #[schemars(range(min = 1, max = 36_525))]
         pub audit_days: u32 = 365,
-        /// Time for which the clock must be stable, after startup or a clock step, before retention deletes anything.
+        /// Time for which the clock must be stable, after startup or a clock jump, before retention deletes anything.
         // Ten minutes gives NTP time to correct a clock that was wrong at boot.
         #[serde(rename = "start_after_seconds", with = "Seconds")]
         #[schemars(range(min = 0, max = 86_400))]
@@ -396,20 +400,24 @@ impl LogConfig {
     /// module, and log nothing.
     pub(super) fn check(&mut self, report: &mut Report) {
         self.level.retain(|character| !character.is_whitespace());
-        let is_level = |text: &str| ["error", "warn", "info", "debug", "trace"].contains(&text);
-        let is_module = |text: &str| {
-            !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_:".contains(&byte))
-        };
-        let is_valid = |directive: &str| match directive.split_once('=') {
-            Some((module, level)) => is_module(module) && (is_level(level) || level == "off"),
-            None => is_level(directive),
-        };
         // Without a general level, all other modules would be silent.
-        if !self.level.split(',').all(is_valid) || !self.level.split(',').any(is_level) {
+        if !self.level.split(',').all(is_directive) || !self.level.split(',').any(is_level) {
             let reason = "must be one of error, warn, info, debug, trace, or a list such as `info,guest=debug`";
             report.reject("log.level", reason);
         }
     }
+}
+
+fn is_level(text: &str) -> bool {
+    ["error", "warn", "info", "debug", "trace"].contains(&text)
+}
+
+/// Returns `true` if `text` is a log level, or has the form `module=level`.
+fn is_directive(text: &str) -> bool {
+    let Some((module, level)) = text.split_once('=') else { return is_level(text) };
+    let is_module =
+        !module.is_empty() && module.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_:".contains(&byte));
+    is_module && (is_level(level) || level == "off")
 }
 
 /// Log output format.

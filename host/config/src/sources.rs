@@ -1,4 +1,8 @@
 //! Merges the file, the environment and flags into one document.
+//!
+//! The document is JSON with the structure of `forebay.toml`. The name of a key's environment variable derives from its
+//! path, as `FOREBAY_INTAKE_LISTEN` does from `intake.listen`. Each value is validated against the schema as it is
+//! merged, and the `Report` remembers its source for error messages.
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
@@ -118,8 +122,13 @@ fn is_service_link(name: &str, service: &str) -> bool {
 
 fn read_file(path: &Path, report: &mut Report) -> Option<Value> {
     let name = path.display().to_string();
-    let text = std::fs::read_to_string(path).map_err(|error| report.push(format!("failed to read {name}: {error}")));
-    report.parse_toml(&name, &text.ok()?)
+    match std::fs::read_to_string(path) {
+        Ok(text) => report.parse_toml(&name, &text),
+        Err(error) => {
+            report.push(format!("failed to read {name}: {error}"));
+            None
+        }
+    }
 }
 
 /// A key that a variable or flag can set.
@@ -140,7 +149,8 @@ impl Key<'_> {
     }
 }
 
-/// Returns the keys that have variables: all but those of destinations, for each of the forwards in `document`.
+/// Returns the keys that a variable or flag can set. These are the keys of the fixed sections, and those of each
+/// `[forward.NAME]` table in `document`. Destinations have none.
 fn overridable_keys<'s>(root: &'s Value, document: &Value) -> Vec<Key<'s>> {
     let forward = &root["properties"]["forward"]["additionalProperties"];
     let names = document["forward"].as_object().into_iter().flat_map(|forwards| forwards.keys());

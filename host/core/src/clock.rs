@@ -1,20 +1,24 @@
-//! Decides whether to believe a wall clock that has stepped (TL-3, TL-14).
+//! Decides whether to believe a wall clock that has jumped (TL-3, TL-14).
 //!
-//! A wall clock normally keeps a constant offset from the monotonic clock. A sudden change of that offset is a *step*. It
-//! may be an error or a correction, so there are two times until the step is undone or accepted:
+//! A host passes every reading of its own clock and of the database's through [`ClockJumps::observe`]. The size of a
+//! jump is called `step_ms`, as it is in the API, the logs and the database.
 //!
-//! - The *trusted* time continues from before the step. Everything that is stored or computed uses it, so a step that is
+//! A wall clock normally keeps a constant offset from the monotonic clock. A sudden change of that offset is a *jump*. It
+//! may be an error or a correction, so there are two times until the jump is undone or accepted:
+//!
+//! - The *trusted* time continues from before the jump. Everything that is stored or computed uses it, so a jump that is
 //!   undone leaves no trace.
 //! - The *shown* time is what the clock says.
 //!
-//! A delay goes by the trusted time. Whatever happens at a named time and cannot be taken back must be right by both.
+//! A delay is measured in the trusted time. An irreversible action at an absolute time, such as sending a scheduled
+//! message, waits until both times have reached it.
 //!
-//! A step of the clock that the store uses is only *approved* here. It is accepted once the store has moved its delays by
-//! as much, and has recorded that (TL-15).
+//! A jump of the clock that the store uses is only *approved* here. It is accepted once the store has shifted the
+//! stored ends of all delays by the size of the jump, and has recorded the jump (TL-15).
 //!
 //! ```text
-//!            the clock steps                    it has lasted, a second clock agrees, or an operator accepts it
-//!   steady ──────────────────▶ step pending ───────────────────────────────────────────────────────────────▶ steady
+//!            the clock jumps                    it has lasted, a second clock agrees, or an operator accepts it
+//!   steady ──────────────────▶ jump pending ───────────────────────────────────────────────────────────────▶ steady
 //!      ▲                            │
 //!      └──── the clock returns ─────┘
 //! ```
@@ -25,25 +29,26 @@ use std::time::Duration;
 
 use macro_rules_attribute::apply;
 
-pub use self::history::{AcceptedStep, StepHistory};
+pub use self::history::{AcceptedJump, JumpHistory};
 use crate::health::Finding;
 use crate::model::ids::HostId;
 use crate::model::time::Timestamp;
 use crate::named_enum;
 use crate::watchdog::CLOCK_TOLERANCE;
 
-/// A clock is followed through changes up to this size, which include a leap second.
-pub const STEP_MIN: Duration = Duration::from_secs(2);
+/// A change of up to this size, such as a leap second, is no jump. The trusted time simply follows it.
+pub const JUMP_MIN: Duration = Duration::from_secs(2);
 /// Two clocks agree if they are this close.
 const AGREEMENT: Duration = Duration::from_secs(1);
-/// Two clocks that have made the same step may be one and the same, so they only divide the wait by this.
-const JOINT_STEP_DIVISOR: u32 = 10;
+/// If both clocks make the same jump, the wait for its acceptance is divided by this. The jump is not accepted at once,
+/// because the host and the database may share one clock.
+const JOINT_JUMP_DIVISOR: u32 = 10;
 /// A clock may drift by one part in this many between two readings. That is the maximum slew rate on Linux:
 /// <https://man7.org/linux/man-pages/man2/adjtimex.2.html> (`ADJ_FREQUENCY`).
 const DRIFT_DIVISOR: u32 = 2_000;
-/// After a longer silence, a heartbeat no longer says which of two clocks is right.
+/// The longest time after the last heartbeat at which a starting host still uses that heartbeat to judge the clocks.
 const REBOOT_MAX: Duration = Duration::from_secs(600);
-/// The longest pause between two tries of the store to accept a step.
+/// The longest pause between two tries of the store to accept a jump.
 const RETRY_MAX: Duration = Duration::from_secs(300);
 
 /// A wall clock that a host reads.
@@ -55,10 +60,10 @@ pub enum ClockName {
     Database,
 }
 
-/// The current time. Its two values differ only while a step is pending.
+/// The current time. Its two values differ only while a jump is pending.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WallTime {
-    /// The time as if the clock had not stepped.
+    /// The time as if the clock had not jumped.
     pub trusted: Timestamp,
     /// The time that the clock shows.
     pub shown: Timestamp,
@@ -75,21 +80,21 @@ pub struct Reading {
     pub after: Duration,
 }
 
-/// A step that has been neither undone nor accepted.
+/// A jump that has been neither undone nor accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PendingStep {
-    /// The clock that has stepped.
+pub struct PendingJump {
+    /// The clock that has jumped.
     pub clock: ClockName,
     /// The shown time minus the trusted time, in milliseconds.
     pub step_ms: i64,
-    /// The time until the step is accepted without any confirmation.
+    /// The time until the jump is accepted without any confirmation.
     pub accepted_in: Duration,
 }
 
-/// What has happened to a step.
+/// What has happened to a jump.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StepEvent {
-    /// The clock has stepped.
+pub enum JumpEvent {
+    /// The clock has jumped.
     Began,
     /// The clock shows the trusted time again.
     Undone,
@@ -97,41 +102,54 @@ pub enum StepEvent {
     Accepted(&'static str),
 }
 
+/// A [`JumpEvent`] of one clock, which the host logs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct JumpReport {
+    /// The clock that has jumped.
+    pub clock: ClockName,
+    /// The size of the jump in milliseconds. A jump back is negative.
+    pub step_ms: i64,
+    /// What has happened to the jump.
+    pub event: JumpEvent,
+}
+
 /// What a host believes of its wall clocks.
 #[derive(Debug)]
-pub struct ClockSteps {
+pub struct ClockJumps {
     accept_after: Duration,
     /// Indexed by [`ClockName`]. `None` until the clock is first read.
     clocks: [Option<WatchedClock>; 2],
-    events: Vec<(ClockName, i64, StepEvent)>,
-    /// The clock whose steps the store accepts.
+    events: Vec<JumpReport>,
+    /// The clock whose jumps the store accepts.
     store_clock: Option<ClockName>,
-    history: StepHistory,
-    /// The size of a step of that clock which the store may have accepted, even if it has been undone since.
+    history: JumpHistory,
+    /// The size of a jump of the store's clock that the store may have accepted, even if the jump has been undone
+    /// since.
     unsettled_ms: Option<i64>,
 }
 
 #[derive(Debug)]
 struct WatchedClock {
+    /// The offset from before the pending jump, if there is one.
     trusted: Offset,
-    step: Option<Step>,
+    jump: Option<Jump>,
     /// The monotonic time of the first reading.
     watched_from: Duration,
     /// The monotonic time of the latest reading.
     read_at: Duration,
-    /// The monotonic time at which a step last began or ended.
+    /// The monotonic time at which a jump last began or ended.
     changed_at: Duration,
 }
 
 #[derive(Debug)]
-struct Step {
+struct Jump {
     shown: Offset,
-    /// The heartbeats of the other hosts, as they were first seen after the step.
+    /// The heartbeats of the other hosts, as they were first seen after the jump.
     heartbeats: Option<Vec<(HostId, Timestamp)>>,
     approval: Option<Approval>,
 }
 
-/// The decision to accept a step, which the store has yet to carry out. Its times are monotonic.
+/// The decision to accept a jump, which the store has yet to carry out. Its times are monotonic.
 #[derive(Debug, Clone, Copy)]
 struct Approval {
     reason: &'static str,
@@ -148,7 +166,7 @@ struct Offset {
 
 impl WallTime {
     /// Returns the time of a clock that is `step_ms` ahead of `trusted`.
-    pub fn stepped(trusted: Timestamp, step_ms: i64) -> Self {
+    pub fn jumped(trusted: Timestamp, step_ms: i64) -> Self {
         Self { trusted, shown: trusted.shifted(step_ms) }
     }
 
@@ -162,7 +180,7 @@ impl WallTime {
         self.trusted.max(self.shown)
     }
 
-    /// Returns the size of the pending step in milliseconds, or zero. A step back is negative.
+    /// Returns the size of the pending jump in milliseconds, or zero. A jump back is negative.
     pub fn step_ms(self) -> i64 {
         self.shown.as_millis().saturating_sub(self.trusted.as_millis())
     }
@@ -174,8 +192,8 @@ impl From<Timestamp> for WallTime {
     }
 }
 
-impl PendingStep {
-    /// Describes the step for an operator.
+impl PendingJump {
+    /// Describes the jump for an operator.
     pub fn finding(&self) -> Finding {
         let direction = if self.step_ms > 0 { "forward" } else { "back" };
         let seconds = (self.step_ms.unsigned_abs() + 500) / 1_000;
@@ -190,15 +208,15 @@ impl PendingStep {
     }
 }
 
-impl ClockSteps {
-    /// Creates the state of a host that accepts any step once it has lasted for `accept_after`.
+impl ClockJumps {
+    /// Creates the state of a host that accepts any jump once it has lasted for `accept_after`.
     pub fn new(accept_after: Duration) -> Self {
         Self {
             accept_after,
             clocks: [None, None],
             events: Vec::new(),
             store_clock: None,
-            history: StepHistory::default(),
+            history: JumpHistory::default(),
             unsettled_ms: None,
         }
     }
@@ -209,7 +227,9 @@ impl ClockSteps {
         let clock = self.clocks[name as usize].get_or_insert_with(|| WatchedClock::new(seen, reading.after));
         // A slow query can return a reading from before the latest change, which must not reverse it.
         if reading.before >= clock.changed_at {
-            self.events.extend(clock.follow(seen, reading.after).map(|(step_ms, event)| (name, step_ms, event)));
+            if let Some((step_ms, event)) = clock.follow(seen, reading.after) {
+                self.events.push(JumpReport { clock: name, step_ms, event });
+            }
             if self.store_clock == Some(name) {
                 self.unsettled_ms = clock.step_ms().or(self.unsettled_ms);
             }
@@ -220,87 +240,89 @@ impl ClockSteps {
                 self.accept(name, reason, reading.after);
             }
         }
-        let step_ms = self.clocks[name as usize].as_ref().map_or(0, |clock| clock.step_of(seen));
+        let step_ms = self.clocks[name as usize].as_ref().map_or(0, |clock| clock.jump_of(seen));
         WallTime { trusted: reading.shown.shifted(-step_ms), shown: reading.shown }
     }
 
-    /// Makes the first reading of a clock count as a step of `step_ms`, which happened before this host started.
+    /// Makes the first reading of a clock count as a jump of `step_ms`, which happened before this host started.
     pub fn inherit(&mut self, name: ClockName, reading: Reading, step_ms: i64) {
         if self.clocks[name as usize].is_some() {
             return;
         }
-        let before_step = Offset::of(Reading { shown: reading.shown.shifted(-step_ms), ..reading });
-        self.clocks[name as usize] = Some(WatchedClock::new(before_step, reading.after));
+        let before_jump = Offset::of(Reading { shown: reading.shown.shifted(-step_ms), ..reading });
+        self.clocks[name as usize] = Some(WatchedClock::new(before_jump, reading.after));
         self.observe(name, reading);
     }
 
-    /// Accepts a step of the database's clock if another host trusts the new time.
+    /// Accepts a jump of the database's clock if another host trusts the new time.
     ///
-    /// `heartbeats` are the expiry times of the live hosts that have no step pending. One counts only if it was written
-    /// since the first call after the step, because an older one says nothing about that step. One that outlasts this
-    /// host's `own` was written at another time than the clock shows.
+    /// `heartbeats` are the expiry times of the live hosts that have no jump pending. A heartbeat counts only if it was
+    /// written since the first call after the jump, because an older one says nothing about that jump. It also must not
+    /// expire later than this host's `own`, which would show that it was written under yet another time.
     pub fn compare_with_peers(&mut self, heartbeats: Vec<(HostId, Timestamp)>, own: Timestamp, monotonic: Duration) {
-        let Some(WatchedClock { step: Some(step), .. }) = &mut self.clocks[ClockName::Database as usize] else {
+        let Some(WatchedClock { jump: Some(jump), .. }) = &mut self.clocks[ClockName::Database as usize] else {
             return;
         };
-        let first_seen = step.heartbeats.get_or_insert_with(|| heartbeats.clone());
+        let first_seen = jump.heartbeats.get_or_insert_with(|| heartbeats.clone());
         if heartbeats.iter().any(|&(host, until)| until <= own + AGREEMENT && !first_seen.contains(&(host, until))) {
             self.accept(ClockName::Database, "another host trusts it", monotonic);
         }
     }
 
-    /// Trusts the time that a clock shows, if it has a step pending. For the store's clock, this only approves the step.
+    /// Trusts the time that a clock shows, if it has a jump pending. For the store's clock, this only approves the jump.
     pub fn accept(&mut self, name: ClockName, reason: &'static str, monotonic: Duration) {
         if self.store_clock == Some(name) {
-            if let Some(WatchedClock { step: Some(step), .. }) = &mut self.clocks[name as usize] {
-                step.approval.get_or_insert(Approval { reason, given_at: monotonic, try_at: monotonic });
+            if let Some(WatchedClock { jump: Some(jump), .. }) = &mut self.clocks[name as usize] {
+                jump.approval.get_or_insert(Approval { reason, given_at: monotonic, try_at: monotonic });
             }
             return;
         }
-        // Records expire by the host's clock, so it must not get ahead of the store. It follows as soon as that agrees.
-        if self.store_clock.is_some() && self.is_joint_step() {
+        // Records expire by the host's clock. If both clocks have made the jump, the host's must therefore wait until
+        // the store has accepted it.
+        if self.store_clock.is_some() && self.is_joint_jump() {
             return;
         }
         if let Some(clock) = &mut self.clocks[name as usize]
-            && let Some(step) = clock.step.take()
+            && let Some(jump) = clock.jump.take()
         {
-            self.events.push((name, step.shown.low - clock.trusted.low, StepEvent::Accepted(reason)));
-            clock.trusted = step.shown;
+            let step_ms = jump.shown.low - clock.trusted.low;
+            self.events.push(JumpReport { clock: name, step_ms, event: JumpEvent::Accepted(reason) });
+            clock.trusted = jump.shown;
             clock.changed_at = monotonic;
         }
     }
 
-    /// Returns the pending step of a clock, as of its latest reading.
-    pub fn pending(&self, name: ClockName) -> Option<PendingStep> {
+    /// Returns the pending jump of a clock, as of its latest reading.
+    pub fn pending(&self, name: ClockName) -> Option<PendingJump> {
         let clock = self.clocks[name as usize].as_ref()?;
         let step_ms = clock.step_ms()?;
         let (accepted_age, _reason) = self.acceptance(name)?;
         let accepted_in = (clock.changed_at + accepted_age).saturating_sub(clock.read_at);
-        Some(PendingStep { clock: name, step_ms, accepted_in })
+        Some(PendingJump { clock: name, step_ms, accepted_in })
     }
 
-    /// Returns what has happened since the last call, with the size of each step in milliseconds.
-    pub fn take_events(&mut self) -> Vec<(ClockName, i64, StepEvent)> {
+    /// Returns what has happened since the last call, with the size of each jump in milliseconds.
+    pub fn take_events(&mut self) -> Vec<JumpReport> {
         std::mem::take(&mut self.events)
     }
 
-    /// Leaves it to a store with this `history` to accept the steps of a clock, unless every step is trusted at once.
-    pub fn attach_store(&mut self, name: ClockName, history: StepHistory) {
+    /// Leaves it to a store with this `history` to accept the jumps of a clock, unless every jump is trusted at once.
+    pub fn attach_store(&mut self, name: ClockName, history: JumpHistory) {
         self.store_clock = (!self.accept_after.is_zero()).then_some(name);
         self.history = history;
         self.unsettled_ms = self.watched_store_clock().and_then(WatchedClock::step_ms);
     }
 
-    /// Returns the steps that the store has accepted.
-    pub fn history(&self) -> &StepHistory {
+    /// Returns the jumps that the store has accepted.
+    pub fn history(&self) -> &JumpHistory {
         &self.history
     }
 
-    /// Returns the latest of them, and the trusted time of the store's clock.
-    pub fn latest_accepted(&self, monotonic: Duration) -> Option<(AcceptedStep, Timestamp)> {
-        let step = *self.history.0.last()?;
+    /// Returns the latest jump that the store has accepted, and the trusted time of the store's clock.
+    pub fn latest_accepted(&self, monotonic: Duration) -> Option<(AcceptedJump, Timestamp)> {
+        let jump = *self.history.0.last()?;
         let clock = self.watched_store_clock().or(self.clocks[ClockName::Host as usize].as_ref())?;
-        Some((step, clock.trusted_at(monotonic)))
+        Some((jump, clock.trusted_at(monotonic)))
     }
 
     /// Returns `true` if the store's time may change, or may have changed without this host's knowledge.
@@ -308,54 +330,55 @@ impl ClockSteps {
         self.unsettled_ms.is_some()
     }
 
-    /// Returns `true` if the store should now try to accept a step. The pause before the next try doubles each time.
+    /// Returns `true` if the store should now try to accept a jump. The pause before the next try doubles each time.
     pub fn try_acceptance(&mut self, monotonic: Duration) -> bool {
         if let Some(name) = self.store_clock
-            && let Some(WatchedClock { step: Some(step), .. }) = &mut self.clocks[name as usize]
-            && let Some(approval) = &mut step.approval
+            && let Some(WatchedClock { jump: Some(jump), .. }) = &mut self.clocks[name as usize]
+            && let Some(approval) = &mut jump.approval
             && approval.try_at <= monotonic
         {
-            approval.try_at = monotonic + monotonic.saturating_sub(approval.given_at).clamp(STEP_MIN, RETRY_MAX);
+            approval.try_at = monotonic + monotonic.saturating_sub(approval.given_at).clamp(JUMP_MIN, RETRY_MAX);
             return true;
         }
         false
     }
 
-    /// Returns what the store would record if it accepted the pending step of its clock now.
-    pub fn proposal(&self, monotonic: Duration) -> Option<AcceptedStep> {
+    /// Returns what the store would record if it accepted the pending jump of its clock now.
+    pub fn proposal(&self, monotonic: Duration) -> Option<AcceptedJump> {
         let clock = self.watched_store_clock()?;
         let step_ms = clock.step_ms()?;
         let accepted_at = clock.trusted_at(monotonic);
-        // The host may have started with the error that a step back corrects, and moving an older delay would then shorten
-        // it. A delay is known to have the old time if it has begun since, or in the new time's future.
+        // The host may have started with the error that a jump back corrects. A delay from before that start may then
+        // have the right time, and moving it would shorten it. A delay is known to have the wrong time only if it began
+        // after the host started, or at a time that the corrected clock has not reached yet.
         let moves_from = if step_ms < 0 {
             clock.trusted_at(clock.watched_from).min(accepted_at.shifted(step_ms))
         } else {
             Timestamp::default()
         };
-        let includes_host = self.store_clock == Some(ClockName::Host) || self.is_joint_step();
-        Some(AcceptedStep { number: self.history.last_number() + 1, step_ms, accepted_at, moves_from, includes_host })
+        let includes_host = self.store_clock == Some(ClockName::Host) || self.is_joint_jump();
+        Some(AcceptedJump { number: self.history.last_number() + 1, step_ms, accepted_at, moves_from, includes_host })
     }
 
-    /// Like [`Self::proposal`], if the step has been approved.
-    pub fn approved(&self, monotonic: Duration) -> Option<AcceptedStep> {
-        let step = self.watched_store_clock()?.step.as_ref()?;
-        step.approval.and(self.proposal(monotonic))
+    /// Like [`Self::proposal`], if the jump has been approved.
+    pub fn approved(&self, monotonic: Duration) -> Option<AcceptedJump> {
+        let jump = self.watched_store_clock()?.jump.as_ref()?;
+        if jump.approval.is_some() { self.proposal(monotonic) } else { None }
     }
 
-    /// Trusts the new time if the store's `history` ends with the unsettled step. It may be empty if nothing is new.
-    pub fn follow_store(&mut self, history: StepHistory, monotonic: Duration) {
+    /// Trusts the new time if the store's `history` ends with the unsettled jump. It may be empty if nothing is new.
+    pub fn follow_store(&mut self, history: JumpHistory, monotonic: Duration) {
         let Some(name) = self.store_clock else { return };
         let Some(clock) = &mut self.clocks[name as usize] else { return };
-        if let Some(&AcceptedStep { number, step_ms, .. }) = history.0.last()
+        if let Some(&AcceptedJump { number, step_ms, .. }) = history.0.last()
             && number > self.history.last_number()
         {
             self.history = history;
-            // A host that has started after a step has had the new time all along.
-            if self.unsettled_ms.is_some_and(|own| Duration::from_millis(own.abs_diff(step_ms)) <= STEP_MIN) {
-                let approval = clock.step.take().and_then(|step| step.approval);
+            // A host that has started after a jump has had the new time all along.
+            if self.unsettled_ms.is_some_and(|own| Duration::from_millis(own.abs_diff(step_ms)) <= JUMP_MIN) {
+                let approval = clock.jump.take().and_then(|jump| jump.approval);
                 let reason = approval.map_or("another host trusts it", |approval| approval.reason);
-                self.events.push((name, step_ms, StepEvent::Accepted(reason)));
+                self.events.push(JumpReport { clock: name, step_ms, event: JumpEvent::Accepted(reason) });
                 clock.trusted = Offset { low: clock.trusted.low + step_ms, high: clock.trusted.high + step_ms };
                 clock.changed_at = monotonic;
             }
@@ -367,9 +390,9 @@ impl ClockSteps {
         self.clocks[self.store_clock? as usize].as_ref()
     }
 
-    /// Returns `true` if both clocks have stepped to the same time.
-    fn is_joint_step(&self) -> bool {
-        let [Some(WatchedClock { step: Some(host), .. }), Some(WatchedClock { step: Some(database), .. })] =
+    /// Returns `true` if both clocks have jumped to the same time.
+    fn is_joint_jump(&self) -> bool {
+        let [Some(WatchedClock { jump: Some(host), .. }), Some(WatchedClock { jump: Some(database), .. })] =
             &self.clocks
         else {
             return false;
@@ -377,34 +400,35 @@ impl ClockSteps {
         host.shown.is_near(database.shown, AGREEMENT)
     }
 
-    /// Returns the age at which the pending step of a clock is accepted, and the reason.
+    /// Returns the age at which the pending jump of a clock is accepted, and the reason.
     fn acceptance(&self, name: ClockName) -> Option<(Duration, &'static str)> {
-        let shown = self.clocks[name as usize].as_ref()?.step.as_ref()?.shown;
-        Some(match &self.clocks[1 - name as usize] {
-            Some(WatchedClock { step: None, trusted, .. }) if trusted.is_near(shown, AGREEMENT) => {
+        let shown = self.clocks[name as usize].as_ref()?.jump.as_ref()?.shown;
+        let other_clock = &self.clocks[1 - name as usize];
+        Some(match other_clock {
+            Some(WatchedClock { jump: None, trusted, .. }) if trusted.is_near(shown, AGREEMENT) => {
                 (Duration::ZERO, "a second clock agrees")
             }
-            Some(WatchedClock { step: Some(step), .. }) if step.shown.is_near(shown, AGREEMENT) => {
-                (self.accept_after / JOINT_STEP_DIVISOR, "both clocks have made it")
+            Some(WatchedClock { jump: Some(jump), .. }) if jump.shown.is_near(shown, AGREEMENT) => {
+                (self.accept_after / JOINT_JUMP_DIVISOR, "both clocks have made it")
             }
             _ => (self.accept_after, "it has lasted"),
         })
     }
 }
 
-/// Returns the step that the database's clock has made before a host started, or zero if the clock is to be believed.
+/// Returns the jump that the database's clock has made before a host started, or zero if the clock is to be believed.
 ///
 /// `own` and `shown` are the times of the host and the database. Each heartbeat is its expiry by the database's clock, and
-/// the step that its host had pending. A heartbeat alone proves nothing, because its step may have been undone since.
-pub fn step_before_start(own: Timestamp, shown: Timestamp, heartbeats: &[(Timestamp, i64)]) -> i64 {
-    let distance = |left: Timestamp, right: Timestamp| left.since(right).max(right.since(left));
+/// the jump that its host had pending. A heartbeat alone proves nothing, because its jump may have been undone since.
+pub fn jump_before_start(own: Timestamp, shown: Timestamp, heartbeats: &[(Timestamp, i64)]) -> i64 {
     for &(_, step_ms) in heartbeats {
         let skew = distance(own, shown.shifted(-step_ms));
         if skew < distance(own, shown) && skew <= CLOCK_TOLERANCE {
             return step_ms;
         }
     }
-    // No host has recorded a step. There was one if none has seen the present time, and this host's clock continues theirs.
+    // No host has recorded a jump. The database's clock has still made one if no heartbeat is near the time that it
+    // shows, while this host's clock is shortly after a heartbeat.
     let is_known = heartbeats.iter().any(|&(until, _)| distance(until, shown) <= CLOCK_TOLERANCE);
     let continues = heartbeats.iter().any(|&(until, _)| (until - CLOCK_TOLERANCE..=until + REBOOT_MAX).contains(&own));
     if continues && !is_known && distance(own, shown) > 2 * CLOCK_TOLERANCE {
@@ -413,9 +437,13 @@ pub fn step_before_start(own: Timestamp, shown: Timestamp, heartbeats: &[(Timest
     0
 }
 
+fn distance(left: Timestamp, right: Timestamp) -> Duration {
+    left.since(right).max(right.since(left))
+}
+
 impl WatchedClock {
     fn new(trusted: Offset, read_at: Duration) -> Self {
-        Self { trusted, step: None, watched_from: read_at, read_at, changed_at: Duration::ZERO }
+        Self { trusted, jump: None, watched_from: read_at, read_at, changed_at: Duration::ZERO }
     }
 
     fn trusted_at(&self, monotonic: Duration) -> Timestamp {
@@ -423,36 +451,37 @@ impl WatchedClock {
     }
 
     fn step_ms(&self) -> Option<i64> {
-        Some(self.step.as_ref()?.shown.low - self.trusted.low)
+        Some(self.jump.as_ref()?.shown.low - self.trusted.low)
     }
 
-    /// Applies a reading. Returns the step that it begins or undoes, with its size.
-    fn follow(&mut self, seen: Offset, monotonic: Duration) -> Option<(i64, StepEvent)> {
-        let tolerance = STEP_MIN + monotonic.saturating_sub(self.read_at) / DRIFT_DIVISOR;
+    /// Applies a reading. Returns the jump that it begins or undoes, with its size.
+    fn follow(&mut self, seen: Offset, monotonic: Duration) -> Option<(i64, JumpEvent)> {
+        let tolerance = JUMP_MIN + monotonic.saturating_sub(self.read_at) / DRIFT_DIVISOR;
         self.read_at = self.read_at.max(monotonic);
-        // The step comes first, so that a reading that is too slow to tell the two times apart changes nothing.
-        if let Some(step) = &mut self.step
-            && step.shown.is_near(seen, tolerance)
+        // The pending jump is tested first, so that a reading that is too slow to tell the two times apart changes
+        // nothing.
+        if let Some(jump) = &mut self.jump
+            && jump.shown.is_near(seen, tolerance)
         {
-            step.shown = step.shown.within(seen);
+            jump.shown = jump.shown.within(seen);
             return None;
         }
         if self.trusted.is_near(seen, tolerance) {
             self.trusted = self.trusted.within(seen);
-            let step = self.step.take()?;
+            let jump = self.jump.take()?;
             self.changed_at = monotonic;
-            return Some((step.shown.low - self.trusted.low, StepEvent::Undone));
+            return Some((jump.shown.low - self.trusted.low, JumpEvent::Undone));
         }
-        self.step = Some(Step { shown: seen, heartbeats: None, approval: None });
+        self.jump = Some(Jump { shown: seen, heartbeats: None, approval: None });
         self.changed_at = monotonic;
-        Some((seen.low - self.trusted.low, StepEvent::Began))
+        Some((seen.low - self.trusted.low, JumpEvent::Began))
     }
 
     /// Returns the milliseconds by which a reading is ahead of the trusted time.
-    fn step_of(&self, seen: Offset) -> i64 {
-        match &self.step {
-            Some(step) if step.shown.is_near(seen, AGREEMENT) => step.shown.low - self.trusted.low,
-            _ if self.trusted.is_near(seen, STEP_MIN) => 0,
+    fn jump_of(&self, seen: Offset) -> i64 {
+        match &self.jump {
+            Some(jump) if jump.shown.is_near(seen, AGREEMENT) => jump.shown.low - self.trusted.low,
+            _ if self.trusted.is_near(seen, JUMP_MIN) => 0,
             _ => seen.low - self.trusted.low,
         }
     }
@@ -465,8 +494,8 @@ impl Offset {
     }
 
     fn is_near(self, other: Self, tolerance: Duration) -> bool {
-        let distance = self.low.saturating_sub(other.high).max(other.low.saturating_sub(self.high));
-        Duration::from_millis(u64::try_from(distance).unwrap_or(0)) <= tolerance
+        let gap = self.low.saturating_sub(other.high).max(other.low.saturating_sub(self.high));
+        Duration::from_millis(u64::try_from(gap).unwrap_or(0)) <= tolerance
     }
 
     /// Moves the bounds just far enough to fit a newer reading. A slow reading thus costs no precision.

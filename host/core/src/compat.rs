@@ -1,4 +1,8 @@
-//! Decisions for moving a pack from legacy workers, which claim Events, to WorkItems while both run.
+//! Decisions for a *cutover*, which moves a pack's events from legacy workers to the pack while both run.
+//!
+//! A legacy worker is the user's own program, which polls the table of Events and claims their rows. The host instead
+//! claims WorkItems, its own queue rows. An Event can be offered to both sides, so the host first *fences* it: it marks
+//! the Event as its own, in a way that legacy workers read as finished.
 //!
 //! The store applies these decisions to locked rows, and `model_check` explores every interleaving of them. See
 //! `docs/design/cutover.md`.
@@ -139,7 +143,7 @@ impl LegacyStatus {
 /// The executor fields of an Event that decide its ownership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct LegacyExecution {
-    /// The durable arbiter.
+    /// The side that may execute the Event.
     pub owner: ExecutionOwner,
     /// The status, which is all that the oldest workers read.
     pub status: LegacyStatus,

@@ -103,9 +103,9 @@ impl std::error::Error for Finding {}
 /// Judges a secret that `consumer` needs, given the result of looking it up in each tenant.
 ///
 /// A secret that no tenant has is a failure. If some have it, it may be meant for those alone, which is a warning.
-pub fn check_secret<'t>(
+pub fn check_secret<'t, E: Display>(
     consumer: impl Display,
-    lookups: impl IntoIterator<Item = (&'t TenantName, Result<(), String>)>,
+    lookups: impl IntoIterator<Item = (&'t TenantName, Result<(), E>)>,
 ) -> Finding {
     let (found, missing): (Vec<_>, Vec<_>) = lookups.into_iter().partition(|(_, result)| result.is_ok());
     let Some((_, Err(reason))) = missing.first() else {
@@ -125,6 +125,8 @@ pub fn check_secret<'t>(
 pub fn abbreviate(items: impl ExactSizeIterator<Item = impl Display>, limit: usize) -> String {
     let omitted = items.len().saturating_sub(limit);
     let mut listed: Vec<String> = items.take(limit).map(|item| item.to_string()).collect();
-    listed.extend((omitted > 0).then(|| format!("and {omitted} more")));
+    if omitted > 0 {
+        listed.push(format!("and {omitted} more"));
+    }
     listed.join(", ")
 }

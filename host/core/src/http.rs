@@ -9,6 +9,6 @@ mod scope;
 mod verdict;
 
 pub use self::delay::{parse_time, retry_after, server_time};
-pub use self::rule::{PREFIX_BYTES_MAX, ResponseMeaning, ResponseRule};
+pub use self::rule::{PREFIX_BYTES_MAX, ResponseMeaning, ResponseRule, RuleError};
 pub use self::scope::{Hop, REDIRECTS_MAX, RedirectError, Redirects, Scope, TargetError};
 pub use self::verdict::Verdict;

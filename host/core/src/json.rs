@@ -5,6 +5,8 @@ use std::fmt;
 
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 
+const ESCAPE_BYTES: usize = r"\ud800".len();
+
 /// Checks that [`well_formed`] makes `text` parsable as a [`serde_json::Value`].
 ///
 /// Merely skipping over the value would accept more, such as very deep nesting and numbers that are out of range.
@@ -20,16 +22,11 @@ pub fn check(text: &[u8]) -> serde_json::Result<()> {
 ///
 /// JSON allows them, and JavaScript writes one for a string that was cut within an emoji. A Rust string cannot hold it.
 pub fn well_formed(text: &[u8]) -> Cow<'_, [u8]> {
-    const ESCAPE_BYTES: usize = r"\ud800".len();
-    let unit_at = |position: usize| {
-        let digits = text.get(position..position + ESCAPE_BYTES)?.strip_prefix(br"\u")?;
-        u16::from_str_radix(str::from_utf8(digits).ok()?, 16).ok()
-    };
     let mut result = Cow::Borrowed(text);
     let mut position = 0;
     while let Some(distance) = text.iter().skip(position).position(|byte| *byte == b'\\') {
         position += distance;
-        position += match (unit_at(position), unit_at(position + ESCAPE_BYTES)) {
+        position += match (escaped_unit(text, position), escaped_unit(text, position + ESCAPE_BYTES)) {
             (Some(0xd800..=0xdbff), Some(0xdc00..=0xdfff)) => 2 * ESCAPE_BYTES,
             (Some(0xd800..=0xdfff), _) => {
                 result.to_mut()[position..][..ESCAPE_BYTES].copy_from_slice(br"\ufffd");
@@ -40,6 +37,12 @@ pub fn well_formed(text: &[u8]) -> Cow<'_, [u8]> {
         };
     }
     result
+}
+
+/// Returns the UTF-16 code unit of the `\uXXXX` escape at `position`, if there is one.
+fn escaped_unit(text: &[u8], position: usize) -> Option<u16> {
+    let digits = text.get(position..position + ESCAPE_BYTES)?.strip_prefix(br"\u")?;
+    u16::from_str_radix(str::from_utf8(digits).ok()?, 16).ok()
 }
 
 /// Any value that has been parsed in full, and dropped.

@@ -1,5 +1,9 @@
 //! Fair scheduling and admission control, as pure state machines.
 //!
+//! The timeline and the publisher use them to decide which message is sent next, and the claim scheduler to decide
+//! which run executes next. A *lane* is a Destination Lane, which queues one tenant's messages to one destination. A
+//! *shard* is a partition of the pending messages, and has one owning host.
+//!
 //! - [`Drr`] shares service over a tree of weighted keys; [`FairShare`] applies it to executors.
 //! - [`PermitAllocator`] shares the in-flight limits of a host and its shards between tenants and destinations.
 //! - [`DestinationLane`] decides whether a lane may send; [`Endpoint`] holds the circuit and backoff that lanes share.

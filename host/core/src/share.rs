@@ -12,7 +12,7 @@
 //!    that takes the total above twice the capacity.
 //!
 //! The overdraft is bounded, because each further holder is guaranteed less. If `n` holders of equal weight arrive in
-//! turn, take all they can in small amounts and release nothing, they hold `1/4 + H(n)/2` times the capacity, where
+//! sequence, take all they can in small amounts and release nothing, they hold `1/4 + H(n)/2` times the capacity, where
 //! `H` is the harmonic number: 1.4 times for five, 2.5 for fifty and 4 for a thousand. Large first requests add at
 //! most 1.75 times the capacity to that, and the minimum one unit per holder.
 //!
@@ -139,6 +139,7 @@ impl<K: Clone + Eq + Hash> Ledger<K> {
     }
 
     fn limit_of(&self, holding: Holding, weight: u32) -> u64 {
+        // Solving `held <= factor * (available - held)` for `held` gives `available * factor / (factor + 1)`.
         let factor = HELD_PER_FREE_MAX * u128::from(weight.max(1));
         let available = self.capacity.saturating_sub(self.total - holding.amount);
         fraction(available, factor, factor + 1).max(self.guarantee_of(self.capacity, holding, weight))
@@ -210,20 +211,24 @@ impl<K: Clone + Eq + Hash, P: Clone + Eq + Hash> NestedLedger<K, P> {
     /// Returns whether, and on what ground, `part` may take `amount` more.
     pub fn standing(&self, part: &Part<K, P>, amount: u64) -> Standing {
         let holders = &self.holders;
-        let holding = holders.holding(&part.holder);
-        let is_entitled = self.parts.get(&part.holder).is_none_or(|parts| {
-            let own = parts.holding(&part.name);
-            let guarantee = holders.guarantee_of(holders.capacity, holding, part.holder_weight);
-            own.amount.saturating_add(amount) <= parts.guarantee_of(guarantee, own, part.weight)
-                || (own.amount == 0 && holding.amount <= holders.limit_of(holding, part.holder_weight))
-        });
-        if is_entitled && holders.can_overdraw(amount) {
+        if self.is_entitled(part, amount) && holders.can_overdraw(amount) {
             Standing::Guaranteed
         } else if holders.admits(&part.holder, part.holder_weight, amount) {
             Standing::Shared
         } else {
             Standing::Refused
         }
+    }
+
+    /// Returns `true` if `amount` is within the part's guarantee, or is a first request that its holder can afford.
+    fn is_entitled(&self, part: &Part<K, P>, amount: u64) -> bool {
+        let Some(parts) = self.parts.get(&part.holder) else { return true };
+        let holders = &self.holders;
+        let holding = holders.holding(&part.holder);
+        let own = parts.holding(&part.name);
+        let guarantee = holders.guarantee_of(holders.capacity, holding, part.holder_weight);
+        own.amount.saturating_add(amount) <= parts.guarantee_of(guarantee, own, part.weight)
+            || (own.amount == 0 && holding.amount <= holders.limit_of(holding, part.holder_weight))
     }
 
     /// See [`Ledger::take`].

@@ -1,7 +1,10 @@
 //! What the watchdog measures, and how often it may repair (OBS-9).
 //!
+//! The watchdog is a background task that looks for work which is due, has no recorded reason to wait, and still makes
+//! no progress. Such work becomes a *stall* after [`STALL_AFTER`], and is then reported and repaired.
+//!
 //! The watchdog works in rounds, and counts ages in rounds too. An age therefore grows only while the host is running
-//! and the database answers, so neither an outage nor a clock step looks like a stall.
+//! and the database answers, so neither an outage nor a clock jump looks like a stall.
 
 use std::time::Duration;
 

@@ -1,4 +1,7 @@
-//! Catalog of the generations loaded on this host.
+//! The generations, or installed versions of packs, whose code is loaded on this host.
+//!
+//! The supervisor adds and removes them. Executors look up a run's flow here, and schedulers claim only the runs of
+//! generations that are present.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,25 +1,15 @@
-//! Lets a resident run go on with the responses to its steps, without a claim (STP-10).
+//! Lets a resident run go on with the responses to its steps, without being claimed from the queue (STP-10).
 //!
-//! A run is *resident* while its guest stays in memory. An [`Answer`] is a response that is not recorded yet.
+//! A run is *resident* while its guest stays in memory. An [`Answer`] is a response that is not recorded yet. The first
+//! answer that the publisher offers starts a task here, which waits for a slot and executes the guest. One transaction
+//! then records the answers together with the run's next steps, or with its result. Guests have no side effects, so it
+//! does no harm if that transaction does not apply.
 //!
-//! It executes like a claimed run, in a slot. One transaction then records the responses together with its next steps,
-//! or with its result. Guests have no side effects, so it does no harm if that transaction does not apply.
-//!
-//! ```text
-//!              an answer             a slot              the guest suspends or ends
-//!   Waiting ────────────▶ Answered ─────────▶ Executing ───────────────────────────────▶ Committing
-//!      ▲                     │                    │                                        │
-//!      │                     │ no slot in time,   │ no answer is usable, or                │ the commit applies,
-//!      │                     │ or it is ahead     │ the execution is dropped               │ fails or is skipped
-//!      └─────────────────────┴────────────────────┴────────────────────────────────────────┘
-//! ```
-//!
-//! A run that does not get through its commit drops its answers. The publisher then records them (see
-//! `publisher::answer`), and the run waits for a claim. If its guest is *ahead* of the journal by then, it keeps that
-//! progress, but takes no further answers until it is claimed.
+//! Whenever the run cannot get that far, it calls [`Answer::record_without_run`] and waits for a claim.
+//! `publisher::step_path` lists these cases. A guest that has already seen such an answer is *ahead* of its journal. It
+//! keeps that progress, but takes no further answers until the run is claimed.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use forebay_core::model::journal::Finished;
 use forebay_core::model::pack::Coalescing;
@@ -34,7 +24,7 @@ use super::live_run::LiveRun;
 use super::metrics::{StageTimes, Tally};
 use super::occupancy::{OccupiedSlot, Purpose};
 use super::residents::{Resident, ResidentGuard};
-use super::runner::{Entry, Executed, ExecutionRight, FlowRunner};
+use super::runner::{Entry, Executed, ExecutionRight, FlowRunner, MonotonicTime};
 use super::span;
 
 /// A resident run that is locked for going on with its answers.
@@ -43,13 +33,13 @@ struct AnsweredRun<'a> {
     recorder: &'a Recorder,
     resident: &'a Resident<LiveRun>,
     guard: ResidentGuard<LiveRun>,
-    /// The monotonic time at which the first answer was offered.
-    answered_at: Duration,
+    /// When the first answer was offered.
+    answered_at: MonotonicTime,
 }
 
 /// Executes `resident` with the answers that have been offered to it, and commits what follows from them.
 pub(super) async fn run(runner: &FlowRunner, recorder: &Recorder, resident: Arc<Resident<LiveRun>>) {
-    let answered_at = runner.monotonic();
+    let answered_at = runner.now();
     let guard = resident.lock().await;
     let span = guard.run.as_ref().map_or_else(Span::none, |run| runner.log_span(&run.item));
     AnsweredRun { runner, recorder, resident: &resident, guard, answered_at }.advance().instrument(span).await;
@@ -62,10 +52,14 @@ impl AnsweredRun<'_> {
         let mut answers = self.resident.take_answers();
         let Some(slot) = slot else {
             tracing::trace!("an answered run cannot go on without a claim");
+            answers.into_iter().for_each(Answer::record_without_run);
             return;
         };
         if self.deliver(&mut answers).await {
             self.execute(slot, answers).await;
+        } else {
+            drop(slot);
+            answers.into_iter().for_each(Answer::record_without_run);
         }
     }
 
@@ -79,11 +73,15 @@ impl AnsweredRun<'_> {
         timeout_at(expires_at, self.runner.occupy(&run.item, Purpose::Answer)).await.ok()
     }
 
-    /// Gives the run's cursor the answers that it awaits, and drops the others. Returns `false` if it cannot go on.
+    /// Gives the run the answers that it awaits, and returns the others to the publisher.
+    ///
+    /// Returns `false` if the run cannot go on.
     async fn deliver(&mut self, answers: &mut Vec<Answer>) -> bool {
         let Some(run) = self.guard.run.as_mut() else { return false };
         let cursor = run.execution.cursor_mut();
-        answers.retain(|answer| !answer.is_withdrawn() && cursor.awaits(answer.number, answer.outcome.record.id));
+        answers
+            .extract_if(.., |answer| answer.is_withdrawn() || !cursor.awaits(answer.number, answer.outcome.record.id))
+            .for_each(Answer::record_without_run);
         let journal = StoredJournal::new(self.runner.deps.service.repository.clone(), run.item.id);
         if answers.is_empty() || !journal.read_earlier_outcomes(cursor, run.item.epoch, answers.len()).await {
             return false;
@@ -92,7 +90,8 @@ impl AnsweredRun<'_> {
             let record = &outcome.record;
             if let Some(outcome) = record.response().cloned() {
                 let finished = Finished { sent_at: Some(record.sent_at()), ..Finished::new(outcome, record.ended_at) };
-                // No claim brings the size up to date. If these answers are not recorded, the next step is a claim.
+                // Only a claim reads the journal's size from the store, so it is kept up to date here. If these answers
+                // are not recorded, the run is claimed before it goes on, which corrects the size.
                 run.item.journal_bytes += finished.bytes;
                 cursor.finish(*number, finished);
             }
@@ -101,7 +100,7 @@ impl AnsweredRun<'_> {
     }
 
     /// Executes the run, and records its outcome together with `answers` if they allow that.
-    async fn execute(self, slot: OccupiedSlot, answers: Vec<Answer>) {
+    async fn execute(self, slot: OccupiedSlot, mut answers: Vec<Answer>) {
         let Self { runner, recorder, mut guard, answered_at, .. } = self;
         let Some(LiveRun { item, mut input, execution, .. }) = guard.run.take() else { return };
         let processing = recorder.metrics.begin_processing(item.id);
@@ -124,8 +123,11 @@ impl AnsweredRun<'_> {
             let unconfirmed = answers.iter().map(|answer| answer.number).collect();
             run = Some(LiveRun { item: item.clone(), input, execution, unconfirmed });
         }
-        let authority =
-            if can_commit { Authority::Answers { item: &item, answers, delay_max } } else { Authority::NeedsClaim };
+        let authority = if can_commit {
+            Authority::Answers { item: &item, answers: std::mem::take(&mut answers), delay_max }
+        } else {
+            Authority::NeedsClaim
+        };
         let tally = Tally::from(&disposition);
         let mut guard = Some(guard);
         let Committed { result, finish } = recorder.keep_and_commit(run, &mut guard, disposition, authority).await;
@@ -152,6 +154,8 @@ impl AnsweredRun<'_> {
         // The slot is held until here. If the store is the bottleneck, new runs then stay in its queue, instead of
         // starting only to wait in a lane, which costs a message and often a replay.
         drop((span, processing, slot, guard));
+        // Answers are left here only if the outcome needs a claim.
+        answers.into_iter().for_each(Answer::record_without_run);
     }
 }
 

@@ -1,12 +1,18 @@
-//! Connects one execution to its journal and its source's state, and decides what it commits.
+//! Connects one execution of a flow to its journal and its source's state, and decides what it commits.
 //!
-//! The first suspension records the state, settings and batch reads that the flow saw. Every later execution gets the
-//! recorded values, so that only a guest's own fault can make it diverge from its journal.
+//! `runner` and `rerun` create a [`Start`], which runs the guest up to its first await and becomes an [`Execution`].
+//! Each stretch between two awaits is a *segment*. When the guest can go no further, [`Execution::conclude`] returns
+//! either a *suspension*, which stores the new steps, or the flow's result.
+//!
+//! The *journal* holds the run's steps and their outcomes. A guest that is no longer in memory is rebuilt by a *journal
+//! replay*, which executes the flow from the start with those outcomes. The first suspension also records the state,
+//! settings and batch reads that the flow saw, so that only a guest's own fault can make it diverge. An operator's
+//! replay is different: it is a new execution, which *inherits* steps from an earlier one.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use forebay_core::clock::StepHistory;
+use forebay_core::clock::JumpHistory;
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::destination::StepTerms;
 use forebay_core::model::event::Event;
@@ -41,7 +47,7 @@ use super::reads::ReadTransport;
 
 /// A run stays in memory for a sleep or timeout of at most this length.
 const BRIEF_WAIT_MAX: Duration = Duration::from_secs(2);
-/// From this cost on, replaying a run at each wake-up is worse than keeping it.
+/// From this cost on, in steps, a journal replay at each wake-up is worse than keeping the run in memory.
 const COSTLY_REPLAY: u32 = 32;
 /// The fuel that costs as much to replay as one step, which is about three milliseconds.
 const FUEL_PER_STEP: u64 = 12_500_000;
@@ -70,7 +76,7 @@ pub(super) struct Execution {
     pub(super) began_at: Timestamp,
     /// The results of the batch reads, until a suspension has recorded them along with `seen`.
     unrecorded: Option<Vec<Reading>>,
-    /// Set once the flow has asked for a step to be sent again. Only a replay can give it the new response.
+    /// Set once the flow has asked for a step to be sent again. Only a journal replay can give it the response.
     needs_replay: bool,
     /// The failure that it has concluded with, even if that still waits for outstanding requests.
     pub(super) failure: Option<Failure>,
@@ -210,9 +216,9 @@ impl Execution {
         self.run.advance(journal, now).await;
     }
 
-    /// Tells the run which steps of the clock must not count towards its timers and its age (TL-15).
-    pub(super) fn set_clock_steps(&mut self, steps: StepHistory) {
-        self.run.cursor.set_clock_steps(steps);
+    /// Tells the run which jumps of the clock must not count towards its timers and its age (TL-15).
+    pub(super) fn set_clock_jumps(&mut self, jumps: JumpHistory) {
+        self.run.cursor.set_clock_jumps(jumps);
     }
 
     /// See [`Run::fire_timer`].
@@ -270,8 +276,9 @@ impl Execution {
             result => return result,
         };
         self.failure = Some(failure.clone());
-        // A failure waits for the outstanding requests. Otherwise the next event of its source could overtake them, and
-        // a replay would repeat them. One that ends a replay early has not come across all of them.
+        // A failure is recorded only once the run's outstanding requests have ended. Otherwise the next event of its
+        // source could overtake them, and an operator's replay would repeat them. If the failure has cut a journal
+        // replay short, the cursor has not seen all requests, so the stored journal is searched too.
         let cursor = &self.run.cursor;
         let is_full = cursor.check_stored_size(item.journal_bytes, &limits).is_err();
         if !is_full && cursor.has_new_aborts() && cursor.check_age(context).is_ok() {
@@ -286,7 +293,8 @@ impl Execution {
             let changes = Box::new(FlowChanges { journal, ..FlowChanges::default() });
             return Ok(Disposition::Wait { messages: Vec::new(), reads: RecordedReads::NONE, changes });
         }
-        // Once the flow knows of its cancellation, any other failure is one of its compensation, and must be seen.
+        // Once the flow knows of its cancellation, any other failure comes from its cleanup code, and must be reported
+        // as a failure.
         let is_cancelled = if cursor.knows_cancellation() {
             cursor.ignores_cancellation() || matches!(self.run.outcome(), Some(Ok(RunOutcome::Cancelled { .. })))
         } else {
@@ -302,8 +310,8 @@ impl Execution {
 
     /// Returns the progress that the flow has set last, unless the stored one may be newer (RPT-2).
     ///
-    /// A replay sets all earlier values again. It has passed the stored one once it waits or ends by itself, because it
-    /// is deterministic.
+    /// A journal replay sets all earlier values again. It is deterministic, so it has passed the stored value once it
+    /// waits or ends by itself.
     pub(super) fn latest_progress(&self) -> Option<Progress> {
         let was_interrupted = matches!(self.run.outcome(), Some(Err(failure)) if failure.class.is_interruption());
         if was_interrupted || self.run.cursor.replaying().is_some() { None } else { self.log.progress() }
@@ -334,18 +342,16 @@ impl Execution {
         !self.needs_replay
     }
 
-    /// Returns what a replay would cost, in steps, or `None` if the run is not worth its memory (SLP-1).
+    /// Returns what a journal replay would cost, in steps, or `None` if the run is not worth its memory (SLP-1).
     ///
-    /// That is a cheap run that may wait for days, and would only take the place of one that awaits a request.
+    /// A run is not worth it if it is cheap to replay and may wait for days. It would only take the place of a run that
+    /// awaits a request.
     pub(super) fn replay_cost(&self, now: Timestamp) -> Option<u32> {
         let cursor = &self.run.cursor;
-        let is_brief = |operation: &Operation| {
-            !operation.kind().has_timer() || operation.due().is_some_and(|due| due.at(now) <= now + BRIEF_WAIT_MAX)
-        };
         let cost = u32::try_from(u64::from(cursor.started()) + self.run.fuel / FUEL_PER_STEP).unwrap_or(u32::MAX);
         let is_worth_keeping = cost >= COSTLY_REPLAY
             || self.run.outcome().is_some()
-            || cursor.unsent().any(|(_, operation)| is_brief(operation))
+            || cursor.unsent().any(|(_, operation)| is_brief(operation, now))
             || cursor.outstanding().any(|kind| !kind.has_timer());
         (is_worth_keeping && self.is_resumable()).then_some(cost)
     }
@@ -399,7 +405,7 @@ impl Execution {
         self.complete(output, update, steps, item, event, context.now)
     }
 
-    /// `steps` are the timers of the steps that the flow started and did not wait for.
+    /// Builds the disposition of a flow that has returned. `steps` are the timers of steps that it did not wait for.
     fn complete(
         &self,
         outcome: RunOutcome,
@@ -452,7 +458,12 @@ impl Execution {
     }
 }
 
-/// Describes what a replay does in place of the inherited step `number`.
+/// Returns `true` if a step has no timer, or one that fires within [`BRIEF_WAIT_MAX`].
+fn is_brief(operation: &Operation, now: Timestamp) -> bool {
+    !operation.kind().has_timer() || operation.due().is_some_and(|due| due.at(now) <= now + BRIEF_WAIT_MAX)
+}
+
+/// Describes what an operator's replay does in place of the inherited step `number`.
 fn replacement(cursor: &Cursor, number: u32) -> String {
     match (cursor.unsent().find(|(unsent, _)| *unsent == number), cursor.unsent().next()) {
         (Some((_, operation)), _) => format!("changes it to {}", describe_operation(operation)),
@@ -461,7 +472,7 @@ fn replacement(cursor: &Cursor, number: u32) -> String {
     }
 }
 
-/// Returns the failure of a replay that could repeat the inherited step `number` (RPL-6).
+/// Returns the failure of an operator's replay that could repeat the inherited step `number` (RPL-6).
 async fn repeated_write(journal: &dyn JournalSource, number: u32, instead: &str) -> Failure {
     let recorded = match journal.step(number).await {
         Ok(Some(step)) => describe_operation(&step.operation),

@@ -1,5 +1,10 @@
 //! A pack's executors, which take claimed rows through loading (`loader`), running (`runner`) and recording (`finish`).
 //!
+//! The pack's scheduler calls [`Executors::dispatch`] with the queue rows that it has claimed. A slot can then take on
+//! further work without a claim, in three ways. In a *streak*, it executes the *followers* of its row in the same
+//! ordering lane, and commits them together. In a *handoff*, the row's commit also claims the next row of the same
+//! source. In a *continuation*, a run that is still in memory (*resident*) goes on when the response to a step arrives.
+//!
 //! Most bodies are small and memory is usually available. On the fast path, each row reserves enough for a small body
 //! and one query loads all their Events. For rows that are larger or got no permit, the sizes are queried first and the
 //! rows wait for memory.
@@ -25,7 +30,7 @@ use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_platform::env::{self, Env};
 use forebay_platform::semaphore::FairSemaphore;
 use forebay_platform::trace::Operation;
-use forebay_publisher::StepLanes;
+use forebay_publisher::{Answer, StepLanes};
 use forebay_store::{Disposition, SuccessorLease, TenantShares};
 use forebay_tenants::ResourceCache;
 use futures_util::future::{BoxFuture, join_all};
@@ -239,13 +244,16 @@ impl Executors {
     }
 
     /// Returns the state that confines a claim for overdraft slots to tenants below their share.
+    ///
+    /// Overdraft slots are extra ones, for such tenants to use while other tenants occupy all regular slots.
     pub fn overdraft_shares(&self) -> &TenantShares {
         &self.shared.overdraft_shares
     }
 
-    /// Sets the function that returns how many fresh rows an occupied slot may take on at this moment (PRS-1). It bounds
-    /// the length of streaks, and a result of 0 also prevents handoffs and continuations. Until it is set, a slot takes one row at a
-    /// time.
+    /// Sets the function that returns how many further rows an occupied slot may take on at this moment (PRS-1).
+    ///
+    /// It bounds the length of streaks, and a result of 0 also prevents handoffs and continuations. Until it is set, a
+    /// slot takes one row at a time.
     pub fn set_limiter(&self, limiter: impl Fn() -> u32 + Send + Sync + 'static) {
         *self.shared.limiter.write() = Box::new(limiter);
     }
@@ -321,7 +329,7 @@ impl Executors {
 fn continue_run(shared: Weak<Shared>) -> Continue<LiveRun> {
     Arc::new(move |resident| {
         let Some(shared) = shared.upgrade().filter(|shared| shared.may_continue()) else {
-            return drop(resident.take_answers());
+            return resident.take_answers().into_iter().for_each(Answer::record_without_run);
         };
         env::spawn_on(&shared.deps.runtime.clone(), "continuation", async move {
             continuation::run(&shared.runner, &shared.recorder, resident).await;
@@ -338,7 +346,7 @@ impl Shared {
             () = self.release.cancelled() => return self.release_rows(vec![row]).await,
             guard = resident.lock() => guard,
         };
-        // This execution may have to wait for a slot.
+        // This execution may have to wait for a slot, and responses must not stay unrecorded for that long.
         resident.refuse_answers();
         let journal = StoredJournal::new(self.deps.service.repository.clone(), row.item.id);
         if let Some(mut run) = guard.run.take()
@@ -474,7 +482,10 @@ impl Shared {
         if self.draining.is_cancelled() { 0 } else { self.limiter.read()() }
     }
 
-    /// Returns whether a response may continue its run. Only claims can keep to a budget that other hosts share.
+    /// Returns whether a response may continue its run without a claim.
+    ///
+    /// It may not if other hosts share the drain budget (`inbound.max_processing_rows`), which only a claim can enforce
+    /// across hosts.
     fn may_continue(&self) -> bool {
         let is_budget_shared = self.runner.occupancy.has_budget() && self.deps.service.repository.is_shared();
         !is_budget_shared && self.fresh_rows_max() > 0
@@ -485,8 +496,10 @@ impl Shared {
         flow.is_some_and(|flow| !flow.manifest().readers.is_empty())
     }
 
-    /// Flows with readers have no streaks, because only claimed rows may cause requests (SCH-4). A head that suspends
-    /// would have loaded its followers in vain.
+    /// Returns whether to load the followers of `item`.
+    ///
+    /// A flow with batch readers has no streaks, because only claimed rows may cause requests (SCH-4). Nor does a run
+    /// that is expected to suspend, because its followers would be loaded in vain.
     fn may_lead_streak(&self, item: &ClaimedWorkItem) -> bool {
         item.backlog.is_some() && !self.expects_suspension.load(Ordering::Relaxed) && !self.has_readers(item)
     }
@@ -554,7 +567,8 @@ impl Shared {
             }
         };
         let tally = Tally::from(&disposition);
-        // Only its commit shows whether a run that changes its source has succeeded (APP-26).
+        // The store may refuse a run that changes its source's state or timers (APP-26), so such a run is counted only
+        // after its commit.
         let may_be_refused = disposition.changes().is_some_and(FlowChanges::changes_source);
         if !may_be_refused {
             self.metrics.record_outcome(tally);

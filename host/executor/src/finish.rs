@@ -1,7 +1,9 @@
 //! Records the outcome of an execution, and sends the steps that its commit has admitted.
 //!
-//! A suspension is an outcome too. Every execution ends in [`Recorder::keep_and_commit`], whether a claim or an answer
-//! began it. The transaction is in `store::queue::finalize`. The two kinds of [`Authority`] differ as follows:
+//! The outcome may be a result, a failure or a suspension, and the store's request that records it is a *finish*. Every
+//! execution ends in [`Recorder::keep_and_commit`], which also keeps a suspended guest in memory. The commit needs an
+//! [`Authority`]: either the lease of a claim, or the *answers* that resumed the run, which are responses to its steps
+//! that are not recorded yet. The two differ as follows:
 //!
 //! | | Lease | Answers |
 //! |---|---|---|
@@ -55,8 +57,9 @@ const COMMIT_DELAY_MAX: Duration = Duration::from_millis(100);
 
 /// Returns for how long the commit of `execution` may wait for others to share it.
 ///
-/// The runs that were queued behind it keep the cores busy meanwhile, and it would only have joined that queue earlier.
-/// A run that got a core at once is never delayed, whatever other tenants do.
+/// The delay is a fraction of the time that the guest has waited for a core. Such a wait shows that other runs are
+/// queued, which keep the cores busy meanwhile. A run that got a core at once is never delayed, whatever other tenants
+/// do.
 pub(super) fn commit_delay_max(execution: Option<&Execution>) -> Duration {
     let Some(execution) = execution else { return Duration::ZERO };
     let delay = execution.run().waited / COMMIT_DELAY_DIVISOR;
@@ -66,8 +69,9 @@ pub(super) fn commit_delay_max(execution: Option<&Execution>) -> Duration {
 /// Result of recording an outcome.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum RecordResult {
-    /// The outcome is durable, along with those of this many followers. If the store has failed or postponed the last of
-    /// these items (APP-26), `overruled` is what counts for it.
+    /// The outcome is durable, along with those of this many followers, which are the later items of its ordering lane
+    /// that ran in the same slot. If the store has failed or postponed the last of these items instead (APP-26), the
+    /// metrics count it as `overruled`.
     Applied { followers: usize, overruled: Option<Tally> },
     /// The outcome is durable and this successor was claimed with it.
     Continued(Box<ClaimedWorkItem>),
@@ -109,10 +113,10 @@ pub(super) enum Authority<'a> {
         row: &'a mut ClaimedRow,
         /// The result of [`Recorder::permits`].
         permits: Vec<StepPermit>,
-        /// The lease for a handoff, if the slot is to go on with the row's successor.
+        /// The lease under which the commit also claims the next row of the source, if the slot is to execute that row.
         successor: Option<SuccessorLease>,
         failed_head: FailedHeadPolicy,
-        /// Where the tenant is charged for its time in the slot, unless that is an overdraft.
+        /// Where the tenant is charged for its time in the slot. An overdraft slot has no such account.
         shares: Option<&'a TenantShares>,
     },
     /// The responses with which the run went on, which only this host can record.
@@ -277,6 +281,7 @@ impl Recorder {
         mut delay_max: Duration,
     ) -> RecordResult {
         if !answers.iter().all(Answer::begin_commit) {
+            answers.into_iter().for_each(Answer::record_without_run);
             return RecordResult::NotRecorded;
         }
         let permits = self.permits(item, &disposition, &answers).await;
@@ -289,6 +294,8 @@ impl Recorder {
         let result = self.commit(item, None, finish, permits).await;
         if matches!(result, RecordResult::Applied { .. }) {
             answers.into_iter().for_each(Answer::confirm);
+        } else {
+            answers.into_iter().for_each(Answer::record_without_run);
         }
         result
     }
@@ -328,35 +335,21 @@ impl Recorder {
             if let Some(admitted) = self.admitted(&result, maybe_committed, permits).await {
                 permits.drain(..).for_each(|permit| permit.send_if_in(&admitted));
             }
-            match result {
-                Ok(FinishOutcome::Continued(successor)) => return RecordResult::Continued(successor),
-                Ok(FinishOutcome::Applied | FinishOutcome::Admitted(_)) => {
-                    return RecordResult::Applied { followers: finish.followers.len(), overruled: None };
-                }
-                Ok(FinishOutcome::Truncated(followers)) => {
+            let followers = finish.followers.len();
+            match decide(result, Sent { has_lease: lease.is_some(), maybe_committed, followers }) {
+                Decision::Done(result) => return result,
+                Decision::CheckRow => {
+                    if !already_applied(item, store).await {
+                        return RecordResult::NotRecorded;
+                    }
+                    tracing::trace!("an unconfirmed commit had recorded the outcome");
                     return RecordResult::Applied { followers, overruled: None };
                 }
-                Ok(FinishOutcome::AccountChanged(followers)) => {
-                    return RecordResult::Applied { followers, overruled: Some(Tally::ACCOUNT_CHANGED) };
-                }
-                Ok(FinishOutcome::Postponed(followers)) => {
-                    return RecordResult::Applied { followers, overruled: Some(Tally::POSTPONED) };
-                }
-                // Without a claim the row was never processing, so `already_applied` could not tell.
-                Ok(FinishOutcome::NotRecorded) if maybe_committed && lease.is_none() => return RecordResult::Abandoned,
-                Ok(FinishOutcome::NotRecorded) if maybe_committed && already_applied(item, store).await => {
-                    tracing::trace!("an unconfirmed commit had recorded the outcome");
-                    return RecordResult::Applied { followers: finish.followers.len(), overruled: None };
-                }
-                Ok(FinishOutcome::NotRecorded) => return RecordResult::NotRecorded,
-                // No retry is needed: the publisher records the dropped answers, and the run waits for a claim.
-                Err(_) if !maybe_committed && lease.is_none() => return RecordResult::NotRecorded,
-                Err(StoreError::Unstorable(reason)) => return RecordResult::Unstorable(reason),
-                Err(StoreError::Rejected(reason) | StoreError::InvalidState(reason)) => {
+                Decision::GiveUp(reason) => {
                     tracing::error!(%reason, "failed to record outcome");
                     return RecordResult::Abandoned;
                 }
-                Err(StoreError::Unknown(_) | StoreError::Busy { .. } | StoreError::Unavailable(_)) => {}
+                Decision::Retry => {}
             }
             self.metrics.finish_retries.increment(1);
             env::sleep(backoff.next_delay()).await;
@@ -430,6 +423,51 @@ impl Recorder {
     }
 }
 
+/// What is known about a finish that has been sent to the store.
+#[derive(Debug, Clone, Copy)]
+struct Sent {
+    /// Whether its authority is a lease, as opposed to answers.
+    has_lease: bool,
+    /// Whether this or an earlier try has ended in an unconfirmed commit.
+    maybe_committed: bool,
+    /// The number of followers that it records along with the run.
+    followers: usize,
+}
+
+/// What to do after one try at committing a finish.
+#[derive(Debug, PartialEq, Eq)]
+enum Decision {
+    /// Stop with this result.
+    Done(RecordResult),
+    /// Send the same finish again after a backoff.
+    Retry,
+    /// Read the row, to learn whether an earlier try has committed or the lease was lost.
+    CheckRow,
+    /// Stop, because the store will never accept the finish, for this reason.
+    GiveUp(String),
+}
+
+/// Interprets the store's `result` for a finish.
+fn decide(result: Result<FinishOutcome, StoreError>, sent: Sent) -> Decision {
+    let applied = |followers, overruled| Decision::Done(RecordResult::Applied { followers, overruled });
+    match result {
+        Ok(FinishOutcome::Continued(successor)) => Decision::Done(RecordResult::Continued(successor)),
+        Ok(FinishOutcome::Applied | FinishOutcome::Admitted(_)) => applied(sent.followers, None),
+        Ok(FinishOutcome::Truncated(followers)) => applied(followers, None),
+        Ok(FinishOutcome::AccountChanged(followers)) => applied(followers, Some(Tally::ACCOUNT_CHANGED)),
+        Ok(FinishOutcome::Postponed(followers)) => applied(followers, Some(Tally::POSTPONED)),
+        Ok(FinishOutcome::NotRecorded) if !sent.maybe_committed => Decision::Done(RecordResult::NotRecorded),
+        Ok(FinishOutcome::NotRecorded) if sent.has_lease => Decision::CheckRow,
+        // Without a claim the row was never processing, so its state cannot show whether the commit has applied.
+        Ok(FinishOutcome::NotRecorded) => Decision::Done(RecordResult::Abandoned),
+        // No retry is needed: the publisher records the answers instead, and the run waits for a claim.
+        Err(_) if !sent.maybe_committed && !sent.has_lease => Decision::Done(RecordResult::NotRecorded),
+        Err(StoreError::Unstorable(reason)) => Decision::Done(RecordResult::Unstorable(reason)),
+        Err(StoreError::Rejected(reason) | StoreError::InvalidState(reason)) => Decision::GiveUp(reason),
+        Err(StoreError::Unknown(_) | StoreError::Busy { .. } | StoreError::Unavailable(_)) => Decision::Retry,
+    }
+}
+
 /// Returns `true` if this claim's finish has committed: the attempt is unchanged and the row is no longer processing.
 ///
 /// This misses a finish that refunds its attempt, such as a release. That is safe: the caller then discards the guest.
@@ -437,5 +475,35 @@ async fn already_applied(item: &ClaimedWorkItem, store: &Store) -> bool {
     match store.queries().work_item(item.id).await {
         Ok(Some(detail)) => detail.attempt == item.attempt && detail.state != WorkState::Processing,
         Ok(None) | Err(_) => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn decision_depends_on_the_authority_and_on_earlier_tries() {
+        let leased = Sent { has_lease: true, maybe_committed: false, followers: 2 };
+        let answered = Sent { has_lease: false, maybe_committed: false, followers: 0 };
+        let unconfirmed = |sent: Sent| Sent { maybe_committed: true, ..sent };
+        let applied = |followers| Decision::Done(RecordResult::Applied { followers, overruled: None });
+        let reason = || "reason".to_owned();
+        let cases = [
+            (Ok(FinishOutcome::Applied), leased, applied(2)),
+            (Ok(FinishOutcome::Truncated(1)), leased, applied(1)),
+            (Ok(FinishOutcome::NotRecorded), leased, Decision::Done(RecordResult::NotRecorded)),
+            (Ok(FinishOutcome::NotRecorded), answered, Decision::Done(RecordResult::NotRecorded)),
+            (Ok(FinishOutcome::NotRecorded), unconfirmed(leased), Decision::CheckRow),
+            (Ok(FinishOutcome::NotRecorded), unconfirmed(answered), Decision::Done(RecordResult::Abandoned)),
+            (Err(StoreError::Unavailable(reason())), leased, Decision::Retry),
+            (Err(StoreError::Unavailable(reason())), answered, Decision::Done(RecordResult::NotRecorded)),
+            (Err(StoreError::Unavailable(reason())), unconfirmed(answered), Decision::Retry),
+            (Err(StoreError::Unstorable(reason())), leased, Decision::Done(RecordResult::Unstorable(reason()))),
+            (Err(StoreError::Rejected(reason())), leased, Decision::GiveUp(reason())),
+        ];
+        for (index, (result, sent, expected)) in cases.into_iter().enumerate() {
+            assert_eq!(decide(result, sent), expected, "case {index}");
+        }
     }
 }

@@ -1,4 +1,6 @@
-//! The [`Flow`] trait, implemented by loaded guests and by a native no-op flow.
+//! The [`Flow`] trait: the code of one installed version of a pack, as the executors call it.
+//!
+//! It is implemented by loaded guests, and by a native flow that does nothing.
 
 use std::sync::Arc;
 

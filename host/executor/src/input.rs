@@ -1,4 +1,7 @@
-//! What one execution of a flow starts from.
+//! What one execution of a flow starts from: its Event, its source's state and the head of its journal.
+//!
+//! `loader` reads these for claimed rows. A run that a timer has started also has an *action*, which is the timer's
+//! stored message.
 
 use bytes::Bytes;
 use forebay_core::model::event::Event;

@@ -1,4 +1,8 @@
-//! Reads a run's steps from the store.
+//! Reads a run's *journal*, its recorded steps and their outcomes, from the store.
+//!
+//! A new guest reads it page by page through [`JournalSource`]. A *resident* run, whose guest has stayed in memory,
+//! only needs what has changed: the other methods bring its [`Cursor`], which is its position in the journal, up to
+//! date. An `epoch` is the number of a claim of the run.
 
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::ids::WorkItemId;
@@ -24,7 +28,7 @@ impl StoredJournal {
         Self { store, id, end: u32::MAX }
     }
 
-    /// Leaves out the steps from number `end` on, as a replay from that step does.
+    /// Leaves out the steps from number `end` on, as an operator's replay from that step does.
     pub fn before(self, end: u32) -> Self {
         Self { end, ..self }
     }
@@ -43,6 +47,7 @@ impl StoredJournal {
     /// Like [`Self::read_outcomes`], for a run that is about to receive `offered` outcomes without a claim. These must
     /// not overtake the ones that have been recorded for its other steps.
     pub(super) async fn read_earlier_outcomes(&self, cursor: &mut Cursor, epoch: u32, offered: usize) -> bool {
+        // If the run is still `waiting`, no other outcome has been recorded, because that would have woken it.
         let has_other_steps = cursor.outstanding().nth(offered).is_some();
         !has_other_steps
             || matches!(self.store.journals().is_waiting(self.id).await, Ok(true))

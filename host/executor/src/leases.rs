@@ -90,7 +90,12 @@ impl LeaseTable {
     pub(super) fn expire(&self, now: Duration) -> usize {
         let rows = self.rows.lock();
         let expired = rows.values().filter(|lease| lease.expires_at <= now && !lease.lost.is_cancelled());
-        expired.map(|lease| lease.lost.cancel()).count()
+        let mut count = 0;
+        for lease in expired {
+            lease.lost.cancel();
+            count += 1;
+        }
+        count
     }
 }
 

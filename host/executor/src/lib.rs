@@ -11,23 +11,17 @@
 //! ```
 //!
 //! A run that awaits a step gives up its slot and its lease. Its guest may stay in memory (`residents`), and goes on
-//! when the response arrives (`continuation`) or when the run is claimed again. Otherwise it is *replayed*: a new guest
-//! executes it from the start, and gets the stored outcomes of its steps from the journal. An operator's replay, in
-//! contrast, creates a new run (`store::queue::replay`).
+//! when the response arrives (`continuation`) or when the run is claimed again. Otherwise it needs a *journal replay*:
+//! a new guest executes it from the start, and gets the stored outcomes of its steps from the journal. An operator's
+//! replay, in contrast, creates a new execution (`store::queue::replay`).
 //!
-//! The path of an HTTP step:
-//! 1. The guest starts it and pauses (`wasm::instance`), and `wasm::run` finds that it is not in the journal.
-//! 2. `durable` turns it into a `Disposition::Wait`, and `finish` asks for a permit (`publisher::step_lanes`).
-//! 3. `store::queue::finalize` commits it. With a permit that the commit accepts, it is *direct*, and is sent at once
-//!    (`publisher::direct`). Otherwise it is *queued* as a message, which the timeline later claims and hands to
-//!    `publisher::batch`.
-//! 4. Either way, the response is offered to the run (`publisher::answer`), which records it with its next steps
-//!    (`continuation`).
-//! 5. Failing that, `publisher::outcomes` records it, and `store::flows::resume` makes the run ready for a claim.
+//! `publisher::step_path` has the states of a step, from its request to its recorded response. In this crate, `durable`
+//! turns a guest's new steps into a suspension, `finish` asks for their permits and commits them, and `continuation`
+//! gives the run their responses.
 //!
 //! Invariants:
 //! - This crate never polls the queue. Rows arrive through [`Executors::dispatch`]. A slot may go on to later items of
-//!   the same lane, in a `streak` or a handoff, but only as far as the scheduler's limiter allows.
+//!   the same ordering lane, in a streak or a handoff (see `executors`), as far as the scheduler's limiter allows.
 //! - Every call of a guest needs an `OccupiedSlot`, however its run came to execute (`occupancy`).
 //! - A row is finished exactly once, or not at all if its lease is lost. Its slot is always released, even on panic.
 //! - An Event is loaded only after memory is reserved for its body. The lease is renewed while the row waits.

@@ -1,7 +1,8 @@
-//! A run whose guest stays in memory between two segments, and the set of such runs.
+//! A run whose guest stays in memory while it waits for steps, and the host's set of such *resident* runs.
 //!
-//! `residents` is the cache that decides which of them fit. `finish` puts a run there, and an answer (`continuation`)
-//! or a claim (`executors`) takes it out again.
+//! A guest executes in *segments*, from one await to the next. Between two of them, `finish` puts the run into the
+//! cache in `residents`, which decides whether it fits. A step's response (`continuation`) or a claim (`executors`)
+//! takes it out again. A run that is not kept needs a journal replay.
 
 use std::sync::Arc;
 
@@ -31,12 +32,12 @@ impl Residents {
         self.0.share_memory(budget);
     }
 
-    /// Lets a run go on with `answer` in the background, or drops it. Does not block.
+    /// Continues a resident run with `answer` in the background, or returns it to the publisher. Does not block.
     pub fn offer(&self, answer: Answer) {
         self.0.offer(answer);
     }
 
-    /// Parks a run, and makes room for it in its `entry`, which is created with `continue_run` if it has none yet.
+    /// Parks a run's guest and makes room for it in the cache. If the run has no `entry` yet, this creates one.
     ///
     /// Returns `None` if the run is evicted instead.
     pub(super) fn keep(
@@ -49,7 +50,8 @@ impl Residents {
     ) -> Option<LiveRun> {
         let mut cost = run.execution.replay_cost(now)?;
         if wait == Wait::InQueue && !run.execution.run().cursor.has_resumed() {
-            // Any number of new runs can wait in a lane, and each is replayed from its journal only once for it.
+            // Any number of new runs can wait in a lane for their first step. Evicting one causes only one short
+            // journal replay, so it counts as free.
             cost = 0;
         }
         if self.0.checks_replay(run.execution.run().cursor.started()) {
@@ -81,7 +83,7 @@ pub(super) enum Wait {
 pub(super) struct LiveRun {
     /// The latest claim.
     pub(super) item: ClaimedWorkItem,
-    /// Without its bodies, which only the first segment needs.
+    /// The run's input without its bodies, which only the first segment needs.
     pub(super) input: Input,
     /// Boxed, because it is large and each step moves it through several futures.
     pub(super) execution: Box<Execution>,
@@ -107,7 +109,8 @@ impl LiveRun {
         if !is_same_attempt || cursor.cancellation() != claim.cancellation {
             return false;
         }
-        // Every claim advances the epoch, so no other execution has changed what this one has stored or received.
+        // Every claim advances the epoch by one. If this is the very next claim, no other execution has changed the
+        // journal, and only the new outcomes need to be read.
         if claim.epoch == item.epoch + 1 && self.unconfirmed.is_empty() {
             journal.read_outcomes(cursor, item.epoch).await
         } else {

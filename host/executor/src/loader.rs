@@ -1,4 +1,7 @@
-//! Reads the Events, actions, journals and state of claimed work items, retrying transient failures.
+//! Reads the inputs of claimed work items from the store, retrying transient failures.
+//!
+//! `executors` calls this for each batch of claimed rows. An input consists of the Event, the state of its source, the
+//! first page of the run's journal and, if a timer has started the run, the timer's message, called its *action*.
 
 use std::collections::HashMap;
 use std::panic::AssertUnwindSafe;
@@ -49,14 +52,16 @@ impl InputLoader {
             Ok((store.work().event_sizes(&events).await?, store.messages().action_sizes(&actions).await?))
         });
         let (events, actions) = sizes.await?;
-        let size = |item: &ClaimedWorkItem| {
+        let mut totals = Vec::with_capacity(items.len());
+        for item in items {
+            let event = events.get(&item.event_id).copied().unwrap_or(0);
             let action = actions.get(&item.id).copied().unwrap_or(0);
-            events.get(&item.event_id).copied().unwrap_or(0) + action + journal_memory(item)
-        };
-        Ok(items.iter().copied().map(size).collect())
+            totals.push(event + action + journal_memory(item));
+        }
+        Ok(totals)
     }
 
-    /// Returns up to `limit` followers for each head, or an empty list if the query fails.
+    /// Returns up to `limit` of the items behind each head in its ordering lane, or an empty list if the query fails.
     pub(super) async fn followers(&self, heads: &[&ClaimedWorkItem], limit: u32) -> Vec<Vec<Follower>> {
         let query = AssertUnwindSafe(self.deps.service.repository.work().followers(heads, limit));
         query.catch_unwind().await.ok().and_then(Result::ok).unwrap_or_default()

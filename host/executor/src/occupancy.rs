@@ -1,10 +1,12 @@
-//! The right to call a guest: a slot of the run's queue class and tenant, and a unit of the drain budget (SCH-6).
+//! Limits how many runs of a pack execute at once. Every call of a guest needs an [`OccupiedSlot`] from here (SCH-6).
 //!
-//! A claim only *reserves* its rows' slots (`slots`). A run *occupies* one while it executes, whether it was claimed,
-//! follows in a streak or continues with a response. A resident run can thus use a slot that is reserved for a claim
-//! that has not returned, or for a row that waits for memory. Claimed and resident runs wait in the same queue, in
-//! which each tenant has its share (SHR-6). Within a tenant's share, a run that has its response goes first, because
-//! finishing it frees more than starting another would.
+//! An occupied slot counts against the run's queue class, against its tenant's share (SHR-6), and against the *drain
+//! budget*, which is the operator's limit `inbound.max_processing_rows`.
+//!
+//! The scheduler only *reserves* slots for the rows that it claims (`slots`). This second count exists because runs
+//! also execute without a claim, as when a run that is still in memory continues with the response to a step. Such a
+//! run may use a slot that is reserved but idle. Both kinds wait in the same queue. Within a tenant's share, a run that
+//! has its response goes first, because finishing it frees more than starting another would.
 
 use std::num::NonZeroU32;
 use std::sync::Arc;

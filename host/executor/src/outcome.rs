@@ -1,6 +1,7 @@
-//! Builds the parts of an execution's [`Disposition`]. Performs no I/O.
+//! Builds the parts of a [`Disposition`], which is what the store records at the end of an execution. Performs no I/O.
 //!
-//! Flow output becomes messages. A failure becomes a retry or a dead work item.
+//! A flow's output becomes messages, whose IDs and idempotency keys are deterministic, so that executing the flow again
+//! produces the same ones. A failure becomes a retry, or a `dead` work item if no retry is left.
 
 use std::time::Duration;
 
@@ -86,7 +87,7 @@ pub(super) fn failure_disposition(
     }
 }
 
-/// A route's policy for the lanes of its events.
+/// A route's policy for the ordering lanes of its events.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RouteLanePolicy {
     pub(super) failed_head: FailedHeadPolicy,
@@ -101,7 +102,8 @@ impl RouteLanePolicy {
     /// Returns the policy for the runs of an event, or `None` if the manifest does not declare its route.
     pub(super) fn for_event(manifest: &Manifest, event: &Event) -> Option<Self> {
         let own = Self::for_route(manifest, &event.route)?;
-        // A successor is in the lanes of its chain's first run. A route that has since been removed has no policy to keep.
+        // A flow that continues in a new execution stays in the ordering lanes of its first one, so that route's policy
+        // applies. If that route has since been removed, the event's own policy does.
         Some(event.chain_route.as_ref().and_then(|route| Self::for_route(manifest, route)).unwrap_or(own))
     }
 

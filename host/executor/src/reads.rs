@@ -1,4 +1,8 @@
-//! Batch reads: combines the lookups of prepared events into shared calls.
+//! Batch reads: combines the lookups of several events into shared calls to an API.
+//!
+//! Before a flow runs, its `prepare` function names the keys that it wants to look up. A *reader*, which the pack
+//! declares, says how to fetch many keys in one call, and the guest encodes that call and decodes its response.
+//! `runner` submits each event's keys here, and passes the resulting *readings* to the flow.
 //!
 //! ```text
 //!  events ──requests──> batcher ──by reader and tenant──> group ──max_keys each──> encode ─> call ─> decode

@@ -1,4 +1,7 @@
 //! Describes what a flow did, for previews, verifications and pack fixtures.
+//!
+//! These tools execute a flow without storing anything, and collect its steps and its outcome in a [`FlowTrace`]. This
+//! module converts that into the API's types, which the CLI prints and which fixtures compare.
 
 use bytes::Bytes;
 use forebay_api::{self as api, BODY_DISPLAY_BYTES_MAX, Body, Encoding, HeaderValue};
@@ -127,7 +130,8 @@ impl From<&TracedStep> for api::RequestedStep {
             step.request = Some(format!("{} {}", request.method, request.path).trim_end().to_owned());
             step.report_uncertain = request.report_uncertain;
             step.timeout_ms = request.options.timeout.map(|timeout| timeout.as_millis() as u64);
-            (step.manual_redirect, step.store) = (request.options.manual_redirect, request.options.store);
+            step.manual_redirect = request.options.manual_redirect;
+            step.store = request.options.store;
             step.attachments.clone_from(&request.options.attachments);
             if !request.content_type.is_empty() {
                 step.headers.insert(0, format!("content-type: {}", request.content_type));
@@ -211,8 +215,12 @@ fn format_header(header: &Header) -> String {
 
 /// Formats a result, a signal or a record. These are usually JSON, so a string or a number is not quoted again.
 pub fn result_to_json(bytes: &[u8]) -> serde_json::Value {
-    let value = (bytes.len() <= BODY_DISPLAY_BYTES_MAX).then(|| serde_json::from_slice(&well_formed(bytes)).ok());
-    value.flatten().unwrap_or_else(|| body_to_json(bytes))
+    if bytes.len() <= BODY_DISPLAY_BYTES_MAX
+        && let Ok(value) = serde_json::from_slice(&well_formed(bytes))
+    {
+        return value;
+    }
+    body_to_json(bytes)
 }
 
 fn body_to_json(bytes: &[u8]) -> serde_json::Value {

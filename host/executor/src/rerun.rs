@@ -10,8 +10,8 @@
 //! | Preview | The outcomes of similar steps of a past run |
 //! | Fixture | Stubs, and the other runs of a `memory_host` |
 //!
-//! A preview and an exported fixture are *playbacks*. They dictate the clocks of a past run with each outcome and each
-//! timer that fired, so the times at which the host held its requests do not matter.
+//! A preview and an exported fixture are *playbacks* of a past run. With each outcome and each timer, they also tell
+//! the guest what time that run saw, so it does not matter how long the host postponed the original requests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -166,7 +166,7 @@ impl Rerun {
     }
 
     /// Gives the run a journal. If that has a recorded input, the run resumes with it and with the recorded reads.
-    /// Otherwise it is a replay, which inherits the steps. Neither is a playback.
+    /// Otherwise it is an operator's replay, which inherits the steps. Neither is a playback.
     pub fn with_journal(self, mut head: JournalHead) -> Self {
         let readings = head.input.is_some().then(|| Ok(std::mem::take(&mut head.readings)));
         Self { readings, head, input: RunInput { began_at: None, ..self.input }, ..self }
@@ -178,7 +178,7 @@ impl Rerun {
         let slot = self.occupy().await;
         if self.execution.is_none() {
             self.execution = Some(self.start(&slot, journal, now).await);
-            self.hold_timer(true);
+            self.pause_timer(true);
         }
         if let Some(Ok(execution)) = &mut self.execution {
             execution.advance(&slot, journal, &|| now).await;
@@ -193,7 +193,7 @@ impl Rerun {
         }
     }
 
-    /// The slot is nobody else's, so only the limits of the guest engine apply.
+    /// Returns a slot from a private [`Occupancy`], so that only the limits of the guest engine apply.
     fn occupy(&self) -> impl Future<Output = OccupiedSlot> + use<> {
         let item = self.item();
         async move { Occupancy::new(&ExecuteOptions::default()).occupy(&item, QueueClasses::NONE, Purpose::Claim).await }
@@ -240,12 +240,13 @@ impl Rerun {
         Commit { update, messages, changes, ending }
     }
 
-    /// Gives an outcome to a guest that is in memory, with its `reception` in a playback. Any other guest must find both
-    /// in its journal.
+    /// Gives the outcome of a step to a guest that is in memory. Any other guest must find it in its journal.
+    ///
+    /// In a playback, `reception` says when the past run received the outcome.
     pub fn finish(&mut self, number: u32, finished: Finished, reception: Option<Reception>) {
         // A run that has failed has stored neither its last receptions nor the timer that may have preceded them.
         let is_aborted = matches!(&finished.outcome, Some(Err(error)) if error.kind == StepErrorKind::Withdrawn);
-        self.hold_timer(reception.is_some() || is_aborted);
+        self.pause_timer(reception.is_some() || is_aborted);
         if let Some(Ok(execution)) = &mut self.execution {
             execution.cursor_mut().place(number, reception);
             execution.cursor_mut().finish(number, finished);
@@ -253,9 +254,9 @@ impl Rerun {
     }
 
     /// Sets whether the timer of a playback fires only through [`Self::fire_timer`].
-    fn hold_timer(&mut self, is_held: bool) {
+    fn pause_timer(&mut self, is_paused: bool) {
         if let (Some(Ok(execution)), Some(_)) = (&mut self.execution, self.input.began_at) {
-            execution.cursor_mut().hold_timer(is_held);
+            execution.cursor_mut().pause_timer(is_paused);
         }
     }
 

@@ -1,16 +1,16 @@
-//! The runs that stay in memory while they wait for steps (STP-11).
+//! The cache of *resident* runs, whose guests stay in memory while they wait for steps (STP-11).
 //!
-//! This is a cache. In the store such a run is `waiting` like any other, so it can be evicted at any time, and is then
-//! replayed. One rule decides what stays within the budget: the run that is cheapest to replay gives way, if its tenant
-//! holds more than the newcomer's would, or if it is of the same tenant and costs less than half as much.
+//! In the store such a run is `waiting` like any other, so it can be evicted at any time. It then needs a journal
+//! replay, whose price is the run's *cost* (`Execution::replay_cost`). `finish` adds a run when it suspends, and the
+//! publisher offers it the responses to its steps, which are called *answers*.
 //!
-//! A run that only waits in a lane for its first step costs nothing, and gives way to any other. Of runs that cost the
-//! same, the newest gives way, because lanes serve the oldest first.
+//! When a new run does not fit, the cheapest run of the tenant that uses most memory is evicted, if that tenant uses
+//! more than the newcomer's would. Otherwise a run is evicted only if it costs less than half as much as the newcomer.
+//! That factor keeps runs of a similar cost from evicting each other at every step, as they would in an LRU cache.
 //!
-//! Executing guests come first. When they need the memory, the cheapest runs of the tenant that holds most are evicted.
-//!
-//! The factor keeps runs of a similar cost from evicting each other at every step, as they would in an LRU cache, and
-//! makes replays rarer as they get longer. `Execution::replay_cost` is the cost.
+//! A run that only waits in a lane for its first step costs nothing, and is evicted for any run that has a cost. Among
+//! runs of equal cost the newest goes first, because lanes serve the oldest first. Executing guests take precedence
+//! over all resident runs: when they need memory, the largest tenant loses its cheapest runs.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
@@ -67,6 +67,7 @@ impl ResidencyOptions {
         self.bytes_max - self.bytes_max / 16 / RUN_BYTES_MIN * RUN_BYTES_MIN
     }
 
+    /// Returns the memory use above which a run that costs nothing is not kept.
     fn backlog_bytes_max(&self) -> u64 {
         self.entry_bytes_max().min(BACKLOG_BYTES_MIN.max(self.bytes_max / BACKLOG_DIVISOR))
     }
@@ -111,6 +112,7 @@ pub(super) struct RunSize {
     pub(super) cost: u32,
 }
 
+/// The resident runs of one tenant.
 #[derive(Default)]
 struct Holding {
     bytes: u64,
@@ -144,6 +146,7 @@ impl<R: Send + 'static> Cache<R> {
         Arc::new(Self { options, env, state: Mutex::new(state), budget: OnceLock::new(), runs, bytes })
     }
 
+    /// Evicts runs whenever executing guests run short of the memory in `budget`.
     pub(super) fn share_memory(self: &Arc<Self>, budget: &Arc<MemoryBudget>) {
         self.budget.get_or_init(|| Arc::clone(budget));
         let cache = Arc::downgrade(self);
@@ -177,16 +180,20 @@ impl<R: Send + 'static> Cache<R> {
         self.state.lock().entries.get(&id).map(|entry| Arc::clone(&entry.resident))
     }
 
-    /// Lets a run go on with `answer` in the background, or drops it.
+    /// Continues a resident run with `answer` in the background, or returns the answer to the publisher.
     pub(super) fn offer(&self, answer: Answer) {
-        let Some(resident) = self.get(answer.run) else { return };
+        let Some(resident) = self.get(answer.run) else { return answer.record_without_run() };
         if let Some(delay) = *resident.timer.lock() {
             answer.precede_timer(delay);
         }
-        let is_first = resident.answers.lock().as_mut().is_some_and(|answers| {
-            answers.push(answer);
-            answers.len() == 1
-        });
+        let is_first = match &mut *resident.answers.lock() {
+            Some(answers) => {
+                answers.push(answer);
+                answers.len() == 1
+            }
+            None => return answer.record_without_run(),
+        };
+        // The task that the first answer starts also takes those that arrive while it waits for a slot.
         if is_first {
             (resident.continue_run)(Arc::clone(&resident));
         }
@@ -223,17 +230,21 @@ impl<R: Send + 'static> Cache<R> {
         if state.entries.get(&resident.id).is_some_and(|entry| !Arc::ptr_eq(&entry.resident, resident)) {
             return false;
         }
-        let bytes_max = match (state.remove(resident), size.cost) {
-            (true, _) => self.options.bytes_max,
-            (false, 0) => self.options.backlog_bytes_max(),
-            (false, _) => self.options.entry_bytes_max(),
+        let was_resident = state.remove(resident);
+        let bytes_max = if was_resident {
+            self.options.bytes_max
+        } else if size.cost == 0 {
+            self.options.backlog_bytes_max()
+        } else {
+            self.options.entry_bytes_max()
         };
         let bytes_max = bytes_max.min(self.bytes_left_by_guests());
         let is_kept = state.make_room(&resident.tenant, size, bytes_max, &mut evicted);
         if is_kept {
             state.insert(Entry { resident: Arc::clone(resident), size, since: self.env.clock.monotonic() });
             resident.answers.lock().get_or_insert_default();
-            if !std::mem::replace(&mut state.is_sweeping, true) {
+            if !state.is_sweeping {
+                state.is_sweeping = true;
                 env::spawn("resident sweep", Self::sweep(Arc::downgrade(self)));
             }
         }
@@ -241,14 +252,17 @@ impl<R: Send + 'static> Cache<R> {
         is_kept
     }
 
-    /// Decides at random whether to evict a run. The chance falls with its length, so that the cost stays linear.
+    /// Decides at random whether to evict a run in order to test that its journal replay works.
+    ///
+    /// The chance falls as the number of `steps` grows, so that the total cost stays linear in that number.
     pub(super) fn checks_replay(&self, steps: u32) -> bool {
         let percent = u64::from(self.options.replay_percent);
-        percent > 0 && {
-            let [a, b, c, d, ..] = self.env.id_entropy();
-            let random = u64::from(u32::from_be_bytes([a, b, c, d])) % (100 * u64::from(steps.max(CHECKED_STEPS)));
-            random < percent * u64::from(CHECKED_STEPS)
+        if percent == 0 {
+            return false;
         }
+        let [a, b, c, d, ..] = self.env.id_entropy();
+        let random = u64::from(u32::from_be_bytes([a, b, c, d])) % (100 * u64::from(steps.max(CHECKED_STEPS)));
+        random < percent * u64::from(CHECKED_STEPS)
     }
 
     /// Evicts the runs that have waited too long, until there are no runs.
@@ -295,8 +309,10 @@ impl<R> State<R> {
     /// if it still does not fit.
     fn make_room(&mut self, tenant: &TenantName, size: RunSize, bytes_max: u64, evicted: &mut Vec<R>) -> bool {
         while self.bytes + size.bytes > bytes_max {
-            let victim = (size.bytes <= bytes_max).then(|| self.take_victim(tenant, size)).flatten();
-            let Some((resident, run)) = victim else { return false };
+            if size.bytes > bytes_max {
+                return false;
+            }
+            let Some((resident, run)) = self.take_victim(tenant, size) else { return false };
             self.remove(&resident);
             evicted.push(run);
         }
@@ -377,7 +393,8 @@ impl<R> Resident<R> {
 
     /// Leaves all answers to the publisher until the run is [kept](Cache::keep) again.
     pub(super) fn refuse_answers(&self) {
-        *self.answers.lock() = None;
+        let answers = self.answers.lock().take();
+        answers.into_iter().flatten().for_each(Answer::record_without_run);
     }
 }
 
@@ -390,7 +407,10 @@ impl<R> ResidentGuard<R> {
 
 impl<R> Drop for ResidentGuard<R> {
     fn drop(&mut self) {
-        let Some(cache) = self.run.is_none().then(|| self.resident.cache.upgrade()).flatten() else { return };
+        if self.run.is_some() {
+            return;
+        }
+        let Some(cache) = self.resident.cache.upgrade() else { return };
         let mut state = cache.state.lock();
         if state.remove(&self.resident) {
             cache.report(&state);

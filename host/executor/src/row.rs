@@ -1,4 +1,7 @@
-//! A claimed row and the resources that it holds until its outcome is recorded.
+//! A claimed queue row and the resources that it holds until its outcome is recorded.
+//!
+//! `executors` creates one for each WorkItem that the scheduler has claimed. Dropping it stops the renewal of its lease
+//! and frees its slot and its memory.
 
 use std::time::Duration;
 
@@ -31,8 +34,9 @@ pub(super) struct ClaimedRow {
     pub(super) body_permit: Option<FairPermit>,
     pub(super) _processing: Processing,
     pub(super) slot: Slot,
-    /// Number of handoffs since the slot was reserved.
+    /// How often this slot has passed from one row directly to the next row of the same source.
     pub(super) handoffs: u32,
+    /// The later items of its ordering lane that execute in the same slot.
     pub(super) streak: Streak,
     /// For how long the commit of its outcome may wait for others.
     pub(super) commit_delay_max: Duration,

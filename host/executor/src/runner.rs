@@ -1,4 +1,8 @@
 //! Runs one loaded item through its flow, and decides what to record.
+//!
+//! `executors` calls [`FlowRunner::execute`] for a claimed row, and `continuation` calls it for a *resident* run, whose
+//! guest is still in memory, when the responses to its steps have arrived. The guest executes until it ends or has to
+//! wait. The result is a [`Disposition`], which the caller commits through `finish`.
 
 use std::panic::AssertUnwindSafe;
 use std::pin::{Pin, pin};
@@ -37,8 +41,6 @@ use super::row::ClaimedRow;
 use super::span::{self, Timing};
 
 type LoadedFlow = (Arc<dyn Flow>, RouteLanePolicy);
-/// What to record or the failure of the attempt, and the execution unless it was interrupted.
-type Concluded = (Result<Disposition, Failure>, Option<Box<Execution>>);
 
 /// Extra time for a flow to report its own timeout, which is more informative than the executor's.
 const DEADLINE_GRACE: Duration = Duration::from_millis(100);
@@ -54,10 +56,11 @@ pub(super) struct FlowRunner {
 
 /// What allows this host to execute a run, and to commit the result.
 pub(super) enum ExecutionRight<'a> {
-    /// A lease on the run or on the head of its streak. The run waits for a slot.
+    /// A lease on the run, or on an earlier item of its ordering lane that it will commit with. The run has yet to wait
+    /// for a slot.
     Claim(&'a ClaimedRow),
     /// The responses to its steps, which only this host can record, and the slot that it has waited for.
-    Answers { slot: &'a OccupiedSlot, answered_at: Duration },
+    Answers { slot: &'a OccupiedSlot, answered_at: MonotonicTime },
 }
 
 /// Where an execution begins.
@@ -78,6 +81,42 @@ pub(super) struct Executed {
     pub(super) execution: Option<Box<Execution>>,
 }
 
+/// A reading of the host's monotonic clock. It is a point in time, although the clock returns it as a [`Duration`].
+#[derive(Debug, Clone, Copy)]
+pub(super) struct MonotonicTime(Duration);
+
+impl MonotonicTime {
+    fn since(self, earlier: Self) -> Duration {
+        self.0.saturating_sub(earlier.0)
+    }
+}
+
+/// The result of the checks that precede an execution.
+enum Preflight {
+    /// The item can be executed by this flow.
+    Run(Arc<dyn Flow>),
+    /// Its generation is not loaded on this host, so it returns to the queue.
+    NotLoaded,
+    /// It stands for a timer that has been cancelled or replaced.
+    Obsolete,
+    /// It fails without being executed.
+    Failed(Failure),
+}
+
+/// How an execution has ended.
+struct Concluded {
+    /// What to record, or the failure of the attempt.
+    outcome: Result<Disposition, Failure>,
+    /// The guest, unless it was interrupted or did not start.
+    execution: Option<Box<Execution>>,
+}
+
+impl Concluded {
+    fn without_guest(outcome: Result<Disposition, Failure>) -> Self {
+        Self { outcome, execution: None }
+    }
+}
+
 impl FlowRunner {
     /// Executes `item`. This is the only way to start or resume a run. Returns `None` if the claim's lease was lost.
     pub(super) async fn execute(
@@ -94,37 +133,35 @@ impl FlowRunner {
             ExecutionRight::Claim(ClaimedRow { claim, .. }) => StageTimes {
                 queued: is_first.then(|| claim.sent_at.since(queued_at)),
                 claim: Some(claim.completed.saturating_sub(claim.sent)),
-                load: self.monotonic().saturating_sub(claim.completed),
+                load: self.now().since(MonotonicTime(claim.completed)),
                 ..StageTimes::default()
             },
             ExecutionRight::Answers { answered_at, .. } => {
-                StageTimes { load: self.monotonic().saturating_sub(answered_at), ..StageTimes::default() }
+                StageTimes { load: self.now().since(answered_at), ..StageTimes::default() }
             }
         };
         let mut timing = span::start(item, &input.event, times);
         let mut log = None;
-        let ((outcome, execution), policy) = match self.flow_for(item, &input.event) {
-            Err(failure) => ((Err(failure), None), RouteLanePolicy::DEFAULT),
-            Ok(None) => ((Ok(Disposition::Release), None), RouteLanePolicy::DEFAULT),
-            Ok(Some((_, policy))) if item.crashes >= CRASHES_MAX => ((Err(crash_failure(item)), None), policy),
-            Ok(Some((_, policy))) if input.is_obsolete => {
+        let (preflight, policy) = self.preflight(item, input);
+        let Concluded { outcome, execution } = match preflight {
+            Preflight::Failed(failure) => Concluded::without_guest(Err(failure)),
+            Preflight::NotLoaded => Concluded::without_guest(Ok(Disposition::Release)),
+            Preflight::Obsolete => {
                 let note = "the timer was cancelled or replaced".to_owned();
-                ((Ok(outcome::without_output(note, true, FlowChanges::default())), None), policy)
+                Concluded::without_guest(Ok(outcome::without_output(note, true, FlowChanges::default())))
             }
-            Ok(Some((flow, policy))) => {
+            Preflight::Run(flow) => {
                 let log = log.insert(match &entry {
                     Entry::Start(_) => LogBuffer::new(flow.manifest()),
                     Entry::Resident(execution) => execution.log.clone(),
                 });
                 let flow_run = self.run_flow(&flow, item, input, (right, entry), log, &mut timing);
-                let (outcome, execution) = self.isolate(row.map(|row| &row.lease), pin!(flow_run)).await?;
-                match outcome {
-                    // Host overload is not the event's fault, so it does not consume an attempt.
-                    Err(failure) if failure.class == FailureClass::NotRun => {
-                        ((Ok(self.give_way(&*flow, &timing.times)), execution), policy)
-                    }
-                    outcome => ((outcome, execution), policy),
+                let mut concluded = self.isolate(row.map(|row| &row.lease), pin!(flow_run)).await?;
+                // Host overload is not the event's fault, so it does not consume an attempt.
+                if concluded.outcome.as_ref().is_err_and(|failure| failure.class == FailureClass::NotRun) {
+                    concluded.outcome = Ok(self.give_way(&*flow, &timing.times));
                 }
+                concluded
             }
         };
         let ExecutorDeps { options, env, .. } = &*self.deps;
@@ -161,6 +198,23 @@ impl FlowRunner {
         Some(Executed { disposition, policy, times, span, execution })
     }
 
+    /// Decides whether `item` can be executed, and returns that with the policy of its ordering lane.
+    fn preflight(&self, item: &ClaimedWorkItem, input: &Input) -> (Preflight, RouteLanePolicy) {
+        let (flow, policy) = match self.flow_for(item, &input.event) {
+            Ok(Some(loaded)) => loaded,
+            Ok(None) => return (Preflight::NotLoaded, RouteLanePolicy::DEFAULT),
+            Err(failure) => return (Preflight::Failed(failure), RouteLanePolicy::DEFAULT),
+        };
+        let preflight = if item.crashes >= CRASHES_MAX {
+            Preflight::Failed(crash_failure(item))
+        } else if input.is_obsolete {
+            Preflight::Obsolete
+        } else {
+            Preflight::Run(flow)
+        };
+        (preflight, policy)
+    }
+
     /// Returns the names of the apps that the pack of `item` may use: those in its manifest, and the credentials of its
     /// destinations.
     fn pack_apps(&self, item: &ClaimedWorkItem) -> Vec<CredentialName> {
@@ -179,7 +233,8 @@ impl FlowRunner {
         if held_for < self.deadline_of(flow) * CROWDED_OUT_AFTER {
             return Disposition::Release;
         }
-        // It is among the oldest in the queue, and would be claimed again at once. The jitter breaks its crowd up (SHR-6).
+        // The run is among the oldest in the queue, so a release would have it claimed again at once. The jitter keeps
+        // the runs that overloaded the cores from all returning at the same time (SHR-6).
         let delay = RetryPolicy { initial: 2 * held_for, ..options.retry }.jittered(1, &env.id_entropy());
         tracing::info!(?held_for, ?delay, "the cores are overloaded; the run gives its slot back and is postponed");
         Disposition::Postpone { run_after: env.now() + delay }
@@ -203,7 +258,7 @@ impl FlowRunner {
     async fn address(&self, messages: &mut Vec<NewMessage>, keys: OutputKeys, event: &Event) -> bool {
         let resources = &self.deps.resources;
         if messages.iter().any(|message| message.destination.message_type().is_some()) {
-            // A host that is behind would silently skip a new subscriber.
+            // The cache is brought up to date first, because a stale one would silently skip a new subscriber.
             if Box::pin(resources.sync()).await.is_err() {
                 return false;
             }
@@ -228,7 +283,7 @@ impl FlowRunner {
         FlowChanges { input, ..FlowChanges::default() }.boxed()
     }
 
-    /// Returns the row's flow and lane policy, or `None` if its generation is not loaded.
+    /// Returns the row's flow and the policy of its ordering lane, or `None` if its generation is not loaded.
     fn flow_for(&self, item: &ClaimedWorkItem, event: &Event) -> Result<Option<LoadedFlow>, Failure> {
         let host_failure = |reason: String| Err(Failure::new(FailureClass::Host, reason));
         // Only the pack must match. The generations can differ, because work can be drained to another one.
@@ -262,7 +317,7 @@ impl FlowRunner {
         let result = tokio::select! {
             biased;
             Some(()) = OptionFuture::from(lease.map(LeaseGuard::lost)) => return None,
-            () = self.release.cancelled() => return Some((Ok(Disposition::Release), None)),
+            () = self.release.cancelled() => return Some(Concluded::without_guest(Ok(Disposition::Release))),
             result = AssertUnwindSafe(flow_run).catch_unwind() => result,
         };
         let failure = match result {
@@ -275,7 +330,7 @@ impl FlowRunner {
                 Failure::new(FailureClass::Host, "host panicked while executing this event")
             }
         };
-        Some((Err(failure), None))
+        Some(Concluded::without_guest(Err(failure)))
     }
 
     /// Runs the flow until it ends or must suspend.
@@ -288,7 +343,7 @@ impl FlowRunner {
         log: &LogBuffer,
         timing: &mut Timing,
     ) -> Result<Concluded, Failure> {
-        let wait_start = self.monotonic();
+        let wait_start = self.now();
         let claimed_slot;
         let (slot, has_claim) = match right {
             ExecutionRight::Claim(_) => {
@@ -297,7 +352,7 @@ impl FlowRunner {
             }
             ExecutionRight::Answers { slot, .. } => (slot, false),
         };
-        timing.times.load += self.monotonic().saturating_sub(wait_start);
+        timing.times.load += self.now().since(wait_start);
         let mut execution = match entry {
             Entry::Start(ticket) => {
                 let seed = self.seed(item, input).await?;
@@ -311,35 +366,36 @@ impl FlowRunner {
                 execution
             }
         };
-        let run_start = self.monotonic();
+        let run_start = self.now();
         let journal = StoredJournal::new(self.deps.service.repository.clone(), item.id);
         let env = &self.deps.env;
         let began_at = env.now();
-        let clock_steps = env.guard.host_steps();
-        let known = clock_steps.last_number();
-        execution.set_clock_steps(clock_steps);
-        // A step that is accepted during the segment would look like time that has passed.
+        let clock_jumps = env.guard.host_jumps();
+        let known = clock_jumps.last_number();
+        execution.set_clock_jumps(clock_jumps);
+        // If the wall clock jumps while the guest executes, the jump would look like elapsed time. The guest then keeps
+        // seeing the time at which it began.
         let clock = || {
             let now = env.now();
-            if env.guard.host_steps().last_number() == known { now } else { began_at }
+            if env.guard.host_jumps().last_number() == known { now } else { began_at }
         };
         execution.advance(slot, &journal, &clock).await;
-        timing.times.run += self.monotonic().saturating_sub(run_start);
+        timing.times.run += self.now().since(run_start);
         // `Run::retry_step` reads the response from the journal, where an answer is not stored yet. The publisher
         // records the answer of a released run, which then retries once it is claimed.
         if !has_claim && matches!(execution.run().outcome(), Some(Ok(RunOutcome::RetryStep { .. }))) {
-            return Ok((Ok(Disposition::Release), Some(execution)));
+            return Ok(Concluded { outcome: Ok(Disposition::Release), execution: Some(execution) });
         }
         // A step whose absolute URL matches no base URL is refused for good, so first look for a binding that this host
         // has not seen yet.
         if execution.has_unresolved_url(&input.event, self.host())
             && Box::pin(self.deps.resources.sync()).await.is_err()
         {
-            return Ok((Ok(Disposition::Release), None));
+            return Ok(Concluded::without_guest(Ok(Disposition::Release)));
         }
         match execution.conclude(item, &input.event, &journal, self.host()).await {
             Err(failure) if failure.class == FailureClass::NotRun => Err(failure),
-            outcome => Ok((outcome, Some(execution))),
+            outcome => Ok(Concluded { outcome, execution: Some(execution) }),
         }
     }
 
@@ -357,7 +413,7 @@ impl FlowRunner {
         let limit = self.deadline_of(&**flow);
         let deadline = Deadline::after(limit);
         let execution = async {
-            let prepare_start = self.monotonic();
+            let prepare_start = self.now();
             let readings = if start.is_resumed {
                 // The reads were recorded at the first suspension, so the batch must not wait for this run.
                 drop(ticket);
@@ -366,23 +422,22 @@ impl FlowRunner {
             } else {
                 timing.operation.begin_stage("prepare");
                 let reads = start.prepare(slot, item, input, deadline.clone()).await;
-                let prepared_at = self.monotonic();
-                timing.times.prepare = Some(prepared_at.saturating_sub(prepare_start));
+                let prepared_at = self.now();
+                timing.times.prepare = Some(prepared_at.since(prepare_start));
                 let reads = reads?;
                 if !reads.is_empty() {
                     timing.operation.begin_stage("read");
                 }
                 let readings = self.read(flow, item, &input.event, ticket, reads, deadline.clone()).await;
                 let had_no_reads = readings.as_ref().is_ok_and(Vec::is_empty);
-                timing.times.read =
-                    if had_no_reads { None } else { Some(self.monotonic().saturating_sub(prepared_at)) };
+                timing.times.read = if had_no_reads { None } else { Some(self.now().since(prepared_at)) };
                 readings?
             };
-            let run_start = self.monotonic();
+            let run_start = self.now();
             timing.operation.begin_stage("run");
             let limits = GuestLimits { deadline: limit, ..flow.manifest().limits };
             let execution = start.run(slot, item, input, readings, deadline.clone(), limits).await;
-            timing.times.run = self.monotonic().saturating_sub(run_start);
+            timing.times.run = self.now().since(run_start);
             Ok(execution)
         };
         deadline.timeout(DEADLINE_GRACE, pin!(execution)).await.unwrap_or_else(|| {
@@ -435,12 +490,16 @@ impl FlowRunner {
         ticket.read(request).await
     }
 
+    pub(super) fn now(&self) -> MonotonicTime {
+        MonotonicTime(self.monotonic())
+    }
+
     pub(super) fn monotonic(&self) -> Duration {
         self.deps.env.clock.monotonic()
     }
 }
 
-/// Sets aside a run that keeps killing its host (CLM-14).
+/// Returns the failure for a run during whose executions its host keeps dying (CLM-14).
 fn crash_failure(item: &ClaimedWorkItem) -> Failure {
     tracing::error!(
         crashes = item.crashes,

@@ -1,4 +1,7 @@
-//! The service through which an executor pool reaches the queue (RDY-4).
+//! The interface through which a pack's executors claim queue rows and load their Events (RDY-4).
+//!
+//! Normally the store does both. The traits exist so that `compat` can substitute a custom claim service or Event
+//! loader.
 
 use std::sync::Arc;
 

@@ -4,12 +4,13 @@
 //! that new executions do not wait for the disk. If no such permit is free, the row keeps its slot, which applies
 //! backpressure to claims. Both are released on drop, even on panic, and every release notifies the waiters.
 //!
-//! A slot keeps the shape it was reserved for until it is released. A reservation never exceeds the current layout's
-//! count for its shape, but the layout may change while slots are in use.
+//! A slot's *shape* says which queue classes it serves, and the *layout* says how many slots each shape has. A slot
+//! keeps the shape it was reserved for until it is released. A reservation never exceeds the current layout's count for
+//! its shape, but the layout may change while slots are in use.
 //!
-//! Slow flows must not keep other tenants waiting (SHR-6). A host with several tenants therefore has as many *overdraft*
-//! slots again. They have no shape, and are only for tenants that the [share rule](forebay_core::share) still admits.
-//! There are none if an operator has set the number of slots.
+//! Slow flows must not keep other tenants waiting (SHR-6). A host with several tenants therefore has a second set of
+//! slots of the same size, the *overdraft* slots. They have no shape, and are only for tenants that are below their
+//! [share](forebay_core::share). There are none if an operator has set the number of slots.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};

@@ -1,4 +1,7 @@
-//! The span of one execution, from its claim until its outcome is durable.
+//! The tracing span of one execution, from its claim until its outcome is durable.
+//!
+//! `runner` starts it as a child of the Event's trace. The messages and steps that the execution creates store its
+//! context, so that their own spans continue the same trace.
 
 use std::collections::BTreeMap;
 

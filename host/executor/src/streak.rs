@@ -1,8 +1,9 @@
-//! Streaks: several consecutive items of an ordered lane, executed in one slot and recorded in one commit (CLM-11).
+//! Streaks: several consecutive items of an ordering lane, executed in one slot and recorded in one commit (CLM-11).
 //!
-//! Without them, every item of a lane waits for two commits: its predecessor's finish and its own claim. The executor
-//! of a lane's head therefore goes on to the head's *followers*. They stay blocked in the store, so an unrecorded
-//! streak leaves no trace, and guests have no side effects, so a discarded execution is harmless.
+//! An ordering lane is a queue of runs that execute one after another, and only its first item, the *head*, can be
+//! claimed. Without streaks, every item would wait for two commits: its predecessor's finish and its own claim. The
+//! executor of the head therefore goes on to the items behind it, its *followers*. They stay blocked in the store, so
+//! an unrecorded streak leaves no trace. Guests have no side effects, so a discarded execution is harmless.
 //!
 //! A streak ends at the first item that is not done or changes a timer, or when it has delayed the head's commit for
 //! long enough.
@@ -102,7 +103,7 @@ impl StreakLoader {
         let mut queues = loader.followers(heads, limit).await;
         for (streak, queue) in streaks.iter_mut().zip(&mut queues) {
             for follower in queue.iter() {
-                // A lane runs in order, so a follower that cannot be loaded ends the streak instead of being skipped.
+                // Followers run in order, so one that cannot be loaded ends the streak instead of being skipped.
                 if follower.body_bytes > FOLLOWER_BYTES_MAX {
                     break;
                 }

@@ -41,12 +41,12 @@ pub struct Env {
     pub clock: Arc<dyn Clock>,
     /// Source of random bytes.
     pub entropy: Arc<dyn Entropy>,
-    /// Judges the readings of this clock, and those of the database's.
+    /// Detects sudden jumps of this wall clock and of the database's, and hides them until they are accepted.
     pub guard: ClockGuard,
 }
 
 impl Env {
-    /// Creates an environment that follows every step of its clock.
+    /// Creates an environment that follows every jump of its clock.
     pub fn new(clock: Arc<dyn Clock>, entropy: Arc<dyn Entropy>) -> Self {
         Self { clock, entropy, guard: ClockGuard::default() }
     }
@@ -57,7 +57,7 @@ impl Env {
         simulator::installed().map_or_else(real, Simulator::env)
     }
 
-    /// Returns the trusted wall-clock time, which ignores a step of the clock until that is accepted.
+    /// Returns the trusted wall-clock time, which ignores a jump of the clock until the jump is accepted.
     pub fn now(&self) -> Timestamp {
         self.time().trusted
     }
@@ -173,7 +173,7 @@ pub fn spawn_blocking_future<T: Send + 'static>(future: impl Future<Output = T> 
 pub enum Driver {
     /// A runtime of its own, so that latency-sensitive work does not queue behind other tasks.
     Own,
-    /// The same without sockets, which takes no file descriptors.
+    /// A runtime of its own that has only timers. It cannot use sockets, but takes no file descriptors.
     OwnTimers,
     /// The current runtime, which also runs the tasks that the future spawns.
     Shared,
@@ -194,7 +194,8 @@ where
         simulator::spawn(simulator, name, Box::pin(future));
         return Ok(());
     }
-    // The thread starts first, because async code must not drop a runtime, as it would if that failed.
+    // The thread starts before its runtime is built. Otherwise a failure to start it would drop the runtime here, and
+    // dropping a runtime in async code panics.
     let (sender, receiver) = std::sync::mpsc::channel::<Box<dyn FnOnce() + Send>>();
     std::thread::Builder::new().name(name.to_owned()).spawn(move || receiver.into_iter().for_each(|main| main()))?;
     let future = log_panics(name.to_owned(), future);

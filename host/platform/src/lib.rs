@@ -1,4 +1,10 @@
-//! Clock, randomness, tasks, secrets, spans, traffic counts, sockets, listeners, shares of resources and outbound HTTP.
+//! What the other crates need from the machine: the operating system, the network and telemetry.
+//!
+//! - Time, randomness, tasks and sockets: [`env`](mod@env) and [`net`].
+//! - HTTP: the server in [`listener`], and the client with its SSRF guard in [`outbound`].
+//! - Sharing limited resources fairly among tenants: [`quota`], [`semaphore`], [`eviction`] and [`offload`].
+//! - Telemetry: [`trace`], [`recorder`], [`traffic`] and [`rate_limited_log`].
+//! - The operator's secret files: [`secrets`].
 
 pub mod env;
 pub mod eviction;

@@ -1,4 +1,7 @@
-//! The sockets of listeners, outbound HTTP and PostgreSQL: TCP, or the pipes of a [simulation](crate::env::Simulator).
+//! The sockets of listeners, outbound HTTP and database connections.
+//!
+//! They are TCP sockets, or in-memory pipes when a [simulation](crate::env::Simulator) is installed. Code that opens
+//! its sockets here runs unchanged in the deterministic simulation.
 
 use std::io;
 use std::net::SocketAddr;

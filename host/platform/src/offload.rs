@@ -1,9 +1,12 @@
-//! Runs the work that a tenant or its servers can make expensive, such as decompression, outside the shared runtime.
+//! Runs CPU work that a tenant or its servers can make expensive, such as decompression or TLS handshakes, without
+//! stalling the shared tokio runtime.
+//!
+//! The work stays in its own task, but is polled only while it has a *slot* of a process-wide [`FairSemaphore`].
 //!
 //! Invariants (SHR-8):
-//! - At most half of the cores do such work. Tenants take turns, so more requests gain a tenant no CPU time.
-//! - A turn is one poll. It ends when the work yields or waits, so a slow server cannot hold on to it.
-//! - During a turn, the runtime's other tasks move to another thread.
+//! - At most half of the cores do such work. Tenants get slots in rotation, so more requests gain a tenant no CPU time.
+//! - A slot lasts for one poll. It is released when the work yields or waits, so a slow server cannot hold on to it.
+//! - During that poll, the runtime's other tasks move to another thread.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -16,37 +19,50 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use crate::env;
 use crate::semaphore::FairSemaphore;
 
-/// Number of bytes that can be hashed, searched or parsed in about a millisecond, which needs no turn.
+/// Number of bytes that can be hashed, searched or parsed in about a millisecond, and so need no slot.
 pub const INLINE_BYTES_MAX: usize = 256 * 1024;
 
 /// Static, because the cores belong to the process.
-static TURNS: LazyLock<Arc<FairSemaphore>> = LazyLock::new(|| FairSemaphore::strict(env::cores().div_ceil(2)));
+static SLOTS: LazyLock<Arc<FairSemaphore>> = LazyLock::new(|| FairSemaphore::strict(env::cores().div_ceil(2)));
 
 tokio::task_local! {
-    /// Set during a turn. Nested work shares that turn, because waiting for a second one could deadlock.
-    static IN_TURN: ();
+    /// Set during a poll that has a slot. Nested work shares that slot, because waiting for a second one could
+    /// deadlock.
+    static HAS_SLOT: ();
 }
 
-/// Polls `work` only in the turns of `tenant`. It should yield every few milliseconds. As cancel safe as `work`.
+/// Polls `work` only while `tenant` has a slot. `work` should yield every few milliseconds. As cancel safe as `work`.
 ///
-/// `work` must not wait for a lock that other tenants need, because it may get the lock long before its next turn.
+/// `work` must not wait for a lock that other tenants need, because it may get the lock long before its next slot.
 pub async fn run<T>(tenant: Option<&TenantName>, work: impl Future<Output = T>) -> T {
     let mut work = pin!(work);
     loop {
-        let turn = if IN_TURN.try_with(|()| ()).is_ok() { None } else { Some(TURNS.acquire(tenant, 1).await) };
+        let slot = if HAS_SLOT.try_with(|()| ()).is_ok() { None } else { Some(SLOTS.acquire(tenant, 1).await) };
         let poll =
-            poll_fn(|context| Poll::Ready(IN_TURN.sync_scope((), || leave_runtime(|| work.as_mut().poll(context)))));
+            poll_fn(|context| Poll::Ready(HAS_SLOT.sync_scope((), || leave_runtime(|| work.as_mut().poll(context)))));
         if let Poll::Ready(output) = poll.await {
             return output;
         }
-        drop(turn);
-        // Suspends once, without a waker of its own: `work` has arranged to be woken.
-        let mut is_woken = false;
-        poll_fn(|_| if std::mem::replace(&mut is_woken, true) { Poll::Ready(()) } else { Poll::Pending }).await;
+        drop(slot);
+        // `work` has registered this task's waker. The next slot is requested only once it has been woken.
+        suspend_once().await;
     }
 }
 
-/// Calls `work`, which is part of a job that processes `job_bytes`. Unless the job is small, this takes one turn.
+/// Returns `Pending` on the first poll and completes on the second. Unlike `yield_now`, it does not wake the task.
+async fn suspend_once() {
+    let mut has_suspended = false;
+    poll_fn(|_| {
+        if has_suspended {
+            return Poll::Ready(());
+        }
+        has_suspended = true;
+        Poll::Pending
+    })
+    .await;
+}
+
+/// Calls `work`, which is part of a job that processes `job_bytes`. Unless the job is small, this takes a slot.
 pub async fn compute<T>(tenant: Option<&TenantName>, job_bytes: usize, work: impl FnOnce() -> T) -> T {
     if job_bytes <= INLINE_BYTES_MAX {
         return work();
@@ -55,6 +71,7 @@ pub async fn compute<T>(tenant: Option<&TenantName>, job_bytes: usize, work: imp
     run(tenant, async { work() }).await
 }
 
+/// Calls `work` after handing this thread's other tasks to another worker. A single-threaded runtime has none.
 fn leave_runtime<T>(work: impl FnOnce() -> T) -> T {
     match Handle::current().runtime_flavor() {
         RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),
@@ -72,7 +89,7 @@ mod tests {
 
     // SHR-8
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn other_tasks_run_during_a_turn() {
+    async fn other_tasks_run_during_offloaded_work() {
         let work = || {
             let (sender, receiver) = std::sync::mpsc::channel();
             drop(env::spawn("other", async move { sender.send(()) }));
@@ -83,7 +100,7 @@ mod tests {
 
     // SHR-8
     #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-    async fn waiting_and_nested_work_hold_no_turn_of_their_own() {
+    async fn waiting_and_nested_work_hold_no_slot_of_their_own() {
         static RUNNING: AtomicUsize = AtomicUsize::new(0);
         let count = 4 * env::cores();
         let barrier = Arc::new(tokio::sync::Barrier::new(count));

@@ -1,4 +1,7 @@
-//! Outbound HTTP for message delivery and batch reads.
+//! The HTTP client for everything that the host sends to tenants' and providers' URLs.
+//!
+//! Neither the URLs nor their servers are trusted. A [`Pool`] keeps connections alive, a [`Dialer`] opens them, and the
+//! [`Guard`] keeps it out of private networks. [`Client`] wraps these for callers that want a buffered response.
 //!
 //! Invariants:
 //! - Every connection's actual address is checked when it is dialled.
@@ -30,13 +33,18 @@ pub use ipnet::IpNet;
 
 pub use self::body::{BodyError, DecodedBody};
 pub use self::channel::{Channels, Counted};
-pub use self::client::{CallFailure, Client, ClientOptions, Response};
-pub use self::connect::{ConnectError, Dialer, HTTP2_HINT, describe_broken_connection, describe_refused_certificate};
-pub use self::guard::Guard;
+pub use self::client::{CallFailure, Client, ClientError, ClientOptions, Response};
+pub use self::connect::{
+    ConnectError, Dialer, HTTP2_HINT, UrlRefused, describe_broken_connection, describe_refused_certificate,
+};
+pub use self::guard::{Guard, InvalidNetwork};
 pub use self::incoming::IncomingBody;
 pub use self::pool::{AllowHttp2, Pool, PoolKey, PoolLimits};
 pub use self::proxy::Proxy;
-pub use self::tls::{ClientIdentity, IdentityError, check_ca_file, client_config, default_authorities, default_roots};
+pub use self::tls::{
+    CaFileError, ClientIdentity, IdentityError, TlsConfigError, check_ca_file, client_config, default_authorities,
+    default_roots,
+};
 
 /// The `user-agent` of a request that sets none.
 pub const USER_AGENT: HeaderValue = HeaderValue::from_static(concat!("forebay/", env!("CARGO_PKG_VERSION")));

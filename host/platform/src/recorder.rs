@@ -1,6 +1,8 @@
-//! The process-wide metrics recorder.
+//! Installs the process-wide Prometheus recorder, to which the `metrics` macros report.
+//!
+//! The server calls [`install`] at startup, and the admin API renders the metrics through the returned handle.
 
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
@@ -17,14 +19,19 @@ pub const SECONDS_BUCKETS: [f64; 19] = [
 /// Buckets for batch sizes and other counts.
 const COUNT_BUCKETS: [f64; 12] = [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1_024.0, 2_048.0];
 
+/// Why the global recorder cannot be installed. The cause is shared, because every call of [`install`] returns it.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("{0}")]
+pub struct InstallError(Arc<BuildError>);
+
 /// Returns a handle to the global recorder, installing it on first use.
 ///
 /// # Errors
 ///
 /// Fails if the recorder cannot be installed, for example because there is another. Later calls return the same error.
-pub fn install() -> Result<PrometheusHandle, String> {
-    static HANDLE: OnceLock<Result<PrometheusHandle, String>> = OnceLock::new();
-    HANDLE.get_or_init(|| build().map_err(|error| error.to_string())).clone()
+pub fn install() -> Result<PrometheusHandle, InstallError> {
+    static HANDLE: OnceLock<Result<PrometheusHandle, InstallError>> = OnceLock::new();
+    HANDLE.get_or_init(|| build().map_err(|error| InstallError(Arc::new(error)))).clone()
 }
 
 /// Renders the metrics that `record` sets, and forgets them. The global recorder keeps every series for good.

@@ -1,10 +1,11 @@
-//! Operator-provided secrets, read from one directory through a capability handle.
+//! The secrets with which webhooks are verified and messages are signed. The operator puts them in one directory, which
+//! is read through a `cap_std` handle that cannot reach outside it.
 //!
 //! `DIR/{tenant}/{name}` holds a tenant's own secret, and `DIR/{name}` is the shared fallback. A file contains
 //! one secret per line, newest first. During a rotation all of them are accepted, and messages are signed with each.
 //!
-//! A tenant's secrets can also be stored in the database ([`Secrets::with_stored`]). Those take precedence,
-//! unless the tenant itself has stored them.
+//! A tenant's secrets can also be stored in the database ([`Secrets::with_stored`]). One that an operator has stored
+//! there takes precedence over a file, whereas one that the tenant has stored is used only if there is no file.
 //!
 //! Invariants:
 //! - Neither names nor symlinks can escape the directory.
@@ -27,7 +28,7 @@ use crate::env::Env;
 /// Time for which a secret file is cached.
 pub const RECHECK_AFTER: Duration = Duration::from_secs(2);
 
-/// Time after which an unused file makes room before the cache grows.
+/// Time after which an unused entry is evicted, if the cache would otherwise have to grow.
 const EVICT_AFTER: Duration = Duration::from_secs(600);
 
 /// Maximum size of a secret file, in bytes.
@@ -173,6 +174,7 @@ impl Secrets {
             reason: format!("failed to create an empty placeholder: {error}"),
         };
         let empty = tempfile::tempdir().map_err(invalid)?;
+        // The directory is deleted on return. The open handle stays valid, and finds no files.
         Self::open(empty.path(), env)
     }
 
@@ -246,7 +248,7 @@ impl Secrets {
         let directory = &self.shared.directory;
         // An empty key file, as after a crash or on a full disk, would be neither usable nor generated again.
         let partial = format!(".{ENCRYPTION_KEY_FILE}.{}.partial", std::process::id());
-        // A leftover may be a second name of a key, so it must not be written through.
+        // A file left by an earlier crash may be a hard link to the real key, so it is removed instead of overwritten.
         _ = directory.remove_file(&partial);
         let mut file = directory.open_with(&partial, OpenOptions::new().write(true).create_new(true).mode(0o600))?;
         let written = file.write_all(format!("{key}\n").as_bytes()).and_then(|()| file.sync_all());

@@ -1,13 +1,15 @@
-//! A semaphore at which no tenant waits for what other tenants hold on to (SHR-4).
+//! An async semaphore that is fair among tenants: none of them has to wait for what the others hold on to (SHR-4).
 //!
-//! It is the waiting counterpart of a [`Quota`](crate::quota::Quota).
+//! It is the waiting counterpart of a [`Quota`](crate::quota::Quota). Each tenant has a queue of its own. The [share
+//! rule](forebay_core::share) guarantees every tenant a part of the capacity, its *share*, and also admits a *first
+//! request* of any size from a tenant that holds nothing. Granting those may *overdraw* the semaphore, that is, exceed
+//! its capacity by a bounded amount. A [strict](FairSemaphore::strict) semaphore is never overdrawn, and only orders
+//! its waiters fairly.
 //!
 //! Invariants:
 //! - The requests of one tenant are granted in order, except that an [urgent](FairSemaphore::acquire_urgently) one passes
-//!   recent others. Among tenants, the one that holds least for its weight goes first, and equal ones take turns.
+//!   recent others. Among tenants, the one that holds least for its weight goes first, and equal ones alternate.
 //! - Free capacity is granted to anyone, so a lone tenant can use all of it.
-//! - Unless the semaphore is [strict](FairSemaphore::strict), it also grants what the
-//!   [share rule](forebay_core::share) admits, even if that overdraws it.
 //! - While a large first request waits for room, later ones are granted only within their tenants' shares.
 
 use std::collections::{BTreeMap, HashMap};
@@ -23,7 +25,7 @@ use tokio::sync::oneshot;
 /// A waiting request is passed by at most this many urgent ones, so that they cannot starve it.
 const PASSES_MAX: u64 = 1_024;
 
-/// Work that belongs to no tenant counts as one more.
+/// A tenant. Work that belongs to no tenant counts as one more holder.
 type Holder = Option<TenantName>;
 
 /// Bounds how much of a resource is held, and queues the requests that exceed it by tenant.
@@ -43,8 +45,8 @@ struct State {
 
 struct Queue {
     weight: u32,
-    /// Drawn when the holder starts to wait, and after each grant.
-    turn: u64,
+    /// Breaks ties between holders, lowest first. Drawn when the holder starts to wait, and after each grant.
+    tiebreak: u64,
     /// Never empty.
     waiters: BTreeMap<Ticket, Waiter>,
     /// Number of requests that have joined the queue.
@@ -54,6 +56,7 @@ struct Queue {
 /// The place of a request in its queue.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Ticket {
+    /// The request's number of arrival in its queue, plus a handicap unless it is urgent.
     rank: u64,
     /// Unique among all queues.
     number: u64,
@@ -79,10 +82,10 @@ impl FairSemaphore {
         Arc::new(Self { capacity, tenants, state: Mutex::new(state) })
     }
 
-    /// Creates a semaphore that is never overdrawn, for turns on a core or a connection. Each turn must be short,
-    /// because a newcomer waits for up to one turn of every other tenant.
-    pub fn strict(turns: usize) -> Arc<Self> {
-        Self::strict_by_weight(turns, TenantDirectory::default())
+    /// Creates a semaphore that is never overdrawn, for slots on a core or a connection. Each slot must be held only
+    /// briefly, because a newcomer waits for up to one use by every other tenant.
+    pub fn strict(slots: usize) -> Arc<Self> {
+        Self::strict_by_weight(slots, TenantDirectory::default())
     }
 
     /// Like [`Self::strict`], but `tenants` get the units that become free by weight.
@@ -106,12 +109,14 @@ impl FairSemaphore {
         let is_granted = if state.queues.is_empty() {
             state.admits(&holder, weight, amount)
         } else {
+            // Others are waiting. This request may pass them only within its share, and never passes its own tenant's.
             !state.queues.contains_key(&holder) && state.is_within_share(&holder, weight, amount)
         };
-        is_granted.then(|| {
-            state.ledger.take(&holder, weight, amount);
-            FairPermit { semaphore: Arc::clone(self), holder, amount }
-        })
+        if !is_granted {
+            return None;
+        }
+        state.ledger.take(&holder, weight, amount);
+        Some(FairPermit { semaphore: Arc::clone(self), holder, amount })
     }
 
     /// Waits for `amount`, which counts as at least one unit and at most the capacity. Cancel safe.
@@ -146,7 +151,7 @@ impl FairSemaphore {
         let weight = self.weight(tenant);
         let mut state = self.state.lock();
         let number = state.next_ticket();
-        let queue = Queue { weight, turn: number, waiters: BTreeMap::new(), arrivals: 0 };
+        let queue = Queue { weight, tiebreak: number, waiters: BTreeMap::new(), arrivals: 0 };
         let queue = state.queues.entry(tenant.cloned()).or_insert(queue);
         queue.arrivals += 1;
         let ticket = Ticket { rank: queue.arrivals + handicap, number };
@@ -183,23 +188,39 @@ impl State {
 
     /// Dequeues the next request that can be granted, and records it as held.
     fn take_next(&mut self) -> Option<(Holder, Waiter)> {
-        let mut queues: Vec<_> = self.queues.iter().collect();
-        queues.sort_by_cached_key(|(holder, queue)| {
-            (self.ledger.held(holder) * u64::from(WEIGHT_MAX) / u64::from(queue.weight.max(1)), queue.turn)
-        });
-        let mut is_making_room = false;
-        let (holder, ticket, weight) = queues.into_iter().find_map(|(holder, Queue { weight, waiters, .. })| {
-            let (ticket, Waiter { amount, .. }) = waiters.first_key_value()?;
-            let rule = if is_making_room { Self::is_within_share } else { Self::admits };
-            let is_granted = rule(self, holder, *weight, *amount);
-            is_making_room |= self.ledger.held(holder) == 0;
-            is_granted.then(|| (holder.clone(), *ticket, *weight))
-        })?;
-        let turn = self.next_ticket();
-        self.queues.get_mut(&holder)?.turn = turn;
+        let holder = self.next_holder()?.clone();
+        let tiebreak = self.next_ticket();
+        let queue = self.queues.get_mut(&holder)?;
+        queue.tiebreak = tiebreak;
+        let weight = queue.weight;
+        let ticket = *queue.waiters.keys().next()?;
         let waiter = self.dequeue(&holder, ticket)?;
         self.ledger.take(&holder, weight, waiter.amount);
         Some((holder, waiter))
+    }
+
+    /// Returns the holder whose first waiter is to be granted next, if any can be.
+    fn next_holder(&self) -> Option<&Holder> {
+        let mut queues: Vec<_> = self.queues.iter().collect();
+        // Those that hold least for their weight come first.
+        queues.sort_by_cached_key(|(holder, queue)| {
+            (self.ledger.held(holder) * u64::from(WEIGHT_MAX) / u64::from(queue.weight.max(1)), queue.tiebreak)
+        });
+        let mut is_making_room = false;
+        for (holder, queue) in queues {
+            let Some(waiter) = queue.waiters.values().next() else { continue };
+            let is_granted = if is_making_room {
+                self.is_within_share(holder, queue.weight, waiter.amount)
+            } else {
+                self.admits(holder, queue.weight, waiter.amount)
+            };
+            if is_granted {
+                return Some(holder);
+            }
+            // A holder that has nothing is waiting for room, which later holders must not keep taking away.
+            is_making_room |= self.ledger.held(holder) == 0;
+        }
+        None
     }
 
     fn dequeue(&mut self, holder: &Holder, ticket: Ticket) -> Option<Waiter> {
@@ -321,7 +342,7 @@ mod tests {
 
     // SHR-4
     #[test]
-    fn tenants_take_turns_at_a_strict_semaphore() {
+    fn tenants_alternate_at_a_strict_semaphore() {
         let semaphore = FairSemaphore::strict(1);
         let first = take(&semaphore, "a", 1);
         let mut waiting = Vec::from(["a", "a", "a", "b", "b", "c"].map(|tenant| (tenant, wait(&semaphore, tenant, 1))));

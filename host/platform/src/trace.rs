@@ -11,7 +11,7 @@
 //! Work passes between tasks, processes and hosts through the store. The parent of an operation is therefore not the
 //! current span, but the [`TraceContext`] that is stored with its Event or message.
 //!
-//! Invariant: fields are the host's own IDs, configured names, numbers and fixed words (A13). Events are never
+//! Invariant: fields are the host's own IDs, configured names, numbers and fixed words (A13). Log events are never
 //! exported, because a guest can put payload data in a log line or an error message.
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,8 +36,8 @@ pub fn run_span(run: WorkItemId, owner: Option<(&TenantName, &PackName)>) -> Spa
     tracing::info_span!(parent: None, "run", %run, tenant = tenant.map(display), pack = pack.map(display))
 }
 
-/// Opens the span in which a message or a step's request is sent or changed. `run` is the run that has caused it. The
-/// lane is omitted only where it is not known.
+/// Opens the span in which a message or a step's request is sent or changed. `run` is the run that has caused it.
+/// `lane` names its Destination Lane, and is omitted only where that is not known.
 pub fn message_span(id: MessageId, lane: Option<(&TenantName, &DestinationName)>, run: Option<WorkItemId>) -> Span {
     let (tenant, destination) = lane.unzip();
     tracing::info_span!(

@@ -38,7 +38,7 @@ pub enum Count {
     Published,
     /// Requests of steps that succeeded.
     Requests,
-    /// Attempts of both that did not succeed.
+    /// Attempts at messages or at requests of steps that did not succeed.
     FailedAttempts,
 }
 
@@ -100,12 +100,17 @@ impl Latency {
 
 /// Returns the nonzero counts since the previous call.
 pub fn take() -> Counts {
-    let counts = Count::VARIANTS.iter().map(Count::to_string).zip(&COUNTS);
-    let buckets = Latency::VARIANTS
-        .iter()
-        .flat_map(|latency| (0..BUCKETS).map(|bucket| latency.bucket_name(bucket)).zip(&LATENCIES[*latency as usize]));
-    let taken = counts.chain(buckets).map(|(name, count)| (name, count.swap(0, Ordering::Relaxed)));
-    taken.filter(|(_, count)| *count > 0).collect()
+    let mut counts = Counts::new();
+    for (kind, counter) in Count::VARIANTS.iter().zip(&COUNTS) {
+        counts.insert(kind.to_string(), counter.swap(0, Ordering::Relaxed));
+    }
+    for (latency, buckets) in Latency::VARIANTS.iter().zip(&LATENCIES) {
+        for (bucket, counter) in buckets.iter().enumerate() {
+            counts.insert(latency.bucket_name(bucket), counter.swap(0, Ordering::Relaxed));
+        }
+    }
+    counts.retain(|_, count| *count > 0);
+    counts
 }
 
 #[cfg(test)]

@@ -39,25 +39,39 @@ impl Aborts {
     pub(super) async fn wait_for(self: &Arc<Self>, id: MessageId, run: WorkItemId, tenant: &TenantName) {
         let (abort, receiver) = oneshot::channel();
         let tenant = self.store.tenants().directory().get(tenant).map(|_| tenant.clone());
-        let start_polling = || {
-            env::spawn("abort poll", Self::poll(Arc::downgrade(self)));
-            HashMap::new()
-        };
-        self.attempts.lock().get_or_insert_with(start_polling).insert(id, InFlight { run, tenant, abort });
+        self.register(id, InFlight { run, tenant, abort });
+        // A sender that is dropped without a signal does not mean that the step was aborted.
         if receiver.await.is_err() {
             std::future::pending().await
         }
+    }
+
+    /// Adds an attempt, and starts the polling task unless it is running.
+    fn register(self: &Arc<Self>, id: MessageId, attempt: InFlight) {
+        let mut attempts = self.attempts.lock();
+        if attempts.is_none() {
+            env::spawn("abort poll", Self::poll(Arc::downgrade(self)));
+        }
+        attempts.get_or_insert_default().insert(id, attempt);
+    }
+
+    /// Forgets the attempts that have ended. Returns `true` if none is left, in which case the polling task must end.
+    fn stop_if_idle(&self) -> bool {
+        let mut guard = self.attempts.lock();
+        let Some(attempts) = guard.as_mut() else { return false };
+        attempts.retain(|_, attempt| !attempt.abort.is_closed());
+        if !attempts.is_empty() {
+            return false;
+        }
+        *guard = None;
+        true
     }
 
     async fn poll(aborts: Weak<Self>) {
         loop {
             env::sleep(POLL_INTERVAL).await;
             let Some(aborts) = aborts.upgrade() else { return };
-            let is_idle = |attempts: &mut HashMap<_, InFlight>| {
-                attempts.retain(|_, attempt| !attempt.abort.is_closed());
-                attempts.is_empty()
-            };
-            if aborts.attempts.lock().take_if(is_idle).is_some() {
+            if aborts.stop_if_idle() {
                 return;
             }
             aborts.abort_unwanted().await;

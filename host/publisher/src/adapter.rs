@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use forebay_core::model::destination::{DEFAULT_DEADLINE, Destination};
 use forebay_core::model::ids::WorkItemId;
-use forebay_core::model::names::TenantName;
+use forebay_core::model::names::{SecretName, TenantName};
 use forebay_platform::secrets::{Secret, SecretError, Secrets};
 use forebay_store::Payload;
-use forebay_tenants::{Access, Hold, Tenants, Traffic};
+use forebay_tenants::{Access, Postponement, Tenants, Traffic};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
@@ -20,7 +20,7 @@ use super::message::ClaimedMessage;
 use super::permits::ConnectionPermit;
 use super::registration::Registrar;
 use super::send_deadline::SendDeadline;
-use super::sign::Signer;
+use super::sign::{InvalidSecret, Signer};
 
 /// The error of a write that was stored as exactly-once, while its destination cannot keep that promise (DST-3).
 pub const CAPABILITY_LOST: &str =
@@ -34,7 +34,7 @@ pub(super) trait Adapter: Send + Sync {
     /// Obtains the credential and rate limit capacity for one attempt, before it is admitted.
     ///
     /// `run` is the run whose step the message is, if that has been looked up.
-    fn try_access(&self, _tenant: &TenantName, _run: Option<WorkItemId>) -> Result<Access, Hold> {
+    fn try_access(&self, _tenant: &TenantName, _run: Option<WorkItemId>) -> Result<Access, Postponement> {
         Ok(Access::default())
     }
 
@@ -85,10 +85,10 @@ impl Adapter for HttpDestination {
         true
     }
 
-    fn try_access(&self, tenant: &TenantName, run: Option<WorkItemId>) -> Result<Access, Hold> {
+    fn try_access(&self, tenant: &TenantName, run: Option<WorkItemId>) -> Result<Access, Postponement> {
         // This comes first, because access counts against the rate limit.
         if let Some(blobs) = &self.http.blobs {
-            blobs.load.admit(tenant, &self.destination.name).inspect_err(Hold::count)?;
+            blobs.load.admit(tenant, &self.destination.name).inspect_err(Postponement::count)?;
         }
         self.tenants.try_access(run, tenant, &self.destination, Traffic::Messages)
     }
@@ -174,7 +174,8 @@ impl Adapter for HttpDestination {
     }
 
     fn config_error(&self, tenant: &TenantName) -> Option<String> {
-        let secret_error = || check_secret(&self.destination, tenant, &self.secrets).err();
+        let secret_error =
+            || check_secret(&self.destination, tenant, &self.secrets).err().map(|error| error.to_string());
         self.tenants.problem(tenant, &self.destination).or_else(secret_error)
     }
 }
@@ -190,16 +191,38 @@ fn signing_secrets(
     if destination.name.is_owned() { secrets.get_stored(tenant, name) } else { secrets.get(tenant, name) }
 }
 
+/// The reason why a tenant's requests to a destination cannot be signed.
+#[derive(Debug, thiserror::Error)]
+pub enum SigningSecretError {
+    /// The secret is missing or unreadable.
+    #[error(transparent)]
+    Lookup(#[from] SecretError),
+    /// The secret is not a valid signing key.
+    #[error("secret `{name}` for tenant `{tenant}`: {}", InvalidSecret)]
+    Invalid {
+        /// Name of the secret.
+        name: SecretName,
+        /// The tenant for which it was looked up.
+        tenant: TenantName,
+    },
+}
+
 /// Checks that `tenant` has a valid signing secret for `destination`, if the destination requires one.
 ///
 /// # Errors
 ///
-/// Returns a message for the operator if the secret is missing, unreadable or not a valid signing key.
-pub fn check_secret(destination: &Destination, tenant: &TenantName, secrets: &Secrets) -> Result<(), String> {
+/// Fails if the secret is missing, unreadable or not a valid signing key.
+pub fn check_secret(
+    destination: &Destination,
+    tenant: &TenantName,
+    secrets: &Secrets,
+) -> Result<(), SigningSecretError> {
     let Some(name) = destination.signing_secret() else { return Ok(()) };
-    let keys = signing_secrets(destination, tenant, secrets).map_err(|error| error.to_string())?;
-    let signer = Signer::new(&keys, "", 0);
-    signer.map(drop).map_err(|error| format!("secret `{name}` for tenant `{tenant}`: {error}"))
+    let keys = signing_secrets(destination, tenant, secrets)?;
+    match Signer::new(&keys, "", 0) {
+        Ok(_) => Ok(()),
+        Err(InvalidSecret) => Err(SigningSecretError::Invalid { name: name.clone(), tenant: tenant.clone() }),
+    }
 }
 
 /// Adapter that hands an action to its pack's flow.

@@ -1,4 +1,6 @@
-//! The queue that batches claims for Publish Admission.
+//! The queue that batches claimed messages for *Publish Admission*, the commit that records the start of an attempt.
+//!
+//! `Publisher::publish` adds the claims of a shard, and `batch` takes them out.
 //!
 //! A claim already holds its permits, so it waits only for the store. While it is queued it can be recalled, explicitly
 //! or after a timeout, without consuming an attempt.

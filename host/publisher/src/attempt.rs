@@ -1,4 +1,9 @@
-//! One HTTP attempt: its request and signatures, and the reports for what can become of it.
+//! The state of one HTTP attempt: how its request is built and signed, and the reports for each way it can end.
+//!
+//! `http` creates an [`Attempt`] for each try at sending a message or a flow's step, and drives it. An attempt consists
+//! of one or more *hops*, because it may follow redirects. A *retrieval* is a hop that only fetches the result of a
+//! write which has already happened, so the attempt must not be repeated for its sake. An attempt that is *refunded*
+//! does not count against the message's retries.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,7 +74,8 @@ impl Attempt<'_> {
                 redirects,
             });
         }
-        // No API client builds a message, so this is not a placeholder.
+        // A step's API client may set a placeholder in this header. A message has no such client, so here it is a
+        // mistake.
         if let Some(name) = headers.keys().find(|name| self.access.is_credential_header(name)) {
             return Err(AttemptResult::invalid(format!(
                 "header `{name}` is reserved for the destination's credential"
@@ -109,7 +115,8 @@ impl Attempt<'_> {
                 hasher.update(part);
             }
         };
-        // A server that redirects or fails has the body hashed again and again, without having to read it.
+        // The hashing counts as the tenant's work, because a server can cause it again and again with redirects and
+        // failures, without even reading the body.
         let tenant = Some(self.identity.tenant);
         match upload {
             _ if passes == 0 || hop.is_retrieval => {}
@@ -128,7 +135,7 @@ impl Attempt<'_> {
             headers.insert(WEBHOOK_SIGNATURE, signer.finish());
         }
         let signed = self.access.sign(hop, headers, body);
-        signed.map_err(|error| fail(AttemptResult::invalid(error), hop))
+        signed.map_err(|error| fail(AttemptResult::invalid(error.to_string()), hop))
     }
 
     /// Checks the attachments of a step before anything is sent.
@@ -140,7 +147,7 @@ impl Attempt<'_> {
         let _pause = self.timer.pause();
         match blobs.splice(self.identity.tenant, run, self.payload.body.clone(), &call.options.attachments).await {
             Ok(body) => Ok(Upload::new(body)),
-            Err(AttachError::Invalid(error)) => Err(invalid(error)),
+            Err(AttachError::Invalid(error)) => Err(invalid(error.to_string())),
             Err(AttachError::Unavailable(cause)) => Err(self.postponed(cause)),
         }
     }
@@ -182,7 +189,7 @@ impl Attempt<'_> {
         if reply.status.is_success() { Err(Box::new(report)) } else { Ok(()) }
     }
 
-    /// Waits for the memory to decode a body, which is not the destination's time.
+    /// Waits for the memory to decode a compressed body. The attempt's timer is paused meanwhile.
     ///
     /// This precedes the wait for a transfer's buffer. In the opposite order, two steps could wait for each other.
     pub(super) async fn reserve_window(&self, reply: &mut Reply<'_>) -> Result<(), Unavailable> {
@@ -196,8 +203,8 @@ impl Attempt<'_> {
 
     /// Waits for the memory to buffer up to `bytes_max` of a body, if it has turned out not to be small (SHR-9).
     ///
-    /// TCP holds the server back meanwhile, so the wait is not the destination's time. It needs no limit, because each
-    /// holder has a running timer or waits for the store.
+    /// TCP flow control stalls the server meanwhile, so the attempt's timer is paused. The wait needs no limit, because
+    /// every attempt that has such memory either has a running timer or waits for the store.
     pub(super) async fn reserve_response(&self, body: &mut ReplyBody<'_>, bytes_max: u64) {
         if body.buffered_bytes() <= SMALL_RESPONSE_BYTES {
             return;

@@ -1,5 +1,9 @@
-//! What an adapter reports of an attempt, and the policy that follows: an [`Outcome`] for the message, a health signal
-//! for the circuit, and a signal for the lane's limit. `http::classify` and `sql` say what leads to each result.
+//! What an adapter reports of an attempt, and what follows from that report.
+//!
+//! After each attempt, `batch` derives three things from the [`AttemptReport`]: the message's next state
+//! ([`AttemptReport::decide`]), a health signal for the destination's circuit breaker, and a load signal that adapts
+//! the lane's concurrency limit. An attempt that is *refunded* does not count against the message's retries.
+//! `http::classify` and `sql` say what leads to each result.
 
 use std::time::Duration;
 
@@ -36,8 +40,8 @@ const OVERLOAD: [u16; 4] = [429, 503, 504, 529];
 /// A [waiting](AttemptReport::waiting) message is tried again after up to `2^n` seconds.
 const WAIT_EXPONENT_MAX: u32 = 6;
 
-/// The waits after the timeouts of a step's write, which ends with the next one. Each attempt may have taken effect, so
-/// they are few, but together they outlast an outage of an hour (HTP-5).
+/// The delays before the retries of a step's write that has timed out. The step fails once they are used up. Each
+/// attempt may have taken effect, so they are few, but together they outlast an outage of an hour (HTP-5).
 const UNFINISHED_WRITE_WAITS: [Duration; 4] =
     [Duration::from_secs(10), Duration::from_secs(120), Duration::from_secs(900), Duration::from_secs(3_600)];
 
@@ -84,7 +88,7 @@ pub(super) struct AttemptReport {
     pub(super) step_outcome: Option<StepOutcome>,
     /// Covers the memory of `step_outcome`, if that is large.
     pub(super) response_permit: Option<FairPermit>,
-    /// Time for which the server has asked to hold back this message.
+    /// Time for which the server has asked to postpone this message.
     pub(super) delay: Option<Duration>,
     /// Whether the result says nothing about the destination, because another host or the object store has caused it.
     pub(super) is_unrelated: bool,
@@ -231,7 +235,8 @@ impl AttemptReport {
         if let AfterAttempt::RetryAt(at) = &mut after
             && (outcome == Outcome::Unknown || self.result.status().is_none())
         {
-            // The outage may have ended just after an attempt began to hang, so that time is a part of the wait.
+            // The time for which this attempt has hung counts towards the backoff, because the outage may have ended
+            // just after it began. At least the initial delay remains.
             *at = (*at - message.elapsed).max((*at).min(now + retry.initial));
         }
         if let (AfterAttempt::RetryAt(at), Some(delay)) = (after, self.delay) {
@@ -241,6 +246,7 @@ impl AttemptReport {
         }
         match after {
             AfterAttempt::Published => AfterAttempt::Published,
+            // No retry is left, so the flow receives the last response.
             AfterAttempt::Dead | AfterAttempt::Expired if self.step_outcome.is_some() && !reports_doubt => {
                 AfterAttempt::HandedOff
             }

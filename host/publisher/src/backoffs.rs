@@ -1,7 +1,9 @@
-//! Stores the pauses that destinations and flows ask for (STP-17).
+//! Stores *backoffs*: periods in which a tenant sends nothing to a destination, because a response (as with
+//! `Retry-After`) or a flow has asked for that (STP-17).
 //!
-//! The shard that sees the response stops at once. The other shards, and its own next session, read the pause from the
-//! store together with the gates. The publisher writes it, because a response can arrive after its shard has moved.
+//! The shard that sees the response stops at once. The other shards learn of the backoff from the store, as does the
+//! same shard after a restart. They read it together with the gates, which say whether a lane is open or paused. The
+//! publisher writes it, and not the shard, because a response can arrive after its shard has moved to another host.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

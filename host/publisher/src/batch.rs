@@ -1,4 +1,9 @@
-//! Publishes a batch of claims: Publish Admission while the payloads load, then one attempt per message.
+//! Publishes the messages that shards have claimed: commits their Publish Admission while their payloads load, and then
+//! makes one attempt for each.
+//!
+//! *Publish Admission* is the durable record that an attempt is starting. A claim is *settled* when its result is
+//! reported to its shard. `Publisher::publish` starts this work, and `step_path` sends a run's direct steps through the
+//! same [`Engine::attempt`].
 //!
 //! ```text
 //!  claimed ──> queued ──admit──> admitted ──payload──> attempt ──> outcome queue ──> settled
@@ -22,7 +27,6 @@ use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use forebay_core::lanes::Load;
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::message::{MessageEntry, MessageKind, MessageState, Outcome, UncertainPolicy};
@@ -34,16 +38,14 @@ use forebay_platform::rate_limited_log::RateLimitedLog;
 use forebay_store::{
     Admission, AdmissionRequest, Backoff, GateChange, GateOrigin, OutcomeRecord, Payload, ShardLease, Store, StoreError,
 };
-use forebay_tenants::{Hold, HoldReason};
+use forebay_tenants::{Postponement, PostponementReason};
 use futures_util::future::{join, join_all};
 use metrics::{Counter, Histogram};
 use tokio::runtime::Handle;
-use tracing::Instrument;
 
 use super::aborts::Aborts;
 use super::adapter::CAPABILITY_LOST;
 use super::admission::{AdmissionBatch, AdmissionQueue, SizeClass};
-use super::answer::{self, Recipient};
 use super::attempt_result::{AttemptReport, AttemptResult, GONE, RetryState, describe_failure};
 use super::backoffs::BackoffWriter;
 use super::claim::{Claim, TimeUpperBound};
@@ -54,6 +56,7 @@ use super::routes::Routes;
 use super::send_deadline::SendDeadline;
 use super::service_log::ServiceLog;
 use super::span::AttemptSpan;
+use super::step_path::{Admitted, Ended, Recipient};
 use super::store_retry::StoreRetry;
 
 /// Publisher state shared by all batches.
@@ -76,6 +79,13 @@ pub(super) struct Engine {
     pub(super) failure_log: RateLimitedLog,
 }
 
+/// The claims of one shard that the store has admitted.
+struct AdmittedBatch {
+    lease: ShardLease,
+    latest: TimeUpperBound,
+    claims: Vec<AdmittedClaim>,
+}
+
 /// An admitted claim and its attempt number.
 struct AdmittedClaim {
     claim: Claim,
@@ -95,8 +105,8 @@ impl Engine {
     pub(super) async fn publish(self: Arc<Self>, class: SizeClass) {
         while let Some((mut batches, call_permit)) = self.admission_queues[class as usize].next_batches().await {
             for AdmissionBatch { latest, claims, .. } in &mut batches {
-                // This comes first, so that a held step takes nothing from a rate limit.
-                Box::pin(self.postpone_held_steps(claims)).await;
+                // This comes first, so that a postponed step takes nothing from a rate limit.
+                Box::pin(self.postpone_steps_over_quota(claims)).await;
                 let RoutedClaims { mut granted, postponed } = self.refresh_routes(std::mem::take(claims), |_| None);
                 if !postponed.is_empty() {
                     granted.extend(Box::pin(self.connect_steps(postponed)).await);
@@ -109,39 +119,39 @@ impl Engine {
             let payloads = self.payloads(ids);
             let engine = &*self;
             let admissions = join_all(batches.into_iter().map(|AdmissionBatch { lease, latest, claims }| async move {
-                (lease, latest, engine.admit(lease, claims, latest).await)
+                AdmittedBatch { lease, latest, claims: engine.admit(lease, claims, latest).await }
             }));
             let (admissions, mut payloads) = join(admissions, payloads).await;
             drop(call_permit);
-            for (lease, latest, admitted) in admissions {
-                for AdmittedClaim { claim, attempt } in admitted {
+            for AdmittedBatch { lease, latest, claims } in admissions {
+                for AdmittedClaim { claim, attempt } in claims {
                     let payload = payloads.remove(&claim.message.id);
-                    let attempt = Arc::clone(&self).attempt(lease, claim, attempt, payload, latest);
-                    env::spawn("publish attempt", attempt);
+                    let admitted = Admitted::from_queue(lease, claim, attempt, payload, latest);
+                    env::spawn("publish attempt", admitted.send(Arc::clone(&self)));
                 }
             }
         }
     }
 
-    /// Returns the requests of runs that a quota holds to their lanes, because each response would be stored (QUO-4).
+    /// Postpones the steps of runs whose tenant is over its storage quota, because each response is stored (QUO-4).
     ///
-    /// Messages go on, as only a finished one can be deleted. A claim does not know its run, so this reads the store if
-    /// a tenant is far over its quota. If that fails, all claims of such tenants are postponed.
-    async fn postpone_held_steps(&self, claims: &mut Vec<Claim>) {
+    /// Ordinary messages are still sent, because only a finished one can be deleted. A claim does not know its run, so
+    /// this reads the store if a tenant is far over its quota. If that fails, all claims of such tenants are postponed.
+    async fn postpone_steps_over_quota(&self, claims: &mut Vec<Claim>) {
         let tenants = self.store.tenants().directory();
         let suspects = claims.iter().filter(|claim| tenants.level(&claim.message.tenant) >= QuotaLevel::Overrun);
         let ids: Vec<MessageId> = suspects.map(|claim| claim.message.id).collect();
         if ids.is_empty() {
             return;
         }
-        let held = match self.store.messages().held_by_quota(&ids).await {
-            Ok(held) => held,
+        let over_quota = match self.store.messages().postponed_by_quota(&ids).await {
+            Ok(over_quota) => over_quota,
             Err(error) => {
                 tracing::debug!(messages = ids.len(), %error, "failed to look up the runs of messages over a quota");
                 ids
             }
         };
-        for claim in claims.extract_if(.., |claim| held.contains(&claim.message.id)) {
+        for claim in claims.extract_if(.., |claim| over_quota.contains(&claim.message.id)) {
             claim.settle(ClaimResult::Postponed);
         }
     }
@@ -166,11 +176,11 @@ impl Engine {
                     claim.access = access;
                     granted.push(claim);
                 }
-                Err(Hold { reason: HoldReason::Connecting, .. }) => {
+                Err(Postponement { reason: PostponementReason::Connecting, .. }) => {
                     claim.settle_on_drop(ClaimResult::Postponed);
                     postponed.push(claim);
                 }
-                Err(hold) => claim.settle(ClaimResult::Held(hold.retry_in)),
+                Err(postponement) => claim.settle(ClaimResult::LanePostponed(postponement.retry_in)),
             }
         }
         RoutedClaims { granted, postponed }
@@ -207,8 +217,10 @@ impl Engine {
         if claims.is_empty() {
             return Vec::new();
         }
-        let request = |claim: &Claim| AdmissionRequest { id: claim.message.id, generation: claim.message.generation() };
-        let requests: Vec<AdmissionRequest> = claims.iter().map(request).collect();
+        let requests: Vec<AdmissionRequest> = claims
+            .iter()
+            .map(|claim| AdmissionRequest { id: claim.message.id, generation: claim.message.generation() })
+            .collect();
         // From here on an admission may commit, so the shard has to resolve a dropped claim against the store.
         for claim in &mut claims {
             claim.settle_on_drop(ClaimResult::Unrecorded);
@@ -240,7 +252,9 @@ impl Engine {
         admitted
     }
 
-    /// Lateness counts here and not at the claim, because a message that is held back is claimed again and again.
+    /// Updates the metrics for an admission.
+    ///
+    /// Lateness is measured here and not at the claim, because a postponed message is claimed again and again.
     pub(super) fn record_admission(&self, claim: &Claim, monotonic: Duration) {
         self.lateness.record(claim.message.lateness);
         let wait = monotonic.saturating_sub(claim.claimed_at);
@@ -333,31 +347,9 @@ impl Engine {
         }
     }
 
-    /// Makes one attempt and records its outcome.
-    pub(super) async fn attempt(
-        self: Arc<Self>,
-        lease: ShardLease,
-        claim: Claim,
-        attempt: u32,
-        payload: Option<Payload>,
-        latest: TimeUpperBound,
-    ) {
-        let span = claim.message.log_span(payload.as_ref().and_then(|payload| payload.work_item_id));
-        // Outcomes are written in batches, so what that logs is not about this message alone.
-        if let Some(finished) = self.send(lease, claim, attempt, payload, latest).instrument(span).await {
-            self.outcomes.record(finished).await;
-        }
-    }
-
-    /// Makes one attempt. Returns what is to be recorded, or `None` if the step's run has recorded it.
-    async fn send(
-        &self,
-        lease: ShardLease,
-        mut claim: Claim,
-        attempt: u32,
-        mut payload: Option<Payload>,
-        latest: TimeUpperBound,
-    ) -> Option<FinishedAttempt> {
+    /// Makes one attempt, and decides what follows from it. This records nothing of the outcome.
+    pub(super) async fn attempt(&self, admitted: Admitted) -> Ended {
+        let Admitted { lease, mut claim, attempt, mut payload, latest } = admitted;
         let started_at = self.env.clock.monotonic();
         let mut span =
             AttemptSpan::start(&claim.message, payload.as_mut(), started_at.saturating_sub(claim.claimed_at));
@@ -380,12 +372,14 @@ impl Engine {
             is_unrelated: true,
             ..AttemptResult::no_response("the request was aborted").into()
         });
-        // The application may mean that one user is gone. No tenant could open the gate of a notifier again (NTF-3).
+        // An application may answer a notification with 410 because one user is gone. That must not pause the lane: it
+        // belongs to a reserved tenant, and no real tenant could resume it (NTF-3).
         if report.result == AttemptResult::Gone && claim.message.tenant.is_reserved() {
             report.result = AttemptResult::Failed { status: Some(GONE), error: describe_failure(GONE) };
         }
         let mut policy = claim.route.policy;
-        // In both cases a request that may have arrived is not wanted again.
+        // A request that may have arrived is not repeated if its flow has aborted it, or has asked to be told of an
+        // uncertain outcome.
         if reports_uncertain || is_aborted {
             policy.uncertain = UncertainPolicy::End;
         }
@@ -437,7 +431,7 @@ impl Engine {
             span,
             _response_permit: report.response_permit,
         };
-        self.offer(finished, step, load).await
+        Ended { finished, step, load }
     }
 
     /// Makes the request, if it may still be sent. Returns `None` if it is a step that was aborted meanwhile.
@@ -477,25 +471,6 @@ impl Engine {
                 None
             }
         }
-    }
-
-    /// Offers the response of a `step` to its run. Returns what is to be recorded, or `None` if the run has recorded it.
-    async fn offer(
-        &self,
-        mut finished: FinishedAttempt,
-        step: Option<(WorkItemId, u32)>,
-        load: Load,
-    ) -> Option<FinishedAttempt> {
-        // A failure that has used up the retries is not offered, although it ends the step. The next step could take
-        // over its permits, which would report this attempt to the lane as healthy.
-        if let Some(((run, number), runs)) = step.zip(self.runs.get())
-            && finished.record.response().is_some()
-            && answer::offer(runs, run, number, load, &mut finished).await
-        {
-            finished.settle();
-            return None;
-        }
-        Some(finished)
     }
 
     /// Stores the pause that the destination of `message` has asked for.

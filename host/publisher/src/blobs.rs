@@ -2,7 +2,7 @@
 //!
 //! The store's catalog decides which blobs exist and who may use them. This module moves their contents, at
 //! `{location}/{store}/{id}`. `writer` stores a response, `attachments` builds a request's body, and `cleanup` deletes.
-//! `inspection` checks that the hosts share the location, and `load` holds requests back while the store is busy.
+//! `inspection` checks that the hosts share the location, and `load` postpones requests while the object store is busy.
 //!
 //! Invariants:
 //! - A blob is returned to the publisher only when its object and its row are durable (BLB-2).
@@ -38,7 +38,7 @@ use forebay_platform::env::{self, Env};
 use forebay_platform::rate_limited_log::RateLimitedLog;
 use forebay_platform::semaphore::{FairPermit, FairSemaphore};
 use forebay_store::{Store, StoreError};
-pub use import::import;
+pub use import::{ImportError, import};
 pub use inspection::{OBJECTS_CHECK, inspect};
 use metrics::{counter, describe_counter, describe_gauge};
 use object_store::aws::AmazonS3;
@@ -50,7 +50,7 @@ use tokio::time::timeout_at;
 pub(crate) use writer::{NewBlob, WriteError};
 
 use self::load::ObjectLoad;
-use crate::objects::ObjectLocation;
+use crate::objects::{ObjectLocation, OpenError};
 
 /// Memory that the tenants share for the buffers of transfers. The responses to writes have as much again.
 const BUFFER_BYTES_MAX: usize = 64 << 20;
@@ -156,19 +156,33 @@ impl fmt::Debug for Blobs {
     }
 }
 
+/// The reason why [`Blobs::open`] has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum OpenBlobsError {
+    /// The store's identity, which is part of the path of every blob, cannot be read.
+    #[error(transparent)]
+    Identity(#[from] StoreError),
+    /// The location cannot be opened.
+    #[error("failed to open the object store: {0}")]
+    Location(OpenError),
+    /// The bucket's second client, which is for multipart uploads, cannot be created.
+    #[error(transparent)]
+    Bucket(OpenError),
+}
+
 impl Blobs {
     /// Opens the location. A bucket is not contacted yet.
     ///
     /// # Errors
     ///
-    /// Returns a message for the operator if the store's identity cannot be read or the location cannot be opened.
-    pub async fn open(options: BlobOptions, store: Store, env: Env) -> Result<Arc<Self>, String> {
-        let identity = store.blobs().original_identity().await.map_err(|error| error.to_string())?;
+    /// Fails if the store's identity cannot be read or the location cannot be opened.
+    pub async fn open(options: BlobOptions, store: Store, env: Env) -> Result<Arc<Self>, OpenBlobsError> {
+        let identity = store.blobs().original_identity().await?;
         let location = options.location.join(&HEXLOWER.encode(&identity));
-        let objects = location.open().map_err(|error| format!("failed to open the object store: {error}"))?;
+        let objects = location.open().map_err(OpenBlobsError::Location)?;
         let backend = match location {
             ObjectLocation::Directory(path) => Backend::Directory { path, reserve_bytes: options.disk_reserve_bytes },
-            ObjectLocation::S3(bucket) => Backend::Bucket(bucket.open()?),
+            ObjectLocation::S3(bucket) => Backend::Bucket(bucket.open().map_err(OpenBlobsError::Bucket)?),
         };
         Ok(Arc::new(Self {
             objects,

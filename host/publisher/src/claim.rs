@@ -1,7 +1,8 @@
-//! RAII guard for a claimed message inside the publisher.
+//! RAII guard for a message that a shard has claimed and handed to the publisher.
 //!
-//! A claim settles exactly once. The settlement is sent on drop, so early returns, panics and cancelled tasks cannot
-//! lose it. It carries the last result that was set.
+//! To *settle* a claim is to report its result to the shard, which then releases the claim's permits. That happens
+//! exactly once. The settlement is sent on drop, so early returns, panics and cancelled tasks cannot lose it. It
+//! carries the last result that was set.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,12 +64,12 @@ pub(super) struct Claim {
     pub(super) send_deadline: SendDeadline,
     /// Monotonic time of the claim.
     pub(super) claimed_at: Duration,
-    /// Measures the rest of its lane's service gap.
+    /// Measures the time from the claim until its admission, which is part of its lane's wait for service.
     pub(super) gap: Stopwatch,
     /// What the claim reports when it is dropped.
     pub(super) result: ClaimResult,
     pub(super) settlements: mpsc::Sender<Settlement>,
-    /// `None` once the step's successor has taken its place.
+    /// `None` once the next step of the same run has taken the permit over.
     pub(super) permit: Option<InFlightPermit>,
     pub(super) _drain_token: TaskTrackerToken,
 }

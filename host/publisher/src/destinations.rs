@@ -244,7 +244,8 @@ impl DestinationRegistry {
             let detail = format!("destination `{name}` has no `secret`, so its receiver cannot verify them");
             return Some(Finding::warning(NAME, detail).with_remedy("give it one"));
         }
-        // No tenant's own secret applies to a notifier, so any one stands for all.
+        // Each tenant's notifications are sent by a reserved *notifier*, to which no tenant's own secret applies.
+        // Checking one notifier therefore checks them all.
         let reason = check_secret(destination, &configured_tenants.first()?.notifier(), secrets).err()?;
         Some(Finding::failure(NAME, reason).with_remedy("put the secret into the secrets directory, for all tenants"))
     }
@@ -278,13 +279,15 @@ impl DestinationRegistry {
 
     fn missing_secrets(&self, destination: &Destination) -> Vec<MissingSecret> {
         let DestinationDeps { configured_tenants, secrets, .. } = &self.shared.deps;
-        let check = |tenant: &TenantName| check_secret(destination, tenant, secrets).err();
         let owner = destination.name.owner();
         let senders = if owner.is_some() { owner.as_slice() } else { configured_tenants.as_slice() };
-        senders
-            .iter()
-            .filter_map(|tenant| Some(MissingSecret { tenant: tenant.clone(), reason: check(tenant)? }))
-            .collect()
+        let mut missing = Vec::new();
+        for tenant in senders {
+            if let Err(error) = check_secret(destination, tenant, secrets) {
+                missing.push(MissingSecret { tenant: tenant.clone(), reason: error.to_string() });
+            }
+        }
+        missing
     }
 
     /// Returns the destinations as they are stored now, even if another host has only just changed them.
@@ -305,6 +308,8 @@ impl DestinationRegistry {
             return Ok(());
         }
         let previous = Arc::clone(&self.shared.current.borrow());
+        // `changed` is `None` if the cache cannot tell what has changed. The shared destinations are read again unless
+        // only tenants' own ones have changed.
         let mut destinations = match &changed {
             Some(names) if names.iter().all(DestinationName::is_owned) => Destinations::clone(&previous),
             Some(_) | None => self.merge(store.destinations().witnessed().await?, &mut poll_state.logged_errors),
@@ -325,12 +330,13 @@ impl DestinationRegistry {
     }
 
     fn parse_or_log(&self, destination: &DestinationName, document: &str) -> Option<Destination> {
-        let parsed = parse_destination(destination, document, self.shared.deps.in_flight_max);
-        parsed
-            .map_err(
-                |problems| tracing::error!(%destination, error = problems.join("; "), "ignoring stored destination"),
-            )
-            .ok()
+        match parse_destination(destination, document, self.shared.deps.in_flight_max) {
+            Ok(parsed) => Some(parsed),
+            Err(problems) => {
+                tracing::error!(%destination, error = problems.join("; "), "ignoring stored destination");
+                None
+            }
+        }
     }
 
     /// Merges stored rows into the configured destinations, logging each new error once.
@@ -385,19 +391,15 @@ pub fn check(
     tenants: &[TenantName],
     secrets: &Secrets,
 ) -> Vec<Finding> {
-    let check_secret = |destination: &Destination| {
-        destination.signing_secret()?;
-        let lookups = tenants.iter().map(|tenant| (tenant, check_secret(destination, tenant, secrets)));
-        Some(health::check_secret(format_args!("destination `{}`", destination.name), lookups))
-    };
-    let mut findings: Vec<Finding> = configured.values().filter_map(|destination| check_secret(destination)).collect();
+    let mut findings: Vec<Finding> =
+        configured.values().filter_map(|destination| secret_finding(destination, tenants, secrets)).collect();
     for DestinationRow { name, document, .. } in stored.iter().filter(|row| !row.removed) {
         if configured.get(name).is_some() {
             findings.push(duplicate_warning(name));
             continue;
         }
         match parse_destination(name, document, in_flight_max) {
-            Ok(destination) => findings.extend(check_secret(&destination)),
+            Ok(destination) => findings.extend(secret_finding(&destination, tenants, secrets)),
             Err(problems) => {
                 let detail = format!("destination `{name}` is invalid on this host: {}", problems.join("; "));
                 let remedy = "its messages wait until you fix it with `forebay destination set`";
@@ -406,6 +408,13 @@ pub fn check(
         }
     }
     findings
+}
+
+/// Reports whether `tenants` have the signing secret of `destination`. Returns `None` if it needs none.
+fn secret_finding(destination: &Destination, tenants: &[TenantName], secrets: &Secrets) -> Option<Finding> {
+    destination.signing_secret()?;
+    let lookups = tenants.iter().map(|tenant| (tenant, check_secret(destination, tenant, secrets)));
+    Some(health::check_secret(format_args!("destination `{}`", destination.name), lookups))
 }
 
 fn duplicate_warning(name: &DestinationName) -> Finding {

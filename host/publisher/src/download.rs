@@ -1,4 +1,7 @@
-//! Reads the body of a response that goes to a flow: into memory, or into a blob if it is large or the step asks for that.
+//! Reads the body of a response that goes to a flow.
+//!
+//! The body normally stays in memory. If it is large, or the step asks for that, it is streamed to the object store as
+//! a *blob*, which the flow reads in ranges. `step` calls [`read_body`] during the attempt.
 
 use bytes::Bytes;
 use forebay_core::model::blob::Blob;

@@ -173,6 +173,7 @@ impl HttpAdapter {
             Err(ExchangeError::Invalid(error)) => return AttemptResult::invalid(error).into(),
             Err(ExchangeError::Send(report)) => return *report,
         };
+        // Dropping the sender of an unfinished upload would close the connection before the response is read.
         let _unfinished_body = attempt.upload.take().map(Upload::finish);
         if call.is_some() {
             attempt.timer.receive(0);
@@ -232,6 +233,7 @@ impl HttpAdapter {
                 .await
                 .map_err(|incomplete| attempt.abandoned(&incomplete, &hop, was_sent(&connection)))?,
         };
+        // From the outside in, the three errors are the attempt's timeout, the send deadline and the transport's.
         let report = match response {
             Ok(Ok(Ok(response))) => {
                 if let Some(permit) = &*attempt.origin_permit.lock() {
@@ -245,8 +247,9 @@ impl HttpAdapter {
                 return Err(Box::new(AttemptReport { is_unrelated: true, ..*report }));
             }
             Ok(Ok(Err(error))) => {
-                // No operator will correct such a URL. A name gets the same time whether it is denied or unknown,
-                // because a tenant must not be able to tell which (ACC-11).
+                // A step gives up on an outside host without an allowed address, because no operator will correct such
+                // a URL. A denied name gets as long as an unknown one, so that a tenant cannot tell them apart
+                // (ACC-11).
                 let is_unresolved = find_cause::<ConnectError>(&error).is_some_and(|error| error.detail().is_some());
                 let is_overdue =
                     payload.failing_since.is_some_and(|since| self.env.now().since(since) > UNRESOLVED_TIME_MAX);
@@ -266,7 +269,7 @@ impl HttpAdapter {
         Err(fail(report))
     }
 
-    /// Gives `attempt` a part of the share of the origin of `hop`, in place of that of its previous hop.
+    /// Takes a permit for the origin of `hop`, after releasing that of the attempt's previous hop. See [`origins`].
     async fn take_origin_share<'a>(&'a self, attempt: &Attempt<'a>, hop: &Hop) -> Result<(), Box<AttemptReport>> {
         let _pause = attempt.timer.pause();
         drop(attempt.origin_permit.lock().take());

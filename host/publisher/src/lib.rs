@@ -1,9 +1,10 @@
 //! The publisher: performs Publish Admission, calls the destination and records the Publish Outcome.
 //!
 //! *Publish Admission* is the commit that marks an attempt as begun, so that a crash cannot hide a request that was
-//! sent. `batch` makes it for a queued message, and the run makes it for a `direct` step. Both then go through
-//! `Engine::attempt`, also in `batch`, to the destination's `adapter`, which is `http` or `sql`. A step's response is
-//! read in `step` and offered to its run in `answer`. `outcomes` records whatever no run has recorded.
+//! sent. `batch` makes it for a queued message, and a run makes it for a step that its lane can send at once. Both then
+//! go through `Engine::attempt`, also in `batch`, to the destination's `adapter`, which is `http` or `sql`. A step's
+//! response is read in `step` and offered to its run. `outcomes` records whatever no run has recorded. Start with
+//! `step_path`, which has the states of this path and their transitions.
 //!
 //! Invariants:
 //! - A destination is called only after the admission is durable, and only while the host's heartbeat is valid.
@@ -22,16 +23,15 @@ pub mod simulated;
 mod aborts;
 mod adapter;
 mod admission;
-mod answer;
 mod backoffs;
 mod batch;
 mod claim;
-mod direct;
 mod message;
 mod outcomes;
 mod permits;
 mod routes;
 mod step_lanes;
+mod step_path;
 mod store_retry;
 
 mod attempt;
@@ -63,20 +63,18 @@ use std::time::Duration;
 use ::metrics::{counter, gauge, histogram};
 use aborts::Aborts;
 use adapter::{Adapter, HttpDestination};
-pub use adapter::{CAPABILITY_LOST, check_secret};
+pub use adapter::{CAPABILITY_LOST, SigningSecretError, check_secret};
 use admission::{AdmissionQueue, CLAIM_WAIT_MAX, SizeClass};
-pub use answer::{Answer, HOLD_MAX, Offer, ReusablePermit};
 use backoffs::BackoffWriter;
 use batch::Engine;
 use claim::Claim;
 pub use claim::{Settlement, TimeUpperBound};
-pub use direct::{ClaimedSteps, StepPermit};
 use forebay_core::lanes::InFlightLimits;
 use forebay_core::model::destination::{Destination, Destinations, Target};
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::{self, Env};
-use forebay_platform::outbound::{self, ClientOptions, Dialer, Guard, PoolLimits};
+use forebay_platform::outbound::{self, ClientError, ClientOptions, Dialer, Guard, PoolLimits, UrlRefused};
 use forebay_platform::rate_limited_log::RateLimitedLog;
 use forebay_platform::secrets::Secrets;
 use forebay_platform::semaphore::FairSemaphore;
@@ -93,6 +91,7 @@ pub use service_log::{ServedEndpoint, Service, ServiceLog};
 pub use sql::{Databases, Preparation};
 use sql::{SqlContext, SqlDestination, StatementCache};
 pub use step_lanes::{DIRECT_STEPS_MAX, NewStep, PermitChannel, PermitRequest, StepLanes};
+pub use step_path::{Answer, ClaimedSteps, OFFER_TIME_MAX, Offer, ReusablePermit, StepPermit};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_util::task::TaskTracker;
@@ -136,7 +135,8 @@ pub struct Publisher {
     engine: Arc<Engine>,
     permit_pool: PermitPool,
     http: Arc<HttpAdapter>,
-    /// Has its own guard, and its own connections, which are only checked when they are dialled.
+    /// The client for tenants' own destinations. It has a separate address guard, and therefore separate connections,
+    /// because a connection is checked only when it is dialled.
     tenant_http: Arc<HttpAdapter>,
     sql: Arc<SqlContext>,
     in_flight_max: usize,
@@ -163,7 +163,7 @@ impl Publisher {
         secrets: Secrets,
         tenants: Tenants,
         env: Env,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, ClientError> {
         let directory = tenants.resources().tenants().clone();
         Self::with_adapter(options, destinations, store, directory, env, move |Clients { http, sql }, destination| {
             let tenants = tenants.clone();
@@ -181,12 +181,12 @@ impl Publisher {
         tenants: TenantDirectory,
         env: Env,
         adapter: impl Fn(Clients, Arc<Destination>) -> Box<dyn Adapter> + Send + Sync + 'static,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, ClientError> {
         let ClientOptions { allow_networks, ca_file, deny_addresses, pool, proxy } = &options.outbound;
         let tls = outbound::client_config("publish.ca_file", ca_file.as_deref())?;
         let response_memory = FairSemaphore::new(options.response_bytes_max, tenants);
         let waits = Arc::<Waits>::default();
-        let client = |networks: &[String]| -> Result<_, String> {
+        let client = |networks: &[String]| -> Result<_, ClientError> {
             let guard = Guard::new(networks, deny_addresses)?;
             let dialer = Dialer::new(guard, proxy.clone());
             let adapter = HttpAdapter::new(dialer, tls.clone(), *pool, Arc::clone(&response_memory), env.clone());
@@ -259,8 +259,8 @@ impl Publisher {
     ///
     /// Fails if the host or port is invalid, or the host is a denied IP address. The message names the reason, so it is
     /// only for an operator or for whoever wrote the URL.
-    pub fn check(&self, url: &::http::Uri) -> Result<(), String> {
-        self.http.dialer.check(url).map_err(|error| error.explain())
+    pub fn check(&self, url: &::http::Uri) -> Result<(), UrlRefused> {
+        self.http.dialer.check(url).map_err(UrlRefused)
     }
 
     /// Like [`Publisher::check`], for a URL that a tenant has chosen.
@@ -268,8 +268,8 @@ impl Publisher {
     /// # Errors
     ///
     /// Fails as [`Publisher::check`] does, by the guard for tenants' URLs.
-    pub fn check_for_tenant(&self, url: &::http::Uri) -> Result<(), String> {
-        self.tenant_http.dialer.check(url).map_err(|error| error.explain())
+    pub fn check_for_tenant(&self, url: &::http::Uri) -> Result<(), UrlRefused> {
+        self.tenant_http.dialer.check(url).map_err(UrlRefused)
     }
 
     /// Tries a SQL destination on its server with the statements of the active packs, and returns notes on its problems.
@@ -284,7 +284,8 @@ impl Publisher {
             .await
     }
 
-    /// Returns what endangers the receipts of the SQL destinations, as of their last inspection.
+    /// Returns the problems that the last inspection of the SQL destinations has found with their receipts, which are
+    /// the rows that make a write apply exactly once.
     pub fn check_receipts(&self) -> Vec<forebay_core::health::Finding> {
         self.sql.pools.findings()
     }
@@ -321,7 +322,7 @@ impl Publisher {
     /// Wraps the claims of steps that are not stored yet.
     ///
     /// This sends nothing. Their run commits the admissions, and then calls [`StepPermit::send_if_in`].
-    pub fn hold_steps(
+    pub fn claim_steps(
         &self,
         lease: ShardLease,
         send_deadline: &SendDeadline,
@@ -343,12 +344,13 @@ impl Publisher {
         settlements: &mpsc::Sender<Settlement>,
     ) -> Vec<Claim> {
         let now = self.engine.env.clock.monotonic();
-        let open = |(message, permit): (ClaimedMessage, InFlightPermit)| {
+        let mut claims = Vec::new();
+        for (message, permit) in batch {
             let Some(route) = self.engine.routes.get(&message.destination) else {
                 claim::send_settlement(settlements, &message, ClaimResult::Recalled, Some(permit));
-                return None;
+                continue;
             };
-            Some(Claim {
+            claims.push(Claim {
                 gap: self.engine.service_log.await_admission(shard, &message),
                 message,
                 route,
@@ -359,15 +361,15 @@ impl Publisher {
                 settlements: settlements.clone(),
                 permit: Some(permit),
                 _drain_token: self.unsettled.token(),
-            })
-        };
-        batch.into_iter().filter_map(open).collect()
+            });
+        }
+        claims
     }
 
-    /// Offers each response to a step to `runs` before recording it. That must not block. A run has `hold` to begin
-    /// its commit, which is [`HOLD_MAX`] except in tests. Only the first call counts.
-    pub fn offer_answers_to(&self, hold: Duration, runs: impl Fn(Answer) + Send + Sync + 'static) {
-        _ = self.engine.runs.set(answer::Recipient { take: Box::new(runs), hold });
+    /// Offers the response of each step to `runs`, which must not block, before recording it. A run has `offer_time` to
+    /// begin its commit, which is [`OFFER_TIME_MAX`] except in tests. Only the first call has an effect.
+    pub fn offer_answers_to(&self, offer_time: Duration, runs: impl Fn(Answer) + Send + Sync + 'static) {
+        _ = self.engine.runs.set(step_path::Recipient { take: Box::new(runs), offer_time });
     }
 
     /// Recalls the queued claims of `lease` that match `predicate`. Their messages are unchanged and lose no attempt.
@@ -415,12 +417,12 @@ impl Publisher {
         PublishLoad { channels, channels_max, outcomes_waiting }
     }
 
-    /// Stores a pause that a flow has asked for, in the background.
+    /// Stores a backoff that a flow has asked for, in the background.
     pub fn store_backoff(&self, backoff: Backoff) {
         self.engine.backoffs.add(backoff);
     }
 
-    /// Waits until all claims have settled, and all pauses are stored.
+    /// Waits until all claims have settled, and all backoffs are stored.
     pub async fn drain(&self) {
         self.unsettled.close();
         self.unsettled.wait().await;

@@ -1,4 +1,7 @@
-//! A claimed message and the possible results of publishing it.
+//! A message that a shard has claimed, and the possible results of publishing it.
+//!
+//! A shard hands a [`ClaimedMessage`] to the publisher, and gets exactly one [`ClaimResult`] back. A message is
+//! *admitted* once the commit that records the start of its attempt is durable. Until then, nothing has been sent.
 
 use std::time::Duration;
 
@@ -42,14 +45,14 @@ pub struct ServiceGap {
 /// The row that records the attempt of a claim.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ClaimKind {
-    /// That of a message from the lane's queue.
+    /// The row of a message from the lane's queue.
     Queued {
         /// The generation that was claimed.
         generation: u32,
         /// Distinguishes claims of the same generation.
         seq: u64,
     },
-    /// That of a step, which its run is about to store (STP-10).
+    /// The journal row of a step, which its run is about to store (STP-10).
     Direct {
         /// The run.
         run: WorkItemId,
@@ -84,7 +87,7 @@ impl ClaimedMessage {
 /// Result of handing a claim to the publisher.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClaimResult {
-    /// Not admitted: the message was cancelled, rescheduled or finished. The feed will deliver its new state.
+    /// Not admitted: the message was cancelled, rescheduled or finished. The shard will read its new state.
     Stale,
     /// Not admitted: the shard has a new owner.
     Fenced,
@@ -95,11 +98,12 @@ pub enum ClaimResult {
     /// Not admitted: the claim was recalled, timed out, or has an unknown destination. The message is unchanged, and no
     /// store failure is implied.
     Recalled,
-    /// Not admitted: the tenant must wait this long for a credential or a rate limit. The message is unchanged.
-    Held(Duration),
-    /// Not admitted: the message must wait for its tenant's connect flows, but its lane must not, because it may hold
-    /// their steps. The same goes for a step whose run a quota holds, and for a due time that a clock has stepped back
-    /// from. The message is unchanged.
+    /// Not admitted: the whole lane must wait this long, as for a credential or a rate limit. The message is unchanged.
+    LanePostponed(Duration),
+    /// Not admitted: this message must wait, but the rest of its lane may go on. The message is unchanged.
+    ///
+    /// Either its tenant is connecting an account, with flows whose steps may be in the same lane, or its run is over a
+    /// storage quota, or the clock has jumped back to before its due time.
     Postponed,
     /// Admitted, and the outcome is durable.
     Outcome {

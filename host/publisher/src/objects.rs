@@ -1,15 +1,19 @@
-//! The object store, which holds checkpoints and blobs: a directory or an S3-compatible bucket.
+//! The object store, which is a directory or an S3-compatible bucket.
+//!
+//! It holds what is too large for the database: the checkpoints of the timeline's indexes, and blobs, which are large
+//! response bodies. This module opens a configured location and checks that it works.
 
 mod client;
 #[cfg(any(test, feature = "test-util"))]
 pub mod fake_s3;
 
-use std::fmt::Display;
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_platform::env;
+use forebay_platform::outbound::TlsConfigError;
 use forebay_platform::secrets::Secret;
 use object_store::aws::{AmazonS3, AmazonS3Builder};
 use object_store::local::LocalFileSystem;
@@ -50,20 +54,72 @@ pub struct S3Location {
     pub ca_file: Option<PathBuf>,
 }
 
+/// The reason why an [`ObjectLocation`] cannot be opened.
+#[derive(Debug, thiserror::Error)]
+pub enum OpenError {
+    /// The directory cannot be created.
+    #[error("{}: {error}", .path.display())]
+    CreateDirectory {
+        /// The directory.
+        path: PathBuf,
+        /// The cause.
+        error: io::Error,
+    },
+    /// The directory exists, but cannot be used.
+    #[error("{}: {error}", .path.display())]
+    OpenDirectory {
+        /// The directory.
+        path: PathBuf,
+        /// The cause.
+        error: Box<object_store::Error>,
+    },
+    /// The bucket's secret access key is not text.
+    #[error("secret access key is not valid UTF-8")]
+    SecretKey,
+    /// The CA file is invalid.
+    #[error(transparent)]
+    Tls(Box<TlsConfigError>),
+    /// Another setting of the bucket is invalid.
+    #[error(transparent)]
+    Bucket(object_store::Error),
+}
+
+/// The reason why a health check of an object store has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum CheckError {
+    /// The location cannot be opened.
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    /// Its objects cannot be listed.
+    #[error("failed to list: {0}")]
+    List(object_store::Error),
+    /// The probe object cannot be written.
+    #[error("failed to write: {0}")]
+    Write(object_store::Error),
+    /// The probe object cannot be deleted.
+    #[error("failed to delete: {0}")]
+    Delete(object_store::Error),
+    /// A request for a blob or for a host's marker has failed.
+    #[error(transparent)]
+    Request(#[from] object_store::Error),
+    /// The object store has not responded in time.
+    #[error("no response within {} s", CHECK_TIMEOUT.as_secs())]
+    TimedOut,
+}
+
 impl S3Location {
     /// Checks that objects can be listed, written and deleted.
     ///
     /// # Errors
     ///
-    /// Returns a message for the operator if the bucket cannot be opened, or a request fails or times out. The probe
-    /// object may be left behind.
-    pub async fn check(self) -> Result<(), String> {
+    /// Fails if the bucket cannot be opened, or a request fails or times out. The probe object may be left behind.
+    pub async fn check(self) -> Result<(), CheckError> {
         let objects = self.open()?;
         let probe = "doctor".into();
         limit(async {
-            objects.list_with_delimiter(None).await.map_err(|error| format!("failed to list: {error}"))?;
-            objects.put(&probe, PutPayload::new()).await.map_err(|error| format!("failed to write: {error}"))?;
-            objects.delete(&probe).await.map_err(|error| format!("failed to delete: {error}"))
+            objects.list_with_delimiter(None).await.map_err(CheckError::List)?;
+            objects.put(&probe, PutPayload::new()).await.map_err(CheckError::Write)?;
+            objects.delete(&probe).await.map_err(CheckError::Delete)
         })
         .await
     }
@@ -73,19 +129,20 @@ impl S3Location {
     /// # Errors
     ///
     /// Fails if the secret key, the CA file or another setting is invalid. The bucket is not contacted.
-    pub fn open(&self) -> Result<PrefixStore<AmazonS3>, String> {
+    pub fn open(&self) -> Result<PrefixStore<AmazonS3>, OpenError> {
         let secret = std::str::from_utf8(self.secret_access_key.expose());
-        let secret = secret.map_err(|_| "secret access key is not valid UTF-8".to_owned())?;
+        let secret = secret.map_err(|_| OpenError::SecretKey)?;
+        let client = Client::new(self.ca_file.as_deref()).map_err(|error| OpenError::Tls(Box::new(error)))?;
         let mut builder = AmazonS3Builder::new()
             .with_bucket_name(&self.bucket)
             .with_region(&self.region)
             .with_access_key_id(&self.access_key_id)
             .with_secret_access_key(secret)
-            .with_http_connector(Client::new(self.ca_file.as_deref())?);
+            .with_http_connector(client);
         if let Some(endpoint) = &self.endpoint {
             builder = builder.with_endpoint(endpoint).with_allow_http(endpoint.starts_with("http://"));
         }
-        Ok(PrefixStore::new(builder.build().map_err(|error| error.to_string())?, self.prefix.as_str()))
+        Ok(PrefixStore::new(builder.build().map_err(OpenError::Bucket)?, self.prefix.as_str()))
     }
 }
 
@@ -104,12 +161,13 @@ impl ObjectLocation {
     /// # Errors
     ///
     /// Fails if the directory cannot be created or opened, or as [`S3Location::open`] does.
-    pub fn open(&self) -> Result<Arc<dyn ObjectStore>, String> {
+    pub fn open(&self) -> Result<Arc<dyn ObjectStore>, OpenError> {
         match self {
             Self::Directory(path) => {
-                let with_path = |error: &dyn Display| format!("{}: {error}", path.display());
-                std::fs::create_dir_all(path).map_err(|error| with_path(&error))?;
-                let file_system = LocalFileSystem::new_with_prefix(path).map_err(|error| with_path(&error))?;
+                std::fs::create_dir_all(path)
+                    .map_err(|error| OpenError::CreateDirectory { path: path.clone(), error })?;
+                let file_system = LocalFileSystem::new_with_prefix(path)
+                    .map_err(|error| OpenError::OpenDirectory { path: path.clone(), error: Box::new(error) })?;
                 Ok(Arc::new(file_system.with_automatic_cleanup(true).with_fsync(true)))
             }
             Self::S3(bucket) => Ok(Arc::new(bucket.open()?)),
@@ -121,10 +179,12 @@ impl ObjectLocation {
 ///
 /// # Errors
 ///
-/// Returns a message for the operator if `operation` fails or times out. Its requests may have taken effect anyway.
-pub async fn limit<T, E: Display>(operation: impl Future<Output = Result<T, E>>) -> Result<T, String> {
+/// Fails if `operation` fails or times out. Its requests may have taken effect anyway.
+pub(crate) async fn limit<T, E: Into<CheckError>>(
+    operation: impl Future<Output = Result<T, E>>,
+) -> Result<T, CheckError> {
     match timeout_at(env::deadline(CHECK_TIMEOUT), env::threaded(operation)).await {
-        Ok(result) => result.map_err(|error| error.to_string()),
-        Err(_) => Err(format!("no response within {} s", CHECK_TIMEOUT.as_secs())),
+        Ok(result) => result.map_err(Into::into),
+        Err(_) => Err(CheckError::TimedOut),
     }
 }

@@ -1,4 +1,6 @@
-//! Records Publish Outcomes in batches and settles their claims.
+//! Records the outcomes of attempts in batches, and then *settles* their claims, which reports the result to the shard.
+//!
+//! `step_path` passes in every outcome that no run has recorded in a commit of its own.
 //!
 //! Each shard has a queue and a flush lock per [`SizeClass`]. A finished attempt enqueues its outcome. If it is the
 //! first in the queue, it takes the lock and writes everything that is queued by then. This needs no timer or
@@ -106,8 +108,7 @@ impl OutcomeRecorder {
     /// Returns the number of queued and kept outcomes.
     pub(super) fn pending(&self) -> usize {
         let queues = self.queues.lock();
-        let pending = |queue: &Arc<Queue>| queue.pending.lock().len();
-        queues.values().map(pending).sum::<usize>() + self.kept.len()
+        queues.values().map(|queue| queue.pending.lock().len()).sum::<usize>() + self.kept.len()
     }
 
     /// Records an outcome, or leaves it to a concurrent call that batches it with its own.
@@ -188,6 +189,7 @@ async fn write_queued(
     let applied = store.messages().record_outcomes(lease, records, now).await?;
     assert_eq!(applied.len(), batch.len(), "expected one result per outcome");
     let mut rows = Vec::new();
+    // After an unconfirmed commit, a refusal may only mean that the outcome is already there. The rows tell.
     if is_repetition && applied.contains(&false) {
         let ids: Vec<MessageId> = batch.iter().map(|finished| finished.record.id).collect();
         rows = store.messages().witnessed_entries(lease.shard, &ids).await?;

@@ -1,4 +1,9 @@
-//! Shares the host's [`PermitAllocator`] between shard threads, and wakes shards that should poll it.
+//! Shares the host's [`PermitAllocator`] between shard threads, and wakes the shards that should poll it.
+//!
+//! A *permit* is the capacity for one message, from its claim until its outcome is recorded. A shard acquires one
+//! before it hands a message to the publisher. It asks on behalf of a *stream*, which is the unit that waits for
+//! permits and has a weight. The allocator, in `core::lanes`, decides which stream is served next. This module adds the
+//! lock, the wakeups and the guards that release a permit on drop.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,7 +36,8 @@ struct State {
 
 impl State {
     fn request_poll(&mut self) {
-        if !std::mem::replace(&mut self.is_poll_requested, true) {
+        if !self.is_poll_requested {
+            self.is_poll_requested = true;
             self.wakers.values().for_each(|waker| waker.notify_one());
         }
     }
@@ -70,6 +76,7 @@ impl PermitPool {
             env::sleep(POLL_INTERVAL).await;
         }
         let permit = ConnectionPermit { shared: Arc::clone(&self.0), destination: destination.clone(), tenant: None };
+        // The reservation may exceed the destination's limit, in which case a call has to end first.
         while self.0.state.lock().allocator.is_overdrawn(destination) {
             env::sleep(POLL_INTERVAL).await;
         }
@@ -118,7 +125,7 @@ impl ShardPermits {
     pub fn try_acquire(&self, stream: StreamId, bytes: u32, backlog: usize) -> Option<InFlightPermit> {
         let mut state = self.shared.state.lock();
         if !state.allocator.try_acquire(stream, bytes, backlog) {
-            // The stream may have passed on a connection.
+            // The refused stream may have given up a connection, which another stream can now use.
             state.wake_ready();
             return None;
         }
@@ -182,7 +189,8 @@ pub struct InFlightPermit {
 }
 
 impl InFlightPermit {
-    /// Splits off the connection, which is free again before the outcome is recorded, or only long after that.
+    /// Splits off the permit for the SQL connection, which has its own lifetime. It is usually released before the
+    /// outcome is recorded, but an abandoned statement can keep it for much longer.
     pub(super) fn take_connection(&mut self) -> Option<ConnectionPermit> {
         self.connection.take().map(|connection| *connection)
     }

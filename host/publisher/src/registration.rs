@@ -1,4 +1,8 @@
-//! Gives a route its secret while a flow subscribes it to a provider's webhooks, unseen by that flow (APP-23).
+//! Handles the secret of a webhook route while a flow subscribes that route at a provider (APP-23).
+//!
+//! The flow must never see the secret. If the host chooses it, [`Registrar::prepare`] puts it into the request in place
+//! of a placeholder. If the provider chooses it, [`Registrar::conclude`] stores it and masks it in the response. The
+//! HTTP adapter calls the two around the attempt of such a step.
 //!
 //! Invariants:
 //! - A secret of the host's is durable before it is sent, and is the same in every attempt.

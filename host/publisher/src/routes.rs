@@ -1,4 +1,7 @@
-//! Replaceable table of routes to destinations.
+//! The publisher's table of destinations, which is updated when their settings change.
+//!
+//! A [`Route`] here is the adapter, delivery policy and metrics of one destination. It has nothing to do with a pack's
+//! webhook routes.
 //!
 //! An attempt in progress keeps the route it started with. The next attempt uses the current one.
 

@@ -1,8 +1,9 @@
-//! The final heartbeat and expiry check before a request is written.
+//! The last check that a request may still be sent, made just before it is written.
 //!
-//! The store fences admission, but payload loading, DNS and connecting come afterwards. A host that stalls there beyond
-//! its heartbeat must not send: the next owner has marked the attempt uncertain, and an operator may have cancelled the
-//! message since. A message that expired during the stall must not be sent either.
+//! A host's leases on its shards are valid only until its latest heartbeat expires. The store checks the lease when it
+//! admits an attempt, but payload loading, DNS and connecting come afterwards. A host that stalls there beyond its
+//! heartbeat must not send: the shard's next owner has marked the attempt uncertain, and an operator may have cancelled
+//! the message since. A message that expired during the stall must not be sent either.
 
 use std::error::Error;
 use std::pin::Pin;
@@ -55,10 +56,15 @@ impl SendDeadline {
     pub(super) fn remaining(&self) -> Result<Duration, DeadlineExceeded> {
         let deadline = (self.lease_deadline)();
         let now = self.clock.monotonic();
-        let remaining = |deadline: Duration| deadline.checked_sub(now).filter(|remaining| !remaining.is_zero());
-        let message_remaining =
-            self.expires.map_or(Ok(Duration::MAX), |expires| remaining(expires).ok_or(DeadlineExceeded::Expiry))?;
-        remaining(deadline).ok_or(DeadlineExceeded::Lease).map(|lease_remaining| lease_remaining.min(message_remaining))
+        let message_remaining = self.expires.map_or(Duration::MAX, |expires| expires.saturating_sub(now));
+        if message_remaining.is_zero() {
+            return Err(DeadlineExceeded::Expiry);
+        }
+        let lease_remaining = deadline.saturating_sub(now);
+        if lease_remaining.is_zero() {
+            return Err(DeadlineExceeded::Lease);
+        }
+        Ok(lease_remaining.min(message_remaining))
     }
 }
 

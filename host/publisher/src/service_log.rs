@@ -1,4 +1,9 @@
-//! Measures the end of each service gap, and the latency of each destination, for the timeline's evidence (DRR-5).
+//! Measures how long Destination Lanes wait to be served, and how long destinations take to respond.
+//!
+//! A lane's *service gap* lasts from the moment it is ready until its next message has its Publish Admission, the
+//! commit that starts an attempt. The shard measures the part up to the claim, and the publisher adds the rest here.
+//! The timeline reads the totals for each *endpoint*, which is a destination as used by one tenant, to check that lanes
+//! are served within their bounds (DRR-5).
 //!
 //! ```text
 //!   in the round robin ──▶ claim ──▶ Publish Admission      request ──▶ response
@@ -27,7 +32,7 @@ const OPEN_REQUEST_AGE_MIN: Duration = Duration::from_secs(1);
 /// The lanes of one tenant and destination on one shard.
 pub type ServedEndpoint = (ShardId, TenantName, DestinationName);
 
-/// The service that a host's endpoints have had.
+/// The measurements of all endpoints of a host.
 pub struct ServiceLog {
     clock: Arc<dyn Clock>,
     limits: InFlightLimits,
@@ -56,7 +61,7 @@ enum Awaited {
     Response(MessageKind),
 }
 
-/// What one endpoint has had since the log was last read.
+/// The service that one endpoint has received since the log was last read.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Service {
     /// The longest gap while it was healthy, or `None` if it has had no claim. The gap may still be open.
@@ -202,7 +207,7 @@ impl Drop for Stopwatch {
     fn drop(&mut self) {
         let now = self.log.clock.monotonic();
         let mut state = self.log.state.lock();
-        // A claim that was not admitted is no part of the load, but its lane has waited all the same.
+        // A claim that was not admitted does not count as an admission, but its lane's wait still counts.
         if let Some(Measurement { endpoint, began_at, awaited }) = state.open.remove(&self.number) {
             state.ended.entry(endpoint).or_default().add_time(awaited, now.saturating_sub(began_at));
         }

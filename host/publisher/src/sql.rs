@@ -1,4 +1,9 @@
-//! The adapter for SQL destinations. A step calls the statement `NAME` as `POST /NAME`, or read-only as `GET /NAME`.
+//! The adapter for SQL destinations, which runs a pack's statements on a PostgreSQL or MySQL database.
+//!
+//! A step calls the statement `NAME` as `POST /NAME`, or read-only as `GET /NAME`. A write can apply exactly once,
+//! because its transaction also stores a *receipt*: a row with the step's idempotency key and result, which a repeated
+//! attempt finds. The table shows what each result means for the step, and for the destination's circuit breaker. A
+//! *refunded* attempt does not count against the step's retries.
 //!
 //! | result                                        | outcome                 | circuit      |
 //! |-----------------------------------------------|-------------------------|--------------|
@@ -31,7 +36,7 @@ use forebay_platform::outbound::{Channels, Guard};
 use forebay_platform::semaphore::FairSemaphore;
 use forebay_sql::destination::{Call, CallError, ConnectError, Executed, Mode, ReceiptTerms, Session, Statement};
 use forebay_store::{Payload, Store, StoreError};
-use forebay_tenants::{Access, Hold, Tenants, Traffic};
+use forebay_tenants::{Access, Postponement, Tenants, Traffic};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::Method;
@@ -163,6 +168,7 @@ impl SqlDestination {
         attempt.run(connection).await
     }
 
+    /// Decides whether the call is a read, a plain write, or a write with a receipt.
     async fn mode<'a>(
         &'a self,
         tenant: &TenantName,
@@ -247,7 +253,7 @@ impl SqlAttempt<'_> {
         if has_marked && let Err(error) = self.pool.tenants.resources().record_receipts(destination).await {
             tracing::warn!(%destination, %error, "failed to record that a destination has receipts");
         }
-        // The connection's permit bounds the results that wait for this (SHR-9).
+        // The connection's permit is still held here, which bounds the number of results that wait for memory (SHR-9).
         if let Some(Ok(StepResponse { body, .. })) = &report.step_outcome
             && body.len() as u64 > SMALL_RESPONSE_BYTES
         {
@@ -268,6 +274,7 @@ impl SqlAttempt<'_> {
         Ok(reservation.connect().await?.execute(&self.call).await)
     }
 
+    /// Commits an executed write, and returns the report for the call.
     async fn conclude(
         &self,
         session: &mut Session,
@@ -285,7 +292,8 @@ impl SqlAttempt<'_> {
             Ok(Executed::Uncommitted(write)) => write,
             Err(error) => return self.report(error),
         };
-        // The commit is what sends a write. The shard's next owner may already have told the flow something else.
+        // A write takes effect at its commit, so the send deadline is checked here. After that deadline, the shard's
+        // next owner may already have given the flow another outcome.
         if let Err(reason) = self.send_deadline.remaining() {
             return AttemptResult::Aborted(reason.to_string()).into();
         }
@@ -348,7 +356,7 @@ impl Adapter for SqlDestination {
         true
     }
 
-    fn try_access(&self, tenant: &TenantName, run: Option<WorkItemId>) -> Result<Access, Hold> {
+    fn try_access(&self, tenant: &TenantName, run: Option<WorkItemId>) -> Result<Access, Postponement> {
         self.pool.tenants.try_access(run, tenant, &self.pool.destination, Traffic::Messages)
     }
 

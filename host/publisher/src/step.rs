@@ -1,4 +1,6 @@
-//! Concludes an attempt of a step.
+//! Reads the response to a flow's step, and decides whether the flow receives it or the request is retried.
+//!
+//! `http` calls [`conclude`] once the head of the final response has arrived.
 //!
 //! Unlike an ordinary message, a step needs the whole response. Any response that the host does not retry completes it,
 //! and a broken body leaves its outcome unknown.
@@ -61,6 +63,7 @@ pub(super) async fn conclude(
     attempt.reserve_response(&mut reply.body, call.response_bytes_max).await;
     let body = attempt.timer.limit(reply.body.fill(call.response_bytes_max)).await;
     let mut report = attempt.report(&reply, verdict);
+    // The write has already happened, and only its result could not be fetched, so it must not be repeated.
     if reply.hop.is_retrieval || reply.unfollowed.is_some() && reply.hop.becomes_get(status) {
         return report.after_write();
     }

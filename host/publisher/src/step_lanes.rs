@@ -1,9 +1,10 @@
-//! Lets a run ask the lanes of this host's shards for permits, before it stores its new steps (STP-10).
+//! Lets a run ask Destination Lanes for permits to send its new steps, before it stores them (STP-10).
 //!
-//! This is the caller's side. The shards' sessions decide, in `timeline::claims::direct`. They reply at once, so no run
-//! waits for a busy lane: a step that gets no permit becomes a message.
+//! A step with a permit is sent as soon as the run's commit is durable. A step without one becomes a message, and waits
+//! in its lane's queue. `executor::finish` asks through [`StepLanes`], and `step_path` has the states that follow.
 //!
-//! `executor::finish` asks, and commits the admissions (see `store::flows::direct`). Only then may a permit be used.
+//! Each lane belongs to a shard, whose *session* is the task that serves it on this host. The session decides in
+//! `timeline::claims::direct`. It replies at once, so no run waits for a busy lane.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,11 +22,10 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout_at;
 
-use super::answer::{Answer, ReusablePermit};
-use super::direct::{ClaimedSteps, StepPermit};
 use super::message::{ClaimKind, ClaimedMessage, ServiceGap};
+use super::step_path::{Answer, ClaimedSteps, ReusablePermit, StepPermit};
 
-/// The longest wait for a session's reply. A session can be held up by a request to the store.
+/// The longest wait for a session's reply. A request to the store can delay a session.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 /// Number of steps that a run can claim at once. Further ones become messages.
 pub const DIRECT_STEPS_MAX: usize = 256;
@@ -46,13 +46,13 @@ pub struct PermitRequest {
 pub struct NewStep {
     /// The claim that it asks for.
     pub message: ClaimedMessage,
-    /// The time since its run began its turn.
+    /// How far the step's seniority lies in the past. A lane serves the steps with the earliest seniority first.
     pub head_start: Duration,
     /// Whether its method is safe.
     pub is_read: bool,
 }
 
-/// The way from runs to the session of one shard. It outlives the sessions, and is closed at first.
+/// The channel from runs to the session of one shard. It outlives the sessions, and is closed at first.
 #[derive(Default)]
 pub struct PermitChannel {
     is_open: AtomicBool,
@@ -146,7 +146,8 @@ impl StepLanes {
         steps: &[NewMessage],
     ) -> BTreeMap<ShardId, Vec<NewStep>> {
         let steps = steps.iter().filter_map(|message| Some((message, message.step.as_ref()?.tag)));
-        // The lane will back off once the feed delivers such a step, and the steps next to it must not be faster.
+        // A step with `throttles_lane` makes its lane back off, but only once the shard has read it from the store. The
+        // run's other steps to that destination are queued too, so that they cannot get ahead of the backoff.
         let throttling = steps.clone().filter(|(_, tag)| tag.throttles_lane);
         let throttled: Vec<_> = throttling.map(|(message, _)| &message.destination).collect();
         let due = steps.filter(|(message, tag)| {

@@ -395,7 +395,7 @@ async fn run_with_faults(seed: u64) {
             ClaimResult::Fenced
             | ClaimResult::MaybeExpired
             | ClaimResult::NotAdmitted
-            | ClaimResult::Held(_)
+            | ClaimResult::LanePostponed(_)
             | ClaimResult::Postponed
             | ClaimResult::Recalled => {
                 matches!(state, MessageState::Scheduled | MessageState::Cancelled)

@@ -1,4 +1,4 @@
-//! Sends the body of a request that has attachments.
+//! Sends the body of a request that has *attachments*, which are blobs in the object store that a flow has inserted.
 //!
 //! The attempt itself reads the blobs, and passes small frames to the connection. It therefore knows whether it waits for
 //! the object store or for the destination, and a connection that outlives it holds no buffer and no permit.
@@ -83,6 +83,8 @@ impl Upload {
 
     /// Fills the body while waiting for `response`, for as long as `timer` allows. Never returns a 2xx response to a
     /// part of the body.
+    ///
+    /// From the outside in, the errors are an incomplete upload, the timer's expiry, and the two of `response` itself.
     pub(super) async fn send<B, E, F>(
         &self,
         response: impl Future<Output = Result<Result<Response<B>, E>, F>>,

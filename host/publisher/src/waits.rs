@@ -1,7 +1,7 @@
-//! Reports the waits of admitted attempts for the host's own resources (OBS-16).
+//! Reports, in metrics and health findings, when attempts wait for the host's own resources (OBS-16).
 //!
-//! Such an attempt holds its lane's permit, so its lane can only say that it is full. The object store reports its own
-//! waits and failures.
+//! Such an attempt has already been admitted and occupies a permit of its lane, so the lane's status would only show
+//! that it is full. The object store reports its own waits and failures.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -18,11 +18,11 @@ use tokio::time::{Instant, timeout_at};
 
 use super::metrics::{POSTPONED, WAITS};
 
-/// A wait of this length is a finding.
+/// A wait of this length is reported as a health finding.
 const LASTING: Duration = Duration::from_secs(10);
-/// So is a request that is postponed after this many attempts, whose delays add up to more than that.
+/// A request that is postponed after this many attempts is reported too, because its delays add up to over [`LASTING`].
 const LASTING_ATTEMPTS: u32 = 4;
-/// A finding outlasts the longest delay of a postponed request.
+/// How long a finding is shown. This exceeds the longest delay of a postponed request, so that it does not flicker.
 const SHOWN_FOR: Duration = Duration::from_secs(70);
 
 /// What an admitted attempt waits for.

@@ -1,5 +1,9 @@
 //! Claim scheduling. One scheduler per pack decides when to poll the queue and how many rows to claim.
 //!
+//! To *claim* a row is to lease it for execution on this host. Each claimed row needs an executor *slot*, whose *shape*
+//! says which queue classes it serves. `scheduler` has the loop, `limiter` sizes each claim, and `watcher` wakes an
+//! idle scheduler.
+//!
 //! Invariants:
 //! - [`CentralClaimScheduler`] is the only caller of `Leases::claim` for its pack on this host, and has at most one
 //!   claim outstanding. Adding executors never adds queue scans.

@@ -1,4 +1,8 @@
-//! The claim limiter: decides from current pressure how many rows may be claimed. Performs no I/O.
+//! The claim limiter: decides from the current pressure how many queue rows may be claimed. Performs no I/O.
+//!
+//! The scheduler calls [`admit`] before each claim. Under pressure, the limiter shrinks the claim, denies it, or allows
+//! only *stale* rows, whose lease has expired, and no *fresh* ones, which are merely ready. The *drain budget* is the
+//! most rows that a pack may have in flight. If `inbound.max_processing_rows` sets it, all hosts share it.
 
 use std::time::Duration;
 
@@ -22,7 +26,7 @@ const CLAIM_BACKOFF: RetryPolicy =
 /// Inputs to the limiter.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Pressure {
-    /// Free slots of the claiming shape.
+    /// Executor slots that this claim could fill.
     pub(super) free_slots: u32,
     /// Rows of the pack in flight on this host.
     pub(super) local_rows: u32,

@@ -1,7 +1,8 @@
 //! Decides when the scheduler claims beyond a pack's slots, for tenants that hold less than their share (SHR-6).
 //!
-//! A freed slot goes to the tenant whose turn it is, but slow flows may free none for a whole deadline. Once none has
-//! been freed for [`OVERDRAFT_DELAY`], the scheduler looks for rows of tenants that the share rule still admits.
+//! A freed slot goes to the tenant that is next by its share, but slow flows may free none for a whole deadline. A pack
+//! therefore has extra *overdraft* slots. Once no regular slot has been freed for [`OVERDRAFT_DELAY`], the scheduler
+//! claims for these, and takes only the rows of tenants that are below their share.
 //!
 //! One claim searches only some of the tenants with a backlog. The scheduler therefore sleeps only after a *pass* over
 //! all of them, during which no work has arrived.
@@ -14,8 +15,9 @@ pub(super) const OVERDRAFT_DELAY: Duration = Duration::from_millis(10);
 /// The progress of the overdraft claims of one pack.
 #[derive(Debug, Default)]
 pub(super) struct Overdraft {
-    /// Monotonic time.
+    /// The monotonic time from which the next overdraft claim is allowed.
     allowed_at: Duration,
+    /// Whether the last claim has left some tenants unsearched.
     is_mid_pass: bool,
     /// Whether work may have arrived for a tenant that the current pass has left behind.
     is_outdated: bool,
@@ -32,13 +34,17 @@ impl Overdraft {
         self.is_outdated = true;
     }
 
+    /// Records that new work has been signalled.
     pub(super) fn record_work(&mut self) {
         self.is_outdated = true;
     }
 
     /// Records a claim, and returns `true` if another is needed to complete a pass.
     pub(super) fn record_claim(&mut self, is_search_unfinished: bool) -> bool {
-        self.is_outdated &= self.is_mid_pass;
+        // A claim that begins a new pass sees all work that has arrived so far.
+        if !self.is_mid_pass {
+            self.is_outdated = false;
+        }
         self.is_mid_pass = is_search_unfinished;
         self.is_mid_pass || self.is_outdated
     }

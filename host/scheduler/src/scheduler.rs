@@ -1,4 +1,7 @@
-//! The claim scheduler for one pack's queue.
+//! The claim scheduler of one pack: the loop that takes ready rows from the queue and hands them to the executors.
+//!
+//! In each *tick*, it asks the limiter how many rows it may take, reserves that many executor slots, and claims them
+//! under a lease. A *fresh* row is one that is ready, and a *stale* row is one whose lease has expired.
 //!
 //! ```text
 //!  ┌──────────────── tick: limiter, slots, claim, dispatch ◄───────────────┐
@@ -9,11 +12,13 @@
 //!  └─ store error ────────────────> back off ──────────────────────────────┘
 //! ```
 //!
-//! Each tick claims for one executor shape (see `lanes`), rotating among the shapes with a free slot. Classes found
-//! empty are skipped until the next enqueue or a short timeout. The queue is drained once all classes are empty.
+//! A slot's *shape* says which queue classes it serves. Each tick claims for one shape, rotating among those with a
+//! free slot. Classes found empty are skipped until the next enqueue or a short timeout. The queue is drained once all
+//! classes are empty.
 //!
 //! Freeing a slot does not trigger a poll of an empty queue. On a busy queue, the scheduler lingers briefly after a
-//! slot is freed so that it claims in batches. If no slot is freed, it may claim for `overdraft` slots.
+//! slot is freed so that it claims in batches. If no slot is freed, it may claim for *overdraft* slots, which are extra
+//! ones for tenants that are below their share.
 
 use std::num::NonZeroU32;
 use std::time::Duration;
@@ -159,7 +164,7 @@ impl CentralClaimScheduler {
         scheduler
     }
 
-    /// Records the store's health, and gives the executors a limiter for their streaks and handoffs that reflects it.
+    /// Records the store's health, and updates the limiter by which executors take on further rows without a claim.
     fn set_health(&mut self, store: StoreHealth) {
         self.health = store;
         let handle = self.handle.clone();
@@ -208,12 +213,13 @@ impl CentralClaimScheduler {
     pub async fn tick(&mut self, now: Timestamp) -> Tick {
         let generations = self.executors.generations();
         if generations.is_empty() {
-            return self.rest();
+            return self.tick_without_generations();
         }
         self.layout = self.executors.layout();
         self.unconfirmed.release(&self.store, &self.env).await;
         self.process_manual_claim(now).await;
         self.empty.expire(self.env.clock.monotonic());
+        // `None` means that no regular slot can be used, so this tick claims for overdraft slots.
         let shape = self.rotation.next_shape(|shape| self.usable_slots(shape) > 0);
         let free_slots = match shape {
             Some(shape) => self.usable_slots(shape),
@@ -227,7 +233,7 @@ impl CentralClaimScheduler {
             Admission::Grant { rows } | Admission::Shrink { rows, .. } => (rows, None),
             Admission::StaleOnly { rows, reason } => (rows, Some(reason)),
         };
-        let generations = self.with_work(generations, shape.unwrap_or(Shape::Shared), now);
+        let generations = self.generations_with_work(generations, shape.unwrap_or(Shape::Shared), now);
         let mut request = self.build_request(generations, shape.unwrap_or(Shape::Shared), rows_max, now);
         let slots = match shape {
             Some(shape) => {
@@ -264,8 +270,8 @@ impl CentralClaimScheduler {
         tick
     }
 
-    /// Takes the place of a claim while no generation can run.
-    fn rest(&self) -> Tick {
+    /// Performs a tick while no generation can run.
+    fn tick_without_generations(&self) -> Tick {
         if self.executors.is_unloaded() {
             // The pack must not look stalled at the moment at which it is loaded again.
             self.executors.progress().record_idle(self.env.clock.monotonic(), self.executors.lease_duration());
@@ -278,7 +284,7 @@ impl CentralClaimScheduler {
 
     /// Leaves out the older generations that are not known to have work, each of which would add to the cost of a claim.
     /// That knowledge is a hint, so all of them are read once in each poll interval.
-    fn with_work(
+    fn generations_with_work(
         &mut self,
         mut generations: Vec<GenerationNumber>,
         shape: Shape,
@@ -289,6 +295,7 @@ impl CentralClaimScheduler {
             self.full_claim_at[shape.index()] = monotonic + self.options.poll;
             return generations;
         }
+        // The newest generation is always read.
         let newest = generations.pop();
         generations.retain(|generation| self.store.surveys().may_have_work(self.executors.pack(), *generation, now));
         generations.extend(newest);
@@ -467,7 +474,7 @@ impl CentralClaimScheduler {
     /// Waits until another tick is worthwhile, given the result of the previous one.
     async fn wait_after(&mut self, tick: Tick, now: Timestamp) -> WakeReason {
         match tick {
-            // The limiter denies the next claim at once. Waiting for capacity first would keep that out of its metrics.
+            // Tick again at once, so that the limiter's denial shows in its metrics. The wait follows that denial.
             Tick::Full { .. } if self.available_capacity() == 0 => {}
             Tick::Full { .. } | Tick::Denied(Reason::NoSlot | Reason::BudgetExhausted) => {
                 let may_overdraw = self.executors.slots().overdraft_free().is_some();
@@ -493,7 +500,8 @@ impl CentralClaimScheduler {
                 return WakeReason::Work;
             }
             Tick::Contended { .. } => _ = timeout(SHARED_BUDGET_POLL, self.watcher.signalled()).await,
-            // Nothing announces the file that a missing seed key needs. Looking again costs no query.
+            // A missing seed key also leaves no generation to run, and nothing announces when its file appears. Looking
+            // again costs no query.
             Tick::NothingLoaded => _ = tokio::time::timeout(RECHECK_AFTER, self.handle.notified()).await,
             Tick::StaleOnly { reason: Reason::BudgetShared, .. }
             | Tick::Denied(Reason::BudgetShared | Reason::Guests) => self.wait_for_shared_capacity().await,

@@ -1,6 +1,8 @@
-//! Detects when an empty queue may have claimable work again.
+//! Detects when a pack's empty queue may have claimable work again, so that its scheduler can sleep until then.
 //!
-//! Commits of this host signal their packs directly. Everything else comes from the store's surveys, which all packs share.
+//! This host's commits signal their packs directly, and other hosts may *announce* theirs through the database.
+//! Everything else, such as a delay or a lease that expires, comes from a *survey*: one query that counts the work of
+//! all packs, and whose result all schedulers share.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -114,6 +116,7 @@ impl QueueWatcher {
         }
         let now = self.env.now();
         let timer = expiry.filter(|at| *at >= polled_at).map(|at| (at + TIMER_SLACK).since(now));
+        // Something had already expired before the last claim, which nevertheless did not return it.
         let is_overdue = expiry.is_some() && timer.is_none();
         // Without other hosts, every ready row has been signalled.
         if !is_overdue && (ready == 0 || !self.store.is_shared()) {
@@ -121,9 +124,11 @@ impl QueueWatcher {
             return timer;
         }
         let sighting = Sighting { ready, announcements: survey.announcements };
-        if self.tried.replace(sighting) != Some(sighting) {
+        if self.tried != Some(sighting) {
+            self.tried = Some(sighting);
             return Some(Duration::ZERO);
         }
+        // The last claim did not get this same work, so the next one can wait.
         timer.into_iter().chain([(polled_at + RETRY_INTERVAL).since(now)]).min()
     }
 }

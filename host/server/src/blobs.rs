@@ -1,4 +1,6 @@
-//! Lets guests read the blobs that the publisher has stored.
+//! Lets guests read *blobs*, the large response bodies that the publisher has put into the object store.
+//!
+//! The `wasm` crate does not depend on the publisher, so startup gives it this implementation of [`BlobSource`].
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -8,7 +10,7 @@ use forebay_core::model::blob::Blob;
 use forebay_core::model::ids::BlobId;
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_publisher::blobs::Blobs;
-use forebay_wasm::BlobSource;
+use forebay_wasm::{BlobSource, BlobSourceError};
 use futures_util::future::BoxFuture;
 
 pub(super) struct StoredBlobs(pub(super) Arc<Blobs>);
@@ -19,11 +21,11 @@ impl BlobSource for StoredBlobs {
         tenant: &'a TenantName,
         pack: &'a PackName,
         id: BlobId,
-    ) -> BoxFuture<'a, Result<Option<Blob>, String>> {
-        Box::pin(async move { self.0.find(tenant, pack, id).await.map_err(|cause| cause.to_string()) })
+    ) -> BoxFuture<'a, Result<Option<Blob>, BlobSourceError>> {
+        Box::pin(async move { self.0.find(tenant, pack, id).await.map_err(BlobSourceError::new) })
     }
 
-    fn read(&self, blob: Blob, range: Range<u64>) -> BoxFuture<'_, Result<Bytes, String>> {
-        Box::pin(async move { self.0.read(blob, range).await.map_err(|cause| cause.to_string()) })
+    fn read(&self, blob: Blob, range: Range<u64>) -> BoxFuture<'_, Result<Bytes, BlobSourceError>> {
+        Box::pin(async move { self.0.read(blob, range).await.map_err(BlobSourceError::new) })
     }
 }

@@ -6,8 +6,9 @@
 //! | `startup` | the descriptor limit, and signs of a lost database | [`App::start`](crate::App::start) |
 //! | [`doctor`] | packs, secrets, directories, the database, its key and the object store | `forebay doctor` |
 //!
-//! Startup meets the doctor's other checks as it loads each thing, through the same functions. The checks of a running
-//! host are listed in the admin crate, which serves them at `/readyz` with the results of `repeated`.
+//! Each check yields a [`Finding`], and a critical one keeps the host from starting. Startup makes the doctor's other
+//! checks too, through the same functions, as it loads each thing. The checks of a running host are listed in the admin
+//! crate, which serves them at `/readyz` with the results of `repeated`.
 
 pub(super) mod repeated;
 
@@ -143,21 +144,29 @@ pub(super) fn log(findings: &[Finding]) {
 
 /// Loads the certificates of the intake and the admin listener.
 pub(super) fn load_certificates(config: &Config) -> [Result<Option<Certificate>, Finding>; 2] {
-    let load = |listener, chain: &Option<PathBuf>, private_key: &Option<PathBuf>| {
-        let certificate = match (chain, private_key) {
-            (None, None) => return Ok(None),
-            (Some(chain), Some(private_key)) => Certificate::load(listener, chain, private_key).map(Some),
-            _ => Err("set both or neither".to_owned()),
-        };
-        certificate.map_err(|error| {
-            let reason = format!("and `{listener}.tls_key_file` are invalid: {error}");
-            invalid_path("TLS", config, &format!("{listener}.tls_cert_file"), &reason)
-        })
-    };
     [
-        load("intake", &config.intake.tls_cert_file, &config.intake.tls_key_file),
-        load("admin", &config.admin.tls_cert_file, &config.admin.tls_key_file),
+        load_certificate(config, "intake", &config.intake.tls_cert_file, &config.intake.tls_key_file),
+        load_certificate(config, "admin", &config.admin.tls_cert_file, &config.admin.tls_key_file),
     ]
+}
+
+/// Loads the certificate of one listener, or returns `None` if it does not use TLS.
+fn load_certificate(
+    config: &Config,
+    listener: &'static str,
+    chain: &Option<PathBuf>,
+    private_key: &Option<PathBuf>,
+) -> Result<Option<Certificate>, Finding> {
+    let problem = match (chain, private_key) {
+        (None, None) => return Ok(None),
+        (Some(chain), Some(private_key)) => match Certificate::load(listener, chain, private_key) {
+            Ok(certificate) => return Ok(Some(certificate)),
+            Err(error) => error.to_string(),
+        },
+        _ => "set both or neither".to_owned(),
+    };
+    let reason = format!("and `{listener}.tls_key_file` are invalid: {problem}");
+    Err(invalid_path("TLS", config, &format!("{listener}.tls_cert_file"), &reason))
 }
 
 fn invalid_path(name: &str, config: &Config, key: &str, reason: &str) -> Finding {
@@ -167,13 +176,15 @@ fn invalid_path(name: &str, config: &Config, key: &str, reason: &str) -> Finding
 
 fn check_ca_file(config: &Config) -> Option<Finding> {
     let file = config.publish.ca_file.as_deref()?;
-    let reason = format!("refers to {}, which {}", file.display(), outbound::check_ca_file(file).err()?);
+    let Err(error) = outbound::check_ca_file(file) else { return None };
+    let reason = format!("refers to {}, which {error}", file.display());
     Some(invalid_path("certificate authorities", config, "publish.ca_file", &reason))
 }
 
 fn check_object_directory(config: &Config) -> Option<Finding> {
     let Some(ObjectLocation::Directory(directory)) = &config.objects.location else { return None };
-    let reason = format!("is invalid: {}", directories::check_writable(directory).err()?);
+    let Err(error) = directories::check_writable(directory) else { return None };
+    let reason = format!("is invalid: {error}");
     Some(invalid_path("object store", config, "objects.location", &reason))
 }
 
@@ -276,19 +287,24 @@ fn check_secrets_directory(
         };
         let stored = stored.iter().filter(|row| !row.removed).count();
         findings.push(Finding::ok(SECRETS_CHECK, format_args!("{} {state}", directory.display())));
-        findings.extend((stored > 0).then(|| Finding::ok("destinations", format_args!("{stored} stored, all valid"))));
+        if stored > 0 {
+            findings.push(Finding::ok("destinations", format_args!("{stored} stored, all valid")));
+        }
     }
     Ok(findings)
 }
 
 /// Builds the route table that `packs` would have in all tenants.
 fn build_routes(config: &Config, packs: &[PackFile]) -> Result<RouteTable, Finding> {
-    let to_generation = |file: &PackFile| ActiveGeneration {
-        pack: file.manifest.name.clone(),
-        number: GenerationNumber(0),
-        manifest: file.manifest.clone().into(),
-    };
-    let generations: Vec<_> = packs.iter().map(to_generation).collect();
+    let mut generations = Vec::new();
+    for file in packs {
+        let pack = file.manifest.name.clone();
+        generations.push(ActiveGeneration {
+            pack,
+            number: GenerationNumber(0),
+            manifest: file.manifest.clone().into(),
+        });
+    }
     let routes = RouteTable::empty();
     routes
         .replace(&TenantDirectory::new(config.tenants.clone()), &generations)

@@ -1,7 +1,9 @@
 //! Raises the file descriptor limit and checks that the configuration fits in it.
 //!
 //! Running out of descriptors blocks new connections and prevents RocksDB and SQLite from opening files, so a low limit
-//! is reported at startup rather than under load.
+//! is reported at startup rather than under load. [`ConnectionLimits`] divides the limit among the listeners and the
+//! publisher. [`DescriptorBudget`] warns if the destinations, which can be added at runtime, could need more at peak
+//! load.
 
 use forebay_core::health::Finding;
 use forebay_core::lanes::DESCRIPTORS_FLOOR;
@@ -24,8 +26,8 @@ const ADMIN_CONNECTIONS_MAX: usize = 1_024;
 /// Range of the limit on idle connections to tenants' own destinations.
 const TENANT_CONNECTIONS_MIN: usize = 256;
 const TENANT_CONNECTIONS_MAX: usize = 8_192;
-/// The fewest messages in flight that a host allows by default, and what it must have for each further one. Slow APIs thus
-/// leave most of the memory and descriptors to everything else.
+/// By default, a host allows at least this many messages in flight. It allows more only if it has
+/// [`MEMORY_PER_MESSAGE`] and [`DESCRIPTORS_PER_MESSAGE`] for each, so that slow APIs leave most of both to other uses.
 const IN_FLIGHT_MIN: usize = 512;
 const MEMORY_PER_MESSAGE: u64 = 4 << 20;
 const DESCRIPTORS_PER_MESSAGE: usize = 8;
@@ -100,7 +102,8 @@ impl DescriptorBudget {
 
     fn with_limit(config: &Config, limit: Option<u64>) -> Self {
         let limits = ConnectionLimits::within(config, limit);
-        // The share rule overdraws permits and authenticated connections: about twice over for 18 hostile tenants.
+        // Tenants below their fair share are still admitted when a limit is reached, so the messages in flight and the
+        // authenticated connections can exceed their limits. With 18 hostile tenants, they about double.
         let in_flight_max = limits.in_flight;
         let overdraft = in_flight_max + 2 * limits.admin;
         let baseline = limits.required(config).saturating_sub(reserved_channels(config)) + overdraft;
@@ -147,6 +150,8 @@ impl ConnectionLimits {
         }
     }
 
+    /// Divides `limit`, starting from the [minimum](Self::minimum).
+    ///
     /// Each kind of admin connection gets up to a sixteenth of `limit`. Beyond its minimum, intake gets half of what
     /// publishing then leaves spare. A connection flood therefore cannot starve destinations. Half of the rest is for
     /// idle connections to tenants' own destinations.

@@ -151,19 +151,31 @@ fn probe_write(data: &Path, bytes: usize) -> Result<(), Finding> {
     })
 }
 
+/// Reason why the host cannot write to a directory. A `path` is that of the directory or its nearest existing ancestor.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum DirectoryError {
+    #[error("path contains a NUL byte")]
+    NulByte,
+    #[error("{} is not a directory", .path.display())]
+    NotDirectory { path: PathBuf },
+    #[error("{} is not writable: {source}", .path.display())]
+    NotWritable { path: PathBuf, source: std::io::Error },
+}
+
 /// Checks that `path` is a writable directory or could be created as one, without creating it.
-pub(super) fn check_writable(path: &Path) -> Result<(), String> {
+pub(super) fn check_writable(path: &Path) -> Result<(), DirectoryError> {
     if path.as_os_str().as_bytes().contains(&0) {
-        return Err("path contains a NUL byte".to_owned());
+        return Err(DirectoryError::NulByte);
     }
     let existing = path.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(Path::new("/"));
     let existing = if existing.as_os_str().is_empty() { Path::new(".") } else { existing };
     if !existing.is_dir() {
-        return Err(format!("{} is not a directory", existing.display()));
+        return Err(DirectoryError::NotDirectory { path: existing.to_owned() });
     }
-    tempfile::tempfile_in(existing)
-        .map(drop)
-        .map_err(|error| format!("{} is not writable: {error}", existing.display()))
+    match tempfile::tempfile_in(existing) {
+        Ok(_) => Ok(()),
+        Err(source) => Err(DirectoryError::NotWritable { path: existing.to_owned(), source }),
+    }
 }
 
 /// Reports a data directory that has indexes or checkpoints but no database.

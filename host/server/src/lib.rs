@@ -9,10 +9,10 @@
 //! Intake opens after the pipeline behind it and closes early, so that admitted webhooks can be processed. The admin
 //! listener opens early and closes late, so that a stuck startup or shutdown can be diagnosed.
 //!
-//! If the database goes back in time, `restart` replaces everything from the store onwards.
+//! If the database loses its latest commits (a *rewind*), `restart` replaces everything from the store onwards.
 //!
 //! Invariants:
-//! - A failed startup stops the components it has started, in shutdown order, and reports the failed step.
+//! - A failed startup stops the components it has started, in shutdown order, and reports what has failed.
 //! - Shutdown never exceeds its timeout. Unfinished work is reclaimed when its leases expire.
 //! - This is the only module that sees all components. Only the CLI and tests import it.
 
@@ -86,9 +86,9 @@ pub enum StartError {
 }
 
 impl StartError {
-    /// Returns the conversion for an error that occurs when trying to do `step`.
-    fn during<E: std::fmt::Display>(step: &'static str) -> impl Fn(E) -> Self {
-        move |error| Self::Component(format!("failed to {step}: {error}"))
+    /// Returns the conversion for an error that occurs when trying to do `action`.
+    fn during<E: std::fmt::Display>(action: &'static str) -> impl Fn(E) -> Self {
+        move |error| Self::Component(format!("failed to {action}: {error}"))
     }
 }
 
@@ -109,8 +109,8 @@ impl App {
     /// [`StartError::Configuration`] or [`StartError::Check`] if a check has a critical finding. The other variants
     /// name the component that failed to start.
     pub async fn start(config: Config, launch: LaunchOptions) -> Result<RunningApp, StartError> {
-        let env = Env { guard: ClockGuard::new(config.timeline.clock_step), ..Env::system() };
-        let metrics = recorder::install().map_err(StartError::Component)?;
+        let env = Env { guard: ClockGuard::new(config.timeline.accept_jump_after), ..Env::system() };
+        let metrics = recorder::install().map_err(|error| StartError::Component(error.to_string()))?;
         describe_metrics();
         checks::require(checks::configuration(&config)).map_err(StartError::Configuration)?;
         checks::require(checks::startup(&config, &launch)).map_err(|mut findings| findings.remove(0))?;
@@ -143,7 +143,9 @@ struct Launcher {
 }
 
 impl Launcher {
-    /// Opens the store and starts all components. After a rewind, `lost` is the witness of the previous store.
+    /// Opens the store and starts all components.
+    ///
+    /// After a rewind, `lost` is the previous store's *witness*: the numbers of the latest commits that it had seen.
     async fn launch(&self, lost: Option<&Witness>) -> Result<RunningApp, StartError> {
         let config = &self.config;
         let store = Store::open(options::store(config, &self.directories)?, self.env.clone()).await?;

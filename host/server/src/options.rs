@@ -1,4 +1,7 @@
 //! Converts the configuration into each component's options, and logs the effective settings.
+//!
+//! The components do not depend on the `config` crate, so startup calls one function here for each. This is also where
+//! the limits that have no configuration key are fixed, or derived from the machine's memory and descriptor limit.
 
 use std::net::SocketAddr;
 use std::num::NonZeroU32;
@@ -13,7 +16,7 @@ use forebay_core::model::tenant::TenantDirectory;
 use forebay_executor::{ExecuteOptions, ResidencyOptions, SLOTS_SAFE_MAX, rows_in_flight_max};
 use forebay_platform::env;
 use forebay_platform::outbound::{ClientOptions, PoolLimits};
-use forebay_platform::secrets::{Secret, Secrets};
+use forebay_platform::secrets::Secrets;
 use forebay_publisher::PublishOptions;
 use forebay_publisher::blobs::{BlobOptions, Blobs};
 use forebay_publisher::destinations::DestinationDeps;
@@ -22,14 +25,14 @@ use forebay_scheduler::ClaimOptions;
 use forebay_store::{BLOB_DIRECTORY, DatabaseUrl, LeaseClock, Store, StoreOptions, TransactionTimeouts};
 use forebay_tenants::Tenants;
 use forebay_timeline::{CheckpointOptions, PANIC_RESTART_POLICY, ResourceFloors, TimelineOptions};
-use forebay_wasm::{GuestHost, GuestOptions, turns_max};
+use forebay_wasm::{GuestHost, GuestOptions, time_slices_max};
 
 use super::descriptors::{ConnectionLimits, DescriptorBudget};
 use super::directories::{CHECKPOINTS, Directories};
 use forebay_config::{Config, RetentionConfig};
 use forebay_supervisor::{RetentionOptions, SuperviseOptions};
 
-/// Fraction of the shutdown timeout given to running executions. The rest is for the later shutdown steps.
+/// Fraction of the shutdown timeout given to running executions. The rest is for the later stages of the shutdown.
 const DRAIN_FRACTION: f64 = 0.6;
 /// Minimum number of requests that the store's writer can queue.
 const QUEUE_REQUESTS_MIN: usize = 8_192;
@@ -37,11 +40,14 @@ const QUEUE_REQUESTS_MIN: usize = 8_192;
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of guest instances. A call only holds one while it computes.
 const GUEST_INSTANCES_MAX: u32 = 128;
-/// By default, guests get this part of the machine. One guest may exceed it, and pool slots keep up to as much again.
+/// By default, guests get the machine's memory divided by this.
+/// One guest may exceed it, and pool slots keep up to as much again.
 const GUEST_MEMORY_DIVISOR: u64 = 4;
-/// Large responses get at most this part of the machine. Each is copied several times on its way into the journal.
+/// Large responses get at most the machine's memory divided by this. Each is copied several times on its way into the
+/// journal.
 const RESPONSE_MEMORY_DIVISOR: u64 = 32;
-/// Holds about as many TypeScript runs as a lane can have requests in flight.
+/// Upper bound of the default memory for the guests of waiting runs. It fits about as many TypeScript runs as a lane
+/// has requests in flight.
 const RESIDENT_BYTES_DEFAULT_MAX: u64 = 1 << 30;
 /// Interval at which a shard looks for new messages when no notification arrives.
 const FEED_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -83,10 +89,13 @@ pub(super) fn erasure_grace(config: &Config, store: &Store) -> Duration {
 ///
 /// A critical finding if `database.url` is invalid.
 pub fn shared_database(config: &Config) -> Result<Option<DatabaseUrl>, Finding> {
-    let parse = |url: &Secret| std::str::from_utf8(url.expose()).map_err(|error| error.to_string())?.parse();
-    config.database_url.as_ref().map(parse).transpose().map_err(|reason: String| {
-        Finding::critical("database", config.describe_problem("database.url", &format!("is invalid: {reason}")))
-    })
+    let Some(url) = &config.database_url else { return Ok(None) };
+    let reason = match std::str::from_utf8(url.expose()).map(str::parse::<DatabaseUrl>) {
+        Ok(Ok(url)) => return Ok(Some(url)),
+        Ok(Err(error)) => error.to_string(),
+        Err(error) => error.to_string(),
+    };
+    Err(Finding::critical("database", config.describe_problem("database.url", &format!("is invalid: {reason}"))))
 }
 
 pub(super) fn guest(config: &Config, directories: &Directories) -> GuestOptions {
@@ -94,7 +103,7 @@ pub(super) fn guest(config: &Config, directories: &Directories) -> GuestOptions 
         cache_dir: directories.cache.clone(),
         instances_max: GUEST_INSTANCES_MAX,
         parked_max: residency(config).runs_max(),
-        turns_max: turns_max(),
+        time_slices_max: time_slices_max(),
         memory_bytes_max: config.memory.guest_bytes_max as u64,
         budget_bytes: guest_budget(config),
         compile_limits: config.compiler,
@@ -191,7 +200,7 @@ pub(super) fn timeline(config: &Config, tenants: &TenantDirectory, directories: 
 fn checkpoints(config: &Config, directories: &Directories) -> CheckpointOptions {
     CheckpointOptions {
         location: object_store(config, directories).join(CHECKPOINTS),
-        interval: Some(config.checkpoints.interval).filter(|interval| !interval.is_zero()),
+        interval: if config.checkpoints.interval.is_zero() { None } else { Some(config.checkpoints.interval) },
         retained: CHECKPOINTS_RETAINED,
     }
 }

@@ -1,8 +1,10 @@
-//! Restarts the components of a host whose database has gone back in time (REW-2).
+//! Restarts the components of a host after a *rewind*, in which the database has lost its latest commits, as when a
+//! lagging replica is promoted (REW-2). The store notices that by its *witness*, the numbers of the commits it has
+//! seen.
 //!
 //! Any component may hold something that it derived from the lost commits, so all of them are replaced. The process
-//! keeps only its listening sockets, in which connections wait meanwhile, and its host ID, which lets it take its shards
-//! back without waiting for their leases.
+//! keeps only its listening sockets, in which connections wait meanwhile, and its host ID, which lets it take its
+//! shards back without waiting for their leases.
 
 use std::pin::pin;
 use std::time::Duration;

@@ -1,4 +1,9 @@
 //! The handle to a running host, and the order in which its components start and stop.
+//!
+//! [`RunningApp::start`] builds the components from the back of the pipeline to the front: the publisher that sends
+//! messages, the timeline that keeps them in *shards* until they are due, the supervisor that runs packs, and finally
+//! intake. [`RunningApp::shutdown`] stops them within one timeout. Each is recorded in [`Components`] as soon as it has
+//! started, so the same code also cleans up after a startup that has failed halfway.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -35,7 +40,8 @@ use super::checks::repeated::RepeatedChecks;
 use super::descriptors::ConnectionLimits;
 use super::{Launcher, StartError, checks, options};
 
-/// A stopping host serves its shards for at most this part of the shutdown timeout, while the others prepare to take them.
+/// A stopping host keeps serving its shards while the other hosts prepare to take them, for at most the shutdown
+/// timeout divided by this.
 const NOTICE_DIVISOR: u32 = 10;
 
 /// Handle to a running host. Created once the store is open; other components are added as they start.
@@ -106,7 +112,7 @@ impl Service {
 
 /// Returns the number of guest threads: one for each guest that may compute, and one for the executors' other work.
 fn guest_threads() -> usize {
-    forebay_wasm::turns_max() + 1
+    forebay_wasm::time_slices_max() + 1
 }
 
 /// The tokio runtime for guests. Shuts down in the background on drop, because a blocking drop panics in async code.
@@ -132,12 +138,12 @@ impl Drop for GuestRuntime {
 /// Error returned when shutdown times out. Unfinished work is reclaimed when its leases expire.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "shutdown timed out after {} s while {step}; unfinished work will be reclaimed when its leases expire",
+    "shutdown timed out after {} s while {activity}; unfinished work will be reclaimed when its leases expire",
     timeout.as_secs()
 )]
 pub struct ShutdownError {
     timeout: Duration,
-    step: &'static str,
+    activity: &'static str,
 }
 
 impl RunningApp {
@@ -249,6 +255,7 @@ impl RunningApp {
         self.started.admin = Some(Service::spawn("admin", |stop| admin::serve(listener, options, deps, stop)));
     }
 
+    /// Loads the tenants and destinations, and opens the object store.
     async fn open_shared(&self, launcher: &Launcher, secrets: Secrets) -> Result<Shared, StartError> {
         let Launcher { config, directories, env, .. } = launcher;
         let new_client = |options| Client::new(&options).map_err(StartError::during("create outbound HTTP client"));
@@ -320,7 +327,7 @@ impl RunningApp {
         let residents = Residents::new(options::residency(config), env.clone());
         residents.share_memory(guests.memory());
         let runs = residents.clone();
-        publisher.offer_answers_to(forebay_publisher::HOLD_MAX, move |answer| runs.offer(answer));
+        publisher.offer_answers_to(forebay_publisher::OFFER_TIME_MAX, move |answer| runs.offer(answer));
         let deps = SupervisorDeps {
             residents,
             lanes: timeline.step_lanes(),
@@ -395,23 +402,23 @@ impl RunningApp {
     ///
     /// # Errors
     ///
-    /// Fails if `timeout` passes first. The error names the step that had not finished.
+    /// Fails if `timeout` passes first. The error names the stage that had not finished.
     pub async fn shutdown(mut self, timeout: Duration) -> Result<(), ShutdownError> {
         let credentials = self.started_credentials();
-        let step = watch::Sender::new("starting shutdown");
-        let result = tokio::time::timeout(timeout, self.stop_in_order(timeout, &step)).await;
+        let activity = watch::Sender::new("starting shutdown");
+        let result = tokio::time::timeout(timeout, self.stop_in_order(timeout, &activity)).await;
         // Unlike any other work, a token request cannot be reclaimed: its answer may hold the only refresh token.
         if let Some(credentials) = credentials {
             credentials.stop_refreshing();
             credentials.finish_requests().await;
         }
-        let last_step = *step.borrow();
+        let last_activity = *activity.borrow();
         match result {
             Ok(()) => {
                 tracing::info!("server stopped");
                 Ok(())
             }
-            Err(_) => Err(ShutdownError { timeout, step: last_step }),
+            Err(_) => Err(ShutdownError { timeout, activity: last_activity }),
         }
     }
 
@@ -423,15 +430,18 @@ impl RunningApp {
             drop(stop);
             timeline.stopped().await;
         }
-        (self.started.intake, self.started.admin, self.started.destinations) = (None, None, None);
+        self.started.intake = None;
+        self.started.admin = None;
+        self.started.destinations = None;
         self.store.close().await;
         drop(env::spawn("abandoned components", async move {
-            let step = watch::Sender::new("starting shutdown");
-            let _ = tokio::time::timeout(timeout, self.stop_in_order(timeout, &step)).await;
+            let activity = watch::Sender::new("starting shutdown");
+            let _ = tokio::time::timeout(timeout, self.stop_in_order(timeout, &activity)).await;
         }));
     }
 
-    async fn stop_in_order(&mut self, timeout: Duration, step: &watch::Sender<&'static str>) {
+    /// Stops each component that has started. `activity` always names what is being waited for.
+    async fn stop_in_order(&mut self, timeout: Duration, activity: &watch::Sender<&'static str>) {
         self.launcher = None;
         self.stage.send_replace(Stage::Stopping);
         self.started.operational_events = None;
@@ -441,50 +451,51 @@ impl RunningApp {
         // The shards stop as early as possible, because a request that begins later has less of the timeout left.
         let (timeline, mut shards) = self.started.timeline.take().unzip();
         if let Some(notice_period) = timeline.as_ref().and_then(Timeline::give_notice) {
-            step.send_replace("handing over shards");
+            activity.send_replace("handing over shards");
             env::sleep(notice_period.min(timeout / NOTICE_DIVISOR)).await;
             drop(shards.take());
         }
         if let Some(intake) = self.started.intake.take() {
-            step.send_replace("draining intake requests");
+            activity.send_replace("draining intake requests");
             intake.shutdown().await;
         }
-        // The only host has kept them for the flows that had yet to answer their webhooks.
+        // A host that has no other to hand its shards to has kept them until now, for the flows that had yet to answer
+        // their webhooks.
         drop(shards);
         if let Some(credentials) = self.started_credentials() {
             credentials.stop_refreshing();
         }
         if let Some(retention) = self.started.retention.take() {
-            step.send_replace("stopping retention");
+            activity.send_replace("stopping retention");
             retention.shutdown().await;
         }
         if let Some(supervisor) = self.started.supervisor.take() {
-            step.send_replace("finishing executions");
+            activity.send_replace("finishing executions");
             supervisor.drain().await;
         }
         if let Some(timeline) = timeline {
-            step.send_replace("settling claimed messages");
+            activity.send_replace("settling claimed messages");
             timeline.stopped().await;
             timeline.drained().await;
         }
         self.started.destinations = None;
         if let Some(publisher) = self.started.publisher.take() {
-            step.send_replace("recording delivery outcomes");
+            activity.send_replace("recording delivery outcomes");
             publisher.drain().await;
         }
         if let Some(credentials) = self.started.credentials.take() {
-            step.send_replace("saving refreshed tokens");
+            activity.send_replace("saving refreshed tokens");
             credentials.shutdown().await;
         }
         if let Some(history) = self.started.history.take() {
-            step.send_replace("saving the traffic history");
+            activity.send_replace("saving the traffic history");
             history.shutdown().await;
         }
         if let Some(admin) = self.started.admin.take() {
-            step.send_replace("draining admin requests");
+            activity.send_replace("draining admin requests");
             admin.shutdown().await;
         }
-        step.send_replace("closing the store");
+        activity.send_replace("closing the store");
         self.store.close().await;
     }
 }

@@ -22,27 +22,44 @@ pub(super) fn load(config: &Config) -> Result<Option<Secret>, Finding> {
     })
 }
 
-fn read(path: &Path) -> Result<Secret, String> {
-    // A path that does not exist may be the token itself, set under the wrong key.
-    let name = if path.exists() { path.to_string_lossy() } else { "the token file".into() };
-    let text = read_file(path).map_err(|reason| format!("{name} {reason}"))?;
+/// Reason why the token file yields no token. `file` is how the message refers to the file.
+#[derive(Debug, thiserror::Error)]
+enum TokenFileError {
+    #[error("{file} cannot be read: {source}")]
+    Unreadable { file: String, source: std::io::Error },
+    #[error("{file} is not a regular file")]
+    NotRegular { file: String },
+    #[error("{file} is larger than {limit} bytes", limit = FILE_BYTES_MAX)]
+    TooLarge { file: String },
+    #[error("the first line of {file} is shorter than {limit} bytes", limit = TOKEN_BYTES_MIN)]
+    TooShort { file: String },
+}
+
+/// Returns the first line of the token file.
+fn read(path: &Path) -> Result<Secret, TokenFileError> {
+    let text = read_file(path)?;
     let token = text.lines().next().unwrap_or_default().trim();
     if token.len() < TOKEN_BYTES_MIN {
-        return Err(format!("the first line of {} is shorter than {TOKEN_BYTES_MIN} bytes", path.display()));
+        return Err(TokenFileError::TooShort { file: path.display().to_string() });
     }
     Ok(Secret::new(token.as_bytes()))
 }
 
-fn read_file(path: &Path) -> Result<String, String> {
-    let unreadable = |error: std::io::Error| format!("cannot be read: {error}");
+fn read_file(path: &Path) -> Result<String, TokenFileError> {
+    // A path that does not exist may be the token itself, set under the wrong key, so errors must not quote it.
+    let name = if path.exists() { path.display().to_string() } else { "the token file".to_owned() };
+    let unreadable = |source: std::io::Error| TokenFileError::Unreadable { file: name.clone(), source };
     // Check before opening: opening a FIFO blocks until it has a writer, and a device may never reach EOF.
     if !std::fs::metadata(path).map_err(unreadable)?.is_file() {
-        return Err("is not a regular file".to_owned());
+        return Err(TokenFileError::NotRegular { file: name.clone() });
     }
     let mut text = String::new();
     let file = File::open(path).map_err(unreadable)?;
     file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text).map_err(unreadable)?;
-    if text.len() as u64 > FILE_BYTES_MAX { Err(format!("is larger than {FILE_BYTES_MAX} bytes")) } else { Ok(text) }
+    if text.len() as u64 > FILE_BYTES_MAX {
+        return Err(TokenFileError::TooLarge { file: name });
+    }
+    Ok(text)
 }
 
 #[cfg(test)]
@@ -50,7 +67,7 @@ mod tests {
     use super::*;
 
     fn read_error(path: &Path) -> String {
-        read(path).unwrap_err()
+        read(path).unwrap_err().to_string()
     }
 
     #[test]

@@ -1,9 +1,10 @@
-//! Online backup and atomic restore of the SQLite store.
+//! Online backup and atomic restore of the SQLite store, for `forebay backup` and `forebay restore`.
 //!
-//! A backup is a plain SQLite file. Both directions write a copy under a temporary name, verify and sync it, and then
-//! rename it. Every step of a restore before that rename leaves the old store usable (BAK-2).
+//! A backup is a plain SQLite file. Both operations write a copy under a temporary name, verify and sync it, and then
+//! rename it. A restore that is interrupted before that rename leaves the old store usable (BAK-2).
 //!
-//! Blobs cannot be derived from the database, so those in the data directory are copied to a directory beside the file.
+//! Blobs are response bodies that are stored as files outside the database. They cannot be rebuilt, so those in the
+//! data directory are copied to a directory beside the backup file.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
@@ -38,16 +39,18 @@ const FILE_MODE: u32 = 0o600;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The restored store reuses epochs and feed positions, so it must not share checkpoint paths with the original.
-/// Its blobs stay where they are.
+/// Gives the restored store a new identity.
+///
+/// The restored store will reuse lease epochs and message sequence numbers, so it must not load the shard checkpoints
+/// of the original, whose paths contain the ID. Blobs are filed under `original_id`, so they stay where they are.
 const FORK: &str = "
     UPDATE store_identity SET original_id = coalesce(original_id, id), id = randomblob(16);
     DELETE FROM shard_checkpoint";
 
-/// The row of `writer` whose time is that of the backup. No store has a negative ID.
+/// The ID of the row in the table `writer` that records when a backup was taken. Real writers have no negative IDs.
 pub const BACKUP_WRITER: i64 = -1;
 
-const STAMP: &str = "INSERT OR REPLACE INTO writer (id, beat, seen_at) VALUES (?, 0, ?)";
+const RECORD_BACKUP_TIME: &str = "INSERT OR REPLACE INTO writer (id, beat, seen_at) VALUES (?, 0, ?)";
 
 /// State of a backup or restore, reported every few seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -111,16 +114,18 @@ pub async fn backup(
     }
     let io_error = |error: io::Error| failure(target, error);
     let directory = target.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    // A directory without a host may itself be an old copy.
+    // If a host has locked the directory, the data is current. Otherwise the directory may itself be an old copy, so
+    // the time of the backup says nothing about the age of its data.
     let is_current = matches!(DataDir::try_lock(data), Ok(None));
     let (file, mut connection) = verified_copy(&data.join(DATABASE_FILE), directory, progress).await?;
     if is_current {
-        sqlx::query(STAMP).bind(BACKUP_WRITER).bind(now.as_millis()).execute(&mut connection).await?;
+        sqlx::query(RECORD_BACKUP_TIME).bind(BACKUP_WRITER).bind(now.as_millis()).execute(&mut connection).await?;
     }
     let stored = StoredBlobs::load(&mut Connection::sqlite(&mut connection)).await?;
     connection.close().await?;
     file.as_file().sync_all().map_err(io_error)?;
-    // A blob is complete before a snapshot can name it, so the blobs come second.
+    // The blobs are copied after the database. A blob's file is complete before any row refers to it, so this order
+    // misses none.
     let staging = private_directory("forebay-").suffix(".partial").tempdir_in(directory).map_err(io_error)?;
     let missing_blobs =
         stored.copy(&data.join(BLOB_DIRECTORY), staging.path()).map_err(|error| failure(&blobs, error))?;
@@ -282,6 +287,7 @@ fn private_directory(prefix: &'static str) -> Builder<'static, 'static> {
     builder
 }
 
+/// Awaits `work`, and calls `report` every [`PROGRESS_INTERVAL`] until it completes.
 async fn with_progress<T>(work: impl Future<Output = T>, report: impl Fn()) -> T {
     let mut work = std::pin::pin!(work);
     loop {
@@ -328,6 +334,7 @@ fn set_aside(data: &Path, derived: &[&str]) -> Result<Option<PathBuf>, SqlError>
         }
     }
     sync_directory(&replaced).and_then(|()| sync_directory(data)).map_err(io_error)?;
+    // Removal succeeds only for an empty directory, which means that there was no old store.
     let was_empty = fs::remove_dir(&replaced).is_ok();
     Ok((!was_empty).then_some(replaced))
 }

@@ -1,13 +1,15 @@
-//! Keeps all hosts on one node of a Galera or Group Replication cluster: the writer node.
+//! Keeps all hosts on one node of a multi-primary Galera or Group Replication cluster, which we call the *writer node*.
 //!
-//! Row locks do not span nodes, and a node can lag. The table `cluster_writer` therefore names the one node that may be
-//! written to, in each of its rows. Every transaction ends by updating one row, provided that it names the node, and a
-//! takeover updates all of them. The cluster certifies only one of two concurrent updates of a row, so:
+//! Row locks do not span nodes, and a node can lag, so the store's locking is only correct if every host writes to the
+//! same node. Each row of the table `cluster_writer` therefore names that node. A new connection calls
+//! [`Member::claim`], and every transaction ends with a *fence*: an update of one row that matches only if the row
+//! still names the connection's node. A *takeover*, by which another node becomes the writer node, updates all rows. Of
+//! two concurrent updates of a row, the cluster certifies (accepts) only one, so:
 //!
 //! - After a takeover, no transaction commits on another node.
 //! - A takeover succeeds only on a node that has applied every transaction of the previous writer node.
 //!
-//! Neither depends on a clock. The lease only keeps hosts from taking the role away from each other.
+//! Neither guarantee depends on a clock. [`WRITER_LEASE`] only keeps hosts from taking the role away from each other.
 
 use std::time::Duration;
 
@@ -21,7 +23,8 @@ use crate::row_struct;
 /// Time without a write after which another node may take over. Each host writes whenever it checks the primary.
 pub(crate) const WRITER_LEASE: Duration = Duration::from_secs(5);
 
-/// Number of rows: as many as one statement inserts. Transactions that share a row commit one after the other.
+/// Number of rows in `cluster_writer`. Transactions that share a row commit one after the other, so there are as many
+/// rows as one statement can insert.
 const SLOTS: i64 = ROWS_MAX as i64;
 
 /// The table is not in the schema, because it must also keep two nodes from being migrated at once.
@@ -32,6 +35,7 @@ const CREATE: &str = "
 
 const FILL: &str = "INSERT INTO cluster_writer (slot, node, name, writes, written_at) VALUES {batch}";
 
+/// Returns 0 for a database in which Forebay has not started to create its schema.
 const IS_OURS: &str = "
     SELECT count(*) FROM information_schema.tables WHERE table_schema = DATABASE() AND table_name = 'schema_migration'";
 
@@ -46,13 +50,14 @@ const TAKE_OVER: &str = "
 const FENCE: &str =
     "UPDATE cluster_writer SET writes = writes + 1, written_at = {now} WHERE slot = :slot AND node = :node";
 
-/// Fails unless the preceding [`Member::fence`] has matched its row.
+/// Fails with an integer overflow unless the preceding [`Member::fence`] has matched its row.
 pub(crate) const FENCE_GUARD: &str = "SELECT 9223372036854775807 + (ROW_COUNT() <> 1)";
 
 /// The kind of a cluster, with what matters about a node's state in it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ClusterKind {
-    /// A donor may stall or lag, so it can remain the writer node but not become it.
+    /// A donor is sending its state to a joining node. It may stall or lag, so it can remain the writer node but not
+    /// become it.
     Galera { is_donor: bool },
     /// A single-primary group elects the writer node itself, so there is no lease to wait for.
     Group { is_single_primary: bool },
@@ -63,6 +68,7 @@ pub(crate) struct Member {
     pub(crate) kind: ClusterKind,
     id: String,
     name: String,
+    /// The row of `cluster_writer` that this connection's transactions update.
     slot: i64,
 }
 

@@ -1,6 +1,7 @@
-//! Integer codes for enum columns, and symbolic names for them in SQL.
+//! Integer codes for enum columns, and named fragments of SQL, both of which statements use as `{placeholders}`.
 //!
-//! In a statement, `state = {ready}` stands for `state = 1`. An unknown name is a compile error.
+//! In a statement, `state = {ready}` stands for `state = 1`, and `{is_latest}` for the condition of that name in
+//! [`CONSTANTS`]. An unknown name is a compile error. The codes are stored in the database, so they must never change.
 
 use forebay_core::model::blob::BlobState;
 use forebay_core::model::cancellation::Cancellation;
@@ -149,10 +150,14 @@ codes! {
     }
 }
 
-/// The lowest `sort_key` of a held WorkItem: a time in the year 9892.
+/// The lowest `sort_key` of a WorkItem that is held until an operator releases it. As a due time, it is in the year
+/// 9892.
 pub const HELD_FROM: i64 = 250_000_000_000_000;
 
-/// Other named constants, which may contain placeholders themselves. SQLite only uses a partial index if the query repeats its predicate verbatim.
+/// Named fragments of SQL, which may contain placeholders themselves.
+///
+/// Some of them are the predicates of partial indexes, which SQLite uses only if a query repeats the predicate
+/// verbatim.
 pub const CONSTANTS: &[(&str, &str)] = &[
     // States in which a WorkItem is claimable, now or once its delay or lease expires.
     ("claimable", "1, 2, 3"),
@@ -163,7 +168,8 @@ pub const CONSTANTS: &[(&str, &str)] = &[
     ("any_class", "0, 1, 2"),
     // Message states that need an operator's attention.
     ("message_needs_attention", "3, 7"),
-    // Whether a row of `work_item` is on another generation than the one to which its pack moves unstarted runs.
+    // Whether a row of `work_item` belongs to an inactive generation of a pack that moves unstarted runs to the active
+    // one.
     (
         "is_outdated",
         "(SELECT count(*) FROM pack WHERE pack.name = work_item.pack AND pack.moves_runs = 1 \
@@ -235,7 +241,8 @@ pub const CONSTANTS: &[(&str, &str)] = &[
             WHEN work_item.state = {delayed} AND work_item.sort_key < {held_from} THEN 'retrying' \
             ELSE 'queued' END)",
     ),
-    // Whether a `work_item` is the latest of its chain. The replay of one that is done begins another chain.
+    // Whether a `work_item` is the latest execution of its run. If an operator replays one that is done, that begins
+    // another run.
     ("is_latest", "(work_item.is_continued = 0 AND (work_item.state <> {dead} OR work_item.replayed_at IS NULL))"),
     // The ordinal of an Event's original WorkItem, and the ordinal range across all work types. See `queue::ordinal`.
     ("original_item", "event.ordinal * 16 + 1"),

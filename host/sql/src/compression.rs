@@ -1,4 +1,6 @@
-//! Zstandard compression of stored values.
+//! Zstandard compression of the bodies and header lists that the store keeps in its rows.
+//!
+//! Each value is compressed by itself, as one frame. The caller records whether a stored value is compressed.
 
 use std::cell::RefCell;
 use std::ops::RangeInclusive;

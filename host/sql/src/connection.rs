@@ -1,8 +1,12 @@
-//! A connection to any engine, which buffers statements until a result is needed.
+//! The [`Connection`] through which the store sends its statements to any engine. It buffers statements until a result
+//! is needed.
 //!
-//! `BEGIN` and writes are sent, in order, with the next query or the commit. A transaction that reads once and then
-//! writes therefore takes two round trips. On PostgreSQL, one that writes in its first request takes another (see
-//! [`Session`]).
+//! `BEGIN` and buffered writes are sent, in order, with the next query or the commit, as one *request*. A transaction
+//! that reads once and then writes therefore takes two round trips. On PostgreSQL, a transaction that writes in its
+//! first request takes one more (see [`Session`]).
+//!
+//! A transaction can also have an *opening query*, which rides along with its first request. The `witness` module uses
+//! it to read the database's clock, and to check that the database has not lost this host's earlier commits.
 
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env;
@@ -31,9 +35,11 @@ type Pending<'a, T> = BoxFuture<'a, Result<T, SqlError>>;
 pub struct Connection<'c> {
     target: Target<'c>,
     buffered: Vec<Command<'static>>,
-    /// The query of [`Connection::open_with`] until it is sent, and then its results.
+    /// The opening query, until it is sent.
     opening: Option<Query>,
+    /// The result of the opening query, until the caller takes it.
     opening_rows: Rows,
+    /// The database's clock, as the opening query has read it.
     time: Option<Timestamp>,
     has_sent_change: bool,
     /// If a test sets this, it receives the text of every statement that is sent.
@@ -42,7 +48,8 @@ pub struct Connection<'c> {
 }
 
 enum Target<'c> {
-    /// The flag of a pooled connection stays set if a request is cancelled, which its thread goes on with.
+    /// A pooled connection has a flag that is set during each request. If the request is cancelled, the driver's thread
+    /// carries on with it, and the flag stays set to tell the pool so.
     Sqlite(&'c mut SqliteConnection, Option<&'c mut bool>),
     Server(&'c mut Session),
 }
@@ -116,7 +123,7 @@ impl Connection<'_> {
     /// [`CommitError::BeforeCommit`] if nothing was committed, and [`CommitError::DuringCommit`] if the outcome is
     /// unknown.
     pub async fn commit(&mut self) -> Result<(), CommitError> {
-        // Nobody is left to read its rows.
+        // An opening query that has not been sent yet is dropped, because nothing reads its rows after the commit.
         self.opening = None;
         self.run(vec![Command::Commit]).await.map(drop)
     }
@@ -130,6 +137,7 @@ impl Connection<'_> {
         let unsent = std::mem::take(&mut self.buffered);
         self.opening = None;
         match &mut self.target {
+            // `BEGIN` was never sent, so there is nothing to roll back.
             Target::Sqlite(..) if matches!(unsent.first(), Some(Command::Begin)) => Ok(()),
             Target::Sqlite(..) => self.execute_raw("ROLLBACK").await,
             Target::Server(session) => session.rollback().await,
@@ -151,9 +159,9 @@ impl Connection<'_> {
     /// buffered writes still travel with the commit.
     pub(crate) async fn opening_rows(&mut self) -> Result<Rows, SqlError> {
         if self.opening.is_some() {
-            let held = std::mem::take(&mut self.buffered);
+            let unsent = std::mem::take(&mut self.buffered);
             self.flush().await?;
-            self.buffered = held;
+            self.buffered = unsent;
         }
         Ok(std::mem::take(&mut self.opening_rows))
     }
@@ -319,7 +327,8 @@ fn insert_opening(commands: &mut Vec<Command<'_>>, query: Query, engine: Engine)
         commands.insert(0, Command::Opening { query, guard: None });
         return 0;
     }
-    // At the end, it does not decide when the transaction takes its snapshot.
+    // On the MySQL family, the first read fixes the snapshot of a transaction. The query goes last so as not to be that
+    // read.
     commands.push(Command::Query { query, expected_rows: None });
     commands.len() - 1
 }
@@ -345,15 +354,18 @@ async fn run_sqlite(
     mut commands: Vec<Command<'_>>,
 ) -> Result<Vec<Output>, CommitError> {
     let mut outputs = Vec::with_capacity(commands.len());
-    let joins = |pair: &[Command<'_>]| {
-        matches!(pair, [Command::Begin, _] | [_, Command::Commit]) || !pair.iter().any(Command::is_batched)
-    };
     while outputs.len() < commands.len() {
         let rest = &mut commands[outputs.len()..];
-        let count = 1 + rest.windows(2).take(SQLITE_SCRIPT_MAX - 1).take_while(|pair| joins(pair)).count();
+        let count = 1 + rest.windows(2).take(SQLITE_SCRIPT_MAX - 1).take_while(|pair| can_share_script(pair)).count();
         outputs.extend(run_script(connection, &mut rest[..count]).await?);
     }
     Ok(outputs)
+}
+
+/// Returns `true` if two adjacent commands may be in one script. Only `BEGIN` and `COMMIT` accompany a batched
+/// statement.
+fn can_share_script(pair: &[Command<'_>]) -> bool {
+    matches!(pair, [Command::Begin, _] | [_, Command::Commit]) || !pair.iter().any(Command::is_batched)
 }
 
 /// Sends `commands` to the driver thread as one list of prepared statements.

@@ -1,5 +1,11 @@
-//! Calls a pack's statements in another application's database (DST-1 to DST-7). The publisher's SQL adapter owns
-//! the connections, the retries and the deadline.
+//! Executes SQL statements in a *SQL destination*: another application's PostgreSQL or MySQL database, to which flows
+//! send statements as they send requests to an API (DST-1 to DST-7). The publisher's SQL adapter calls this module, and
+//! owns the connections, the retries and the deadline.
+//!
+//! A *call* is one statement with one or more rows of parameters. To apply a write exactly once despite retries, its
+//! transaction also stores a *receipt* in that database: a row with the call's result. A statement may also declare a
+//! *business key*, such as an order number. Each row of parameters then gets a receipt of its own, and is skipped if any
+//! earlier call has applied a row with that key.
 //!
 //! A call is one transaction, whatever its number of rows:
 //!
@@ -86,11 +92,13 @@ pub enum Executed {
 pub struct Uncommitted {
     result: String,
     receipts: Vec<StoredReceipt>,
-    /// The index of the row that was executed, if it was only one. A deferred constraint is then known to concern that.
+    /// The index of the executed row, if there was only one. If a deferred constraint fails at the commit, that row is
+    /// to blame.
     only_row: Option<usize>,
 }
 
-/// Why a call has not been applied. Only [`Self::Disconnected`] or [`Self::Other`] from a commit leaves that open.
+/// Why a call has failed. It has not been applied, unless the error is [`Self::Disconnected`] or [`Self::Other`] and
+/// comes from the commit. The outcome is then unknown.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
     /// The values are at fault, so the flow has to decide.
@@ -138,13 +146,15 @@ impl CallError {
         ))
     }
 
-    /// Returns the error for one value of a column whose other values can be read, so that waiting would not help.
+    /// Returns the error for a single value that cannot be converted to JSON. Unlike an unsupported column type, that
+    /// is a fault of the data, so the call is refused instead of waiting for an operator.
     fn unreadable_value(column: &str) -> Self {
         let problem = format!("a value in the result's column `{column:.64}` has no form in JSON: cast it to text");
         Self::refused("22000", problem)
     }
 
-    /// Reclassifies an error of the table of receipts. A policy or a trigger on that is no fault of the flow's values.
+    /// Reclassifies an error from the table of receipts. A policy or trigger on that table is the operator's problem,
+    /// and not a fault of the flow's values.
     fn of_receipts(self) -> Self {
         match self {
             Self::Refused(Refusal { code, .. }) => {
@@ -154,7 +164,8 @@ impl CallError {
         }
     }
 
-    /// Explains a refused write. In a transaction that may write, it means that the server is no longer the primary.
+    /// Explains the error "the transaction is read-only". In a read, it means that the statement writes. In a write, it
+    /// means that the server is no longer the primary, so it stays a connection error.
     fn in_mode(self, mode: Mode<'_>) -> Self {
         match (&self, mode) {
             (Self::Disconnected(error), Mode::Read) if matches!(error.code(), Some("25006" | "1792")) => {
@@ -207,7 +218,7 @@ impl Output {
         Ok(())
     }
 
-    /// Returns a call's result. `duplicates` are the indexes of the rows whose business keys had been spent.
+    /// Returns a call's result. `duplicates` are the indexes of the rows that were skipped for their business keys.
     fn to_json(&self, duplicates: &[usize]) -> String {
         let mut json = format!(r#"{{"rows":[{}],"count":{}"#, self.rows, self.count);
         if !duplicates.is_empty() {
@@ -218,7 +229,7 @@ impl Output {
     }
 }
 
-/// What differs between the families of servers.
+/// The operations that differ between PostgreSQL and the MySQL family.
 trait Driver {
     /// What the server has said about a statement.
     type Prepared;
@@ -231,10 +242,11 @@ trait Driver {
     /// Returns the qualified name of the table of receipts.
     fn receipts_table(&self) -> String;
 
-    /// Creates that table and its schema, for no other role than the login.
+    /// Creates the table of receipts and its schema, so that only the login role has access to them.
     async fn create_receipts(&mut self) -> Result<(), CallError>;
 
-    /// Returns a statement that inserts a row with only this ID, unless it exists.
+    /// Returns a statement that inserts a destination's *mark*, unless it exists. The mark is a permanent row in the
+    /// table of receipts, whose absence shows that the table has been emptied. `hex` is its ID.
     fn insert_mark(&self, hex: &str) -> String;
 
     /// Locks the receipts with these sorted IDs, inserting those that are missing. Returns their rows, and that of `mark`.
@@ -245,7 +257,7 @@ trait Driver {
         mark: &ReceiptId,
     ) -> Result<Vec<StoredReceipt>, CallError>;
 
-    /// Returns who else has the receipts, as far as the server tells the login.
+    /// Returns the other roles and the publications that can reach the receipts, as far as the server reveals them.
     async fn exposure(&mut self) -> Result<Vec<ReceiptProblem>, CallError>;
 
     /// Has the server parse the statement.
@@ -299,8 +311,10 @@ impl Interrupter {
 pub struct Session {
     server: Server,
     meter: Meter,
+    /// Whether the table of receipts is known to exist.
     has_receipts: bool,
-    /// Whether it works, and has no open transaction.
+    /// Whether the connection works and has no open transaction. Each operation clears this first, so that a
+    /// cancellation leaves it `false`.
     is_idle: bool,
     may_be_running: bool,
 }
@@ -331,8 +345,8 @@ impl Session {
         self.may_be_running
     }
 
-    /// Rolls back and closes a session that is not idle. Returns when the server has stopped working for it, which is
-    /// never if that has vanished.
+    /// Rolls back and closes a session that is not idle. Returns once the server has stopped executing its statement.
+    /// If the server has vanished, this never returns, so the caller needs a timeout.
     ///
     /// Closing the socket is not enough, because a server notices that only when it has a result to send.
     pub async fn abandon(mut self) {
@@ -344,7 +358,7 @@ impl Session {
             with_driver!(session, driver => driver.end().await)
         });
         let mut delay = INTERRUPT_DELAY;
-        // A request that arrives between two statements has no effect, so it is repeated.
+        // An interrupt that arrives between two statements has no effect, so it is repeated.
         let has_stopped = loop {
             match timeout_at(env::deadline(delay), &mut end).await {
                 Ok(has_stopped) => break has_stopped,
@@ -380,7 +394,8 @@ impl Session {
             // The table may have been dropped.
             self.has_receipts = false;
         }
-        // The rest of a large result would have to be read first, so that session is abandoned instead.
+        // Rolls back unless a commit is to follow. After `TooLarge`, the rest of the result would have to be read
+        // first, so that session is abandoned instead.
         if !matches!(result, Ok(Executed::Uncommitted(_)) | Err(CallError::Disconnected(_) | CallError::TooLarge)) {
             self.is_idle = with_driver!(self, driver => driver.script("ROLLBACK").await).is_ok();
         }
@@ -504,7 +519,8 @@ async fn transact(driver: &mut impl Driver, meter: &Meter, call: &Call<'_>) -> R
             }
         }
     }
-    // Only from here on is it known that no earlier attempt has applied the call, as `TooLarge` tells the flow.
+    // `TooLarge` tells the flow that the call has not been applied. That is known only now that there is no earlier
+    // receipt, so an exceeded meter is not reported as `TooLarge` above.
     apply(driver, call, own).await.map_err(|error| if meter.is_exceeded() { CallError::TooLarge } else { error })
 }
 
@@ -512,7 +528,7 @@ async fn transact(driver: &mut impl Driver, meter: &Meter, call: &Call<'_>) -> R
 async fn apply(driver: &mut impl Driver, call: &Call<'_>, own: Option<Receipt>) -> Result<Executed, CallError> {
     let rows = values::parse_rows(call)?;
     let (prepared, key_types) = prepare(driver, call.statement).await?;
-    let (keys, mut outputs) = lock_business_keys(driver, call, &key_types, &rows).await?;
+    let BusinessKeys { keys, mut outputs } = lock_business_keys(driver, call, &key_types, &rows).await?;
     let duplicates = Vec::from_iter(outputs.keys().copied());
     let new_rows = Vec::from_iter(rows.iter().filter(|row| !outputs.contains_key(&row.index)));
     let budget = call.bytes_max.saturating_sub(Output::FRAME_BYTES);
@@ -540,16 +556,24 @@ async fn apply(driver: &mut impl Driver, call: &Call<'_>, own: Option<Receipt>) 
     })
 }
 
-/// Returns the receipt of each row, if the statement has a business key, and the outputs of the rows that have been
-/// applied before, by index.
+/// The locked business keys of a call. Both fields are empty if it is a read, or if its statement has no business key.
+#[derive(Default)]
+struct BusinessKeys {
+    /// The receipt of each row.
+    keys: Vec<Receipt>,
+    /// The outputs of the rows that an earlier call has applied, by index.
+    outputs: BTreeMap<usize, Output>,
+}
+
+/// Locks the receipt of each row's business key, and finds the rows that have been applied before.
 async fn lock_business_keys(
     driver: &mut impl Driver,
     call: &Call<'_>,
     key_types: &[ValueType],
     rows: &[Row],
-) -> Result<(Vec<Receipt>, BTreeMap<usize, Output>), CallError> {
+) -> Result<BusinessKeys, CallError> {
     let (scope, terms, created_at) = match (&call.statement.key_scope, &call.mode) {
-        (None, _) | (_, Mode::Read) => return Ok(Default::default()),
+        (None, _) | (_, Mode::Read) => return Ok(BusinessKeys::default()),
         (Some(scope), Mode::ExactlyOnce(terms @ ReceiptTerms { tenant_created_at: Some(created_at), .. })) => {
             (scope, terms, *created_at)
         }
@@ -578,5 +602,5 @@ async fn lock_business_keys(
             outputs.insert(index, output);
         }
     }
-    Ok((keys, outputs))
+    Ok(BusinessKeys { keys, outputs })
 }

@@ -1,4 +1,6 @@
-//! The database engines and their row locks.
+//! The database engines that a statement can be rendered for, and the row locks that it can ask for.
+//!
+//! The store uses [`Engine`] to choose between variants of the few statements that cannot be shared.
 
 /// Database engine that a statement is rendered for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

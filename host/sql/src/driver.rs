@@ -1,4 +1,7 @@
-//! A connection to either kind of database server.
+//! One interface to the two drivers for database servers: sqlx for the MySQL family, and tokio-postgres for PostgreSQL.
+//!
+//! A [`Driver`] is a bare connection. It knows nothing about transactions or failover, which `session` and `primary`
+//! add.
 
 use sqlx::mysql::{MySqlConnection, MySqlQueryResult};
 use sqlx::{AssertSqlSafe, ConnectOptions as _, Connection as _, Executor as _};
@@ -50,7 +53,7 @@ impl Driver {
         }
     }
 
-    /// Returns what is between a connection to PostgreSQL and its server.
+    /// Returns whether a connection to PostgreSQL is direct or leads through a pooler. `None` on the MySQL family.
     pub(crate) fn route(&self) -> Option<Route> {
         let Self::Postgres(client) = self else { return None };
         Some(client.route())
@@ -86,7 +89,8 @@ impl Driver {
         Ok(self.run(queries).await?.iter().map(|output| output.affected).sum())
     }
 
-    /// Errors keep the server's message, because only statements that inspect or set up a connection take this path.
+    /// Executes `queries` as one request. Errors are not redacted, because only statements that inspect or set up a
+    /// connection take this path, and those contain no tenant data.
     async fn run(&mut self, queries: Vec<Query>) -> Result<Vec<Output>, SqlError> {
         let commands = Command::from_queries(queries);
         let engine = self.engine();

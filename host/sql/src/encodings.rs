@@ -1,4 +1,8 @@
-//! Encodings of the values that are neither plain numbers nor [codes](crate::codes).
+//! Column encodings of the domain types that are neither plain numbers nor [enum codes](crate::codes).
+//!
+//! A [`StepTag`], which marks a message as a step of a run, is packed into one integer. An [`AccountStamp`], which
+//! records the provider accounts under which a run began, is JSON. A [`Gate`], which says whether a Destination Lane is
+//! open, paused or closed, is a small integer.
 
 use forebay_core::model::account::{AccountStamp, Accounts};
 use forebay_core::model::destination_lane::Gate;
@@ -8,10 +12,13 @@ use crate::error::{SqlError, corrupt};
 use crate::row::Column;
 use crate::values::Value;
 
-/// Returns the value of `message.step`. A single column keeps the cost low for messages that are not steps.
+/// Returns the value of `message.step`: the step's number, followed by three flag bits. A single column keeps the cost
+/// low for messages that are not steps.
 pub fn encode_tag(tag: StepTag) -> i64 {
-    let flags = [tag.is_timer, tag.throttles_lane, tag.report_uncertain];
-    flags.into_iter().fold(i64::from(tag.number), |bits, flag| (bits << 1) | i64::from(flag))
+    (i64::from(tag.number) << 3)
+        | (i64::from(tag.is_timer) << 2)
+        | (i64::from(tag.throttles_lane) << 1)
+        | i64::from(tag.report_uncertain)
 }
 
 impl Column for StepTag {

@@ -1,4 +1,8 @@
-//! The error of every driver: what kind of failure it is, and a message without stored data.
+//! [`SqlError`], the one error type for all database drivers.
+//!
+//! Each engine's error codes are mapped to a [`Class`], from which the store decides whether to retry, to reconnect or
+//! to fail a request. A server's message may quote stored data, such as a duplicate key, which must not reach the logs.
+//! Such an error carries a fixed replacement text, which is substituted once the failed statement is known.
 
 use std::fmt;
 use std::io;
@@ -64,6 +68,7 @@ impl SqlError {
         Self::new(Class::Unusable, message)
     }
 
+    /// Creates an error that a database has reported. `replacement` is empty if `message` never quotes data.
     fn reported((class, replacement): (Class, &'static str), code: impl ToString, message: impl Into<String>) -> Self {
         Self(Box::new(Details { class, code: Some(code.to_string()), message: message.into(), replacement }))
     }
@@ -206,7 +211,7 @@ impl From<sqlx::Error> for SqlError {
     }
 }
 
-/// The server's detail and context, which quote rows, are dropped. Its message has yet to be redacted.
+/// Drops the server's detail and context, which quote rows. The caller still has to redact the message.
 impl From<tokio_postgres::Error> for SqlError {
     fn from(error: tokio_postgres::Error) -> Self {
         let Some(reported) = error.as_db_error() else {
@@ -254,6 +259,7 @@ fn mysql_class(number: u16) -> (Class, &'static str) {
     }
 }
 
+/// Returns the class of a SQLSTATE, and a replacement for its message.
 fn postgres_class(state: &str) -> (Class, &'static str) {
     match (state, state.get(..2).unwrap_or_default()) {
         ("40001", _) => (Class::Conflict, "write conflict"),

@@ -1,7 +1,8 @@
-//! The idle read connections to one SQLite file.
+//! The idle connections of the read pool to one SQLite file.
 //!
-//! sqlx's pool would do, but it spawns its tasks itself, where a simulation cannot schedule them, and it pings
-//! each connection after each use. The read pool's quotas already bound the number of connections.
+//! We do not use sqlx's pool, because it spawns its own tasks, which the deterministic simulation cannot schedule, and
+//! because it pings each connection after each use. This pool has no limit of its own: the caller passes a permit of
+//! the read pool, which bounds the number of connections.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -27,7 +28,9 @@ pub(crate) struct FilePool {
 /// A connection with its permit. Both are returned on drop, or once a cancelled query has ended.
 pub(crate) struct PooledFile {
     /// Only taken on drop.
-    held: Option<(SqliteConnection, OwnedSemaphorePermit)>,
+    checked_out: Option<(SqliteConnection, OwnedSemaphorePermit)>,
+    /// Set during a query. If it is still set on drop, the query was cancelled and the driver's thread is still running
+    /// it.
     is_busy: bool,
     pool: Arc<FilePool>,
 }
@@ -43,7 +46,7 @@ impl FilePool {
             Some(connection) => connection,
             None => env::threaded(Box::pin(schema::read_options(&self.path).connect())).await?,
         };
-        Ok(PooledFile { held: Some((connection, permit)), is_busy: false, pool: self })
+        Ok(PooledFile { checked_out: Some((connection, permit)), is_busy: false, pool: self })
     }
 
     /// Closes the connections, of which none may be in use.
@@ -64,13 +67,14 @@ impl FilePool {
 
 impl PooledFile {
     pub(crate) fn connection(&mut self) -> Connection<'_> {
-        Connection::pooled(&mut self.held.as_mut().expect("only taken on drop").0, &mut self.is_busy)
+        let (connection, _permit) = self.checked_out.as_mut().expect("only taken on drop");
+        Connection::pooled(connection, &mut self.is_busy)
     }
 }
 
 impl Drop for PooledFile {
     fn drop(&mut self) {
-        let Some((mut connection, permit)) = self.held.take() else { return };
+        let Some((mut connection, permit)) = self.checked_out.take() else { return };
         if !self.is_busy {
             return self.pool.release(connection);
         }

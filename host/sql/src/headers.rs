@@ -1,4 +1,4 @@
-//! Binary encoding of a header list.
+//! Binary encoding of a list of HTTP headers, which the store keeps in one blob column.
 
 use bytes::Bytes;
 use forebay_core::model::header::Header;

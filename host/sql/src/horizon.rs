@@ -1,7 +1,11 @@
-//! Finds what keeps PostgreSQL from removing old row versions.
+//! Finds out what keeps PostgreSQL from vacuuming old row versions, and warns the operator about it.
 //!
-//! The horizon is the oldest transaction that any snapshot may need. Queues and counters leave dead versions with every
-//! event, and claims and commits step over all that are newer than the horizon. They slow down while it stands still.
+//! The *horizon* is the oldest transaction that any snapshot may still need. Queue and counter rows leave dead versions
+//! behind with every event, and claims and commits have to scan past all that are newer than the horizon. They
+//! therefore slow down while something pins the horizon, such as a forgotten transaction or a replication slot.
+//!
+//! The store's monitor runs the [`holder`] query periodically and passes the result to [`Horizon::record`]. `forebay
+//! doctor` runs it once.
 
 use std::time::Duration;
 
@@ -23,10 +27,11 @@ pub const AGE_MAX: i64 = 2_000;
 /// Time for which the horizon must have stood still. On a busy server, any slow query reaches [`AGE_MAX`].
 pub const REPORT_AFTER: Duration = Duration::from_secs(30);
 
-/// Uses only columns that every role can read.
+/// Selects whatever pins the horizon. It uses only columns that every role can read.
 ///
-/// A transaction that has written holds the horizon of all databases, and is the cause of any snapshot of the same age.
-/// A snapshot holds only that of its own database, unless it is a standby's. Vacuums hold nothing.
+/// A transaction that has written pins the horizon of all databases. It ranks first, because it is the cause of any
+/// snapshot of the same age. A snapshot pins only the horizon of its own database, unless it is a standby's. Vacuums
+/// pin nothing.
 const HOLDER: &str = "
     SELECT CAST(xid AS text) AS xid, age(xid) AS age, holder, remedy FROM (
         SELECT backend_xid AS xid, 0 AS rank, 'the open transaction of ' || session AS holder, remedy FROM sessions
@@ -61,7 +66,7 @@ pub fn holder() -> Query {
 }
 
 row_struct! {
-    /// What holds the horizon.
+    /// The session, replication slot or prepared transaction that pins the horizon.
     pub struct Holder {
         xid: String,
         /// Number of transactions that the server has started since.
@@ -92,7 +97,7 @@ pub struct Horizon {
 #[derive(Default)]
 struct State {
     /// The transaction at the horizon, and the monotonic time at which it was first seen there.
-    held: Option<(String, Duration)>,
+    oldest: Option<(String, Duration)>,
     finding: Option<Finding>,
 }
 
@@ -114,11 +119,11 @@ impl Horizon {
         let now = self.env.clock.monotonic();
         let mut state = self.state.lock();
         let xid = holder.as_ref().map(|holder| &holder.xid);
-        let since = match &state.held {
-            Some((held, since)) if Some(held) == xid => *since,
+        let since = match &state.oldest {
+            Some((oldest, since)) if Some(oldest) == xid => *since,
             _ => now,
         };
-        state.held = xid.map(|xid| (xid.clone(), since));
+        state.oldest = xid.map(|xid| (xid.clone(), since));
         let finding = if now >= since + REPORT_AFTER { holder.and_then(|holder| holder.finding()) } else { None };
         match (&state.finding, &finding) {
             (None, Some(finding)) => tracing::warn!(check = NAME, "{finding}"),

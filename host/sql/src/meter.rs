@@ -1,7 +1,10 @@
-//! Bounds what the server of a SQL destination may send (DST-6).
+//! Bounds how much the server of a SQL destination, which is another application's database, may send to the host
+//! (DST-6).
 //!
-//! Both protocols start each message with its length. A connection charges that to its [`Meter`] above TLS and before
-//! it reads the message, and fails if the meter refuses. Memory and CPU are therefore linear in the allowance.
+//! Before each request, the connection sets an *allowance* of bytes on its [`Meter`]. In both the PostgreSQL and the
+//! MySQL protocol, each message starts with its length. The connection charges that length to the meter after TLS
+//! decryption and before it reads the message, and fails if the allowance is exceeded. A hostile server can therefore
+//! use memory and CPU only in proportion to the allowance.
 
 use std::io;
 use std::sync::Arc;
@@ -24,7 +27,9 @@ pub(crate) struct Meter(Arc<Mutex<State>>);
 struct State {
     message_bytes_max: usize,
     bytes_left: usize,
+    /// Number of further round trips. It is limited only while PostgreSQL prepares a statement.
     replies_left: usize,
+    /// The total over the lifetime of the connection.
     received_bytes: usize,
     /// Never reset, because the connection has stopped in the middle of a message.
     is_exceeded: bool,

@@ -1,11 +1,12 @@
 //! Schema migrations for all engines.
 //!
-//! Hosts that start together take turns under a database lock. SQLite and PostgreSQL apply all pending migrations in
+//! Hosts that start together are serialized by a database lock. SQLite and PostgreSQL apply all pending migrations in
 //! one transaction and keep no session state, so a transaction pooler may be in between. The MySQL family commits
 //! every DDL statement, so progress is recorded after each statement and an interrupted migration resumes there.
 //!
 //! A binary runs on a newer schema until a migration raises `compatible_from` above the binary's own version. See
-//! "Schema changes" in `CONTRIBUTING.md`. It never runs on a schema that other scripts than its own have built (MIG-3).
+//! "Schema changes" in `CONTRIBUTING.md`. Checksums keep it from running on a schema that different scripts built
+//! (MIG-3).
 
 use data_encoding::HEXLOWER;
 use sha2::{Digest, Sha256};
@@ -82,7 +83,7 @@ impl Migration {
 }
 
 /// Returns `true` if DDL is not transactional, so that a migration can be left half applied.
-fn is_stepwise(engine: Engine) -> bool {
+fn commits_each_statement(engine: Engine) -> bool {
     matches!(engine, Engine::MySql { .. })
 }
 
@@ -232,18 +233,23 @@ pub async fn pending(
             Err(MigrationError::Database(error)) if error.is_missing_object() => {
                 Err(MigrationError::Foreign("schema_migration".to_owned()))
             }
+            // There are other tables, although no migration has finished or been left half applied.
             Ok(report) if report.from == 0 && tables.len() > 1 && !is_interrupted(connection).await? => {
                 Err(MigrationError::Unrecorded)
             }
             result => result,
         };
     }
-    tables.pop().map_or_else(|| Ok(report(migrations, 0)), |table| Err(MigrationError::Foreign(table)))
+    match tables.pop() {
+        Some(table) => Err(MigrationError::Foreign(table)),
+        None => Ok(report(migrations, 0)),
+    }
 }
 
 /// Returns `true` if a migration has started on an engine that can leave it half applied.
 async fn is_interrupted(connection: &mut Connection<'_>) -> Result<bool, SqlError> {
-    Ok(is_stepwise(connection.engine()) && !connection.query_all::<Started, _>(query!(HISTORY)).await?.is_empty())
+    Ok(commits_each_statement(connection.engine())
+        && !connection.query_all::<Started, _>(query!(HISTORY)).await?.is_empty())
 }
 
 /// Applies the pending migrations. If there are none, this takes no lock and needs no DDL privilege.
@@ -269,7 +275,7 @@ pub async fn run(connection: &mut Connection<'_>, migrations: &[Migration]) -> R
         }
     }
     connection.execute_raw(CREATE_HISTORY).await?;
-    // The lock does not reach the other nodes of a cluster.
+    // The lock does not span the nodes of a cluster, so this also checks that all hosts write to this node.
     connection.claim_writer_node().await?;
     // Another host may have migrated while this one waited.
     let report = compare(connection, migrations).await?;
@@ -285,8 +291,8 @@ pub async fn run(connection: &mut Connection<'_>, migrations: &[Migration]) -> R
         if resume_at.is_none() {
             connection.modify(query!(START, version, compatible_from, checksum = checksum(script))).await?;
         }
-        if is_stepwise(engine) {
-            apply_stepwise(connection, version, script, resume_at).await?;
+        if commits_each_statement(engine) {
+            apply_by_statement(connection, version, script, resume_at).await?;
         } else {
             connection.execute_raw(script).await?;
         }
@@ -345,7 +351,7 @@ async fn lock_row(holder: &mut Connection<'_>) -> Result<(), SqlError> {
 ///
 /// A data change commits together with the record of its completion. DDL commits before that record, so the first
 /// statement of a resumed migration may already have taken effect.
-async fn apply_stepwise(
+async fn apply_by_statement(
     connection: &mut Connection<'_>,
     version: i64,
     script: &'static str,

@@ -1,4 +1,9 @@
-//! Finds out which server a new connection has reached, and whether it can be the primary.
+//! Finds out which server a new connection has reached, and whether that server can be the primary.
+//!
+//! `primary` calls [`Node::inspect`] after every login. The result includes a *guard*: a statement that fails unless it
+//! runs on that same server while it is writable. Sessions add the guard to their requests, so they notice a failover
+//! that a proxy or a pooler hides. SQL has no assertions, so a guard provokes a division by zero or an integer
+//! overflow.
 //!
 //! None of the statements needs a privilege.
 
@@ -22,16 +27,16 @@ const POSTGRES_NODE: &str = "
         current_setting('transaction_read_only') AS read_only,
         pg_backend_pid() AS pid, CAST(date_part('epoch', clock_timestamp()) * 1000000 AS int8) AS seen_at";
 
-/// Matches nothing on another server, or if a later session has the same process ID. A session that is working, or whose
-/// commit waits for a standby, is left alone.
+/// Terminates a session that this host has abandoned. It matches nothing on another server, or if a later session has
+/// the same process ID. A session that is working, or whose commit waits for a standby, is left alone.
 const POSTGRES_END: &str = "
     SELECT pg_terminate_backend(pid) FROM pg_stat_activity
     WHERE pid = :pid AND usename = session_user AND wait_event IN ('ClientRead', 'ClientWrite')
         AND CAST(date_part('epoch', backend_start) * 1000000 AS int8) <= :seen_at
         AND CAST(date_part('epoch', pg_postmaster_start_time()) * 1000000 AS int8) = :started_at";
 
-/// Also makes the transaction wait for its WAL to be flushed. A setting for the whole session would override a stricter
-/// level that the server is given later.
+/// PostgreSQL's guard. It also turns `synchronous_commit` on for the transaction, if it is off. A setting for the whole
+/// session would override a stricter level that the server is given later.
 const POSTGRES_GUARD: &str = "
     SELECT num_nulls(
         1 / CAST(current_setting('transaction_read_only') = 'off'
@@ -59,7 +64,8 @@ const GALERA_STATUS: &str = "
 const GROUP_STATUS: &str = "SELECT group_replication_get_communication_protocol()";
 const NOT_ONLINE: &str = "1123";
 
-/// `read_only` does not bind privileged users, so the guard has to. It is a number or a word, depending on the server.
+/// The MySQL family's guard. The server lets privileged users write despite `read_only`, so the guard checks that
+/// setting too. Its value is a number or a word, depending on the server.
 const MYSQL_GUARD: &str = "
     SELECT 9223372036854775807 + (CONCAT(@@global.read_only) NOT IN ('0', 'OFF')
         OR CONCAT_WS('/', @@hostname, @@port, @@global.server_id) <> :expected)";
@@ -77,12 +83,22 @@ pub(crate) struct Node {
     pub(crate) guard: Option<Query>,
     /// A statement with which another connection can end this one's session, if it leads directly to PostgreSQL.
     pub(crate) end: Option<Query>,
-    /// What is between the connection and the server, if that is PostgreSQL.
+    /// Whether the connection is direct or leads through a pooler. `None` on the MySQL family.
     pub(crate) route: Option<Route>,
     /// Set if the server belongs to a cluster in which other nodes may accept writes.
     pub(crate) member: Option<Member>,
     /// Why the server cannot be the primary.
     pub(crate) defect: Option<String>,
+}
+
+/// A server's place in a Galera or Group Replication cluster.
+enum Membership {
+    /// The server is not configured for a cluster.
+    Standalone,
+    /// The server is a working member.
+    Member(Member),
+    /// The server is configured for a cluster, but must not be written to, for this reason.
+    Unfit(String),
 }
 
 impl Node {
@@ -135,47 +151,46 @@ impl Node {
         }
         if node.defect.is_none() {
             match node.membership(driver, variables).await? {
-                Ok(member) => node.member = member,
-                Err(defect) => node.defect = Some(defect),
+                Membership::Standalone => {}
+                Membership::Member(member) => node.member = Some(member),
+                Membership::Unfit(defect) => node.defect = Some(defect),
             }
         }
         Ok(node)
     }
 
-    /// Returns the server's place in its cluster, if it is configured for one, or why it has none.
-    async fn membership(
-        &self,
-        driver: &mut Driver,
-        mut variables: Variables,
-    ) -> Result<Result<Option<Member>, String>, SqlError> {
+    async fn membership(&self, driver: &mut Driver, mut variables: Variables) -> Result<Membership, SqlError> {
         let has_galera = !["", "none"].contains(&variables.get("wsrep_provider"))
             && !variables.get("wsrep_cluster_address").is_empty();
-        let (kind, id) = if has_galera && !variables.is_on("wsrep_on") {
-            return Ok(Err(
-                "wsrep_on = off: its writes would not reach the Galera cluster in wsrep_cluster_address".into()
-            ));
-        } else if has_galera {
+        if has_galera && !variables.is_on("wsrep_on") {
+            let defect = "wsrep_on = off: its writes would not reach the Galera cluster in wsrep_cluster_address";
+            return Ok(Membership::Unfit(defect.to_owned()));
+        }
+        let (kind, id_variable) = if has_galera {
             variables.load(driver, vec![query!(GALERA_STATUS)]).await?;
             let is_donor = match (variables.get("wsrep_cluster_status"), variables.get("wsrep_local_state_comment")) {
                 ("Primary", "Synced") => false,
                 ("Primary", "Donor/Desynced" | "Joined") => true,
-                (cluster, node) => return Ok(Err(format!("the Galera node is not ready ({cluster}, {node})"))),
+                (cluster, node) => {
+                    return Ok(Membership::Unfit(format!("the Galera node is not ready ({cluster}, {node})")));
+                }
             };
             (ClusterKind::Galera { is_donor }, "wsrep_gcomm_uuid")
         } else if !variables.get("group_replication_group_name").is_empty() {
             match driver.query(vec![query!(GROUP_STATUS)]).await {
                 Err(error) if error.code() == Some(NOT_ONLINE) => {
-                    return Ok(Err("it is not an online member of the group in group_replication_group_name".into()));
+                    let defect = "it is not an online member of the group in group_replication_group_name";
+                    return Ok(Membership::Unfit(defect.to_owned()));
                 }
                 result => drop(result?),
             }
             let is_single_primary = variables.is_on("group_replication_single_primary_mode");
             (ClusterKind::Group { is_single_primary }, "server_uuid")
         } else {
-            return Ok(Ok(None));
+            return Ok(Membership::Standalone);
         };
         let connection = driver.query(vec![query!("SELECT CONNECTION_ID()")]).await?.one(Row::read)?;
-        Ok(Ok(Some(Member::new(kind, variables.get(id), &self.name, connection))))
+        Ok(Membership::Member(Member::new(kind, variables.get(id_variable), &self.name, connection)))
     }
 }
 

@@ -1,4 +1,5 @@
-//! Pipelines of prepared statements on tokio-postgres. sqlx would wait for each result before it sends the next statement.
+//! The store's PostgreSQL client, which sends all statements of a request in one round trip, as a pipeline of prepared
+//! statements. It is built on tokio-postgres, because sqlx waits for each result before it sends the next statement.
 //!
 //! tokio-postgres ends every statement with a `Sync`, so the server treats each as a request of its own. Inside a
 //! transaction, those after a failed one fail too, and `COMMIT` rolls back. Outside one, each commits by itself, which
@@ -46,7 +47,7 @@ const IS_DIRECT: &str = "
 /// Looks for itself under the name that tokio-postgres gives it. A pooler that tracks prepared statements renames them.
 const IS_RENAMED: &str = "SELECT count(*) = 0 FROM pg_prepared_statements WHERE name ~ '^s[0-9]+$'";
 
-/// What is between a client and its server.
+/// Whether a client reaches its server directly or through a connection pooler such as PgBouncer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Route {
     /// Nothing that could exchange the server's session.
@@ -127,6 +128,7 @@ impl Client {
     }
 }
 
+/// Finds out whether there is a pooler, and of which kind. `process_id` is the one that was reported at login.
 async fn find_route(client: &tokio_postgres::Client, process_id: i32) -> Result<Route, tokio_postgres::Error> {
     if client.query_typed_one(IS_DIRECT, &[(&process_id, Type::INT4)]).await?.try_get(0)? {
         return Ok(Route::Direct);
@@ -170,6 +172,7 @@ fn requests<'a>(
 fn enqueue(requests: Vec<Request<'_>>) -> Vec<Request<'_>> {
     let mut queued = Vec::with_capacity(requests.len());
     for mut request in requests {
+        // The first poll queues the request. No reply can have arrived yet, so a result means that encoding has failed.
         if let Some(failure) = request.as_mut().now_or_never() {
             // The server never sees a statement that cannot be encoded, and would commit the others without it (SQL-2).
             queued.push(future::ready(failure).boxed());

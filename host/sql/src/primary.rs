@@ -1,7 +1,9 @@
-//! Finds the primary among the addresses of a URL, and keeps all connections on it.
+//! Finds the primary among the addresses of a database URL, and keeps all of the store's connections on it.
 //!
-//! Every new connection is inspected (see `node`), and refused unless its server can be the primary. The newest
-//! connection knows best where the URL leads, so what it finds applies to all others:
+//! Sessions get their connections from the [`Primary`]. Every new connection is inspected (see `node`), and refused
+//! unless its server can be the primary. In a multi-primary cluster, it must also reach the *writer node*, which is the
+//! one node that all hosts write to (see `cluster`). The newest connection has the latest information on where the URL
+//! leads, so what it finds applies to all others:
 //!
 //! | a new connection | the other connections |
 //! |---|---|
@@ -10,8 +12,8 @@
 //! | keeps reaching the wrong node of a cluster | are retired, so that the lease of the writer node can expire |
 //! | fails in any other way | stay, because a full server or a DNS outage says nothing about them |
 //!
-//! A store opens a connection every [`CHECK_INTERVAL`] for this purpose alone. In between, the guard in each request
-//! notices a server that has become read-only, or that a pooler has exchanged.
+//! A store opens a connection every [`CHECK_INTERVAL`] for this purpose alone. In between, each request includes a
+//! *guard* statement, which fails if the server has become read-only or a pooler has switched to another server.
 //!
 //! A firewall or a proxy may stop forwarding on all open connections without closing them. When a transaction fails, each
 //! connection that has been silent for `SILENCE` is therefore given up, instead of costing a timeout of its own. The
@@ -46,7 +48,8 @@ const SEARCH_PAUSE: Duration = Duration::from_millis(200);
 /// the work of a load balancer.
 const SEARCHES_BEFORE_RETIRING: u32 = 8;
 
-/// No more than the shortest timeout of a transaction's attempt.
+/// Time without a response after which [`Primary::give_up_silent`] presumes a connection dead. It is no longer than the
+/// shortest timeout of an attempt at a transaction.
 const SILENCE: Duration = Duration::from_secs(2);
 
 /// Time after which a server of the MySQL family ends a session that it has not heard from. Such a session is not used
@@ -67,13 +70,14 @@ pub struct Primary {
     abandoned: Abandoned,
 }
 
-/// The [statements that end](Node::end) the sessions that were dropped without a word to the server.
+/// The [statements that terminate](Node::end) the sessions whose connections were dropped without an orderly close.
 type Abandoned = Arc<Mutex<Vec<Query>>>;
 
 #[derive(Default)]
 struct State {
     /// The server on which a connection was last accepted.
     node: Option<Arc<Node>>,
+    /// Every connection that has not been retired, and the server that it leads to.
     slots: Vec<(Weak<Mutex<Slot>>, Arc<Node>)>,
     /// Why the latest search failed.
     problem: Option<String>,
@@ -81,7 +85,7 @@ struct State {
 
 /// Where a connection is kept, so that it can be closed without the help of its owner, who may be idle.
 enum Slot {
-    /// With the time at which the server last answered.
+    /// The connection is between requests. The instant is when the server last answered.
     Idle(Driver, Instant),
     /// A request is running, or was cancelled.
     InUse,
@@ -97,7 +101,7 @@ pub(crate) struct Link {
     cutoff: watch::Receiver<Instant>,
     /// When the server last answered.
     heard_at: Instant,
-    /// `None` once the connection has been closed in order.
+    /// Where to record the session on drop, so that it gets terminated. `None` after an orderly close.
     abandoned: Option<Abandoned>,
 }
 
@@ -149,7 +153,7 @@ impl Primary {
         self.cutoff.send_replace(cutoff);
     }
 
-    /// Makes the next connection take its server for a new primary, which spares a test a second server.
+    /// Makes the next connection treat its server as a new primary, so that a test needs no second server.
     #[cfg(feature = "test-util")]
     pub fn forget_server(&self) {
         self.state.lock().node = None;
@@ -187,7 +191,9 @@ impl Primary {
             };
             let (class, problem) = summarize(&failures);
             self.state.lock().record_problem(&problem);
-            if env::has_passed(deadline) || !failures.iter().any(|(_, why)| matches!(why, Failure::Contested(_))) {
+            // Another search is worthwhile only if some server may become the primary in a moment.
+            let is_contested = failures.iter().any(|(_, failure)| matches!(failure, Failure::Contested(_)));
+            if env::has_passed(deadline) || !is_contested {
                 return Err(SqlError::new(class, problem));
             }
             searches += 1;
@@ -198,7 +204,7 @@ impl Primary {
         }
     }
 
-    /// Tries each address in turn. Returns the first connection that is accepted, or what happened at each address.
+    /// Tries the addresses in order. Returns the first connection that is accepted, or what happened at each address.
     async fn search(&self, setup: &[String]) -> Result<Link, Vec<(String, Failure)>> {
         let limit = self.url.connect_timeout();
         let timed_out = || Failure::Unreachable("connection timed out".to_owned());
@@ -206,10 +212,12 @@ impl Primary {
         for host in self.url.hosts() {
             let addresses = match timeout(limit, self.url.resolve(host)).await {
                 Ok(Ok(addresses)) => addresses,
-                result => {
-                    let error = result.ok().and_then(Result::err);
-                    let failure = error.map_or_else(timed_out, |error| SqlError::from(error).into());
-                    failures.push((self.url.describe(host), failure));
+                Ok(Err(error)) => {
+                    failures.push((self.url.describe(host), Failure::from(SqlError::from(error))));
+                    continue;
+                }
+                Err(_elapsed) => {
+                    failures.push((self.url.describe(host), timed_out()));
                     continue;
                 }
             };
@@ -223,6 +231,7 @@ impl Primary {
         Err(failures)
     }
 
+    /// Connects to `address`, and applies what it finds to the other connections, as the module's table describes.
     async fn open(&self, address: Address, setup: &[String]) -> Result<Link, Failure> {
         let changes = self.changes();
         let mut driver = Driver::connect(&self.url.options(address)).await?;
@@ -238,7 +247,8 @@ impl Primary {
             return Err(failure);
         }
         let abandoned = std::mem::take(&mut *self.abandoned.lock());
-        // The role may lack the privilege.
+        // Terminating abandoned sessions is best effort, because the role may lack the privilege. Only a lost
+        // connection is an error.
         if !abandoned.is_empty()
             && let Err(error) = driver.modify(abandoned).await
             && error.class() == Class::Disconnected
@@ -277,7 +287,10 @@ impl Primary {
     }
 }
 
-/// Sets up a connection to `node`, unless there is a reason to refuse it.
+/// Sets up a connection to `node`.
+///
+/// Returns `Ok(Some(_))` if the server must not be used, in which case the caller also retires the other connections to
+/// it. An `Err` concerns only this connection.
 async fn admit(node: &Node, driver: &mut Driver, setup: &[String]) -> Result<Option<Failure>, Failure> {
     if let Some(defect) = &node.defect {
         return Ok(Some(Failure::Refused(defect.clone())));
@@ -306,7 +319,8 @@ impl State {
         self.slots.drain(..).filter_map(|(slot, _)| slot.upgrade()).for_each(|slot| *slot.lock() = Slot::Closed);
     }
 
-    /// Logs only the start of a series of failures, and only if a primary was known: otherwise the caller gives up.
+    /// Records why a search has failed. Logs only the first of a series of failures, and only if a primary has been
+    /// found before. Otherwise the host is starting, and the caller reports the error.
     fn record_problem(&mut self, problem: &str) {
         if self.problem.replace(problem.to_owned()).is_none() && self.node.is_some() {
             tracing::warn!(problem, "failed to connect to the database primary");
@@ -317,7 +331,7 @@ impl State {
 impl Link {
     /// Returns `true` if the connection can take a request.
     pub(crate) fn is_open(&self) -> bool {
-        // Only a connection to PostgreSQL has a route.
+        // Only the MySQL family, whose connections have no route, ends idle sessions.
         let is_expiring = self.node.route.is_none() && self.heard_at.elapsed() > MYSQL_IDLE_MAX / 2;
         matches!(*self.slot.lock(), Slot::Idle(..)) && !is_expiring
     }
@@ -381,7 +395,7 @@ impl Link {
         Ok(())
     }
 
-    /// Drops the connection without a word to the server.
+    /// Drops the connection without an orderly close.
     pub(crate) fn abandon(&self) {
         *self.slot.lock() = Slot::Closed;
     }
@@ -393,6 +407,7 @@ impl Link {
         }
     }
 
+    /// Takes the driver for one request. If the request is cancelled, the driver is dropped and never put back.
     fn take(&self) -> Result<Driver, SqlError> {
         let mut slot = self.slot.lock();
         if let Slot::Idle(driver, _) = std::mem::replace(&mut *slot, Slot::InUse) {
@@ -403,6 +418,7 @@ impl Link {
 
     fn put_back(&self, driver: Driver) {
         let mut slot = self.slot.lock();
+        // If the connection was retired during the request, the slot is `Closed` and the driver is dropped here.
         if matches!(*slot, Slot::InUse) {
             *slot = Slot::Idle(driver, self.heard_at);
         }
@@ -417,6 +433,7 @@ impl Drop for Link {
     }
 }
 
+/// Queues the statement that terminates the session of `node`, for the next new connection to execute.
 fn remember(abandoned: &Abandoned, node: &Node) {
     let mut abandoned = abandoned.lock();
     if abandoned.len() < ABANDONED_MAX {
@@ -429,6 +446,12 @@ fn primary_changed() -> SqlError {
 }
 
 impl Failure {
+    fn reason(&self) -> &str {
+        let (Self::Unreachable(reason) | Self::Incompatible(reason) | Self::Refused(reason) | Self::Contested(reason)) =
+            self;
+        reason
+    }
+
     /// Converts the error of a statement that follows a successful login.
     fn from_setup(error: SqlError) -> Self {
         // 1226 is the user's limit on queries per hour.
@@ -464,14 +487,9 @@ impl From<SqlError> for Failure {
 
 /// Describes a failed search.
 fn summarize(failures: &[(String, Failure)]) -> (Class, String) {
-    let describe = |(address, failure): &(String, Failure)| {
-        let (Failure::Unreachable(reason)
-        | Failure::Incompatible(reason)
-        | Failure::Refused(reason)
-        | Failure::Contested(reason)) = failure;
-        format!("{address}: {reason}")
-    };
-    let details = failures.iter().map(describe).collect::<Vec<_>>().join(" | ");
+    let details: Vec<_> =
+        failures.iter().map(|(address, failure)| format!("{address}: {}", failure.reason())).collect();
+    let details = details.join(" | ");
     if failures.iter().all(|(_, failure)| matches!(failure, Failure::Unreachable(_))) {
         return (Class::Unavailable, format!("the database server cannot be reached: {details}"));
     }

@@ -65,6 +65,7 @@ impl Probe<'_> {
         self.first.modify(query!(DELETE, name = self.row.as_str())).await.map(drop)
     }
 
+    /// Writes the value that the row already has, and returns `true` if that counts as one row.
     async fn counts_matched_rows(&mut self) -> Result<bool, SqlError> {
         set(&mut self.first, &self.row, 0);
         Ok(!conflicted(self.first.flush().await)?)
@@ -74,6 +75,7 @@ impl Probe<'_> {
     async fn probe_atomicity(&mut self) -> Result<bool, SqlError> {
         self.first.begin();
         set(&mut self.first, &self.row, 7);
+        // No row has this name, so the check of the row count fails.
         set(&mut self.first, "", 7);
         let stopped = match self.first.commit().await {
             Err(CommitError::BeforeCommit(error)) if error.is_conflict() => true,
@@ -114,6 +116,7 @@ impl Probe<'_> {
     }
 }
 
+/// Buffers an update that fails with a conflict unless it matches one row.
 fn set(connection: &mut Connection<'_>, name: &str, last: i64) {
     connection.buffer_exact(query!(SET, name, last));
 }
@@ -140,6 +143,6 @@ fn optional(result: Result<bool, SqlError>) -> Result<bool, SqlError> {
     }
 }
 
-fn require(holds: bool, otherwise: &str) -> Result<(), SqlError> {
-    holds.then_some(()).ok_or_else(|| SqlError::unusable(format!("unsupported database server: {otherwise}")))
+fn require(is_satisfied: bool, otherwise: &str) -> Result<(), SqlError> {
+    if is_satisfied { Ok(()) } else { Err(SqlError::unusable(format!("unsupported database server: {otherwise}"))) }
 }

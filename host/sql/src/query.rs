@@ -1,4 +1,9 @@
 //! Statements, and the queries that bind values to them.
+//!
+//! The `query!` macro creates one static [`Sql`] for each statement in the source, which is translated for all engines
+//! on first use. Each evaluation of the macro yields a [`Query`]: that statement with its values. Queries of a
+//! statement that contains `{batch}` can be merged, so that one execution handles many rows. The crate's documentation
+//! describes the syntax.
 
 use std::borrow::Cow;
 use std::ops::Deref;
@@ -49,8 +54,16 @@ struct Translations {
 /// The SQLite statement for one batch size.
 struct Prepared {
     sql: String,
-    /// For each `?`, the index of its value, and whether a later `?` needs the same one.
-    slots: Vec<(usize, bool)>,
+    /// One entry for each `?`, in order.
+    bindings: Vec<Binding>,
+}
+
+/// The value for one `?` of a SQLite statement.
+struct Binding {
+    /// The position among the query's values.
+    index: usize,
+    /// Whether a later `?` needs the same value, which then has to be cloned instead of moved.
+    is_used_later: bool,
 }
 
 impl Sql {
@@ -84,17 +97,18 @@ impl Sql {
         let rows = rows.next_power_of_two();
         translations.prepared[rows.ilog2() as usize].get_or_init(|| {
             let mut sql = String::new();
-            let mut slots = Vec::new();
+            let mut bindings = Vec::new();
             let execution = Execution { engine: Engine::Sqlite, rows, lock: None };
             translations.sqlite.render(&mut sql, execution, &mut |sql, gap| {
                 sql.push('?');
-                slots.push((gap.first_value(self.names.len()), false));
+                bindings.push(Binding { index: gap.first_value(self.names.len()), is_used_later: false });
             });
             let mut is_used = vec![false; rows * self.names.len()];
-            for (index, is_used_later) in slots.iter_mut().rev() {
-                *is_used_later = std::mem::replace(&mut is_used[*index], true);
+            for binding in bindings.iter_mut().rev() {
+                binding.is_used_later = is_used[binding.index];
+                is_used[binding.index] = true;
             }
-            Prepared { sql, slots }
+            Prepared { sql, bindings }
         })
     }
 }
@@ -121,7 +135,7 @@ impl Deref for SqlRef {
 #[must_use]
 pub struct Query {
     sql: SqlRef,
-    /// The values of each row in turn, in the order of the statement's names.
+    /// The values, row after row, in the order of the statement's names.
     values: Vec<Value>,
     /// More than one if queries were merged into a batch.
     rows: usize,
@@ -174,7 +188,8 @@ impl Query {
         Self { lock: Some(lock), ..self }
     }
 
-    /// Marks a write that an idle host makes too, and that gives no host anything to do.
+    /// Marks a write as routine upkeep, such as a heartbeat, which an idle host makes too and which creates no work.
+    /// Such a write does not keep hosts from slowing down their polls.
     pub fn upkeep(self) -> Self {
         Self { is_upkeep: true, ..self }
     }
@@ -252,8 +267,8 @@ impl Query {
     pub(crate) fn prepare(&mut self, sql: &mut String, arguments: &mut SqliteArguments) {
         let prepared = self.sql.prepared(self.rows);
         sql.push_str(&prepared.sql);
-        sqlx::Arguments::reserve(arguments, prepared.slots.len(), 0);
-        for &(index, is_used_later) in &prepared.slots {
+        sqlx::Arguments::reserve(arguments, prepared.bindings.len(), 0);
+        for &Binding { index, is_used_later } in &prepared.bindings {
             let value = match self.values.get_mut(index) {
                 Some(value) if is_used_later => value.clone(),
                 Some(value) => std::mem::replace(value, Value::NULL),

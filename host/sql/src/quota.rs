@@ -1,4 +1,7 @@
-//! A share of the read pool.
+//! A limit on the connections of the read pool that one kind of read may use.
+//!
+//! The pool has two such quotas: one for ordinary queries, and one that is reserved for the reads that delivery depends
+//! on.
 
 use std::sync::Arc;
 use std::time::Duration;

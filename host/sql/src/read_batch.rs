@@ -1,4 +1,7 @@
-//! Reads that share a round trip.
+//! Several different queries that share one round trip.
+//!
+//! A caller adds queries to a [`ReadBatch`] and keeps the [`ReadHandle`] of each. After sending the batch, it uses the
+//! handles to decode each query's rows from the [`ReadResults`].
 
 use std::collections::HashSet;
 use std::ops::Range;

@@ -1,4 +1,7 @@
-//! Connection pool for reads outside write transactions.
+//! The store's pool of connections for reads outside write transactions.
+//!
+//! A read first takes a permit from one of two quotas, so that a flood of API queries cannot take the connections that
+//! delivery depends on. It then gets an idle connection to the SQLite file or the database server, or opens a new one.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -59,6 +62,7 @@ enum Pool {
 struct SessionPool {
     options: Arc<SessionOptions>,
     closed: AtomicBool,
+    /// Each idle session, with the time at which it is due to be replaced.
     idle: Mutex<Vec<(Session, Instant)>>,
 }
 
@@ -112,7 +116,7 @@ impl Drop for PooledSession {
 pub struct ReadConnection {
     connection: PooledConnection,
     _in_use: LevelGuard,
-    _turn: Option<FairPermit>,
+    _slot: Option<FairPermit>,
 }
 
 enum PooledConnection {
@@ -121,9 +125,9 @@ enum PooledConnection {
 }
 
 impl ReadConnection {
-    /// Keeps a tenant's turn at the pool for as long as the connection.
-    pub fn with_turn(self, turn: Option<FairPermit>) -> Self {
-        Self { _turn: turn, ..self }
+    /// Attaches the slot that counts this connection against a tenant's share of the pool. Both are released together.
+    pub fn with_slot(self, slot: Option<FairPermit>) -> Self {
+        Self { _slot: slot, ..self }
     }
 
     /// Borrows the connection to send statements.
@@ -206,10 +210,11 @@ impl ReadPool {
     }
 
     async fn acquire_within(&self, quota: &Quota) -> Result<ReadConnection, SqlError> {
-        // If no server answers, the queue is full of reads that are trying to connect.
+        // If no server answers, all permits are taken by reads that are trying to connect. That problem is then a
+        // better explanation than the timeout.
         let cause = |full| self.connection_problem().unwrap_or(full);
         let (permit, in_use) = quota.acquire(self.timeout).await.map_err(cause)?;
-        Ok(ReadConnection { connection: self.acquire_inner(permit).await?, _in_use: in_use, _turn: None })
+        Ok(ReadConnection { connection: self.acquire_inner(permit).await?, _in_use: in_use, _slot: None })
     }
 
     fn connection_problem(&self) -> Option<SqlError> {

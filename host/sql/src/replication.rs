@@ -1,6 +1,8 @@
-//! Describes a server's replication by what a failover can lose (RDY-8).
+//! A health check that tells the operator what a failover of the database server could lose (RDY-8).
 //!
-//! Only what the primary shows is known. Replication of its disks, as some managed services have it, is invisible.
+//! It inspects the replication settings and the connected replicas, and returns one [`Finding`] for the host's health
+//! report and `forebay doctor`. It sees only what the primary reports, so it cannot detect the replication of disks
+//! that some managed services use.
 
 use std::collections::HashMap;
 
@@ -147,13 +149,15 @@ struct Binlog {
     replicas: Option<u64>,
 }
 
+/// Returns the normalized name and value in a row of `SHOW VARIABLES` or `SHOW STATUS`.
+fn decode_variable(row: &Row) -> Result<(String, String), SqlError> {
+    let name = row.get::<String>("Variable_name")?.to_lowercase().replace("_master_", "_source_");
+    Ok((name, row.get::<Option<String>>("Value")?.unwrap_or_default().to_lowercase()))
+}
+
 impl Binlog {
     async fn load(connection: &mut Connection<'_>) -> Result<Self, SqlError> {
-        let decode = |row: &Row| {
-            let name = row.get::<String>("Variable_name")?.to_lowercase().replace("_master_", "_source_");
-            Ok((name, row.get::<Option<String>>("Value")?.unwrap_or_default().to_lowercase()))
-        };
-        let variables = connection.query(MYSQL_VARIABLES.map(Query::fragment)).await?.all(decode)?;
+        let variables = connection.query(MYSQL_VARIABLES.map(Query::fragment)).await?.all(decode_variable)?;
         let mut binlog = Self { variables: variables.into_iter().collect(), replicas: None };
         binlog.replicas = match binlog.number("slaves_connected") {
             Some(replicas) => Some(replicas),
@@ -176,7 +180,7 @@ impl Binlog {
         if !self.get("tidb_txn_mode").is_empty() {
             return ok("TiDB commits on a majority of its replicas: a failover within the cluster loses nothing");
         }
-        // It reports a binary log, but does not replicate through one.
+        // Only OceanBase has this variable. It reports a binary log, but does not replicate through one.
         if !self.get("ob_query_timeout").is_empty() {
             return Finding::warning(
                 NAME,

@@ -1,4 +1,10 @@
-//! Several statements that travel to the database in one round trip. None takes effect after one has failed.
+//! A *request* is a list of [`Command`]s that travel to the database in one round trip. None takes effect after one has
+//! failed. This module renders commands for each engine, and matches the results and errors back to them.
+//!
+//! A command can demand an exact row count, which is how a compare-and-swap stops its transaction without a further
+//! round trip. SQL has no assertions, so the rendered check provokes an unrelated error: an integer overflow, or an
+//! invalid cast on PostgreSQL. [`Command::explain`] recognizes that error and reports a conflict instead. The *guard*,
+//! which checks that the server is still the primary, works in the same way.
 
 use std::borrow::Cow;
 
@@ -172,8 +178,11 @@ impl Command<'_> {
         }
     }
 
-    /// Converts an error that occurred after `completed` of this command's statements.
+    /// Converts the error of this command: recognizes the errors that guards and row count checks provoke, and redacts
+    /// the others. `completed` is 1 if the command's own statement succeeded and its separate check failed, and
+    /// otherwise 0.
     fn explain(&self, engine: Engine, completed: usize, error: SqlError) -> SqlError {
+        // A guard fails with MySQL's integer overflow or PostgreSQL's division by zero.
         if matches!(self, Self::Guard(_) | Self::Opening { guard: Some(_), .. })
             && matches!(error.code(), Some("1690" | "22012"))
         {
@@ -188,8 +197,8 @@ impl Command<'_> {
             );
         }
         let in_check = completed == usize::from(self.has_separate_check(engine));
-        let provoked = in_check && error.code() == Some(engine.select("1", "1690", "22P02"));
-        let unmet_rows = if provoked { self.expected_rows() } else { None };
+        let is_provoked = in_check && error.code() == Some(engine.select("1", "1690", "22P02"));
+        let unmet_rows = if is_provoked { self.expected_rows() } else { None };
         match unmet_rows {
             Some(rows) if engine == Engine::Sqlite => self.row_count_error(rows),
             Some(rows) => SqlError::new(Class::Conflict, self.describe_mismatch(rows)),
@@ -200,8 +209,8 @@ impl Command<'_> {
         }
     }
 
-    /// Returns SQLite's error for a statement that did not match `rows` rows. It has no other writer, so this is not a
-    /// conflict: a retry would fail again.
+    /// Returns SQLite's error for a statement that did not match `rows` rows. SQLite has only one writer, so this is
+    /// not a conflict: a retry would fail again.
     pub(crate) fn row_count_error(&self, rows: usize) -> SqlError {
         SqlError::new(Class::RowCount, self.describe_mismatch(rows))
     }
@@ -282,6 +291,7 @@ impl Response {
     pub(crate) fn into_outputs(self, engine: Engine, commands: &[Command<'_>]) -> Result<Vec<Output>, CommitError> {
         let mut outputs = self.outputs.into_iter();
         let mut matched = Vec::with_capacity(commands.len());
+        // A command with a separate check has two outputs, and has completed only if both are there.
         for command in commands {
             let has_check = command.has_separate_check(engine);
             if outputs.len() <= usize::from(has_check) {
@@ -300,6 +310,8 @@ impl Response {
             (Some(error), None) => error.redact(Command::Commit.text()),
         };
         let commit = commands.iter().position(|command| matches!(command, Command::Commit));
+        // Nothing was committed if the request had no commit, or if the server reported the failure of an earlier
+        // statement. After a lost connection, the server may have gone on to commit.
         if commit.is_none_or(|commit| matched.len() < commit && error.class() != Class::Disconnected) {
             return Err(CommitError::BeforeCommit(error));
         }

@@ -1,6 +1,9 @@
-//! Decodes rows by column name.
+//! Decodes the result rows of every engine into Rust types, by column name.
 //!
-//! A malformed value produces an error, never a panic or a default.
+//! A type that comes from one column implements [`Column`], by converting from a [`Stored`] representation that all
+//! drivers can produce: an integer, text or bytes. A struct that comes from several columns implements [`FromRow`],
+//! usually through the `row_struct!` or `from_row!` macro. A malformed value produces an error, never a panic or a
+//! default.
 
 use std::str::FromStr;
 
@@ -128,7 +131,7 @@ impl Rows {
     }
 }
 
-/// A type that is decoded from a row. A [`Column`] is decoded from a row that has no other.
+/// A type that is decoded from a row. A [`Column`] is decoded from a row of exactly one column.
 ///
 /// Implement it with [`row_struct!`](crate::row_struct) or [`from_row!`](crate::from_row).
 ///
@@ -410,7 +413,7 @@ fn failure_class(name: &str) -> Option<FailureClass> {
     name.parse().ok().filter(|class| *class != FailureClass::NotRun)
 }
 
-/// Sum of a striped counter, clamped at zero.
+/// The sum of a counter that is spread over several rows to avoid lock contention, clamped at zero.
 ///
 /// A snapshot can include a transaction but miss the one that it waited for (see `Messages::feed`). It then sees
 /// a decrement without the earlier increment, and the sum is briefly negative. A persistently negative sum means that

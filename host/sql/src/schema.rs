@@ -1,4 +1,8 @@
-//! SQLite setup: the data directory lock, connection options and migrations.
+//! Opens the SQLite database in a host's data directory.
+//!
+//! A host or a maintenance command first locks the directory with a [`DataDir`], so that only one process writes to it.
+//! [`open`] then checks the file and applies pending migrations. This module also has the connection options for the
+//! writer, the readers and the checkpoint task, and turns failures to open the file into advice for the operator.
 
 use std::ffi::c_int;
 use std::fs::{DirBuilder, File, TryLockError};
@@ -23,7 +27,7 @@ pub const DATABASE_FILE: &str = "forebay.sqlite";
 /// The lock uses a separate file, because closing any descriptor of the database file would release SQLite's locks.
 const LOCK_FILE: &str = "forebay.lock";
 
-/// Marks a data directory whose deployment has gone on in a database server.
+/// Marks a data directory whose contents have been moved to a database server.
 const MOVED_FILE: &str = "moved";
 
 /// Permissions of a new data directory: owner only.
@@ -35,7 +39,7 @@ pub(crate) const APPLICATION_ID: i64 = 0x4662_6179;
 /// Largest database that gets an integrity check on open. Checking this much takes well under a second.
 const QUICK_CHECK_BYTES_MAX: i64 = 64 * 1024 * 1024;
 
-/// Busy timeout of the writer: long enough for a backup step, short enough to fail callers promptly.
+/// Busy timeout of the writer: long enough for a backup's brief locks, short enough to fail callers promptly.
 const WRITER_BUSY_MAX: Duration = Duration::from_secs(1);
 
 /// Busy timeout of read connections, which rarely block in WAL mode.
@@ -343,7 +347,8 @@ pub(crate) fn options(path: &Path) -> SqliteConnectOptions {
         .statement_cache_capacity(STATEMENTS_MAX)
         .row_buffer_size(ROW_BUFFER)
         .pragma("temp_store", "MEMORY")
-        // An erasure alone could not do this, because earlier updates and deletions have left copies of its rows (ERA-6).
+        // Overwrites deleted data. Enabling this only while a tenant is erased would miss the copies of its rows that
+        // earlier updates and deletions have left behind (ERA-6).
         .pragma("secure_delete", "ON")
         // On macOS, `fsync` leaves the data in the drive's cache. Other systems ignore this.
         .pragma("fullfsync", "ON")

@@ -1,7 +1,11 @@
-//! Allocation of row ordinals.
+//! Allocates *ordinals*: the increasing integer keys of receipts, Events, ordering lanes, messages and operators'
+//! replays.
+//!
+//! The host assigns them itself, so a transaction can insert related rows without waiting for generated keys. It first
+//! calls [`Sequences::reserve`], and can then take ordinals without any I/O.
 //!
 //! On SQLite, the single writer continues from the largest stored value. On a shared database, each host reserves
-//! blocks of ordinals. These are unique and increase within a host, but may have gaps.
+//! blocks of ordinals in the table `sequence`. These are unique and increase within a host, but may have gaps.
 
 use std::sync::Arc;
 
@@ -18,7 +22,7 @@ use crate::witness::WitnessSlot;
 /// Minimum number of ordinals to reserve at once. Each block costs a transaction.
 const BLOCK_SIZE: i64 = 16_384;
 
-/// A row can create up to two lanes: its source lane and its route lane.
+/// A row can create up to two ordering lanes: that of its source and that of its route.
 const LANES_PER_ROW: i64 = 2;
 
 /// Row names in the `sequence` table.
@@ -49,6 +53,7 @@ struct State {
     ranges: [Range; NAMES.len()],
     /// Number of ordinals of each kind that open transactions may take.
     reserved: i64,
+    /// The latest result of [`Sequences::lane_ordinal`].
     lane_ordinal: i64,
 }
 
@@ -131,7 +136,8 @@ impl Sequences {
 
     /// Reserves enough ordinals for a transaction of `rows` rows. New blocks are fetched in a separate transaction.
     ///
-    /// A host passes the connection's `witness`, so that it cannot use a block that the database has forgotten.
+    /// A host passes the connection's `witness`, which detects lost commits. Otherwise a failover could lose the
+    /// reservation of a block, and another host would get the same ordinals.
     ///
     /// # Errors
     ///
@@ -186,7 +192,7 @@ impl Sequences {
         self.next("event")
     }
 
-    /// Takes the next ID of a lane.
+    /// Takes the next ID of an ordering lane.
     pub fn lane(&self) -> i64 {
         self.next("lane")
     }
@@ -196,7 +202,7 @@ impl Sequences {
         self.next("message")
     }
 
-    /// Allocates a replay number, from which `replay::ordinal` derives the WorkItem's ordinal.
+    /// Allocates the number of an operator's replay, from which `replay::ordinal` derives the WorkItem's ordinal.
     pub fn replay(&self) -> i64 {
         self.next("replay")
     }
@@ -204,7 +210,8 @@ impl Sequences {
     /// Allocates a position in the claim order: the time in microseconds, but always greater than `last` and than any
     /// position this host has returned.
     ///
-    /// Lanes are therefore served in arrival order, and the order within a lane survives a clock that jumps backwards.
+    /// Ordering lanes are therefore served in arrival order, and the order within each survives a clock that jumps
+    /// backwards.
     pub fn lane_ordinal(&self, last: i64, now: Timestamp) -> i64 {
         let mut state = self.0.state.lock();
         state.lane_ordinal =

@@ -1,7 +1,8 @@
-//! Opens a database server and configures its sessions.
+//! Opens a PostgreSQL or MySQL-compatible server for the store, and chooses the settings of its sessions.
 //!
-//! The server's behaviour is probed on every start and not inferred from its version, because some servers accept
-//! statements without honouring them.
+//! At startup, [`Server::open`] migrates the schema and probes the server. The writer and the read pool then get their
+//! sessions from the [`Server`]. Behaviour is probed on every start and not inferred from the version, because some
+//! servers accept statements without honouring them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -83,7 +84,7 @@ const REPAIR_TIMEOUTS: TransactionTimeouts = TransactionTimeouts {
 pub enum Isolation {
     /// `READ COMMITTED`. Used for state transitions, which either lock their rows or compare-and-swap them.
     ReadCommitted,
-    /// `REPEATABLE READ`. Used for materialization, which resolves conflicts with locking reads.
+    /// `REPEATABLE READ`. Used for storing incoming webhooks, which resolves conflicts with locking reads.
     Snapshot,
 }
 
@@ -195,7 +196,8 @@ impl Server {
         SessionOptions { repeatable: true, request_timeout: QUERY_TIMEOUT, ..self.session_options(Purpose::Reads) }
     }
 
-    /// The idle timeout makes the server release the locks of a host that stops in the middle of a transaction.
+    /// Returns the settings for a session. They include an idle timeout, which makes the server release the locks of a
+    /// host that stops in the middle of a transaction.
     fn session_options(&self, purpose: Purpose) -> SessionOptions {
         let mut options = SessionOptions {
             engine: self.engine,
@@ -207,7 +209,8 @@ impl Server {
         let send = idle.map(|idle| idle.max(SEND_TIMEOUT_MIN_SECONDS));
         if self.engine == Engine::Postgres {
             let mut settings = Vec::from(POSTGRES_SETTINGS.map(|(name, value)| (name, value.to_owned())));
-            // A lone request can be a transaction too, in which a host is cut off between two statements.
+            // Read sessions need this too. A single request may be wrapped in a transaction, and its host may be cut
+            // off between two statements.
             settings.extend(idle.map(|seconds| ("idle_in_transaction_session_timeout", format!("{seconds}s"))));
             settings.extend(send.map(|seconds| ("tcp_user_timeout", format!("{seconds}s"))));
             // A read waits only for the lock on a whole table, and has its own timeout.

@@ -1,4 +1,9 @@
-//! An owned connection to the primary, which adds its settings and guards to the caller's statements.
+//! A [`Session`] is an owned connection to the primary database server. It tracks the state of the transaction, and
+//! surrounds the caller's statements with its own: `BEGIN`, settings, and the checks that must precede a commit.
+//!
+//! A *request* is a list of statements that share a round trip, and a *lone request* is one that the caller sends
+//! outside a transaction. The *guard* is a statement that fails unless it runs on the expected, writable server (see
+//! `node`). A *search* is a query that was composed at run time from optional filters.
 //!
 //! Invariants:
 //! - After an error in a transaction, only a rollback is sent. MySQL would otherwise commit later statements one by
@@ -29,8 +34,8 @@ use crate::request::{Command, CommitError, Output, REQUEST_BYTES_MAX, Response};
 /// up quickly, whereas an idle host keeps its plans.
 const REPLAN_AFTER: Duration = Duration::from_secs(1);
 
-/// Surround a search on PostgreSQL. A generic plan would assume that a rare tenant or state is as common as any other,
-/// and look for it in the primary key.
+/// These two statements surround a search on PostgreSQL, so that it is planned for its actual values. A generic plan
+/// would assume that a rare tenant or state is as common as any other, and scan the primary key for it.
 const PLAN_FOR_VALUES: &str = "SELECT set_config('plan_cache_mode', 'force_custom_plan', true)";
 const PLAN_ONCE: &str = "SELECT set_config('plan_cache_mode', 'force_generic_plan', true)";
 
@@ -46,9 +51,9 @@ pub(crate) struct SessionOptions {
     pub(crate) on_connect: Vec<String>,
     /// Takes the place of `on_connect` behind such a pooler, in every transaction.
     pub(crate) behind_pooler: Option<String>,
-    /// Starts a transaction.
+    /// The statements that start a transaction.
     pub(crate) on_begin: Vec<String>,
-    /// Precedes a commit or a rollback.
+    /// The statements that precede a commit or a rollback.
     pub(crate) on_end: Vec<String>,
     /// Size of the largest request that the server accepts.
     pub(crate) packet_bytes: u64,
@@ -160,6 +165,7 @@ impl Session {
 
     /// Executes `commands`, of which the last may be a commit, and returns the output of each.
     pub(crate) async fn run(&mut self, mut commands: Vec<Command<'_>>) -> Result<Vec<Output>, CommitError> {
+        // A new transaction first ends any unfinished one. `rollback` clears the flag, so it is set again.
         if self.begins {
             self.rollback().await.map_err(CommitError::BeforeCommit)?;
             self.begins = true;
@@ -167,13 +173,17 @@ impl Session {
             return Ok(Vec::new());
         }
         let options = Arc::clone(&self.options);
-        let searches = self.engine() == Engine::Postgres && commands.iter().any(Command::is_search);
+        let has_search = self.engine() == Engine::Postgres && commands.iter().any(Command::is_search);
+        // On PostgreSQL, most lone requests are wrapped in a transaction too, although `state` stays `Idle`.
         let mut sends_begin = self.engine() == Engine::Postgres
             && self.state == State::Idle
             && (self.begins || !self.needs_no_transaction(&commands));
         let mut all = match self.state {
             State::Idle => {
-                self.state = if std::mem::take(&mut self.begins) { State::Open } else { State::Idle };
+                if self.begins {
+                    self.begins = false;
+                    self.state = State::Open;
+                }
                 self.prelude(&options, sends_begin)
             }
             State::Open => Vec::new(),
@@ -182,37 +192,39 @@ impl Session {
                 return Err(CommitError::BeforeCommit(SqlError::new(Class::Other, message)));
             }
         };
+        // If the caller starts with an opening query, the guard becomes part of that, which saves a statement.
         if let Some(Command::Opening { guard, .. }) = commands.first_mut()
             && let Some(Command::Guard(query)) = all.pop_if(|command| matches!(command, Command::Guard(_)))
         {
             *guard = Some(Box::new(query));
         }
-        let mut first = all.len();
+        let mut prelude_len = all.len();
         let count = commands.len();
-        all.extend(searches.then_some(Command::Setup(PLAN_FOR_VALUES)));
+        all.extend(has_search.then_some(Command::Setup(PLAN_FOR_VALUES)));
         all.extend(commands);
         let commits = all.pop_if(|command| matches!(command, Command::Commit)).is_some();
-        all.extend(searches.then_some(Command::Setup(PLAN_ONCE)));
+        all.extend(has_search.then_some(Command::Setup(PLAN_ONCE)));
         if commits {
             self.push_commit(&mut all, &options);
         } else if sends_begin && self.state == State::Idle {
             all.push(Command::Setup(END_LONE_REQUEST));
         }
         let mut result = self.send_all(&all, sends_begin).await;
+        // A lone read that has lost its connection or its primary is repeated once, on a new connection.
         if options.repeatable
             && self.state == State::Idle
             && matches!(&result, Err(CommitError::BeforeCommit(error))
                 if matches!(error.class(), Class::Disconnected | Class::NotPrimary))
         {
             self.link = options.primary.connect(&options.on_connect).await.map_err(CommitError::BeforeCommit)?;
-            let mut commands = all.split_off(first);
+            let mut commands = all.split_off(prelude_len);
             // The new connection may lead through a pooler.
             if self.engine() == Engine::Postgres && !sends_begin {
                 sends_begin = true;
                 commands.push(Command::Setup(END_LONE_REQUEST));
             }
             all = self.prelude(&options, sends_begin);
-            first = all.len();
+            prelude_len = all.len();
             all.extend(commands);
             result = self.send_all(&all, sends_begin).await;
         }
@@ -228,7 +240,8 @@ impl Session {
             (Ok(_), State::Open) if !commits => State::Open,
             _ => State::Idle,
         };
-        Ok(result?.into_iter().skip(first + usize::from(searches)).take(count).collect())
+        // The caller gets only the outputs of its own commands.
+        Ok(result?.into_iter().skip(prelude_len + usize::from(has_search)).take(count).collect())
     }
 
     /// Returns `true` if PostgreSQL can execute a lone request without a transaction around it. Only a transaction keeps a
@@ -239,6 +252,8 @@ impl Session {
         self.options.repeatable && !self.link.node.is_pooled() && commands.iter().all(is_plain_read)
     }
 
+    /// Returns `true` if the server is a Galera node, which needs extra statements in each transaction.
+    ///
     /// Galera can roll a transaction back between two statements of a request without reporting it, and then runs the
     /// remaining ones. With `autocommit` off they cannot commit by themselves, and the loss of a savepoint reveals the
     /// rollback. `COMMIT` is a request of its own, because nothing could reveal a rollback just before it.
@@ -250,7 +265,8 @@ impl Session {
         self.link.node.guard.clone().map(Command::Guard)
     }
 
-    /// Returns the statements that start a transaction if one has just been opened, and otherwise a lone request.
+    /// Returns the statements that precede the caller's, either in the first request of a transaction or in a lone
+    /// request.
     fn prelude<'o>(&mut self, options: &'o SessionOptions, sends_begin: bool) -> Vec<Command<'o>> {
         let begins = self.state == State::Open;
         let mut prelude = Vec::new();
@@ -292,6 +308,7 @@ impl Session {
             commands.push(Command::Commit);
             return commands.extend(self.guard());
         };
+        // On a cluster, the commit must fail if hosts have moved to another node in the meantime (see `cluster`).
         commands.extend(Command::from_queries(member.fence()));
         commands.push(Command::Guard(query!(FENCE_GUARD)));
         if self.is_galera() {
@@ -304,19 +321,14 @@ impl Session {
     /// ends before the first write (SQL-2).
     async fn send_all(&mut self, mut commands: &[Command<'_>], sends_begin: bool) -> Result<Vec<Output>, CommitError> {
         let mut first_write = if sends_begin { commands.iter().position(Command::is_write) } else { None };
-        let is_commit = |command: &Command<'_>| matches!(command, Command::Commit);
         let mut outputs = Vec::with_capacity(commands.len());
         while !commands.is_empty() {
-            let mut bytes = 0;
-            // What follows a commit stays in its request, so that its failure is not mistaken for a rollback.
-            let commit = commands.iter().position(is_commit);
-            let excess = commands[..commit.unwrap_or(commands.len())].iter().position(|command| {
-                bytes += command.encoded_size();
-                bytes > REQUEST_BYTES_MAX
-            });
-            let end = excess.or(commit.filter(|commit| *commit > 0 && self.is_galera()));
-            let end = end.into_iter().chain(first_write.take()).min();
-            let (request, rest) = commands.split_at(end.unwrap_or(commands.len()).max(1));
+            let mut end = self.request_end(commands);
+            if let Some(first_write) = first_write.take() {
+                end = end.min(first_write);
+            }
+            // A request has at least one command, even if that alone exceeds the size limit.
+            let (request, rest) = commands.split_at(end.max(1));
             let response = self.round_trip(Request::new(self.engine(), request)).await;
             let response = response.map_err(CommitError::BeforeCommit)?;
             outputs.extend(response.into_outputs(self.engine(), request).map_err(|error| self.react_to(error))?);
@@ -325,6 +337,24 @@ impl Session {
         Ok(outputs)
     }
 
+    /// Returns how many of `commands` can share the next request.
+    fn request_end(&self, commands: &[Command<'_>]) -> usize {
+        let mut bytes = 0;
+        for (index, command) in commands.iter().enumerate() {
+            if matches!(command, Command::Commit) {
+                // Galera gets the commit in a request of its own. What follows a commit always stays in its request, so
+                // that a failure there is not mistaken for a rollback.
+                return if index > 0 && self.is_galera() { index } else { commands.len() };
+            }
+            bytes += command.encoded_size();
+            if bytes > REQUEST_BYTES_MAX {
+                return index;
+            }
+        }
+        commands.len()
+    }
+
+    /// Drops the connection if its server is no longer the primary, and marks a conflict whose outcome is unknown.
     fn react_to(&self, error: CommitError) -> CommitError {
         let (CommitError::BeforeCommit(cause) | CommitError::DuringCommit(cause)) = &error;
         match (cause.class(), &error) {
@@ -340,7 +370,8 @@ impl Session {
 
     /// Sends one request. An `Err` means that it had no effect.
     async fn round_trip(&mut self, request: Request<'_>) -> Result<Response, SqlError> {
-        // The server would drop the connection, which fails the other requests of the group as well.
+        // The server would respond to an oversized request by dropping the connection. That would fail all writes that
+        // share this commit, instead of only the oversized one.
         if let Request::Script(sql) = &request
             && sql.len() as u64 + 1 >= self.options.packet_bytes
         {

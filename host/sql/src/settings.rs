@@ -1,6 +1,7 @@
 //! Finds database server settings that endanger acknowledged events or keep hosts from working.
 //!
-//! The rules of all engines share one list. A rule is skipped if the server has no such setting.
+//! The store runs these checks when it opens a server, and for its health reports. The rules of all engines share one
+//! list, and a rule is skipped if the server has no such setting.
 //!
 //! A setting that can lose or alter data stops the start, unless sessions override it (see `server`). Whether a
 //! server accepts writes at all is checked for each connection (see `node`).
@@ -53,6 +54,7 @@ pub struct Settings {
     values: BTreeMap<String, String>,
     /// Each table that differs from its definition in a dangerous way, and how.
     altered_tables: Vec<(String, String)>,
+    /// The settings that the URL lists in `allow_unsafe`.
     waived: Vec<String>,
 }
 
@@ -111,12 +113,7 @@ const RULES: &[Rule] = &[
     },
     Rule {
         names: &["wsrep_provider_options"],
-        is_violated: |value, _| {
-            let options = value.split(';').filter_map(|option| option.split_once('='));
-            options
-                .filter(|(name, _)| ["pc.ignore_sb", "pc.ignore_quorum"].contains(&name.trim()))
-                .any(|(_, value)| ["true", "yes", "on", "1"].contains(&value.trim()))
-        },
+        is_violated: |value, _| ignores_quorum(value),
         severity: Critical,
         consequence: "both sides of a network partition accept writes",
         remedy: "turn off pc.ignore_sb and pc.ignore_quorum",
@@ -192,6 +189,14 @@ pub async fn require_usable(url: &DatabaseUrl) -> Result<(), SqlError> {
     Ok(())
 }
 
+/// Returns `true` if Galera's provider `options`, such as `a = 1; b = 2`, let a node accept writes without a quorum.
+fn ignores_quorum(options: &str) -> bool {
+    options.split(';').filter_map(|option| option.split_once('=')).any(|(name, value)| {
+        ["pc.ignore_sb", "pc.ignore_quorum"].contains(&name.trim())
+            && ["true", "yes", "on", "1"].contains(&value.trim())
+    })
+}
+
 fn is_off(value: &str) -> bool {
     ["off", "0"].contains(&value)
 }
@@ -223,11 +228,12 @@ impl Settings {
 
     /// Returns a finding for each setting that should be changed, the most severe first, or one that all is well.
     pub fn check(&self) -> Vec<Finding> {
-        let altered = |(name, defect): &(String, String)| {
-            Finding::critical(NAME, format_args!("a table `{name}` that {defect}, which loses or alters data"))
-                .with_remedy("restore the table's definition with ALTER TABLE")
-        };
-        let mut findings: Vec<_> = self.altered_tables.iter().map(altered).collect();
+        let mut findings = Vec::new();
+        for (name, defect) in &self.altered_tables {
+            let detail = format!("a table `{name}` that {defect}, which loses or alters data");
+            let remedy = "restore the table's definition with ALTER TABLE";
+            findings.push(Finding::critical(NAME, detail).with_remedy(remedy));
+        }
         for &Rule { names, is_violated, severity, consequence, remedy } in RULES {
             for &name in names {
                 let Some(value) = self.values.get(name).filter(|value| is_violated(value, self)) else { continue };

@@ -1,4 +1,5 @@
-//! A connection to PostgreSQL for the host's own housekeeping.
+//! A connection to PostgreSQL for the store's monitor, which uses it to exchange wakeups with other hosts through
+//! `LISTEN` and `NOTIFY`, and to watch for transactions that block vacuuming.
 
 use std::time::Duration;
 
@@ -16,8 +17,9 @@ use crate::row::Rows;
 /// Time after which a request is abandoned together with its connection.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Follows the primary like a [`Session`](super::session::Session), but touches none of the store's tables. It therefore
-/// needs no settings or guards, and its requests are not counted as round trips of the store.
+/// Follows the primary like a [`Session`](super::session::Session), but touches none of the store's tables. It
+/// therefore needs no session settings and no checks that the server is writable. Its requests are not counted as round
+/// trips of the store.
 pub struct SideConnection(Link);
 
 impl SideConnection {
@@ -30,7 +32,7 @@ impl SideConnection {
         primary.connect(&[]).await.map(Self)
     }
 
-    /// Returns what is between the connection and its server, on PostgreSQL.
+    /// Returns whether the connection is direct or leads through a pooler. `None` on the MySQL family.
     pub fn route(&self) -> Option<Route> {
         self.0.node.route
     }

@@ -1,8 +1,9 @@
-//! Passes the syncs that fail inside SQLite on to the thread that syncs the WAL.
+//! Reports an `fsync` that has failed inside SQLite to the store's thread that syncs the WAL.
 //!
-//! SQLite syncs the WAL itself when it starts it over, and before a checkpoint. If that fails, the system may have
-//! dropped the pages, and need not report that to a descriptor that is opened later. Our next sync would then succeed
-//! and prove nothing.
+//! The store makes commits durable by syncing the WAL file itself. But SQLite also syncs the WAL, when it restarts it
+//! and before a checkpoint. If that fails, the kernel may have dropped the dirty pages, and need not report the error
+//! to a descriptor that is opened later. Our next sync would then succeed although data was lost. So every SQLite error
+//! is passed to [`SyncFailure::observe`], and each of our syncs also calls [`SyncFailure::check`].
 
 use std::io;
 use std::sync::{Arc, OnceLock};

@@ -1,4 +1,8 @@
-//! The tokens of a statement, and the compile-time check of its parameters and placeholders.
+//! Splits a statement into tokens, and checks its `:parameters` and `{placeholders}` at compile time.
+//!
+//! The `query!` macro calls [`check`] in the initializer of a static, so a panic here is a compile error. That is why
+//! every function is `const`, and uses `while` loops instead of iterators. `translate` uses the same tokenizer at run
+//! time.
 
 use crate::codes::{CODES, CONSTANTS};
 
@@ -55,6 +59,7 @@ pub(crate) const fn unquote(token: &str) -> &str {
 
 /// Panics unless `names` are exactly the parameters of `text`, and all of its placeholders exist.
 pub(crate) const fn check(text: &str, names: &[&str]) {
+    // Bit `i` is set once the statement has used `names[i]`.
     let mut used = 0_u64;
     let mut previous = "";
     let mut rest = text;

@@ -1,7 +1,7 @@
-//! Transaction timeouts for a shared database.
+//! Transaction timeouts for a database server, which are derived from the duration of the host's leases.
 //!
-//! Renewals have a connection of their own, so other transactions do not delay them. A renewal on a connection that has
-//! gone silent must time out early enough to be repeated before the lease expires.
+//! Lease renewals have a connection of their own, so other transactions do not delay them. But if that connection goes
+//! silent, the renewal must time out early enough to be repeated before the lease expires.
 
 use std::time::Duration;
 

@@ -1,7 +1,11 @@
-//! Copies the rows of a SQLite store to a database server, and reads them back (MOV-1 to MOV-3).
+//! Copies the rows of a stopped SQLite store to a database server, and reads them back to verify the copy. This is the
+//! core of a *move*, which an operator starts with `forebay migrate --to` (MOV-1 to MOV-3).
 //!
 //! The tables and columns are those that the migrations create, so none can be forgotten. Values take the same path as
 //! in any other statement, which encodes them for each engine. One batch of rows is in memory at a time.
+//!
+//! Every write includes a *fence*: a statement from the caller that matches its row only while this move owns the
+//! target. A second move can therefore take over from an interrupted one, which cannot write any more.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -59,8 +63,15 @@ pub struct Source {
     tables: Vec<Table>,
     /// The tables that another program has created in the file. They are not copied.
     pub foreign_tables: Vec<String>,
-    opened_with: [Option<(u64, SystemTime)>; 2],
+    /// The state of the database file and its WAL when they were opened, by which a change is noticed.
+    opened_with: [Option<FileState>; 2],
     dir: DataDir,
+}
+
+#[derive(PartialEq)]
+struct FileState {
+    bytes: u64,
+    modified_at: SystemTime,
 }
 
 struct Table {
@@ -187,16 +198,20 @@ async fn open_untouched(path: &Path) -> Result<FileConnection, SqlError> {
     Ok(connection)
 }
 
-/// Returns the size and the time of the last change of a database and its WAL.
-fn file_states(database: &Path) -> [Option<(u64, SystemTime)>; 2] {
-    [database, &schema::wal_path(database)].map(|path| {
-        let metadata = path.metadata().ok().filter(|metadata| metadata.len() > 0)?;
-        Some((metadata.len(), metadata.modified().ok()?))
-    })
+/// Returns the states of a database file and its WAL.
+fn file_states(database: &Path) -> [Option<FileState>; 2] {
+    [file_state(database), file_state(&schema::wal_path(database))]
+}
+
+/// Returns `None` if the file is missing or empty.
+fn file_state(path: &Path) -> Option<FileState> {
+    let metadata = path.metadata().ok().filter(|metadata| metadata.len() > 0)?;
+    Some(FileState { bytes: metadata.len(), modified_at: metadata.modified().ok()? })
 }
 
 /// Returns the tables to copy, and the names of the tables in `source` that no migration has created.
 async fn list_tables(source: &mut SqliteConnection) -> Result<(Vec<Table>, Vec<String>), SqlError> {
+    // An empty database that the migrations have built shows which tables and columns are ours.
     let mut model = schema::options(Path::new(":memory:")).connect().await?;
     for migration in MIGRATIONS {
         sqlx::raw_sql(migration.sqlite).execute(&mut model).await?;
@@ -257,9 +272,12 @@ impl Table {
         // Looking rows up by their keys works whatever order an engine sorts them in.
         let select = Sql::leak(format!("SELECT {list} FROM {{batch}} {{join}} `{name}` ON {matches}"), key);
         let mut rows = sqlx::query(AssertSqlSafe(format!("SELECT {list} FROM `{name}`"))).fetch(source).fuse();
-        while let batch = self.read_batch(&mut rows).await?
-            && let count @ 1.. = batch.len() as u64
-        {
+        loop {
+            let batch = self.read_batch(&mut rows).await?;
+            if batch.is_empty() {
+                break;
+            }
+            let count = batch.len() as u64;
             if stage == MoveStage::Copy {
                 target.begin();
                 target.buffer_exact(fence.clone());
@@ -299,12 +317,15 @@ impl Table {
     }
 
     fn decode(&self, row: &Row) -> Result<Vec<Value>, SqlError> {
-        let decode = |(index, (_, kind)): (usize, &(String, Kind))| match kind {
-            Kind::Integer => row.at::<Option<i64>>(index).map(Value::from),
-            Kind::Text => row.at::<Option<String>>(index).map(Value::from),
-            Kind::Blob => row.at::<Option<Bytes>>(index).map(Value::from),
-        };
-        self.columns.iter().enumerate().map(decode).collect()
+        let mut values = Vec::with_capacity(self.columns.len());
+        for (index, (_, kind)) in self.columns.iter().enumerate() {
+            values.push(match kind {
+                Kind::Integer => Value::from(row.at::<Option<i64>>(index)?),
+                Kind::Text => Value::from(row.at::<Option<String>>(index)?),
+                Kind::Blob => Value::from(row.at::<Option<Bytes>>(index)?),
+            });
+        }
+        Ok(values)
     }
 
     fn compare(&self, expected: &[Vec<Value>], found: &[Vec<Value>]) -> Result<(), SqlError> {

@@ -1,4 +1,7 @@
-//! Translates a statement into the SQL of one engine. The [module above](super) describes the source language.
+//! Translates a statement into the SQL of one engine. The [crate's documentation](super) describes the source language.
+//!
+//! A statement is translated once, on first use, into a [`Template`] with gaps for its values. Most of the work concerns
+//! *batched* statements, in which `{batch}` stands for a table with one row of parameters for each merged query:
 //!
 //! | | SQLite | MySQL family | PostgreSQL |
 //! |---|---|---|---|
@@ -145,6 +148,7 @@ struct Translator<'a> {
 }
 
 impl Translator<'_> {
+    /// Translates the whole statement. Returns `None` if it is batched, but has none of the supported forms.
     fn statement(&mut self) -> Option<()> {
         let tokens = self.tokens;
         let end = self.tokens.len();
@@ -170,6 +174,7 @@ impl Translator<'_> {
         Some(())
     }
 
+    /// Translates a `SELECT` that joins `{batch}`, which becomes a common table expression.
     fn select(&mut self) {
         let all = 0..self.tokens.len();
         self.joins_batch = true;
@@ -188,6 +193,7 @@ impl Translator<'_> {
         Some(columns.iter().step_by(2).map(|column| syntax::position(self.names, syntax::unquote(column))).collect())
     }
 
+    /// Translates `INSERT INTO table (columns) VALUES {batch} ..`. `batch` is the position of that token.
     fn insert(&mut self, batch: usize) -> Option<()> {
         let row = self.inserted_row(batch)?;
         if self.engine == Engine::Sqlite {
@@ -201,6 +207,7 @@ impl Translator<'_> {
         Some(())
     }
 
+    /// Translates `UPDATE table SET .. FROM {batch} WHERE key = :parameter ..`. `batch` is the position of that token.
     fn update(&mut self, batch: usize) -> Option<()> {
         let keys = match self.tokens[batch - 1..] {
             ["FROM", BATCH, "WHERE", "(", a, "=", x, "AND", b, "=", y, ")", ..] => vec![(a, x), (b, y)],
@@ -233,6 +240,7 @@ impl Translator<'_> {
         Some(())
     }
 
+    /// Translates `DELETE FROM table WHERE key IN {batch}`.
     fn delete(&mut self, table: &str, key: &str) {
         match self.engine {
             Engine::Sqlite => self.text(&format!("DELETE FROM {table} WHERE {key} IN (")).batch().text(")"),
@@ -262,7 +270,8 @@ impl Translator<'_> {
     /// Appends a `VALUES` list, or its equivalent, whose rows consist of the parameters with the indexes `row`.
     fn values(&mut self, row: &[usize]) -> &mut Self {
         if self.engine == Engine::Postgres {
-            // In a select list, the arrays are read in step. In `FROM`, each would first be copied, and spill to disk.
+            // In a select list, the arrays are read in parallel. In `FROM`, each would first be copied, and spill to
+            // disk.
             for (position, &index) in row.iter().enumerate() {
                 self.text(if position == 0 { "SELECT unnest(" } else { ", unnest(" }).array(index);
                 self.text(") AS ").text(&column(position));
@@ -281,6 +290,7 @@ impl Translator<'_> {
         self
     }
 
+    /// Appends gaps for the parameters with these indexes, separated by commas.
     fn list(&mut self, parameters: &[usize]) {
         for (position, index) in parameters.iter().enumerate() {
             self.text(if position == 0 { "" } else { ", " }).output.0.push(Piece::Value(*index));
@@ -293,6 +303,7 @@ impl Translator<'_> {
         self.other_rows(|this| row(this.text(separator)));
     }
 
+    /// Collects what `row` appends into a nested template, which is repeated for each row after the first.
     fn other_rows(&mut self, row: impl FnOnce(&mut Self)) {
         let outer = std::mem::take(&mut self.output);
         row(self);
@@ -310,7 +321,8 @@ impl Translator<'_> {
 
     /// Appends the translation of a range of tokens.
     fn copy(&mut self, Range { mut start, end }: Range<usize>) -> &mut Self {
-        // The clause to add at the end of each enclosing pair of parentheses.
+        // On PostgreSQL, `{min}` and `{max}` become an `ORDER BY` at the end of their subquery. This stack has the
+        // pending clause for each open parenthesis.
         let mut suffixes = vec![""];
         while start < end {
             let tokens = &self.tokens[start..end];
@@ -322,10 +334,12 @@ impl Translator<'_> {
                 ("{max}", Some(suffix), Engine::Postgres) => *suffix = " ORDER BY 1 DESC LIMIT 1",
                 _ => {}
             }
-            start += self.clause(tokens).unwrap_or_else(|| {
+            if let Some(consumed) = self.clause(tokens) {
+                start += consumed;
+            } else {
                 self.token(tokens[0]);
-                1
-            });
+                start += 1;
+            }
         }
         self.text(suffixes.pop().unwrap_or_default())
     }
@@ -372,12 +386,18 @@ impl Translator<'_> {
         Some(tokens.len() - rest.len())
     }
 
+    /// Appends the translation of a single token.
     fn token(&mut self, token: &str) {
         let engine = self.engine;
         let name = syntax::unquote(token);
         if let Some(name) = syntax::parameter(token) {
             let index = syntax::position(self.names, name);
-            return if self.joins_batch { _ = self.text("batch.").text(&column(index)) } else { self.list(&[index]) };
+            if self.joins_batch {
+                self.text("batch.").text(&column(index));
+            } else {
+                self.list(&[index]);
+            }
+            return;
         }
         match (token, engine) {
             ("greatest", Engine::Sqlite) => self.text("max"),
@@ -393,6 +413,7 @@ fn column(index: usize) -> String {
     format!("column{}", index + 1)
 }
 
+/// Returns the SQL for `{name}`.
 fn placeholder(engine: Engine, name: &str) -> String {
     let text = match (name.split_once(':').unwrap_or((name, "")), engine) {
         (("index" | "indexed_by", index), Engine::MySql { .. }) => return format!("FORCE INDEX ({index})"),

@@ -1,4 +1,10 @@
-//! Database URLs: their lists of hosts, their TLS options and their other parameters.
+//! Parses the URL of a database server, for the store and for SQL destinations.
+//!
+//! A URL may list several hosts, of which one is the primary at any time. A [`DatabaseUrl`] has the driver's options
+//! for each of them, resolves their names, and remembers where the primary was last found, so that the next connection
+//! tries that address first. PostgreSQL URLs follow the rules of libpq, including its environment variables.
+
+mod error;
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -15,6 +21,7 @@ use sqlx::ConnectOptions as _;
 use sqlx::mysql::{MySqlConnectOptions, MySqlSslMode};
 use url::{Url, form_urlencoded};
 
+pub use self::error::DatabaseUrlError;
 use crate::dialect::Engine;
 use crate::postgres::Login;
 use crate::postgres::parameters::{self, Environment, Parameters};
@@ -32,7 +39,8 @@ const SOCKET_DIRECTORIES: [&str; 2] = ["/var/run/postgresql", "/tmp"];
 
 /// Time allowed for each address, unless the URL sets `connect_timeout`.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same if the URL lists several hosts. A transaction's attempt must outlast it, in order to reach the next host.
+/// The default if the URL lists several hosts. It is shorter than the timeout of one attempt at a transaction, so that
+/// the attempt can get past a dead host.
 const LISTED_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A URL of the form `postgres://user:password@host:port/database` or `mysql://user:password@host:port/database`, with
@@ -65,6 +73,15 @@ struct Host {
     options: Options,
 }
 
+impl Host {
+    fn is_local(&self) -> bool {
+        match self.ip {
+            Some(ip) => ip.is_loopback(),
+            None => self.name == "localhost" || self.name.starts_with('/'),
+        }
+    }
+}
+
 /// One of the hosts of a URL and, once it is resolved, one of its addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Address {
@@ -79,18 +96,19 @@ pub(crate) enum Options {
     Postgres(Box<Login>),
 }
 
-/// Determines the mode. A weaker one would ignore the authority or fall back to clear text, so naming one turns
-/// verification on.
-fn tls_mode(parameters: &Parameters) -> Result<Option<TlsMode>, String> {
-    let invalid = |_| {
-        "invalid sslmode or PGSSLMODE: expected disable, allow, prefer, require, verify-ca or verify-full".to_owned()
-    };
-    let mode = parameters.get("sslmode").map(|mode| mode.parse()).transpose().map_err(invalid)?;
-    Ok(match (mode, parameters.get("sslrootcert").map(String::as_str).filter(|path| !path.is_empty())) {
+/// Returns the TLS mode that the parameters ask for, or `None` if they say nothing about TLS.
+///
+/// Naming a certificate authority in `sslrootcert` turns verification on, because a weaker mode would ignore the
+/// authority or fall back to clear text.
+fn tls_mode(parameters: &Parameters) -> Result<Option<TlsMode>, DatabaseUrlError> {
+    let mode = parameters.get("sslmode").map(|mode| mode.parse::<TlsMode>());
+    let mode = mode.transpose().map_err(|_| DatabaseUrlError::InvalidTlsMode)?;
+    let authority = parameters.get("sslrootcert").map(String::as_str).filter(|path| !path.is_empty());
+    Ok(match (mode, authority) {
         (None | Some(TlsMode::Allow | TlsMode::Prefer), Some(_)) => Some(TlsMode::VerifyFull),
         // Anybody can get a certificate from a public authority, so only its name proves anything. libpq agrees.
         (Some(TlsMode::Disable | TlsMode::Require | TlsMode::VerifyCa), Some("system")) => {
-            return Err("sslrootcert=system needs sslmode=verify-full".to_owned());
+            return Err(DatabaseUrlError::SystemRootsNeedFullVerification);
         }
         (Some(TlsMode::Require), Some(_)) => Some(TlsMode::VerifyCa),
         (mode, _) => mode,
@@ -193,10 +211,7 @@ impl DatabaseUrl {
 
     /// Returns `true` if a server is on another machine, and the URL does not say how to protect the connection.
     pub(crate) fn lacks_tls_mode(&self) -> bool {
-        let is_local = |Host { name, ip, .. }: &Host| {
-            ip.map_or(name == "localhost" || name.starts_with('/'), |ip| ip.is_loopback())
-        };
-        self.0.tls.is_none() && !self.0.hosts.iter().all(is_local)
+        self.0.tls.is_none() && !self.0.hosts.iter().all(Host::is_local)
     }
 
     /// Returns the database name.
@@ -209,57 +224,60 @@ impl DatabaseUrl {
 }
 
 impl FromStr for DatabaseUrl {
-    type Err = String;
+    type Err = DatabaseUrlError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, DatabaseUrlError> {
         Self::parse(text, parameters::environment)
     }
 }
 
 impl DatabaseUrl {
-    pub(crate) fn parse(text: &str, environment: Environment) -> Result<Self, String> {
+    /// Parses `text`. `environment` looks up the `PG*` variables that supply defaults.
+    pub(crate) fn parse(text: &str, environment: Environment) -> Result<Self, DatabaseUrlError> {
         let (scheme, after_scheme) = text.split_once("://").unwrap_or_default();
         let is_postgres = match scheme {
             "mysql" | "mariadb" => false,
             "postgres" | "postgresql" => true,
-            _ => return Err(invalid("unsupported URL scheme")),
+            _ => return Err(DatabaseUrlError::UnsupportedScheme),
         };
         let (authority, rest) = after_scheme.split_at(after_scheme.find(['/', '?', '#']).unwrap_or(after_scheme.len()));
         // An unescaped delimiter ends the authority early. Parts of the password would then be taken for the host or
         // the database name, and appear in DNS queries and errors.
         if rest.contains('@') {
-            return Err(malformed());
+            return Err(DatabaseUrlError::Malformed);
         }
         // The `url` crate takes neither a list of hosts nor an empty one, and reads `+` as a space, unlike libpq.
         let (credentials, hosts) = authority.split_at(authority.rfind('@').map_or(0, |at| at + 1));
         let rest = rest.replace('+', "%2B");
-        let url = Url::parse(&format!("{scheme}://{credentials}localhost{rest}")).map_err(|_| malformed())?;
+        let url =
+            Url::parse(&format!("{scheme}://{credentials}localhost{rest}")).map_err(|_| DatabaseUrlError::Malformed)?;
         let parameters =
             if is_postgres { postgres_parameters(&url, hosts, environment)? } else { mysql_parameters(&url)? };
         let get = |name: &str| parameters.get(name).map(String::as_str);
         if url.path().len() <= 1 && get("dbname").is_none() {
-            return Err(invalid("missing database name"));
+            return Err(DatabaseUrlError::MissingDatabase);
         }
         let tls = tls_mode(&parameters)?;
         let connect_timeout = match get("connect_timeout").map(|seconds| seconds.trim().parse::<i32>()) {
             // libpq waits forever in this case, which would never reach the next host.
             None | Some(Ok(..=0)) => None,
             Some(Ok(seconds)) => Some(Duration::from_secs(seconds.unsigned_abs().into())),
-            Some(Err(_)) => return Err("invalid connect_timeout: expected a whole number of seconds".to_owned()),
+            Some(Err(_)) => return Err(DatabaseUrlError::InvalidConnectTimeout),
         };
         let hosts = list_hosts(hosts, get("host"), get("port"), get("hostaddr"))?;
         let connect_timeout =
             connect_timeout.unwrap_or(if hosts.len() > 1 { LISTED_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT });
         let mode = tls.unwrap_or(TlsMode::Prefer);
-        let complete = |host: ListedHost| {
-            if is_postgres {
-                host.for_postgres(&parameters, mode, environment)
+        let mut completed = Vec::with_capacity(hosts.len());
+        for host in hosts {
+            completed.push(if is_postgres {
+                host.for_postgres(&parameters, mode, environment)?
             } else {
-                host.for_mysql(&url, &parameters, mode)
-            }
-        };
+                host.for_mysql(&url, &parameters, mode)?
+            });
+        }
         Ok(Self(Arc::new(Parsed {
-            hosts: hosts.into_iter().map(complete).collect::<Result<_, _>>()?,
+            hosts: completed,
             tls,
             mysql_tls: Tls::for_mysql(&parameters, mode),
             tidb_dialect: get("dialect").is_some(),
@@ -279,12 +297,12 @@ fn query_parameters(url: &Url) -> Parameters {
 }
 
 /// Returns the parameters from the query of `url`, else from its other parts, and else from the environment.
-fn postgres_parameters(url: &Url, hosts: &str, environment: Environment) -> Result<Parameters, String> {
+fn postgres_parameters(url: &Url, hosts: &str, environment: Environment) -> Result<Parameters, DatabaseUrlError> {
     let mut parameters = query_parameters(url);
     let database = url.path().trim_start_matches('/');
     for (name, value) in [("user", url.username()), ("password", url.password().unwrap_or("")), ("dbname", database)] {
         if !value.is_empty() {
-            let value = percent_decode_str(value).decode_utf8().map_err(|_| malformed())?;
+            let value = percent_decode_str(value).decode_utf8().map_err(|_| DatabaseUrlError::Malformed)?;
             parameters.entry(name.to_owned()).or_insert(value.into_owned());
         }
     }
@@ -296,14 +314,14 @@ fn postgres_parameters(url: &Url, hosts: &str, environment: Environment) -> Resu
     Ok(parameters)
 }
 
-fn mysql_parameters(url: &Url) -> Result<Parameters, String> {
+fn mysql_parameters(url: &Url) -> Result<Parameters, DatabaseUrlError> {
     let parameters = query_parameters(url);
     // The driver ignores unknown parameters, so a typo would turn verification off.
     if let Some(name) = parameters.keys().find(|name| !MYSQL_PARAMETERS.contains(&name.as_str())) {
-        return Err(format!("unknown URL parameter `{name}`: expected one of {}", MYSQL_PARAMETERS.join(", ")));
+        return Err(DatabaseUrlError::UnknownMySqlParameter(name.clone()));
     }
     if parameters.get("dialect").is_some_and(|dialect| dialect != "tidb") {
-        return Err("invalid dialect: expected tidb".to_owned());
+        return Err(DatabaseUrlError::InvalidDialect);
     }
     Ok(parameters)
 }
@@ -325,16 +343,8 @@ fn list_hosts(
     names: Option<&str>,
     ports: Option<&str>,
     ips: Option<&str>,
-) -> Result<Vec<ListedHost>, String> {
-    let parse = |host: &str| {
-        let (name, port) = match host.strip_prefix('[').and_then(|host| host.split_once(']')) {
-            Some((name, port)) => (name, port.strip_prefix(':').unwrap_or(port)),
-            None => host.split_once(':').unwrap_or((host, "")),
-        };
-        let name = form_urlencoded::parse(name.as_bytes()).next().unwrap_or_default().0;
-        (name.into_owned(), port.to_owned())
-    };
-    let (listed_names, listed_ports): (Vec<_>, Vec<_>) = authority.split(',').map(parse).unzip();
+) -> Result<Vec<ListedHost>, DatabaseUrlError> {
+    let (listed_names, listed_ports): (Vec<_>, Vec<_>) = authority.split(',').map(split_host_and_port).unzip();
     let mut names = names.map_or(listed_names, split);
     let ports = ports.map_or(listed_ports, split);
     let ips = ips.map(split).unwrap_or_default();
@@ -343,16 +353,32 @@ fn list_hosts(
     }
     let count = names.len();
     if ![1, count].contains(&ports.len()) || ![0, count].contains(&ips.len()) {
-        return Err(format!("the URL lists {count} hosts: give one port or {count}, and no hostaddr or {count}"));
+        return Err(DatabaseUrlError::UnequalLists { count });
     }
-    let host = |(index, name): (usize, String)| {
-        let port = Some(&ports[index % ports.len()]).filter(|port| !port.is_empty()).map(|port| port.parse());
-        let port = port.transpose().map_err(|_| invalid("invalid port, or an IPv6 address without brackets"))?;
-        let ip = ips.get(index).filter(|ip| !ip.is_empty()).map(|ip| ip.parse()).transpose();
-        let ip = ip.map_err(|_| "invalid hostaddr: expected an IP address".to_owned())?;
-        Ok(ListedHost { name: name.trim_matches(['[', ']']).to_owned(), port, ip })
+    let mut hosts = Vec::with_capacity(count);
+    for (index, name) in names.into_iter().enumerate() {
+        // A single port applies to every host.
+        let port = match ports[index % ports.len()].as_str() {
+            "" => None,
+            port => Some(port.parse::<u16>().map_err(|_| DatabaseUrlError::InvalidPort)?),
+        };
+        let ip = match ips.get(index).map(String::as_str) {
+            None | Some("") => None,
+            Some(ip) => Some(ip.parse::<IpAddr>().map_err(|_| DatabaseUrlError::InvalidHostAddress)?),
+        };
+        hosts.push(ListedHost { name: name.trim_matches(['[', ']']).to_owned(), port, ip });
+    }
+    Ok(hosts)
+}
+
+/// Splits `name:port` or `[IPv6 address]:port`, and percent-decodes the name. Either part may be empty.
+fn split_host_and_port(host: &str) -> (String, String) {
+    let (name, port) = match host.strip_prefix('[').and_then(|host| host.split_once(']')) {
+        Some((name, port)) => (name, port.strip_prefix(':').unwrap_or(port)),
+        None => host.split_once(':').unwrap_or((host, "")),
     };
-    names.into_iter().enumerate().map(host).collect()
+    let name = form_urlencoded::parse(name.as_bytes()).next().unwrap_or_default().0;
+    (name.into_owned(), port.to_owned())
 }
 
 fn default_authorities_pem() -> Vec<u8> {
@@ -365,10 +391,15 @@ fn default_authorities_pem() -> Vec<u8> {
 }
 
 impl ListedHost {
-    fn for_postgres(self, parameters: &Parameters, mode: TlsMode, environment: Environment) -> Result<Host, String> {
+    fn for_postgres(
+        self,
+        parameters: &Parameters,
+        mode: TlsMode,
+        environment: Environment,
+    ) -> Result<Host, DatabaseUrlError> {
         let Self { mut name, port, ip } = self;
         let port = match (port, environment("PGPORT")) {
-            (None, Some(port)) => port.parse().map_err(|_| "invalid PGPORT: expected one port".to_owned())?,
+            (None, Some(port)) => port.parse().map_err(|_| DatabaseUrlError::InvalidPortVariable)?,
             (port, _) => port.unwrap_or(5432),
         };
         if name.is_empty() {
@@ -379,19 +410,20 @@ impl ListedHost {
         Ok(Host { ip: ip.or(name.parse().ok()), name, port, options })
     }
 
-    fn for_mysql(self, url: &Url, parameters: &Parameters, mode: TlsMode) -> Result<Host, String> {
+    fn for_mysql(self, url: &Url, parameters: &Parameters, mode: TlsMode) -> Result<Host, DatabaseUrlError> {
         let mut url = url.clone();
         let mut query = url.query_pairs_mut();
         query.clear();
         let authorities = parameters.get("sslrootcert").filter(|path| !path.is_empty() && *path != "system");
         if authorities.is_none() && mode == TlsMode::VerifyCa {
-            return Err("sslmode=verify-ca needs an authority: set sslrootcert, or use sslmode=verify-full".to_owned());
+            return Err(DatabaseUrlError::MissingAuthority);
         }
         query.extend_pairs(authorities.map(|path| ("ssl-ca", path)));
         query.extend_pairs(["sslcert", "sslkey", "socket"].iter().filter_map(|name| parameters.get_key_value(*name)));
         drop(query);
         // The statements contain data, so they must not be logged.
-        let mut options = MySqlConnectOptions::from_url(&url).map_err(|_| malformed())?.disable_statement_logging();
+        let mut options =
+            MySqlConnectOptions::from_url(&url).map_err(|_| DatabaseUrlError::Malformed)?.disable_statement_logging();
         // By itself, the driver trusts nobody (see host/shims/no-roots).
         if authorities.is_none() && mode == TlsMode::VerifyFull {
             options = options.ssl_ca_from_pem(default_authorities_pem());
@@ -406,20 +438,11 @@ impl ListedHost {
             TlsMode::VerifyFull => MySqlSslMode::VerifyIdentity,
         });
         if let Some(socket) = options.get_socket() {
-            name = std::path::absolute(socket).map_err(|_| malformed())?.display().to_string();
+            name = std::path::absolute(socket).map_err(|_| DatabaseUrlError::Malformed)?.display().to_string();
         }
         let options = Options::MySql(Box::new(options.charset("utf8mb4").collation("utf8mb4_bin")));
         Ok(Host { ip: name.parse().ok(), name, port, options })
     }
-}
-
-fn invalid(reason: &str) -> String {
-    format!("{reason}: expected mysql://user:password@host:port/database or the same with postgres://")
-}
-
-fn malformed() -> String {
-    invalid("invalid database URL")
-        + "; percent-encode special characters in the password (@ as %40, # as %23, / as %2F, ? as %3F, % as %25)"
 }
 
 impl fmt::Debug for DatabaseUrl {

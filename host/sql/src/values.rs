@@ -1,4 +1,7 @@
-//! Bind parameters. The encodings here mirror the decoders in `row`.
+//! Converts Rust values to the parameters of a statement.
+//!
+//! The `query!` macro calls `Value::from` on each argument, so a type can be bound if it is listed here. Every value is
+//! an integer, text or a blob, on every engine. The encodings mirror the decoders in `row`.
 
 use bytes::Bytes;
 use forebay_core::model::account::{AccountStamp, Accounts};

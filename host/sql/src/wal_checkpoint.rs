@@ -8,7 +8,8 @@
 //! of the file. While that exceeds `schema::WAL_BYTES_MAX`, it keeps checkpointing even if little is written, and
 //! raises an [`Alarm`]. The first restart after the read has ended cuts the file back to that size (SQL-9).
 //!
-//! A restart only overwrites the start of the file. An erasure therefore ends with a [`Truncator`], which empties it.
+//! A restart only overwrites the start of the file, so old row versions can remain behind it. The erasure of a tenant's
+//! data therefore ends with a [`Truncator`], which empties the file.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -113,9 +114,10 @@ impl Checkpointer {
 pub struct Truncator {
     path: PathBuf,
     sync_failure: SyncFailure,
-    /// Truncations and the checkpoint task take turns, so only one of them has a connection at a time.
+    /// Serializes truncations and the checkpoint task, so that only one of them has a connection at a time.
     running: Mutex<()>,
-    /// SQLite's own write lock is polled, so a busy writer and a truncation could each time out waiting for the other.
+    /// Serializes a truncation and the writer. SQLite's own write lock is polled, so with that alone each of them could
+    /// time out waiting for the other.
     writing: Mutex<()>,
 }
 
@@ -125,8 +127,8 @@ impl Truncator {
         Self { path, sync_failure, running: Mutex::default(), writing: Mutex::default() }
     }
 
-    /// Waits for the turn to write, which the writer holds for each transaction.
-    pub async fn write_turn(&self) -> MutexGuard<'_, ()> {
+    /// Takes the lock that keeps the writer and a truncation apart. The writer holds it for each transaction.
+    pub async fn lock_writes(&self) -> MutexGuard<'_, ()> {
         self.writing.lock().await
     }
 
@@ -154,7 +156,7 @@ impl Truncator {
             // If the frames that were there at first cannot be copied, a long read is open, and waiting for it is futile.
             if !progress.is_busy && progress.copied >= progress.frames.min(*first_frames.get_or_insert(progress.frames))
             {
-                let _turn = self.write_turn().await;
+                let _writing = self.lock_writes().await;
                 if !env::threaded(checkpoint(connection, "PRAGMA wal_checkpoint(TRUNCATE)")).await?.is_busy {
                     return Ok(true);
                 }
@@ -169,7 +171,9 @@ impl Truncator {
 struct Progress {
     /// Whether another connection has kept it from completing, or from starting.
     is_busy: bool,
+    /// Number of frames in the WAL.
     frames: i64,
+    /// Number of those frames that are in the database file now.
     copied: i64,
 }
 
@@ -186,6 +190,7 @@ pub fn start(truncator: Arc<Truncator>, alarm: Alarm) -> Checkpointer {
     Checkpointer { trigger, restart, bytes_written: 0, task }
 }
 
+/// Runs a checkpoint whenever the writer triggers one, and periodically while the WAL is oversized.
 async fn run(truncator: Arc<Truncator>, trigger: Arc<Notify>, restart: Arc<AtomicBool>, alarm: Alarm) {
     let Truncator { path, sync_failure, running, .. } = &*truncator;
     let wal = schema::wal_path(path);
@@ -193,7 +198,11 @@ async fn run(truncator: Arc<Truncator>, trigger: Arc<Notify>, restart: Arc<Atomi
     loop {
         let is_triggered = timeout_at(env::deadline(SIZE_CHECK_INTERVAL), trigger.notified()).await.is_ok();
         let bytes = std::fs::metadata(&wal).map_or(0, |metadata| metadata.len());
-        alarm_at = (bytes > schema::WAL_BYTES_MAX).then(|| alarm_at.unwrap_or_else(|| env::deadline(ALARM_AFTER)));
+        if bytes <= schema::WAL_BYTES_MAX {
+            alarm_at = None;
+        } else if alarm_at.is_none() {
+            alarm_at = Some(env::deadline(ALARM_AFTER));
+        }
         alarm.set(if alarm_at.is_some_and(env::has_passed) { bytes } else { 0 });
         if !is_triggered && alarm_at.is_none() {
             continue;

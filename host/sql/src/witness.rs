@@ -1,9 +1,14 @@
-//! Witnesses, which show whether the database still contains the commits that a host has seen.
+//! Detects a *rewind*: the loss of the database's latest commits, as when a lagging replica is promoted or a backup is
+//! restored. Such a database hands out the same lease epochs, sequence numbers and versions a second time, so whatever a
+//! host has cached about them is wrong.
 //!
-//! A promoted replica or a restored backup has a prefix of the commits, and then hands out the same epochs, positions
-//! and versions again. Only a value that nobody else advances can reveal that. Each write connection of an open store
-//! therefore has a row in `commit_witness`, which it advances with its commits. The store's `rewind` module acts on
-//! what is found here, and `docs/design/rewinds.md` has the argument.
+//! Only a value that nobody else advances can reveal a rewind. Each open store is therefore a *writer* with a random ID,
+//! and each of its write connections has a *slot*: a row in `commit_witness`, to which every commit writes its number. A
+//! [`Witness`] is the host's own copy of those numbers. If a row is behind the witness, the database has lost commits.
+//!
+//! A write transaction calls [`WitnessSlot::begin`], then [`WitnessCheck::seal`] before its commit, and
+//! [`PendingCommit::confirm`] after it. The store's `rewind` module acts on what is found here, and
+//! `docs/design/rewinds.md` has the argument.
 //!
 //! Invariants:
 //! - On a server, a transaction commits only if the database has every commit that was confirmed to this store before
@@ -27,12 +32,14 @@ use crate::row::Rows;
 
 const COMMITS: &str = "SELECT slot, latest FROM commit_witness WHERE writer = :writer";
 
-/// Like [`COMMITS`], with the time that a transaction goes by. The join yields that even if the rows are lost.
+/// Like [`COMMITS`], but also reads the database's clock for the transaction. The outer join yields a row with that
+/// time even if the writer's rows are lost.
 const OPENING: &str = "
     SELECT {now} AS database_now, coalesce(slot, 0) AS slot, coalesce(latest, 0) AS latest
     FROM (SELECT 1 AS present) AS single_row LEFT JOIN commit_witness ON writer = :writer";
 
-/// An abandoned attempt may commit after its successor, and must not move the row back.
+/// Records a commit in its slot. `greatest` is needed because an abandoned attempt may commit after its successor, and
+/// must not move the row back. The row does not match if it lacks the slot's last confirmed commit.
 const ADVANCE: &str = "
     UPDATE commit_witness SET latest = greatest(latest, :number), change_count = change_count + :changes
     WHERE writer = :writer AND slot = :slot AND latest >= :confirmed";
@@ -60,11 +67,11 @@ pub struct Witness {
     pub writer: i64,
     /// Number of rewinds that the database had recorded.
     pub rewinds: u64,
-    /// The database's time at the store's latest beat.
+    /// The database's time at the store's latest heartbeat.
     pub seen_at: Timestamp,
     /// Start of what the recorded rewinds have lost, or [`Timestamp::MAX`] if there are none.
     pub lost_since: Timestamp,
-    /// Whether delivery and flows were held.
+    /// Whether delivery and flows were held for an operator to release, as they are after a rewind.
     pub is_held: bool,
     /// Number of the latest confirmed commit of each write connection.
     commits: Vec<u64>,
@@ -101,8 +108,7 @@ impl Witness {
 
     /// Returns `true` if the rows of [`Witness::query`] include all of the commits.
     pub fn is_in(&self, stored: &StoredCommits) -> bool {
-        let latest = |slot| stored.0.iter().find(|(other, _)| *other == slot).map_or(0, |(_, latest)| *latest);
-        (0..).zip(&self.commits).all(|(slot, confirmed)| latest(slot) >= *confirmed)
+        (0_u32..).zip(&self.commits).all(|(slot, confirmed)| stored.latest_in(slot) >= *confirmed)
     }
 }
 
@@ -117,6 +123,11 @@ impl StoredCommits {
     /// Fails if a column is missing or its value is malformed.
     pub fn decode(rows: Rows) -> Result<Self, SqlError> {
         rows.all(columns!(slot, latest)).map(Self)
+    }
+
+    /// Returns the number of the latest commit in `slot`, or 0 if its row is missing.
+    fn latest_in(&self, slot: u32) -> u64 {
+        self.0.iter().find(|(other, _)| *other == slot).map_or(0, |(_, latest)| *latest)
     }
 
     /// Returns the number of the writer's latest commit, or `None` if the database does not know the writer.
@@ -196,7 +207,7 @@ pub struct WitnessSlot {
     pub slot: u32,
 }
 
-/// The part that a witness has in an open transaction.
+/// The check of the witness that an open transaction has to pass before it commits.
 pub struct WitnessCheck {
     slot: WitnessSlot,
     /// The commits that the database must have. `None` on SQLite.
@@ -234,14 +245,18 @@ impl WitnessSlot {
         connection.buffer(self.advance(0, 0));
         let stored = connection.query(expected.query()).await;
         connection.rollback().await?;
-        if !expected.is_in(&StoredCommits::decode(stored?)?) && !self.witness.is_rewound.send_replace(true) {
-            tracing::error!(
-                "the database has gone back in time and lost commits; this host stops writing and rebuilds"
-            );
+        if !expected.is_in(&StoredCommits::decode(stored?)?) {
+            let was_known = self.witness.is_rewound.send_replace(true);
+            if !was_known {
+                tracing::error!(
+                    "the database has gone back in time and lost commits; this host stops writing and rebuilds"
+                );
+            }
         }
         self.witness.check()
     }
 
+    /// Returns the update of this slot's row. `changes` is 1 if the transaction has written more than routine upkeep.
     fn advance(&self, number: u64, changes: u64) -> Query {
         let current = self.witness.current.borrow();
         let slot = self.slot;
@@ -250,7 +265,7 @@ impl WitnessSlot {
 }
 
 impl WitnessCheck {
-    /// Adds the witness to the commit.
+    /// Checks that the database has all confirmed commits, and buffers the write that records this commit's number.
     ///
     /// # Errors
     ///
@@ -262,6 +277,7 @@ impl WitnessCheck {
             && !expected.is_in(&StoredCommits::decode(connection.opening_rows().await?)?)
         {
             connection.rollback().await?;
+            // A second look decides whether commits are really lost. If they are not, this transaction merely fails.
             slot.verify(connection).await?;
             return Err(SqlError::new(Class::Unavailable, "the server answered with outdated data"));
         }

@@ -1,4 +1,7 @@
-//! Storage of bodies: compressed, in parts, and in tables of their own whose rows are never updated.
+//! Stores the bodies of Events, parked events and messages: compressed, in parts, and in tables of their own whose rows
+//! are never updated.
+//!
+//! A body's *owner* is the row that it belongs to, identified by its *ordinal*, which is its integer primary key.
 //!
 //! A body is split into parts of 1 MiB, so that no row approaches a server's row or packet limit. Each part is
 //! compressed separately. The owner's row stores the body's length, from which the number of parts follows.
@@ -42,14 +45,8 @@ impl EncodedBody {
     /// Panics if the body exceeds 4 GiB, which the configuration does not allow.
     pub(crate) fn new(body: &Bytes) -> Self {
         assert!(i64::try_from(body.len() / PART_BYTES).is_ok_and(|parts| parts < PARTS_MAX), "body is too large");
-        let part = |start: usize| {
-            let bytes = body.slice(start..body.len().min(start + PART_BYTES));
-            match compress(&bytes) {
-                Some(frame) => Part { codec: ZSTD, bytes: frame.into() },
-                None => Part { codec: VERBATIM, bytes },
-            }
-        };
-        Self((0..body.len().max(1)).step_by(PART_BYTES).map(part).collect())
+        let starts = (0..body.len().max(1)).step_by(PART_BYTES);
+        Self(starts.map(|start| Part::encode(body.slice(start..body.len().min(start + PART_BYTES)))).collect())
     }
 
     /// Returns each part with its position.
@@ -71,6 +68,14 @@ pub(crate) async fn offload<T: Send + 'static>(
 }
 
 impl Part {
+    /// Compresses `bytes` if that is worthwhile, and otherwise keeps them as they are.
+    fn encode(bytes: Bytes) -> Self {
+        match compress(&bytes) {
+            Some(frame) => Self { codec: ZSTD, bytes: frame.into() },
+            None => Self { codec: VERBATIM, bytes },
+        }
+    }
+
     /// Returns the uncompressed bytes.
     pub(crate) fn decode(self) -> Result<Bytes, SqlError> {
         match self.codec {
@@ -136,16 +141,8 @@ impl BodyTable {
         let mut rest: Vec<(i64, Part)> = connection.query(parts).await?.all(columns!(id, part))?;
         rest.sort_unstable_by_key(|(id, _)| *id);
         // Decompressing many megabytes would stall the other tasks of this thread.
-        let join = move || {
-            let mut body = Vec::from(first);
-            body.reserve_exact(rest.len() * PART_BYTES);
-            for (_, part) in rest {
-                body.extend_from_slice(&part.decode()?);
-            }
-            Ok::<_, SqlError>(body)
-        };
-        let body =
-            env::spawn_blocking(join).await.map_err(|error| SqlError::new(Class::Other, error.to_string()))??;
+        let joined = env::spawn_blocking(move || join_parts(first, rest)).await;
+        let body = joined.map_err(|error| SqlError::new(Class::Other, error.to_string()))??;
         if body.len() as u64 != length {
             return Err(corrupt("body", format_args!("{} bytes instead of {length}", body.len())));
         }
@@ -164,6 +161,17 @@ impl BodyTable {
     }
 }
 
+/// Appends the `rest` of a body's parts, which are given in order with their IDs, to its decoded `first` part.
+fn join_parts(first: Bytes, rest: Vec<(i64, Part)>) -> Result<Vec<u8>, SqlError> {
+    let mut body = Vec::from(first);
+    body.reserve_exact(rest.len() * PART_BYTES);
+    for (_, part) in rest {
+        body.extend_from_slice(&part.decode()?);
+    }
+    Ok(body)
+}
+
+/// Returns the IDs of all parts of a body of `length` bytes.
 fn part_ids(owner: i64, length: u64) -> std::ops::Range<i64> {
     let parts = i64::try_from(length.div_ceil(PART_BYTES as u64)).unwrap_or(PARTS_MAX).clamp(1, PARTS_MAX);
     owner * PARTS_MAX..owner * PARTS_MAX + parts

@@ -1,8 +1,9 @@
 //! What runs and messages refer to: tenants, their code, their configuration and their large bodies.
 //!
-//! `packs` has the tenants and the generations of each pack, and `resources` the documents that are managed at run time.
-//! `blobs` lists what is in the object store, and `quotas` tells how much each tenant stores. `connections`
-//! reports their changes to the application.
+//! `packs` has the generations (installed versions) of each pack, and `resources` the configuration documents that are
+//! managed at run time, including tenants and credentials. `accounts` records which account a tenant has at each
+//! provider, and `connections` notifies the application when a tenant's connection to one changes. `blobs` lists what
+//! is in the object store, and `quotas` tells how much each tenant stores.
 
 pub(crate) mod accounts;
 pub(crate) mod blobs;

@@ -5,10 +5,11 @@
 //! with their subjects, which know the transaction but not the writer.
 //!
 //! After a commit, `monitor` wakes the other hosts on PostgreSQL, and `activity` tells services that a poll is
-//! worthwhile. `rewind` deals with a database that has lost commits, and `outages` remembers when it was away.
+//! worthwhile. `rewind` deals with a database that has lost commits, and `outages` remembers when it was
+//! unavailable. `clock_jumps` moves the stored delays when the wall clock has jumped.
 
 pub(crate) mod activity;
-pub(crate) mod clock_steps;
+pub(crate) mod clock_jumps;
 pub(crate) mod monitor;
 pub(crate) mod outages;
 pub(crate) mod request_shares;

@@ -1,7 +1,8 @@
-//! What leaves the host: messages, from the outbox to their outcomes, and the Delay Shards that hold them until then.
+//! What leaves the host: messages, which are queued outgoing requests, from their creation to their outcomes.
 //!
-//! `sharding` assigns each of the `messages` to one of the `shards`. Only that shard's owner admits an attempt and
-//! records its outcome, and its lease fences both. `rate_limits` has the buckets that all hosts draw from.
+//! `sharding` assigns each of the `messages` to one of the `shards`: the Delay Shards, or partitions, each of which one
+//! host owns under a lease. Only the owner may start an attempt, and the epoch of its lease fences both that and the
+//! attempt's outcome. `rate_limits` has the buckets that all hosts draw from.
 
 pub(crate) mod messages;
 pub(crate) mod rate_limits;

@@ -1,5 +1,9 @@
 //! Storage for durable flows: journals, records, timers and schedule cursors.
 //!
+//! A *journal* is the recorded steps of a run. *Records* are a pack's key-value data, which includes the *state* of
+//! each source (the object that an event is about). The executor loads what a flow needs with `load_flows`, and
+//! `queue::finalize` stores its changes with [`write`](fn@write).
+//!
 //! A run's [`FlowChanges`] are written by the transaction that finishes or suspends its WorkItem, so the lease fences
 //! them too. A run without changes causes no statement here.
 //!

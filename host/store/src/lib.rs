@@ -15,6 +15,11 @@
 //! during the previous transaction, applies them in one transaction and replies once the commit is durable. Standalone
 //! reads use a separate connection pool.
 //!
+//! The database is either a SQLite file or a *server* (PostgreSQL or the MySQL family), which several hosts can share.
+//! A server can lose its latest commits in a failover, which is a *rewind*. A host notices that through its *witness*,
+//! the numbers of its own latest commits. A read whose result the host caches is *witnessed*: it is tied to such a
+//! commit, so that the loss of what it has read is noticed too.
+//!
 //! Invariants:
 //! - A write method resolves only after its commit is durable (on SQLite, after the WAL is synced), or with an error
 //!   that tells the caller whether to retry. Only a claim on SQLite resolves earlier, because losing it loses nothing.
@@ -104,7 +109,7 @@ pub use forebay_sql::server::is_empty_database;
 use forebay_sql::server::{Isolation, Server};
 pub use forebay_sql::timeouts::TransactionTimeouts;
 pub use forebay_sql::transfer::{MoveProgress, MoveStage};
-pub use forebay_sql::url::DatabaseUrl;
+pub use forebay_sql::url::{DatabaseUrl, DatabaseUrlError};
 pub use forebay_sql::witness::Witness;
 use forebay_sql::{Connection, Engine, FromRow, Query, query};
 pub use forebay_sql::{LeaseClock, SqlError, migrate};
@@ -145,9 +150,9 @@ pub use queue::finish::{
     AttemptOutcome, Continuation, Disposition, Finish, FinishAuthority, FinishOutcome, SuccessorLease,
 };
 pub use queue::followers::Follower;
-pub use queue::holds::HeldRuns;
 pub use queue::moves::{MoveOutcome, RunMove};
 pub use queue::parked::{AccountEvents, PARKED_PAGE_MAX, ParkOutcome, ParkRequest, ParkedAccount, ParkedEvent};
+pub use queue::postponements::PostponedRuns;
 pub use queue::replay::{Replay, ReplayCheck, ReplayOutcome};
 pub use queue::shares::TenantShares;
 pub use queue::survey::{QueueState, Survey};
@@ -219,6 +224,8 @@ pub struct Store {
     lease_clock: LeaseClock,
     env: Env,
     opened_at: Timestamp,
+    /// Notified when this host has stored a timer that is due soon, so that the task which wakes runs does not sleep
+    /// past it.
     short_timers: Arc<Notify>,
     /// Notified when this host has begun to erase runs.
     erasures: Arc<Notify>,
@@ -250,7 +257,7 @@ impl Store {
         let shards = shards::layout::open(&mut connection.connection(), options.shards).await?;
         let opened_at = env.now();
         let guard = RewindGuard::create(&mut connection.connection(), 1, options, &env).await?;
-        commit::clock_steps::attach(&mut connection.connection(), ClockName::Host, &env).await?;
+        commit::clock_jumps::attach(&mut connection.connection(), ClockName::Host, &env).await?;
         let path = dir.database_path();
         let read_pool = ReadPool::for_file(path.clone(), options.read_connections, options.read_timeout, env.clone())?;
         let read_pool = Arc::new(read_pool);
@@ -293,8 +300,8 @@ impl Store {
         let slots = writer::class::connections_max(options.writers);
         let guard = RewindGuard::create(&mut session.connection(), slots, options, &env).await?;
         let clock = if options.lease_clock == LeaseClock::Database { ClockName::Database } else { ClockName::Host };
-        commit::clock_steps::attach(&mut session.connection(), clock, &env).await?;
-        shards::hosts::inherit_clock_step(&mut session.connection(), options.lease_clock, &env).await?;
+        commit::clock_jumps::attach(&mut session.connection(), clock, &env).await?;
+        shards::hosts::inherit_clock_jump(&mut session.connection(), options.lease_clock, &env).await?;
         session.close().await;
         let server = Arc::new(server);
         let read_pool =
@@ -398,8 +405,8 @@ impl Store {
     }
 
     async fn read_connection(&self) -> Result<ReadConnection, StoreError> {
-        let turn = request_shares::read_turn().await;
-        Ok(self.read_pool.acquire().await?.with_turn(turn))
+        let slot = request_shares::read_slot().await;
+        Ok(self.read_pool.acquire().await?.with_slot(slot))
     }
 
     /// Runs `queries` on a connection of the read pool, unless there are none.

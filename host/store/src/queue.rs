@@ -1,5 +1,9 @@
 //! The queue of Events and their WorkItems: enqueue, claim, finish, replay, drain and sweep.
 //!
+//! An *Event* is the immutable record of a webhook or another input, and a *WorkItem* is the queue row of one execution
+//! of it. WorkItems with the same source or route can share an *ordering lane*, in which they execute one after another
+//! (`lane`, `promotion`).
+//!
 //! The main operations have one module for the public types (`enqueue`, `claim`, `finish`) and one for the batched
 //! transaction (`materialize`, `claiming`, `finalize`).
 //!
@@ -25,7 +29,7 @@ pub(crate) mod claiming;
 mod crashes;
 pub(crate) mod fairness;
 pub(crate) mod followers;
-pub(crate) mod holds;
+pub(crate) mod postponements;
 pub(crate) mod shares;
 pub(crate) mod survey;
 

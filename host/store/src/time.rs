@@ -1,8 +1,12 @@
 //! The store's time: that of the database server, which all its hosts share, or else the host's own.
 //!
+//! A wall clock can *jump*. The host's *clock guard* (`forebay_core::clock`) does not believe a jump at once. While the
+//! jump is pending, the *trusted* time continues from before it, and the *shown* time is what the clock says. A
+//! [`StoreTime`] offers the right one for each kind of decision.
+//!
 //! Invariants:
 //! - Every reading of the database's clock that decides about work passes the host's clock guard (TL-14).
-//! - Leases and heartbeats use that clock as it is. Hosts accept a step at different moments, and would meanwhile take
+//! - Leases and heartbeats use that clock as it is. Hosts accept a jump at different moments, and would meanwhile take
 //!   each other's leases for expired.
 
 use std::time::Duration;
@@ -14,7 +18,7 @@ use forebay_sql::{Connection, SqlError, database_now};
 
 use crate::{LeaseClock, Store, StoreError};
 
-/// One moment, as each kind of decision sees it. The values differ only while a step of the clock is pending.
+/// One moment, as each kind of decision sees it. The values differ only while a jump of the clock is pending.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StoreTime {
     /// The trusted time, from which delays are computed.
@@ -41,12 +45,12 @@ impl StoreTime {
         Self { now: time.trusted, earliest: time.earliest(), lease: time.shown }
     }
 
-    /// No other host sees the leases of a host that uses its own clock, so they can ignore a step.
+    /// No other host sees the leases of a host that uses its own clock, so they can ignore a jump.
     pub(crate) fn of_host(time: WallTime) -> Self {
         Self { now: time.trusted, earliest: time.earliest(), lease: time.trusted }
     }
 
-    /// Returns the latest time that any host may trust. Another one may have accepted a step already.
+    /// Returns the latest time that any host may trust. Another one may have accepted a jump already.
     pub fn latest(self) -> Timestamp {
         self.now.max(self.lease)
     }
@@ -59,7 +63,8 @@ impl From<Timestamp> for StoreTime {
 }
 
 impl DatabaseTime {
-    /// Judges what the database's clock has `shown` to a query that was sent at `sent_at`.
+    /// Passes the time that the database has `shown` to the clock guard. The query was sent at the monotonic time
+    /// `sent_at`.
     pub(crate) fn observe(env: &Env, shown: Timestamp, sent_at: Duration) -> Self {
         let received_at = env.clock.monotonic();
         let now = env.guard.observe(ClockName::Database, Reading { shown, before: sent_at, after: received_at });
@@ -92,17 +97,17 @@ impl Store {
         })
     }
 
-    /// Adds the pending step of the host's clock to its trusted time `now`.
+    /// Adds the pending jump of the host's clock to its trusted time `now`.
     pub(crate) fn host_time(&self, now: Timestamp) -> WallTime {
-        WallTime::stepped(now, self.env.time().step_ms())
+        WallTime::jumped(now, self.env.time().step_ms())
     }
 
-    /// Returns the time by which a record that has just been read expires. Its expiry may have been moved by a step back
+    /// Returns the time by which a record that has just been read expires. Its expiry may have been moved by a jump back
     /// that the caller's `now` does not include yet (TL-15).
     pub(crate) fn expiry_time(&self, now: Timestamp) -> Timestamp {
         let time = self.env.time();
-        let has_stepped = time.step_ms() < 0 || self.env.guard.host_steps().last_number() > 0;
-        if has_stepped { now.min(time.earliest()) } else { now }
+        let has_jumped = time.step_ms() < 0 || self.env.guard.host_jumps().last_number() > 0;
+        if has_jumped { now.min(time.earliest()) } else { now }
     }
 
     /// Returns the earliest time of all clocks, so that a fast one cannot delete anything early.

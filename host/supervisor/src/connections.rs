@@ -1,7 +1,12 @@
-//! Runs the flows of connections that are connecting or disconnecting, and applies their ends.
+//! Runs the `on_connect` and `on_disconnect` flows of connections, and applies their results.
 //!
-//! Every host follows every such connection, and any of them may take its next step. Each step is safe to repeat: a
-//! phase's ID is the dedup key of its Events, and its document changes only while it is still in that phase.
+//! A connection is a tenant's grant at a provider. While it is being set up or removed, it is in a *phase*: connecting,
+//! disconnecting or revoking (see `credentials::phases` in `forebay-tenants`). The supervisor spawns one
+//! [`ConnectionRunner`], which starts the flows of each phase, waits for their runs and then ends the phase.
+//!
+//! Every host follows every connection that is in a phase, and any host may advance it. Each action is safe to repeat:
+//! a phase's ID is the dedup key of its Events, and the connection's stored document changes only while it is still in
+//! that phase.
 //!
 //! Invariants:
 //! - Only the runs that are recorded in a phase count. Their replays, timers and children do not.
@@ -18,7 +23,7 @@ use forebay_admission::{ActiveGeneration, Recipient};
 use forebay_api::{ConnectionInput, Execution, RunStatus};
 use forebay_core::model::account::AppLink;
 use forebay_core::model::ids::WorkItemId;
-use forebay_core::model::names::{RouteName, TenantName};
+use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::tenant::{TenantDirectory, TenantState};
 use forebay_platform::env::{self, Env};
 use forebay_platform::semaphore::FairSemaphore;
@@ -36,12 +41,13 @@ use super::routes::Routes;
 /// Time after which the unfinished runs of a phase are cancelled. Each host measures it for itself, and starts again
 /// after the store has failed, so an outage ends no phase.
 const FLOW_TIMEOUT: Duration = Duration::from_secs(600);
-/// The same for runs that only wait, while the grant does not work. Their requests would never be sent.
+/// Replaces [`FLOW_TIMEOUT`] if the grant has been revoked and no run is queued or executing. The requests that those
+/// runs wait for would never be sent.
 const REVOKED_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval at which a connection in a phase is looked at again. The end of a run is noticed at once.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of connections for which this host uses the store or calls a provider at once.
-const TURNS: usize = 16;
+const SLOTS: usize = 16;
 /// Number of consecutive failures after which one is logged.
 const FAILURES_PER_LOG_LINE: u64 = 60;
 
@@ -61,7 +67,8 @@ pub(super) struct ConnectionRunner {
     routes: Arc<Routes>,
     tenants: TenantDirectory,
     public_url: Option<String>,
-    turns: Arc<FairSemaphore>,
+    /// Limits the work on connections to [`SLOTS`] at once, shared fairly between tenants.
+    slots: Arc<FairSemaphore>,
 }
 
 /// A flow that a phase must run.
@@ -71,23 +78,51 @@ struct Flow {
     source_key: String,
 }
 
-/// Returns the flows of the active packs that the connection's tenant uses.
+/// The phase whose timeout this host is measuring.
+struct WatchedPhase {
+    id: String,
+    /// The monotonic time at which the measurement began.
+    since: Duration,
+}
+
+/// Why a run of a phase has no result. The run's own error is left out, because it may quote the provider.
+#[derive(Debug, thiserror::Error)]
+enum FlowError {
+    #[error("run {0} has been deleted")]
+    Deleted(WorkItemId),
+    #[error("flow `{flow}` of pack `{pack}` was cancelled, or did not end in time: see `forebay run show {id}`")]
+    Cancelled { flow: RouteName, pack: PackName, id: WorkItemId },
+    #[error("flow `{flow}` of pack `{pack}` failed: see `forebay run show {id}`")]
+    Failed { flow: RouteName, pack: PackName, id: WorkItemId },
+}
+
+/// Returns the flows that a phase of this kind must run, from the active packs that the connection's tenant uses.
 fn flows(routes: &Routes, tenants: &TenantDirectory, id: &CredentialId, kind: PhaseKind) -> Vec<Flow> {
     let Some(tenant) = id.tenant.as_ref().and_then(|name| tenants.get(name)) else { return Vec::new() };
-    let flow = |generation: ActiveGeneration| {
-        let declared = generation.manifest.connections.iter().find(|declared| declared.app == id.name)?;
+    let mut flows = Vec::new();
+    for generation in routes.open() {
+        if !tenant.uses(&generation.pack) {
+            continue;
+        }
+        let Some(declared) = generation.manifest.connections.iter().find(|declared| declared.app == id.name) else {
+            continue;
+        };
         let name = match kind {
             PhaseKind::Connecting => declared.on_connect.clone(),
             PhaseKind::Disconnecting => declared.on_disconnect.clone(),
             PhaseKind::Revoking => None,
         };
-        Some(Flow { name: name?, source_key: declared.source_key(), generation })
-    };
-    routes.open().into_iter().filter(|generation| tenant.uses(&generation.pack)).filter_map(flow).collect()
+        if let Some(name) = name {
+            let source_key = declared.source_key();
+            flows.push(Flow { generation, name, source_key });
+        }
+    }
+    flows
 }
 
 impl ConnectionRunner {
-    /// Also tells `credentials` which connections have flows. The others skip their phases.
+    /// Creates a runner, and tells `credentials` how to find out whether a connection has flows. A connection without
+    /// any skips its phases.
     pub(super) fn new(
         store: Store,
         env: Env,
@@ -99,8 +134,8 @@ impl ConnectionRunner {
         let table = Arc::clone(&routes);
         let directory = tenants.clone();
         credentials.set_flow_check(move |id, kind| !flows(&table, &directory, id, kind).is_empty());
-        let turns = FairSemaphore::new(TURNS, tenants.clone());
-        Self { store, env, credentials, routes, tenants, public_url, turns }
+        let slots = FairSemaphore::new(SLOTS, tenants.clone());
+        Self { store, env, credentials, routes, tenants, public_url, slots }
     }
 
     /// Runs until the task is aborted. It does nothing while no credential changes and none is in a phase.
@@ -130,7 +165,7 @@ impl ConnectionRunner {
         while let Some(phase) = self.credentials.pending_phase(&id).transpose() {
             let result = match phase {
                 _ if self.tenants.is_on_hold() => {
-                    // The time of the phase's runs starts again after the hold.
+                    // An operator's hold stops the runs, so their timeout starts again after it.
                     watched = None;
                     env::sleep(POLL_INTERVAL).await;
                     Ok(())
@@ -151,40 +186,45 @@ impl ConnectionRunner {
         id
     }
 
-    /// Returns how long the runs of a phase have had. `watched` is the phase's ID and the monotonic start of that time.
-    fn age(&self, id: &CredentialId, phase: &PendingPhase, watched: &mut Option<(String, Duration)>) -> Duration {
+    /// Returns how much of their timeout the runs of `phase` have used. The measurement in `watched` starts again with
+    /// each new phase, and does not advance while the tenant is inactive.
+    fn age(&self, id: &CredentialId, phase: &PendingPhase, watched: &mut Option<WatchedPhase>) -> Duration {
         let now = self.env.clock.monotonic();
         let state = id.tenant.as_ref().and_then(|name| self.tenants.get(name)).map(|tenant| tenant.state);
-        // A held tenant can finish connecting later, but a request to give up its grant must not wait for that.
+        // An inactive tenant can finish connecting later, but a request to give up its grant must not wait for that.
         let is_paused = !phase.is_ending && state != Some(TenantState::Active);
-        watched.take_if(|(watched_id, _)| is_paused || *watched_id != phase.id);
-        let (_, since) = watched.get_or_insert_with(|| (phase.id.clone(), now));
-        now.saturating_sub(phase.store_failed_at.max(*since))
+        watched.take_if(|watched| is_paused || watched.id != phase.id);
+        let since = watched.get_or_insert_with(|| WatchedPhase { id: phase.id.clone(), since: now }).since;
+        now.saturating_sub(phase.store_failed_at.max(since))
     }
 
-    /// Takes the next step of a phase, or waits for up to [`POLL_INTERVAL`] if there is none to take.
+    /// Does the next thing that a phase needs, or waits for up to [`POLL_INTERVAL`] for its runs to end.
     async fn advance(&self, id: &CredentialId, phase: &PendingPhase, age: Duration) -> Result<(), TenantError> {
-        let turn = || self.turns.acquire(id.tenant.as_ref(), 1);
         if phase.kind == PhaseKind::Revoking {
             env::sleep(POLL_INTERVAL).await;
-            let _turn = turn().await;
+            let _slot = self.slots.acquire(id.tenant.as_ref(), 1).await;
             return self.credentials.resume_revoking(id).await;
         }
         let Some(runs) = &phase.runs else {
-            let _turn = turn().await;
+            let _slot = self.slots.acquire(id.tenant.as_ref(), 1).await;
             return self.start(id, phase).await;
         };
         let ends = try_join_all(runs.iter().map(|run| self.store.runs().wait_for_end(*run)));
-        let has_ended = timeout(POLL_INTERVAL, ends).await.ok().transpose()?.is_some();
+        let has_ended = match timeout(POLL_INTERVAL, ends).await {
+            Ok(Ok(_)) => true,
+            Ok(Err(error)) => return Err(error.into()),
+            Err(_) => false,
+        };
         let limit = if phase.input.revoked { REVOKED_TIMEOUT } else { FLOW_TIMEOUT };
         if !has_ended && age < limit {
             return Ok(());
         }
-        let _turn = turn().await;
+        let _slot = self.slots.acquire(id.tenant.as_ref(), 1).await;
         let found = try_join_all(runs.iter().map(|run| self.store.queries().work_item(*run))).await?;
         if has_ended {
             let results = runs.iter().zip(&found).map(|(id, run)| result(*id, run.as_ref()));
-            return self.credentials.end_phase(id, &phase.id, results.collect()).await;
+            let results: Result<Vec<Value>, FlowError> = results.collect();
+            return self.credentials.end_phase(id, &phase.id, results.map_err(|error| error.to_string())).await;
         }
         let is_busy = |run: &Execution| matches!(run.status, RunStatus::Queued | RunStatus::Running);
         if age >= FLOW_TIMEOUT || !found.iter().flatten().any(is_busy) {
@@ -203,13 +243,16 @@ impl ConnectionRunner {
                 runs.push(self.enqueue(tenant, flow, phase).await?);
             }
         }
-        // A forced removal may have overtaken this host. If the phase has ended normally, so have the runs.
+        // If the phase is already over, a forced removal may have ended it, and nothing else would cancel these runs.
+        // After a normal end, the runs have ended too, and cancelling them does nothing.
         if !self.credentials.record_runs(id, &phase.id, &runs).await? && !runs.is_empty() {
             self.store.runs().cancel(runs, CancelMode::Force, self.env.now()).await?;
         }
         Ok(())
     }
 
+    /// Stores the Event that starts `flow`, and returns its run. If another host has stored it, returns that host's
+    /// run.
     async fn enqueue(&self, tenant: &TenantName, flow: Flow, phase: &PendingPhase) -> Result<WorkItemId, StoreError> {
         let Flow { generation: ActiveGeneration { pack, number, manifest }, name, source_key } = flow;
         let routes = self.public_url.as_ref().map(|base| manifest.route_urls(base, tenant)).unwrap_or_default();
@@ -227,15 +270,12 @@ impl ConnectionRunner {
     }
 }
 
-/// Returns the result of a run that has ended, or says why it has none. The run's own error may quote the provider.
-fn result(id: WorkItemId, run: Option<&Execution>) -> Result<Value, String> {
-    let Some(Execution { status, result, route, pack, .. }) = run else {
-        return Err(format!("run {id} has been deleted"));
-    };
-    let problem = match status {
-        RunStatus::Succeeded | RunStatus::Ignored => return Ok(serde_json::to_value(result).unwrap_or_default()),
-        RunStatus::Cancelled => "was cancelled, or did not end in time",
-        _ => "failed",
-    };
-    Err(format!("flow `{route}` of pack `{pack}` {problem}: see `forebay run show {id}`"))
+/// Returns the result of the run `id`, which has ended. `run` is `None` if it has been deleted.
+fn result(id: WorkItemId, run: Option<&Execution>) -> Result<Value, FlowError> {
+    let Some(Execution { status, result, route, pack, .. }) = run else { return Err(FlowError::Deleted(id)) };
+    match status {
+        RunStatus::Succeeded | RunStatus::Ignored => Ok(serde_json::to_value(result).unwrap_or_default()),
+        RunStatus::Cancelled => Err(FlowError::Cancelled { flow: route.clone(), pack: pack.clone(), id }),
+        _ => Err(FlowError::Failed { flow: route.clone(), pack: pack.clone(), id }),
+    }
 }

@@ -1,4 +1,9 @@
-//! Decides which generations a host keeps loaded, so that its memory follows what is active (IDL-1).
+//! Decides which generations (installed versions of packs) a host keeps compiled in memory, so that its memory follows
+//! what is in use (IDL-1).
+//!
+//! The `reconciler` asks [`Demand`] whenever work appears, and once a second. Its main input is a *survey*: the store's
+//! summary of which generations have work, computed from counters. A generation that is no longer required *lingers*
+//! for a configured period before it is unloaded. It is *retired* if it is neither active nor has unfinished work.
 //!
 //! | generation | is loaded |
 //! |---|---|
@@ -41,7 +46,8 @@ pub(super) struct Demand {
     idle_since: BTreeMap<GenerationKey, Duration>,
 }
 
-/// Returns the generations that a survey shows to have work. A host that may have to take a lease over counts that too.
+/// Returns the generations that a survey shows to have work. A run that another host has leased counts too, because
+/// this host may have to take it over.
 pub(super) fn with_work(survey: &Survey, now: Timestamp) -> impl Iterator<Item = GenerationKey> {
     let busy = survey
         .queues
@@ -96,10 +102,15 @@ impl Demand {
         now: Duration,
     ) -> Vec<GenerationKey> {
         let known = std::mem::take(&mut self.idle_since);
-        let idle = loaded.into_iter().filter(|key| !required.contains(key));
-        let idle = BTreeSet::from_iter(idle.map(|key| (known.get(&key).copied().unwrap_or(now), key)));
+        let mut idle = BTreeSet::new();
+        for key in loaded {
+            if !required.contains(&key) {
+                idle.insert((known.get(&key).copied().unwrap_or(now), key));
+            }
+        }
         let mut retired = BTreeMap::<PackName, usize>::new();
         let mut evicted = Vec::new();
+        // The most recently used generations come first, so they are the ones that may linger.
         for (since, key) in idle.into_iter().rev() {
             let mut is_excess = false;
             if !self.is_serving(&key) {

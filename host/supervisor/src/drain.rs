@@ -1,4 +1,8 @@
-//! Drains a generation, and checks first whether the new code can continue each run (GEN-3, RPL-6).
+//! Drains a generation: moves its unfinished runs to another generation of the pack, or fails them (GEN-3, RPL-6).
+//!
+//! `Rollouts::drain_generation` calls this for an operator's request. Before a run moves, the target's code is run
+//! against the run's journal (see `rehearsal`) to check that it can continue the run. A *write* is a step that may have
+//! changed something outside the host, and so must not be repeated unasked.
 //!
 //! | The target generation… | The run is… |
 //! |---|---|
@@ -36,9 +40,11 @@ const CONCURRENT_RUNS: usize = 32;
 /// What has become of one run.
 enum Verdict {
     Moved,
-    /// It was moved, and repeats some steps, perhaps including this write.
+    /// It was moved and repeats some steps. Contains the write among them, if the operator has allowed one.
     Replayed(Option<Box<StepConflict>>),
+    /// It stays, because the target generation could repeat a write.
     WouldRepeat(Box<StepConflict>),
+    /// It stays, because the target generation cannot continue it.
     Fails(Box<StepConflict>),
     /// It has changed during the check.
     Busy,
@@ -77,6 +83,7 @@ impl DryRunner {
 }
 
 impl Mover<'_> {
+    /// Checks and moves one page of runs. The first page also moves the generation's pending timers.
     async fn move_page(&self, pack: &PackName) -> Result<DrainReport, StoreError> {
         let DryRunner { store, env, .. } = self.runner;
         let api::Drain { generation: from, after, dry_run, .. } = *self.request;
@@ -110,12 +117,15 @@ impl Mover<'_> {
         Ok(self.runner.store.work().runs_at(&[position]).await?.pop())
     }
 
+    /// Checks the run at `position` in the queue and moves it. A run that changes meanwhile is paused and checked
+    /// again.
     async fn move_run(&self, position: i64) -> Result<Verdict, StoreError> {
         let DryRunner { store, env, .. } = self.runner;
         let from = self.request.generation;
         let Some(mut run) = self.read_run(position).await? else { return Ok(Verdict::Unknown) };
         let mut verdict = if run.is_unfinished_on(from) { self.try_move(&run).await? } else { Verdict::Busy };
-        // A run that has ended during its check does not stay. If it has continued, its successor needs the verdict.
+        // A run that has ended during its check must not be reported as staying behind. If it has continued in a
+        // successor, that successor is checked instead.
         if matches!(verdict, Verdict::WouldRepeat(_) | Verdict::Fails(_))
             && !self.read_run(position).await?.is_some_and(|run| run.is_unfinished_on(from))
         {
@@ -139,6 +149,8 @@ impl Mover<'_> {
         Ok(verdict)
     }
 
+    /// Checks `run` against the target generation, and moves it unless this is a dry run or it has changed since it was
+    /// read.
     async fn try_move(&self, run: &UnfinishedRun) -> Result<Verdict, StoreError> {
         let api::Drain { allow_repeats, same_writes, dry_run, .. } = *self.request;
         if let Some(name) = run.entry_point().filter(|name| !self.entry_points.contains(name)) {

@@ -1,4 +1,9 @@
-//! Runs past events again, for a preview, a verification or a rehearsal.
+//! Defines [`DryRunner`], which executes the flows of past runs again for an operator, and the helpers that its uses
+//! share.
+//!
+//! Those uses are in other modules: `preview` compares two generations, `verify` checks that a run is deterministic,
+//! and `rehearsal` predicts what a replay or a drain would do. Each starts from a *recording*, which is the stored
+//! input of the original run.
 //!
 //! Invariants:
 //! - A dry run has no side effects: nothing is stored or sent, and guest logs are discarded. Guests are pure functions,
@@ -31,7 +36,7 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(240);
 /// Number of events loaded into memory at a time.
 const EVENTS_PER_PAGE: u32 = 50;
 const CACHED_GENERATIONS_MAX: usize = 8;
-/// Kept low to leave capacity for live events.
+/// Number of concurrent rehearsals. Kept low to leave capacity for live events.
 const REHEARSALS_MAX: usize = 2;
 
 /// Previews generations, and verifies that past runs are deterministic.
@@ -75,7 +80,7 @@ pub(super) struct RecentEvents<'a> {
     filter: EventFilter,
     after: Option<EventId>,
     remaining: u32,
-    /// Monotonic time.
+    /// The monotonic time after which no further page is returned.
     pub(super) deadline: Duration,
 }
 
@@ -113,7 +118,13 @@ impl<'a> RecentEvents<'a> {
 /// Loads generations without registering them for execution. It also remembers those that can never be loaded.
 pub(super) struct GenerationCache<'a> {
     loader: &'a Loader,
-    entries: BTreeMap<GenerationKey, Result<Arc<LoadedGeneration>, String>>,
+    entries: BTreeMap<GenerationKey, CacheEntry>,
+}
+
+enum CacheEntry {
+    Loaded(Arc<LoadedGeneration>),
+    /// The generation can never be loaded. Contains the message of its [`RolloutError::Rejected`].
+    Rejected(String),
 }
 
 impl<'a> GenerationCache<'a> {
@@ -127,15 +138,18 @@ impl<'a> GenerationCache<'a> {
                 self.entries.pop_first();
             }
             let entry = match self.loader.load_stored(&key).await {
-                Ok(loaded) => Ok(loaded),
+                Ok(loaded) => CacheEntry::Loaded(loaded),
                 Err(RolloutError::Rejected(reason)) => {
-                    Err(format!("generation {} of pack `{}` cannot be run: {reason}", key.1, key.0))
+                    CacheEntry::Rejected(format!("generation {} of pack `{}` cannot be run: {reason}", key.1, key.0))
                 }
                 Err(error) => return Err(error),
             };
             self.entries.insert(key.clone(), entry);
         }
-        self.entries[&key].clone().map_err(RolloutError::Rejected)
+        match &self.entries[&key] {
+            CacheEntry::Loaded(loaded) => Ok(Arc::clone(loaded)),
+            CacheEntry::Rejected(message) => Err(RolloutError::Rejected(message.clone())),
+        }
     }
 }
 

@@ -1,4 +1,7 @@
-//! Carries out the erasures of runs that any host has begun (ERA-2).
+//! The background task that carries out erasures: requests to delete chosen runs with all of their data (ERA-2).
+//!
+//! A request only lists the runs in the store. Every host runs this task, which calls `Retention::advance_erasures`
+//! until that list is empty, so an erasure continues even if the host that began it has stopped.
 
 use std::time::Duration;
 

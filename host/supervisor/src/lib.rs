@@ -1,6 +1,9 @@
 //! Pack supervision: installs packs, opens their routes, loads their generations and runs one executor pool per pack.
 //!
-//! [`Supervisor`] runs the periodic tick and wires up these components. Each depends only on those listed before it.
+//! A pack is a connector, a generation is an installed version of one, and a pool is the scheduler and executors that
+//! process a pack's runs. The server starts one [`Supervisor`] per host. It runs a periodic *tick*, which checks the
+//! store and brings the host in line with it, and wires up these components. Each depends only on those listed before
+//! it.
 //!
 //! | Component | Owns |
 //! |---|---|
@@ -16,8 +19,8 @@
 //!
 //! Invariants:
 //! - Routes open before compilation starts, so acknowledging a webhook never waits for a guest.
-//! - A pack's pool starts once its preconditions are met. It runs until the host stops, the pack is removed or a gap is
-//!   confirmed (RDY-1). Queue contents load and unload code, but never start, stop or rebuild a pool (SCH-3).
+//! - A pack's pool starts once its preconditions are met. It runs until the host stops, the pack is removed or a
+//!   precondition fails (RDY-1). Queue contents load and unload code, but never start, stop or rebuild a pool (SCH-3).
 //! - A failure in one pack is reported through readiness and does not affect other packs.
 //! - The store is the source of truth for which generations are served. All hosts converge on it.
 
@@ -376,6 +379,7 @@ impl Supervisor {
         }
     }
 
+    /// Polls the schedules, and starts again with a new runner whenever the watchdog asks for that.
     async fn run_schedules(self) {
         loop {
             tokio::select! {
@@ -411,8 +415,8 @@ impl Supervisor {
         restart_schedules.notify_one();
     }
 
-    /// Runs one supervision cycle: probes the store, reports pressure to the pools, restarts dead tasks, sweeps lanes
-    /// and reconciles generations.
+    /// Runs one supervision cycle: probes the store, reports pressure to the pools, restarts dead tasks, sweeps
+    /// ordering lanes and reconciles generations.
     pub async fn tick(&self) {
         self.maintain_pools().await;
         self.report_stalls();
@@ -588,7 +592,7 @@ impl Patrol for Supervisor {
         }
     }
 
-    /// Returns `true` if the store has nothing new to say, and no problem is waiting for its remedy.
+    /// Returns `true` if the database is reachable and has not changed lately, and all preconditions are met.
     fn is_settled(&self) -> bool {
         let Shared { deps, pools, state, .. } = &*self.shared;
         let is_reachable = state.lock().store_error.is_none();

@@ -1,4 +1,7 @@
-//! Loads stored generations into the guest engine, with bounded concurrency.
+//! Loads generations (installed versions of packs): reads the WebAssembly component from the store and compiles it,
+//! with bounded concurrency.
+//!
+//! The reconciler loads those that have work, and dry runs and rollouts load the ones that they examine.
 
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
@@ -60,7 +63,7 @@ impl Loader {
     }
 }
 
-/// Tells a stored generation that can never be read from a store that is unavailable.
+/// Separates the errors that mean a stored generation can never be read from those of a store that is only unavailable.
 fn classify(error: StoreError) -> RolloutError {
     match error {
         StoreError::InvalidState(reason) | StoreError::Rejected(reason) | StoreError::Unstorable(reason) => {

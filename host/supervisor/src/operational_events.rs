@@ -1,8 +1,9 @@
 //! Operational events: messages that tell the operator about failed messages, stopped deliveries, lost
 //! authorizations, rewinds and storage quotas. The application learns about runs and connections from notifications.
 //!
-//! The store counts failures as they are committed. Once per interval, every host adds the conditions that it sees and
-//! offers a report of everything pending, with one message per kind. The store accepts one report per interval.
+//! Each problem is an *incident*, identified by its kind, tenant and subject. The store counts failures as they are
+//! committed. Once per interval, every host adds the lasting conditions that it sees, such as an open circuit breaker,
+//! and offers a report of all pending incidents, with one message per kind. The store accepts one report per interval.
 //!
 //! Invariants:
 //! - Problems with delivering operational events cause no further ones (OBS-7).
@@ -112,7 +113,8 @@ impl OperationalEvents {
         keys
     }
 
-    /// The level is part of the key, so that a tenant that reaches the next one is reported at once.
+    /// Returns the tenants that are near or over their storage quota. The level is part of the key, so that a tenant
+    /// that reaches the next one is reported at once.
     fn quotas(&self) -> Vec<IncidentKey> {
         let levels = self.store.tenants().directory().levels().into_iter();
         levels.map(|(tenant, level)| IncidentKey::new(IncidentKind::Quota, tenant, level)).collect()
@@ -134,6 +136,17 @@ impl OperationalEvents {
     }
 }
 
+/// Describes one incident. `field` names its subject.
+fn item((key, occurrences): &Incident<'_>, field: &str) -> Value {
+    json!({
+        "tenant": (!key.tenant.is_empty()).then_some(&key.tenant),
+        field: key.subject,
+        "count": occurrences.count,
+        "since": occurrences.since.to_string(),
+        "example": occurrences.example,
+    })
+}
+
 /// Describes one or more incidents of the same kind, largest first.
 fn body(incidents: &mut [Incident<'_>], rewinds: &[Rewind], now: Timestamp) -> Value {
     incidents.sort_by_key(|(_, occurrences)| Reverse(occurrences.count));
@@ -149,21 +162,13 @@ fn body(incidents: &mut [Incident<'_>], rewinds: &[Rewind], now: Timestamp) -> V
         IncidentKind::Rewind => ("Times the database went back in time and lost commits", "store", "rewind"),
         IncidentKind::Quota => ("Tenants near or over their storage quota", "level", "tenant show"),
     };
-    let item = |(key, occurrences): &Incident<'_>| {
-        json!({
-            "tenant": (!key.tenant.is_empty()).then_some(&key.tenant),
-            field: key.subject,
-            "count": occurrences.count,
-            "since": occurrences.since.to_string(),
-            "example": occurrences.example,
-        })
-    };
-    let items: Vec<_> = incidents.iter().take(ITEMS_MAX).map(item).collect();
+    let items: Vec<_> = incidents.iter().take(ITEMS_MAX).map(|incident| item(incident, field)).collect();
     let count: i64 = incidents.iter().map(|(_, occurrences)| occurrences.count).sum();
     let owner = if tenant.is_empty() { String::new() } else { format!(" in {tenant}") };
     let others = if incidents.len() > 1 { format!(", and {} more", incidents.len() - 1) } else { String::new() };
     let mut data = json!({"count": count, "items_omitted": incidents.len() - items.len(), "items": items});
     let mut text = format!("{title}: {count} ({field} {subject}{owner}{others}).");
+    // A report of rewinds also names the period whose commits the latest `count` of them have lost.
     let reported = rewinds.iter().rev().take(if *kind == IncidentKind::Rewind { count as usize } else { 0 });
     if let Some((since, until)) = Rewind::span(reported) {
         data["lost"] = json!({"since": since, "until": until});

@@ -1,5 +1,8 @@
-//! The frame of the tasks that look for trouble and repair it: the supervisor's tick, which sweeps lanes and restarts
-//! pools, and the watchdog, which includes that of the shards.
+//! The loop that is shared by the two *patrols*: the tasks that periodically check the store and repair what they find.
+//!
+//! One is the supervisor's tick, which restarts pools and repairs ordering lanes. The other is the watchdog. Each
+//! implements [`Patrol`] and is driven by [`run`]. A patrol is *settled* while nothing changes in the database, and
+//! then skips its queries, so that an idle host causes almost no load.
 //!
 //! Invariants:
 //! - The rounds of a patrol never overlap, and each is followed by a pause, however long it took.

@@ -1,11 +1,14 @@
-//! Answers the steps of a previewed flow from the journal of a past run.
+//! Answers the steps of a previewed flow from the journal of a past run, so that `preview` can run new code without
+//! calling a provider.
 //!
-//! Unlike a replay, the flow may start other steps. Each gets the recorded outcome of the same operation or else of one
-//! with the same endpoint, so that a changed body, header, query, key or duration does not hide the rest of the flow. Of the
-//! steps that are outstanding, the one that the past run received first completes first. A new step that needs nobody's
-//! answer, such as a sleep, completes once no recorded one can.
+//! Unlike in a journal replay, the flow may start other steps than the past run did. Each step gets the recorded
+//! outcome of the identical operation, or else of one with the same *target*: the same kind, destination, method and
+//! path. A changed body, header, query, key or duration therefore does not hide the rest of the flow.
 //!
-//! Memory is about 200 bytes per step, plus [`HELD_BYTES_MAX`] and [`REPORTED_BYTES_MAX`].
+//! Of the outstanding steps, the one whose outcome the past run received first completes first. A new step that needs
+//! no response, such as a sleep, completes once no recorded step can.
+//!
+//! Memory is about 200 bytes per step, plus [`CACHED_BYTES_MAX`] and [`REPORTED_BYTES_MAX`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -25,7 +28,7 @@ use forebay_wasm::{Outcome, RunOutcome};
 use super::Recording;
 
 /// Total size of the outcomes that are kept in memory. Others are read when the flow needs them.
-const HELD_BYTES_MAX: u64 = 8 << 20;
+const CACHED_BYTES_MAX: u64 = 8 << 20;
 /// Maximum number of steps in the report of one flow.
 const REPORTED_STEPS_MAX: usize = 32;
 /// A report ends with the step that makes its requests reach this size.
@@ -33,6 +36,9 @@ const REPORTED_BYTES_MAX: u64 = 256 << 10;
 
 /// The result of a step that its flow has given up.
 const WITHDRAWN: StepResult = StepResult::Error(StepErrorKind::Withdrawn);
+
+/// The position of an outcome that the past run never received. It sorts after all that were received.
+const UNRECEIVED: u32 = u32::MAX;
 
 /// An index of the steps of a past run.
 pub(super) struct Playback<'a> {
@@ -46,21 +52,41 @@ pub(super) struct Playback<'a> {
 }
 
 struct RecordedStep {
+    /// The digest of the whole operation.
     digest: [u8; 32],
+    /// The hash of its target.
     endpoint: u64,
+    /// When and in which order the flow received the outcome, if it did.
     reception: Option<Reception>,
     sent_at: Option<Timestamp>,
     finished: Option<(StepResult, Timestamp)>,
+    /// `None` if the step has no outcome, or if that did not fit into [`CACHED_BYTES_MAX`].
     outcome: Option<Box<StepOutcome>>,
 }
 
-/// Orders the outstanding steps: by recorded position, time and number.
-type Arrival = (u32, Timestamp, u32);
+/// When the outcome of an outstanding step reaches the flow. Outcomes are delivered in the order of these fields.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Arrival {
+    /// The place of the outcome among those that the past run received, or [`UNRECEIVED`].
+    position: u32,
+    at: Timestamp,
+    /// The number of the step.
+    number: u32,
+}
+
+/// How a step that the flow has just started will be answered.
+struct Answer {
+    /// What the report shows for the step, unless the flow receives an outcome.
+    result: Option<StepResult>,
+    /// The outcome to deliver later, if there is one.
+    pending: Option<(Arrival, Source)>,
+}
 
 /// Where the outcome of an outstanding step comes from.
 enum Source {
     /// The recorded step with this index.
     Recorded(usize),
+    /// The past run had no such step, and the outcome needs no response.
     New(StepOutcome),
     /// The flow's timer fires, if it has one.
     Timer,
@@ -97,7 +123,7 @@ impl<'a> Playback<'a> {
         }
         let mut steps = Vec::with_capacity(endpoints.len());
         let mut timers = Vec::new();
-        let mut held_bytes = 0;
+        let mut cached_bytes = 0;
         while steps.len() < endpoints.len() {
             let (_, page) = store.journals().entries(run, &[], steps.len() as u32).await?;
             if page.is_empty() {
@@ -106,8 +132,9 @@ impl<'a> Playback<'a> {
             for (entry, &endpoint) in page.into_iter().zip(&endpoints[steps.len()..]) {
                 let reception = entry.reception;
                 if let (StepKind::Timer, Some(Reception { position, at, .. })) = (entry.kind, reception) {
-                    timers.push((position, at, entry.number));
+                    timers.push(Arrival { position, at, number: entry.number });
                 }
+                // A run that was cancelled by force never saw the outcomes that it had not received by then.
                 let end = if recording.was_forced && reception.is_none() { None } else { entry.finished };
                 let finished = end.as_ref().and_then(|end| {
                     let result = end.outcome.as_ref().map(StepResult::from).or(end.status.map(StepResult::Status))?;
@@ -115,8 +142,8 @@ impl<'a> Playback<'a> {
                 });
                 let sent_at = end.as_ref().and_then(|end| end.sent_at);
                 let outcome = end.and_then(|end| end.outcome);
-                held_bytes += outcome.as_ref().map_or(0, memory_bytes);
-                let outcome = if held_bytes <= HELD_BYTES_MAX { outcome.map(Box::new) } else { None };
+                cached_bytes += outcome.as_ref().map_or(0, memory_bytes);
+                let outcome = if cached_bytes <= CACHED_BYTES_MAX { outcome.map(Box::new) } else { None };
                 steps.push(RecordedStep { digest: entry.digest, endpoint, reception, sent_at, finished, outcome });
             }
         }
@@ -141,9 +168,9 @@ impl<'a> Playback<'a> {
             }
             let commit = run.commit(&journal, now, |step, _| {
                 let digest = step.operation.digest();
-                let (result, answer) = self.answer(step, unused.take(&step.operation, digest));
+                let Answer { result, pending } = self.answer(step, unused.take(&step.operation, digest));
                 played.push(step.operation.clone(), digest, result);
-                outstanding.extend(answer);
+                outstanding.extend(pending);
                 true
             });
             let Commit { update, ending, .. } = commit.await;
@@ -163,7 +190,8 @@ impl<'a> Playback<'a> {
             if can_continue {
                 continue;
             }
-            let Some(((_, at, number), source)) = outstanding.pop_first() else { break run.outcome() };
+            // The flow is waiting, so it gets the next outcome. Without one, the playback ends here.
+            let Some((Arrival { at, number, .. }, source)) = outstanding.pop_first() else { break run.outcome() };
             let (outcome, sent_at, reception) = match source {
                 Source::Timer => {
                     now = now.max(at);
@@ -187,43 +215,51 @@ impl<'a> Playback<'a> {
         Ok(Played { is_cancelled: self.is_cancelled && played.outcome.is_ok(), ..played })
     }
 
-    /// Returns the result to report for a step until the flow receives it, and the outcome that lies ahead, if any.
-    /// `recorded` is the index of the step that matches it.
-    fn answer(&self, step: &Step, recorded: Option<usize>) -> (Option<StepResult>, Option<(Arrival, Source)>) {
+    /// Decides how to answer `step`. `recorded` is the index of the past run's step that matches it.
+    fn answer(&self, step: &Step, recorded: Option<usize>) -> Answer {
+        // A step already has a result if the host has decided it by itself.
         let own = step.finished.as_ref().map(|(outcome, _)| StepResult::from(outcome));
         // The flow does not wait for a timer that has fired, or for a request that it has aborted.
         if step.operation.kind() == StepKind::Timer || own == Some(WITHDRAWN) {
-            return (own, None);
+            return Answer { result: own, pending: None };
         }
         // A URL that this manifest does not cover is refused, even if the past run got a response.
         let is_refused = step.operation.request().is_some() && own.is_some();
-        let is_comparable = |step: &RecordedStep| !is_refused || step.finished.map(|(result, _)| result) == own;
-        if let Some(index) = recorded.filter(|index| is_comparable(&self.steps[*index])) {
-            let RecordedStep { reception, finished, .. } = self.steps[index];
-            let position = reception.map_or(u32::MAX, |reception| reception.position);
-            let arrival =
-                finished.filter(|(result, _)| *result != WITHDRAWN).map(|(_, at)| (position, at, step.number));
-            return (finished.map(|(result, _)| result), arrival.map(|arrival| (arrival, Source::Recorded(index))));
+        if let Some(index) = recorded {
+            let recorded_result = self.steps[index].finished.map(|(result, _)| result);
+            if !is_refused || recorded_result == own {
+                return self.recorded_answer(step.number, index);
+            }
         }
         let Some((outcome, at)) = step.finished.clone().or_else(|| unrecorded_outcome(step)) else {
-            return (None, None);
+            return Answer { result: None, pending: None };
         };
+        // A new sleep is reported as withdrawn if the flow ends without waiting for it.
         let result = if step.operation.kind() == StepKind::Sleep { WITHDRAWN } else { StepResult::from(&outcome) };
-        (Some(result), Some(((u32::MAX, at, step.number), Source::New(outcome))))
+        let arrival = Arrival { position: UNRECEIVED, at, number: step.number };
+        Answer { result: Some(result), pending: Some((arrival, Source::New(outcome))) }
     }
 
+    /// Answers the flow's step `number` with the outcome of the recorded step `index`.
+    fn recorded_answer(&self, number: u32, index: usize) -> Answer {
+        let RecordedStep { reception, finished, .. } = self.steps[index];
+        let Some((result, at)) = finished else { return Answer { result: None, pending: None } };
+        if result == WITHDRAWN {
+            return Answer { result: Some(result), pending: None };
+        }
+        let position = reception.map_or(UNRECEIVED, |reception| reception.position);
+        Answer { result: Some(result), pending: Some((Arrival { position, at, number }, Source::Recorded(index))) }
+    }
+
+    /// Returns the outcome of a recorded step, from memory or else from the store.
     async fn outcome(&self, index: usize) -> Result<Option<StepOutcome>, StoreError> {
         if let Some(outcome) = &self.steps[index].outcome {
             return Ok(Some(StepOutcome::clone(outcome)));
         }
         let number = index as u32;
-        Ok(self
-            .store
-            .journals()
-            .steps(self.run, number..number + 1)
-            .await?
-            .pop()
-            .and_then(|step| Some(step.finished?.0)))
+        let step = self.store.journals().steps(self.run, number..number + 1).await?.pop();
+        let Some(Step { finished: Some((outcome, _)), .. }) = step else { return Ok(None) };
+        Ok(Some(outcome))
     }
 }
 
@@ -243,7 +279,7 @@ impl<'a> Unused<'a> {
         }
     }
 
-    /// Removes the first step with the same operation or else with the same endpoint, and returns its index.
+    /// Removes the first step with the same operation or else with the same target, and returns its index.
     fn take(&mut self, operation: &Operation, digest: [u8; 32]) -> Option<usize> {
         let request = operation.request().map(|request| (request.method.as_str(), request.path.as_str()));
         let key = endpoint(operation.kind(), operation.target(), request);
@@ -314,11 +350,13 @@ fn unrecorded_outcome(step: &Step) -> Option<(StepOutcome, Timestamp)> {
     }
 }
 
+/// Returns the lowest step index that is stored under `key`.
 fn first<K: Ord + Copy>(index: &BTreeSet<(K, usize)>, key: K) -> Option<usize> {
     index.range((key, 0)..=(key, usize::MAX)).next().map(|(_, index)| *index)
 }
 
-/// `request` is the method and the path of a step that is a request.
+/// Hashes the target of a step, which ignores the query. `request` is the method and the path of a step that is a
+/// request.
 fn endpoint(kind: StepKind, target: &str, request: Option<(&str, &str)>) -> u64 {
     let mut hasher = DefaultHasher::new();
     (kind.as_str(), target, request.map(|(method, path)| (method, path.split('?').next()))).hash(&mut hasher);

@@ -1,4 +1,8 @@
-//! Executor pool for one pack: its claim scheduler, executors and lease renewer.
+//! The executor pool of one pack: the scheduler that claims its runs, the executors that run them, and the task that
+//! renews their leases.
+//!
+//! `pools` starts a [`Pool`] for each pack that this host serves. On every supervisor tick it calls `ensure_running`,
+//! which restarts a task that has died.
 
 #[cfg(test)]
 mod tests;
@@ -110,13 +114,15 @@ impl Pool {
             }
         }
         let stalled_for = now.saturating_sub(self.executors.progress().last_progress_at());
-        (stalled_for > stall_timeout).then(|| {
-            Finding::critical(
-                "pool",
-                format_args!("pack `{pack}` has made no progress for {} s", stalled_for.as_secs()),
-            )
-            .with_remedy("check the log for flows that overrun their deadline, CPU starvation or released claims")
-        })
+        if stalled_for <= stall_timeout {
+            return None;
+        }
+        let seconds = stalled_for.as_secs();
+        let finding = Finding::critical("pool", format_args!("pack `{pack}` has made no progress for {seconds} s"));
+        Some(
+            finding
+                .with_remedy("check the log for flows that overrun their deadline, CPU starvation or released claims"),
+        )
     }
 
     /// Stops claiming, waits up to `timeout` for running executions, and releases the rest.

@@ -1,4 +1,8 @@
-//! The host's executor pools, one per pack. Pools start and stop according to their preconditions.
+//! Starts and stops the host's executor pools, of which each pack has one to claim and execute its runs.
+//!
+//! The reconciler says which packs need a pool, and the supervisor's tick runs the checks in `preconditions`. A pool
+//! starts once those checks have passed. It stops if one of them confirms a *gap*, such as a missing table or
+//! privilege, or an Event without a run. Problems are reported as *findings*, which the readiness endpoint shows.
 
 use forebay_store::StoreError;
 use parking_lot::Mutex;
@@ -132,19 +136,21 @@ impl Pools {
     pub(super) fn findings(&self) -> Vec<Finding> {
         let state = self.state.lock();
         let mut findings = self.preconditions.gaps();
-        let unconfirmed = |pack: &PackName| self.preconditions.verdict(pack) == Verdict::Undecided;
         let has_executors = self.options.execute.slots > 0;
-        let idle = self.generations.packs().into_iter().filter(|pack| has_executors && !state.pools.contains_key(pack));
-        for pack in idle.filter(unconfirmed) {
-            let detail = format!("pack `{pack}` is waiting for the schema, privilege and coverage checks");
-            findings
-                .push(Finding::critical("pool", detail).with_remedy("if this lasts, check the database connection"));
+        for pack in self.generations.packs() {
+            let lacks_pool = has_executors && !state.pools.contains_key(&pack);
+            if lacks_pool && self.preconditions.verdict(&pack) == Verdict::Undecided {
+                let detail = format!("pack `{pack}` is waiting for the schema, privilege and coverage checks");
+                let remedy = "if this lasts, check the database connection";
+                findings.push(Finding::critical("pool", detail).with_remedy(remedy));
+            }
         }
         let now = self.deps.env.clock.monotonic();
-        // A pool with no loaded generation cannot make progress, so it does not count as stalled.
-        let has_generations = |pack: &PackName| !self.generations.numbers(pack).is_empty();
-        for (pack, pool) in state.pools.iter().filter(|(pack, _)| has_generations(pack)) {
-            findings.extend(pool.check(pack, now, self.options.stall_timeout));
+        for (pack, pool) in &state.pools {
+            // A pool with no loaded generation cannot make progress, so it does not count as stalled.
+            if !self.generations.numbers(pack).is_empty() {
+                findings.extend(pool.check(pack, now, self.options.stall_timeout));
+            }
         }
         if !state.pools.is_empty() {
             findings.extend(backpressure(state.pressure));
@@ -187,6 +193,7 @@ impl Pools {
             // This is an intake-only host.
             return;
         }
+        // A pack needs a pool if it has loaded code, is active or has unfinished work.
         for pack in &self.generations.packs() | &state.serving {
             let idle = !state.pools.contains_key(&pack) && !state.stopping.contains_key(&pack);
             if idle && self.preconditions.verdict(&pack) == Verdict::Met {
@@ -214,16 +221,24 @@ impl Pools {
 }
 
 /// Names each exhausted resource that keeps the pools from claiming new runs (TL-11).
-fn backpressure(HostPressure { memory, disk, pool, .. }: HostPressure) -> impl Iterator<Item = Finding> {
-    let resources = [
-        (memory, Severity::Failure, "the host is low on memory", "add memory, or lower `memory.buffers_mib`"),
-        (disk, Severity::Failure, "the disk that holds the data directory is full", "free space on it"),
-        // This comes and goes under overload.
-        (pool, Severity::Warning, "reads wait too long for a connection", "raise `store.connections_max`"),
-    ];
-    resources.into_iter().filter(|(level, ..)| *level == PressureLevel::Exhausted).map(
-        |(_, severity, cause, remedy)| {
-            Finding::new("backpressure", severity, format_args!("no new runs are claimed: {cause}")).with_remedy(remedy)
-        },
-    )
+fn backpressure(HostPressure { memory, disk, pool, .. }: HostPressure) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if memory == PressureLevel::Exhausted {
+        let remedy = "add memory, or lower `memory.buffers_mib`";
+        findings.push(exhausted(Severity::Failure, "the host is low on memory").with_remedy(remedy));
+    }
+    if disk == PressureLevel::Exhausted {
+        let cause = "the disk that holds the data directory is full";
+        findings.push(exhausted(Severity::Failure, cause).with_remedy("free space on it"));
+    }
+    if pool == PressureLevel::Exhausted {
+        // This comes and goes under overload, so it is only a warning.
+        let remedy = "raise `store.connections_max`";
+        findings.push(exhausted(Severity::Warning, "reads wait too long for a connection").with_remedy(remedy));
+    }
+    findings
+}
+
+fn exhausted(severity: Severity, cause: &str) -> Finding {
+    Finding::new("backpressure", severity, format_args!("no new runs are claimed: {cause}"))
 }

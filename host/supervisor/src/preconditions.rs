@@ -1,8 +1,8 @@
-//! The preconditions for running a pack's pool.
+//! The checks that decide whether a pack's executor pool may run. The supervisor repeats them on every tick.
 //!
-//! A pool starts only after the schema, this host's database privileges, its claim service and the coverage of the
-//! pack's Events have been confirmed. A gap that is confirmed later stops the pool.
-//! An inconclusive check changes nothing.
+//! A pool starts only after the schema, this host's database privileges, its claim service and the pack's *coverage*
+//! have been confirmed. Coverage means that every Event has a WorkItem, without which it would never be processed. A
+//! check that confirms a problem, called a *gap*, stops the pool. An inconclusive check changes nothing.
 //!
 //! | check result | running pool | pack without a pool |
 //! |---|---|---|
@@ -55,7 +55,8 @@ pub(super) enum Verdict {
     Met,
     /// The pool must stop and may not start.
     Failed(Finding),
-    /// Like `Failed`, but the host stays ready, because an operator gave the pack's Events to legacy workers.
+    /// Like `Failed`, but the host stays ready, because an operator has given the pack's Events to legacy workers:
+    /// other programs that poll the database for them.
     Legacy,
     /// A running pool keeps running, but no pool may start.
     Undecided,
@@ -89,7 +90,7 @@ impl Preconditions {
                 }
                 Err(_) => {
                     tracing::debug!("event coverage scan timed out");
-                    self.state.lock().coverage.reduce_step();
+                    self.state.lock().coverage.reduce_window();
                     break;
                 }
             }
@@ -130,7 +131,7 @@ impl Preconditions {
         claims.into_iter().chain(coverage).collect()
     }
 
-    /// Returns `true` if all checks have passed, and no legacy workers write to the database behind the hosts' backs.
+    /// Returns `true` if all checks have passed, and no pack has legacy workers, whose writes the hosts would not notice.
     pub(super) fn are_settled(&self) -> bool {
         let state = self.state.lock();
         matches!(state.claims, ClaimCheck::Passed)

@@ -1,6 +1,8 @@
-//! Previews a generation by running past events through it and through a baseline, and comparing the outcomes.
+//! Previews a generation: shows an operator how new code would have handled recent events, before it is activated.
 //!
-//! The number of reported differences and of concurrent flows is bounded. Only one preview runs at a time.
+//! Each past run is executed twice, by the *candidate* generation and by a *baseline*, and their steps and outcomes are
+//! compared. Steps are answered from the past run's journal (see `playback`), so nothing is sent or stored. The number
+//! of reported differences and of concurrent flows is bounded. The `UploadPermit` lets only one preview run at a time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -128,6 +130,7 @@ impl DryRunner {
         }
     }
 
+    /// Compares each event of `pairs` under its baseline and under `candidate`, and adds the results to `preview`.
     async fn compare_page(
         &self,
         candidate: &Arc<LoadedGeneration>,
@@ -169,6 +172,7 @@ impl DryRunner {
             }
             let recording = Recording::load(&self.store, &self.resources, event, item, self.env.now()).await?;
             let Some(mut recording) = recording else { continue };
+            // The output could reveal random values that the real run has yet to use (RND-3).
             if !Recording::is_seed_spent(item, &detail.work_items) {
                 recording.conceal_seed();
             }

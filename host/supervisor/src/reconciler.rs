@@ -1,9 +1,12 @@
-//! Reconciles this host's routes and loaded generations with the store.
+//! Reconciles this host's routes, executor pools and loaded generations with what the store says about each pack.
 //!
-//! Active generations have their routes open, and every pack that is active or has unfinished work has a pool. Code is
-//! loaded only while `demand` wants it.
+//! A generation is an installed version of a pack, and is *loaded* while its compiled code is in memory. Active
+//! generations have their routes open, and every pack that is active or has unfinished work has a pool. Code is loaded
+//! only while `demand` requires it.
 //!
-//! Every host polls the store, periodically and when notified, so an activation on one host reaches all of them.
+//! The supervisor calls [`Reconciler::reconcile`] on every tick, so an activation on one host reaches all of them.
+//! Between ticks, [`Reconciler::follow_work`] reacts to this host's new work and to *surveys*, the store's summaries of
+//! which generations have work.
 
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -136,7 +139,9 @@ impl Reconciler {
         let mut missing = required.clone();
         missing
             .retain(|key @ (pack, number)| !self.generations.contains(pack, *number) && !unloadable.contains_key(key));
-        awaited.get_or_insert_with(|| missing.clone()).retain(|key| missing.contains(key));
+        // Readiness waits for whatever is missing at the first reconciliation, until it is loaded or no longer required.
+        let awaited = awaited.get_or_insert_with(|| missing.clone());
+        awaited.retain(|key| missing.contains(key));
         for key in missing {
             if loading.insert(key.clone()) {
                 self.tasks.track(env::spawn("generation loader", Arc::clone(self).load(key)));
@@ -170,12 +175,14 @@ impl Reconciler {
     pub(super) fn findings(&self) -> Vec<Finding> {
         let state = self.state.lock();
         let mut findings = Vec::new();
-        // All hosts load a generation that gets work at the same time, which must not make them all unready.
-        let is_unserved =
-            |key: &&GenerationKey| self.is_missing(&state, key) && self.generations.numbers(&key.0).is_empty();
-        for (pack, number) in state.awaited.iter().flatten().filter(is_unserved) {
-            let detail = format!("generation {number} of pack `{pack}` is still being loaded");
-            findings.push(Finding::critical("pack", detail));
+        for key in state.awaited.iter().flatten() {
+            let (pack, number) = key;
+            // All hosts load a generation that gets work at the same time, which must not make them all unready. So a
+            // host stays ready while it has any other generation of the pack.
+            if self.is_missing(&state, key) && self.generations.numbers(pack).is_empty() {
+                let detail = format!("generation {number} of pack `{pack}` is still being loaded");
+                findings.push(Finding::critical("pack", detail));
+            }
         }
         for ((pack, number), error) in &state.unloadable {
             let detail = format!("generation {number} of pack `{pack}` could not be loaded: {error}");

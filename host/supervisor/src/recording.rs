@@ -1,4 +1,9 @@
-//! The stored inputs of a run, from which previews, verification and fixtures repeat it.
+//! Loads a [`Recording`]: the stored inputs of a run, from which its flow can be executed again with the same result.
+//!
+//! Previews, verifications and rehearsals start from one, and the admin API exports one as a test fixture. The inputs
+//! are the event or timer, the state, the settings, the recorded reads and the *seed* from which the flow's random
+//! values derive. The steps stay in the run's journal, of which a recording has only the *head*: what is stored besides
+//! the steps.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,7 +42,8 @@ pub struct Recording {
     pub(super) started_at: Timestamp,
     /// The number of its steps.
     pub(super) step_count: u32,
-    /// Whether it was cancelled without its flow. A playback must then stop after the last recorded reception.
+    /// Whether it was cancelled by force, without its flow being told. A playback must then stop after the last outcome
+    /// that the flow received.
     pub(super) was_forced: bool,
 }
 
@@ -68,6 +74,7 @@ impl Recording {
         let was_cancelled = item.status == RunStatus::Cancelled;
         if item.work_type == WorkType::WorkflowActionApply {
             timer = store.messages().load_actions(&[item.id]).await?.remove(&item.id);
+            // A timer that was replaced or cancelled before it ran finishes with an empty output, without its flow.
             let is_obsolete = !was_cancelled && item.output_sha256 == Some(hex(RunRecord::empty().output_digest));
             if timer.is_none() || is_obsolete {
                 return Ok(None);
@@ -108,7 +115,8 @@ impl Recording {
         Ok(Some(Self { input, head, started_at, step_count: item.step_count, was_forced }))
     }
 
-    /// Returns the recording of a replay that began now with the steps before `end`, or `None` if the run is gone.
+    /// Returns the recording that an operator's replay would have if it began now and took over the steps before `end`.
+    /// Returns `None` if the run has been deleted.
     pub(super) async fn for_replay(self, runner: &DryRunner, end: u32) -> Result<Option<Self>, StoreError> {
         let DryRunner { store, resources, env, .. } = runner;
         let Some(basis) = store.journals().replay_basis(self.input.id, end).await? else { return Ok(None) };
@@ -141,7 +149,8 @@ impl Recording {
         self.input.seed = RandomSeed::public(&self.input.event, self.input.timer.as_ref());
     }
 
-    /// Returns a head with which the run must start exactly its stored steps, even if it has never suspended.
+    /// Returns the journal head for a verification. If the run has steps, the head has a recorded input, so the flow
+    /// must start exactly those steps, even if the run has never suspended and so has stored no input.
     pub(super) fn own_head(&self) -> JournalHead {
         let RunInput { state, settings, .. } = self.input.clone();
         let seen = RecordedInput { started_at: self.started_at, state, settings };

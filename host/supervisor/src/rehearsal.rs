@@ -1,7 +1,10 @@
-//! Predicts what a generation would do with the journal of a run, before a replay or a drain (RPL-6).
+//! Predicts what a generation would do with the journal of a run, before an operator replays the run or drains it to
+//! that generation (RPL-6).
 //!
-//! The flow runs on the stored steps, up to its first commit. That is the point at which the executor decides, so the
-//! two agree as long as the state and the settings stay the same.
+//! A *rehearsal* runs the flow on the stored steps up to its first commit, and stores nothing. It shows whether the
+//! flow would start other steps than the recorded ones, and so could repeat a *write*: a step that may have taken
+//! effect outside the host. The executor decides that at the same point, so the two agree as long as the state and the
+//! settings stay the same.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,7 +54,7 @@ pub(super) enum DrainForecast {
         /// A write that it could then repeat.
         repeated: Option<Box<StepConflict>>,
     },
-    /// It cannot.
+    /// It cannot take over.
     Fails(Box<StepConflict>),
     /// The flow could not be run.
     Unknown,
@@ -119,19 +122,13 @@ impl DryRunner {
     ) -> Result<DrainForecast, StoreError> {
         let id = run.id();
         let Some(recording) = self.recording(id, same_writes).await? else { return Ok(DrainForecast::Unknown) };
-        let describe = async |step, what: String| {
-            let instead = self.replacement(flow, recording.clone(), ALL_STEPS, step).await;
-            conflict(&self.store, id, step, &what, instead).await.map(Box::new)
-        };
         let keep = match self.rehearse(flow, recording.clone(), ALL_STEPS).await {
             Rehearsal::Proceeds => return Ok(DrainForecast::Continues { keep: None, repeated: None }),
             Rehearsal::Unknown => return Ok(DrainForecast::Unknown),
             // This is a replay that has not started, and that will discard steps by itself.
             Rehearsal::Repeats(step, _) => {
-                return Ok(DrainForecast::Continues {
-                    keep: None,
-                    repeated: Some(describe(step, REPEATED.into()).await?),
-                });
+                let repeated = self.drain_conflict(flow, &recording, id, step, REPEATED).await?;
+                return Ok(DrainForecast::Continues { keep: None, repeated: Some(repeated) });
             }
             Rehearsal::FallsShort(step, class) => {
                 let what = format!("is not reached, because the flow fails before it ({class})");
@@ -139,15 +136,16 @@ impl DryRunner {
             }
             Rehearsal::Diverges(keep, _) => keep,
         };
-        // The steps that it would have to repeat would be refused.
+        // The run would have to repeat the steps after `keep`, but new steps of a run that is being cancelled are
+        // refused.
         if run.cancellation() != Cancellation::None {
-            return Ok(DrainForecast::Fails(
-                describe(keep.steps, "differs, and the run is being cancelled".into()).await?,
-            ));
+            let what = "differs, and the run is being cancelled";
+            return Ok(DrainForecast::Fails(self.drain_conflict(flow, &recording, id, keep.steps, what).await?));
         }
         let tail = self.store.journals().tail(id, keep).await?;
         if tail.is_too_long() {
-            return Ok(DrainForecast::Fails(describe(keep.steps, "differs, and too much follows it".into()).await?));
+            let what = "differs, and too much follows it";
+            return Ok(DrainForecast::Fails(self.drain_conflict(flow, &recording, id, keep.steps, what).await?));
         }
         let what = match tail.first_write {
             None => match self.store.journals().endangered_race(id, keep, self.env.now()).await? {
@@ -159,7 +157,21 @@ impl DryRunner {
             Some(write) if write == keep.steps => REPEATED.to_owned(),
             Some(write) => format!("differs, so the flow could repeat step {write}, which may have taken effect"),
         };
-        Ok(DrainForecast::Continues { keep: Some(keep), repeated: Some(describe(keep.steps, what).await?) })
+        let repeated = self.drain_conflict(flow, &recording, id, keep.steps, &what).await?;
+        Ok(DrainForecast::Continues { keep: Some(keep), repeated: Some(repeated) })
+    }
+
+    /// Describes `what` is wrong with the stored `step` of the run `id`, and what `flow` would start in its place.
+    async fn drain_conflict(
+        &self,
+        flow: &Arc<LoadedGeneration>,
+        recording: &Recording,
+        id: WorkItemId,
+        step: u32,
+        what: &str,
+    ) -> Result<Box<StepConflict>, StoreError> {
+        let instead = self.replacement(flow, recording.clone(), ALL_STEPS, step).await;
+        Ok(Box::new(conflict(&self.store, id, step, what, instead).await?))
     }
 
     /// Rehearses a replay that takes over the steps before `end`.
@@ -183,7 +195,7 @@ impl DryRunner {
 
     /// Returns what `flow` starts in place of the stored `step`, for an operator to see.
     ///
-    /// That may contain values which the run has yet to draw, so it is shown with others (RND-3).
+    /// That step may contain random values which the run has yet to use, so the flow runs with a public seed (RND-3).
     async fn replacement(
         &self,
         flow: &Arc<LoadedGeneration>,
@@ -199,6 +211,8 @@ impl DryRunner {
         }
     }
 
+    /// Loads the recording of a run. With `same_writes`, a request counts as the recorded one even if its headers,
+    /// query or body differ.
     async fn recording(&self, id: WorkItemId, same_writes: bool) -> Result<Option<Recording>, StoreError> {
         let Some(item) = self.store.queries().work_item(id).await? else { return Ok(None) };
         let Some(event) = self.store.work().load_events(&[item.event_id]).await?.pop() else { return Ok(None) };
@@ -225,11 +239,16 @@ impl DryRunner {
         let task = env::spawn_on(&self.guest_runtime, "rehearsal", async move {
             tokio::time::timeout(RUN_TIME_MAX, rehearsal).await.ok()
         });
-        task.await.ok().flatten().unwrap_or(Rehearsal::Unknown)
+        match task.await {
+            Ok(Some(rehearsal)) => rehearsal,
+            // The flow has timed out, or its task has panicked.
+            Ok(None) | Err(_) => Rehearsal::Unknown,
+        }
     }
 }
 
 impl Rehearsal {
+    /// Classifies a flow that has run up to its first commit.
     fn of(run: &Rerun) -> Self {
         let Err(Failure { class, .. }) = run.outcome() else { return Self::Proceeds };
         // A replay makes its own batch reads, which a rehearsal cannot.

@@ -1,4 +1,7 @@
-//! Background task that deletes terminal rows past their retention period, one page at a time.
+//! The background task that deletes finished rows once their retention period has passed.
+//!
+//! It works in *passes*. A pass goes through a list of stages, one for each kind of row (see `stage`), and each stage
+//! deletes one page per call of [`RetentionTask::tick`].
 //!
 //! ```text
 //!   waiting ──(clock stable)──> deleting ──(last stage done)─────> idle ──> deleting
@@ -39,7 +42,7 @@ use self::stage::{Stage, StagePage};
 const PASS_INTERVAL_MAX: Duration = Duration::from_secs(600);
 /// Interval between passes that delete, unless they also spend long on rows that must stay.
 const PASS_INTERVAL_MIN: Duration = Duration::from_secs(60);
-/// The interval is at least this many times as long as the pages that deleted nothing.
+/// The interval between passes is at least this many times the time spent on pages that deleted nothing.
 const FUTILE_TIME_FACTOR: u32 = 20;
 /// Lag at which retention is reported as behind.
 const LAG_REPORTED: Duration = Duration::from_secs(3_600);
@@ -111,6 +114,14 @@ struct State {
     removed: DeletedRows,
 }
 
+/// What the task does next.
+enum NextPage {
+    /// It deletes up to `limit` rows of `stage`.
+    Due { stage: Stage, limit: u32 },
+    /// Nothing is due for this long.
+    Wait(Duration),
+}
+
 /// What the current pass has spent and found.
 #[derive(Debug, Default)]
 struct Effort {
@@ -176,13 +187,14 @@ impl RetentionTask {
 
     /// Processes one page if one is due, and returns the time to wait before the next call.
     pub async fn tick(&self) -> Duration {
+        // Nothing is deleted during a hold, while an operator examines a database that has lost commits.
         if self.store.tenants().directory().is_on_hold() {
             return RETRY_DELAY;
         }
         let monotonic = self.env.clock.monotonic();
         let (stage, limit) = match self.next_page(monotonic) {
-            Ok(page) => page,
-            Err(pause) => return pause,
+            NextPage::Due { stage, limit } => (stage, limit),
+            NextPage::Wait(pause) => return pause,
         };
         let result = self.purge(stage, limit).await;
         let pause = match result {
@@ -276,22 +288,22 @@ impl RetentionTask {
         })
     }
 
-    /// Returns the stage and size of the next page, or `Err` with the time to wait.
-    fn next_page(&self, monotonic: Duration) -> Result<(Stage, u32), Duration> {
+    /// Decides whether a page is due, and begins a new pass if it is time for one.
+    fn next_page(&self, monotonic: Duration) -> NextPage {
         let mut state = self.state.lock();
         state.detect_clock_jump(self.env.now(), monotonic);
         if let Some(pause) = self.time_until_stable(&state, monotonic) {
-            return Err(pause);
+            return NextPage::Wait(pause);
         }
         if state.stages.is_empty() {
             if !std::mem::take(&mut state.is_requested) && monotonic < state.next_pass_at {
-                return Err(state.next_pass_at - monotonic);
+                return NextPage::Wait(state.next_pass_at - monotonic);
             }
             state.pass = RetentionPass::default();
             state.effort = Effort { started_at: monotonic, ..Effort::default() };
             state.stages = Stage::all(self.policy(), self.store.retention().host_share());
         }
-        Ok((state.stages[0], state.pace.limit))
+        NextPage::Due { stage: state.stages[0], limit: state.pace.limit }
     }
 
     /// Returns how much longer the clock must stay stable, or `None` if deletion may proceed.
@@ -316,10 +328,12 @@ impl RetentionTask {
         if !has_deleted {
             state.effort.futile_time += elapsed;
         }
-        // Rows that others still need can be of any age, and are no backlog.
+        // Rows that others still need can be of any age. A page therefore counts as a backlog only if more than half of
+        // it was deleted.
         let is_backlog = next.is_some() && 2 * (events + journals + messages) > rows.scanned;
         state.effort.overdue_by = if is_backlog { rows.overdue_by } else { Duration::ZERO };
-        let has_intake = std::mem::replace(&mut state.intake_count, intake_count) != intake_count;
+        let has_intake = state.intake_count != intake_count;
+        state.intake_count = intake_count;
         let pause =
             state.pace.record(PageReport { elapsed, is_remote: self.store.is_shared(), has_deleted, has_intake, lag });
         let Some(next) = next else {
@@ -371,11 +385,13 @@ impl RetentionTask {
 impl State {
     /// Restarts the stability period on the first call and whenever the wall clock has jumped.
     fn detect_clock_jump(&mut self, wall: Timestamp, monotonic: Duration) {
-        let jumped = self.clocks.is_none_or(|(wall_before, monotonic_before)| {
-            let elapsed = monotonic.saturating_sub(monotonic_before);
-            let expected = wall_before + elapsed;
-            wall.since(expected).max(expected.since(wall)) > CLOCK_DRIFT_MAX
-        });
+        let jumped = match self.clocks {
+            Some((wall_before, monotonic_before)) => {
+                let expected = wall_before + monotonic.saturating_sub(monotonic_before);
+                wall.since(expected).max(expected.since(wall)) > CLOCK_DRIFT_MAX
+            }
+            None => true,
+        };
         if jumped {
             if self.clocks.is_some() {
                 tracing::warn!("wall clock jumped; pausing retention until it is stable");

@@ -1,11 +1,15 @@
-//! Online rollout of generations: install, activate, roll back, deactivate and drain.
+//! Installs, activates, rolls back, deactivates and drains generations while the host keeps serving. The admin API
+//! calls [`Rollouts`] for the `forebay pack` commands.
+//!
+//! A generation is an installed version of a pack, and the *active* one receives the pack's new events. A *staged*
+//! generation is installed but has never been active. A *drain* moves the unfinished runs off a generation.
 //!
 //! Invariants:
 //! - A pack is validated, compiled and test-loaded before it is stored, and a generation is loaded before it is
 //!   activated. A rejected rollout changes nothing, so the current generation keeps serving.
 //! - Runs are moved only to a generation whose SQL statements are approved. An activation also prepares them.
 //! - Pack files are read, validated and compiled off the serving path, with bounded concurrency.
-//! - Steps are idempotent: reinstalling a file returns its existing number, and activating the active generation only
+//! - Operations are idempotent: reinstalling a file returns its existing number, and activating the active generation only
 //!   moves the runs that have become able to.
 
 use std::sync::Arc;
@@ -34,7 +38,7 @@ use super::statements::StatementReview;
 /// Maximum number of pack files that are read, validated and compiled concurrently.
 const UPLOADS_MAX: usize = 1;
 
-/// Longer than a preview can hold its permit.
+/// Maximum wait for an upload permit. It is longer than a preview can keep one.
 const UPLOAD_WAIT_MAX: Duration = Duration::from_secs(300);
 
 /// Time that an activation spends on moving the runs that exist.
@@ -84,7 +88,7 @@ impl Rollouts {
     ///
     /// # Errors
     ///
-    /// [`RolloutError::Busy`] if it is not the caller's turn within five minutes.
+    /// [`RolloutError::Busy`] if no permit becomes free within five minutes.
     pub async fn acquire_upload(&self) -> Result<UploadPermit, RolloutError> {
         let permit = tokio::time::timeout(UPLOAD_WAIT_MAX, Arc::clone(&self.uploads).acquire_owned()).await;
         permit.ok().and_then(Result::ok).map(UploadPermit).ok_or(RolloutError::Busy)
@@ -296,6 +300,8 @@ impl Rollouts {
         Ok(drained)
     }
 
+    /// Handles the store's answer to an activation or deactivation: applies it to this host, and moves the unstarted
+    /// runs.
     async fn finish_switch(
         &self,
         pack: PackName,

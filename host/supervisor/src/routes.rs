@@ -1,4 +1,8 @@
-//! Keeps the intake route table in sync with the active generations.
+//! Keeps the table by which intake finds a webhook's route in sync with the active generation of each pack.
+//!
+//! The reconciler calls [`Routes::update`] with what the store has. A generation's routes are *open* once they are in
+//! the table, which they are unless its manifest is invalid or they conflict with another pack's. The other components
+//! of the supervisor also get the active manifests from here.
 
 use super::loader::GenerationKey;
 use forebay_admission::{ActiveGeneration, RouteConflict, RouteTable};
@@ -62,7 +66,7 @@ impl Routes {
             tracing::error!(reason, "failed to open routes");
         }
         let mut state = self.state.lock();
-        (state.routed, state.open, state.route_errors) = (active, routable, route_errors);
+        *state = State { routed: active, open: routable, route_errors };
         Ok(())
     }
 

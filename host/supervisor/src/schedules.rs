@@ -1,8 +1,12 @@
-//! Turns the ticks of manifest schedules into Events.
+//! Turns the ticks of the schedules in pack manifests into Events, for each tenant.
 //!
-//! Every host does this for the active generations. The tick is the Event's dedup key, so each is stored once. Only
-//! the latest tick is ever enqueued, which collapses those missed during downtime. At most one tick queues up
-//! behind a slow or failing run, and stands in for all that follow until it starts.
+//! A schedule's *cadence* is its period or cron expression, and a *tick* is one time at which it is due. On every host,
+//! the supervisor polls a [`ScheduleRunner`] twice a second. The runner keeps an *agenda* of when each tenant is next
+//! due, so that a poll usually costs no query.
+//!
+//! The tick is the Event's dedup key, so each is stored once however many hosts enqueue it. Only the latest tick is
+//! ever enqueued, which collapses those missed during downtime. At most one tick queues up behind a slow or failing
+//! run, and stands in for all that follow until it starts.
 
 mod plan;
 
@@ -57,9 +61,17 @@ struct Progress {
     due_at: Option<Timestamp>,
 }
 
-/// The latest tick, and when the next is due, by cadence and delay. Most tenants share them, and cron is slow.
-type Times = HashMap<(Cadence, Duration), (Option<Timestamp>, Option<Timestamp>)>;
+/// The times of a schedule at the moment of a poll.
+#[derive(Clone, Copy)]
+struct TickTimes {
+    latest: Option<Timestamp>,
+    next_due: Option<Timestamp>,
+}
 
+/// Caches [`TickTimes`] by cadence and delay. Most tenants share them, and evaluating a cron expression is slow.
+type Times = HashMap<(Cadence, Duration), TickTimes>;
+
+/// A tick of one tenant's schedule.
 #[derive(Clone, PartialEq)]
 struct Tick {
     schedule: ScheduleId,
@@ -88,8 +100,17 @@ impl Tick {
 impl ScheduleRunner {
     /// Creates a runner that counts the batches of ticks that it has handled in `batches`.
     pub(super) fn new(store: Store, env: Env, batches: Arc<AtomicU64>) -> Self {
-        let (tenants, agenda, generations, polled_at) = Default::default();
-        Self { store, env, tenants, agenda, generations, polled_at, tenant_revision: 0, resource_revision: 0, batches }
+        Self {
+            store,
+            env,
+            tenants: HashMap::new(),
+            agenda: BTreeSet::new(),
+            generations: Vec::new(),
+            polled_at: Timestamp::default(),
+            tenant_revision: 0,
+            resource_revision: 0,
+            batches,
+        }
     }
 
     /// Enqueues the latest tick of each schedule in each tenant, unless some host already has.
@@ -100,6 +121,7 @@ impl ScheduleRunner {
     ) -> Result<(), StoreError> {
         let mut now = self.env.time().earliest();
         for tenant in self.changed_tenants(active, planner, now) {
+            // A changed tenant is due at once, which recomputes its place in the agenda.
             self.set_due(&tenant, Some(Timestamp::default()));
         }
         let due = Vec::from_iter(self.agenda.iter().take_while(|(at, _)| *at <= now).map(|(_, tenant)| tenant.clone()));
@@ -109,7 +131,8 @@ impl ScheduleRunner {
             let (mut ticks, mut progress) = self.due_ticks(active, planner, tenants, &mut times, now);
             if needs_clock && !ticks.is_empty() {
                 // A host whose clock is ahead must not fire early.
-                (now, needs_clock) = (self.store.database_time().await?.now.earliest(), false);
+                now = self.store.database_time().await?.now.earliest();
+                needs_clock = false;
                 times.clear();
                 (ticks, progress) = self.due_ticks(active, planner, tenants, &mut times, now);
             }
@@ -136,10 +159,13 @@ impl ScheduleRunner {
     ) -> Vec<TenantName> {
         let generations = Vec::from_iter(active.iter().map(|generation| (generation.pack.clone(), generation.number)));
         let is_unchanged = generations == self.generations && now >= self.polled_at;
-        (self.generations, self.polled_at) = (generations, now);
+        self.generations = generations;
+        self.polled_at = now;
         let by_resource = planner.resources.changed_schedules(&mut self.resource_revision);
         match (planner.tenants.catch_up(&mut self.tenant_revision), by_resource) {
             (Some(by_state), Some(by_resource)) if is_unchanged => [by_state, by_resource].concat(),
+            // The generations have changed, the clock was set back or the list of changes is unknown, so every tenant
+            // is affected.
             _ => self.tenants.keys().cloned().chain(planner.tenants.in_state(TenantState::Active)).collect(),
         }
     }
@@ -178,18 +204,18 @@ impl ScheduleRunner {
                         continue;
                     }
                     let known = times.entry((plan.cadence.clone(), plan.delay));
-                    let (latest, next_due) = *known.or_insert_with(|| (plan.latest_tick(now), plan.next_due(now)));
+                    let TickTimes { latest, next_due } = *known
+                        .or_insert_with(|| TickTimes { latest: plan.latest_tick(now), next_due: plan.next_due(now) });
                     progress.due_at = progress.due_at.into_iter().chain(next_due).min();
-                    let cadence = plan.cadence.to_string();
-                    let changed_at = plan.own.changed_at;
-                    progress.handled.extend(latest.map(|at| Tick {
+                    let Some(at) = latest else { continue };
+                    progress.handled.push(Tick {
                         schedule,
                         generation: *number,
                         app: declared.app.clone().map(AppLink::Current),
-                        cadence,
-                        changed_at,
+                        cadence: plan.cadence.to_string(),
+                        changed_at: plan.own.changed_at,
                         at,
-                    }));
+                    });
                 }
             }
             let handled = &self.tenants[tenant].handled;

@@ -4,9 +4,10 @@
 //! generation, a new file is activated immediately. Otherwise it is activated only after it has loaded successfully,
 //! and the current generation keeps serving until then.
 //!
-//! Packs that the configuration defines follow it instead: each start activates the configured ones and deactivates
-//! those that were removed (FWD-2). On a shared store, a missing forward may instead be one that another host has
-//! added, so each host records its own in its data directory.
+//! A *forward* is a pack without code that the configuration defines. Forwards follow the configuration instead: each
+//! start activates the configured ones and deactivates those that were removed (FWD-2). On a shared store, an active
+//! forward that this host's configuration lacks may be one that another host has added. Each host therefore records its
+//! own forwards in its data directory, and deactivates only those.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -109,6 +110,7 @@ async fn validate_startup_packs(
     Ok(removed)
 }
 
+/// Returns `true` for a forward that was generated from the configuration.
 fn is_configured(manifest: &Manifest) -> bool {
     manifest.forward.is_some() && manifest.version == CONFIGURED_VERSION
 }

@@ -1,6 +1,9 @@
-//! What a rollout does about a generation's SQL statements: it has them approved, and then prepared (DST-1, DST-8).
+//! Approves and prepares the SQL statements that a pack declares for its database destinations (DST-1, DST-8).
 //!
-//! The publisher checks the approval of each call by itself. The refusals here only keep runs from waiting for one.
+//! The statements run with the destination's login, so an admin must approve their text. `rollout` refuses to activate
+//! a generation until that has happened, and then has each database prepare the statements, which finds errors before
+//! any run does. The publisher checks the approval of each call by itself, so the refusals here only keep runs from
+//! waiting for one.
 
 use std::sync::Arc;
 

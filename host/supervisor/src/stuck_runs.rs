@@ -1,7 +1,10 @@
-//! The task that notifies the application of stuck runs (NTF-2). A host runs it only if it sends notifications.
+//! The task that notifies the application of *stuck* runs: those that wait for a request which has been failing or
+//! blocked for [`STUCK_AFTER`] (NTF-2). A host runs it only if it sends notifications.
 //!
-//! Every host cycles through the failing requests. The requests behind an open circuit or a rejected credential have had
-//! no attempt, and only the owner of their shard knows why they wait, so it cycles through that shard's messages too.
+//! Every host cycles through the failing requests. A request can also be blocked without any attempt, because its
+//! destination's circuit breaker is open or its credential was rejected. Only the host that owns the request's shard
+//! (its partition of the pending messages) knows that, so each host cycles through the messages of its shards that have
+//! a blocked Destination Lane.
 //!
 //! Invariants:
 //! - A round reads a bounded number of pages, and the next continues where it has stopped, so no run is passed over.

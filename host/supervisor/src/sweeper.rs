@@ -1,4 +1,7 @@
-//! Incrementally scans lanes for permanently stuck work items and repairs them.
+//! Looks for ordering lanes (queues of runs that execute one after another) whose runs could never be claimed, and
+//! repairs them.
+//!
+//! The supervisor checks one batch of ordering lanes per tick. This is a safety net: any repair indicates a bug.
 
 use forebay_store::{Store, StoreError, SweepCursor};
 use metrics::{Counter, counter, describe_counter};

@@ -23,6 +23,24 @@ use super::rollout::UploadPermit;
 /// Maximum number of runs reported in detail. The rest are only counted.
 const REPORTED_RUNS_MAX: usize = 100;
 
+/// Why a run cannot be compared with its recorded output.
+#[derive(Debug, thiserror::Error)]
+enum Unverifiable {
+    #[error("the run's status is `{0}`: only successful runs have an output")]
+    NotDone(RunStatus),
+    #[error("the run was cancelled before its flow returned an output")]
+    Cancelled,
+    #[error("no output digest was recorded: the event was superseded, or a legacy worker ran it")]
+    NoDigest,
+    #[error("the run's {count} reads were too large to record ({bytes} bytes)")]
+    ReadsTooLarge { count: u32, bytes: u64 },
+    /// The run's generation could not be loaded.
+    #[error(transparent)]
+    Generation(#[from] RolloutError),
+    #[error("the host panicked during the re-run")]
+    Panicked,
+}
+
 impl DryRunner {
     /// Verifies all runs of an event. Returns `None` if the event does not exist.
     ///
@@ -81,22 +99,35 @@ impl DryRunner {
             else {
                 continue;
             };
-            let compare = async {
-                let recorded = recorded_digest(item, &recording)?;
-                let flow = cache.get((item.pack.clone(), item.generation)).await.map_err(|error| error.to_string())?;
-                let runner = self.clone();
-                // Guests may be CPU-bound, so each run is spawned on their dedicated runtime.
-                let task = env::spawn_on(&self.guest_runtime, "verify", async move {
-                    runner.verify(&flow, recording, recorded).await
-                });
-                task.await.map_err(|_| "the host panicked during the re-run".to_owned())
+            let result = match self.verify_run(item, recording, cache).await {
+                Ok(comparison) => comparison,
+                Err(reason) => RunComparison::Unknown { reason: reason.to_string() },
             };
-            let result = compare.await.unwrap_or_else(|reason| RunComparison::Unknown { reason });
             runs.push(VerifiedRun { event_id: item.event_id, run_id: item.id, generation: item.generation, result });
         }
         Ok(runs)
     }
 
+    async fn verify_run(
+        &self,
+        item: &Execution,
+        recording: Recording,
+        cache: &mut GenerationCache<'_>,
+    ) -> Result<RunComparison, Unverifiable> {
+        let recorded = recorded_digest(item, &recording)?;
+        let flow = cache.get((item.pack.clone(), item.generation)).await?;
+        let runner = self.clone();
+        // Guests may be CPU-bound, so each run is spawned on their dedicated runtime.
+        let task =
+            env::spawn_on(
+                &self.guest_runtime,
+                "verify",
+                async move { runner.verify(&flow, recording, recorded).await },
+            );
+        task.await.map_err(|_| Unverifiable::Panicked)
+    }
+
+    /// Runs `flow` on the recorded steps, and compares the digest of its output with the `recorded` one.
     async fn verify(&self, flow: &Arc<LoadedGeneration>, recording: Recording, recorded: String) -> RunComparison {
         let journal = StoredJournal::new(self.store.clone(), recording.input.id);
         let head = recording.own_head();
@@ -121,23 +152,19 @@ impl DryRunner {
 }
 
 /// Returns the recorded output digest, or the reason why the run cannot be verified.
-fn recorded_digest(item: &Execution, recording: &Recording) -> Result<String, String> {
+fn recorded_digest(item: &Execution, recording: &Recording) -> Result<String, Unverifiable> {
     if item.state != WorkState::Done {
-        return Err(format!("the run's status is `{}`: only successful runs have an output", item.status));
+        return Err(Unverifiable::NotDone(item.status));
     }
     let recorded = item.output_sha256.clone();
     let lacks_output = recorded.as_ref().is_none_or(|digest| *digest == hex(RunRecord::empty().output_digest));
     if lacks_output && item.status == RunStatus::Cancelled {
-        return Err("the run was cancelled before its flow returned an output".to_owned());
+        return Err(Unverifiable::Cancelled);
     }
-    let recorded = recorded.ok_or_else(|| {
-        "no output digest was recorded: the event was superseded, or a legacy worker ran it".to_owned()
-    })?;
+    let recorded = recorded.ok_or(Unverifiable::NoDigest)?;
     match recording.input.reads {
         RecordedReads::Retained(_) => Ok(recorded),
-        RecordedReads::TooLarge { count, bytes } => {
-            Err(format!("the run's {count} reads were too large to record ({bytes} bytes)"))
-        }
+        RecordedReads::TooLarge { count, bytes } => Err(Unverifiable::ReadsTooLarge { count, bytes }),
     }
 }
 

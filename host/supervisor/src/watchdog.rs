@@ -1,7 +1,11 @@
-//! The watchdog, which finds work that is due in SQL and has no recorded reason to wait (OBS-9).
+//! The watchdog: a safety net that finds work which is due in SQL and has no recorded reason to wait (OBS-9).
 //!
-//! It knows no causes. When work has been overdue for [`STALL_AFTER`], it reports a stall, reconnects to the database
-//! and makes every component read its state again. The timeline checks its own stages, in [`ShardWatchdog`].
+//! Every host runs one, in periodic rounds. A round checks each [`Stage`] of the pipeline, such as claiming runs or
+//! enqueueing the ticks of schedules. A [`Stopwatch`] per stage measures for how long the same piece of work has been
+//! found overdue. The timeline checks its own stages, in [`ShardWatchdog`].
+//!
+//! The watchdog does not diagnose causes. When work has been overdue for [`STALL_AFTER`], it reports a stall,
+//! reconnects to the database and makes every component read its state again.
 //!
 //! The same reads reveal times that were stored while a clock was ahead, and the watchdog shortens those waits (TL-12).
 //!
@@ -11,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use forebay_admission::ActiveGeneration;
 use forebay_api::ScheduleState;
 use forebay_core::health::Finding;
 use forebay_core::model::ids::WorkItemId;
@@ -27,9 +32,9 @@ use forebay_wasm::latest_tick;
 use metrics::{Counter, Unit, counter, describe_counter, describe_gauge, gauge};
 use tokio::time::{Instant, timeout};
 
-use super::Supervisor;
 use super::patrol::{self, Patrol, Wakeup, probe};
 use super::preconditions::Verdict;
+use super::{SchedulePlanner, Supervisor};
 
 const OVERDUE: &str = "forebay_overdue_seconds";
 const STUCK: &str = "forebay_stuck_runs";
@@ -38,7 +43,7 @@ const REPAIRS: &str = "forebay_watchdog_repairs_total";
 /// Time after which a round is abandoned.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long readiness names a wrong clock after its last trace.
+/// How long readiness reports a wrong clock after the last evidence of it.
 const CLOCK_REPORT_TIME: Duration = Duration::from_secs(600);
 
 pub(super) fn describe() {
@@ -75,7 +80,7 @@ pub struct Watchdog {
     backoff: RepairBackoff,
     /// The store's time and the monotonic time in the previous round.
     previous_time: Option<(Timestamp, Duration)>,
-    /// The latest trace of a wrong clock, and its monotonic time.
+    /// The latest evidence of a wrong clock, and the monotonic time at which it was found.
     clock_fault: Option<(Finding, Duration)>,
     /// The stalls of the latest complete round.
     stalls: Vec<Finding>,
@@ -225,19 +230,13 @@ impl Watchdog {
 
     /// Measures the packs that have claimable runs while no host executes any of theirs.
     fn check_queues(&mut self, queues: &QueueProgress, time: StoreTime) -> Vec<Overdue> {
-        let shared = &self.supervisor.shared;
         let is_leased = |end: &QueueEnd| end.state == WorkState::Processing && end.remaining(time).is_some();
-        // A failed precondition, and a generation that is not loaded, have findings of their own.
-        let is_claimable = |end: &&QueueEnd| {
-            end.remaining(time).is_none()
-                && !end.is_mirror
-                && !shared.options.tenants.is_held(&end.tenant)
-                && shared.generations.contains(&end.pack, end.generation)
-                && shared.pools.preconditions().verdict(&end.pack) == Verdict::Met
-        };
         let mut previous = std::mem::take(&mut self.queues);
         let mut overdue = Vec::new();
-        for first in queues.ends.iter().filter(is_claimable) {
+        for first in &queues.ends {
+            if !self.is_claimable(first, time) {
+                continue;
+            }
             let pack = &first.pack;
             if self.queues.contains_key(pack) || queues.ends.iter().any(|end| end.pack == *pack && is_leased(end)) {
                 continue;
@@ -249,6 +248,17 @@ impl Watchdog {
             overdue.push(Overdue { stage, subject: format!("pack `{pack}`"), age });
         }
         overdue
+    }
+
+    /// Returns `true` if nothing should keep this host from claiming the run at `end`.
+    fn is_claimable(&self, end: &QueueEnd, time: StoreTime) -> bool {
+        let shared = &self.supervisor.shared;
+        // A failed precondition, and a generation that is not loaded, have findings of their own.
+        end.remaining(time).is_none()
+            && !end.is_mirror
+            && !shared.options.tenants.postpones_messages(&end.tenant)
+            && shared.generations.contains(&end.pack, end.generation)
+            && shared.pools.preconditions().verdict(&end.pack) == Verdict::Met
     }
 
     /// Reports the runs whose requests keep failing (FND-3). That is no fault of the host's, so nothing is repaired.
@@ -270,7 +280,8 @@ impl Watchdog {
         Ok(())
     }
 
-    /// Resumes the runs that wait for no step. One statement saw both, so they need no time to prove it.
+    /// Resumes the runs that are waiting although all of their steps have finished. One statement has read both facts,
+    /// so the repair need not wait for a stall. Returns for how long a run could not be resumed.
     async fn check_steps(&mut self, found: Vec<WorkItemId>) -> Duration {
         if self.stuck.is_empty() {
             self.stuck = found;
@@ -298,13 +309,7 @@ impl Watchdog {
         };
         let shared = &self.supervisor.shared;
         let planner = self.supervisor.schedule_planner();
-        let is_overdue = |LastTick { schedule, tick }: &&LastTick| {
-            let generation = active.iter().find(|generation| generation.pack == schedule.pack);
-            let declared = generation.and_then(|generation| generation.manifest.schedule(&schedule.name));
-            let plan = declared.map(|declared| planner.plan(schedule, declared));
-            plan.is_some_and(|plan| plan.state == ScheduleState::Active && plan.latest_tick(now) > Some(*tick))
-        };
-        let first = page.iter().find(is_overdue).cloned();
+        let first = page.iter().find(|last| is_tick_overdue(last, &active, &planner, now)).cloned();
         if first.is_none() {
             self.ticks_after = page.last().map(|last| last.schedule.tenant.clone());
         }
@@ -318,17 +323,20 @@ impl Watchdog {
         self.reads.observe(version.filter(|version| *version < overview.version))
     }
 
-    /// Looks for traces of a wrong clock. `local_time` was read before `overview`.
+    /// Looks for evidence of a wrong clock. `local_time` was read before `overview`.
     async fn check_clock(&mut self, overview: &Overview, local_time: Timestamp) -> Result<(), StoreError> {
         let now = overview.time.now;
+        // The store's time was read between `local_time` and now, so only what lies outside that interval is skew.
         let skew = local_time.since(now).max(now.since(self.supervisor.shared.deps.env.now()));
         let lead = overview.stored_at.map_or(Duration::ZERO, |at| at.since(now));
         let monotonic = self.supervisor.shared.deps.env.clock.monotonic();
-        let expected =
-            self.previous_time.replace((now, monotonic)).map(|(time, at)| time + monotonic.saturating_sub(at));
-        let step = expected.map_or(Duration::ZERO, |expected| expected.since(now));
-        if step > CLOCK_TOLERANCE {
-            self.report_clock(format!("the clock was set back by {} s", step.as_secs()));
+        let set_back = match self.previous_time {
+            Some((time, at)) => (time + monotonic.saturating_sub(at)).since(now),
+            None => Duration::ZERO,
+        };
+        self.previous_time = Some((now, monotonic));
+        if set_back > CLOCK_TOLERANCE {
+            self.report_clock(format!("the clock was set back by {} s", set_back.as_secs()));
         } else if skew > CLOCK_TOLERANCE {
             self.report_clock(format!("the clocks of this host and the database differ by {} s", skew.as_secs()));
         } else if lead > CLOCK_TOLERANCE {
@@ -373,4 +381,13 @@ impl Watchdog {
         }
         self.clock_fault = Some((finding, self.supervisor.shared.deps.env.clock.monotonic()));
     }
+}
+
+/// Returns `true` if a later tick than `last` is due for its schedule, according to the `active` generations.
+fn is_tick_overdue(last: &LastTick, active: &[ActiveGeneration], planner: &SchedulePlanner, now: Timestamp) -> bool {
+    let LastTick { schedule, tick } = last;
+    let Some(generation) = active.iter().find(|generation| generation.pack == schedule.pack) else { return false };
+    let Some(declared) = generation.manifest.schedule(&schedule.name) else { return false };
+    let plan = planner.plan(schedule, declared);
+    plan.state == ScheduleState::Active && plan.latest_tick(now) > Some(*tick)
 }

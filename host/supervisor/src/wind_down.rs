@@ -1,8 +1,10 @@
-//! Ends the steps and cancels the children that the transaction which ended or cancelled a run has left behind (CAN-3).
+//! The background task that *winds down* runs: it ends the outstanding steps and cancels the children of runs that have
+//! ended or were cancelled (CAN-3).
 //!
-//! It also wakes the runs whose timers may have run out (SLP-2).
+//! A run can have too many of those for one transaction, so the transaction that ends it records the rest in the store.
+//! Every host runs this task, and any of them continues that work after a crash.
 //!
-//! The store has the list of that work, so every host runs this task and any of them continues after a crash.
+//! The same loop wakes the waiting runs whose timers may have run out (SLP-2).
 
 use std::time::Duration;
 
@@ -34,11 +36,11 @@ pub(super) async fn run(store: Store, env: Env) {
     }
 }
 
-/// Does a page of each kind of work, and returns the time until there may be more. If there is none, it reads one row of an
-/// index for each.
+/// Does a page of each kind of work, and returns the time until there may be more. A kind that has no work costs one
+/// index lookup.
 async fn advance(store: &Store, env: &Env) -> Result<Duration, StoreError> {
     // Timers depend on this, and an idle host has no other write that would do it soon.
-    store.settle_clock_step().await?;
+    store.settle_clock_jump().await?;
     let has_more = store.runs().wind_down(env.now()).await?;
     let next_wake = store.journals().wake_runs(env.now()).await?.unwrap_or(Duration::MAX);
     Ok(if has_more { Duration::ZERO } else { next_wake.max(PAUSE_MIN) })

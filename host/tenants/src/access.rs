@@ -1,4 +1,13 @@
 //! Decides whether a tenant may call a destination now, at which base URL and with which credential.
+//!
+//! The publisher and the executors call [`Tenants::try_access`] before each request. It combines the destination's
+//! settings with the tenant's *binding* (its overrides of the URL, credential and rate limit), and returns either an
+//! [`Access`] or a [`Postponement`], which says when to ask again. A destination is either *shared*, which means that
+//! an operator has defined it for all tenants, or *owned* by one tenant. The credential may be a *connection*: the
+//! tokens or key that a customer has given for an *app*, which is an operator's client at a provider.
+//!
+//! [`Exchange`](crate::Exchange) then uses the [`Access`] to add the credential to each *hop* (the request itself, or a
+//! redirect that follows it), and to *mask* the response, which overwrites every copy of a secret with asterisks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,22 +29,23 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, Uri};
 use memchr::memmem;
 use metrics::counter;
 
-use crate::credentials::{ActiveCredential, AwsSigner, CredentialId, Credentials, SignedBody, rebase};
+use crate::credentials::{ActiveCredential, AwsSigner, CredentialId, Credentials, SignError, SignedBody, rebase};
 use crate::rate_limiter::Limits;
 use crate::{Binding, TenantError, Tenants, Traffic};
 
-/// Longest hold, and thus the delay before a held request notices an operator's change.
-const HOLD_MAX: Duration = Duration::from_secs(2);
+/// Longest postponement, and thus the delay before a postponed request notices an operator's change.
+const POSTPONEMENT_MAX: Duration = Duration::from_secs(2);
 
-/// Permission for one request. The default adds nothing to it.
+/// Permission to send one request, with its base URL and credential. The default adds nothing to the request.
 #[derive(Clone, Default)]
 pub struct Access {
+    /// The base URL for this tenant. `None` means the destination's own.
     url: Option<Uri>,
     credential: Option<Arc<ActiveCredential>>,
     /// The name of the credential, if it belongs to an account at that app.
     app: Option<CredentialName>,
     signer: Option<Arc<AwsSigner>>,
-    /// The secrets that the tenant's flows have registered at the destination, which may show them in any response.
+    /// The webhook secrets that the tenant's flows have registered at the destination. Any response may repeat them.
     route_secrets: Vec<String>,
     /// Whether a tenant has chosen the secrets of the credential for a shared destination.
     pub(crate) has_tenant_secrets: bool,
@@ -54,24 +64,24 @@ pub struct Access {
 
 /// An instruction to postpone a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Hold {
+pub struct Postponement {
     /// Time after which to ask again.
     pub retry_in: Duration,
-    /// Cause of the hold.
-    pub reason: HoldReason,
+    /// Why the request has to wait.
+    pub reason: PostponementReason,
 }
 
-/// Cause of a [`Hold`].
+/// Cause of a [`Postponement`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
-pub enum HoldReason {
+pub enum PostponementReason {
     /// A rate limit has no capacity.
     #[error("waiting for the destination's rate limit")]
     RateLimit,
     /// An access token is being fetched.
     #[error("waiting for a new access token")]
     Refresh,
-    /// The grant is reserved for the connect flows. Unlike the others, this hold does not apply to all requests.
+    /// Only the `on_connect` flows may use a new grant. Unlike the other reasons, this does not apply to all requests.
     #[error("the tenant is connecting, and only its connect flows may use the new grant until they have ended")]
     Connecting,
     /// The object store is busy, and the tenant has its share of transfers with the destination.
@@ -82,48 +92,56 @@ pub enum HoldReason {
     Unusable(String),
 }
 
-impl From<TenantError> for Hold {
+/// A message [requires a binding](Access::REQUIRES_BINDING) that its tenant no longer has.
+#[derive(Debug, thiserror::Error)]
+#[error("the tenant is not bound to this destination: bind it, then redrive the message")]
+pub(crate) struct Unbound;
+
+impl From<TenantError> for Postponement {
     fn from(error: TenantError) -> Self {
         Self::unusable(error.to_string())
     }
 }
 
-impl Hold {
-    /// The `retry_in` of [`HoldReason::Connecting`].
+impl Postponement {
+    /// The `retry_in` of [`PostponementReason::Connecting`].
     pub const CONNECTING_WAIT: Duration = Duration::from_secs(1);
 
-    /// Counts this hold in the metrics.
+    /// Counts this postponement in the metrics.
     pub fn count(&self) {
         counter!("forebay_requests_held_total", "reason" => <&'static str>::from(&self.reason)).increment(1);
     }
 
     pub(crate) fn unusable(message: String) -> Self {
-        Self { retry_in: HOLD_MAX, reason: HoldReason::Unusable(message) }
+        Self { retry_in: POSTPONEMENT_MAX, reason: PostponementReason::Unusable(message) }
     }
 }
 
 impl Tenants {
-    /// Grants one request and counts it against the rate limits, or says when to ask again. Never waits for the network.
+    /// Grants one request and counts it against the rate limits, or says when to ask again. Never waits for the
+    /// network.
     ///
     /// `run` is the run whose step or read it is. That only matters while the tenant is connecting.
     ///
     /// # Errors
     ///
-    /// A [`Hold`] if a rate limit, the credential, the binding, the state of the tenant or a hold on all delivery
-    /// prevents the request for now.
+    /// A [`Postponement`] if a rate limit, the credential, the binding, the state of the tenant or a hold on all
+    /// delivery prevents the request for now.
     pub fn try_access(
         &self,
         run: Option<WorkItemId>,
         tenant: &TenantName,
         destination: &Destination,
         traffic: Traffic,
-    ) -> Result<Access, Hold> {
-        let rate_limited = |wait: Duration| Hold { retry_in: wait.min(HOLD_MAX), reason: HoldReason::RateLimit };
-        let result = self.resolve(run, tenant, destination, traffic).and_then(|(access, limits)| {
-            self.limiter.try_acquire(tenant, &destination.name, traffic, limits).map_err(rate_limited)?;
-            Ok(access)
-        });
-        result.inspect_err(Hold::count)
+    ) -> Result<Access, Postponement> {
+        let (access, limits) = self.resolve(run, tenant, destination, traffic).inspect_err(Postponement::count)?;
+        if let Err(wait) = self.limiter.try_acquire(tenant, &destination.name, traffic, limits) {
+            let retry_in = wait.min(POSTPONEMENT_MAX);
+            let postponement = Postponement { retry_in, reason: PostponementReason::RateLimit };
+            postponement.count();
+            return Err(postponement);
+        }
+        Ok(access)
     }
 
     /// Returns `true` if the store confirms that there is no binding. This host may not have seen a new one yet.
@@ -131,12 +149,12 @@ impl Tenants {
         self.resources.sync().await.is_ok() && matches!(self.resources.binding(tenant, destination), Ok(None))
     }
 
-    /// Returns the problem with the credential or binding that holds the requests of `tenant`, if any.
+    /// Returns the problem with the credential or binding that postpones the requests of `tenant`, if any.
     pub fn problem(&self, tenant: &TenantName, destination: &Destination) -> Option<String> {
         match self.resolve(None, tenant, destination, Traffic::Messages).err()?.reason {
-            HoldReason::Unusable(message) => Some(message),
-            reason @ HoldReason::Connecting => Some(reason.to_string()),
-            HoldReason::RateLimit | HoldReason::Refresh | HoldReason::ObjectStore => None,
+            PostponementReason::Unusable(message) => Some(message),
+            reason @ PostponementReason::Connecting => Some(reason.to_string()),
+            PostponementReason::RateLimit | PostponementReason::Refresh | PostponementReason::ObjectStore => None,
         }
     }
 
@@ -146,28 +164,32 @@ impl Tenants {
         let binding = self.resources.binding(tenant, &destination.name).ok()?;
         let id = self.credential_id(tenant, destination, binding.as_deref()).ok()??;
         let is_connection = self.credentials.is_app(&id.name) || self.credentials.is_connection(&id);
-        (id.tenant.is_some() && is_connection).then_some(id)
+        if id.tenant.is_some() && is_connection { Some(id) } else { None }
     }
 
+    /// Makes all checks of [`Self::try_access`] except for the rate limits, which it returns.
     fn resolve(
         &self,
         run: Option<WorkItemId>,
         tenant: &TenantName,
         destination: &Destination,
         traffic: Traffic,
-    ) -> Result<(Access, Limits), Hold> {
+    ) -> Result<(Access, Limits), Postponement> {
         if !destination.name.is_usable_by(tenant) {
-            return Err(Hold::unusable(format!("destination `{}` belongs to another tenant", destination.name)));
+            return Err(Postponement::unusable(format!(
+                "destination `{}` belongs to another tenant",
+                destination.name
+            )));
         }
-        // Held reads would make their flows fail.
+        // An operator's hold and an inactive tenant stop only messages. A postponed read would make its flow fail.
         if traffic == Traffic::Messages && self.resources.tenants().is_on_hold() {
-            return Err(Hold::unusable("delivery is held: run forebay rewind --release".to_owned()));
+            return Err(Postponement::unusable("delivery is held: run forebay rewind --release".to_owned()));
         }
         if traffic == Traffic::Messages
             && let Some(state) = self.resources.tenants().get(tenant).map(|tenant| tenant.state)
             && state != TenantState::Active
         {
-            return Err(Hold::unusable(format!("tenant `{tenant}` is in the state `{state}`")));
+            return Err(Postponement::unusable(format!("tenant `{tenant}` is in the state `{state}`")));
         }
         let policy = &destination.access;
         let bound = self.resources.binding(tenant, &destination.name)?;
@@ -177,7 +199,7 @@ impl Tenants {
         let windows = Some((Arc::clone(&self.windows), tenant.clone()));
         let Some(target) = destination.http() else {
             if binding.is_some_and(|binding| binding.url.is_some() || binding.credential.is_some()) {
-                return Err(Hold::unusable(
+                return Err(Postponement::unusable(
                     "a binding to a database can only have a `rate_limit`: bind it again".to_owned(),
                 ));
             }
@@ -196,11 +218,12 @@ impl Tenants {
         if credential.is_connection() && (destination.name.is_owned() || policy.credential.as_ref() != Some(&id.name)) {
             return Err(misused_connection(&id.name));
         }
+        // The destination itself names a credential that an operator has set. A tenant must not have chosen that name.
         if !credential.is_tenant_defined() && binding.is_none_or(|own| own.credential.is_none()) {
             self.check_named_by_operator(&destination.name, "credential", id.name.as_str())?;
         }
         if credential.has_tenant_url() && !destination.name.is_owned() && binding.is_none_or(|own| own.url.is_none()) {
-            return Err(Hold::unusable(format!(
+            return Err(Postponement::unusable(format!(
                 "credential `{}` has an `api_url` or `query_param`, or a template's `path` or `query`, which only an \
                  operator may set for a shared destination",
                 id.name
@@ -208,7 +231,7 @@ impl Tenants {
         }
         let url = effective_url(target, binding, credential.api_url.as_ref());
         let is_renewable = self.credentials.is_renewable(&credential);
-        let observer = credential.is_unrefreshable().then(|| Arc::clone(&self.credentials));
+        let observer = if credential.is_unrefreshable() { Some(Arc::clone(&self.credentials)) } else { None };
         let has_tenant_secrets = credential.has_tenant_secrets() && !destination.name.is_owned();
         let is_restricted = credential.is_tenant_defined() && !destination.name.is_owned();
         let mut access = Access::with_credential(&self.credentials, &id.name, credential, url)?;
@@ -223,8 +246,8 @@ impl Tenants {
     ///
     /// # Errors
     ///
-    /// A [`Hold`] if the tenant has named the secret, and an operator has stored it since (ACC-19).
-    pub fn check_signing_secret(&self, destination: &Destination) -> Result<(), Hold> {
+    /// A [`Postponement`] if the tenant has named the secret, and an operator has stored it since (ACC-19).
+    pub fn check_signing_secret(&self, destination: &Destination) -> Result<(), Postponement> {
         if let Some(owner) = destination.name.owner()
             && let Some(name) = destination.signing_secret()
             && self.check_own_secret(&owner, name).is_err()
@@ -235,11 +258,16 @@ impl Tenants {
     }
 
     /// Fails if a tenant's destination refers to an operator's credential or secret by the tenant's choice.
-    fn check_named_by_operator(&self, destination: &DestinationName, key: &str, name: &str) -> Result<(), Hold> {
+    fn check_named_by_operator(
+        &self,
+        destination: &DestinationName,
+        key: &str,
+        name: &str,
+    ) -> Result<(), Postponement> {
         if !destination.is_owned() || self.resources.is_set_by_operator(destination, key, name) {
             return Ok(());
         }
-        Err(Hold::unusable(format!(
+        Err(Postponement::unusable(format!(
             "{key} `{name}` is an operator's, but the tenant has named it: choose another, or have an operator unset \
              the destination's `{key}` and set it again"
         )))
@@ -250,12 +278,12 @@ impl Tenants {
     /// # Errors
     ///
     /// Fails unless that is a shared credential of the type `basic`. A tenant's own is never used (DST-1).
-    pub fn database_account(&self, destination: &Destination) -> Result<Option<(String, String)>, Hold> {
+    pub fn database_account(&self, destination: &Destination) -> Result<Option<(String, String)>, Postponement> {
         let Some(id) = database_credential(destination) else { return Ok(None) };
         let name = &id.name;
         let account = self.credentials.try_use(&id)?.account();
         account.map(Some).ok_or_else(|| {
-            Hold::unusable(format!(
+            Postponement::unusable(format!(
                 "a database needs a user and a password: run forebay credential set {name} --shared basic"
             ))
         })
@@ -263,8 +291,8 @@ impl Tenants {
 
     /// Returns a number that identifies how a request was authenticated, or `None` if the host has no encryption key.
     ///
-    /// It covers the tenant and the destination, the credential, the signing `secrets`, and the URL, which may contain a
-    /// key. It is the same on every host, and does not change when a token is refreshed (CRD-23).
+    /// It covers the tenant and the destination, the credential, the signing `secrets`, and the URL, which may contain
+    /// a key. It is the same on every host, and does not change when a token is refreshed (CRD-23).
     pub fn fingerprint(
         &self,
         tenant: &TenantName,
@@ -309,7 +337,7 @@ impl Tenants {
         tenant: &TenantName,
         destination: &Destination,
         binding: Option<&Binding>,
-    ) -> Result<Option<CredentialId>, Hold> {
+    ) -> Result<Option<CredentialId>, Postponement> {
         let policy = &destination.access;
         let own = |name: &CredentialName| CredentialId { tenant: Some(tenant.clone()), name: name.clone() };
         let bound_name = binding.and_then(|binding| binding.credential.as_ref());
@@ -338,9 +366,15 @@ fn database_credential(destination: &Destination) -> Option<CredentialId> {
     Some(CredentialId { tenant: None, name: destination.access.credential.clone()? })
 }
 
+/// Returns the base URL: the binding's, or else the `api_url` that the provider has named, or else the destination's.
 fn effective_url(destination: &HttpTarget, binding: Option<&Binding>, api_url: Option<&Uri>) -> Uri {
-    let bound = binding.and_then(|binding| binding.url.clone());
-    bound.or_else(|| Some(rebase(&destination.url, api_url?))).unwrap_or_else(|| destination.url.clone())
+    if let Some(bound) = binding.and_then(|binding| binding.url.as_ref()) {
+        return bound.clone();
+    }
+    match api_url {
+        Some(api_url) => rebase(&destination.url, api_url),
+        None => destination.url.clone(),
+    }
 }
 
 /// Replaces the copies of `secrets` in the first `end` bytes of `body` with asterisks.
@@ -358,17 +392,33 @@ fn overwrite<'a>(mut body: Bytes, end: usize, secrets: impl Iterator<Item = &'a 
 
 /// Finds the copies of `secret` that are not a part of a longer word. One may follow an escape, such as `%20` or `\n`.
 fn find_words(body: &[u8], secret: &str) -> Vec<usize> {
-    let is_in_word = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_';
-    let is_word = |start: &usize| {
-        let before = &body[..*start];
-        let begins = matches!(before, [.., b'%', _, _] | [.., b'\\', _]) || !before.last().is_some_and(is_in_word);
-        begins && !body.get(start + secret.len()).is_some_and(is_in_word)
-    };
-    memmem::find_iter(body, secret).filter(is_word).collect()
+    memmem::find_iter(body, secret).filter(|start| is_whole_word(body, *start, secret.len())).collect()
 }
 
-fn misused_connection(name: &CredentialName) -> Hold {
-    Hold::unusable(format!(
+/// Returns `true` if the `length` bytes of `body` at `start` neither continue a word nor are continued by one.
+fn is_whole_word(body: &[u8], start: usize, length: usize) -> bool {
+    let is_in_word = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_';
+    let before = &body[..start];
+    let follows_escape = matches!(before, [.., b'%', _, _] | [.., b'\\', _]);
+    let begins_word = follows_escape || !before.last().is_some_and(is_in_word);
+    begins_word && !body.get(start + length).is_some_and(is_in_word)
+}
+
+/// Returns `true` if masking would find a copy of `secret` in `text`.
+fn contains_secret(text: &[u8], secret: &str) -> bool {
+    if secret.len() >= Access::MASKED_BYTES_MIN {
+        return memmem::find(text, secret.as_bytes()).is_some();
+    }
+    secret.len() >= Access::MASKED_WORD_BYTES_MIN && !find_words(text, secret).is_empty()
+}
+
+fn is_in_header_name(headers: &HeaderMap, secret: &str) -> bool {
+    let lowercase = secret.to_ascii_lowercase();
+    secret.len() >= Access::MASKED_BYTES_MIN && headers.keys().any(|name| name.as_str().contains(&lowercase))
+}
+
+fn misused_connection(name: &CredentialName) -> Postponement {
+    Postponement::unusable(format!(
         "connection `{name}` only works with a shared destination that has `credential={name}`, and without a binding \
          that sets a URL or another credential"
     ))
@@ -388,10 +438,10 @@ impl Access {
         name: &CredentialName,
         credential: Arc<ActiveCredential>,
         base: Uri,
-    ) -> Result<Self, Hold> {
+    ) -> Result<Self, Postponement> {
         // As part of the base URL, a secret is protected like the operator's own path and parameters (CRD-3, CRD-9).
         let url = url::join(&base, &credential.rendered.url_suffix).map_err(|_| {
-            Hold::unusable(
+            Postponement::unusable(
                 "the credential's `query_param` or `query` cannot be added: remove it from the destination's URL"
                     .to_owned(),
             )
@@ -401,7 +451,8 @@ impl Access {
         Ok(Self { url: Some(url), credential: Some(credential), app, signer, ..Self::default() })
     }
 
-    /// Checks that work with this stamp may use the credential (APP-24).
+    /// Checks that a run or message may use the credential (APP-24). Its `stamp` records which of the customer's
+    /// accounts the tenant had connected when the work began.
     ///
     /// # Errors
     ///
@@ -418,7 +469,8 @@ impl Access {
         self.route_secrets.push(secret);
     }
 
-    /// Builds the request for a hop. Below the base URL, it has the credential's client certificate, and may use HTTP/2.
+    /// Builds the request for a hop. Below the base URL, it has the credential's client certificate, and may use
+    /// HTTP/2.
     pub fn request<B>(&self, target: &HttpTarget, hop: Hop, headers: HeaderMap, body: B) -> Request<B> {
         let is_outside = hop.is_outside;
         let mut request = hop.into_request(headers, body);
@@ -446,7 +498,8 @@ impl Access {
         self.credential.as_ref().is_some_and(|credential| credential.rendered.identity.is_some())
     }
 
-    /// Returns `true` if a `401` is the answer that a connection's flow is waiting for, and no retry would change it.
+    /// Returns `true` if a connection's flows are trying a key that a customer has entered. A `401` is then their
+    /// result, which no retry would change.
     pub fn is_on_trial(&self) -> bool {
         self.credential.as_ref().is_some_and(|credential| credential.is_on_trial())
     }
@@ -457,9 +510,9 @@ impl Access {
     }
 
     /// Removes [`Self::REQUIRES_BINDING`], and fails if it was there although the binding is gone.
-    pub(crate) fn check_binding(&self, headers: &mut HeaderMap) -> Result<(), String> {
+    pub(crate) fn check_binding(&self, headers: &mut HeaderMap) -> Result<(), Unbound> {
         if headers.remove(Self::REQUIRES_BINDING).is_some() && !self.is_bound() {
-            return Err("the tenant is not bound to this destination: bind it, then redrive the message".to_owned());
+            return Err(Unbound);
         }
         Ok(())
     }
@@ -481,6 +534,7 @@ impl Access {
             return;
         }
         if let Some(protected) = &self.protected_header {
+            // A tenant has chosen these headers. Apart from `authorization`, they must not replace the operator's.
             for (name, value) in self.headers() {
                 let folded = fold_header(name.as_str());
                 let is_taken = headers.keys().chain([protected]).any(|other| fold_header(other.as_str()) == folded);
@@ -496,13 +550,17 @@ impl Access {
         headers.extend(self.headers().iter().cloned());
     }
 
-    /// Signs a hop if the credential is a key that does so, and may respell its URL. Nothing may change afterwards.
+    /// Signs a hop if the credential is an AWS key, which may re-encode the hop's URL. The caller must not change the
+    /// request afterwards.
     ///
     /// # Errors
     ///
-    /// A message that says why the request can never be signed. Do not retry.
-    pub fn sign(&self, hop: &mut Hop, headers: &mut HeaderMap, body: SignedBody<'_>) -> Result<(), String> {
-        self.signer_for(hop).map_or(Ok(()), |signer| signer.sign(hop, headers, body))
+    /// [`SignError`] if the request can never be signed. Do not retry.
+    pub fn sign(&self, hop: &mut Hop, headers: &mut HeaderMap, body: SignedBody<'_>) -> Result<(), SignError> {
+        match self.signer_for(hop) {
+            Some(signer) => signer.sign(hop, headers, body),
+            None => Ok(()),
+        }
     }
 
     /// Returns `true` if [`Self::sign`] adds a signature to `hop`.
@@ -529,7 +587,7 @@ impl Access {
         self.secrets().any(|secret| memmem::find(&decoded, &decode_fully(secret)).is_some())
     }
 
-    /// Calls `work`, which masks `bytes` of a body. If that takes long, it runs in a turn of the tenant.
+    /// Calls `work`, which masks `bytes` of a body. Long work is offloaded, and counts against the tenant's share.
     pub(crate) async fn offload_masking<T>(&self, bytes: usize, work: impl FnOnce() -> T) -> T {
         let tenant = self.windows.as_ref().map(|(_, tenant)| tenant);
         offload::compute(tenant, bytes * self.secrets().chain(self.short_secrets()).count(), work).await
@@ -537,16 +595,20 @@ impl Access {
 
     /// Returns how many bytes at the end of an incomplete body may belong to a secret that is not masked yet.
     pub(crate) fn held_bytes(&self) -> usize {
+        // `mask_start` ends its search for route secrets early by `partial_bytes_max`, which doubles the unsafe part.
         if self.route_secrets.is_empty() { self.partial_bytes_max() } else { 2 * self.partial_bytes_max() }
     }
 
+    /// Returns the length of the longest incomplete copy of a secret.
     fn partial_bytes_max(&self) -> usize {
         self.secrets().map(|secret| secret.len() - 1).max().unwrap_or(0)
     }
 
     /// Reports the response to a request with the credential. Returns `true` if it causes a new access token.
     pub(crate) fn report(&self, verdict: Verdict) -> bool {
-        if let Some((observer, credential)) = self.observer.as_ref().zip(self.credential.as_ref()) {
+        if let Some(observer) = &self.observer
+            && let Some(credential) = &self.credential
+        {
             observer.count_response(credential, verdict);
         }
         let renews = self.is_renewable && matches!(verdict, Verdict::Unauthorized(_));
@@ -561,7 +623,7 @@ impl Access {
         self.mask_words(self.mask_end(body))
     }
 
-    /// Masks the short secrets. The chunks of a stream do not pass this, because they can split a word.
+    /// Masks the short secrets. This is not applied to the chunks of a stream, because a chunk can end inside a word.
     pub(crate) fn mask_words(&self, mut body: Bytes) -> Bytes {
         for secret in self.short_secrets() {
             let mut masked = None;
@@ -580,26 +642,19 @@ impl Access {
 
     /// Returns `true` if a flow must not get a response that contains `text`.
     ///
-    /// A tenant can choose any text as a secret, such as `payouts_blocked`. Masking that would let it edit what a shared
-    /// destination tells the operator's flow, and showing it would break CRD-1.
+    /// A tenant can choose any text as a secret, such as `payouts_blocked`. Masking that would let it edit what a
+    /// shared destination tells the operator's flow, and showing it would break CRD-1.
     pub(crate) fn must_withhold(&self, text: &[u8]) -> bool {
-        let is_found = |secret: &str| {
-            if secret.len() >= Self::MASKED_BYTES_MIN {
-                return memmem::find(text, secret.as_bytes()).is_some();
-            }
-            secret.len() >= Self::MASKED_WORD_BYTES_MIN && !find_words(text, secret).is_empty()
-        };
-        self.has_tenant_secrets && self.own_secrets().any(is_found)
+        self.has_tenant_secrets && self.own_secrets().any(|secret| contains_secret(text, secret))
     }
 
     /// Like [`Self::must_withhold`], for response headers.
     pub(crate) fn must_withhold_headers(&self, headers: &HeaderMap) -> bool {
-        let is_named = |secret: &str| {
-            let lowercase = secret.to_ascii_lowercase();
-            secret.len() >= Self::MASKED_BYTES_MIN && headers.keys().any(|name| name.as_str().contains(&lowercase))
-        };
-        self.has_tenant_secrets
-            && (self.own_secrets().any(is_named) || headers.values().any(|value| self.must_withhold(value.as_bytes())))
+        if !self.has_tenant_secrets {
+            return false;
+        }
+        self.own_secrets().any(|secret| is_in_header_name(headers, secret))
+            || headers.values().any(|value| self.must_withhold(value.as_bytes()))
     }
 
     /// Masks the last chunk of a stream.
@@ -616,8 +671,10 @@ impl Access {
         overwrite(masked, end.saturating_sub(self.partial_bytes_max()), self.route_secrets())
     }
 
-    /// Returns what is masked, in that order. What a tenant can choose comes last. If it overlapped a copy of an
-    /// operator's secret, it would otherwise hide that copy from the search, and confirm a guess at its first bytes.
+    /// Returns the long secrets in the order in which they are masked.
+    ///
+    /// Those that a tenant can choose come last. Otherwise, one that overlaps a copy of an operator's secret would hide
+    /// that copy from the search, and the asterisks would confirm a guess at the first bytes of the operator's secret.
     fn secrets(&self) -> impl Iterator<Item = &str> {
         self.credential_secrets().chain(self.route_secrets())
     }
@@ -644,9 +701,11 @@ impl Access {
         self.route_secrets.iter().map(String::as_str).filter(|secret| secret.len() >= Self::MASKED_BYTES_MIN)
     }
 
-    /// Returns the path that an absolute URL means if a template has put a secret into the base URL's path.
+    /// Converts an absolute `target` to a path below the base URL, if a `template` credential has appended a secret to
+    /// the base URL's path.
     ///
-    /// A flow knows that base only without the template's part, or masked, as in a link to the next page.
+    /// A flow never sees that secret. It knows the base URL either without the appended part, or with that part masked,
+    /// as in a link to the next page. Both spellings are therefore accepted, as well as the real one.
     pub(crate) fn below_template(&self, target: &str) -> Option<String> {
         let suffix = self.credential.as_ref()?.rendered.url_suffix.split('?').next()?;
         if suffix.is_empty() {

@@ -1,4 +1,8 @@
 //! Bindings: a tenant's overrides of a destination's base URL, credential and rate limit.
+//!
+//! A binding lets one destination, which an operator has defined for all tenants, lead to a different server or account
+//! for each. The admin API sets bindings, and [`Tenants::try_access`](crate::Tenants::try_access) reads them from the
+//! [`ResourceCache`] for every request.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -123,7 +127,7 @@ impl ResourceCache {
         for entry in self.list(BINDING_KIND) {
             let binding = &entry.resource;
             let is_stale = match self.get(&ResourceKey::new(DESTINATION_KIND, None, &binding.key.name)) {
-                // One that was made after the removal is meant for the messages that wait.
+                // A binding that is newer than the removal was made for the messages that are still queued.
                 Some(destination) => destination.resource.removed && binding.version < destination.resource.version,
                 None => binding.key.name.parse().is_ok_and(|name| is_undefined(&name)),
             };

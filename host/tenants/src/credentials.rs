@@ -1,4 +1,14 @@
-//! Stored credentials, and the operator's commands on them.
+//! Stored credentials: the passwords, keys and OAuth2 clients that the host adds to outgoing requests.
+//!
+//! Each is one encrypted *resource* (a versioned document in the store), whose plaintext is a [`Document`]. It is
+//! *shared* if it belongs to no tenant. An *app* is a shared credential through which customers connect: an OAuth2
+//! client with a consent page, or a form that asks for a key. A *connection* is a tenant's credential with the name of
+//! an app. It stores only the customer's *grant* (the tokens or the key), and takes everything else from the app. A
+//! *link* is the single-use URL at which a customer gives a grant.
+//!
+//! This file has the document, [`Credentials`] and the status that the admin API shows. The submodules add the
+//! operations: `changes` sets credentials, `links` and `forms` obtain grants, `phases` tracks the flows that run when a
+//! tenant connects or disconnects, `refresh` keeps access tokens valid, and `render` turns a credential into headers.
 
 mod accounts;
 mod app_spec;
@@ -42,7 +52,8 @@ use tokio_util::task::TaskTracker;
 use self::apps::PreviousSecret;
 pub use self::apps::uses_links;
 pub(crate) use self::aws::AwsSigner;
-pub use self::aws::SignedBody;
+use self::aws::MissingScope;
+pub use self::aws::{SignError, SignedBody};
 pub use self::changes::{Author, Change};
 pub(crate) use self::links::OUTCOMES as LINK_OUTCOMES;
 pub use self::links::{LinkPage, redirect_uri};
@@ -110,9 +121,11 @@ impl From<Client> for TokenClients {
 /// The plaintext of a credential resource.
 #[derive(Clone, Serialize, Deserialize)]
 struct Document {
+    /// The type and keys, as they were submitted.
     spec: CredentialSpec,
+    /// The OAuth2 tokens, and the state of their refresh.
     session: Session,
-    /// Whether a tenant's token has set the spec, so that its URLs are not the operator's.
+    /// Whether a tenant's API token has set the spec, so that its URLs are not the operator's.
     is_tenant_defined: bool,
     /// Whether a tenant's token has set or rotated any of its secrets.
     has_tenant_secrets: bool,
@@ -126,8 +139,9 @@ struct Document {
     fields: Variables,
     /// For a connection, the secrets of the routes that have been registered through it. They end with it.
     route_secrets: Vec<SecretName>,
+    /// The customer's account and API URL, as the provider has named them.
     revealed: Revealed,
-    /// Which work may use it. Set for a connection, and for a credential that has taken the place of one.
+    /// Decides which runs and messages may use the grant. Set for a connection, and for a credential in its place.
     account: Option<Account>,
     /// Why a part of the last refresh's response was ignored.
     refusal: Option<String>,
@@ -140,10 +154,12 @@ struct Document {
     /// What has become of a new grant in the change that is about to be stored.
     #[serde(skip)]
     grant_outcome: Option<ConnectionCause>,
+    /// For an app, the client secret that was last replaced, which still verifies webhooks for a while.
     previous_secret: Option<PreviousSecret>,
     /// What a later release has added, which must survive a refresh by this one.
     #[serde(flatten)]
     unknown: serde_json::Map<String, serde_json::Value>,
+    /// The spec to use in place of `spec`, which [`Credentials::resolve`] derives.
     #[serde(skip)]
     resolved: Option<Resolved>,
 }
@@ -242,7 +258,9 @@ pub struct Credentials {
     /// Cancelled at shutdown, after which no refresh starts.
     stopped: CancellationToken,
     tasks: TaskTracker,
+    /// Says whether any pack has flows to run for a connection. The supervisor sets it.
     flow_check: RwLock<Box<FlowCheck>>,
+    /// The current destinations, whose settings apply when a form's key is tried at its provider.
     destinations: OnceLock<watch::Receiver<Arc<Destinations>>>,
 }
 
@@ -302,19 +320,23 @@ impl Credentials {
         credential: &ActiveCredential,
         base: &Uri,
     ) -> Result<Option<Arc<AwsSigner>>, TenantError> {
-        let signer = credential.aws.as_ref().map(|key| AwsSigner::new(key, base, self.env.clone()).map(Arc::new));
-        signer.transpose().map_err(|key| {
-            TenantError::Conflict(format!(
+        let Some(aws_key) = &credential.aws else { return Ok(None) };
+        match AwsSigner::new(aws_key, base, self.env.clone()) {
+            Ok(signer) => Ok(Some(Arc::new(signer))),
+            Err(MissingScope { key }) => Err(TenantError::Conflict(format!(
                 "credential `{name}` needs a `{key}`, because the destination's host name does not state one: add it \
                  with forebay credential set"
-            ))
-        })
+            ))),
+        }
     }
 
     /// Lists the identities of all credentials, or of those with one name. An app's name is also its connections'.
     pub fn ids(&self, name: Option<&CredentialName>, listing: &Listing) -> Vec<CredentialId> {
         self.resources.page(CREDENTIAL_KIND, listing, |entry| {
-            let key = Some(&entry.resource.key).filter(|key| name.is_none_or(|name| key.name == name.as_str()))?;
+            let key = &entry.resource.key;
+            if name.is_some_and(|name| key.name != name.as_str()) {
+                return None;
+            }
             Some(CredentialId { tenant: key.tenant.clone(), name: key.name.parse().ok()? })
         })
     }
@@ -354,11 +376,14 @@ impl Credentials {
             status.state = CredentialState::Disconnecting;
         }
         status.kind = Some(<&str>::from(&document.spec).to_owned());
-        status.app = id.tenant.is_none().then(|| apps::describe(&document.spec)).flatten();
+        if id.tenant.is_none() {
+            status.app = apps::describe(&document.spec);
+        }
         status.options = apps::public_keys(&document.spec);
         status.authorized_at = document.authorized_at.map(Timestamp::from_millis);
         status.expires_at = document.session.access_token.and_then(|token| token.expires_at());
-        (status.account, status.api_url) = (document.revealed.account, document.revealed.api_url);
+        status.account = document.revealed.account;
+        status.api_url = document.revealed.api_url;
         Ok(status)
     }
 
@@ -395,12 +420,14 @@ impl Credentials {
         key: &ResourceKey,
         mut change: impl FnMut(&mut Document) -> Result<(), TenantError>,
     ) -> Result<(), TenantError> {
-        let reseal = |entry: Option<&Entry>| {
-            let mut document: Document = self.keyring.open(entry.ok_or_else(|| not_found(key))?)?;
-            change(&mut document)?;
-            self.seal(key, &document).map(Some)
-        };
-        self.resources.update(key, reseal).await
+        self.resources
+            .update(key, |entry| {
+                let entry = entry.ok_or_else(|| not_found(key))?;
+                let mut document: Document = self.keyring.open(entry)?;
+                change(&mut document)?;
+                self.seal(key, &document).map(Some)
+            })
+            .await
     }
 }
 

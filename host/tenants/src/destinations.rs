@@ -1,4 +1,9 @@
 //! The destinations that tenants own, and their subscriptions to message types.
+//!
+//! A tenant can define its own receivers, such as a customer's webhook URL, as opposed to the *shared* destinations
+//! that an operator defines for all tenants. A message that is sent by type goes to each of its tenant's destinations
+//! that subscribes to that type. This module only reads them from the [`ResourceCache`]. The publisher parses their
+//! settings.
 
 use std::sync::{Arc, OnceLock};
 
@@ -8,17 +13,20 @@ use forebay_store::{DESTINATION_KIND, ResourceKey};
 use serde::Deserialize;
 use serde_json::Value;
 
+use crate::TenantError;
 use crate::entry::Entry;
 use crate::resources::{Listing, ResourceCache};
 
-/// The key of a stored destination that lists the other keys whose values a tenant's token has set. It is no setting.
+/// The key in a destination's document that lists the keys which the tenant has set, as opposed to an operator.
 pub const TENANT_KEYS: &str = "tenant_keys";
 
+/// What is cached for one version of a tenant's destination.
 struct Owned {
     name: DestinationName,
     /// Parsed separately, so that a destination that is invalid on this host still gets its messages queued.
     subscribe: Vec<TypePattern>,
     document: Value,
+    /// The settings once they have been parsed, or `None` inside if they are invalid.
     settings: OnceLock<Option<Arc<Destination>>>,
 }
 
@@ -37,25 +45,31 @@ fn load(entry: &Entry) -> Option<Arc<Owned>> {
         return None;
     }
     let owner = entry.resource.key.tenant.as_ref()?;
-    let parse = |entry: &Entry| {
-        let Document { subscribe } = entry.parse()?;
-        Ok(Owned {
-            name: DestinationName::within(Some(owner), &entry.resource.key.name).map_err(|_| entry.unsupported())?,
-            subscribe: subscribe.iter().flatten().filter_map(|pattern| pattern.parse().ok()).collect(),
-            document: entry.parse()?,
-            settings: OnceLock::new(),
-        })
-    };
-    entry.derived(parse).ok()
+    entry.derived(|entry| parse_owned(owner, entry)).ok()
+}
+
+fn parse_owned(owner: &TenantName, entry: &Entry) -> Result<Owned, TenantError> {
+    let Document { subscribe } = entry.parse()?;
+    Ok(Owned {
+        name: DestinationName::within(Some(owner), &entry.resource.key.name).map_err(|_| entry.unsupported())?,
+        subscribe: subscribe.iter().flatten().filter_map(|pattern| pattern.parse().ok()).collect(),
+        document: entry.parse()?,
+        settings: OnceLock::new(),
+    })
 }
 
 impl ResourceCache {
     /// Returns the destinations of `tenant` that subscribe to `message_type`, in name order.
     pub fn subscribers(&self, tenant: &TenantName, message_type: &MessageType) -> Vec<DestinationName> {
-        let owned = self.list_in(DESTINATION_KIND, tenant).into_iter().filter_map(|entry| load(&entry));
-        let subscribed =
-            owned.filter(|owned| owned.subscribe.iter().any(|pattern| pattern.matches(message_type.as_str())));
-        subscribed.map(|owned| owned.name.clone()).collect()
+        let mut names = Vec::new();
+        for entry in self.list_in(DESTINATION_KIND, tenant) {
+            if let Some(owned) = load(&entry)
+                && owned.subscribe.iter().any(|pattern| pattern.matches(message_type.as_str()))
+            {
+                names.push(owned.name.clone());
+            }
+        }
+        names
     }
 
     /// Returns `true` if the destination, shared or owned, is stored and has not been removed.

@@ -1,6 +1,8 @@
 //! Checks that everything that is stored encrypted can be decrypted with this host's keys (CRD-20).
 //!
-//! Each version of a resource is decrypted once for each content of the key file, and the database is not read.
+//! A host with the wrong key file would otherwise only fail once a request needs a credential. `forebay doctor` calls
+//! [`check_encryption`] once, and a running host repeats [`EncryptionCheck::run`] for `/readyz`. That reads the
+//! *resources* (the stored documents) from the host's cache, and decrypts each version only once per set of keys.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -12,7 +14,7 @@ use forebay_store::Resource;
 use serde::de::IgnoredAny;
 
 use crate::Tenants;
-use crate::keyring::{self, Keys, Unreadable};
+use crate::keyring::{self, KeyFileError, Keys, Unreadable};
 use crate::resources::{ENCRYPTED_KINDS, LINK_KIND};
 
 const NAME: &str = "encryption key";
@@ -21,10 +23,18 @@ const LISTED_MAX: usize = 3;
 /// The check of a running host, with what it has found so far.
 #[derive(Default)]
 pub struct EncryptionCheck {
-    /// The IDs of the keys, and the revision of the encrypted resources, that `findings` are about.
-    checked: Option<(Result<Vec<String>, String>, u64)>,
+    /// The state that `findings` describe.
+    checked: Option<CheckedState>,
     results: Results,
     findings: Vec<Finding>,
+}
+
+/// The inputs of a check. It is repeated only when they change.
+#[derive(PartialEq, Eq)]
+struct CheckedState {
+    key_ids: Result<Vec<String>, KeyFileError>,
+    /// A number that changes whenever an encrypted resource does.
+    revision: u64,
 }
 
 /// The result for each version of a resource.
@@ -37,16 +47,17 @@ pub fn check_encryption(secrets: &Secrets, resources: &[Resource]) -> Vec<Findin
 }
 
 impl EncryptionCheck {
-    /// Catches up with the key file and the resources of `tenants`, and returns the findings. This creates the first seed
-    /// key as soon as that is possible.
+    /// Catches up with the key file and the resources of `tenants`, and returns the findings. This creates the first
+    /// seed key as soon as that is possible.
     pub async fn run(&mut self, tenants: &Tenants) -> Vec<Finding> {
         let missing_seed_key = tenants.resources.prepare_seed_keys().await;
         let keys = tenants.keyring.current();
-        let ids = keys.clone().map(|keys| keys.iter().map(|key| key.id.clone()).collect());
-        let state = (ids, tenants.resources.encrypted_revision());
+        let key_ids = keys.clone().map(|keys| keys.iter().map(|key| key.id.clone()).collect());
+        let state = CheckedState { key_ids, revision: tenants.resources.encrypted_revision() };
         if self.checked.as_ref() != Some(&state) {
             let mut results = std::mem::take(&mut self.results);
-            if self.checked.take().is_none_or(|(ids, _)| ids != state.0) {
+            // Earlier results stay valid only while the keys are the same.
+            if self.checked.take().is_none_or(|checked| checked.key_ids != state.key_ids) {
                 results.clear();
             }
             let resources = Arc::clone(&tenants.resources);
@@ -55,8 +66,9 @@ impl EncryptionCheck {
                 let findings = check(&keys, entries.iter().map(|entry| &entry.resource), &mut results);
                 (findings, results)
             });
-            if let Ok(output) = pass.await {
-                (self.findings, self.results) = output;
+            if let Ok((findings, results)) = pass.await {
+                self.findings = findings;
+                self.results = results;
                 self.checked = Some(state);
             }
         }
@@ -90,7 +102,7 @@ fn check<'r>(keys: &Keys, resources: impl Iterator<Item = &'r Resource>, results
         let cause = match keys {
             Ok(keys) if keys.is_empty() => format!("the secrets directory has no {ENCRYPTION_KEY_FILE}"),
             Ok(_) => format!("{ENCRYPTION_KEY_FILE} lacks their key ({ids})"),
-            Err(reason) => reason.clone(),
+            Err(reason) => reason.to_string(),
         };
         findings.push(unreadable(&locked, total, &cause).with_remedy(format_args!(
             "put the lines of the original {ENCRYPTION_KEY_FILE} into the secrets directory (--secrets) of every host, \

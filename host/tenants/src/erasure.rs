@@ -1,6 +1,8 @@
-//! The task that erases deleted tenants. Every host runs it, and the store serializes their pages.
+//! The background task that erases the data of deleted tenants.
 //!
-//! Tenants that turn out to be large move to a loop of their own, so that small ones do not wait for them.
+//! Deleting a tenant only puts it into the state `deleting`. Every host runs this task, which then has the store delete
+//! the tenant's rows in pages. The store serializes the pages of different hosts. Tenants that turn out to be large
+//! move to a second loop, so that small ones do not wait for them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -35,12 +37,16 @@ impl ResourceCache {
                     gauge!("forebay_tenants", "state" => <&'static str>::from(state)).set(count as f64);
                 }
                 let mut due = self.due_erasures(grace);
+                // This takes the large tenants out of `due`, and forgets those that are no longer due.
                 large.lock().retain(|tenant| due.remove(tenant));
                 for batch in Vec::from_iter(due).chunks(BATCH_MAX) {
-                    log_pass(self.store.retention().erase_small(batch, &self.env).await.map(|(erased, found)| {
-                        large.lock().extend(found);
-                        erased
-                    }));
+                    match self.store.retention().erase_small(batch, &self.env).await {
+                        Ok((erased, too_large)) => {
+                            large.lock().extend(too_large);
+                            log_pass(Ok(erased));
+                        }
+                        Err(error) => log_pass(Err(error)),
+                    }
                 }
                 env::sleep(POLL_INTERVAL).await;
             }
@@ -57,7 +63,7 @@ impl ResourceCache {
         stop.run_until_cancelled(async { tokio::join!(small_loop, large_loop) }).await;
     }
 
-    /// Returns the tenants that were deleted at least `grace` ago.
+    /// Returns the tenants that were deleted at least `grace` ago. There are none during an operator's hold.
     fn due_erasures(&self, grace: Duration) -> BTreeSet<TenantName> {
         let is_due = |tenant: &TenantName| {
             self.get(&lifecycle::key(tenant)).is_some_and(|entry| self.unchanged_for(&entry) >= grace)

@@ -1,6 +1,9 @@
-//! One attempt of a step, message or batch read: its request, the redirects that follow, and the final response.
+//! One attempt at an outgoing HTTP request: the request, the redirects that follow, and the final response.
 //!
-//! The rules are those of [`forebay_core::http`]. The caller supplies the connection and the body of each hop.
+//! The publisher uses this for messages and the steps of runs, and the executor for reads, so that all obey the rules
+//! of [`forebay_core::http`]. A *hop* is the request itself or one of its redirects. It is *outside* if its URL is not
+//! below the destination's base URL. The caller supplies the connection and the body of each hop. The response is
+//! *masked*, which means that copies of the credential are overwritten with asterisks before a guest can see them.
 //!
 //! Invariants:
 //! - Only a hop below the base URL carries the credential, or can invalidate it. The same holds for the destination's
@@ -117,7 +120,7 @@ impl Exchange<'_> {
             redirect_hosts: &destination.redirect_hosts,
             redirects: self.redirects,
         };
-        access.check_binding(&mut self.headers).map_err(ExchangeError::Invalid)?;
+        access.check_binding(&mut self.headers).map_err(|error| ExchangeError::Invalid(error.to_string()))?;
         self.headers.entry(header::USER_AGENT).or_insert(USER_AGENT);
         if let Some(path) = access.below_template(&self.target) {
             self.target = path.into();
@@ -180,13 +183,22 @@ impl Reply<'_> {
 
     /// Decides what the response means, and stops the use of an access token that it rejects.
     pub fn judge(&self, now: Timestamp) -> Judgement {
-        let matched = self.applicable_rules().find_map(|(index, rule)| {
-            Some((MatchedRule { index, means: rule.means }, rule.judge(&self.headers, &self.body.buffer, now)?))
-        });
-        let (rule, by_rule) = matched.unzip();
-        let verdict = by_rule.unwrap_or_else(|| Verdict::of(self.status, &self.headers, now));
+        let (rule, verdict) = match self.first_matching_rule(now) {
+            Some((rule, verdict)) => (Some(rule), verdict),
+            None => (None, Verdict::of(self.status, &self.headers, now)),
+        };
         let renews_token = !self.hop.is_outside && self.body.access.report(verdict);
         Judgement { verdict, rule, renews_token }
+    }
+
+    /// Returns the first of the destination's rules that matches the response, and its verdict.
+    fn first_matching_rule(&self, now: Timestamp) -> Option<(MatchedRule, Verdict)> {
+        for (index, rule) in self.applicable_rules() {
+            if let Some(verdict) = rule.judge(&self.headers, &self.body.buffer, now) {
+                return Some((MatchedRule { index, means: rule.means }, verdict));
+            }
+        }
+        None
     }
 
     fn applicable_rules(&self) -> impl Iterator<Item = (usize, &ResponseRule)> {
@@ -194,6 +206,9 @@ impl Reply<'_> {
     }
 }
 
+/// Returns the headers of one hop. The sender's `own` headers lose their secrets if a redirect has diverted the
+/// request, and their `content-*` headers if it has dropped the body. Only a hop below the base URL gets the
+/// credential.
 fn headers_for(hop: &Hop, own: &HeaderMap, destination: &HttpTarget, access: &Access) -> HeaderMap {
     let mut headers = own.clone();
     if hop.is_retrieval || hop.is_diverted {
@@ -240,7 +255,8 @@ pub struct ReplyBody<'a> {
 }
 
 impl ReplyBody<'_> {
-    /// Reserves the memory for decoding the body, if it needs any. Returns `false` if reading would have to wait for it.
+    /// Reserves the memory for decoding the body, if it needs any. Returns `false` if reading would have to wait for
+    /// it.
     pub fn try_reserve(&mut self) -> bool {
         let bytes = self.source.window_bytes();
         if bytes == 0 || self.window.is_some() || self.is_complete {
@@ -251,7 +267,8 @@ impl ReplyBody<'_> {
         self.window.is_some()
     }
 
-    /// Waits for the memory for decoding the body. The first read does so too, but then the wait looks like a slow server.
+    /// Waits for the memory for decoding the body. The first read does so too, but then the wait looks like a slow
+    /// server.
     pub async fn reserve(&mut self) {
         if !self.try_reserve()
             && let Some((windows, tenant)) = &self.access.windows
@@ -268,12 +285,21 @@ impl ReplyBody<'_> {
     ///
     /// Fails if the body cannot be received or decoded, or is withheld. Every later read returns the same error.
     pub async fn fill(&mut self, bytes_max: u64) -> Result<bool, BodyError> {
-        self.error.clone().map_or(Ok(()), Err)?;
+        if let Some(error) = &self.error {
+            return Err(error.clone());
+        }
         self.reserve().await;
         while !self.is_complete && self.buffer.len() as u64 <= bytes_max {
-            match self.source.chunk().await.inspect_err(|error| self.error = Some(error.clone()))? {
-                Some(chunk) => self.buffer.extend_from_slice(&chunk),
-                None => (self.is_complete, self.window) = (true, None),
+            match self.source.chunk().await {
+                Ok(Some(chunk)) => self.buffer.extend_from_slice(&chunk),
+                Ok(None) => {
+                    self.is_complete = true;
+                    self.window = None;
+                }
+                Err(error) => {
+                    self.error = Some(error.clone());
+                    return Err(error);
+                }
             }
         }
         if self.is_complete {
@@ -311,7 +337,8 @@ impl ReplyBody<'_> {
 
     /// Returns the size that the buffer must exceed before [`Self::chunk`] returns a part.
     ///
-    /// The bytes that it holds back are searched again. Waiting for as many new ones keeps that linear.
+    /// The last bytes of each part are kept back, and searched again with the next part. Waiting for at least as many
+    /// new bytes keeps the total cost of searching linear.
     pub fn lookahead_bytes(&self) -> u64 {
         2 * self.access.held_bytes() as u64
     }
@@ -332,7 +359,7 @@ impl ReplyBody<'_> {
         if !self.is_complete {
             self.buffer.extend_from_slice(&masked.split_off(masked.len() - held_bytes));
         }
-        Ok(Some(masked).filter(|masked| !masked.is_empty()))
+        Ok(if masked.is_empty() { None } else { Some(masked) })
     }
 
     /// Returns the start of the buffered bytes, for an operator.

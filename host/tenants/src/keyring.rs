@@ -1,7 +1,9 @@
 //! Encrypts documents with AES-256-GCM, under keys that the database never sees.
 //!
-//! The first line of the key file encrypts, and every line decrypts. A ciphertext is bound to its resource's identity,
-//! so it cannot be copied to another tenant or name.
+//! Credentials, secrets, links and seed keys are *sealed* (encrypted) before they are stored, and *opened* (decrypted)
+//! when a host loads them. The keys come from a file in the secrets directory. Its first line encrypts and every line
+//! decrypts, which allows rotation. A ciphertext is bound to the kind, tenant and name of its *resource* (the stored
+//! document), so it cannot be copied to another tenant or name.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +11,7 @@ use std::time::Duration;
 use data_encoding::{BASE64, HEXLOWER};
 use forebay_core::model::names::TenantName;
 use forebay_platform::env::Env;
-use forebay_platform::secrets::{ENCRYPTION_KEY_FILE, RECHECK_AFTER, Secret, Secrets};
+use forebay_platform::secrets::{ENCRYPTION_KEY_FILE, RECHECK_AFTER, Secret, SecretError, Secrets};
 use forebay_store::{Resource, ResourceKey, ResourceOp, Store};
 use parking_lot::Mutex;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
@@ -37,7 +39,20 @@ pub(crate) struct Key {
 }
 
 /// The keys, current one first, or what is wrong with their file. There are none if it does not exist.
-pub(crate) type Keys = Result<Arc<[Key]>, String>;
+pub(crate) type Keys = Result<Arc<[Key]>, KeyFileError>;
+
+/// Reason why the key file yields no keys although it exists.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum KeyFileError {
+    #[error(transparent)]
+    Unreadable(#[from] SecretError),
+    #[error(
+        "each line of {file} must have at least {length} random characters",
+        file = ENCRYPTION_KEY_FILE,
+        length = KEY_BYTES_MIN
+    )]
+    ShortLine,
+}
 
 /// The reason why a resource cannot be decrypted.
 pub(crate) enum Unreadable {
@@ -142,7 +157,7 @@ impl Keyring {
 
     /// Like [`Keyring::current`], but fails if there are none.
     fn keys(&self) -> Result<Arc<[Key]>, TenantError> {
-        let keys = self.current().map_err(TenantError::Conflict)?;
+        let keys = self.current().map_err(|error| TenantError::Conflict(error.to_string()))?;
         if keys.is_empty() {
             return Err(TenantError::Conflict(format!(
                 "the secrets directory has no {ENCRYPTION_KEY_FILE}: restore it. If there never was one, write the \
@@ -155,7 +170,7 @@ impl Keyring {
 
 /// Reads the key file.
 pub(crate) fn read(secrets: &Secrets) -> Keys {
-    let lines = secrets.encryption_keys().map_err(|error| error.to_string())?;
+    let lines = secrets.encryption_keys()?;
     lines.unwrap_or_default().iter().map(derive_key).collect()
 }
 
@@ -163,13 +178,15 @@ pub(crate) fn read(secrets: &Secrets) -> Keys {
 pub(crate) fn open<T: DeserializeOwned>(keys: &[Key], resource: &Resource) -> Result<T, Unreadable> {
     let Sealed { key_id, data } = serde_json::from_str(&resource.document).map_err(|_| Unreadable::Damaged)?;
     let Some(key) = keys.iter().find(|key| key.id == key_id) else { return Err(Unreadable::UnknownKey(key_id)) };
-    let decrypt = || {
-        let mut data = BASE64.decode(data.as_bytes()).ok()?;
-        let (nonce, data) = data.split_first_chunk_mut::<NONCE_LEN>()?;
-        let plain = key.cipher.open_in_place(Nonce::assume_unique_for_key(*nonce), identity(&resource.key), data);
-        serde_json::from_slice(plain.ok()?).ok()
-    };
-    decrypt().ok_or(Unreadable::Damaged)
+    decrypt(key, &resource.key, &data).ok_or(Unreadable::Damaged)
+}
+
+/// Decrypts and parses [`Sealed::data`]. Returns `None` if it is damaged, or was encrypted for another resource.
+fn decrypt<T: DeserializeOwned>(key: &Key, resource: &ResourceKey, data: &str) -> Option<T> {
+    let mut data = BASE64.decode(data.as_bytes()).ok()?;
+    let (nonce, data) = data.split_first_chunk_mut::<NONCE_LEN>()?;
+    let plain = key.cipher.open_in_place(Nonce::assume_unique_for_key(*nonce), identity(resource), data).ok()?;
+    serde_json::from_slice(plain).ok()
 }
 
 /// Returns the ID of the key that encrypts a resource.
@@ -177,10 +194,11 @@ pub(crate) fn key_id(entry: &Entry) -> Option<String> {
     Some(entry.parse::<Sealed>().ok()?.key_id)
 }
 
-fn derive_key(line: &Secret) -> Result<Key, String> {
+/// Derives a key's cipher, its fingerprint key and its public ID from one line of the key file.
+fn derive_key(line: &Secret) -> Result<Key, KeyFileError> {
     let line = line.expose().trim_ascii();
     if line.len() < KEY_BYTES_MIN {
-        return Err(format!("each line of {ENCRYPTION_KEY_FILE} must have at least {KEY_BYTES_MIN} random characters"));
+        return Err(KeyFileError::ShortLine);
     }
     let derive = |label: &str| hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, line), label.as_bytes());
     let key = UnboundKey::new(&AES_256_GCM, derive("forebay encryption key").as_ref()).expect("the tag has 256 bits");
@@ -192,6 +210,7 @@ fn derive_key(line: &Secret) -> Result<Key, String> {
     })
 }
 
+/// Returns the associated data that binds a ciphertext to its resource.
 fn identity(ResourceKey { kind, tenant, name }: &ResourceKey) -> Aad<String> {
     Aad::from(format!("{kind}/{}/{name}", tenant.as_ref().map_or("", TenantName::as_str)))
 }

@@ -1,8 +1,9 @@
 //! Runtime configuration per tenant: the tenant itself, its secrets, credentials, destinations, bindings and settings.
 //!
-//! Each is a resource in the store, and every host keeps all resources in a [`ResourceCache`]. [`Tenants::try_access`] decides
-//! from memory whether a request may be sent. If it needs a new token or more of its rate limit, a background task
-//! fetches them and the caller is told to come back. Waiting therefore holds no permit and spends no attempt.
+//! Each of these is a *resource*, which is a versioned JSON document in the store, and every host keeps all resources
+//! in a [`ResourceCache`]. Before the publisher or an executor sends a request, [`Tenants::try_access`] decides from
+//! memory whether it may. If the request needs a new token or more of its rate limit, a background task fetches that,
+//! and the caller gets a [`Postponement`]. A postponed request therefore occupies no permit and spends no attempt.
 //!
 //! Invariant: a credential leaves this crate only as part of an outgoing request.
 
@@ -41,20 +42,20 @@ use forebay_platform::semaphore::FairSemaphore;
 use forebay_store::{Store, StoreError};
 use metrics::{counter, describe_counter, describe_gauge};
 
-pub use self::access::{Access, Hold, HoldReason};
+pub use self::access::{Access, Postponement, PostponementReason};
 pub use self::bindings::{BINDING_KIND, Binding};
 #[doc(hidden)]
 pub use self::credentials::fuzzing;
 pub use self::credentials::{
-    Author, Change, CredentialId, Credentials, LinkPage, PendingPhase, PhaseKind, PhaseWatch, Removal, SignedBody,
-    TokenClients, redirect_uri, uses_links,
+    Author, Change, CredentialId, Credentials, LinkPage, PendingPhase, PhaseKind, PhaseWatch, Removal, SignError,
+    SignedBody, TokenClients, redirect_uri, uses_links,
 };
 pub use self::destinations::TENANT_KEYS;
 pub use self::encryption_check::{EncryptionCheck, check_encryption};
 pub use self::exchange::{Exchange, ExchangeError, Judgement, MatchedRule, Reply, ReplyBody};
 use self::keyring::Keyring;
 pub use self::lifecycle::TenantUpdate;
-pub use self::presets::ApiPreset;
+pub use self::presets::{ApiPreset, PresetError};
 use self::rate_limiter::RateLimiter;
 pub use self::rate_limiter::Traffic;
 pub use self::resources::{Listing, ResourceCache};
@@ -99,8 +100,8 @@ pub struct Tenants {
 }
 
 impl Tenants {
-    /// Creates an empty view, which [`ResourceCache::sync`] fills, along with `tenants`. Background tasks run on the current
-    /// tokio runtime.
+    /// Creates an empty view, which [`ResourceCache::sync`] fills, along with `tenants`. Background tasks run on the
+    /// current tokio runtime.
     pub fn new(store: Store, tenants: TenantDirectory, files: Secrets, clients: TokenClients, env: Env) -> Self {
         let keyring = Arc::new(Keyring::new(files, &store, env.clone()));
         let resources = Arc::new(ResourceCache::new(store.clone(), tenants.clone(), Arc::clone(&keyring), env.clone()));

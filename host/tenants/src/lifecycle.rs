@@ -1,5 +1,8 @@
-//! Creating, changing, suspending, disabling and deleting tenants. A tenant that is being deleted is a
-//! resource's tombstone.
+//! Creates, changes, suspends, disables and deletes tenants, for the admin API.
+//!
+//! A tenant's state and settings are one *resource* (a versioned document in the store), which every host decodes into
+//! its tenant directory. Deleting a tenant marks that resource as removed, which hosts see as the state `deleting`
+//! until [`ResourceCache::run_erasure`] has erased the tenant's data.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -96,29 +99,38 @@ impl ResourceCache {
                 return Err(TenantError::Invalid(format!("`{key}` must be from 1 to {max}")));
             }
         }
-        let merge = |entry: Option<&Entry>| {
-            let mut document = match entry {
-                Some(entry) if entry.resource.removed => {
-                    let message = format!("tenant `{tenant}` is being deleted: wait until it is erased");
-                    return Err(TenantError::Conflict(message));
-                }
-                Some(entry) => Document::decode(&entry.resource),
-                None if update.create || self.tenants().serves(tenant) => Document::default(),
-                None => return Err(not_found(tenant)),
-            };
-            document.state = update.state.or(document.state);
-            document.weight = update.weight.unwrap_or(document.weight);
-            document.quota_mib = update.quota_mib.unwrap_or(document.quota_mib);
-            document.quota_rows = update.quota_rows.unwrap_or(document.quota_rows);
-            if let Some(packs) = &update.packs {
-                document.packs = packs.as_ref().map(|packs| packs.iter().map(PackName::to_string).collect());
-            }
-            Ok(Some(ResourceOp::Set(serde_json::json!(document).to_string())))
-        };
-        self.update(&key(tenant), merge).await
+        self.update(&key(tenant), |entry| self.update_operation(tenant, entry, update).map(Some)).await
     }
 
-    /// Irrevocably closes a tenant, which [`ResourceCache::run_erasure`] then erases. Idempotent until that is complete.
+    /// Returns the write that applies `update` to the tenant's stored `entry`.
+    fn update_operation(
+        &self,
+        tenant: &TenantName,
+        entry: Option<&Entry>,
+        update: &TenantUpdate,
+    ) -> Result<ResourceOp, TenantError> {
+        let mut document = match entry {
+            Some(entry) if entry.resource.removed => {
+                let message = format!("tenant `{tenant}` is being deleted: wait until it is erased");
+                return Err(TenantError::Conflict(message));
+            }
+            Some(entry) => Document::decode(&entry.resource),
+            // A tenant from the configuration file has no resource until it is first changed.
+            None if update.create || self.tenants().serves(tenant) => Document::default(),
+            None => return Err(not_found(tenant)),
+        };
+        document.state = update.state.or(document.state);
+        document.weight = update.weight.unwrap_or(document.weight);
+        document.quota_mib = update.quota_mib.unwrap_or(document.quota_mib);
+        document.quota_rows = update.quota_rows.unwrap_or(document.quota_rows);
+        if let Some(packs) = &update.packs {
+            document.packs = packs.as_ref().map(|packs| packs.iter().map(PackName::to_string).collect());
+        }
+        Ok(ResourceOp::Set(serde_json::json!(document).to_string()))
+    }
+
+    /// Irrevocably closes a tenant, which [`ResourceCache::run_erasure`] then erases. Idempotent until that is
+    /// complete.
     ///
     /// # Errors
     ///
@@ -132,22 +144,28 @@ impl ResourceCache {
                  from `tenants`, restart all hosts, and delete it then"
             )));
         }
-        let remove = |entry: Option<&Entry>| {
-            let entry = entry.ok_or_else(|| not_found(tenant))?;
-            if entry.resource.removed {
-                return Ok(None);
-            }
-            // Deleting the tenant and creating it again would lift the operator's hold (ACC-20).
-            let state = Document::decode(&entry.resource).state.unwrap_or(TenantState::Active);
-            if author == Author::Tenant && state != TenantState::Active {
-                return Err(TenantError::Forbidden(format!(
-                    "an operator has {state} tenant `{tenant}`, so deleting it needs the role `admin`"
-                )));
-            }
-            Ok(Some(ResourceOp::Remove))
-        };
-        self.update(&key(tenant), remove).await
+        self.update(&key(tenant), |entry| delete_operation(tenant, entry, author)).await
     }
+}
+
+/// Returns the write that marks a tenant as deleted, or `None` if it already is.
+fn delete_operation(
+    tenant: &TenantName,
+    entry: Option<&Entry>,
+    author: Author,
+) -> Result<Option<ResourceOp>, TenantError> {
+    let entry = entry.ok_or_else(|| not_found(tenant))?;
+    if entry.resource.removed {
+        return Ok(None);
+    }
+    // By deleting itself and being created again, a tenant would undo an operator's suspension (ACC-20).
+    let state = Document::decode(&entry.resource).state.unwrap_or(TenantState::Active);
+    if author == Author::Tenant && state != TenantState::Active {
+        return Err(TenantError::Forbidden(format!(
+            "an operator has {state} tenant `{tenant}`, so deleting it needs the role `admin`"
+        )));
+    }
+    Ok(Some(ResourceOp::Remove))
 }
 
 #[cfg(test)]

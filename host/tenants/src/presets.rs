@@ -37,6 +37,47 @@ const ENDPOINTS: [&str; 6] =
 
 type Document = Map<String, Value>;
 
+/// Reason why a preset cannot be applied. Messages are phrased to follow the key's name: "`preset` must …".
+#[derive(Debug, thiserror::Error)]
+pub enum PresetError {
+    /// No preset has the given name.
+    #[error("must be one of {names}{hint}", names = ApiPreset::names().join(", "))]
+    Unknown {
+        /// A sentence that suggests a similar name, or an empty string.
+        hint: String,
+    },
+    /// The credential states another `type` than the preset's.
+    #[error("is `{preset}`, whose credential has the type {kind}: omit either `type` or `preset`")]
+    OtherType {
+        /// The preset's name.
+        preset: &'static str,
+        /// The preset's `type`, as a JSON string.
+        kind: &'static Value,
+    },
+    /// The credential moves one endpoint to another host, but would inherit others from the preset.
+    #[error(
+        "is `{preset}`, and `{moved}` has another host, whose grants must not reach the preset's: also set \
+         `{keys}`, or decline a key with null (`KEY=` on the command line)",
+        keys = .inherited.join("`, `")
+    )]
+    PartlyMoved {
+        /// The preset's name.
+        preset: &'static str,
+        /// The key of an endpoint that has been moved.
+        moved: &'static str,
+        /// The keys of the endpoints that would be inherited.
+        inherited: Vec<&'static str>,
+    },
+    /// The credential lacks a key that the provider requires.
+    #[error("is `{preset}`, which needs `{key}`")]
+    MissingKey {
+        /// The preset's name.
+        preset: &'static str,
+        /// The missing key.
+        key: String,
+    },
+}
+
 /// The defaults for calling one API.
 #[derive(Debug)]
 pub struct ApiPreset {
@@ -75,12 +116,12 @@ impl ApiPreset {
     ///
     /// # Errors
     ///
-    /// Lists the known names, in a message that is phrased to follow the key `preset`.
-    pub fn find(name: &str) -> Result<&'static Self, String> {
+    /// [`PresetError::Unknown`] if there is no such preset.
+    pub fn find(name: &str) -> Result<&'static Self, PresetError> {
         Self::all().iter().find(|preset| preset.name == name).ok_or_else(|| {
             let names = Self::names();
             let hint = closest(name, &names).map(|name| format!("; did you mean `{name}`?")).unwrap_or_default();
-            format!("must be one of {}{hint}", names.join(", "))
+            PresetError::Unknown { hint }
         })
     }
 
@@ -96,8 +137,10 @@ impl ApiPreset {
     /// # Errors
     ///
     /// Fails like [`Self::find`].
-    pub fn expand_destination(document: &mut Document) -> Result<Option<&'static Self>, String> {
-        Ok(Self::take(document)?.inspect(|preset| add_defaults(document, &preset.destination)))
+    pub fn expand_destination(document: &mut Document) -> Result<Option<&'static Self>, PresetError> {
+        let Some(preset) = Self::take(document)? else { return Ok(None) };
+        add_defaults(document, &preset.destination);
+        Ok(Some(preset))
     }
 
     /// Like [`Self::expand_destination`], for a credential.
@@ -106,22 +149,22 @@ impl ApiPreset {
     ///
     /// Fails like [`Self::find`], and if `document` has another type than the preset, moves only some of its endpoints,
     /// or lacks a key that it requires.
-    pub fn expand_credential(document: &mut Document) -> Result<(), String> {
-        let Some(preset @ Self { name, credential, .. }) = Self::take(document)? else { return Ok(()) };
-        let kind = &credential["type"];
+    pub fn expand_credential(document: &mut Document) -> Result<(), PresetError> {
+        let Some(preset) = Self::take(document)? else { return Ok(()) };
+        let kind = &preset.credential["type"];
         if document.get("type").is_some_and(|own| own != kind) {
-            return Err(format!("is `{name}`, whose credential has the type {kind}: omit either `type` or `preset`"));
+            return Err(PresetError::OtherType { preset: preset.name, kind });
         }
         preset.check_endpoints(document)?;
-        add_defaults(document, credential);
+        add_defaults(document, &preset.credential);
         match preset.required.iter().find(|key| !is_supplied(document, key)) {
-            Some(key) => Err(format!("is `{name}`, which needs `{key}`")),
+            Some(key) => Err(PresetError::MissingKey { preset: preset.name, key: key.clone() }),
             None => Ok(()),
         }
     }
 
     /// Fails if `document` leaves the host that issues the preset's tokens, but would inherit some of its endpoints.
-    fn check_endpoints(&self, document: &Document) -> Result<(), String> {
+    fn check_endpoints(&self, document: &Document) -> Result<(), PresetError> {
         let Some(issuer) = origin(&self.credential, "token_url") else { return Ok(()) };
         let is_moved = |key: &&str| {
             origin(&self.credential, key) == Some(issuer) && origin(document, key).is_some_and(|own| own != issuer)
@@ -132,12 +175,7 @@ impl ApiPreset {
         if inherited.is_empty() {
             return Ok(());
         }
-        Err(format!(
-            "is `{}`, and `{moved}` has another host, whose grants must not reach the preset's: also set `{}`, or \
-             decline a key with null (`KEY=` on the command line)",
-            self.name,
-            inherited.join("`, `")
-        ))
+        Err(PresetError::PartlyMoved { preset: self.name, moved, inherited })
     }
 
     /// Returns the command with which an operator creates a pack's destination, and thereby approves its URL.
@@ -163,7 +201,8 @@ impl ApiPreset {
         format!("forebay destination set {} {}", declared.name, Vec::from_iter(keys.into_iter().flatten()).join(" "))
     }
 
-    fn take(document: &mut Document) -> Result<Option<&'static Self>, String> {
+    /// Removes the key `preset` from `document`, and returns the preset that it names.
+    fn take(document: &mut Document) -> Result<Option<&'static Self>, PresetError> {
         let name = document.remove("preset").filter(|name| !name.is_null());
         name.map(|name| Self::find(name.as_str().unwrap_or_default())).transpose()
     }

@@ -1,7 +1,9 @@
-//! The task that measures the tenants' quota levels, and releases held runs. Every host runs it.
+//! The background task that compares the tenants' usage with their storage quotas, and resumes postponed runs. Every
+//! host runs it.
 //!
-//! The store refuses input by itself, from the usage that each transaction reads. The levels that are measured here
-//! decide everything else: warnings, and what waits once a tenant is far over its quota (QUO-4).
+//! A tenant's [`QuotaLevel`] says how near it is to its quota, or how far over it. The store refuses input by itself,
+//! from the usage that each transaction reads. The levels that are measured here decide everything else: warnings, and
+//! which runs are postponed once a tenant is far over its quota (QUO-4).
 //!
 //! Invariant: the cost of a poll does not grow with the number of tenants. It is zero if none has a quota.
 
@@ -37,7 +39,7 @@ struct Cursors {
 }
 
 impl ResourceCache {
-    /// Keeps the tenants' levels current, and releases the runs whose hold has ended, until `stop` is cancelled.
+    /// Keeps the tenants' levels current, and resumes the runs whose postponement has ended, until `stop` is cancelled.
     pub async fn run_quotas(self: Arc<Self>, stop: CancellationToken) {
         let measure = async {
             let mut cursors = Cursors::default();
@@ -51,16 +53,17 @@ impl ResourceCache {
                     let count = levels.iter().filter(|(_, other)| *other == level).count();
                     gauge!(LEVELS, "level" => level.as_str()).set(count as f64);
                 }
-                // Only the second cycle that ends in a quiet store has seen every tenant after the last change.
+                // While the store is quiet (nothing is being written), polling may pause. That needs two finished
+                // cycles through all tenants, because the first may have begun before the last change.
                 let has_wrapped = cursors.all.is_none();
                 quiet_cycles = if self.store.is_quiet() { quiet_cycles.saturating_add(has_wrapped.into()) } else { 0 };
                 let longest = if quiet_cycles < 2 { POLL_INTERVAL } else { Duration::MAX };
                 self.store.pause_between(POLL_INTERVAL, longest).await;
             }
         };
-        let release = async {
+        let resume = async {
             loop {
-                match self.release_held().await {
+                match self.resume_postponed().await {
                     Ok(true) => continue,
                     Ok(false) => {}
                     Err(error) => tracing::warn!(%error, "failed to release held runs; will retry"),
@@ -68,7 +71,7 @@ impl ResourceCache {
                 self.store.pause(POLL_INTERVAL).await;
             }
         };
-        stop.run_until_cancelled(async { tokio::join!(measure, release) }).await;
+        stop.run_until_cancelled(async { tokio::join!(measure, resume) }).await;
     }
 
     /// Returns a warning if any tenant is near its quota or over it.
@@ -84,6 +87,7 @@ impl ResourceCache {
         Some(Finding::warning("quotas", format!("{problem}: {listed}")).with_remedy(remedy))
     }
 
+    /// Returns the tenants that the next poll measures, and advances the cursors. One wraps around after a short page.
     fn next_page(&self, cursors: &mut Cursors) -> Vec<TenantName> {
         let tenants = self.tenants();
         let all = tenants.page(None, cursors.all.as_ref().map_or(Bound::Unbounded, Bound::Excluded), PAGE_TENANTS);
@@ -109,21 +113,21 @@ impl ResourceCache {
         Ok(())
     }
 
-    /// Releases a page of runs of each hold that has ended. Returns `true` if more may remain.
-    async fn release_held(&self) -> Result<bool, StoreError> {
+    /// Resumes a page of each group of postponed runs that no longer has to wait. Returns `true` if more may remain.
+    async fn resume_postponed(&self) -> Result<bool, StoreError> {
         let tenants = self.tenants();
         let mut has_more = false;
-        for runs in self.store.work().holds().await? {
+        for runs in self.store.work().postponed_runs().await? {
             let tenant = &runs.tenant;
             let is_deleted = tenants.get(tenant).is_some_and(|tenant| tenant.state == TenantState::Deleting);
-            if is_deleted || tenants.holds_runs(tenant, &runs.pack, runs.origin) {
+            if is_deleted || tenants.postpones_runs(tenant, &runs.pack, runs.origin) {
                 continue;
             }
-            // The host that held the runs may know more than this one.
+            // The host that postponed the runs may have newer information, so this one catches up and checks again.
             self.sync().await?;
             self.measure(vec![tenant.clone()]).await?;
-            if !tenants.holds_runs(tenant, &runs.pack, runs.origin) {
-                has_more |= self.store.work().release_held(runs).await?;
+            if !tenants.postpones_runs(tenant, &runs.pack, runs.origin) {
+                has_more |= self.store.work().resume_postponed(runs).await?;
             }
         }
         Ok(has_more)

@@ -1,10 +1,13 @@
-//! Rate limits across hosts.
+//! Enforces the rate limits of destinations across all hosts, without a database write for every request.
+//!
+//! [`Tenants::try_access`](crate::Tenants::try_access) calls this before each request. A destination can have a limit
+//! per tenant and a total one, and the store keeps a bucket for each.
 //!
 //! Each *consumer* (the messages or the reads of one tenant and destination on this host) reserves a block of
 //! requests in the store and spends it from memory. Blocks double while they are used up, and shrink when they expire.
 //! The reservations of all consumers share one store request, sent at most once per [`FLUSH_INTERVAL`].
 //!
-//! A consumer has one block at a time and buckets serve reservations in order, so busy consumers take turns. A block
+//! A consumer has one block at a time and buckets serve reservations in order, so busy consumers alternate. A block
 //! waits for the tenant's limit before it queues for the total one, so a throttled tenant takes nothing from the
 //! others.
 
@@ -32,7 +35,7 @@ const BLOCK_TTL: Duration = Duration::from_secs(1);
 /// Time after which a consumer that has not come back for its block is forgotten. Outlasts the backoff of reads.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2 * 3_600);
 
-/// Kind of request. Kinds take turns, so that a backlog of messages cannot starve reads.
+/// Kind of request. Each kind reserves its own blocks, so that a backlog of messages cannot starve reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Traffic {
     /// Messages and steps.
@@ -48,9 +51,17 @@ pub(crate) struct Limits {
     pub(crate) total: Option<RateLimit>,
 }
 
-/// Includes the ID of the tenant, so that a new one of the same name does not wait for an old reservation (TEN-6).
-type Consumer = (TenantName, Option<u64>, DestinationName, Traffic);
+/// The messages or the reads of one tenant and destination on this host.
+#[derive(Clone, PartialEq, Eq, Hash)]
+struct Consumer {
+    tenant: TenantName,
+    /// Keeps a new tenant from waiting for the reservation of an erased one with the same name (TEN-6).
+    tenant_id: Option<u64>,
+    destination: DestinationName,
+    traffic: Traffic,
+}
 
+/// A number of requests that a consumer has reserved, or is reserving.
 struct Block {
     limits: Limits,
     /// The limits under which the block has yet to be reserved.
@@ -63,13 +74,17 @@ struct Block {
 /// Progress of a block's latest reservation, in monotonic time.
 #[derive(Clone, Copy)]
 enum Phase {
+    /// The store has not replied yet.
     RequestedAt(Duration),
+    /// The store has granted the reservation from this time on.
     UsableAt(Duration),
 }
 
 impl Block {
-    fn new(limits: Limits, size: u32, now: Duration) -> Self {
-        let size = limits.tenant.iter().chain(&limits.total).fold(size, |size, limit| size.min(limit.block_max()));
+    fn new(limits: Limits, mut size: u32, now: Duration) -> Self {
+        for limit in limits.tenant.iter().chain(&limits.total) {
+            size = size.min(limit.block_max());
+        }
         Self { limits, unreserved: limits, size, used: 0, phase: Phase::UsableAt(now) }
     }
 }
@@ -107,7 +122,8 @@ impl RateLimiter {
         if limits == Limits::default() {
             return Ok(());
         }
-        let consumer = (tenant.clone(), self.tenants.id(tenant), destination.clone(), traffic);
+        let tenant_id = self.tenants.id(tenant);
+        let consumer = Consumer { tenant: tenant.clone(), tenant_id, destination: destination.clone(), traffic };
         let State { blocks, queued, is_flushing, .. } = &mut *self.state.lock();
         let now = self.env.clock.monotonic();
         let block = blocks.entry(consumer.clone()).or_insert_with(|| Block::new(limits, 1, now));
@@ -122,6 +138,7 @@ impl RateLimiter {
             Phase::UsableAt(_) if block.used == block.size => *block = Block::new(limits, block.size * 2, now),
             Phase::UsableAt(_) => {}
         }
+        // The block is reserved under one limit at a time, and can be used once none is left.
         let (tenant, limit) = if let Some(limit) = block.unreserved.tenant.take() {
             (Some(tenant.clone()), limit)
         } else if let Some(limit) = block.unreserved.total.take() {
@@ -134,7 +151,8 @@ impl RateLimiter {
         let destination = destination.clone();
         let requests = block.size;
         queued.push((consumer, RateReservation { destination, tenant, limit, requests, now: self.env.now() }));
-        if !std::mem::replace(is_flushing, true) {
+        if !*is_flushing {
+            *is_flushing = true;
             env::spawn_on(&self.runtime, "rate limiter", Arc::clone(self).flush());
         }
         Err(REPLY_WAIT_MIN)
@@ -153,11 +171,15 @@ impl RateLimiter {
         }
     }
 
+    /// Takes the next reservations to send. If there are none, it records that the flushing task ends.
     fn next_batch(&self) -> Option<(Vec<Consumer>, Vec<RateReservation>)> {
         let mut state = self.state.lock();
         let count = state.queued.len().min(FLUSH_RESERVATIONS_MAX);
         state.is_flushing = count > 0;
-        (count > 0).then(|| state.queued.drain(..count).unzip())
+        if count == 0 {
+            return None;
+        }
+        Some(state.queued.drain(..count).unzip())
     }
 
     /// Applies the store's reply. `waits` is empty if the request failed.

@@ -1,4 +1,11 @@
 //! An in-memory copy of the store's resources, updated incrementally.
+//!
+//! A *resource* is a small versioned JSON document, identified by a kind, an optional tenant and a name. Tenants,
+//! credentials, secrets, destinations, bindings and API tokens are all resources. Every host keeps all of them in a
+//! [`ResourceCache`], so that requests read them without a query, and [`ResourceCache::sync`] fetches what has changed.
+//!
+//! [`ResourceCache::update`] changes a resource by compare-and-swap on its version, and starts over if another writer
+//! was faster. The other modules of this crate add the methods for each kind.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Bound;
@@ -43,13 +50,22 @@ pub struct ResourceCache {
     tenants: TenantDirectory,
     /// Number of calls of [`ResourceCache::sync`].
     calls: AtomicU64,
-    /// The store version that has been applied, and the calls that it satisfies. Locked for the duration of a sync.
-    synced: Mutex<(u64, u64)>,
+    /// Locked for the duration of a sync.
+    synced: Mutex<Synced>,
     state: RwLock<State>,
     /// Notified when [`ResourceCache::changed_credentials`] has news.
     pub(crate) credential_changed: Notify,
     /// Notified when [`ResourceCache::changed_apps`] has news.
     pub(crate) app_changed: Notify,
+}
+
+/// What the last successful [`ResourceCache::sync`] has achieved.
+#[derive(Default)]
+struct Synced {
+    /// The store version that has been applied.
+    version: u64,
+    /// The number of calls that were made before its query began, and so need no query of their own.
+    satisfied: u64,
 }
 
 #[derive(Default)]
@@ -107,7 +123,7 @@ impl ResourceCache {
     /// Fails if the store cannot be read. The cache then keeps its previous contents.
     pub async fn sync(&self) -> Result<(), StoreError> {
         let call = self.calls.fetch_add(1, Ordering::SeqCst);
-        let (version, satisfied) = &mut *self.synced.lock().await;
+        let Synced { version, satisfied } = &mut *self.synced.lock().await;
         if call < *satisfied {
             return Ok(());
         }
@@ -116,6 +132,7 @@ impl ResourceCache {
         let delta = self.store.resources().since(*version).await.inspect_err(|_| self.record_failure())?;
         let seen_at = self.env.clock.monotonic();
         let state = &mut *self.state.write();
+        // A snapshot lists all resources that exist, and so reports a deletion only by omission.
         if delta.is_snapshot {
             let existing: HashSet<_> = delta.changed.iter().map(|resource| &resource.key).collect();
             let deleted: Vec<_> = state.entries.keys().filter(|key| !existing.contains(key)).cloned().collect();
@@ -138,7 +155,8 @@ impl ResourceCache {
         Ok(())
     }
 
-    /// Inserts, replaces or removes an entry.
+    /// Inserts, replaces or removes an entry, updates the indexes, and records the change for those who follow its
+    /// kind.
     fn set_entry(&self, state: &mut State, key: ResourceKey, entry: Option<Entry>) {
         if key.kind == TENANT_KIND
             && let Some(tenant) = &key.tenant
@@ -256,7 +274,9 @@ impl ResourceCache {
         self.page(kind, &Listing { tenant: Some(tenant.clone()), ..Listing::ALL }, |entry| Some(Arc::clone(entry)))
     }
 
-    /// Returns what `select` makes of the listed resources of `kind`. It runs under the lock, and must not use the resource cache.
+    /// Applies `select` to the listed resources of `kind`, and returns the results that are not `None`.
+    ///
+    /// `select` runs under the cache's lock, and so must not use the cache.
     pub(crate) fn page<T>(
         &self,
         kind: &'static str,
@@ -264,9 +284,11 @@ impl ResourceCache {
         select: impl Fn(&Arc<Entry>) -> Option<T>,
     ) -> Vec<T> {
         let Listing { tenant, after, limit } = listing;
-        let after = after.as_ref().map(|(tenant, name)| ResourceKey::new(kind, tenant.as_ref(), name));
-        // No resource has an empty name.
-        let start = after.into_iter().fold(ResourceKey::new(kind, tenant.as_ref(), ""), Ord::max);
+        // No resource has an empty name, so this key precedes all that are listed.
+        let mut start = ResourceKey::new(kind, tenant.as_ref(), "");
+        if let Some((after_tenant, after_name)) = after {
+            start = start.max(ResourceKey::new(kind, after_tenant.as_ref(), after_name));
+        }
         let state = self.state.read();
         let entries = state.entries.range((Bound::Excluded(start), Bound::Unbounded));
         let entries = entries.take_while(|(key, _)| key.kind == kind && (tenant.is_none() || key.tenant == *tenant));
@@ -304,6 +326,8 @@ impl ResourceCache {
     }
 
     /// Atomically applies the operation, if any, that `decide` returns for the latest version of a resource.
+    ///
+    /// `decide` runs again whenever the compare-and-swap is lost. The cache has the change when this returns.
     pub(crate) async fn update(
         &self,
         key: &ResourceKey,
@@ -331,7 +355,7 @@ impl ResourceCache {
 
     /// Deletes a resource.
     pub(crate) async fn purge(&self, key: &ResourceKey) -> Result<(), TenantError> {
-        self.update(key, |entry| entry.map(|_| Some(ResourceOp::Purge)).ok_or_else(|| not_found(key))).await
+        self.update(key, |entry| if entry.is_some() { Ok(Some(ResourceOp::Purge)) } else { Err(not_found(key)) }).await
     }
 
     fn record_failure(&self) {

@@ -1,4 +1,7 @@
-//! A tenant's changes to the schedules of a pack (TMR-6).
+//! A tenant's overrides of the schedules in a pack's manifest: pausing one, or giving it another period (TMR-6).
+//!
+//! The admin API sets them, and the supervisor reads them when it plans a schedule's *ticks*, which are the times at
+//! which it starts a run. All overrides of one tenant and pack are stored as one document.
 
 use std::collections::BTreeMap;
 
@@ -32,13 +35,12 @@ pub struct ScheduleOverride {
 impl ScheduleOverride {
     fn apply(&mut self, update: &ScheduleUpdate, author: Author, now: Timestamp) -> Result<(), TenantError> {
         let is_operator = author != Author::Tenant;
-        let refuse =
-            |change: &str| Err(TenantError::Forbidden(format!("an operator has {change}: ask one to change that")));
+
         if let Some(is_paused) = update.paused {
             if is_operator {
                 self.is_paused_by_operator = is_paused;
             } else if self.is_paused_by_operator && !is_paused {
-                return refuse("paused the schedule");
+                return Err(set_by_operator("paused the schedule"));
             }
             self.is_paused = is_paused;
         }
@@ -46,13 +48,17 @@ impl ScheduleOverride {
             if is_operator {
                 self.is_period_fixed = seconds > 0;
             } else if self.is_period_fixed {
-                return refuse("set the schedule's period");
+                return Err(set_by_operator("set the schedule's period"));
             }
             self.every_seconds = (seconds > 0).then_some(seconds);
             self.changed_at = Some(now);
         }
         Ok(())
     }
+}
+
+fn set_by_operator(change: &str) -> TenantError {
+    TenantError::Forbidden(format!("an operator has {change}: ask one to change that"))
 }
 
 type Overrides = BTreeMap<RouteName, ScheduleOverride>;
@@ -81,14 +87,14 @@ impl ResourceCache {
         manifest: &Manifest,
         author: Author,
     ) -> Result<(), TenantError> {
-        let merge = |entry: Option<&Entry>| {
+        self.update(&key(id), |entry| {
             let mut overrides: Overrides = entry.and_then(|entry| entry.parse().ok()).unwrap_or_default();
             overrides.retain(|name, own| {
                 manifest.schedule(name).is_some() || own.is_paused_by_operator || own.is_period_fixed
             });
             overrides.entry(id.name.clone()).or_default().apply(update, author, self.env.now())?;
             Ok(Some(ResourceOp::Set(serde_json::json!(overrides).to_string())))
-        };
-        self.update(&key(id), merge).await
+        })
+        .await
     }
 }

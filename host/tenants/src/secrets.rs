@@ -1,5 +1,9 @@
 //! A tenant's verification and signing secrets, stored encrypted, and the rotation of the encryption key.
 //!
+//! Operators and tenants set secrets through the admin API, and [`Tenants::overlay`] lets them take precedence over the
+//! files in the secrets directory. A secret is *registered* if a flow subscribes to a provider's webhooks with it. The
+//! host then generates it or stores the provider's choice, and *masks* it (overwrites it with asterisks) in responses.
+//!
 //! Invariants:
 //! - Only the host writes the secrets of registered routes, and each value is masked only in the responses of the
 //!   destinations at which it was registered (APP-23).
@@ -63,6 +67,16 @@ impl Document {
         self.values.insert(0, value);
         self.values.truncate(SECRETS_PER_FILE_MAX);
     }
+
+    /// Makes the value `text`, which `destination` has chosen, the newest. It may already be one of the values.
+    fn register_given(&mut self, text: &str, destination: &DestinationName) {
+        let mut value = match self.values.iter().position(|earlier| earlier.text == text) {
+            Some(index) => self.values.remove(index),
+            None => SecretValue::given(text),
+        };
+        value.destinations.insert(destination.clone());
+        self.add(value);
+    }
 }
 
 /// A decrypted secret.
@@ -119,10 +133,10 @@ impl Tenants {
     ///
     /// # Errors
     ///
-    /// [`TenantError::Invalid`] for invalid `values` or a reserved name, [`TenantError::Forbidden`] if the secret is not
-    /// the `author`'s, [`TenantError::NotFound`] for an unknown tenant, and
-    /// [`TenantError::Conflict`] if it has too many secrets or the host has no usable key. After
-    /// [`TenantError::Store`], the change may have been stored anyway.
+    /// [`TenantError::Invalid`] for invalid `values` or a reserved name, [`TenantError::Forbidden`] if the secret is
+    /// not the `author`'s, [`TenantError::NotFound`] for an unknown tenant, and [`TenantError::Conflict`] if it has too
+    /// many secrets or the host has no usable key. After [`TenantError::Store`], the change may have been stored
+    /// anyway.
     pub async fn set_secret(
         &self,
         tenant: &TenantName,
@@ -149,13 +163,15 @@ impl Tenants {
         let key = key(tenant, name);
         let document =
             Document { values: values.iter().map(|text| SecretValue::given(text)).collect(), is_tenant_defined };
-        let replace = |_: Option<&Entry>| {
-            if is_tenant_defined {
-                self.check_own_secret(tenant, name)?;
-            }
-            self.keyring.seal(&key, &document).map(Some)
-        };
-        self.resources.update(&key, replace).await
+        self.resources
+            .update(&key, |_| {
+                // This is checked within the update, so that it sees the version that is replaced.
+                if is_tenant_defined {
+                    self.check_own_secret(tenant, name)?;
+                }
+                self.keyring.seal(&key, &document).map(Some)
+            })
+            .await
     }
 
     /// Checks that a tenant may change a secret, or sign with it.
@@ -171,7 +187,8 @@ impl Tenants {
         if is_own { Ok(()) } else { Err(not_own(name)) }
     }
 
-    /// Returns the host's own value of a route's secret, to register at `destination`. It is made first if there is none.
+    /// Returns the host's own value of a route's secret, to register at `destination`. It is made first if there is
+    /// none.
     ///
     /// # Errors
     ///
@@ -187,23 +204,39 @@ impl Tenants {
         // 48 hexadecimal digits need no escaping anywhere, and are also the base64 that Standard Webhooks expects.
         let mut bytes = [0; 24];
         self.resources.env.entropy.fill(&mut bytes);
-        let register = |entry: Option<&Entry>| {
-            let mut document: Document = entry.map(|entry| self.keyring.open(entry)).transpose()?.unwrap_or_default();
-            // A value that one provider has chosen must not become a mask for the responses of another.
-            if let Some(value) = document.values.iter_mut().find(|value| value.is_generated) {
-                if !value.destinations.insert(destination.clone()) {
-                    return Ok(None);
-                }
-            } else {
-                let destinations = BTreeSet::from([destination.clone()]);
-                document.add(SecretValue { text: HEXLOWER.encode(&bytes), is_generated: true, destinations });
-            }
-            self.keyring.seal(&key, &document).map(Some)
-        };
-        self.resources.update(&key, register).await?;
+        self.resources.update(&key, |entry| self.register_generated(&key, entry, destination, &bytes)).await?;
         let entry = self.propagated(&key).await?;
         let generated = self.keyring.open::<Document>(&entry)?.values.into_iter().find(|value| value.is_generated);
         generated.map(|value| value.text).ok_or_else(|| entry.unsupported())
+    }
+
+    /// Returns the write that registers the secret's generated value at `destination`, or `None` if it already is. If
+    /// there is no such value, one is made from `random_bytes`.
+    fn register_generated(
+        &self,
+        key: &ResourceKey,
+        entry: Option<&Entry>,
+        destination: &DestinationName,
+        random_bytes: &[u8],
+    ) -> Result<Option<ResourceOp>, TenantError> {
+        let mut document = self.document_or_empty(entry)?;
+        // Only a generated value is reused. One that a provider has chosen must not be masked in another's responses.
+        if let Some(value) = document.values.iter_mut().find(|value| value.is_generated) {
+            if !value.destinations.insert(destination.clone()) {
+                return Ok(None);
+            }
+        } else {
+            let destinations = BTreeSet::from([destination.clone()]);
+            document.add(SecretValue { text: HEXLOWER.encode(random_bytes), is_generated: true, destinations });
+        }
+        self.keyring.seal(key, &document).map(Some)
+    }
+
+    fn document_or_empty(&self, entry: Option<&Entry>) -> Result<Document, TenantError> {
+        match entry {
+            Some(entry) => self.keyring.open(entry),
+            None => Ok(Document::default()),
+        }
     }
 
     /// Adds the value that `destination` has chosen to a route's secret.
@@ -223,22 +256,18 @@ impl Tenants {
         }
         self.resources.generate_key_if_missing();
         let key = key(tenant, name);
-        let add = |entry: Option<&Entry>| {
-            let mut document: Document = entry.map(|entry| self.keyring.open(entry)).transpose()?.unwrap_or_default();
-            let mut value = match document.values.iter().position(|earlier| earlier.text == text) {
-                Some(index) => document.values.remove(index),
-                None => SecretValue::given(text),
-            };
-            value.destinations.insert(destination.clone());
-            document.add(value);
-            self.keyring.seal(&key, &document).map(Some)
-        };
-        self.resources.update(&key, add).await?;
+        self.resources
+            .update(&key, |entry| {
+                let mut document = self.document_or_empty(entry)?;
+                document.register_given(text, destination);
+                self.keyring.seal(&key, &document).map(Some)
+            })
+            .await?;
         self.propagated(&key).await.map(drop)
     }
 
-    /// Returns a secret once the other hosts have had time to load it. Any of them may have to verify the first webhook,
-    /// which the provider may never send again, or to mask the flow's next response.
+    /// Returns a secret once the other hosts have had time to load it. Any of them may have to verify the first
+    /// webhook, which the provider may never send again, or to mask the flow's next response.
     async fn propagated(&self, key: &ResourceKey) -> Result<Arc<Entry>, TenantError> {
         let entry = self.resources.get(key).ok_or_else(|| not_found(key))?;
         if self.resources.store.is_shared() {
@@ -268,8 +297,8 @@ impl Tenants {
     ///
     /// # Errors
     ///
-    /// [`TenantError::NotFound`] if there is no such secret, and [`TenantError::Forbidden`] if it is not the `author`'s.
-    /// After [`TenantError::Store`], the change may have been stored anyway.
+    /// [`TenantError::NotFound`] if there is no such secret, and [`TenantError::Forbidden`] if it is not the
+    /// `author`'s. After [`TenantError::Store`], the change may have been stored anyway.
     pub async fn remove_secret(
         &self,
         tenant: &TenantName,
@@ -277,14 +306,17 @@ impl Tenants {
         author: Author,
     ) -> Result<(), TenantError> {
         let key = key(tenant, name);
-        let purge = |entry: Option<&Entry>| {
-            entry.ok_or_else(|| not_found(&key))?;
-            if author == Author::Tenant {
-                self.check_own_secret(tenant, name)?;
-            }
-            Ok(Some(ResourceOp::Purge))
-        };
-        self.resources.update(&key, purge).await
+        self.resources
+            .update(&key, |entry| {
+                if entry.is_none() {
+                    return Err(not_found(&key));
+                }
+                if author == Author::Tenant {
+                    self.check_own_secret(tenant, name)?;
+                }
+                Ok(Some(ResourceOp::Purge))
+            })
+            .await
     }
 
     /// Re-encrypts a batch of credentials and secrets with the current key. Skips those that this host cannot decrypt.
@@ -299,13 +331,8 @@ impl Tenants {
         outdated.retain(|entry| key_id(entry).as_ref() != Some(&current));
         let readable = outdated.iter().filter(|entry| self.keyring.open::<Value>(entry).is_ok());
         let batch: Vec<_> = readable.take(REKEY_BATCH_MAX).collect();
-        let reseal = |entry: &Entry| {
-            let value: Value = self.keyring.open(entry)?;
-            self.keyring.seal_unique(&entry.resource.key, &value, entry.resource.unique_key.clone())
-        };
         for entry in &batch {
-            // A resource that was removed in the meantime needs no new key.
-            self.resources.update(&entry.resource.key, |entry| entry.map(reseal).transpose()).await?;
+            self.resources.update(&entry.resource.key, |latest| self.reseal(latest)).await?;
         }
         Ok(Rekeyed {
             key_id: current,
@@ -313,6 +340,13 @@ impl Tenants {
             rekeyed: batch.len(),
             remaining: outdated.len() - batch.len(),
         })
+    }
+
+    /// Returns the write that encrypts a resource with the current key, or `None` if it has been removed meanwhile.
+    fn reseal(&self, entry: Option<&Entry>) -> Result<Option<ResourceOp>, TenantError> {
+        let Some(entry) = entry else { return Ok(None) };
+        let value: Value = self.keyring.open(entry)?;
+        self.keyring.seal_unique(&entry.resource.key, &value, entry.resource.unique_key.clone()).map(Some)
     }
 
     fn open_secret(&self, entry: &Entry) -> Result<Arc<Opened>, TenantError> {

@@ -1,7 +1,9 @@
 //! The keys from which the random values and idempotency keys of all runs derive (RND-4).
 //!
-//! They are numbered from 1, and each is a resource that is encrypted like a credential. A run records the newest number when
-//! it is created, so old keys are never deleted. A host that cannot decrypt them all executes no run.
+//! A run must draw the same values whenever its journal is replayed, on any host, and nobody else may be able to
+//! predict them. They are therefore derived from a secret *seed key*, which is stored encrypted like a credential. The
+//! keys are numbered from 1. A run records the newest number when it is created, so old keys are never deleted. A host
+//! that cannot decrypt all of them executes no run.
 
 use forebay_api::SeedKeyChange;
 use forebay_core::health::Finding;
@@ -68,15 +70,17 @@ impl ResourceCache {
     ///
     /// # Errors
     ///
-    /// Fails if this host cannot encrypt, or if the store fails. A replacement also fails if this host cannot decrypt the
-    /// present keys, because the other hosts could then not decrypt the new one.
+    /// Fails if this host cannot encrypt, or if the store fails. A replacement also fails if this host cannot decrypt
+    /// the present keys, because the other hosts could then not decrypt the new one.
     pub async fn change_seed_key(&self, change: SeedKeyChange) -> Result<(), TenantError> {
         self.keyring.reload()?;
         self.sync().await?;
         let newest = self.tenants().seed_key();
         match change {
             SeedKeyChange::Replace => {
-                self.keyring.open::<[u8; 32]>(&*self.get(&key(newest)).ok_or_else(|| not_found(&key(newest)))?)?;
+                // A host that cannot decrypt the newest key has another key file than the hosts that need the new one.
+                let entry = self.get(&key(newest)).ok_or_else(|| not_found(&key(newest)))?;
+                self.keyring.open::<[u8; 32]>(&entry)?;
                 self.create_seed_key(newest + 1, |_| true).await
             }
             SeedKeyChange::Reset => {
@@ -90,7 +94,7 @@ impl ResourceCache {
 
     /// Stores a random key under `number`, unless one is stored that `is_kept`. If hosts race to do so, one wins.
     async fn create_seed_key(&self, number: u32, is_kept: impl Fn(&Entry) -> bool) -> Result<(), TenantError> {
-        // A key that is still in memory is not lost, although its file is.
+        // If this host decrypted the seed key before the key file was lost, it stores the same key again.
         let secret = self.cached_seed_key(number).unwrap_or_else(|_| {
             let mut secret = [0; 32];
             self.env.entropy.fill(&mut secret);

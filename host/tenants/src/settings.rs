@@ -1,4 +1,6 @@
-//! A tenant's overrides of a pack's `[settings]`.
+//! A tenant's overrides of the `[settings]` in a pack's manifest, which are named strings that its flows can read.
+//!
+//! The admin API changes them. All overrides of one tenant and pack are stored as one document.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -49,33 +51,37 @@ impl ResourceCache {
         patch: &BTreeMap<String, Option<String>>,
         author: Author,
     ) -> Result<(), TenantError> {
-        let merge = |entry: Option<&Entry>| {
-            let mut settings: Document = entry.and_then(|entry| entry.parse().ok()).unwrap_or_default();
-            for (name, value) in patch {
-                if author != Author::Tenant {
-                    settings.fixed.insert(name.clone());
-                } else if settings.fixed.contains(name) && settings.values.get(name) != value.as_ref() {
-                    return Err(TenantError::Forbidden(format!(
-                        "an operator has set `{name}`, so only one can change it"
-                    )));
-                }
-                if let Some(value) = value {
-                    settings.values.insert(name.clone(), value.clone());
-                } else {
-                    settings.values.remove(name);
-                    settings.fixed.remove(name);
-                }
-            }
-            let document = serde_json::json!(settings).to_string();
-            if document.len() > DOCUMENT_BYTES_MAX {
-                return Err(TenantError::Invalid(format!("the overrides would exceed {DOCUMENT_BYTES_MAX} bytes")));
-            }
-            Ok(if settings.values.is_empty() {
-                entry.map(|_| ResourceOp::Purge)
-            } else {
-                Some(ResourceOp::Set(document))
-            })
-        };
-        self.update(&ResourceKey::new(KIND, Some(tenant), pack.as_str()), merge).await
+        let key = ResourceKey::new(KIND, Some(tenant), pack.as_str());
+        self.update(&key, |entry| patch_operation(entry, patch, author)).await
     }
+}
+
+/// Returns the write that applies `patch` to the stored overrides. An empty set of overrides is not stored.
+fn patch_operation(
+    entry: Option<&Entry>,
+    patch: &BTreeMap<String, Option<String>>,
+    author: Author,
+) -> Result<Option<ResourceOp>, TenantError> {
+    let mut settings: Document = entry.and_then(|entry| entry.parse().ok()).unwrap_or_default();
+    for (name, value) in patch {
+        if author != Author::Tenant {
+            settings.fixed.insert(name.clone());
+        } else if settings.fixed.contains(name) && settings.values.get(name) != value.as_ref() {
+            return Err(TenantError::Forbidden(format!("an operator has set `{name}`, so only one can change it")));
+        }
+        if let Some(value) = value {
+            settings.values.insert(name.clone(), value.clone());
+        } else {
+            settings.values.remove(name);
+            settings.fixed.remove(name);
+        }
+    }
+    let document = serde_json::json!(settings).to_string();
+    if document.len() > DOCUMENT_BYTES_MAX {
+        return Err(TenantError::Invalid(format!("the overrides would exceed {DOCUMENT_BYTES_MAX} bytes")));
+    }
+    if settings.values.is_empty() {
+        return Ok(entry.map(|_| ResourceOp::Purge));
+    }
+    Ok(Some(ResourceOp::Set(document)))
 }

@@ -91,7 +91,7 @@ impl Cluster {
         self.hosts[1].resources.sync().await.unwrap();
     }
 
-    fn access(&self, host: usize) -> Result<Access, Hold> {
+    fn access(&self, host: usize) -> Result<Access, Postponement> {
         self.hosts[host].try_access(None, &tenant(), &self.destination, Traffic::Messages)
     }
 

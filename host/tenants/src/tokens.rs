@@ -1,4 +1,4 @@
-//! API tokens (ACC-1).
+//! The bearer tokens of the admin API (ACC-1). Only a token's hash is stored, in a *resource* that every host caches.
 //!
 //! A token has the form `fbt.[TENANT.]NAME.SECRET`. It names its own resource, so verifying it takes one lookup in
 //! memory and one hash. The secret has 256 random bits, which makes a salt or a slow hash unnecessary.

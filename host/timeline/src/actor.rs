@@ -1,4 +1,5 @@
-//! Runs a shard actor on a dedicated thread and restarts it after a panic.
+//! Runs a shard's actor, which is the task that executes [`Shard::run`], on a dedicated thread, and restarts it after a
+//! panic.
 //!
 //! ```text
 //!   running ──(panic)──> cleanup ──(backoff)──> running
@@ -7,10 +8,12 @@
 //! ```
 //!
 //! A panic is a bug triggered by the shard's data. The trigger may be transient or permanent, so restarts are limited
-//! and use exponential backoff.
+//! and use exponential backoff. When they are used up, a host that shares its database *withdraws*: it records that the
+//! shard should be assigned to another host.
 //!
 //! Invariant: a shard has at most one actor. The replacement starts on the same thread, after the panicked actor has
-//! unwound and its tasks have exited. By then the index is closed. It inherits the attempts that are still in flight.
+//! unwound and its tasks have exited. By then the index is closed. The replacement inherits the attempts that are still
+//! in flight.
 
 use std::any::Any;
 use std::panic::AssertUnwindSafe;
@@ -147,7 +150,12 @@ impl Actor {
 
 /// Extracts the message from a panic payload, truncated for storage.
 fn panic_message(panic: &(dyn Any + Send)) -> String {
-    let message =
-        panic.downcast_ref::<&str>().map(|message| (*message).to_owned()).or_else(|| panic.downcast_ref().cloned());
-    failure::truncate_message(message.unwrap_or_else(|| "non-string panic payload".to_owned()))
+    let message = if let Some(message) = panic.downcast_ref::<&str>() {
+        (*message).to_owned()
+    } else if let Some(message) = panic.downcast_ref::<String>() {
+        message.clone()
+    } else {
+        "non-string panic payload".to_owned()
+    };
+    failure::truncate_message(message)
 }

@@ -1,7 +1,9 @@
-//! Monitors host-wide resources: disk space, file descriptors, outbound connections and unstored service evidence.
+//! Monitors host-wide resources: disk space, file descriptors, outbound connections ("channels"), and the records of
+//! lanes' waits that `evidence` has not stored yet.
 //!
-//! The resulting pressure levels limit how much shards may claim. Each shard adds two levels of its own, for its index
-//! write backlog and its unresolved attempts.
+//! One task samples them every second, and publishes a pressure level for each, which limits how many messages the
+//! shards may claim. Each shard adds two levels of its own, for its index's write backlog and its attempts without an
+//! outcome.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -4,6 +4,9 @@
 //!   snapshot (hard links) ──> hash ──> upload files ──> upload manifest ──> record in SQL ──> clean up
 //! ```
 //!
+//! An *epoch* numbers one period of ownership of a shard. An owner is *fenced* once a later epoch has begun, and SQL
+//! then refuses its writes.
+//!
 //! A checkpoint consists of a manifest and content-addressed files. Files shared with the previous checkpoint are not
 //! uploaded again. Object paths contain the store identity, the shard and the writer's epoch:
 //!
@@ -36,6 +39,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
+pub use error::CheckpointFailure;
 pub(super) use error::{CheckpointError, CheckpointRejection};
 use forebay_platform::env::{self, Env};
 use forebay_store::{CheckpointRow, ShardId, ShardLease, Store};
@@ -50,6 +54,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::limiter::{PermitPool, RequestLimiter};
 use self::manifest::{MANIFEST_BYTES_MAX, Manifest, ManifestFile};
+use super::TimelineError;
 use super::database::{Database, IndexError};
 use super::directory::{self, DOWNLOAD_EXTENSION};
 use super::keys::{self, ColumnFamily};
@@ -123,9 +128,9 @@ struct IndexSnapshot {
 
 impl Checkpoints {
     /// Opens the configured checkpoint location.
-    pub(super) async fn open(options: CheckpointOptions, store: Store, env: Env) -> Result<Self, String> {
-        let objects = options.location.open().map_err(|error| format!("failed to open checkpoint storage: {error}"))?;
-        let identity = store.identity().await.map_err(|error| error.to_string())?;
+    pub(super) async fn open(options: CheckpointOptions, store: Store, env: Env) -> Result<Self, TimelineError> {
+        let objects = options.location.open().map_err(TimelineError::CheckpointStorage)?;
+        let identity = store.identity().await.map_err(TimelineError::Identity)?;
         Ok(Self::new(objects, identity, &options, store, env))
     }
 
@@ -229,7 +234,8 @@ impl Checkpoints {
     ) -> Result<CreatedCheckpoint, CheckpointError> {
         let IndexSnapshot { dir, state, mut files } = snapshot;
         let existing = env::threaded(self.list(lease.shard)).await?;
-        // This must precede SQL's confirmation of the lease, which shows that no later resize has added those shards.
+        // These objects belong to shards that a resize has removed. They must be listed before SQL confirms the lease,
+        // because that confirmation shows that no later resize has added those shards again.
         let ownerless = env::threaded(self.list_removed_shards()).await?;
         let reusable = self.reusable_files(&lease, &existing).await?;
         let uploaded_bytes = env::threaded(self.upload_files(lease.shard, &dir, &mut files, &reusable)).await?;
@@ -358,10 +364,8 @@ impl Checkpoints {
                 }
             }
         }
-        let is_deletable = |path: &&ObjectPath| {
-            let epoch = self.parse_epoch(lease.shard, path);
-            epoch.is_some_and(|epoch| epoch <= lease.epoch && Some(epoch) > protected_through)
-        };
+        let is_deletable_epoch = |epoch: u64| epoch <= lease.epoch && Some(epoch) > protected_through;
+        let is_deletable = |path: &&ObjectPath| self.parse_epoch(lease.shard, path).is_some_and(is_deletable_epoch);
         self.remove(existing.keys().filter(is_deletable).filter(|path| !referenced.contains(path))).await;
     }
 

@@ -1,15 +1,19 @@
-//! Tracks messages that have been handed to the publisher.
+//! Claims due messages for the publisher, and tracks each claim until its outcome is known.
 //!
-//! Claiming acquires a lane permit and an in-flight permit, and moves the message from its queue to the in-flight set.
-//! It is reversible and does not count as an attempt. If no permit is available, the message stays queued and its lane
-//! keeps its turn.
+//! The session (the shard's event loop) calls [`Claims::pick`] to claim, [`Claims::settle`] with the publisher's
+//! reports, and [`Claims::apply`] with each row of the *feed*, which is the shard's stream of changed message rows. A
+//! claim takes a permit of its lane's limit and one of the host's in-flight limit, and moves the message from its queue
+//! to the in-flight set. It is reversible. Only *admission*, the publisher's durable record that it is about to send,
+//! counts as an attempt. If no permit is available, the message stays queued and its lane keeps its turn.
 //!
-//! A claim is *active* until the publisher settles it, regardless of feed updates. It is *unresolved* if it settled
-//! without a known outcome. It is *superseded* once the feed delivers a newer row for the message, in which case its
-//! settlement no longer affects the message's index entry. A [`direct`] claim has no index entry at all.
-//!
-//! An *inherited* claim is an unresolved one that this session has not made. Its request may still be in flight, on this
-//! host or another, so it counts against its lane's limits. It takes nothing from the shard's, which other lanes share.
+//! - A claim is *active* until the publisher settles it, regardless of feed updates.
+//! - It is *unresolved* if it settled without a known outcome. Its row then has to be read from the store.
+//! - It is *inherited* if it is unresolved and this session has not made it. Its request may still be in flight, on
+//!   this host or another, so it counts against its lane's limits, but not against the shard's, which other lanes
+//!   share.
+//! - It is *superseded* once the feed delivers a newer row for the message. Its settlement then no longer affects the
+//!   message's index entry.
+//! - A [`direct`] claim is for a flow's step that bypasses the queue, and has no index entry at all.
 
 mod direct;
 mod retries;
@@ -22,7 +26,7 @@ use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{AfterAttempt, MessageEntry, MessageState};
 use forebay_core::model::time::Timestamp;
 use forebay_store::Backoff;
-use forebay_tenants::Hold;
+use forebay_tenants::Postponement;
 
 use self::retries::RetryRanks;
 use super::clock::{EXPIRY_RECHECK, Interval};
@@ -33,7 +37,8 @@ use super::schedule::{self, Choice, Schedule};
 use super::values::{self, Entry};
 use forebay_publisher::{ClaimKind, ClaimResult, ClaimedMessage, InFlightPermit, ServiceGap, Settlement, ShardPermits};
 
-/// Tenants' guarantees can overdraw a shard's claim limit. Its claims never exceed this multiple of the limit.
+/// A tenant may take its guaranteed share even when a shard is at its claim limit. The shard's claims never exceed this
+/// multiple of the limit.
 pub(super) const OVERDRAFT_MAX: usize = 4;
 /// The longest time for which a message is [postponed](ClaimResult::Postponed).
 pub(super) const POSTPONEMENT_MAX: Duration = Duration::from_secs(5);
@@ -55,7 +60,7 @@ struct Claim {
 
 #[derive(Debug)]
 enum ClaimState {
-    /// The publisher has not settled the claim. It has its lane permit, unless the next step has taken its place.
+    /// The publisher has not settled the claim. The lane permit is `None` once the run's next step has taken it over.
     Active(Option<Permit>),
     /// The claim settled without a known outcome.
     Unresolved,
@@ -67,7 +72,14 @@ enum ClaimState {
 #[derive(Debug)]
 struct DirectClaim {
     lane: LaneNumber,
-    /// `None` once the run's next step has taken its place.
+    /// `None` once the run's next step has taken it over.
+    permit: Option<Permit>,
+}
+
+/// What a settlement gives back to the lane of its claim.
+struct Settled {
+    lane: LaneNumber,
+    /// `None` if the run's next step has taken it over.
     permit: Option<Permit>,
 }
 
@@ -189,7 +201,7 @@ impl Claims {
         self.unresolved - self.inherited
     }
 
-    /// Returns the claim time of the oldest of those.
+    /// Returns the claim time of the oldest claim that [`Self::unrecorded`] counts.
     pub(super) fn oldest_unrecorded(&self) -> Option<Timestamp> {
         if self.unrecorded() == 0 {
             return None;
@@ -269,7 +281,7 @@ impl Claims {
     /// Applies a feed row idempotently. `lane` is `None` if the message does not belong in a queue.
     ///
     /// A row that is `publishing` without a claim is inherited, because the feed will not deliver the attempt's outcome.
-    /// It may even be that of a later owner, if this host has not noticed the loss of its lease (TL-13).
+    /// The attempt may even be that of a later owner, if this host has not noticed the loss of its lease (TL-13).
     pub(super) fn apply(
         &mut self,
         batch: &mut IndexBatch<'_>,
@@ -280,7 +292,8 @@ impl Claims {
         if let Some(existing) = batch.entry(row.id)? {
             let key = existing.claim_key();
             let claim = self.claims.get_mut(&key);
-            // A command can reach the feed after the admission that followed it. That attempt's outcome is newer.
+            // An operator's command can reach the feed only after this claim's admission, although it came first. Its
+            // row must not supersede the claim, whose outcome will be newer.
             let is_own_attempt = row.state == MessageState::Publishing && row.generation == existing.generation;
             if existing.seq > row.seq || (claim.is_some() && (existing.seq == row.seq || is_own_attempt)) {
                 return Ok(());
@@ -339,7 +352,7 @@ impl Claims {
                 }
                 ClaimKind::Direct { .. } => self.settle_direct(schedule, id, result, &mut summary),
             };
-            let Some((lane, permit)) = settled else {
+            let Some(Settled { lane, permit }) = settled else {
                 let span = forebay_platform::trace::message_span(id, None, None);
                 tracing::error!(parent: &span, "claim settled twice");
                 continue;
@@ -354,22 +367,22 @@ impl Claims {
         summary
     }
 
-    /// Ends a direct claim. Returns its lane and its permit, unless it does not exist.
+    /// Ends a direct claim. Returns `None` if the claim does not exist.
     fn settle_direct(
         &mut self,
         schedule: &mut Schedule,
         id: MessageId,
         result: ClaimResult,
         summary: &mut SettlementSummary,
-    ) -> Option<(LaneNumber, Option<Permit>)> {
+    ) -> Option<Settled> {
         let claim = self.direct.remove(&id)?;
         // A direct claim has no index entry that could stay unresolved, so its attempt has to be found in the store.
         summary.has_orphan |= result == ClaimResult::Unrecorded;
         schedule.finish_claim(claim.lane);
-        Some((claim.lane, claim.permit))
+        Some(Settled { lane: claim.lane, permit: claim.permit })
     }
 
-    /// Ends the claim of a message, or leaves it unresolved. Returns its lane and its permit, unless it does not exist.
+    /// Ends the claim of a message, or leaves it unresolved. Returns `None` if there is no such active claim.
     fn settle_queued(
         &mut self,
         batch: &mut IndexBatch<'_>,
@@ -378,7 +391,7 @@ impl Claims {
         result: ClaimResult,
         now: Timestamp,
         summary: &mut SettlementSummary,
-    ) -> Option<(LaneNumber, Option<Permit>)> {
+    ) -> Option<Settled> {
         let claim = self.claims.get_mut(&key).filter(|claim| claim.is_active())?;
         let Claim { entry, superseded, claimed_at, lane_wait, .. } = *claim;
         let ClaimState::Active(permit) = std::mem::replace(&mut claim.state, ClaimState::Unresolved) else {
@@ -393,10 +406,10 @@ impl Claims {
             // committed and its response was lost, so the claim has to be resolved against the store.
             ClaimResult::Unrecorded | ClaimResult::Stale => {
                 summary.has_stale |= result == ClaimResult::Stale;
-                return Some((entry.lane, permit));
+                return Some(Settled { lane: entry.lane, permit });
             }
             ClaimResult::Outcome { after, .. } => Disposition::from(after),
-            ClaimResult::NotAdmitted | ClaimResult::Recalled | ClaimResult::Fenced | ClaimResult::Held(_) => {
+            ClaimResult::NotAdmitted | ClaimResult::Recalled | ClaimResult::Fenced | ClaimResult::LanePostponed(_) => {
                 summary.admission_failed |= result == ClaimResult::NotAdmitted;
                 summary.fenced |= result == ClaimResult::Fenced;
                 Disposition::RequeueAt(entry.eligible_at)
@@ -404,15 +417,16 @@ impl Claims {
             ClaimResult::Postponed => {
                 // A whole backlog may be postponed again and again, so each queued message adds a millisecond.
                 let delay = Duration::from_millis(batch.lane(entry.lane).pending());
-                Disposition::RequeueAt(now + delay.clamp(Hold::CONNECTING_WAIT, POSTPONEMENT_MAX))
+                Disposition::RequeueAt(now + delay.clamp(Postponement::CONNECTING_WAIT, POSTPONEMENT_MAX))
             }
             ClaimResult::MaybeExpired => Disposition::AwaitExpiry,
         };
         if matches!(result, ClaimResult::NotAdmitted | ClaimResult::Recalled) && !superseded {
+            // Nothing was sent, so the lane's wait for service has not ended after all.
             schedule.reopen_gap(entry.lane, claimed_at - lane_wait);
         }
         self.finish(batch, schedule, key, disposition);
-        Some((entry.lane, permit))
+        Some(Settled { lane: entry.lane, permit })
     }
 
     /// Returns up to `rows_max` unresolved claims, round-robin so that stuck claims cannot starve the others.
@@ -451,7 +465,7 @@ impl Claims {
                     | MessageState::Dead
                     | MessageState::HandedOff => Disposition::Remove,
                 },
-                // An operator's retry keeps its place. Hold the lane until the feed delivers it.
+                // An operator's retry keeps its place. Block the lane until the feed delivers it.
                 Some(row) if !claim.superseded && claim.entry.order == Some(row.position) => continue,
                 // Rescheduled, moved or deleted. The feed delivers any new generation.
                 Some(_) | None => Disposition::Remove,
@@ -489,9 +503,9 @@ impl Claims {
     }
 }
 
-/// Applies what the result of a claim says about its lane.
+/// Makes a lane back off if the result of its claim asks for that, or notes that it may have another message to send.
 fn pace_lane(schedule: &mut Schedule, lane: LaneNumber, result: ClaimResult, now: Timestamp) {
-    if let ClaimResult::Held(delay) = result {
+    if let ClaimResult::LanePostponed(delay) = result {
         schedule.back_off(lane, now + delay, now);
     }
     if let ClaimResult::Outcome { after, backoff_until, gone, .. } = result {
@@ -509,7 +523,7 @@ fn pace_lane(schedule: &mut Schedule, lane: LaneNumber, result: ClaimResult, now
     }
 }
 
-/// Returns what the result of a claim says to the circuit and to the limit of its lane.
+/// Returns the inputs that the result of a claim gives to its lane's circuit breaker and adaptive concurrency limit.
 fn attempt_signals(result: &ClaimResult) -> (AttemptHealth, Load) {
     match result {
         ClaimResult::Outcome { health, load, .. } => (*health, *load),
@@ -518,7 +532,7 @@ fn attempt_signals(result: &ClaimResult) -> (AttemptHealth, Load) {
         | ClaimResult::MaybeExpired
         | ClaimResult::NotAdmitted
         | ClaimResult::Recalled
-        | ClaimResult::Held(_)
+        | ClaimResult::LanePostponed(_)
         | ClaimResult::Postponed
         | ClaimResult::Unrecorded => (AttemptHealth::NotCalled, Load::Unknown),
     }
@@ -584,7 +598,7 @@ impl Claims {
         Ok(TurnEnd::Complete)
     }
 
-    /// Serves a lane until its visit ends.
+    /// Claims messages of one lane until it has none that is due, is blocked, or has used its share of the round.
     fn visit(&self, claim_turn: &mut ClaimTurn<'_, '_>, current: LaneNumber) -> Result<(), IndexError> {
         let ClaimTurn { batch, schedule, permits, now, turn, pending } = claim_turn;
         let mut cursor = batch.cursor(current);
@@ -607,6 +621,7 @@ impl Claims {
                 }
                 Choice::Wait => break,
             };
+            // The chosen message may be in another lane of the same tenant and destination.
             let number = head.lane;
             if !schedule.check_reconciled(number, head.position()) {
                 break;
@@ -626,7 +641,8 @@ impl Claims {
                     batch.mark_expiring(&head)?;
                     continue;
                 }
-                // Either time may turn out to be right, so the message stays queued, and keeps its place if it is ordered.
+                // A clock jump is pending, and the time before or after it may turn out to be right. The message
+                // therefore stays queued, and keeps its place if it is ordered.
                 batch.remove(&head)?;
                 batch.schedule(&head.postponed_to(now.earliest + EXPIRY_RECHECK));
                 // Cursors do not see what their own batch has enqueued.

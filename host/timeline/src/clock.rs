@@ -1,11 +1,13 @@
 //! A clock that reports the current time as an interval with bounded uncertainty.
 //!
-//! Between wall clock samples, time is extrapolated from the monotonic clock. A sample that disagrees with the
-//! extrapolation is a jump. A jump gates the clock until the new time has been stable for [`STABILIZATION`].
+//! Each shard reads it to decide which messages are due or expired. Between wall clock samples, time is extrapolated
+//! from the monotonic clock. A sample that disagrees with the extrapolation is a jump, after which the clock is
+//! untrusted until the new time has been stable for [`STABILIZATION`].
 //!
-//! Samples have the trusted time, so a large step becomes a jump only once the host has accepted it (`core::clock`).
-//! Until then it widens the interval in which messages expire, and lanes go on by the trusted time. Publish Admission
-//! refuses a message whose sender has named a time that only the trusted one has reached.
+//! A large jump is at first *pending*: the host has noticed it, but has not accepted it yet (`core::clock`). Samples
+//! have the *trusted time*, which excludes a pending jump, so this clock jumps only on acceptance. Until then, lanes go
+//! on by the trusted time, and a message expires only once it has expired by both times. Publish Admission, the durable
+//! start of an attempt, refuses a message whose sender has named a due time that only the trusted time has reached.
 //!
 //! Hosts that share a database sample the database clock, so that they agree on the time. The query's round trip is the
 //! sample's uncertainty. A standalone host samples the system clock.
@@ -40,12 +42,12 @@ const SAMPLE_TRIES_MAX: u32 = 3;
 /// <https://man7.org/linux/man-pages/man2/adjtimex.2.html> (`ADJ_FREQUENCY`).
 const DRIFT_PPM: u128 = 500;
 /// Deviation from the predicted interval beyond which a sample counts as a jump.
-const STEP_MAX: Duration = Duration::from_millis(5);
-/// Samples are also checked against a reference at least this old, to detect small steps that accumulate.
+const DEVIATION_MAX: Duration = Duration::from_millis(5);
+/// Samples are also checked against a reference at least this old, to detect small jumps that accumulate.
 const REFERENCE_AGE: Duration = Duration::from_secs(60);
 /// Time without jumps required before the clock is trusted, both at startup and after a jump.
 const STABILIZATION: Duration = Duration::from_millis(500);
-/// Interval at which a message is looked at again, if it has expired by only one of the two times of a step.
+/// Interval at which a message is checked again, if it has expired by the time on only one side of a pending jump.
 pub(super) const EXPIRY_RECHECK: Duration = Duration::from_secs(1);
 const WALL_RESOLUTION: Duration = Duration::from_millis(1);
 
@@ -56,14 +58,14 @@ pub(super) struct Interval {
     pub latest: Timestamp,
     /// Monotonic time at which the bounds hold.
     pub at: Duration,
-    /// The pending step of the clock, or zero.
+    /// The size of the pending clock jump in milliseconds, or zero. The API and the database call a jump a step.
     pub step_ms: i64,
 }
 
 impl Interval {
-    /// Returns the time that has been reached even if a pending step is right. Messages expire by it.
+    /// Returns the time that has been reached even if a pending jump is right. Messages expire by it.
     pub(super) fn certainly_reached(self) -> Timestamp {
-        WallTime::stepped(self.earliest, self.step_ms).earliest()
+        WallTime::jumped(self.earliest, self.step_ms).earliest()
     }
 
     /// Returns the trusted time at which `time` will certainly have been reached.
@@ -73,10 +75,10 @@ impl Interval {
 
     /// Returns `true` if it may be too late to send a message.
     pub(super) fn may_have_expired(self, expire_at: Option<Timestamp>) -> bool {
-        expire_at.is_some_and(|expire_at| expire_at <= WallTime::stepped(self.latest, self.step_ms).latest())
+        expire_at.is_some_and(|expire_at| expire_at <= WallTime::jumped(self.latest, self.step_ms).latest())
     }
 
-    /// Returns `true` if a queued message would be eligible but for a pending step.
+    /// Returns `true` if a queued message would be eligible but for a pending jump.
     pub(super) fn holds_back(self, eligible_at: Timestamp, expire_at: Option<Timestamp>) -> bool {
         if self.step_ms != 0 && self.may_have_expired(expire_at) {
             return eligible_at <= self.earliest + EXPIRY_RECHECK;
@@ -119,7 +121,7 @@ pub(super) struct TrustedClock {
     last_trusted: Option<Sample>,
     /// The highest time that any sample has shown.
     peak: Timestamp,
-    /// The pending step as of the latest sample, even one that was too slow to become the anchor.
+    /// The pending jump as of the latest sample, even one that was too slow to become the anchor.
     step_ms: i64,
 }
 
@@ -147,7 +149,8 @@ pub(super) async fn watch_database(store: Store, samples: watch::Sender<Option<S
             }
             Err(error) => {
                 store.wake_pollers();
-                if !std::mem::replace(&mut failing, true) {
+                if !failing {
+                    failing = true;
                     tracing::warn!(%error, "failed to read database clock");
                 }
             }
@@ -201,7 +204,7 @@ impl TrustedClock {
         }
     }
 
-    /// Like [`Self::estimate`], as an interval without any width but that of a pending step.
+    /// Like [`Self::estimate`], as an interval without any width but that of a pending jump.
     pub(super) fn estimate_interval(&mut self) -> Interval {
         let now = self.estimate();
         Interval { earliest: now, latest: now, at: self.monotonic(), step_ms: self.step_ms }
@@ -235,12 +238,11 @@ impl TrustedClock {
 
     fn is_sample_due(&self) -> bool {
         let now = self.monotonic();
-        self.anchor.is_none_or(|Anchor { sample, stable_from, .. }| {
-            let is_unconfirmed = sample.0.at < stable_from && now >= stable_from;
-            let wall = self.local.time();
-            let has_moved = wall.trusted < sample.extrapolate(now).earliest || wall.step_ms() != self.step_ms;
-            is_unconfirmed || has_moved || now.saturating_sub(sample.0.at) >= SAMPLE_INTERVAL
-        })
+        let Some(Anchor { sample, stable_from, .. }) = self.anchor else { return true };
+        let is_unconfirmed = sample.0.at < stable_from && now >= stable_from;
+        let wall = self.local.time();
+        let has_moved = wall.trusted < sample.extrapolate(now).earliest || wall.step_ms() != self.step_ms;
+        is_unconfirmed || has_moved || now.saturating_sub(sample.0.at) >= SAMPLE_INTERVAL
     }
 
     /// Reads the wall clock between two monotonic readings, whose difference is the sample's uncertainty.
@@ -324,10 +326,10 @@ impl Sample {
         self.0.latest.since(self.0.earliest)
     }
 
-    /// Returns `true` if this sample is within [`STEP_MAX`] of the interval predicted by `earlier`.
+    /// Returns `true` if this sample is within [`DEVIATION_MAX`] of the interval predicted by `earlier`.
     fn is_consistent_with(&self, earlier: &Sample) -> bool {
         let predicted = earlier.extrapolate(self.0.at);
-        self.0.earliest <= predicted.latest + STEP_MAX && self.0.latest >= predicted.earliest - STEP_MAX
+        self.0.earliest <= predicted.latest + DEVIATION_MAX && self.0.latest >= predicted.earliest - DEVIATION_MAX
     }
 
     /// Extrapolates to the monotonic time `now`, rounding outwards.

@@ -1,4 +1,7 @@
 //! Dependencies and watch channels shared by all shards on a host.
+//!
+//! `Timeline::start` builds them once, and spawns the tasks that keep the channels up to date. The *feed* is a shard's
+//! stream of changed message rows, and a *gate* says whether a lane is open, paused or closed.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -199,7 +199,7 @@ impl Database {
         options
     }
 
-    /// Reads the value at `key`, verifies its checksum and decodes it. A failure of either step is corruption.
+    /// Reads the value at `key`, verifies its checksum and decodes it. A failure of either is corruption.
     pub(super) fn get<T>(
         &self,
         family: ColumnFamily,
@@ -348,9 +348,10 @@ impl Scan<'_> {
     ) -> impl Iterator<Item = Result<T, IndexError>> {
         let mut has_started = false;
         std::iter::from_fn(move || {
-            if std::mem::replace(&mut has_started, true) {
+            if has_started {
                 self.advance();
             }
+            has_started = true;
             self.peek(&decode).transpose()
         })
     }

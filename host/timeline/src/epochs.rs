@@ -1,7 +1,10 @@
-//! Tracks the live epochs, in which this host or another may still send a request or record its outcome (TL-7).
+//! Tracks which attempts may still be in flight on some host, so that a shard's new owner does not recover them (TL-7).
 //!
-//! A session and each of its claims hold the [`SendDeadline`] of their epoch. The heartbeat lists the epoch until the
-//! last of them is gone, which may be long after the shard has moved. The rules are in `core::lanes::handover`.
+//! An *epoch* numbers one period of ownership of a shard. It is *live* while the host that had it may still send a
+//! request or record an outcome under it, which may be long after the shard has moved. The shard's session (its event
+//! loop) and each of its claims have a clone of the epoch's [`SendDeadline`], after which no request may start. The
+//! host's heartbeat (`placement`) lists the epoch in the database, and extends the deadline, until the last clone is
+//! gone. The rules are in `core::lanes::handover`.
 //!
 //! Invariants:
 //! - No request starts before a heartbeat has listed its epoch, or after that heartbeat may have expired.
@@ -71,7 +74,8 @@ impl Epochs {
         own.keys().copied().collect()
     }
 
-    /// Keeps the remaining claims from starting their requests, whose admissions a rewind may have lost.
+    /// Keeps the remaining claims from starting their requests. If the host stops because the database has lost its
+    /// latest commits, the records of those attempts may be gone.
     pub(super) fn end_all(&self) {
         for epoch in std::mem::take(&mut *self.own.lock()).into_values() {
             if let Some(deadline) = epoch.deadline.upgrade() {
@@ -87,7 +91,9 @@ impl Epochs {
         live
     }
 
-    /// Applies the result of a heartbeat that has `listed` epochs `until` a monotonic time, and that has returned `now`.
+    /// Applies the result of a heartbeat that has `listed` this host's epochs.
+    ///
+    /// The heartbeat returned at `now`, and is valid `until` a later time. Both times are monotonic.
     pub(super) fn record_heartbeat(&self, listed: &[ShardEpoch], hosts: &Membership, until: Duration, now: Duration) {
         self.others.lock().clone_from(&hosts.epochs);
         let mut own = self.own.lock();
@@ -95,6 +101,7 @@ impl Epochs {
             let Some(epoch) = own.get_mut(name) else { continue };
             let Some(deadline) = epoch.deadline.upgrade() else { continue };
             let is_owner = hosts.renewed.iter().flatten().any(|lease| lease.shard_epoch() == *name);
+            // The gap after an expired heartbeat is an outage, and does not count as overtime.
             let added = until.saturating_sub(epoch.listed_until.max(now));
             epoch.overtime = if is_owner { Duration::ZERO } else { epoch.overtime + added };
             epoch.listed_until = until;

@@ -1,11 +1,13 @@
 //! Records how long ready, healthy lanes have waited, and compares that with the registered bounds (DRR-5, DRR-9).
 //!
-//! The shards report the waits of lanes, and the publisher those of claims. A [`Period`] summarizes them in windows. Once a minute, soon after a breach and on shutdown, the host adds its
-//! load to the windows and stores them in one transaction. A crash loses those that are not stored yet. Breaches are
-//! read back from SQL, so every host reports them, also after a restart.
+//! The *envelope* is a configured load, together with the bounds on the waits that the host promises under it. A longer
+//! wait is a *breach*. The shards report the waits of lanes, and the publisher those of claims. A [`Period`] summarizes
+//! them in *windows*: rows with a shard's longest waits and the host's load over up to a minute. The host stores its
+//! windows in one transaction once a minute, soon after a breach and on shutdown. A crash loses those that are not
+//! stored yet. Breaches are read back from SQL, so every host reports them, also after a restart.
 //!
-//! Windows that cannot be stored are kept. That buffer is a resource like any other: claims slow down and then stop as
-//! it fills (WRK-3).
+//! Windows that cannot be stored are kept in memory. That buffer is a resource like any other: claims slow down and
+//! then stop as it fills (WRK-3).
 
 mod period;
 
@@ -175,16 +177,20 @@ impl ServiceEvidence {
             self.report(&stored);
             let ends_at = env::deadline(WINDOW);
             // Only a new breach ends a window early, so that a lasting overload does not multiply the rows.
-            let had_breach = std::mem::take(&mut has_breach);
-            while !env::has_passed(ends_at) && (had_breach || !has_breach) {
+            let had_breach = has_breach;
+            has_breach = false;
+            while !env::has_passed(ends_at) {
                 if stop.run_until_cancelled(env::sleep(SAMPLE_INTERVAL)).await.is_none() {
                     return;
                 }
                 self.sample();
                 has_breach = self.period.lock().has_breach(&self.envelope);
+                if has_breach && !had_breach {
+                    break;
+                }
             }
             let windows = self.close_period();
-            // A disk that hangs causes a breach, and also keeps it from being stored.
+            // Report before storing: a disk that hangs causes a breach, and would also keep the write from returning.
             self.report(&stored);
             self.store_windows(windows).await;
         }

@@ -1,7 +1,9 @@
-//! Reads a shard's feed in pages.
+//! Reads a shard's *feed*, the stream of its new and changed message rows in sequence order, from SQL.
 //!
-//! A reader touches the database only when the store reports something that it has not seen. One task per host polls
-//! for all shards, so the cost of being idle does not depend on their number.
+//! Each session (the event loop of an owned shard) has a [`FeedReader`] task, and applies its pages to the shard's
+//! index. A change waits in the *outbox* table until it gets its sequence number. A reader touches the database only
+//! when the store reports something that it has not seen. One task per host runs [`poll`] for all shards, so the cost
+//! of being idle does not depend on their number.
 //!
 //! Read-ahead is limited to one page. If the shard falls behind, the backlog stays in SQL.
 
@@ -145,14 +147,14 @@ pub(super) async fn poll(store: Store, interval: Duration, mut wake: watch::Rece
             Ok(()) = wake.changed() => {}
             () = stop.cancelled() => return,
         }
-        delay = interval.min(match store.messages().poll_feeds().await {
-            Ok(true) => BUSY_POLL,
-            Ok(false) => delay * 2,
+        delay = match store.messages().poll_feeds().await {
+            Ok(true) => BUSY_POLL.min(interval),
+            Ok(false) => (delay * 2).min(interval),
             Err(error) => {
                 tracing::warn!(%error, "failed to poll shard feeds");
                 interval
             }
-        });
+        };
     }
 }
 

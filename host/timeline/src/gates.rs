@@ -1,7 +1,10 @@
-//! Keeps a snapshot of the lane gates and backoffs in the store.
+//! Keeps a snapshot of the gates and backoffs that are in the store, for all shards of a host.
 //!
-//! The snapshot is reloaded after every local change, and its version is polled for those of other hosts. It is also
-//! published again when a tenant changes, which makes the shards apply its suspension and weight.
+//! A *gate* is an operator's setting that opens, pauses or closes the lanes to a destination. A *backoff* is a pause of
+//! one tenant's requests to a destination, which a shard stores so that the other shards observe it too.
+//!
+//! The snapshot is reloaded after every local change, and its version is polled for the changes of other hosts. It is
+//! also published again when a tenant changes, which makes the shards apply the tenant's suspension and weight.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -90,16 +93,23 @@ pub(super) async fn watch_gates(
     }
 }
 
-/// Publishes a snapshot, unless `published` still has the version of the gates and the revision of the tenants.
+/// What the shards have last been notified of.
+#[derive(Clone, Copy)]
+struct Published {
+    gates_version: u64,
+    tenants_revision: u64,
+}
+
+/// Reloads the snapshot if the gates have changed, and notifies the shards if the gates or the tenants have.
 async fn refresh(
     store: &Store,
     tenants: &TenantDirectory,
     gates: &watch::Sender<Option<Arc<Gates>>>,
-    published: &mut Option<(u64, u64)>,
+    published: &mut Option<Published>,
 ) -> Result<(), StoreError> {
     let mut version = store.destinations().gates_version().await?;
     let revision = tenants.revision();
-    if published.is_none_or(|(published, _)| published != version) {
+    if published.is_none_or(|published| published.gates_version != version) {
         let rows;
         (version, rows) = store.destinations().witnessed_gates().await?;
         let mut snapshot = Gates::from_iter(rows);
@@ -108,8 +118,9 @@ async fn refresh(
         }
         gates.send_replace(Some(Arc::new(snapshot)));
     } else {
-        gates.send_if_modified(|_| *published != Some((version, revision)));
+        let have_tenants_changed = published.is_some_and(|published| published.tenants_revision != revision);
+        gates.send_if_modified(|_| have_tenants_changed);
     }
-    *published = Some((version, revision));
+    *published = Some(Published { gates_version: version, tenants_revision: revision });
     Ok(())
 }

@@ -1,5 +1,9 @@
 //! A shard's index of queued messages, by lane, eligibility time and expiry time.
 //!
+//! The index is a RocksDB database that is derived from the *feed*, the shard's stream of changed message rows. Only
+//! the shard's owner writes it. A lane queues one tenant's messages to one destination. Ordering keys get a lane each
+//! up to a limit, beyond which they share an *overflow* lane. `keys` lists the kinds of keys that are named below.
+//!
 //! ```text
 //!   schedule ──> queued ──claim──> in flight ──finish──> removed
 //!
@@ -11,14 +15,15 @@
 //!
 //! Invariants:
 //! - An [`IndexBatch`] is atomic: after a crash, either all or none of it is visible.
-//! - A batch includes the store's witness, so the index is valid for any database that contains that witness.
+//! - A batch includes the store's *witness*, which identifies the latest SQL commits that this host has seen. The index
+//!   is valid for any database that still contains those commits.
 //! - A mutation touches a constant number of keys, regardless of queue length.
 //! - A message is either queued (a DUE key, plus an EXPIRY key if it expires), in flight (an IN_FLIGHT key) or expiring
 //!   (an EXPIRY key). Its ENTRY key identifies the lane. In an overflow lane, a queued message has a MEMBER key, and a
 //!   DUE key only while it is next for its ordering key.
-//! - A lane is in the ready set exactly once if it is serviceable and not empty, and absent otherwise. Its ready time
-//!   is a lower bound on its next eligibility, corrected by an early visit. Removing a head therefore never has to look
-//!   up the next one.
+//! - The *ready set* orders lanes by the time at which they may have a message to send. A lane is in it exactly once if
+//!   it is serviceable and not empty, and absent otherwise. That time is only a lower bound, which a visit that comes
+//!   too early corrects. Removing a head therefore never has to look up the next one.
 //! - Memory per lane and the number of lanes are bounded. Memory does not grow with the number of messages.
 //!
 //! The ready set is not persisted. It is derived from the queue heads when the index is opened.
@@ -261,13 +266,14 @@ impl Index {
         for (_, claim) in self.in_flight().map_err(rebuild_reason)? {
             busy.extend(self.entry(claim.id).map_err(rebuild_reason)?.map(|entry| entry.lane));
         }
-        let lanes = (0..).map(LaneNumber).zip(self.lanes());
-        let mut affected =
-            lanes.filter_map(|(number, lane)| Some((number, lane, changed_orderings.get(&lane.name.destination)?)));
-        Ok(affected.any(|(number, lane, previous_ordering)| {
+        for (number, lane) in (0..).map(LaneNumber).zip(self.lanes()) {
+            let Some(previous_ordering) = changed_orderings.get(&lane.name.destination) else { continue };
             let has_messages = lane.pending() > 0 || busy.contains(&number) || **previous_ordering == Ordering::None;
-            has_messages && !lane.is_vacant
-        }))
+            if has_messages && !lane.is_vacant {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Returns the destinations whose ordering mode has changed since their last enqueue, with the previous mode.

@@ -1,5 +1,9 @@
 //! Key encoding of the shard index.
 //!
+//! The index is the RocksDB database in which a shard queues its messages by lane. Ordering keys that have no lane of
+//! their own share an *overflow* lane, in which a key is identified by its hash, the *fingerprint*, and its messages
+//! are called *members*. An *epoch* numbers one period of ownership of the shard.
+//!
 //! Keys start with a tag and the format version. Integers are big-endian, so byte order matches numeric order.
 //!
 //! | family   | key                                         | value                                       |
@@ -15,6 +19,7 @@
 //! | meta     | LANE `lane`                                 | lane name, queue length                     |
 //! | meta     | ORDER `destination`                         | ordering mode                               |
 //! | meta     | CLEAN                                       | epoch of the last clean shutdown            |
+//! | meta     | WITNESS                                     | the SQL commits that the index derives from |
 
 use std::ops::{Index, IndexMut};
 

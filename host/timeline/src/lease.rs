@@ -1,4 +1,8 @@
 //! Acquires shard leases, and has the host's heartbeat renew them.
+//!
+//! A lease is a host's exclusive right to a shard. The shard's thread calls [`acquire`], and then runs [`keep`] for as
+//! long as it serves the shard. `keep` writes nothing itself. It repeatedly *offers* the lease to the heartbeat
+//! (`placement`), which renews all offered leases in one transaction.
 
 use std::sync::Arc;
 
@@ -47,7 +51,8 @@ pub(super) async fn acquire(
             }
             Err(error) => {
                 status.set_remote(false);
-                if !std::mem::replace(&mut is_failing, true) {
+                if !is_failing {
+                    is_failing = true;
                     tracing::warn!(shard = shard.0, %error, "failed to acquire shard lease; retrying");
                 }
             }
@@ -67,6 +72,7 @@ pub(super) async fn keep(ctx: Arc<ShardContext>, lease_state: watch::Sender<Leas
     loop {
         let LeaseState::Held(HeldLease { lease, deadline }) = *lease_state.borrow() else { return };
         let is_new = ctx.renewals.offer(lease.shard, &lease_state, lapse);
+        // A lease that was not on offer may have missed a heartbeat, and could run out before the next regular one.
         if is_new && deadline < ctx.env.clock.monotonic() + lapse {
             ctx.renewals.heartbeat_now.notify_one();
         }

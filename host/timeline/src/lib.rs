@@ -1,6 +1,8 @@
 //! Delay Shards, which decide when each message is handed to the publisher.
 //!
-//! Each shard is a single-writer actor with its own RocksDB index. No other crate uses RocksDB.
+//! A shard is a partition of the pending messages that one host owns at a time, under a lease. Each shard is a
+//! single-writer actor with its own RocksDB index, and its event loop is called a *session*. Within a shard, a *lane*
+//! (Destination Lane) queues one tenant's messages to one destination. No other crate uses RocksDB.
 //!
 //! ```text
 //!   SQL feed ──pages───> session ──claims──> publisher ──settlements──> session
@@ -10,10 +12,11 @@
 //!                         RocksDB
 //! ```
 //!
-//! The *feed* is a shard's stream of changed message rows. A queued step is a message like any other: `feed` reads it,
-//! `index` queues it in its lane, `schedule` picks the lane, and `session::claim` hands it to the publisher. A direct
-//! step only takes the permits (`claims::direct`). A *claim* here is of a message, not of a WorkItem, and a *settlement*
-//! is the publisher's report of what became of it.
+//! The *feed* is a shard's stream of changed message rows. A flow's step that has to queue is a message like any other:
+//! `feed` reads it, `index` queues it in its lane, `schedule` picks the lane, and `session::claim` hands it to the
+//! publisher. A step whose lane can send it at once is *direct*, and only takes the permits (`claims::direct`). A
+//! *claim* here is of a message, not of a WorkItem, and a *settlement* is the publisher's report of what became of a
+//! claim.
 //!
 //! Invariants:
 //! - The index is derived from SQL, so deleting it loses nothing. A corrupt index is quarantined and rebuilt.
@@ -60,16 +63,17 @@ mod values;
 mod watchdog;
 mod watchers;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 pub use actor::PANIC_RESTART_POLICY;
 pub use capacity::ResourceFloors;
-pub use checkpoint::CheckpointOptions;
+pub use checkpoint::{CheckpointFailure, CheckpointOptions};
 pub use context::TimelineOptions;
 use forebay_api::{FaultRecovery, LaneView, ServiceGaps, ShardFault, ShardView};
 use forebay_core::health::{Finding, Severity};
-use forebay_core::lanes::{BlockReason, PressureLevel, Resource, ResourcePressure, WorkPlan};
+use forebay_core::lanes::{BlockReason, PressureLevel, Resource, ResourcePressure, WorkPlan, WorkPlanError};
 use forebay_core::model::destination::{Destinations, delivery_policy};
 use forebay_core::model::ids::HostId;
 use forebay_core::model::message::MessageEntry;
@@ -85,7 +89,7 @@ use tokio_util::sync::CancellationToken;
 pub use watchdog::{ShardRound, ShardWatchdog};
 
 use self::capacity::ResourceMonitor;
-use self::checkpoint::Checkpoints;
+use self::checkpoint::{CheckpointError, Checkpoints};
 use self::context::{ShardContext, Subscriptions};
 use self::database::{MemoryBudget, OPEN_FILES_MAX, OPEN_FILES_MIN};
 use self::evidence::ServiceEvidence;
@@ -94,6 +98,7 @@ use self::reports::LaneReports;
 use self::request::ShardRequest;
 use self::shard::Shard;
 use self::status::ShardStatus;
+use forebay_publisher::objects::OpenError;
 use forebay_publisher::{Publisher, StepLanes, Waits};
 
 /// Timeout for a request to a session, which may first have to finish an index batch.
@@ -120,18 +125,35 @@ pub struct Timeline {
 
 /// Error returned when the timeline fails to start.
 #[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct TimelineError(pub String);
+pub enum TimelineError {
+    /// The queues of a shard's work classes do not fit into its share of the memory.
+    #[error("invalid timeline limits: {0}; lower `publish.in_flight_max` or raise `memory.buffers_mib`")]
+    Limits(WorkPlanError),
+    /// The directory of the indexes cannot be created, or a shard's thread cannot be spawned.
+    #[error("failed to start the timeline in {}: {cause}", .directory.display())]
+    Io {
+        /// The directory of the indexes.
+        directory: PathBuf,
+        /// The error of the operating system.
+        cause: std::io::Error,
+    },
+    /// The object store for checkpoints cannot be opened.
+    #[error("failed to open checkpoint storage: {0}")]
+    CheckpointStorage(OpenError),
+    /// The store's identity, which is part of the path of every checkpoint, cannot be read.
+    #[error("{0}")]
+    Identity(StoreError),
+}
 
 /// Result of a checkpoint request.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub enum CheckpointOutcome {
     /// The checkpoint was created and recorded.
     Created(CheckpointRow),
     /// The request timed out while the checkpoint was still in progress.
     InProgress,
-    /// The checkpoint failed with the given error message.
-    Failed(String),
+    /// The checkpoint failed, or the shard had no room for the request.
+    Failed(CheckpointFailure),
     /// This host does not own the shard.
     NotOwner,
 }
@@ -160,17 +182,15 @@ impl Timeline {
         env: Env,
         stop: CancellationToken,
     ) -> Result<Self, TimelineError> {
-        let start_error = |error: &dyn std::fmt::Display| {
-            TimelineError(format!("failed to start the timeline in {}: {error}", options.directory.display()))
-        };
+        let start_error = |cause| TimelineError::Io { directory: options.directory.clone(), cause };
         let work = work_plan(&options, store.shard_count())?;
-        std::fs::create_dir_all(&options.directory).map_err(|error| start_error(&error))?;
+        std::fs::create_dir_all(&options.directory).map_err(start_error)?;
         if let Err(error) = directory::delete_leftovers(&options.directory, store.shard_count()) {
             tracing::warn!(path = %options.directory.display(), %error, "failed to delete leftover shard indexes");
         }
         let memory = Arc::new(MemoryBudget::new(options.memory_bytes));
         let checkpoints = Checkpoints::open(options.checkpoints.clone(), store.clone(), env.clone());
-        let checkpoints = Arc::new(checkpoints.await.map_err(TimelineError)?);
+        let checkpoints = Arc::new(checkpoints.await?);
         let (wake, wake_rx) = watch::channel(0);
         let reports = Arc::<LaneReports>::default();
         let evidence = Arc::new(ServiceEvidence::new(
@@ -231,7 +251,7 @@ impl Timeline {
             work,
             stop,
         });
-        Self::start_shards(&ctx, subscriptions, wake, leaving).map_err(|error| start_error(&error))
+        Self::start_shards(&ctx, subscriptions, wake, leaving).map_err(start_error)
     }
 
     fn start_shards(
@@ -305,19 +325,7 @@ impl Timeline {
         levels.extend(self.shards.iter().map(|shard| shard.status.backpressure.lock().pressure));
         let is_exhausted =
             |resource: &Resource| levels.iter().any(|at| at.level(*resource) == PressureLevel::Exhausted);
-        let describe = |resource| {
-            let (cause, remedy) = match resource {
-                Resource::Disk => ("the disk that holds `timeline/` is full", "free space on it"),
-                Resource::Descriptors => ("the host has run out of file descriptors", "raise `ulimit -n`"),
-                Resource::Channels => ("too many connections to destinations are open", "see `forebay lane show`"),
-                Resource::Index => ("a shard's index cannot keep up with its writes", "check the speed of the disk"),
-                Resource::UnrecordedAttempts => ("too many attempts have no recorded outcome", "check the database"),
-                Resource::ServiceEvidence => ("the records of service gaps cannot be stored", "check the database"),
-            };
-            let severity = if resource == Resource::Disk { Severity::Critical } else { Severity::Failure };
-            Finding::new("backpressure", severity, format_args!("delivery is suspended: {cause}")).with_remedy(remedy)
-        };
-        Resource::ALL.into_iter().filter(is_exhausted).map(describe).collect()
+        Resource::ALL.into_iter().filter(is_exhausted).map(describe_exhaustion).collect()
     }
 
     /// Describes the waits of the last hour that exceeded their registered bounds, on any host (DRR-9), and the
@@ -379,7 +387,7 @@ impl Timeline {
         let Some(session) = shard.status.request_sender() else { return CheckpointOutcome::NotOwner };
         let (reply, response) = oneshot::channel();
         if session.try_send(ShardRequest::Checkpoint(reply)).is_err() {
-            return CheckpointOutcome::Failed("shard request queue is full; try again".to_owned());
+            return CheckpointOutcome::Failed(CheckpointFailure::new(CheckpointError::RequestQueueFull));
         }
         match tokio::time::timeout_at(env::deadline(CHECKPOINT_REQUEST_TIMEOUT), response).await {
             Ok(Ok(Ok(row))) => CheckpointOutcome::Created(row),
@@ -422,13 +430,23 @@ impl ShardHandle {
     }
 }
 
+/// Explains to an operator why delivery is suspended while `resource` is exhausted, and what to do.
+fn describe_exhaustion(resource: Resource) -> Finding {
+    let (cause, remedy) = match resource {
+        Resource::Disk => ("the disk that holds `timeline/` is full", "free space on it"),
+        Resource::Descriptors => ("the host has run out of file descriptors", "raise `ulimit -n`"),
+        Resource::Channels => ("too many connections to destinations are open", "see `forebay lane show`"),
+        Resource::Index => ("a shard's index cannot keep up with its writes", "check the speed of the disk"),
+        Resource::UnrecordedAttempts => ("too many attempts have no recorded outcome", "check the database"),
+        Resource::ServiceEvidence => ("the records of service gaps cannot be stored", "check the database"),
+    };
+    let severity = if resource == Resource::Disk { Severity::Critical } else { Severity::Failure };
+    Finding::new("backpressure", severity, format_args!("delivery is suspended: {cause}")).with_remedy(remedy)
+}
+
 /// Builds the per-shard work plan, limiting its queues to one shard's share of the memory budget.
 fn work_plan(options: &TimelineOptions, shards: u16) -> Result<WorkPlan, TimelineError> {
-    session::plan(options.claimed_max, options.memory_bytes / usize::from(shards.max(1))).map_err(|error| {
-        TimelineError(format!(
-            "invalid timeline limits: {error}; lower `publish.in_flight_max` or raise `memory.buffers_mib`"
-        ))
-    })
+    session::plan(options.claimed_max, options.memory_bytes / usize::from(shards.max(1))).map_err(TimelineError::Limits)
 }
 
 /// Returns the number of file descriptors to set aside for `shards` shards, including object store connections.

@@ -6,8 +6,11 @@
 //! A host releases a reassigned shard after a [`notice_period`], whatever is in flight. One that stops gives up all of its
 //! shards in the same way, and then keeps its heartbeat until its last attempt has an outcome.
 //!
-//! A host that cannot open a shard records a withdrawal, which every host takes into account. A host that has run out
-//! of disk space or file descriptors withdraws from all shards.
+//! A host that cannot open a shard records a *withdrawal*, which makes every host assign that shard elsewhere. A host
+//! that has run out of disk space or file descriptors withdraws from all shards.
+//!
+//! A heartbeat also lists the host's live *epochs*: the periods of ownership whose attempts may still be in flight
+//! here.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -113,30 +116,53 @@ impl Placement {
 }
 
 /// Keeps a database outage from moving shards. All heartbeats expire during one, and the first host to return would
-/// otherwise take the shards of the others. A step of the database's clock has the same effect, and so has its end.
+/// otherwise take the shards of the others. A jump of the database's clock has the same effect, and so has its end.
 #[derive(Default)]
 struct OutageGrace {
     last_heartbeat: Option<Duration>,
-    had_clock_step: bool,
+    had_clock_jump: bool,
     until: Option<Duration>,
 }
 
 impl OutageGrace {
-    /// Begins the grace period if a step of the clock has begun or ended since the previous heartbeat.
+    /// Begins the grace period if a clock jump has begun or ended since the previous heartbeat.
     fn observe_clock(&mut self, hosts: &Membership, now: Duration, period: Duration) {
-        if std::mem::replace(&mut self.had_clock_step, hosts.has_clock_step) != hosts.has_clock_step {
+        if self.had_clock_jump != hosts.has_clock_jump {
+            self.had_clock_jump = hosts.has_clock_jump;
             self.until = Some(now + period);
         }
     }
 
     /// Records a heartbeat at the monotonic time `now`. Returns `false` while other hosts may still be returning.
     fn may_reassign(&mut self, now: Duration, period: Duration) -> bool {
-        if self.last_heartbeat.replace(now).is_some_and(|last| now > last + period) {
-            self.until.get_or_insert(now + period);
+        let had_outage = self.last_heartbeat.is_some_and(|last| now > last + period);
+        self.last_heartbeat = Some(now);
+        if had_outage && self.until.is_none() {
+            self.until = Some(now + period);
         }
-        self.until.take_if(|until| now >= *until);
+        if self.until.is_some_and(|until| now >= until) {
+            self.until = None;
+        }
         self.until.is_none()
     }
+}
+
+/// Tells each shard whether the heartbeat has renewed its lease, which it may then use until the monotonic `deadline`.
+fn send_renewals(holders: &[watch::Sender<LeaseState>], hosts: &Membership, deadline: Duration) {
+    for (holder, lease) in holders.iter().zip(&hosts.renewed) {
+        let state = match *lease {
+            Some(lease) => LeaseState::Held(HeldLease { lease, deadline }),
+            None => LeaseState::Lost,
+        };
+        holder.send_replace(state);
+    }
+}
+
+/// Returns an exhausted resource that belongs to this host alone, so that moving its shards would help.
+fn exhausted_resource(pressure: &watch::Receiver<ResourcePressure>) -> Option<Resource> {
+    let pressure = *pressure.borrow();
+    let is_exhausted = |resource: &Resource| pressure.level(*resource) == PressureLevel::Exhausted;
+    [Resource::Disk, Resource::Descriptors].into_iter().find(is_exhausted)
 }
 
 impl HostHeartbeat {
@@ -146,29 +172,24 @@ impl HostHeartbeat {
         pressure: watch::Receiver<ResourcePressure>,
         stop: CancellationToken,
     ) {
-        let exhausted = || {
-            let pressure = *pressure.borrow();
-            let is_exhausted = |resource: &Resource| pressure.level(*resource) == PressureLevel::Exhausted;
-            [Resource::Disk, Resource::Descriptors].into_iter().find(is_exhausted)
-        };
-        // Two samples in a row are required, so that a brief shortage moves nothing.
-        let mut previous = exhausted();
+        let mut was_exhausted = exhausted_resource(&pressure).is_some();
         while stop.run_until_cancelled(env::sleep(WITHDRAWAL_INTERVAL)).await.is_some() {
-            let current = exhausted();
-            let Some(resource) = std::mem::replace(&mut previous, current).and(current) else { continue };
-            let withdraw = |shard| {
-                let reason = format!("resource `{resource}` is exhausted");
-                self.store.shards().withdraw(
-                    ShardId(shard),
-                    self.host_id,
-                    3 * WITHDRAWAL_INTERVAL,
-                    reason,
-                    self.env.now(),
-                )
-            };
-            if let Err(error) = try_join_all((0..self.store.shard_count()).map(withdraw)).await {
-                tracing::warn!(%error, "failed to record shard withdrawals");
+            let current = exhausted_resource(&pressure);
+            // Two samples in a row are required, so that a brief shortage moves nothing.
+            if was_exhausted && let Some(resource) = current {
+                self.withdraw_from_all(resource).await;
             }
+            was_exhausted = current.is_some();
+        }
+    }
+
+    async fn withdraw_from_all(&self, resource: Resource) {
+        let withdrawals = (0..self.store.shard_count()).map(|shard| {
+            let reason = format!("resource `{resource}` is exhausted");
+            self.store.shards().withdraw(ShardId(shard), self.host_id, 3 * WITHDRAWAL_INTERVAL, reason, self.env.now())
+        });
+        if let Err(error) = try_join_all(withdrawals).await {
+            tracing::warn!(%error, "failed to record shard withdrawals");
         }
     }
 
@@ -182,10 +203,12 @@ impl HostHeartbeat {
             let requested_at = self.env.clock.monotonic();
             let (leases, holders) = self.renewals.wanted();
             let epochs = self.epochs.own();
-            let presence = match (is_leaving, is_stopping && epochs.is_empty()) {
-                (_, true) => Presence::Gone,
-                (true, false) => Presence::Leaving,
-                (false, false) => Presence::Serving,
+            let presence = if is_stopping && epochs.is_empty() {
+                Presence::Gone
+            } else if is_leaving {
+                Presence::Leaving
+            } else {
+                Presence::Serving
             };
             let host = self.store.is_shared().then_some((self.host_id, presence));
             let result = if host.is_none() && leases.is_empty() {
@@ -203,20 +226,20 @@ impl HostHeartbeat {
                 self.store.shards().heartbeat(heartbeat).await
             };
             if presence == Presence::Gone || (is_stopping && self.store.is_closed()) {
-                return self.epochs.end_all();
+                self.epochs.end_all();
+                return;
             }
-            let was_failing = std::mem::replace(&mut is_failing, result.is_err());
+            let was_failing = is_failing;
+            is_failing = result.is_err();
             let now = self.env.clock.monotonic();
             let after = |fraction| requested_at + self.ttl.mul_f64(fraction);
+            // The next heartbeat is due at `earliest`, or as late as `latest` while the store is quiet.
             let (earliest, latest) = match result {
                 Ok(hosts) => {
                     let deadline = valid_until(requested_at, self.ttl);
-                    // A session relies on this as soon as it sees its lease renewed.
+                    // This comes first, because a shard uses its epoch's deadline as soon as it sees its lease renewed.
                     self.epochs.record_heartbeat(&epochs, &hosts, deadline, now);
-                    for (holder, lease) in holders.iter().zip(&hosts.renewed) {
-                        let held = lease.map(|lease| HeldLease { lease, deadline });
-                        holder.send_replace(held.map_or(LeaseState::Lost, LeaseState::Held));
-                    }
+                    send_renewals(&holders, &hosts, deadline);
                     let grace = self.ttl.mul_f64(OUTAGE_FRACTION);
                     outage.observe_clock(&hosts, now, grace);
                     if host.is_some() && !is_leaving && outage.may_reassign(now, grace) {

@@ -19,9 +19,11 @@ pub(super) fn quarantine_index(shard: ShardId, path: &Path, epoch: u64) -> std::
     }
     let Some(name) = path.file_name().and_then(|name| name.to_str()) else { return Ok(None) };
     // One epoch can quarantine several indexes. Zero padding makes the names sort chronologically.
-    let target = (0..=u16::MAX).map(|number| path.with_file_name(format!("{name}{SUFFIX}{epoch:020}-{number:05}")));
-    let target = target.into_iter().find(|target| !target.exists());
-    let target = target.ok_or_else(|| std::io::Error::other("too many quarantined indexes"))?;
+    let mut candidates =
+        (0..=u16::MAX).map(|number| path.with_file_name(format!("{name}{SUFFIX}{epoch:020}-{number:05}")));
+    let Some(target) = candidates.find(|target| !target.exists()) else {
+        return Err(std::io::Error::other("too many quarantined indexes"));
+    };
     std::fs::rename(path, &target)?;
     if let Err(error) = prune(path, &format!("{name}{SUFFIX}")) {
         tracing::warn!(shard = shard.0, %error, "failed to delete old quarantined indexes");

@@ -1,4 +1,5 @@
-//! Tracks how far each lane queue has been reconciled with the store.
+//! Tracks how far each lane's queue in a restored index has been *reconciled*: compared with the messages' rows in SQL,
+//! and corrected. The schedule asks before it serves a lane, and `session::reconcile` does the work.
 //!
 //! ```text
 //!   pending ──(lane becomes serviceable)──> requested ──(page reconciled)──> complete, or up to a position

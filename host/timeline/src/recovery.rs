@@ -1,10 +1,11 @@
-//! Recovers attempts that were admitted but whose outcome no host will record, for example after a crash.
+//! Recovers attempts that have started, but whose outcome no host will record, for example after a crash.
 //!
-//! Such an attempt may or may not have reached its destination, so the destination's uncertain policy applies. The
-//! result is recorded in SQL before the index is updated.
+//! The shard's owner finds them as rows in the state `publishing` (`session::resolve`). Such an attempt may or may not
+//! have reached its destination, so the destination's policy for uncertain attempts applies. The result is recorded in
+//! SQL before the index is updated.
 //!
-//! Actions are never uncertain. The handoff and the outcome commit in one transaction, so an action without an outcome
-//! was not handed off.
+//! The attempt of a timer is never uncertain. Firing a timer commits in one transaction with its outcome, so a timer
+//! without an outcome has not fired.
 
 use std::time::Duration;
 
@@ -37,6 +38,7 @@ pub(super) async fn recover_attempts(
     now: Interval,
 ) -> Result<(), StoreError> {
     rows.sort_by_key(|row| row.admitted_epoch);
+    // An epoch is one period of ownership of the shard. The attempts of each are recorded together.
     for rows in rows.chunk_by_mut(|a, b| a.admitted_epoch == b.admitted_epoch) {
         let epoch = rows[0].admitted_epoch;
         tracing::info!(

@@ -1,7 +1,8 @@
-//! Makes rejected messages due once their credential has been replaced (CRD-23).
+//! Retries a message at once when the credential that its destination rejected has been replaced (CRD-23).
 //!
-//! The row of such a message has the fingerprint of the credential that it was sent with. The shard's owner compares
-//! that with the one that it would send now. So it does not matter how, where or when the credential was replaced.
+//! The row of such a message has the *fingerprint* (a hash) of the credential that it was sent with. A background task
+//! on the shard's owner scans those rows, and compares each fingerprint with that of the credential that it would send
+//! now. It therefore does not matter how, where or when the credential was replaced.
 //!
 //! Invariant: only the host that would make the next attempt compares. Hosts may differ in their configuration or
 //! secret files, and would otherwise keep retrying each other's messages.
@@ -72,7 +73,7 @@ impl Scanner {
         }
     }
 
-    /// Scans once, and spends the time until the next scan on the backlogs, which take turns.
+    /// Scans once, and spends the time until the next scan on the backlogs, a page of each in rotation.
     async fn round(&self) -> Result<(), StoreError> {
         let mut backlogs = Backlogs::new();
         if self.scan(&mut backlogs).await? == 0 {
@@ -131,8 +132,9 @@ impl Scanner {
         page.sort_by_key(|row| row.rejected_with);
         let outdated = self.close_circuits(shard, &page);
         let has_retried = !outdated.is_empty() && self.store.messages().retry_now(outdated, self.env.now()).await? > 0;
+        // A page that is not full is the shard's last.
         let Some(last) = page.get(PAGE_ROWS_MAX as usize - 1) else { return Ok(None) };
-        // A retried message loses its fingerprint, so the same one then finds those that did not fit the page.
+        // A retried message loses its fingerprint, so another query for that fingerprint finds the rest.
         if has_retried {
             backlogs.push_back((shard, last.rejected_with));
         }

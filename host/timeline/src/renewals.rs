@@ -1,4 +1,8 @@
-//! The leases that shards hold, and that they hand to the host's heartbeat for renewal.
+//! Passes shard leases between the shards that own them and the host's heartbeat, which renews them all at once.
+//!
+//! A shard keeps *offering* its lease (`lease::keep`). The heartbeat (`placement`) renews the offers that have not
+//! lapsed, and sends each result back as a [`LeaseState`]. A shard whose thread hangs stops offering, and so loses its
+//! lease.
 //!
 //! Invariant: the local deadline of a lease is earlier than its expiry in the store. It is measured on the monotonic
 //! clock from before the request was sent. An owner that fails to renew therefore stops before the next owner can
@@ -29,7 +33,7 @@ pub(super) enum LeaseState {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct HeldLease {
     pub lease: ShardLease,
-    /// Monotonic time after which the lease must not be used. It is zero until a heartbeat has listed the epoch.
+    /// Monotonic time after which the lease must not be used. It is zero until the first renewal.
     pub deadline: Duration,
 }
 
@@ -38,10 +42,17 @@ pub(super) fn valid_until(requested_at: Duration, duration: Duration) -> Duratio
     requested_at + duration.mul_f64(VALID_FRACTION)
 }
 
-/// The leases that the shards want renewed, each with the time at which that wish lapses.
+/// A shard's request to have its lease renewed.
+struct Offer {
+    /// Has the lease, and receives the result of each renewal.
+    state: watch::Sender<LeaseState>,
+    lapses_at: Instant,
+}
+
+/// The leases that the shards want renewed.
 #[derive(Default)]
 pub(super) struct Renewals {
-    offers: Mutex<BTreeMap<ShardId, (watch::Sender<LeaseState>, Instant)>>,
+    offers: Mutex<BTreeMap<ShardId, Offer>>,
     /// Notified when a lease has missed a heartbeat, or when the assignment must be recomputed at once.
     pub heartbeat_now: Notify,
 }
@@ -49,18 +60,23 @@ pub(super) struct Renewals {
 impl Renewals {
     /// Asks for the lease in `state` to be renewed during the next `period`. Returns `true` if it was not wanted before.
     pub(super) fn offer(&self, shard: ShardId, state: &watch::Sender<LeaseState>, period: Duration) -> bool {
-        let previous = self.offers.lock().insert(shard, (state.clone(), env::deadline(period)));
-        previous.is_none_or(|(state, _)| state.is_closed())
+        let offer = Offer { state: state.clone(), lapses_at: env::deadline(period) };
+        let previous = self.offers.lock().insert(shard, offer);
+        previous.is_none_or(|previous| previous.state.is_closed())
     }
 
     /// Returns the leases to renew, each with the channel for the result.
     pub(super) fn wanted(&self) -> (Vec<ShardLease>, Vec<watch::Sender<LeaseState>>) {
         let mut offers = self.offers.lock();
-        offers.retain(|_, (state, lapses_at)| !state.is_closed() && !env::has_passed(*lapses_at));
-        let held = |(state, _): &(watch::Sender<LeaseState>, Instant)| match *state.borrow() {
-            LeaseState::Held(held) => Some((held.lease, state.clone())),
-            LeaseState::Lost => None,
-        };
-        offers.values().filter_map(held).unzip()
+        offers.retain(|_, offer| !offer.state.is_closed() && !env::has_passed(offer.lapses_at));
+        let mut leases = Vec::new();
+        let mut holders = Vec::new();
+        for offer in offers.values() {
+            if let LeaseState::Held(held) = *offer.state.borrow() {
+                leases.push(held.lease);
+                holders.push(offer.state.clone());
+            }
+        }
+        (leases, holders)
     }
 }

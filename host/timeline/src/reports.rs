@@ -1,7 +1,11 @@
-//! The latest report of each shard on its lanes, for the metrics, the findings, the heartbeat and the evidence.
+//! Keeps each shard's latest report on its lanes, summed up by *endpoint* (one destination as used by one tenant).
 //!
-//! The recorder never forgets a series, and any number of tenants may be among the worst at some time. The series of
-//! lanes are therefore made anew for each scrape, from the reports.
+//! A shard replaces its report about once a second. The reports are read for the metrics, for health findings about
+//! lanes that have waited long, for the heartbeat, which tells other hosts why lanes are blocked, and for the record of
+//! the load in `evidence`. An endpoint's *lag* is the time for which its oldest queued message has been eligible.
+//!
+//! The metrics recorder never forgets a series, and any number of tenants may be among the worst at some time. The
+//! series of lanes are therefore made anew for each scrape, from the reports.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -20,7 +24,8 @@ use tokio::time::Instant;
 const LABELED_ENDPOINTS_MAX: usize = 64;
 /// Other hosts are told why a lane waits once a message has been due for this long.
 const BLOCKED_AFTER: Duration = Duration::from_secs(1);
-/// A lag of this length is a finding once a shard has had one for as long again. A message can be late when it arrives.
+/// A lag of this length becomes a finding once a shard has had one for as long again. The second condition is needed
+/// because a message may already be overdue when it arrives.
 const LASTING_LAG: Duration = Duration::from_secs(10);
 
 const PENDING: &str = "forebay_timeline_lane_pending";
@@ -47,7 +52,8 @@ struct ShardReport {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct BusyTenant {
     pub lanes: u32,
-    /// The number of turns in which each of them has one. This exceeds `lanes` unless they all have the same share.
+    /// How many turns the tenant needs until each of those lanes has had one. This exceeds `lanes` unless they all have
+    /// the same share.
     pub turns: u32,
     /// See [`LaneSums::cost_max`].
     pub cost_max: u64,
@@ -85,9 +91,16 @@ pub(super) struct EndpointReport {
     pub sums: LaneSums,
 }
 
+/// A lag that an operator should be told about.
+struct LongLag {
+    lag: Duration,
+    reason: BlockReason,
+    remedy: &'static str,
+}
+
 impl EndpointReport {
-    /// Returns a lag of at least [`LASTING_LAG`] that needs a finding, with its reason and its remedy.
-    fn long_lag(&self) -> Option<(Duration, BlockReason, &'static str)> {
+    /// Returns the endpoint's lag if it is at least [`LASTING_LAG`] and needs a finding.
+    fn long_lag(&self) -> Option<LongLag> {
         let (lag, reason) = self.sums.lag.filter(|(lag, _)| *lag >= LASTING_LAG)?;
         let remedy = match reason {
             // An operator has asked for these.
@@ -106,7 +119,7 @@ impl EndpointReport {
             }
             BlockReason::Fairness => "check the CPU, or add hosts",
         };
-        Some((lag, reason, remedy))
+        Some(LongLag { lag, reason, remedy })
     }
 }
 
@@ -181,10 +194,11 @@ impl LaneReports {
         for report in reports.values().filter(|report| report.findings_from.is_some_and(env::has_passed)) {
             waits.extend(report.worst.iter().filter_map(|endpoint| Some((endpoint.long_lag()?, endpoint))));
         }
-        waits.sort_by_key(|((lag, reason, _), _)| (*reason, Reverse(*lag)));
-        waits.dedup_by_key(|((_, reason, _), _)| *reason);
+        waits.sort_by_key(|(wait, _)| (wait.reason, Reverse(wait.lag)));
+        waits.dedup_by_key(|(wait, _)| wait.reason);
         let mut findings = Vec::new();
-        for ((lag, reason, remedy), EndpointReport { tenant, destination, limit, write_limit, .. }) in waits {
+        for (LongLag { lag, reason, remedy }, endpoint) in waits {
+            let EndpointReport { tenant, destination, limit, write_limit, .. } = endpoint;
             let seconds = lag.as_secs();
             let mut detail = format!("work for `{tenant}/{destination}` has been due for {seconds} s ({reason})");
             if reason == BlockReason::LaneFull {

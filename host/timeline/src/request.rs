@@ -1,7 +1,8 @@
 //! Requests to a locally owned shard from operators and the watchdog, and their responses.
 //!
-//! The session serves a [`ShardRequest`] in a dedicated work class, visiting a limited number of lanes per turn. Each
-//! view is a consistent snapshot, but different views may be taken at different times.
+//! The *session* is the event loop that runs while this host owns the shard. It serves each [`ShardRequest`] between
+//! its other work, and visits a limited number of lanes at a time. Each view is a consistent snapshot, but different
+//! views may be taken at different times.
 
 use forebay_api::{LaneView, ShardView};
 use forebay_core::lanes::BlockReason;
@@ -10,6 +11,8 @@ use forebay_core::model::message::MessageEntry;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_store::CheckpointRow;
 use tokio::sync::{mpsc, oneshot};
+
+use crate::checkpoint::CheckpointFailure;
 
 /// Capacity of a session's request channel.
 pub(super) const REQUESTS_MAX: usize = 16;
@@ -27,12 +30,13 @@ pub(super) enum ShardRequest {
     BlockReason(Box<MessageEntry>, oneshot::Sender<BlockReason>),
     /// Judges messages that are due in SQL, for the watchdog.
     Audit(Vec<MessageEntry>, oneshot::Sender<Audit>),
-    /// Looks for direct attempts that have lost their claims, for the watchdog.
+    /// Looks for orphans, for the watchdog: attempts of steps that bypassed the index, and have no outcome and no
+    /// claim.
     FindOrphans,
 }
 
 /// Reply channel of a checkpoint request.
-pub(super) type CheckpointReply = oneshot::Sender<Result<CheckpointRow, String>>;
+pub(super) type CheckpointReply = oneshot::Sender<Result<CheckpointRow, CheckpointFailure>>;
 
 /// Request channel of a shard, or `None` if the shard has no session on this host.
 pub(super) type RequestSender = Option<mpsc::Sender<ShardRequest>>;

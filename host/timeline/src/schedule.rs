@@ -1,14 +1,16 @@
-//! Fair scheduling of a shard's lanes.
+//! Decides which of a shard's lanes is served next, by deficit round robin over tenants, destinations and lanes.
 //!
-//! A lane is activated when a forward scan of the ready set reaches it, or when it changes and its ready time has
-//! already passed. It is deactivated when its queue is empty, its head is not due, or the lane itself is blocked.
+//! A lane queues one tenant's messages to one destination, and is *active* while it is in the round robin. The index
+//! keeps a *ready set*, which orders the lanes by the time at which they may have a message to send. A lane is
+//! activated when [`Schedule::discover`] reaches it in that set, or when it changes and its ready time has already
+//! passed. It is deactivated when its queue is empty, its head is not due, or the lane itself is blocked.
 //!
-//! All lanes of one tenant and destination share an *endpoint*. A blocked endpoint is parked as a whole, and its
-//! lanes keep their round robin positions. An endpoint is parked while it waits for an in-flight permit, or is
-//! *suspended* by its circuit or by a backoff that the destination requested.
+//! All lanes of one tenant and destination share an *endpoint*. A blocked endpoint is *parked* as a whole: the round
+//! robin skips it, and its lanes keep their positions. An endpoint is parked while it waits for one of the host's
+//! in-flight permits, or is *suspended* by its circuit breaker or by a backoff that the destination requested.
 //!
-//! The two unordered lanes of an endpoint are *siblings*. They share its limits, so a change in one can block or unblock
-//! the other.
+//! An endpoint has up to two unordered lanes, one of them for bulk runs. These *siblings* share its limits, so a change
+//! in one can block or unblock the other.
 
 mod changes;
 mod doubt;
@@ -87,7 +89,7 @@ struct ScheduledLane {
     unserved_since: Option<Timestamp>,
     /// When the lane became ready, or will, while it is waiting to be discovered.
     ready_since: Option<Timestamp>,
-    /// The head that had to wait, while the lane is deferred.
+    /// The head that had to wait, while the lane is deferred (see `doubt`).
     deferred_head: Option<MessageId>,
     /// The tenant whose attempts shaped the circuit and backoff. A new one of the same name starts afresh (TEN-6).
     tenant_id: Option<u64>,
@@ -188,7 +190,10 @@ impl Schedule {
         self.reason_if_reconciled(number, now).into_iter().chain(self.lane_block_reason(number)).min()
     }
 
-    /// Returns the reason to show. A lane is reconciled only once its head is due, so until then it does not wait for that.
+    /// Returns the block reason that operators are shown.
+    ///
+    /// A restored lane is reconciled with SQL only once its head is due, so until then it is not reported as
+    /// recovering.
     pub(super) fn reported_reason(&self, number: LaneNumber, lane: &Lane, now: Timestamp) -> Option<BlockReason> {
         if lane.eligible_from().is_some_and(|at| at > now) {
             return self.reason_if_reconciled(number, now);
@@ -340,7 +345,7 @@ impl Schedule {
         self.endpoints.endpoint(self.lane_endpoint(number)).shared_limits()
     }
 
-    /// Returns `true` if the lane's endpoint doubts its backlog.
+    /// Returns `true` if the lane's endpoint suspects poison messages in its backlog (see `doubt`).
     pub(super) fn is_in_doubt(&self, number: LaneNumber) -> bool {
         self.endpoints.endpoint(self.lane_endpoint(number)).in_doubt_since().is_some()
     }
@@ -366,8 +371,8 @@ impl Schedule {
         now: Timestamp,
     ) -> Option<(Permit, InFlightPermit)> {
         let ScheduledLane { ref mut lane, endpoint, .. } = self.lanes[number];
-        let backlog =
-            lane.available(self.endpoints.endpoint(endpoint)).min(u32::try_from(queued).unwrap_or(u32::MAX)) as usize;
+        let queued = u32::try_from(queued).unwrap_or(u32::MAX);
+        let backlog = lane.available(self.endpoints.endpoint(endpoint)).min(queued) as usize;
         let Ok(permit) = lane.claim(self.endpoints.endpoint_mut(endpoint), pick, demand, now) else {
             self.deactivate(number);
             return None;
@@ -530,7 +535,9 @@ impl Schedule {
     /// See [`Endpoints::remove_lane`].
     fn remove_lane(&mut self, number: LaneNumber) -> Option<StreamSpec> {
         let endpoint = self.lane_endpoint(number);
-        self.endpoints.remove_lane(endpoint, number).inspect(|_| _ = self.deferred.remove(&endpoint))
+        let stream = self.endpoints.remove_lane(endpoint, number)?;
+        self.deferred.remove(&endpoint);
+        Some(stream)
     }
 
     fn insert_lane(&mut self, number: LaneNumber, name: &LaneName, destinations: &Destinations) {
@@ -582,6 +589,7 @@ impl Schedule {
             self.refresh_shared_limits(batch, number, now);
         }
         for number in batch.dirty_lanes() {
+            // A deferred lane gets another chance as soon as it has a new head.
             self.lanes[number].deferred_head.take_if(|head| batch.lane(number).head_id() != Some(*head));
             let blocked = self.lane_block_reason(number);
             let next = match blocked {
@@ -597,6 +605,7 @@ impl Schedule {
             batch.set_ready(number, next);
             self.record_ready_time(number, next, now);
             match next {
+                // Discovery has passed this position in the ready set, and would not find the lane.
                 Some(at) if (at, number) <= self.cursor => match blocked {
                     Some(reason) => self.block(number, reason),
                     None => self.activate(number, now),
@@ -647,8 +656,9 @@ impl Schedule {
 
 /// Returns a lane's gate, which is at least paused while its tenant is not active, or does not use its pack.
 fn effective_gate(gates: &Gates, tenants: &TenantDirectory, name: &LaneName) -> Gate {
-    let is_held = tenants.is_held(&name.tenant) || tenants.holds_timers(&name.tenant, &name.destination);
-    gates.for_lane(name).max(if is_held { Gate::Paused } else { Gate::Open })
+    let is_postponed =
+        tenants.postpones_messages(&name.tenant) || tenants.postpones_timers(&name.tenant, &name.destination);
+    gates.for_lane(name).max(if is_postponed { Gate::Paused } else { Gate::Open })
 }
 
 /// Placeholder weight for an unknown destination, whose lanes are never served.

@@ -1,8 +1,9 @@
 //! The event loop for one period of shard ownership.
 //!
-//! A session is the only writer of the shard's index. Each [`Session::tick`] checks the lease and the clock, then runs
-//! one bounded turn of the next work class, such as outcomes, the feed, expiry, claiming or operator requests. When no
-//! class has work, the session sleeps until it is notified or the next message is due.
+//! A session is the only writer of the shard's index. Its work is divided into *work classes*, such as outcomes, the
+//! feed (the stream of changed message rows), expiry, claiming and operator requests. Each [`Session::tick`] checks the
+//! lease and the clock, and then gives the next class one *turn*, which is a bounded amount of work. When no class has
+//! work, the session sleeps until it is notified or the next message is due.
 //!
 //! Each kind of work is a component that owns its timers and cursors. Components do not call each other or the
 //! session, which lends them the [`Queues`] for one turn at a time.
@@ -10,8 +11,9 @@
 //! Invariants:
 //! - Nothing is claimed while the clock is untrusted or the lease deadline has passed. Commands are still applied.
 //! - A claim is written to the index before it reaches the publisher. An outcome is recorded in SQL before it reaches
-//!   the index. The exception is a direct claim, which the index never sees (see `claims::direct`).
-//! - Settlements and configuration changes that have arrived are applied before a new step is claimed.
+//!   the index. The exception is a direct claim, for a flow's step that bypasses the queue (see `claims::direct`).
+//! - Settlements (the publisher's reports on claims) and configuration changes that have arrived are applied before a
+//!   new step is claimed.
 
 mod audit;
 mod backpressure;
@@ -40,7 +42,6 @@ pub(super) use end::SessionEnd;
 use forebay_api::{RestoredFrom, ShardPressure, ShardView, WorkWait};
 use forebay_core::lanes::{Amount, BlockReason, WorkClass, WorkScheduler};
 use forebay_core::model::message::MessageEntry;
-use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env;
 use forebay_store::ShardLease;
@@ -67,7 +68,7 @@ use super::index::Index;
 use super::metrics::ShardMetrics;
 use super::request::{Audit, REQUESTS_MAX, ShardRequest};
 use super::status::{BackpressureStatus, Repair, ShardStatus};
-use forebay_publisher::{ClaimedMessage, DIRECT_STEPS_MAX, Settlement};
+use forebay_publisher::{DIRECT_STEPS_MAX, Settlement};
 
 /// An opened index and its source.
 pub(super) struct RestoredIndex {
@@ -243,7 +244,8 @@ impl<'s> Session<'s> {
             self.claimer.timer.wake_if_due(now.earliest);
             self.expirer.timer.wake_if_due(now.earliest);
         }
-        // Waits go on while the lease has lapsed, because the store that fails to renew it fails the lanes too.
+        // The waits of lanes are measured even while the lease has lapsed. The store is then failing, and that delay
+        // should show in the measurements.
         let measured = if self.is_up_to_date() { time.ok() } else { None };
         self.observer.tick(&mut self.queues, &self.claimer.permits, measured);
         let next = match (self.next_class(now.is_some()), time) {
@@ -309,7 +311,8 @@ impl<'s> Session<'s> {
 
     /// Runs one turn of `class`. `now` must be `Some` for claiming, expiry and sweeping.
     ///
-    /// A renewal or a feed page can make messages claimable or expirable. A control turn knows whether it has.
+    /// A lease renewal or a feed page can make messages claimable or expirable, so those turns wake the timers. A
+    /// control turn wakes them itself if it needs to.
     async fn run_turn(&mut self, class: WorkClass, lease: ShardLease, now: Option<Interval>) -> Result<(), SessionEnd> {
         let started_at = self.clock.monotonic();
         let amount = |records| Amount::from_records(records, record_bytes(class));
@@ -383,9 +386,9 @@ impl<'s> Session<'s> {
         Ok(records)
     }
 
-    /// Answers up to `runs` of those that wait for their new steps to be claimed, and returns the number of steps.
+    /// Answers up to `runs` runs that wait for their new steps to be claimed, and returns the number of steps.
     ///
-    /// All are refused unless `now` is set.
+    /// Dropping a request refuses it, and its steps are then queued as messages. All are refused unless `now` is set.
     fn claim_steps(&mut self, runs: usize, lease: ShardLease, now: Option<Interval>) -> Result<usize, IndexError> {
         let mut arrived = Vec::new();
         let mut records = 0;
@@ -436,14 +439,14 @@ impl<'s> Session<'s> {
     /// Recalls the claims of newly blocked endpoints, unless admission has started.
     fn recall_blocked(&mut self) {
         let endpoints = self.queues.schedule.endpoints.take_pending_recalls();
-        if !endpoints.is_empty() {
-            let belongs_to = |message: &ClaimedMessage, (tenant, destination): &(TenantName, DestinationName)| {
-                message.destination == *destination && message.tenant == *tenant
-            };
-            self.ctx
-                .publisher
-                .recall(self.lease.lease(), |message| endpoints.iter().any(|endpoint| belongs_to(message, endpoint)));
+        if endpoints.is_empty() {
+            return;
         }
+        self.ctx.publisher.recall(self.lease.lease(), |message| {
+            endpoints
+                .iter()
+                .any(|(tenant, destination)| message.destination == *destination && message.tenant == *tenant)
+        });
     }
 
     /// Applies the next feed page and returns its size.
@@ -507,7 +510,7 @@ impl<'s> Session<'s> {
     }
 
     fn audit(&mut self, rows: &[MessageEntry], now: Interval) -> Result<Audit, IndexError> {
-        // A pending step of the clock is a reason to wait that neither the rows nor the lanes record.
+        // A pending clock jump is a reason to wait that neither the rows nor the lanes record.
         let is_serving = matches!(self.blocked, None | Some(BlockReason::Capacity)) && now.step_ms == 0;
         let verdicts = rows.iter().map(|row| audit::verdict(&mut self.queues, row, self.blocked, now.earliest));
         let verdicts = if is_serving { Some(verdicts.collect::<Result<_, _>>()?) } else { None };

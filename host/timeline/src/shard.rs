@@ -6,6 +6,10 @@
 //!       └─────────────┴────────────┘ (store error, lease lost, index error)
 //! ```
 //!
+//! A shard is a partition of the pending messages, and a *session* is the event loop that serves it under one lease.
+//! Its RocksDB index is restored from the local disk, or else from a checkpoint in the object store, or else rebuilt
+//! from the *feed*, which is the shard's message rows in sequence order.
+//!
 //! A corrupt index is quarantined. After repeated index errors, a host that shares its store withdraws from the shard
 //! so that another host can take it.
 //!
@@ -225,6 +229,7 @@ impl Shard {
         };
         let session = self.run_session(SessionLease::new(lease, lease_rx, send_deadline), clock, &stop);
         tokio::pin!(session);
+        // It makes no difference here whether the session ended during its startup or later.
         let (Ok(end) | Err(end)) = tokio::select! {
             end = &mut session => end,
             () = interrupted => {
@@ -365,7 +370,8 @@ impl Shard {
 
     /// Rejects a local index that was derived from commits which the database has lost (REW-3).
     ///
-    /// A checkpoint needs no such check, because the commit that recorded it cannot survive without those.
+    /// The index's *witness* identifies those commits. A checkpoint needs no such check, because the commit that
+    /// recorded it is later than those that it was derived from, and would have been lost with them.
     async fn check_witness(
         &self,
         local: Result<Index, RebuildReason>,

@@ -1,4 +1,7 @@
-//! Shard status, written by the actor and read through the timeline handle.
+//! The status of one shard, which its thread writes, and the `Timeline` handle and the watchdog read.
+//!
+//! A shard is *active* if this host is delivering its messages, and *remote* if another host owns it. The status also
+//! carries requests the other way, to the *session*, which is the event loop that runs while this host owns the shard.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

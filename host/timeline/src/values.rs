@@ -1,4 +1,9 @@
-//! Value encoding of the shard index.
+//! The values in a shard's RocksDB index, and their binary encoding. `keys` lists which key has which value.
+//!
+//! The main one is [`Entry`], which has what the shard needs to schedule a message without reading its row. A lane's
+//! queue is sorted by *rank*: the time at which a message is eligible, less a *head start* that lets the steps of older
+//! runs go first. A *serial* lane instead sends its messages strictly in order. An *overflow* lane is shared by many
+//! ordering keys, each identified by a *fingerprint* (a hash), and their messages are called its *members*.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -184,9 +189,9 @@ impl Entry {
         value.extend_from_slice(&self.bytes.to_be_bytes());
         let flags = u8::from(self.expire_at.is_some()) * EXPIRES
             + u8::from(self.retried) * RETRIED
-            + u8::from(self.is_read) * READ;
-        value
-            .push(flags + u8::from(self.fingerprint.is_some()) * OVERFLOW_MEMBER + (self.ranked_attempts << FLAG_BITS));
+            + u8::from(self.is_read) * READ
+            + u8::from(self.fingerprint.is_some()) * OVERFLOW_MEMBER;
+        value.push(flags + (self.ranked_attempts << FLAG_BITS));
         value.extend_from_slice(&encode_time(self.expire_at.unwrap_or(Timestamp::MAX)));
         value.extend_from_slice(&self.seq.to_be_bytes());
         value.extend_from_slice(&encode_time(self.eligible_at));
@@ -263,6 +268,7 @@ impl KeyRecord {
     }
 }
 
+/// Tags for the kind of a lane in a LANE value, and for the ordering mode in an ORDER value.
 const UNORDERED: u8 = 0;
 const HASH: u8 = 1;
 const KEY: u8 = 2;

@@ -1,7 +1,10 @@
-//! The timeline's part of the watchdog, which compares the shards with SQL (OBS-9).
+//! The timeline's part of the watchdog, which notices a shard that has stopped delivering, and repairs it (OBS-9).
 //!
-//! Each round reads the shards' positions and a page of their unfinished messages from the primary, and asks the
-//! sessions about those that are due. A message that its session cannot account for is a *suspect*.
+//! A change of a message waits in the *outbox* table until it gets a sequence number, which puts it into the shard's
+//! *feed*. The shard's *session* (its event loop) applies the feed to its index. Each round reads the shards' feed
+//! positions and a page of their unfinished messages from the primary database, and asks the sessions about those that
+//! are due. A message that its session cannot account for is a *suspect*. A feed that stays stalled restarts the
+//! session, and suspects that last rebuild the index.
 //!
 //! Invariants that rule out false alarms:
 //! - A suspect's row is read before and after the session is asked, and is the same both times.
@@ -54,10 +57,11 @@ pub struct ShardRound {
 /// What is remembered about a shard between rounds.
 #[derive(Default)]
 struct Watch {
+    /// For how long the shard has had no owner, by lease epoch.
     unowned: Stopwatch<u64>,
     /// The applied position, which is `None` if the session does not reply.
     feed: Stopwatch<Option<u64>>,
-    /// The oldest direct attempt.
+    /// The oldest attempt of a step that was sent directly, without a message row.
     attempt: Stopwatch<MessageId>,
     previous: Option<Audit>,
     /// The end of the feed in the previous round.
@@ -137,11 +141,10 @@ impl ShardWatchdog {
             rows[index].extend(page);
         }
         let mut checks = Vec::new();
-        for ((watch, handle), (progress, rows)) in
-            self.watches.iter_mut().zip(self.timeline.shards.iter()).zip(shards.into_iter().zip(rows))
-        {
+        for (index, (watch, progress)) in self.watches.iter_mut().zip(shards).enumerate() {
+            let handle = &self.timeline.shards[index];
             let check = Check { store: &self.store, status: &handle.status, progress, time, round: Default::default() };
-            checks.push(check.run(watch, rows));
+            checks.push(check.run(watch, std::mem::take(&mut rows[index])));
         }
         let mut total = ShardRound::default();
         for round in join_all(checks).await {
@@ -159,7 +162,8 @@ impl ShardWatchdog {
         let backlogs = self.watches.iter().filter(|watch| watch.cursor.is_some()).count();
         let share = (BACKLOG_ROWS / u32::try_from(backlogs.max(1)).unwrap_or(u32::MAX)).max(PAGE_ROWS);
         let mut scans = Vec::new();
-        for (shard, (watch, handle)) in (0..).map(ShardId).zip(self.watches.iter().zip(self.timeline.shards.iter())) {
+        for (shard, watch) in (0..).map(ShardId).zip(&self.watches) {
+            let handle = &self.timeline.shards[usize::from(shard.0)];
             if watch.suspects.is_some() || handle.status.request_sender().is_none() {
                 continue;
             }
@@ -201,7 +205,8 @@ impl Check<'_> {
         watch.last_seq = row.last_seq;
         self.check_direct_attempts(watch);
         if self.status.is_remote() {
-            (watch.suspects, watch.cursor) = (None, None);
+            watch.suspects = None;
+            watch.cursor = None;
         }
         let mut rows = match &watch.suspects {
             Some(suspects) => {
@@ -239,7 +244,9 @@ impl Check<'_> {
                 repair = Some((stage, Repair::Rebuild));
             }
         }
-        if let (true, Some((stage, repair))) = (watch.backoff.should_repair(repair.is_some()), repair) {
+        // The backoff must also see the rounds that need no repair.
+        let should_repair = watch.backoff.should_repair(repair.is_some());
+        if should_repair && let Some((stage, repair)) = repair {
             self.repair(watch, stage, repair).await?;
         }
         if watch.suspects.is_some()
@@ -260,7 +267,10 @@ impl Check<'_> {
         }
     }
 
-    /// An attempt that lasts is usually a slow call. But its admission may have committed after its run had given up.
+    /// Makes the session look for orphaned attempts if the oldest direct attempt is the same as in the previous round.
+    ///
+    /// Such an attempt is usually a slow call. But its start may have been committed after its run had given up waiting
+    /// for that commit, and then nobody is sending it.
     fn check_direct_attempts(&mut self, watch: &mut Watch) {
         let age = watch.attempt.observe(self.progress.oldest_attempt);
         self.report(Stage::Attempts, age.saturating_sub(ATTEMPT_TIME_MAX));
@@ -295,6 +305,8 @@ impl Check<'_> {
         // The previous position was reached before the end of the feed was read, so it cannot be beyond it.
         let is_ahead = (watch.previous.as_ref().zip(audit))
             .is_some_and(|(previous, audit)| previous.epoch == audit.epoch && previous.applied > last_seq);
+        // `None` if the index need not advance. Otherwise its position, which is unknown if the session has not
+        // replied.
         let position = match audit {
             Some(audit) if audit.is_feed_paused => None,
             Some(audit) => (is_ahead || has_outbox || audit.applied < last_seq).then_some(Some(audit.applied)),
@@ -308,7 +320,7 @@ impl Check<'_> {
             // The index skips every new message, so each round of patience would let more of them be overtaken.
             return Some((Stage::Feed, Repair::Rebuild));
         }
-        // Until then, the host tries new connections.
+        // The restart comes late, because the host first tries to cure a stall with new database connections.
         (age >= 2 * STALL_AFTER).then_some((stage, Repair::Restart))
     }
 
@@ -320,6 +332,7 @@ impl Check<'_> {
         rows: Vec<WatchedMessage>,
     ) -> Result<(), StoreError> {
         let Some(verdicts) = &audit.verdicts else { return Ok(()) };
+        // The session has had no claim since the previous round, so a message that is ready has been overlooked.
         let is_idle = audit.idle_after.is_some()
             && watch.previous.as_ref().is_some_and(|previous| previous.idle_after == audit.idle_after);
         let mut doubts = Vec::new();
@@ -336,7 +349,7 @@ impl Check<'_> {
             };
             doubts.push(Suspect { row, head });
         }
-        // A different head shows that the lane moves.
+        // Only the earlier suspects stay suspect. One that now waits for a different head is in a lane that moves.
         doubts.retain(|doubt| watch.suspects.as_ref().is_none_or(|suspects| suspects.messages.contains(doubt)));
         let mut messages = self.confirm(doubts).await?;
         messages.sort_by_key(|suspect| suspect.row.entry.eligible_at);
@@ -372,6 +385,7 @@ impl Check<'_> {
         tracing::error!(shard, %stage, action, "shard disagrees with the database; repairing");
         // A rebuild reads the feed, so it would not find a message that has lost its outbox row.
         let aged = watch.suspects.iter().filter(|suspects| suspects.age >= STALL_AFTER);
+        // The cursor of a message without a sequence number is negative.
         let unsequenced = aged.flat_map(|suspects| &suspects.messages).filter(|suspect| suspect.row.cursor < 0);
         let unsequenced: Vec<MessageEntry> = unsequenced.map(|suspect| suspect.row.entry.clone()).collect();
         self.store.watchdog().requeue_messages(unsequenced, self.time.now).await?;

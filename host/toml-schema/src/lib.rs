@@ -1,7 +1,7 @@
 //! Schema-driven parsing of `forebay.toml`, `pack.toml` and stored destinations.
 //!
 //! Each key is declared once, as a field of a serde struct. Serde stops at the first error and knows nothing of ranges,
-//! so a document is parsed in three steps, which all add their problems to one [`Report`]:
+//! so a document is parsed in three stages, which all add their problems to one [`Report`]:
 //!
 //! 1. [`Report::parse_toml`] converts the text to JSON and records the line of each key.
 //! 2. [`validate()`] checks keys, types and ranges against the struct's JSON Schema. Its messages never include a value,

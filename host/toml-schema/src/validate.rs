@@ -19,13 +19,7 @@ const SIMILAR_BYTES_MAX: usize = 64;
 ///
 /// A table stays usable: its invalid entries are removed, so that further checks can run with their defaults.
 pub fn validate(schema: &Value, path: &str, value: &mut Value, report: &mut Report) -> bool {
-    let variant = match select_variant(schema, value) {
-        Ok(variant) => variant,
-        Err(reason) => {
-            report.reject(path, reason);
-            return false;
-        }
-    };
+    let Some(variant) = select_variant(schema, path, value, report) else { return false };
     let mut usable = true;
     match value {
         Value::Object(table) => validate_table(variant, path, table, report),
@@ -50,7 +44,7 @@ fn validate_table(schema: &Value, path: &str, table: &mut Map<String, Value>, re
         if entry.is_object() {
             return validate(entry, &join(path, key), value, report);
         }
-        // A document can have thousands of keys, and only the first problems are shown.
+        // Only the first problems are shown, and a document can have thousands of keys, so skip the search for a hint.
         if report.is_full() {
             report.reject(&join(path, key), "is not a known key");
             return false;
@@ -65,8 +59,8 @@ fn validate_table(schema: &Value, path: &str, table: &mut Map<String, Value>, re
     });
 }
 
-/// Returns the variant of `schema` that accepts `value`, or describes what is expected.
-fn select_variant<'s>(schema: &'s Value, value: &Value) -> Result<&'s Value, String> {
+/// Returns the variant of `schema` that accepts `value`. If there is none, reports what is expected at `path`.
+fn select_variant<'s>(schema: &'s Value, path: &str, value: &Value, report: &mut Report) -> Option<&'s Value> {
     let mut matching = variants(schema);
     matching.retain(|variant| accepts(variant, value));
     if matching.len() > 1 {
@@ -74,18 +68,25 @@ fn select_variant<'s>(schema: &'s Value, value: &Value) -> Result<&'s Value, Str
         let tags: Vec<&str> = matching.iter().flat_map(|variant| strings(&variant["required"])).collect();
         matching.retain(|variant| strings(&variant["required"]).all(|tag| value.get(tag).is_some()));
         if matching.len() != 1 {
-            return Err(format!("must have exactly one of the keys {}", tags.join(", ")));
+            report.reject(path, format_args!("must have exactly one of the keys {}", tags.join(", ")));
+            return None;
         }
     }
-    matching.pop().ok_or_else(|| {
-        let choices = choices(schema);
-        let mut expected: Vec<_> = variants(schema).into_iter().map(|variant| describe(variant, &choices)).collect();
-        expected.sort();
-        expected.dedup();
-        let suggestion = value.as_str().and_then(|text| closest(text, &choices));
-        let hint = suggestion.map(|choice| format!("; did you mean `{choice}`?")).unwrap_or_default();
-        format!("must be {}{hint}", expected.join(" or "))
-    })
+    if matching.is_empty() {
+        report.reject(path, describe_mismatch(schema, value));
+    }
+    matching.pop()
+}
+
+/// Says which values `schema` accepts, and suggests the choice that `value` may be a misspelling of.
+fn describe_mismatch(schema: &Value, value: &Value) -> String {
+    let choices = choices(schema);
+    let mut expected: Vec<_> = variants(schema).into_iter().map(|variant| describe(variant, &choices)).collect();
+    expected.sort();
+    expected.dedup();
+    let suggestion = value.as_str().and_then(|text| closest(text, &choices));
+    let hint = suggestion.map(|choice| format!("; did you mean `{choice}`?")).unwrap_or_default();
+    format!("must be {}{hint}", expected.join(" or "))
 }
 
 /// Checks the type and bounds of `value`, but not its children.
@@ -130,7 +131,10 @@ fn describe(schema: &Value, choices: &[&str]) -> String {
 
 /// Returns the candidate that `name` is most likely a misspelling of, ignoring case.
 pub fn closest<'c>(name: &str, candidates: &[&'c str]) -> Option<&'c str> {
-    let name = Some(name).filter(|name| name.len() <= SIMILAR_BYTES_MAX)?.to_lowercase();
+    if name.len() > SIMILAR_BYTES_MAX {
+        return None;
+    }
+    let name = name.to_lowercase();
     let scored =
         candidates.iter().map(|candidate| (strsim::jaro_winkler(&name, &candidate.to_lowercase()), *candidate));
     let (similarity, best) = scored.max_by(|left, right| left.0.total_cmp(&right.0))?;

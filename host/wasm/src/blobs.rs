@@ -1,8 +1,12 @@
-//! The reads behind `steps.read-blob`, the only import that waits for I/O.
+//! Implements the import `steps.read-blob`, the only one that waits for I/O.
 //!
-//! A blob never changes, so a guest that reads one is still deterministic (GST-5). The wait counts against the segment's
-//! deadline, which bounds how long the guest holds its instance. It holds neither a thread nor a turn on a core meanwhile.
+//! A *blob* is a response body that is kept in the object store. It never changes, so a guest that reads one is still
+//! deterministic (GST-5). The wait counts against the deadline of the current *segment* (the guest's execution between
+//! two awaits), which bounds how long the guest keeps its instance. The guest uses no thread and no time slice
+//! meanwhile.
 
+use std::error::Error;
+use std::fmt::Display;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -28,14 +32,26 @@ pub trait BlobSource: Send + Sync {
         tenant: &'a TenantName,
         pack: &'a PackName,
         id: BlobId,
-    ) -> BoxFuture<'a, Result<Option<Blob>, String>>;
+    ) -> BoxFuture<'a, Result<Option<Blob>, BlobSourceError>>;
 
     /// Reads a range that lies within `blob` and is not empty.
     ///
     /// # Errors
     ///
     /// The reason why the contents are unavailable or incomplete. The run is retried, as after [`Self::find`].
-    fn read(&self, blob: Blob, range: Range<u64>) -> BoxFuture<'_, Result<Bytes, String>>;
+    fn read(&self, blob: Blob, range: Range<u64>) -> BoxFuture<'_, Result<Bytes, BlobSourceError>>;
+}
+
+/// The error of a [`BlobSource`]. Each implementation has its own causes, whose messages must be fit for tenants.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub struct BlobSourceError(Box<dyn Error + Send + Sync>);
+
+impl BlobSourceError {
+    /// Wraps the error of an implementation.
+    pub fn new(cause: impl Error + Send + Sync + 'static) -> Self {
+        Self(Box::new(cause))
+    }
 }
 
 /// The blobs that one call of `run` may read.
@@ -52,6 +68,7 @@ impl BlobAccess {
         Self { source, tenant, latest: None }
     }
 
+    /// Reads up to `length` bytes at `offset`. The result is shorter if the blob ends earlier.
     pub(super) async fn read(
         &mut self,
         id: &str,
@@ -64,7 +81,8 @@ impl BlobAccess {
             Some(blob) => Some(blob),
             None => self.source.find(&self.tenant, &manifest.name, id).await.map_err(blob_failure)?,
         };
-        let blob = *self.latest.insert(blob.ok_or_else(|| bad_output(unknown_blob(id)))?);
+        let Some(blob) = blob else { return Err(bad_output(unknown_blob(id))) };
+        self.latest = Some(blob);
         let length = blob.size.saturating_sub(offset).min(length.into());
         if length > manifest.limits.memory_bytes {
             let message =
@@ -78,7 +96,9 @@ impl BlobAccess {
     }
 }
 
-/// Like the outage of a provider, this is retried for days and spends nothing of the run's failure budget.
-pub(super) fn blob_failure(reason: String) -> Failure {
+/// Returns the failure of a run that could not read a blob.
+///
+/// Like the outage of a provider, it is retried for days and spends nothing of the run's failure budget.
+pub(super) fn blob_failure(reason: impl Display) -> Failure {
     Failure::new(FailureClass::ReadFailed { delay: None }, format!("failed to read a blob: {reason}"))
 }

@@ -1,13 +1,15 @@
-//! A single guest call, with its own store, instance and resource limits.
+//! A single call into a guest (a pack's code), with its own wasmtime store, instance and resource limits.
 //!
-//! Running wasm yields its core at the end of each turn (see `cores`), and traps once the deadline has passed.
+//! `generation` makes every call through [`PermitSource::call`]. The guest computes in time slices (see `cores`), and
+//! traps once its deadline has passed.
 //!
 //! ```text
 //! wait for permits ──> instantiate ──> call ──> lift the result ──> drop store, instance, permits
-//!                      └──────────────── turns, deadline, fuel, limiter ────────────────┘
+//!                      └───────────── time slices, deadline, fuel, limiter ─────────────┘
 //! ```
 //!
-//! Fuel, the deadline and the log budget apply to a segment. Only `run` can have more than one (see `instance`).
+//! Fuel, the deadline and the log budget apply to a *segment*, which is what the guest executes between two awaits.
+//! Only the export `run` can have more than one (see `instance`).
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -39,7 +41,8 @@ const LIFT_OVERHEAD_BYTES: usize = 1024 * 1024;
 pub(super) struct InstancePool {
     pub(super) engine: Engine,
     pub(super) permits: Arc<Semaphore>,
-    /// Shares half of the instances between tenants. The other half covers their overdraft (SHR-6).
+    /// Shares half of the instances between tenants. The other half lets a tenant take its guaranteed share even when
+    /// the first is used up (SHR-6).
     pub(super) shares: Arc<FairSemaphore>,
     pub(super) waiting: WaitingCalls,
     pub(super) cores: Arc<Cores>,
@@ -72,7 +75,7 @@ impl PermitSource {
         deadline.excluding(self.acquire_until(deadline.instant())).await
     }
 
-    /// Runs `guest`, whose instance has `charge`, on the tenant's turns.
+    /// Runs `guest` in the tenant's time slices. `charge` is its instance's part of the host's memory budget.
     ///
     /// The caller pins it, because a future that is passed by value would be stored twice in this one.
     pub(super) async fn compute<T>(
@@ -91,8 +94,8 @@ impl PermitSource {
 
     /// Acquires the permits, instantiates the component, and passes the instance to `invoke`.
     ///
-    /// The call goes on in the turn that has created the instance. Otherwise every waiting call would create its instance
-    /// first, and none would find a pool slot whose memory is still in the caches.
+    /// The call goes on in the time slice that has created the instance. Otherwise every waiting call would create its
+    /// instance first, and none would find a pool slot whose memory is still in the caches.
     pub(super) async fn call<F: Future>(
         &self,
         linked: &LinkedComponent,

@@ -1,10 +1,11 @@
-//! Validates a component's imports and exports against the contract.
+//! Validates a component's imports and exports against the *contract*, which is the WIT world in `wit/`.
 //!
 //! Imports must be provided by the host and declared in the manifest. All required exports must be present. The engine
 //! compares function types later (`generation::link_and_validate`); this pass runs first because its errors can name
 //! the interface, the versions involved and a fix.
 //!
-//! A hostile component can make validation arbitrarily expensive, so a host calls only [`check_declared`] itself.
+//! A hostile component can make validation arbitrarily expensive, so a host calls only [`check_declared`] itself, and
+//! leaves the rest to the child process that compiles the component.
 
 use forebay_core::model::pack::ImportName;
 use wasmparser::{Parser, Validator, WasmFeatures};
@@ -105,9 +106,9 @@ fn check_versions(host_contract: &Contract, resolve: &Resolve, world: &World) ->
 
 /// Returns whether two package versions are semver-compatible. Before 1.0, a different minor version is not.
 fn versions_compatible(left: &PackageName, right: &PackageName) -> bool {
-    left.version.as_ref().zip(right.version.as_ref()).is_some_and(|(left, right)| {
-        left.major == right.major && (left.major > 0 || left.minor == right.minor) && left.pre == right.pre
-    })
+    let Some(left) = &left.version else { return false };
+    let Some(right) = &right.version else { return false };
+    left.major == right.major && (left.major > 0 || left.minor == right.minor) && left.pre == right.pre
 }
 
 fn check_file_type(component: &[u8]) -> Result<(), LoadError> {
@@ -210,10 +211,7 @@ fn check_import(
     origin: Origin,
 ) -> Result<(), LoadError> {
     let full_name = resolve.name_world_key(key);
-    let unavailable = |problem: &str| {
-        let available = ImportName::ALL.map(|name| format!("`{PACKAGE}/{name}@{VERSION}`")).join(", ");
-        reject(format!("imports `{full_name}`{problem}. Available imports: {available}"))
-    };
+    let unavailable = |problem: &str| Err(unavailable_import(&full_name, problem));
     let Some(imported) = Interface::from_item(resolve, item) else {
         return unavailable(", which is not a package interface");
     };
@@ -237,6 +235,12 @@ fn check_import(
             ))
         }
     }
+}
+
+/// Returns the error for an import that the host lacks. `problem` continues the sentence after the import's name.
+fn unavailable_import(full_name: &str, problem: &str) -> LoadError {
+    let available = ImportName::ALL.map(|name| format!("`{PACKAGE}/{name}@{VERSION}`")).join(", ");
+    LoadError(format!("imports `{full_name}`{problem}. Available imports: {available}"))
 }
 
 fn check_exports(host_contract: &Contract, resolve: &Resolve, world: &World, origin: Origin) -> Result<(), LoadError> {

@@ -1,4 +1,5 @@
-//! The bindings of the guest contract in `wit/`, and conversions of the host's types to them.
+//! The generated bindings of the guest interface in `wit/`, and the `lower_*` functions that convert the host's types
+//! to them.
 //!
 //! Whatever a guest returns is unvalidated: names may be invalid, timestamps out of range and lists too long. `output`,
 //! `operation` and `reads` validate it and convert it to the host's types.
@@ -77,24 +78,27 @@ fn lower_headers(headers: &[Header]) -> Vec<types::Header> {
 }
 
 pub(super) fn lower_response(response: &ReadResponse) -> types::HttpResponse {
-    let header = |(name, value): (&HeaderName, &HeaderValue)| types::Header {
-        name: name.as_str().to_owned(),
-        value: value.as_bytes().to_vec(),
-    };
     types::HttpResponse {
         status: response.status.as_u16(),
-        headers: response.headers.iter().map(header).collect(),
+        headers: response.headers.iter().map(|(name, value)| lower_http_header(name, value)).collect(),
         body: response.body.to_vec(),
     }
 }
 
+fn lower_http_header(name: &HeaderName, value: &HeaderValue) -> types::Header {
+    types::Header { name: name.as_str().to_owned(), value: value.as_bytes().to_vec() }
+}
+
 pub(super) fn lower_readings(readings: &[Reading]) -> Vec<types::Reading> {
-    let lower = |reading: &Reading| types::Reading {
+    readings.iter().map(lower_reading).collect()
+}
+
+fn lower_reading(reading: &Reading) -> types::Reading {
+    types::Reading {
         reader: reading.reader.as_str().to_owned(),
         key: reading.key.clone(),
         value: reading.value.as_ref().map(|value| value.to_vec()),
-    };
-    readings.iter().map(lower).collect()
+    }
 }
 
 pub(super) fn lower_completion(completion: Completion) -> steps::Completion {

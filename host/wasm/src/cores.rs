@@ -1,19 +1,19 @@
-//! Shares the cores between the guests of all tenants and packs (SHR-6).
+//! Shares the CPU cores between the guests of all tenants and packs (SHR-6).
 //!
-//! A guest computes only during a *turn*, which ends after a [`TICK`], or earlier if the guest returns or waits.
-//! These rules decide who gets the next one:
+//! Every call into a guest is polled through [`Cores::compute`], and computes only during a [`TimeSlice`]. A slice ends
+//! after a [`TICK`], or earlier if the guest returns or waits. These rules decide who gets the next one:
 //!
 //! - The tenant that has computed least goes first, so a tenant gains nothing from running more or shorter calls.
 //! - A call is *long* once it has computed for a tick. One tenant's long calls leave a core free, for short calls, for
 //!   other tenants and for the rest of the host.
-//! - A tenant's turns rotate among its *queues*, one for each pack and queue class. Its loops in one queue therefore
-//!   neither hold up its other work, nor prolong its hold on another pack's slots.
-//! - A queue's turns alternate between its oldest call and the one that has computed least. Loops thus reach their
-//!   deadlines one after another and free their slots, while new calls overtake them.
+//! - A tenant's slices rotate among its *queues*, one for each pack and queue class. Endless loops in one queue
+//!   therefore neither delay the tenant's other work, nor make it occupy another pack's executors for longer.
+//! - A queue's slices alternate between its oldest call and the one that has computed least. Endless loops thus reach
+//!   their deadlines one after another and free their executors, while new calls overtake them.
 //!
-//! Waiting for a turn spends no deadline, so a crowd of loops could hold its slots for as long as all of them take
-//! together. A call is therefore *crowded out* after [`CROWDED_OUT_AFTER`] deadlines of real time. One call at a time is
-//! allowed *overtime* instead, so that an overloaded host still finishes something.
+//! The wait for a slice does not count against a call's deadline, so many loops could occupy their executors for the
+//! sum of all their deadlines. A call is therefore *crowded out* (dropped) after [`CROWDED_OUT_AFTER`] deadlines of
+//! real time. One call at a time is allowed *overtime* instead, so that an overloaded host still finishes something.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -33,15 +33,15 @@ use tokio::time::{Instant, timeout_at};
 
 use super::deadline::Deadline;
 
-/// The length of a turn. It ends at the guest's next yield (see `preemption`).
+/// The length of a time slice. It ends at the guest's next yield (see `preemption`).
 const TICK: Duration = Duration::from_millis(5);
 /// Time beyond the deadline in which a guest traps by itself, and so produces a backtrace.
 const GRACE: Duration = TICK.saturating_mul(2);
-/// Number of deadlines, in real time, after which a call stops waiting for turns.
+/// Number of deadlines, in real time, after which a call stops waiting for time slices.
 pub const CROWDED_OUT_AFTER: u32 = 3;
 
 /// Returns the default number of guests that compute at once: one per core, and at least two.
-pub fn turns_max() -> usize {
+pub fn time_slices_max() -> usize {
     env::cores().max(2)
 }
 
@@ -58,40 +58,46 @@ pub(super) struct Caller {
 pub(super) enum Stopped {
     /// It has used up its deadline.
     Deadline,
-    /// It has had too few turns to get there, which is not its fault.
+    /// It has had too few time slices to get there, which is not its fault.
     CrowdedOut,
 }
 
-/// Grants turns on the cores.
+/// Grants time slices on the cores.
 pub(super) struct Cores {
-    /// Number of turns that the long calls of one tenant may hold.
-    long_turns_max: usize,
+    /// Number of time slices that the long calls of one tenant may hold.
+    long_slices_max: usize,
     overtime: Semaphore,
     state: Mutex<State>,
 }
 
 struct State {
+    /// Number of time slices that can be granted now.
     free: usize,
-    /// Where a new account starts. It is at least the highest [`Account::used`] with which a turn was granted.
+    /// The virtual time at which a new account starts. It is at least the highest [`Account::used`] with which a time
+    /// slice was granted.
     clock: Duration,
-    /// Only the tenants that hold a turn or wait for one.
+    /// Only the tenants that hold a time slice or wait for one.
     accounts: BTreeMap<TenantName, Account>,
 }
 
+/// A tenant's use of the cores, and its waiting calls.
 #[derive(Default)]
 struct Account {
+    /// The tenant's virtual time, which starts at [`State::clock`] and grows by what the tenant computes.
     used: Duration,
-    turns: usize,
-    long_turns: usize,
-    /// In the order of their next turns.
+    /// Number of time slices that the tenant has now.
+    slices: usize,
+    /// How many of those belong to long calls.
+    long_slices: usize,
+    /// In the order of their next time slices.
     queues: Vec<Queue>,
 }
 
 struct Queue {
     pack: PackName,
     class: QueueClass,
-    /// At least one, and at most one for each instance.
-    waiting: Vec<(Progress, oneshot::Sender<Turn>)>,
+    /// The waiting calls, each with the channel for its time slice. A queue is removed when it becomes empty.
+    waiting: Vec<(Progress, oneshot::Sender<TimeSlice>)>,
     is_oldest_next: bool,
 }
 
@@ -103,29 +109,36 @@ struct Progress {
 }
 
 /// The right to compute. Dropping it charges `length` to its tenant, and passes the core on.
-struct Turn {
+struct TimeSlice {
     cores: Arc<Cores>,
     tenant: TenantName,
     is_long: bool,
     length: Duration,
 }
 
-/// The waker of a guest, which tells one that was preempted from one that waits for I/O.
+/// A waiting call that has been chosen for a free core.
+struct Grant {
+    tenant: TenantName,
+    is_long: bool,
+    sender: oneshot::Sender<TimeSlice>,
+}
+
+/// The waker of a guest. A preempted guest wakes it before it returns `Pending`, unlike a guest that waits for I/O.
 #[derive(Default)]
 struct Wakeup(Notify);
 
 impl Cores {
-    /// Creates a scheduler for `turns` concurrent turns.
-    pub(super) fn new(turns: usize) -> Arc<Self> {
-        let state = State { free: turns.max(1), clock: Duration::ZERO, accounts: BTreeMap::new() };
+    /// Creates a scheduler for `time slices` concurrent time slices.
+    pub(super) fn new(slices: usize) -> Arc<Self> {
+        let state = State { free: slices.max(1), clock: Duration::ZERO, accounts: BTreeMap::new() };
         Arc::new(Self {
-            long_turns_max: turns.saturating_sub(1).max(1),
+            long_slices_max: slices.saturating_sub(1).max(1),
             overtime: Semaphore::new(1),
             state: Mutex::new(state),
         })
     }
 
-    /// Polls `guest` only during turns. The waits for them do not spend `deadline`.
+    /// Polls `guest` only during time slices. The waits for them do not spend `deadline`.
     pub(super) async fn compute<T>(
         self: &Arc<Self>,
         caller: &Caller,
@@ -144,9 +157,9 @@ impl Cores {
         let crowded_out_at = progress.started_at + deadline.limit() * CROWDED_OUT_AFTER;
         let mut overtime = None;
         loop {
-            // Tokio's budget could otherwise set the task aside while it holds the turn.
-            let wait = unconstrained(self.wait_for_turn(request, crowded_out_at, &mut overtime));
-            let mut turn = deadline.excluding(wait).await?;
+            // Tokio's budget could otherwise set the task aside while it holds the time slice.
+            let wait = unconstrained(self.wait_for_slice(request, crowded_out_at, &mut overtime));
+            let mut slice = deadline.excluding(wait).await?;
             let started_at = env::instant();
             env::spend(Work::Guest).await;
             let cpu_time_before = env::thread_cpu_time();
@@ -161,55 +174,57 @@ impl Cores {
                     break has_yielded;
                 }
             };
-            // On a busy machine, the kernel suspends some turns for many ticks. Charging that time would make a tenant
-            // with short calls sit out as many rounds.
-            turn.length = match (cpu_time_before, env::thread_cpu_time()) {
+            // On a busy machine, the kernel suspends some time slices for many ticks. Charging that time would make a
+            // tenant with short calls sit out as many rounds.
+            slice.length = match (cpu_time_before, env::thread_cpu_time()) {
                 (Some(before), Some(after)) => after.saturating_sub(before),
                 _ => env::instant() - started_at,
             };
             if let Some(output) = output {
                 return Ok(output);
             }
-            progress.used += turn.length;
+            progress.used += slice.length;
             if progress.used > used_max {
                 return Err(Stopped::Deadline);
             }
             if is_preempted {
-                // The call must be in the queue when its turn is passed on, or it could never have two in a row.
+                // The call must be in the queue when its time slice is passed on, or it could never have two in a row.
                 request = self.request(caller, progress);
-                drop(turn);
+                drop(slice);
                 deadline.excluding(yield_once()).await;
             } else {
-                drop(turn);
+                drop(slice);
                 deadline.timeout(GRACE, wakeup.0.notified()).await.ok_or(Stopped::Deadline)?;
                 request = self.request(caller, progress);
             }
         }
     }
 
-    /// Waits for the turn of `request`. After `crowded_out_at`, that takes the permit for overtime.
-    async fn wait_for_turn<'a>(
+    /// Waits for the time slice of `request`. From `crowded_out_at` on, the call may wait only if it has the overtime
+    /// permit.
+    async fn wait_for_slice<'a>(
         &'a self,
-        mut request: oneshot::Receiver<Turn>,
+        mut request: oneshot::Receiver<TimeSlice>,
         crowded_out_at: Instant,
         overtime: &mut Option<SemaphorePermit<'a>>,
-    ) -> Result<Turn, Stopped> {
+    ) -> Result<TimeSlice, Stopped> {
         if overtime.is_none() {
-            if let Ok(turn) = timeout_at(crowded_out_at, &mut request).await {
-                return Ok(turn.expect("every request is granted"));
+            if let Ok(slice) = timeout_at(crowded_out_at, &mut request).await {
+                return Ok(slice.expect("every request is granted"));
             }
             *overtime = Some(self.overtime.try_acquire().map_err(|_| Stopped::CrowdedOut)?);
         }
         Ok(request.await.expect("every request is granted"))
     }
 
-    fn request(self: &Arc<Self>, caller: &Caller, progress: Progress) -> oneshot::Receiver<Turn> {
+    /// Queues a call for its next time slice.
+    fn request(self: &Arc<Self>, caller: &Caller, progress: Progress) -> oneshot::Receiver<TimeSlice> {
         let (grant, granted) = oneshot::channel();
         let mut state = self.state.lock();
         let clock = state.clock;
         let new_account = || Account { used: clock, ..Account::default() };
         let account = state.accounts.entry(caller.tenant.clone()).or_insert_with(new_account);
-        // A tenant that had cores to spare must not save up time. One that competes is at most a turn behind.
+        // A tenant that had cores to spare must not save up time. One that competes is at most a time slice behind.
         account.used = account.used.max(clock.saturating_sub(TICK));
         let waiting = &mut account.queue(caller).waiting;
         waiting.retain(|(_, grant)| !grant.is_closed());
@@ -218,42 +233,62 @@ impl Cores {
         granted
     }
 
-    /// Grants every turn that can be granted now.
+    /// Grants every time slice that can be granted now.
     fn grant(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
-        let granted: Vec<_> = std::iter::from_fn(|| state.take_next(self.long_turns_max)).collect();
+        let granted: Vec<_> = std::iter::from_fn(|| state.take_next(self.long_slices_max)).collect();
         drop(state);
-        for (tenant, is_long, grant) in granted {
-            // If the call has been dropped, dropping the turn passes it on. The lock must not be held here.
-            drop(grant.send(Turn { cores: Arc::clone(self), tenant, is_long, length: Duration::ZERO }));
+        for Grant { tenant, is_long, sender } in granted {
+            // If the call has been dropped, dropping the time slice passes it on. The lock must not be held here.
+            drop(sender.send(TimeSlice { cores: Arc::clone(self), tenant, is_long, length: Duration::ZERO }));
         }
     }
 }
 
 impl State {
-    /// Dequeues the call that gets a free core. Returns its tenant, whether it is long, and where to send its turn.
-    fn take_next(&mut self, long_turns_max: usize) -> Option<(TenantName, bool, oneshot::Sender<Turn>)> {
+    /// Dequeues the call that gets a free core.
+    fn take_next(&mut self, long_slices_max: usize) -> Option<Grant> {
         let free = self.free.checked_sub(1)?;
         let candidates = self.accounts.iter_mut().filter_map(|(tenant, account)| {
-            let admits_long = account.long_turns < long_turns_max;
-            let mut queues = account.queues.iter().enumerate();
-            let next = queues.find_map(|(index, queue)| Some((index, queue.next_call(admits_long)?)))?;
+            let next = account.next_call(long_slices_max)?;
             Some((tenant, account, next))
         });
-        let (tenant, account, (index, call)) =
-            candidates.min_by_key(|(_, account, _)| (account.used, account.turns))?;
-        let mut queue = account.queues.remove(index);
-        let (progress, grant) = queue.waiting.swap_remove(call);
-        queue.is_oldest_next ^= account.long_turns < long_turns_max;
-        account.queues.extend((!queue.waiting.is_empty()).then_some(queue));
-        account.turns += 1;
-        account.long_turns += usize::from(progress.is_long());
+        let (tenant, account, next) = candidates.min_by_key(|(_, account, _)| (account.used, account.slices))?;
+        let mut queue = account.queues.remove(next.queue);
+        let (progress, sender) = queue.waiting.swap_remove(next.call);
+        // The alternation advances only if long calls could compete for this time slice.
+        if account.long_slices < long_slices_max {
+            queue.is_oldest_next = !queue.is_oldest_next;
+        }
+        // The queue goes to the back, so that the tenant's queues rotate.
+        if !queue.waiting.is_empty() {
+            account.queues.push(queue);
+        }
+        account.slices += 1;
+        account.long_slices += usize::from(progress.is_long());
         self.free = free;
         self.clock = self.clock.max(account.used);
-        Some((tenant.clone(), progress.is_long(), grant))
+        Some(Grant { tenant: tenant.clone(), is_long: progress.is_long(), sender })
     }
 }
 
+/// Locates a waiting call by its indexes in [`Account::queues`] and [`Queue::waiting`].
+struct CallIndex {
+    queue: usize,
+    call: usize,
+}
+
 impl Account {
+    /// Returns the tenant's next call, from the first queue that has one which may compute now.
+    fn next_call(&self, long_slices_max: usize) -> Option<CallIndex> {
+        let admits_long = self.long_slices < long_slices_max;
+        for (index, queue) in self.queues.iter().enumerate() {
+            if let Some(call) = queue.next_call(admits_long) {
+                return Some(CallIndex { queue: index, call });
+            }
+        }
+        None
+    }
+
     /// Returns the queue of `caller`. A new one comes last.
     fn queue(&mut self, Caller { pack, class, .. }: &Caller) -> &mut Queue {
         let index = self.queues.iter().position(|queue| queue.pack == *pack && queue.class == *class);
@@ -266,7 +301,7 @@ impl Account {
 }
 
 impl Queue {
-    /// Returns the index of the waiting call that is next, unless none may have a turn.
+    /// Returns the index of the waiting call that is next, unless none may have a time slice.
     fn next_call(&self, admits_long: bool) -> Option<usize> {
         let calls = self.waiting.iter().map(|(progress, _)| progress).enumerate();
         let calls = calls.filter(|(_, progress)| admits_long || !progress.is_long());
@@ -285,15 +320,15 @@ impl Progress {
     }
 }
 
-impl Drop for Turn {
+impl Drop for TimeSlice {
     fn drop(&mut self) {
         let mut state = self.cores.state.lock();
         state.free += 1;
-        let account = state.accounts.get_mut(&self.tenant).expect("a tenant with a turn has an account");
+        let account = state.accounts.get_mut(&self.tenant).expect("a tenant with a slice has an account");
         account.used += self.length;
-        account.turns -= 1;
-        account.long_turns -= usize::from(self.is_long);
-        if account.turns == 0 && account.queues.is_empty() {
+        account.slices -= 1;
+        account.long_slices -= usize::from(self.is_long);
+        if account.slices == 0 && account.queues.is_empty() {
             // The tenant's next call starts at the clock, without this charge. If the clock stood still, tenants with
             // one short call after another would always be ahead of those that have been waiting.
             let tenants = u32::try_from(state.accounts.len()).unwrap_or(u32::MAX);
@@ -313,13 +348,14 @@ impl Wake for Wakeup {
 /// Returns `Pending` once, and is ready to be polled again at once.
 ///
 /// Tokio's `yield_now` instead sets a task aside until its thread has nothing else to do, or has polled 61 other tasks.
-/// Beside guests that loop, that is 61 turns.
+/// Beside guests that loop, that is 61 time slices.
 pub(super) async fn yield_once() {
     let mut has_yielded = false;
     poll_fn(|context| {
-        if std::mem::replace(&mut has_yielded, true) {
+        if has_yielded {
             return Poll::Ready(());
         }
+        has_yielded = true;
         context.waker().wake_by_ref();
         Poll::Pending
     })
@@ -332,7 +368,7 @@ mod tests {
 
     use super::*;
 
-    /// Calls that never end, and whose turns take no real time.
+    /// Calls that never end, and whose time slices take no real time.
     struct Calls {
         cores: Arc<Cores>,
         calls: Vec<Call>,
@@ -341,8 +377,8 @@ mod tests {
     struct Call {
         caller: Caller,
         progress: Progress,
-        request: oneshot::Receiver<Turn>,
-        turns: u32,
+        request: oneshot::Receiver<TimeSlice>,
+        slices: u32,
     }
 
     fn caller(tenant: &str, pack: &str, class: QueueClass) -> Caller {
@@ -350,8 +386,8 @@ mod tests {
     }
 
     impl Calls {
-        fn new(turns: usize) -> Self {
-            Self { cores: Cores::new(turns), calls: Vec::new() }
+        fn new(slices: usize) -> Self {
+            Self { cores: Cores::new(slices), calls: Vec::new() }
         }
 
         fn start(&mut self, tenant: &str, count: usize) {
@@ -363,23 +399,23 @@ mod tests {
                 let started_at = env::deadline(TICK * u32::try_from(self.calls.len()).unwrap());
                 let progress = Progress { started_at, used: Duration::ZERO };
                 let request = self.cores.request(caller, progress);
-                self.calls.push(Call { caller: caller.clone(), progress, request, turns: 0 });
+                self.calls.push(Call { caller: caller.clone(), progress, request, slices: 0 });
             }
         }
 
-        /// Lets `count` ticks pass, and returns the number of turns that each call had in them.
+        /// Lets `count` ticks pass, and returns the number of time slices that each call had in them.
         fn run(&mut self, count: u32) -> Vec<u32> {
             for _ in 0..count {
                 let running = self.calls.iter_mut().filter_map(|call| Some((call.request.try_recv().ok()?, call)));
-                for (mut turn, call) in running.collect::<Vec<_>>() {
-                    turn.length = TICK;
+                for (mut slice, call) in running.collect::<Vec<_>>() {
+                    slice.length = TICK;
                     call.progress.used += TICK;
-                    call.turns += 1;
+                    call.slices += 1;
                     call.request = self.cores.request(&call.caller, call.progress);
-                    drop(turn);
+                    drop(slice);
                 }
             }
-            self.calls.iter_mut().map(|call| std::mem::take(&mut call.turns)).collect()
+            self.calls.iter_mut().map(|call| std::mem::take(&mut call.slices)).collect()
         }
     }
 
@@ -391,8 +427,11 @@ mod tests {
             (0..hostile_tenants).for_each(|number| calls.start(&format!("hostile-{number}"), 200));
             calls.run(1_000);
             calls.start("quiet", 1);
-            let turns = calls.run(600).pop().unwrap();
-            assert!(turns.abs_diff(expected) <= 3, "{turns} turns on {cores} cores beside {hostile_tenants} tenants");
+            let slices = calls.run(600).pop().unwrap();
+            assert!(
+                slices.abs_diff(expected) <= 3,
+                "{slices} slices on {cores} cores beside {hostile_tenants} tenants"
+            );
         }
     }
 
@@ -405,16 +444,16 @@ mod tests {
             calls.start(tenant, 1);
         }
         for _ in 0..500 {
-            let (mut turn, call) =
+            let (mut slice, call) =
                 calls.calls.iter_mut().find_map(|call| Some((call.request.try_recv().ok()?, call))).unwrap();
-            turn.length = TICK / 10;
-            call.turns += 1;
+            slice.length = TICK / 10;
+            call.slices += 1;
             // The call ends before the next one begins, which closes the account of a tenant that has no other.
-            drop(turn);
+            drop(slice);
             call.request = calls.cores.request(&call.caller, call.progress);
         }
-        let turns = calls.run(0);
-        assert!(turns[0] + turns[1] >= 75 && turns[2..].iter().all(|turns| *turns >= 75), "{turns:?}");
+        let slices = calls.run(0);
+        assert!(slices[0] + slices[1] >= 75 && slices[2..].iter().all(|slices| *slices >= 75), "{slices:?}");
     }
 
     // SHR-6
@@ -426,7 +465,7 @@ mod tests {
         calls.run(1_000);
         calls.start("modest", 7);
         let busy: u32 = calls.run(100)[1..9].iter().sum();
-        assert!(busy.abs_diff(200) <= 4, "{busy} turns");
+        assert!(busy.abs_diff(200) <= 4, "{busy} slices");
     }
 
     // GST-2, SHR-6
@@ -442,7 +481,7 @@ mod tests {
 
     // QCL-6, SHR-6
     #[test]
-    fn loops_leave_turns_to_their_tenants_other_packs_and_classes() {
+    fn loops_leave_slices_to_their_tenants_other_packs_and_classes() {
         for other in [caller("busy", "a", QueueClass::Interactive), caller("busy", "b", QueueClass::Bulk)] {
             let mut calls = Calls::new(2);
             calls.start_as(&caller("busy", "a", QueueClass::Bulk), 48);
@@ -454,13 +493,13 @@ mod tests {
 
     // GST-2
     #[tokio::test]
-    async fn waiting_for_a_turn_spends_no_deadline_but_waiting_for_io_does() {
+    async fn waiting_for_a_slice_spends_no_deadline_but_waiting_for_io_does() {
         let cores = Cores::new(1);
         let caller = &caller("tenant", "a", QueueClass::Default);
-        let turn = cores.request(caller, Progress { started_at: env::instant(), used: TICK }).await.unwrap();
+        let slice = cores.request(caller, Progress { started_at: env::instant(), used: TICK }).await.unwrap();
         let deadline = Deadline::after(Duration::from_secs(60));
         let before = deadline.instant();
-        let release = env::sleep(4 * TICK).map(|()| drop(turn));
+        let release = env::sleep(4 * TICK).map(|()| drop(slice));
         assert_eq!(tokio::join!(cores.compute(caller, &deadline, async {}), release).0, Ok(()));
         assert!(deadline.instant() >= before + 4 * TICK);
         assert_eq!(

@@ -1,4 +1,7 @@
-//! The deadline of a segment, whose clock stands still while the host keeps the guest waiting.
+//! The time limit on a *segment*, which is what a guest executes between two awaits.
+//!
+//! Unlike a fixed instant, a [`Deadline`] is paused while the host keeps the guest waiting for a core, an instance or
+//! memory. A read that serves several flows at once combines their deadlines, so one value can have several countdowns.
 
 use std::pin::pin;
 use std::sync::Arc;

@@ -1,4 +1,7 @@
-//! The digest of a flow's output, which is stored with its run and compared by a verification.
+//! Computes the digest of a flow's output, which is stored with its run.
+//!
+//! A *verification* later executes the flow again from its recorded steps, and compares the digests to find out whether
+//! the flow is deterministic. Stored digests outlive upgrades, so the encoding must never change.
 
 use forebay_core::model::time::Due;
 use sha2::{Digest, Sha256};

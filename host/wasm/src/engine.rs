@@ -5,7 +5,8 @@
 //! - Features that connectors do not need are disabled: memory64, GC and component concurrency.
 //! - A reused pool slot contains no data from its previous instance. `pagemap_scan` stays disabled because it misses
 //!   dirty pages that are swapped out or being migrated.
-//! - The pool has a slot for every call permit, parked instance and trial, so it cannot be exhausted.
+//! - The pool cannot be exhausted. It has a slot for every executing call, every *parked* instance (which waits for a
+//!   step's outcome) and every *trial* (which instantiates a pack once while it is loaded).
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::num::NonZeroUsize;

@@ -26,16 +26,14 @@ pub(super) fn classify(error: &wasmtime::Error, state: &CallState) -> Failure {
     if let Some(Stop(failure)) = error.downcast_ref() {
         return failure.clone();
     }
-    let locate = |message: &dyn Fn(&str) -> String| match state.frames.as_str() {
-        "" => message(&format_backtrace(error)),
-        frames => message("") + frames,
-    };
+    let locate = |message: &dyn Fn(&str) -> String| with_location(error, state, message);
     match error.downcast_ref::<Trap>() {
         Some(Trap::Interrupt) => {
             let limit = state.deadline.as_ref().map_or(limits.deadline, Deadline::limit);
             Failure::new(FailureClass::Deadline, locate(&|stack| deadline(limit, limits, stack).message))
         }
         Some(Trap::OutOfFuel) => Failure::new(FailureClass::OutOfFuel, locate(&|stack| out_of_fuel(limits, stack))),
+        // A guest that was denied memory usually traps soon afterwards, so the denial is reported as the cause.
         Some(trap) => match (state.memory.last_denial(), &state.crash) {
             (Some(denial), Some(crash)) => {
                 Failure::new(FailureClass::Memory, format!("{}: {}", describe_denial(denial, limits), crash.message))
@@ -61,6 +59,17 @@ pub(super) fn classify(error: &wasmtime::Error, state: &CallState) -> Failure {
             Failure::new(FailureClass::BadOutput, message)
         }
     }
+}
+
+/// Builds a message that says where the guest was. `message` takes the backtrace to include in its text.
+///
+/// If an interpreter has reported source lines, they follow the text instead, because the backtrace would show only the
+/// interpreter's own functions.
+fn with_location(error: &wasmtime::Error, state: &CallState, message: &dyn Fn(&str) -> String) -> String {
+    if state.frames.is_empty() {
+        return message(&format_backtrace(error));
+    }
+    message("") + state.frames.as_str()
 }
 
 /// Classifies the error of an instantiation. Unless the guest has caused it, the host lacks a resource.

@@ -1,7 +1,7 @@
-//! The built-in flow of packs with `[forward]` (FWD-1).
+//! The built-in flow of a pack whose manifest has `[forward]`, which sends each event to all its destinations (FWD-1).
 //!
 //! It is native, so it needs no toolchain or instance and never copies a body. Like a guest, it depends only on the
-//! event and the manifest, which replays, previews and verification rely on.
+//! event and the manifest, so executing it again gives the same messages.
 
 use forebay_core::model::event::Event;
 use forebay_core::model::failure::Failure;

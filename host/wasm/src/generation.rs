@@ -1,4 +1,9 @@
-//! Loads pack generations into the shared engine and calls their exports.
+//! Loads *generations*, the installed versions of packs, into the shared wasmtime engine, and calls their exports.
+//!
+//! [`GuestHost::load`] compiles and links a component, and makes a *trial* instantiation, so that a broken pack fails
+//! then instead of at its first event. The executor then calls the [`LoadedGeneration`]. For each event, `prepare`
+//! names the keys that the flow wants to read, `encode-read` and `decode-read` convert the keys of many events to one
+//! request and its response to records, and `run` executes the flow.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -86,7 +91,7 @@ impl GuestHost {
             permits: Arc::new(Semaphore::new(options.instances_max as usize)),
             shares: FairSemaphore::new(options.instances_max as usize / 2, TenantDirectory::default()),
             waiting: WaitingCalls::default(),
-            cores: Cores::new(options.turns_max),
+            cores: Cores::new(options.time_slices_max),
             memory: MemoryBudget::new(options.budget_bytes),
             blobs: Default::default(),
             engine,

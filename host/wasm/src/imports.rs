@@ -1,7 +1,12 @@
-//! The state of a call, and the imports that need nothing else.
+//! [`CallState`], the data in a guest call's wasmtime store, and the imports that need nothing else: `log`, `config`,
+//! `clock` and `diagnostics`.
+//!
+//! A *segment* is what a guest executes between two awaits. In a *journal replay*, the host executes earlier segments
+//! again to rebuild a flow's state, and their log lines are then dropped. A *trial* instantiates a pack once while it
+//! is loaded.
 //!
 //! Invariants:
-//! - Imports return the same values whenever a segment is replayed (GST-5). Only `steps.read-blob` performs I/O.
+//! - Imports return the same values in every journal replay (GST-5). Only `steps.read-blob` performs I/O.
 //! - A log line contains only the guest's message and its origin. The host adds no event content.
 
 use std::collections::BTreeMap;
@@ -56,7 +61,7 @@ pub(super) struct CallState {
     pub(super) steps: Option<StepState>,
     /// Present only in `run`.
     pub(super) blobs: Option<BlobAccess>,
-    /// Of the current segment. Absent in a trial instantiation.
+    /// The deadline of the current segment. Absent in a trial instantiation.
     pub(super) deadline: Option<Deadline>,
     /// When the segment began, or `preemption` last looked at its deadline.
     pub(super) checked_at: Instant,
@@ -97,8 +102,10 @@ impl CallState {
             call: entry.into(),
         };
         let mut seed = invocation.seed.cloned().unwrap_or_else(|| RandomSeed::public(event, invocation.timer));
-        // Only `run` makes the requests that can be rejected.
-        seed.redraws.retain(|_| entry == EntryPoint::Run);
+        // A redraw replaces the random values of a request that was rejected, and only `run` makes such requests.
+        if entry != EntryPoint::Run {
+            seed.redraws.clear();
+        }
         let random = Sequences::new(entry.into(), seed);
         Self {
             is_replaying_journal: entry == EntryPoint::Run && invocation.is_replaying_journal,
@@ -210,7 +217,10 @@ impl log::Host for CallState {
             return;
         }
         let open = self.open_lines.iter().position(|(other, _)| *other == level);
-        let mut line = open.map(|index| self.open_lines.remove(index).1).unwrap_or_default();
+        let mut line = match open {
+            Some(index) => self.open_lines.remove(index).1,
+            None => Vec::new(),
+        };
         for part in bytes.split_inclusive(|byte| *byte == b'\n') {
             line.extend_from_slice(part);
             // A line that exceeds the budget would be cut anyway, so the buffer need not grow further.

@@ -1,8 +1,12 @@
-//! A call of `run`, which pauses whenever the guest awaits a step.
+//! A call of the guest's export `run`, which pauses whenever the flow awaits a step, such as a request or a sleep.
 //!
-//! The call is a future that owns the store and the guest's stack. Whoever holds the [`Instance`] polls it, so a segment
-//! needs neither a task nor another thread. `steps.next` leaves a [`Pause`] in a mailbox and returns `Pending` without
-//! a waker. The holder takes it, and polls again only after it has left a [`Resumption`], or to unwind the guest.
+//! What the guest executes between two awaits is a *segment*. The call is a future that owns the wasmtime store and the
+//! guest's stack. Its *holder*, whoever has the [`Instance`], polls it, so a segment needs neither a task nor another
+//! thread.
+//!
+//! The import `steps.next` leaves a [`Pause`] in a mailbox and returns `Pending` without a waker. The holder takes the
+//! pause, and polls again only after it has left a [`Resumption`], or to unwind the guest. During a long wait, the
+//! holder *parks* the instance, which keeps its memory but gives up its permits.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -44,7 +48,7 @@ const INSTANCE_OVERHEAD_BYTES: u64 = 80 * 1024;
 
 /// The holder's side of a call of `run`.
 struct Guest {
-    /// Resolves to the last segment. It precedes `permits`, so that its pool slot is free before they are.
+    /// Resolves to the last segment. It is declared before `permits`, so that a drop frees its pool slot first.
     call: BoxFuture<'static, Segment>,
     mailbox: Arc<Mutex<Mailbox>>,
     /// Whether the guest is in `steps.next`.
@@ -60,7 +64,7 @@ struct Guest {
     linear_memory_bytes: u64,
 }
 
-/// Calls `run` and executes its first segment. Must be polled only during a turn on a core (see `cores`).
+/// Calls `run` and executes its first segment. Must be polled only during a time slice (see `cores`).
 pub(super) async fn run(call: Call, source: PermitSource, invocation: Invocation<'_>, readings: &[Reading]) -> Segment {
     let Call { mut store, connector, permits } = call;
     let manifest = Arc::clone(&store.data().manifest);
@@ -152,7 +156,7 @@ impl Instance for Guest {
             }
             self.mailbox.lock().resumption =
                 Some(Resumption { completion, is_replaying_journal, deadline: deadline.clone() });
-            // From here on, dropping the guest must not poll it, which would continue it outside a turn.
+            // From here on, dropping the guest must not poll it, which would continue it outside a time slice.
             self.is_paused = false;
             let source = self.source.clone();
             let limits = self.limits;
@@ -224,6 +228,7 @@ async fn next(mut store: StoreContextMut<'_, CallState>, timer: Option<u64>) -> 
     steps.mailbox.lock().pause =
         Some(Pause { commands: std::mem::take(&mut steps.commands), fuel, linear_memory_bytes });
 
+    // This returns `Pending` once and registers no waker, because the holder decides when to poll again.
     let mut is_first_poll = true;
     let pause = poll_fn(|_| if std::mem::take(&mut is_first_poll) { Poll::Pending } else { Poll::Ready(()) });
     let steps = store.data_mut().steps.insert(steps);
@@ -233,7 +238,10 @@ async fn next(mut store: StoreContextMut<'_, CallState>, timer: Option<u64>) -> 
         let error = wasmtime::Error::new(Stop(Failure::new(FailureClass::Host, "the instance was dropped")));
         return Err(error.context(steps.empty_backtrace.take().expect("an instance is dropped once")));
     };
-    steps.count += u32::from(completion.outcome.is_none());
+    // A completion without an outcome is a timer that has fired, which takes a step's number.
+    if completion.outcome.is_none() {
+        steps.count += 1;
+    }
     store.data_mut().resume(completion.at, is_replaying_journal);
     begin_segment(store, deadline)?;
     Ok((lower_completion(completion),))
@@ -248,23 +256,25 @@ async fn read_blob(
     let (Some(blobs), Some(deadline)) = (blobs, deadline.clone()) else {
         return Err(Stop(bad_output("blobs are available only in `run`")).into());
     };
-    let timed_out = || {
-        let advice = "if the flow reads much between two awaits, raise `limits.deadline_ms`";
-        Err(blob_failure(format!("the object store did not answer before the flow's deadline; {advice}")))
-    };
-    // The guest is polled only on its turns. A read that waited for those could hold a database connection meanwhile.
+    // The read gets its own task, because the guest is polled only during its time slices. A read that waited for those
+    // could keep a database connection meanwhile.
     let mut access = blobs.clone();
     let manifest = Arc::clone(manifest);
     let read = env::spawn("blob read", async move {
         let bytes = deadline.timeout(Duration::ZERO, access.read(&id, offset, length, &manifest)).await;
         (access, bytes)
     });
-    let (access, bytes) = read.await.map_err(|error| Stop(blob_failure(error.to_string())))?;
+    let (access, bytes) = read.await.map_err(|error| Stop(blob_failure(error)))?;
     *blobs = access;
-    let bytes = bytes.unwrap_or_else(timed_out).map_err(Stop)?;
+    let Some(bytes) = bytes else {
+        let advice = "if the flow reads much between two awaits, raise `limits.deadline_ms`";
+        let reason = format!("the object store did not answer before the flow's deadline; {advice}");
+        return Err(Stop(blob_failure(reason)).into());
+    };
+    let bytes = bytes.map_err(Stop)?;
     let fuel = store.get_fuel()?.checked_sub(BLOB_FUEL_PER_READ + bytes.len() as u64 * BLOB_FUEL_PER_BYTE);
     store.set_fuel(fuel.ok_or(Trap::OutOfFuel)?)?;
-    // The guest may pass what it has read to `codecs`, although that is more than any output.
+    // Raise wasmtime's limit on the arguments of a host call, so that the guest can pass what it has read to `codecs`.
     let memory_bytes = usize::try_from(store.data().manifest.limits.memory_bytes).unwrap_or(usize::MAX);
     let lifted_bytes_max = store.hostcall_fuel();
     store.set_hostcall_fuel((lifted_bytes_max + bytes.len()).min(memory_bytes).max(lifted_bytes_max));

@@ -1,5 +1,10 @@
 //! Validates and runs packs as WebAssembly components. No other crate uses wasmtime.
 //!
+//! A *pack* is a connector's manifest and code, a *generation* is one installed version of it, and a *guest* is its
+//! code as it runs in the sandbox. [`GuestHost`] loads generations, and the executor calls them through
+//! [`LoadedGeneration`]. A [`Run`] resumes a guest from its *journal*, the recorded outcomes of the steps that it has
+//! asked the host to carry out.
+//!
 //! Invariants:
 //! - Every call runs in a fresh instance with size limits, and with a fuel limit and a deadline between
 //!   two awaits. A failed call affects only its own store.
@@ -56,13 +61,13 @@ use forebay_core::model::pack::{GenerationNumber, Manifest};
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::{Due, Timestamp};
 
-pub use self::blobs::BlobSource;
+pub use self::blobs::{BlobSource, BlobSourceError};
 pub use self::check::{ComponentInterfaces, short_name};
 #[doc(hidden)]
 pub use self::codecs::decode_text;
 pub use self::compile::{CompileLimits, compiler_entry_point};
 pub use self::contract::ReadResponse;
-pub use self::cores::{CROWDED_OUT_AFTER, turns_max};
+pub use self::cores::{CROWDED_OUT_AFTER, time_slices_max};
 pub use self::deadline::Deadline;
 pub use self::digest::ignored_digest;
 pub use self::forward::FORWARD_BYTES_MAX;
@@ -91,7 +96,7 @@ pub struct GuestOptions {
     /// Maximum number of instances that wait for a step, in addition.
     pub parked_max: u32,
     /// Maximum number of guests that compute at once. Should be less than the number of guest threads.
-    pub turns_max: usize,
+    pub time_slices_max: usize,
     /// Largest memory limit that a manifest may request, in bytes.
     pub memory_bytes_max: u64,
     /// Memory for all instances together, in bytes. See [`MemoryBudget`].

@@ -21,9 +21,9 @@ pub(super) struct MemoryLimiter {
     last_denial: Option<GrowthDenial>,
     /// Whether the latest request for memory was within all limits.
     is_growing: bool,
-    /// Absent in a trial instantiation.
+    /// The instance's part of the host's memory budget. Absent in the trial instantiation that checks a new pack.
     pub(super) charge: Option<Arc<Charge>>,
-    /// Of the current segment. A wait for memory does not spend it.
+    /// The guest's current deadline, which is paused during a wait for memory.
     pub(super) deadline: Option<Deadline>,
 }
 
@@ -125,9 +125,11 @@ impl ResourceLimiterAsync for MemoryLimiter {
 
 /// Takes fuel for the work that a host function is about to do. Traps like the guest if not enough is left.
 pub(super) fn charge_fuel<State>(store: &mut StoreContextMut<'_, State>, fuel: u64) -> wasmtime::Result<()> {
-    let left = store.get_fuel()?.checked_sub(fuel);
-    store.set_fuel(left.unwrap_or(0))?;
-    left.map(drop).ok_or_else(|| Trap::OutOfFuel.into())
+    let Some(left) = store.get_fuel()?.checked_sub(fuel) else {
+        store.set_fuel(0)?;
+        return Err(Trap::OutOfFuel.into());
+    };
+    store.set_fuel(left)
 }
 
 #[cfg(test)]

@@ -31,7 +31,7 @@ impl LogBuffer {
         Self { is_muted: true, ..Self::default() }
     }
 
-    /// Adds a line that the guest has written after `segment` completions.
+    /// Adds a line that the guest has written after `segment` awaits.
     pub fn push(&self, segment: u32, at: Timestamp, level: LogLevel, line: &str) {
         if let Some(log) = &self.lines {
             log.lock().push(segment, at, level, line);
@@ -47,7 +47,10 @@ impl LogBuffer {
         self.tags.lock().add(tag)
     }
 
-    /// Returns all tags of the execution. Stored ones stay here, so that a replayed flow reaches the limit at the same point.
+    /// Returns all tags of the execution.
+    ///
+    /// Stored tags stay here, so that a flow reaches the limit on tags at the same point with and without a journal
+    /// replay.
     pub fn tags(&self) -> Tags {
         self.tags.lock().clone()
     }

@@ -1,7 +1,7 @@
 //! Limits the rate at which each tenant's guests write to the host's log (OBS-15).
 //!
-//! A segment's own budget does not suffice, because a flow renews it with every await. The log of a run is bounded
-//! separately, and still gets the lines that are left out here.
+//! A guest's own budget, `limits.log_kib`, does not suffice, because it is renewed at every await. The log that is
+//! stored with a run is bounded separately, and still gets the lines that are left out here.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -26,9 +26,9 @@ use std::path::PathBuf;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use forebay_core::model::names::{PackName, RouteName, SignalName};
+use forebay_core::model::names::{DestinationName, PackName, RouteName, SignalName};
 use forebay_core::model::pack::{
-    ApiAccess, GuestLimits, HeadPolicy, ImportName, Manifest, Ordering, Route, StatePolicy,
+    ApiAccess, DeclaredDestination, GuestLimits, HeadPolicy, ImportName, Manifest, Ordering, Route, StatePolicy,
 };
 use forebay_toml_schema::units::{Kib, Mib, Millis, Seconds};
 use forebay_toml_schema::{Report, schema, section, validate};
@@ -315,44 +315,31 @@ pub(super) fn from_document(mut document: Value, report: &mut Report) -> Option<
     let mut imports = raw.imports;
     // These back the standard library of each language, which any dependency may use.
     if raw.forward.is_none() {
-        let implicit = [ImportName::Clock, ImportName::Random, ImportName::Log];
-        imports.extend(Vec::from_iter(implicit.into_iter().filter(|import| !imports.contains(import))));
+        for implicit in [ImportName::Clock, ImportName::Random, ImportName::Log] {
+            if !imports.contains(&implicit) {
+                imports.push(implicit);
+            }
+        }
     }
     let mut urls = Vec::new();
-    let check_destination = |entry: DestinationEntry| match &raw.forward {
-        Some(_) => forward::check_destination(entry.check(&mut urls)?),
-        None => entry.check(&mut urls),
+    let kind = if raw.forward.is_some() {
+        PackKind::Forwarding
+    } else if raw.state.is_some() {
+        PackKind::Stateful
+    } else {
+        PackKind::Stateless
     };
+    let check_destination = |entry| kind.check_destination(entry, &mut urls);
     let state = raw.state.map(|state| StatePolicy {
         bytes_max: u64::from(state.max_kib) * 1024,
         ttl: state.ttl_seconds.map(Duration::from_secs),
     });
-    let check_route = |route: RawRoute| match &raw.forward {
-        Some(_) => forward::check_route(route.check()?),
-        None if state.is_some() => require_serial(route.check()?),
-        None => route.check(),
-    };
     let mut manifest = Manifest {
         name: raw.name.0,
         version: raw.version,
         imports,
-        limits: GuestLimits {
-            fuel: raw.limits.fuel,
-            memory_bytes: raw.limits.memory_bytes as u64,
-            deadline: raw.limits.deadline,
-            output_bytes: raw.limits.output_bytes as u64,
-            messages: raw.limits.messages,
-            log_bytes: raw.limits.log_bytes as u64,
-            concurrency: raw.limits.concurrency,
-            steps: raw.limits.steps,
-            response_bytes: raw.limits.response_bytes as u64,
-            blob_bytes: raw.limits.blob_bytes as u64,
-            journal_bytes: raw.limits.journal_bytes as u64,
-            flow_age: raw.limits.flow_age,
-            child_depth: raw.limits.child_depth,
-            children: raw.limits.children,
-        },
-        routes: collect("routes", raw.routes.into_iter().map(check_route), report),
+        limits: raw.limits.to_guest_limits(),
+        routes: collect("routes", raw.routes.into_iter().map(|route| kind.check_route(route)), report),
         readers: collect("readers", raw.readers.into_iter().map(RawReader::check), report),
         destinations: collect("destinations", raw.destinations.into_iter().map(check_destination), report),
         settings: raw.settings,
@@ -375,6 +362,61 @@ pub(super) fn from_document(mut document: Value, report: &mut Report) -> Option<
         report.reject(key, reason);
     }
     Some(ManifestWithBuild { manifest, build })
+}
+
+/// The kinds of pack that put different constraints on their routes and destinations.
+#[derive(Clone, Copy)]
+enum PackKind {
+    /// The pack has `[forward]`, and no code.
+    Forwarding,
+    /// The pack has `[state]`.
+    Stateful,
+    Stateless,
+}
+
+impl PackKind {
+    fn check_route(self, route: RawRoute) -> Result<Route, Invalid> {
+        let route = route.check()?;
+        match self {
+            Self::Forwarding => forward::check_route(route),
+            Self::Stateful => require_serial(route),
+            Self::Stateless => Ok(route),
+        }
+    }
+
+    /// `urls` has the URLs of the entries before this one, and receives its own.
+    fn check_destination(
+        self,
+        entry: DestinationEntry,
+        urls: &mut Vec<(DestinationName, String)>,
+    ) -> Result<DeclaredDestination, Invalid> {
+        let destination = entry.check(urls)?;
+        match self {
+            Self::Forwarding => forward::check_destination(destination),
+            Self::Stateful | Self::Stateless => Ok(destination),
+        }
+    }
+}
+
+impl RawLimits {
+    fn to_guest_limits(&self) -> GuestLimits {
+        GuestLimits {
+            fuel: self.fuel,
+            memory_bytes: self.memory_bytes as u64,
+            deadline: self.deadline,
+            output_bytes: self.output_bytes as u64,
+            messages: self.messages,
+            log_bytes: self.log_bytes as u64,
+            concurrency: self.concurrency,
+            steps: self.steps,
+            response_bytes: self.response_bytes as u64,
+            blob_bytes: self.blob_bytes as u64,
+            journal_bytes: self.journal_bytes as u64,
+            flow_age: self.flow_age,
+            child_depth: self.child_depth,
+            children: self.children,
+        }
+    }
 }
 
 impl RawBuild {
@@ -417,8 +459,14 @@ fn require_serial(route: Route) -> Result<Route, Invalid> {
 
 /// Returns the valid tables of `array` and reports the others.
 fn collect<T>(array: &str, tables: impl Iterator<Item = Result<T, Invalid>>, report: &mut Report) -> Vec<T> {
-    let mut reject = |index, Invalid { key, reason }| report.reject(&format!("{array}[{index}].{key}"), reason);
-    tables.enumerate().filter_map(|(index, table)| table.map_err(|error| reject(index, error)).ok()).collect()
+    let mut valid = Vec::new();
+    for (index, table) in tables.enumerate() {
+        match table {
+            Ok(table) => valid.push(table),
+            Err(Invalid { key, reason }) => report.reject(&format!("{array}[{index}].{key}"), reason),
+        }
+    }
+    valid
 }
 
 impl RawManifest {

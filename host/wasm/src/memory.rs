@@ -1,14 +1,17 @@
 //! The one budget for the memory of all guests, whether they are executing or resident (GST-13).
 //!
-//! Resident runs are a cache, so they get what executing ones leave, and are evicted when those grow. An executing guest
-//! may grow at once if its pack and tenant then hold at most [`HELD_PER_FREE`] times what remains free. That is the
-//! dynamic threshold with which switches share their buffers: one holder can use most of the budget, but never all.
+//! A *resident* run waits for a step with its instance still in memory. Such runs are a cache, so they get what
+//! executing guests leave, and are evicted when those grow. Each executing guest has a [`Charge`]. It may grow at once
+//! if its *holder*, the pair of its tenant and pack, then has at most [`HELD_PER_FREE`] times what remains free. This
+//! is the dynamic threshold with which network switches share their buffers: one holder can use most of the budget, but
+//! never all.
 //!
 //! Any other guest waits. Guests that wait for each other's memory would never go on, so one of them at a time gets the
 //! *overdraft*, with which it can grow up to its pack's own limit. The total thus exceeds the budget by at most one guest.
 //!
-//! An executing guest counts with all of its linear memory. A resident one counts without the part of its pack's image
-//! that it still shares with the other instances, which is most of the memory of a pack with large libraries.
+//! An executing guest counts with all of its linear memory. A resident one counts without the part of its pack's
+//! *image* (the initial memory, which is mapped copy-on-write) that it still shares with the other instances. For a
+//! pack with large libraries, that part is most of the memory.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -34,7 +37,7 @@ pub struct MemoryBudget {
     bytes_max: u64,
     state: Mutex<State>,
     released: Notify,
-    /// Tenants take turns with it.
+    /// The one slot that lets a guest exceed the budget. It rotates among the tenants that wait for it.
     overdraft: Arc<FairSemaphore>,
     evict_residents: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
@@ -147,14 +150,16 @@ impl Charge {
         let held = state.held.get(&self.holder).copied().unwrap_or(0);
         let free = self.budget.bytes_max.saturating_sub(state.held_total + bytes);
         if held + bytes <= free.saturating_mul(HELD_PER_FREE) {
-            self.hold(&mut amounts, &mut state, bytes);
+            self.add_held(&mut amounts, &mut state, bytes);
         } else if amounts.overdraft.is_some() {
             amounts.overdrawn += bytes;
             state.overdrawn += bytes;
         } else {
             return false;
         }
-        drop((state, amounts));
+        // The locks are released first, because `make_room` locks the state again.
+        drop(state);
+        drop(amounts);
         self.budget.make_room();
         true
     }
@@ -190,7 +195,7 @@ impl Charge {
     /// As for [`Self::grow`].
     pub(super) async fn resume(&self, linear_memory_bytes: u64) -> Result<(), Failure> {
         let private_bytes = self.private_bytes(linear_memory_bytes);
-        self.hold(&mut self.amounts.lock(), &mut self.budget.state.lock(), private_bytes);
+        self.add_held(&mut self.amounts.lock(), &mut self.budget.state.lock(), private_bytes);
         let shared_bytes = linear_memory_bytes - private_bytes;
         if shared_bytes == 0 || self.try_grow(shared_bytes) {
             return Ok(());
@@ -215,7 +220,7 @@ impl Charge {
         self.budget.released.notify_waiters();
     }
 
-    fn hold(&self, amounts: &mut Amounts, state: &mut State, bytes: u64) {
+    fn add_held(&self, amounts: &mut Amounts, state: &mut State, bytes: u64) {
         amounts.held += bytes;
         state.held_total += bytes;
         *state.held.entry(self.holder.clone()).or_default() += bytes;

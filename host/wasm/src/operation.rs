@@ -1,4 +1,8 @@
 //! Validates the steps that a guest starts, and describes them in error messages.
+//!
+//! A *step* is something that the host carries out and records for a flow, such as a request, a sleep or a child run.
+//! The guest is untrusted, so [`validate_step`] checks each one against the pack's manifest and the host's limits while
+//! it converts the WIT type to an [`Operation`]. An invalid step fails the run with a message for the pack's author.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -7,6 +11,7 @@ use data_encoding::HEXLOWER;
 use forebay_core::model::blob::Attachment;
 use forebay_core::model::event::KEY_BYTES_MAX;
 use forebay_core::model::failure::Failure;
+use forebay_core::model::ids::ParseIdError;
 use forebay_core::model::message::limits::check_content_type;
 use forebay_core::model::names::{DestinationName, RouteName, SignalName};
 use forebay_core::model::pack::{Manifest, Route};
@@ -22,8 +27,8 @@ use sha2::{Digest, Sha256};
 
 use crate::contract::{GuestResult, steps, types};
 use crate::output::{
-    FUTURE_MAX, PATH_BYTES_MAX, bad_output, validate_destination, validate_due, validate_headers, validate_json,
-    validate_method,
+    FUTURE_MAX, PATH_BYTES_MAX, bad_output, failed_check, validate_destination, validate_due, validate_headers,
+    validate_json, validate_method,
 };
 use crate::response::check_response;
 
@@ -67,6 +72,8 @@ pub(super) fn validate_step(step: steps::Step, manifest: &Manifest, since: Times
 }
 
 /// Takes the successor out of a flow's result, and returns the step that starts it.
+///
+/// A flow returns a successor in order to continue as a new execution, with an empty journal.
 pub(super) fn take_successor(
     result: &mut GuestResult<types::Output>,
     event: &types::Event,
@@ -122,17 +129,22 @@ fn validate_writes(writes: Vec<steps::RecordWrite>, manifest: &Manifest) -> Resu
     }
     // Whatever can be written must fit into the response of a read.
     let bytes_max = VALUE_BYTES_MAX.min(manifest.limits.response_bytes / 2);
-    let validate_value = |value: Vec<u8>| match value.len() as u64 {
-        bytes if bytes > bytes_max => Err(bad_output(format!(
+    let writes = writes.into_iter().map(|write| validate_write(write, bytes_max)).collect::<Result<_, _>>()?;
+    Ok(RecordCall::Write(writes))
+}
+
+fn validate_write(write: steps::RecordWrite, bytes_max: u64) -> Result<RecordWrite, Failure> {
+    let steps::RecordWrite { key, value, version } = write;
+    let Some(value) = value else { return Ok(RecordWrite { key, value: None, version }) };
+    let bytes = value.len() as u64;
+    if bytes > bytes_max {
+        return Err(bad_output(format!(
             "the value of a record is {bytes} bytes, which exceeds {bytes_max}: split it into several records"
-        ))),
-        _ => serde_json::from_slice(&value)
-            .map_err(|error| bad_output(format!("the value of a record is not valid JSON: {error}"))),
-    };
-    let validate_write = |steps::RecordWrite { key, value, version }| {
-        Ok(RecordWrite { key, value: value.map(validate_value).transpose()?, version })
-    };
-    writes.into_iter().map(validate_write).collect::<Result<_, _>>().map(RecordCall::Write)
+        )));
+    }
+    let value = serde_json::from_slice(&value)
+        .map_err(|error| bad_output(format!("the value of a record is not valid JSON: {error}")))?;
+    Ok(RecordWrite { key, value: Some(value), version })
 }
 
 fn validate_request(step: steps::Request, manifest: &Manifest) -> Result<StepRequest, Failure> {
@@ -141,14 +153,18 @@ fn validate_request(step: steps::Request, manifest: &Manifest) -> Result<StepReq
     let invalid = |problem: &str| invalid_request(destination.as_ref(), &path, problem);
     let method = validate_method(&method).map_err(invalid)?;
     let content_type = match headers.extract_if(.., |header| header.name.eq_ignore_ascii_case("content-type")).last() {
-        Some(header) => check_content_type(String::from_utf8(header.value).unwrap_or_default()).map_err(bad_output)?,
+        Some(header) => {
+            check_content_type(String::from_utf8(header.value).unwrap_or_default()).map_err(failed_check)?
+        }
         None => String::new(),
     };
     let headers = validate_headers(headers)?;
     let report_uncertain = step.options.as_ref().is_some_and(|options| options.report_uncertain);
     let registration = step.options.as_ref().and_then(|options| options.registers.clone());
-    let options = step.options.map(|options| validate_options(options, body.len())).transpose();
-    let options = options.map_err(|problem| invalid(&problem))?.unwrap_or_default();
+    let options = match step.options {
+        Some(options) => validate_options(options, body.len()).map_err(|problem| invalid(&problem.to_string()))?,
+        None => RequestOptions::default(),
+    };
     let mut request =
         StepRequest { destination, method, path, content_type, headers, body: body.into(), report_uncertain, options };
     if let Some(registration) = registration {
@@ -157,35 +173,41 @@ fn validate_request(step: steps::Request, manifest: &Manifest) -> Result<StepReq
     Ok(request)
 }
 
+/// Validates a request that registers one of the pack's routes as a webhook at a provider.
+///
+/// The route's signing secret has exactly one origin: either the request sends it in place of a placeholder, or
+/// `pointer` locates it in the provider's response.
 fn validate_registration(
     steps::Registration { route, pointer }: steps::Registration,
     request: &StepRequest,
     manifest: &Manifest,
 ) -> Result<Registration, Failure> {
-    let invalid = |problem: &str| {
-        Err(invalid_request(
-            request.destination.as_ref(),
-            &request.path,
-            &format!("registers `{route:.80}`, {problem}"),
-        ))
-    };
+    check_registration(&route, pointer, request, manifest).map_err(|problem| {
+        invalid_request(request.destination.as_ref(), &request.path, &format!("registers `{route:.80}`, {problem}"))
+    })
+}
+
+fn check_registration(
+    route: &str,
+    pointer: Option<String>,
+    request: &StepRequest,
+    manifest: &Manifest,
+) -> Result<Registration, &'static str> {
     let declared = manifest.routes.iter().find(|declared| declared.path.as_str() == route);
     let Some(secret) = declared.and_then(Route::registered_secret) else {
-        return invalid("which must be a route with `registered = true` in pack.toml");
+        return Err("which must be a route with `registered = true` in pack.toml");
     };
     if request.options.store || !request.options.attachments.is_empty() {
-        return invalid("and so cannot send or store a blob");
+        return Err("and so cannot send or store a blob");
     }
     let mut parts =
         request.headers.iter().map(|header| &header.value[..]).chain([request.path.as_bytes(), &request.body]);
     let has_placeholder = parts.any(|part| String::from_utf8_lossy(part).contains(ROUTE_SECRET_PLACEHOLDER));
     match &pointer {
-        None if !has_placeholder => {
-            invalid("and so needs the SDK's `ROUTE_SECRET`, or a pointer to the provider's secret")
-        }
-        Some(_) if has_placeholder => invalid("and has both `ROUTE_SECRET` and a pointer: remove one"),
+        None if !has_placeholder => Err("and so needs the SDK's `ROUTE_SECRET`, or a pointer to the provider's secret"),
+        Some(_) if has_placeholder => Err("and has both `ROUTE_SECRET` and a pointer: remove one"),
         Some(pointer) if !pointer.starts_with('/') || pointer.len() > KEY_BYTES_MAX => {
-            invalid("and needs a JSON pointer such as `/secret`")
+            Err("and needs a JSON pointer such as `/secret`")
         }
         _ => Ok(Registration { secret: secret.clone(), pointer }),
     }
@@ -199,21 +221,30 @@ fn validate_target(
 ) -> Result<(Option<DestinationName>, String), Failure> {
     let named = destination.map(|name| validate_destination(&name, manifest)).transpose()?;
     let invalid = |problem: String| invalid_request(named.as_ref(), "", &problem);
-    let check_length = |path: &str| match path.len() {
-        ..=PATH_BYTES_MAX => Ok(()),
-        bytes => Err(invalid(format!("has a URL of {bytes} bytes (maximum {PATH_BYTES_MAX})"))),
-    };
-    check_length(&path)?;
+    check_url_length(named.as_ref(), &path)?;
     if named.is_some() && !url::is_absolute(&path) {
         url::check_path(&path).map_err(|error| invalid(format!("is invalid: {error}")))?;
         return Ok((named, path));
     }
     path = url::normalize(&path).map_err(|error| invalid(format!("is invalid: its URL {error}")))?;
-    check_length(&path)?;
+    // Normalization can make the URL longer.
+    check_url_length(named.as_ref(), &path)?;
     Ok(match url_mapping::map(&manifest.destinations, named.as_ref(), &path) {
         Some((destination, relative)) => (Some(destination.clone()), relative),
         None => (named, path),
     })
+}
+
+fn check_url_length(destination: Option<&DestinationName>, url: &str) -> Result<(), Failure> {
+    let bytes = url.len();
+    if bytes > PATH_BYTES_MAX {
+        return Err(invalid_request(
+            destination,
+            "",
+            &format!("has a URL of {bytes} bytes (maximum {PATH_BYTES_MAX})"),
+        ));
+    }
+    Ok(())
 }
 
 fn invalid_request(destination: Option<&DestinationName>, path: &str, problem: &str) -> Failure {
@@ -224,37 +255,55 @@ fn invalid_request(destination: Option<&DestinationName>, path: &str, problem: &
     })
 }
 
-fn validate_options(options: steps::RequestOptions, body_bytes: usize) -> Result<RequestOptions, String> {
+/// Why the options of a request are invalid. Each message continues a sentence that begins with "the request".
+#[derive(Debug, thiserror::Error)]
+enum InvalidOptions {
+    #[error("must have a timeout of 1 to {} ms", TIMEOUT_MAX.as_millis())]
+    Timeout,
+    #[error("must have at least one attempt, and time for it")]
+    NoAttempt,
+    #[error("must allow only statuses from 100 to 599")]
+    AllowedStatuses,
+    #[error("has {count} blobs in its body (maximum {ATTACHMENTS_MAX})")]
+    TooManyAttachments { count: usize },
+    #[error("has attachments that are out of order, or beyond the end of its body")]
+    AttachmentPosition,
+    #[error("has an invalid attachment: {0}")]
+    AttachmentId(#[from] ParseIdError),
+}
+
+fn validate_options(options: steps::RequestOptions, body_bytes: usize) -> Result<RequestOptions, InvalidOptions> {
     let steps::RequestOptions { timeout, manual_redirect, store, attachments, attempts, retry_time, allow, .. } =
         options;
     let timeout = timeout.map(Duration::from_millis);
     if timeout.is_some_and(|timeout| timeout.is_zero() || timeout > TIMEOUT_MAX) {
-        return Err(format!("must have a timeout of 1 to {} ms", TIMEOUT_MAX.as_millis()));
+        return Err(InvalidOptions::Timeout);
     }
     if attempts == Some(0) || retry_time == Some(0) {
-        return Err("must have at least one attempt, and time for it".to_owned());
+        return Err(InvalidOptions::NoAttempt);
     }
     if allow.len() > 500 || allow.iter().any(|status| !(100..600).contains(status)) {
-        return Err("must allow only statuses from 100 to 599".to_owned());
+        return Err(InvalidOptions::AllowedStatuses);
     }
     let retries =
         Retries { attempts, time: retry_time.map(|millis| Duration::from_millis(millis).min(FUTURE_MAX)), allow };
     if attachments.len() > ATTACHMENTS_MAX {
-        return Err(format!("has {} blobs in its body (maximum {ATTACHMENTS_MAX})", attachments.len()));
+        return Err(InvalidOptions::TooManyAttachments { count: attachments.len() });
     }
     if !attachments.iter().map(|attachment| attachment.position).chain([body_bytes as u64]).is_sorted() {
-        return Err("has attachments that are out of order, or beyond the end of its body".to_owned());
+        return Err(InvalidOptions::AttachmentPosition);
     }
-    let validate_attachment = |steps::Attachment { position, blob, offset, length }| {
-        let blob = blob.parse().map_err(|error| format!("has an invalid attachment: {error}"))?;
-        Ok::<_, String>(Attachment { position, blob, offset, length })
-    };
     let attachments = attachments.into_iter().map(validate_attachment).collect::<Result<_, _>>()?;
     Ok(RequestOptions { timeout, retries, manual_redirect, store, attachments, ..RequestOptions::default() })
 }
 
+fn validate_attachment(attachment: steps::Attachment) -> Result<Attachment, ParseIdError> {
+    let steps::Attachment { position, blob, offset, length } = attachment;
+    Ok(Attachment { position, blob: blob.parse()?, offset, length })
+}
+
 fn validate_address(steps::Address { name, key }: steps::Address) -> Result<SignalAddress, Failure> {
-    let name = name.parse::<SignalName>().map_err(|error| bad_output(error.to_string()))?;
+    let name = name.parse::<SignalName>().map_err(failed_check)?;
     if name.as_str() == CALLBACK_SIGNAL {
         return Err(bad_output(format!("the signal name `{name}` is reserved for callback URLs: choose another")));
     }
@@ -331,7 +380,7 @@ pub fn describe_operation(operation: &Operation) -> String {
     }
 }
 
-/// Lists the options that are set and that a replay compares, each after a comma.
+/// Lists the options that are set and that a journal replay compares, each after a comma.
 fn describe_options(StepRequest { report_uncertain, options, .. }: &StepRequest) -> String {
     let RequestOptions { manual_redirect, store, attachments, .. } = options;
     let blobs = format!(", blobs {}", digest(format!("{attachments:?}").as_bytes()));

@@ -1,4 +1,6 @@
-//! The toolchains that build components, and the advice that suits each.
+//! Recognizes the toolchain that built a component, so that an error about the component can say how to fix its build.
+//!
+//! `outline` finds the evidence in the binary, and `check` and `report` add the advice to their errors.
 
 /// The toolchain that built a component.
 ///

@@ -94,7 +94,7 @@ impl<'a> Outline<'a> {
     /// Fails if the component is too large to be worth compiling.
     pub(super) fn check_limits(&self) -> Result<(), LoadError> {
         let Self { largest_function_bytes, functions, parts, elements, .. } = *self;
-        Err(LoadError(if largest_function_bytes > FUNCTION_BYTES_MAX {
+        let problem = if largest_function_bytes > FUNCTION_BYTES_MAX {
             format!(
                 "the component has a function of {largest_function_bytes} bytes (maximum {FUNCTION_BYTES_MAX}): split \
                  it up, or keep generated tables as data instead of code"
@@ -110,11 +110,13 @@ impl<'a> Outline<'a> {
             format!("the component has {elements} table elements (maximum {ELEMENTS_MAX}): remove unused segments")
         } else {
             return Ok(());
-        }))
+        };
+        Err(LoadError(problem))
     }
 }
 
-/// Returns how much of a segment lies above the start of the memory, of which each pool slot keeps its own copy.
+/// Returns how much of a data segment instances can share. That excludes the first [`KEPT_BYTES_MAX`] of the memory, of
+/// which each slot of the instance pool keeps its own copy.
 fn shared_bytes(segment: &Data<'_>) -> u64 {
     let DataKind::Active { offset_expr, .. } = &segment.kind else { return 0 };
     let Ok(Operator::I32Const { value }) = offset_expr.get_operators_reader().read() else { return 0 };

@@ -1,6 +1,8 @@
-//! Validates guest output and converts it to host types.
+//! Validates what a guest returns, and converts it to the host's types.
 //!
-//! Output that passes validation can always be stored and sent.
+//! [`validate_result`] checks the result of a flow: its messages, timers and state. [`validate_reads`] checks the keys
+//! that the export `prepare` asks to have read. The guest is untrusted, and a violation fails its run with a message
+//! for the pack's author. Output that passes validation can always be stored and sent.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
@@ -174,21 +176,21 @@ pub(super) fn validate_headers(headers: Vec<types::Header>) -> Result<Vec<Header
     if headers.len() > HEADERS_MAX {
         return Err(bad_output(format!("message has {} headers (maximum {HEADERS_MAX})", headers.len())));
     }
-    headers.into_iter().map(|header| check_header(&header.name, header.value.into()).map_err(bad_output)).collect()
+    headers.into_iter().map(|header| check_header(&header.name, header.value.into()).map_err(failed_check)).collect()
 }
 
 fn validate_message(message: types::Message, manifest: &Manifest, since: Timestamp) -> Result<EmittedMessage, Failure> {
     let due = validate_due(message.due, since)?;
     Ok(EmittedMessage {
         destination: match DestinationName::parse_subscribers(&message.destination) {
-            Some(subscribers) => subscribers.map_err(|error| bad_output(error.to_string()))?,
+            Some(subscribers) => subscribers.map_err(failed_check)?,
             None => validate_destination(&message.destination, manifest)?,
         },
         body: Bytes::from(message.body),
-        content_type: check_content_type(message.content_type).map_err(bad_output)?,
+        content_type: check_content_type(message.content_type).map_err(failed_check)?,
         headers: validate_headers(message.headers)?,
-        ordering_key: message.ordering_key.map(check_ordering_key).transpose().map_err(bad_output)?,
-        idempotency_key: message.idempotency_key.map(check_idempotency_key).transpose().map_err(bad_output)?,
+        ordering_key: message.ordering_key.map(check_ordering_key).transpose().map_err(failed_check)?,
+        idempotency_key: message.idempotency_key.map(check_idempotency_key).transpose().map_err(failed_check)?,
         due,
         expire_at: message.expire_at.map(|millis| validate_timestamp(millis, since)).transpose()?,
     })
@@ -216,6 +218,11 @@ fn truncate_note(mut text: String) -> String {
 
 pub(super) fn bad_output(message: impl Into<String>) -> Failure {
     Failure::new(FailureClass::BadOutput, message)
+}
+
+/// Like [`bad_output`], with the message of the error that a check has returned.
+pub(super) fn failed_check(error: impl fmt::Display) -> Failure {
+    bad_output(error.to_string())
 }
 
 /// Validates the reads requested by `prepare`, merging them per reader and removing duplicate keys.

@@ -1,9 +1,9 @@
 //! Makes a running guest yield often, and traps it once its deadline has passed (GST-2).
 //!
-//! A yield only returns to `cores`, which decides whether the guest's turn is over. There are two reasons for one:
+//! A yield only returns to `cores`, which decides whether the guest's time slice is over. A guest yields in two cases:
 //!
 //! - The guest has used [`FUEL_PER_YIELD`]. Wasmtime charges bulk operations by their size, so that covers all of the
-//!   guest's own work. Epochs would do the same, but would instrument every loop a second time.
+//!   guest's own work. Wasmtime's epoch interruption would do the same, but would instrument every loop a second time.
 //! - It calls the host, and has not yielded for that reason within [`CHECK_INTERVAL`]. A host function can take long for
 //!   little fuel, and one that charges fuel makes wasmtime begin its count again.
 //!

@@ -1,7 +1,10 @@
-//! The `random` import: two sequences that are the same on every attempt and replay (GST-5).
+//! The `random` import, which gives a guest numbers and secure bytes that are the same whenever its run executes
+//! (GST-5).
 //!
-//! Both derive from the run's [`RandomSeed`], in counter mode (RND-1). Journals hold the requests that guests have built
-//! from them, so neither sequence may ever change.
+//! A flow is executed again after a failure or a restart, and must then make the requests that its journal has
+//! recorded. Both sequences therefore derive from the run's [`RandomSeed`], in counter mode (RND-1), and neither
+//! algorithm may ever change. The exception is an operator's replay of a run, which can *redraw* some values (see
+//! [`Redraw`]).
 
 use std::fmt;
 
@@ -29,14 +32,15 @@ const BLOCK_FUEL: u64 = 2_000;
 pub struct RandomSeed {
     /// The secret of the Event or timer.
     pub secret: [u8; 32],
-    /// One entry for each replay that has led to the run.
+    /// One entry for each operator's replay that has led to the run.
     pub redraws: Vec<Redraw>,
 }
 
 impl RandomSeed {
     /// Derives the seed of an original run from its seed key. It reveals nothing about the key or other seeds.
     ///
-    /// It depends on the identity of the Event, so one that a rewind has lost gets the same seed again (STP-14).
+    /// It depends on the identity of the Event, so an Event that the database has lost gets the same seed when it is
+    /// received again (STP-14).
     pub fn derive(key: &[u8; 32], event: &Event, timer: Option<&DueAction>) -> Self {
         let timer = timer.map_or(&[][..], |timer| timer.id.untimed());
         Self::new(hmac(key, [&event.identity, timer]))

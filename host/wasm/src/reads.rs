@@ -1,6 +1,8 @@
-//! Guest side of batch reads: validates the encoded request and the decoded records.
+//! Validates what a guest returns for a *batch read*, which fetches the records for many events' keys in one request.
 //!
-//! This module performs no network I/O.
+//! The guest's export `encode-read` builds the request for a list of keys, the executor sends it, and `decode-read`
+//! extracts the records from the response. A *reader* is the manifest's declaration of such an API. This module
+//! performs no network I/O.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -104,7 +106,10 @@ fn validate_path(path: &str, reader: &Reader, manifest: &Manifest) -> Option<Str
         return path.parse::<PathAndQuery>().ok().map(|path| path.to_string());
     }
     let url = url::normalize(path).ok().filter(|url| url.len() <= PATH_BYTES_MAX)?;
-    Some(url_mapping::map(&manifest.destinations, Some(&reader.destination), &url).map_or(url, |(_, path)| path))
+    match url_mapping::map(&manifest.destinations, Some(&reader.destination), &url) {
+        Some((_, relative)) => Some(relative),
+        None => Some(url),
+    }
 }
 
 /// Validates the result of `decode-read`, dropping unrequested and ambiguous records.
@@ -151,13 +156,12 @@ pub fn replay_reads(requests: &[RequestedRead], reads: &RecordedReads) -> Result
     let mut readings = Vec::new();
     for request in requests {
         for key in &request.keys {
-            let found = by_key.get(&(&request.reader, key));
-            let reading = found.ok_or_else(|| {
-                missing(format!(
-                    "a key requested from reader `{}` is not among the event's recorded reads",
-                    request.reader
-                ))
-            })?;
+            let Some(reading) = by_key.get(&(&request.reader, key)) else {
+                let reader = &request.reader;
+                return Err(missing(format!(
+                    "a key requested from reader `{reader}` is not among the event's recorded reads"
+                )));
+            };
             readings.push(Reading::clone(reading));
         }
     }

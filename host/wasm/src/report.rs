@@ -49,12 +49,11 @@ pub(super) async fn check_pack(bytes: &[u8]) -> Result<PackReport, GenerationErr
     let pack = PackFile::parse(bytes)?;
     let manifest = Arc::new(pack.manifest);
     if manifest.forward.is_none() {
-        // This comes first, because the file may be anybody's. What has passed it is safe to parse in this process.
+        // The file is untrusted, so it is first compiled in a child process with limits. A component that has passed
+        // that is safe to parse in this process.
         let engine = engine::without_pool(Threads::One, None)?;
-        instantiate(
-            &manifest,
-            &compile::compile(&engine, pack.component.clone(), CompileLimits::DEFAULT, None).await?,
-        )?;
+        let code = compile::compile(&engine, pack.component.clone(), CompileLimits::DEFAULT, None).await?;
+        instantiate(&manifest, &code)?;
     }
     Ok(PackReport {
         interfaces: check_interfaces(&manifest, &pack.component)?,

@@ -1,4 +1,7 @@
-//! The rules for a response to a webhook, whether a flow gives it or the manifest declares it.
+//! Validates the HTTP response that a pack gives to a webhook.
+//!
+//! The same rules apply to a flow's `respond` step (`operation`) and to a constant response in the manifest
+//! (`manifest::response`).
 
 use forebay_core::model::header::Header;
 use forebay_core::model::message::limits::HEADERS_MAX;
@@ -23,45 +26,61 @@ const ALLOWED_HEADERS: [&str; 8] = [
     "x-slack-no-retry",
 ];
 
-/// Checks that a response can be sent, and converts its header names to lowercase.
+/// Why a response cannot be sent.
 ///
-/// An error continues a sentence that begins with "the response". It never quotes a value.
+/// Each message continues a sentence that begins with "the response". None quotes the value of a header.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum InvalidResponse {
+    #[error("has the status {0} (expected 200 to 599)")]
+    Status(u16),
+    #[error("has a body, which the status {status} does not allow: remove it, or use 200")]
+    UnexpectedBody { status: u16 },
+    #[error("has {count} headers (maximum {HEADERS_MAX}) of {bytes} bytes in total (maximum {HEADER_BYTES_MAX})")]
+    HeadersTooLarge { count: usize, bytes: usize },
+    #[error("has an invalid header name: use letters, digits and `-`")]
+    HeaderName,
+    #[error("has a line break or another control character in the header `{0}`")]
+    HeaderValue(HeaderName),
+    #[error("sets the header `{name}`, which only the server may set: use only {}", ALLOWED_HEADERS.join(", "))]
+    ReservedHeader { name: HeaderName },
+    #[error("has a multipart content type, whose parts could set any header: use another")]
+    Multipart,
+}
+
+/// Checks that a response can be sent, and converts its header names to lowercase.
 pub(super) fn check_response(
     status: u16,
     headers: Vec<(String, Vec<u8>)>,
     body: Vec<u8>,
-) -> Result<StepResponse, String> {
+) -> Result<StepResponse, InvalidResponse> {
     if !(200..=599).contains(&status) {
-        return Err(format!("has the status {status} (expected 200 to 599)"));
+        return Err(InvalidResponse::Status(status));
     }
     if matches!(status, 204 | 205 | 304) && !body.is_empty() {
-        return Err(format!("has a body, which the status {status} does not allow: remove it, or use 200"));
+        return Err(InvalidResponse::UnexpectedBody { status });
     }
     let count = headers.len();
     let bytes = headers.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>();
     if count > HEADERS_MAX || bytes > HEADER_BYTES_MAX {
-        return Err(format!(
-            "has {count} headers (maximum {HEADERS_MAX}) of {bytes} bytes in total (maximum {HEADER_BYTES_MAX})"
-        ));
+        return Err(InvalidResponse::HeadersTooLarge { count, bytes });
     }
     let headers = headers.into_iter().map(|(name, value)| check_header(&name, value)).collect::<Result<_, _>>()?;
     Ok(StepResponse::new(status, headers, body))
 }
 
-fn check_header(name: &str, value: Vec<u8>) -> Result<Header, String> {
+fn check_header(name: &str, value: Vec<u8>) -> Result<Header, InvalidResponse> {
     let Ok(name) = HeaderName::from_bytes(name.as_bytes()) else {
-        return Err("has an invalid header name: use letters, digits and `-`".to_owned());
+        return Err(InvalidResponse::HeaderName);
     };
     if HeaderValue::from_bytes(&value).is_err() {
-        return Err(format!("has a line break or another control character in the header `{name}`"));
+        return Err(InvalidResponse::HeaderValue(name));
     }
     if !ALLOWED_HEADERS.contains(&name.as_str()) {
-        let allowed = ALLOWED_HEADERS.join(", ");
-        return Err(format!("sets the header `{name}`, which only the server may set: use only {allowed}"));
+        return Err(InvalidResponse::ReservedHeader { name });
     }
     // A browser applies the headers inside the parts of `multipart/x-mixed-replace`, including `set-cookie`.
     if name == CONTENT_TYPE && String::from_utf8_lossy(&value).to_ascii_lowercase().contains("multipart/") {
-        return Err("has a multipart content type, whose parts could set any header: use another".to_owned());
+        return Err(InvalidResponse::Multipart);
     }
     Ok(Header { name: name.as_str().to_owned(), value: value.into() })
 }

@@ -1,19 +1,19 @@
-//! Drives a guest through its journal.
+//! Drives a guest through its *journal*, the recorded steps of its run with their outcomes.
 //!
 //! A guest executes in *segments*, each of which ends when it awaits a step or returns. A [`Run`] checks the steps that
-//! each segment starts against the journal, and resumes the guest for as long as the journal has completions for it. The
-//! comparison does not rely on the guest or its SDK.
+//! each segment starts against the journal, and resumes the guest for as long as the journal has outcomes, or
+//! *completions*, for it. This *journal replay* rebuilds the state of a flow that has run before. A guest that starts
+//! another step than the recorded one has *diverged*, and fails. The comparison does not rely on the guest or its SDK.
 //!
-//! Starting a step sends nothing. New steps collect in the [`Cursor`], and the executor commits them once the run
-//! suspends (its crate documentation has the whole path). To *replay* here is to execute a segment of the same run
-//! again, with completions from the journal. An operator's replay is a new run.
+//! Starting a step sends nothing. New steps collect in the [`Cursor`]. The executor calls [`Run::advance`], and commits
+//! them once the run suspends.
 
 use std::time::Duration;
 
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::flow::GuestUsage;
 use forebay_core::model::journal::{
-    Completion, Cursor, HELD, Next, PAGE_STEPS, StartError, Step, StepEntry, StepOutcome,
+    Completion, Cursor, NOT_IN_FLIGHT, Next, PAGE_STEPS, StartError, Step, StepEntry, StepOutcome,
 };
 use forebay_core::model::pack::GuestLimits;
 use forebay_core::model::step::{Operation, StepKind};
@@ -122,8 +122,8 @@ impl JournalSource for Vec<Step> {
     }
 
     fn sent_at(&self, numbers: Vec<u32>) -> BoxFuture<'_, Result<Timestamp, Failure>> {
-        let sent_at = |number: u32| self.get(number as usize).and_then(|step| step.sent_at).unwrap_or(HELD);
-        ready(Ok(numbers.into_iter().map(sent_at).max().unwrap_or(HELD))).boxed()
+        let sent_at = |number: u32| self.get(number as usize).and_then(|step| step.sent_at).unwrap_or(NOT_IN_FLIGHT);
+        ready(Ok(numbers.into_iter().map(sent_at).max().unwrap_or(NOT_IN_FLIGHT))).boxed()
     }
 }
 
@@ -174,9 +174,11 @@ impl Run {
         }
     }
 
-    /// Returns the inherited write that the run could repeat if it committed what its guest has done so far (RPL-6).
+    /// Returns the number of a write that could be sent twice if the run committed what its guest has done so far
+    /// (RPL-6).
     ///
-    /// A flow that has finished can repeat only what it has just started.
+    /// This concerns an operator's replay, which inherits the steps of an earlier execution. A flow that has finished
+    /// can repeat a write only among the steps that it has just started.
     pub fn endangered_write(&self) -> Option<u32> {
         let number = self.cursor.forgotten_write()?;
         match self.outcome() {
@@ -213,7 +215,10 @@ impl Run {
         }
     }
 
-    /// Fires the timer with which the guest waits, if it has one. This is for a playback, which has no attempts to look at.
+    /// Fires the timer with which the guest waits, if it has one.
+    ///
+    /// This is for executions that send nothing, which have no real attempts by which to decide whether the timer is
+    /// due.
     pub async fn fire_timer(&mut self, at: Timestamp) {
         match self.timer.map(|delay| self.cursor.fire(delay, at, &self.limits)) {
             Some(Next::Completion(completion)) => self.resume(completion).await,
@@ -234,6 +239,7 @@ impl Run {
                 match command {
                     // A flow that gives up on a request and fails must not wait for that request.
                     Command::Withdraw(number) => _ = self.cursor.withdraw(number),
+                    // The other commands of a segment that has failed are discarded.
                     _ if failure.is_some() => {}
                     Command::Start(operation) => self.start(&operation, journal).await?,
                     Command::Shield(is_shielded) => self.cursor.shield(is_shielded),
@@ -287,7 +293,7 @@ impl Run {
     async fn resume(&mut self, completion: Completion) {
         let Some(SegmentEnd::Awaits(instance)) = self.guest.take() else { unreachable!("the guest has not ended") };
         self.timer = None;
-        // A long replay never waits for anything, and must not keep its thread from other runs.
+        // A long journal replay never waits for anything, and must not keep its thread from other runs.
         tokio::task::consume_budget().await;
         let deadline = Deadline::after(self.limits.deadline);
         let segment = instance.resume(completion, self.cursor.replaying().is_some(), deadline.clone()).await;
@@ -347,6 +353,7 @@ fn incomplete() -> Failure {
     Failure::new(FailureClass::Host, "the journal is incomplete")
 }
 
+/// Returns the failure of a flow that did not repeat its recorded step `number`. `actual` says what it did instead.
 async fn divergence(journal: &dyn JournalSource, number: u32, actual: &str) -> Failure {
     let recorded = match journal.step(number).await {
         Ok(Some(step)) => describe_operation(&step.operation),

@@ -1,4 +1,8 @@
-//! The steps that a call of `run` starts, and the mailbox through which it pauses (see `instance`).
+//! Collects the steps that a flow starts, such as requests and sleeps, until it next awaits one.
+//!
+//! The `steps` imports (see `instance`) add [`Command`]s to the [`StepState`], without any I/O. An await ends the
+//! current *segment* of execution. The commands then pass through the [`Mailbox`] to the *holder*, who polls the
+//! guest's call, and the outcome that resumes the guest comes back the same way.
 
 use std::sync::Arc;
 

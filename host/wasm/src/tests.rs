@@ -85,7 +85,7 @@ pub(crate) fn options(cache: PathBuf) -> GuestOptions {
         cache_dir: cache,
         instances_max: 4,
         parked_max: 4,
-        turns_max: 2,
+        time_slices_max: 2,
         memory_bytes_max: 512 * 1024 * 1024,
         budget_bytes: 1 << 30,
         compile_limits: CompileLimits::DEFAULT,

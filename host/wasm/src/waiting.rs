@@ -1,4 +1,6 @@
-//! Tracks the number of calls waiting for a pooled instance.
+//! Counts the guest calls that are waiting for an instance from the pool.
+//!
+//! The count is a signal of overload: while calls wait, claiming more runs would only make them wait too.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};

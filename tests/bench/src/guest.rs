@@ -19,7 +19,8 @@ use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 use forebay_testkit::github::push_body;
 use forebay_wasm::{
-    CompileLimits, Deadline, GuestHost, GuestOptions, Invocation, LoadedGeneration, PackFile, SegmentEnd, turns_max,
+    CompileLimits, Deadline, GuestHost, GuestOptions, Invocation, LoadedGeneration, PackFile, SegmentEnd,
+    time_slices_max,
 };
 use serde::Serialize;
 use tokio::runtime::{Builder, Handle};
@@ -129,7 +130,7 @@ fn options(cache: PathBuf) -> GuestOptions {
         cache_dir: cache,
         instances_max: 64,
         parked_max: 0,
-        turns_max: turns_max(),
+        time_slices_max: time_slices_max(),
         memory_bytes_max: 64 * 1024 * 1024,
         budget_bytes: 4 << 30,
         compile_limits: CompileLimits::DEFAULT,

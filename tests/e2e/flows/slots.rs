@@ -8,7 +8,7 @@ use forebay_testkit::deployment::TENANT;
 use forebay_testkit::receiver::{Latch, Reply};
 use forebay_testkit::residency::Residency;
 use forebay_testkit::{apply, local_servers};
-use forebay_wasm::{PackFile, turns_max};
+use forebay_wasm::{PackFile, time_slices_max};
 use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 
@@ -219,7 +219,7 @@ async fn check_crowd_of_loops(entries: &[Entry]) -> anyhow::Result<()> {
     for &entry in entries {
         let settings = [(DEADLINE, "300"), (SLOTS, "1024"), ("FOREBAY_INBOUND_RETRY_MAX_MS", "60000")];
         let env = TestEnv::with_packs(&["a"], entry, &settings).await?;
-        let events = env.crowd(entry, "interactive", (16 * turns_max()).min(64), compute(ENDLESS)).await?;
+        let events = env.crowd(entry, "interactive", (16 * time_slices_max()).min(64), compute(ENDLESS)).await?;
         let runs = async || try_join_all(events.iter().map(|event| env.item(event, 0, |_| true))).await;
         let is_postponed =
             |run: &Value| run["status"] == "retrying" && run["failures"] == 0 && run["failure"].is_null();
@@ -270,7 +270,7 @@ mod extended {
                 busy += usize::from(line.contains("busy piece") && quiet % PIECES != 0);
             }
             // The loops may have all cores but one. The operating system need not divide them evenly.
-            assert!(busy <= 2 * turns_max() * quiet, "{busy} pieces beside {quiet} after a {entry:?}");
+            assert!(busy <= 2 * time_slices_max() * quiet, "{busy} pieces beside {quiet} after a {entry:?}");
         }
         Ok(())
     }

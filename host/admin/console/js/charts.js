@@ -16,6 +16,7 @@ const HEIGHT = 100;
  * @param {Options} options
  */
 export function timeChart(title, { unit, columns, series, style, scale, format, empty }) {
+  // Bars are stacked, so the top of each is the sum of its own value and those of the earlier series.
   const tops = series.map(({ values }, layer) =>
     style === "bars"
       ? values.map((_, x) => series.slice(0, layer + 1).reduce((sum, below) => sum + below.values[x], 0))
@@ -86,6 +87,7 @@ function linearScale(values) {
   return { ticks, fraction: (value) => value / Math.max(...ticks) };
 }
 
+/** Like `linearScale`, with a tick at each power of ten. */
 function logScale(values) {
   const low = Math.floor(Math.log10(Math.min(...values)));
   const decades = Math.floor(Math.log10(Math.max(...values))) + 1 - low;
@@ -93,6 +95,7 @@ function logScale(values) {
   return { ticks, fraction: (value) => (Math.log10(value) - low) / decades };
 }
 
+/** Renders one series as SVG paths. A null in `values` leaves a gap, and `y` maps a value to its coordinate. */
 function paths(style, tone, values, y) {
   const path = (kind, segment) =>
     h("path", {
@@ -108,7 +111,7 @@ function paths(style, tone, values, y) {
         (top, x) =>
           `${isGap(x - 1) ? `M${x + 0.5} ${HEIGHT}` : ""}L${x + 0.5} ${top}${isGap(x + 1) ? `V${HEIGHT}z` : ""}`,
       ),
-    // A run starts with a short dash, so that an isolated value is visible.
+    // After a gap, the line starts with a short dash, so that an isolated value is visible.
     path("line", (top, x) => (isGap(x - 1) ? `M${x} ${top}h0.5` : `L${x + 0.5} ${top}`)),
   ];
 }

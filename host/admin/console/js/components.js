@@ -31,7 +31,7 @@ const ID_ROUTES = { evt: "events", run: "runs", msg: "messages" };
 
 /** Returns the URL fragment of an ID's detail view, or null if it is not an ID. */
 export function hrefForId(id) {
-  // Providers use these prefixes too, for IDs that are keys here.
+  // Providers use prefixes such as `evt_` too. Their IDs are keys here, and must not be taken for ours.
   const route = ID_ROUTES[/^(evt|run|msg)_[0-9a-f]{32}$/.exec(id)?.[1]];
   return route ? `#/${route}/${encodeURIComponent(id)}` : null;
 }

@@ -1,4 +1,6 @@
 // Modal dialogs that confirm an action and show its result.
+//
+// Actions call `confirm`, usually through `actionButton` in actions/common.js. Views call `inspect` to show details.
 
 import { ApiError } from "./api.js";
 import { h } from "./dom.js";
@@ -84,7 +86,7 @@ export function confirm({
   dialog.addEventListener("cancel", (event) => {
     if (isBusy) event.preventDefault();
   });
-  // Browsers let a page prevent only the first of several `cancel` events.
+  // Browsers let a page prevent only the first of several `cancel` events, so the Escape key is blocked too.
   const blockEscape = (event) => isBusy && event.key === "Escape" && event.preventDefault();
   window.addEventListener("keydown", blockEscape, { signal: closed.signal });
   dialog.addEventListener("close", () => {
@@ -93,7 +95,8 @@ export function confirm({
   });
   update();
   (form.querySelector("input, select, textarea") ?? cancel).focus();
-  // A long dialog begins at its top. Otherwise, the focus would skip what is to be approved.
+  // If focusing that element has scrolled a long dialog, go back to its top, so that the user sees what is to be
+  // approved.
   if (dialog.scrollTop > 0) form.querySelector("h2").focus();
   if (!prepare) return;
   submitButton.disabled = true;

@@ -99,7 +99,7 @@ function parse({ type, options }, text) {
   return type === "number" ? Number(text) : text;
 }
 
-/** Text that is not JSON yet stays a string, for which the host says what it has expected. */
+/** Text that is not valid JSON is sent as a string, so that the host's error says what it expects. */
 function parseJson(text) {
   try {
     return JSON.parse(text);

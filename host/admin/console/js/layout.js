@@ -89,7 +89,7 @@ export class Layout {
     const [first] = openSections(entry);
     if (!first) return null;
     const image = h("svg", { viewBox: "0 0 16 16", "aria-hidden": "true" }, h("path", { d: entry.icon }));
-    // A tenant's token has the routes, but not the flows that the entry is named after.
+    // A tenant's token can open the routes, but not the flows that this menu entry is named after.
     const name = first === entry.sections[0] ? entry.name : first.name;
     const anchor = h("a", { href: `#${first.path}`, onclick: () => this.#closeMenu() }, image, name);
     this.#navLinks.set(entry, anchor);

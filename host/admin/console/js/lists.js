@@ -7,7 +7,10 @@ import { ownTenant } from "./session.js";
 import { stateLabel } from "./states.js";
 
 const PAGE_ROWS = 50;
-/** A search request scans a bounded number of rows. This many are sent before the user has to ask for more. */
+/**
+ * A search request scans a bounded number of rows, so its page can be empty although more matches follow. This many
+ * requests are sent before the user has to ask for more.
+ */
 const EMPTY_PAGES_MAX = 5;
 
 /** @type {Input<"tenant">} */

@@ -1,4 +1,11 @@
 // Entry point: renders the view for the current URL and refreshes it periodically.
+//
+// The console is a single page without a framework or a build step. A *view* (in views/, listed in router.js) is an
+// async function that fetches from the admin API and returns DOM nodes. Each refresh calls it again, and `morph`
+// patches the differences into the page. An *action* (in actions/) is a button that opens a dialog, which sends a
+// change.
+//
+// The JSDoc types, such as `View` and `Schema<"Run">`, are declared in tests/tidy/console/types.d.ts.
 
 import { get, readiness } from "./api.js";
 import { button, emptyState, heading } from "./components.js";
@@ -12,7 +19,7 @@ import { currentRoute } from "./router.js";
 import { applyTheme, mustSignIn, setCaller, storeToken } from "./session.js";
 
 applyTheme();
-// The browser would restore the position before the view has loaded.
+// `navigate` restores the scroll position, because the browser would do so before the view has loaded.
 history.scrollRestoration = "manual";
 if (mustSignIn()) showSignIn();
 else get("/api/v1/whoami").then(start, showStartError);
@@ -37,18 +44,20 @@ function start(caller) {
   const scrollPositions = new Map();
   const navigate = (view, hash) => {
     scrollPositions.set(renderedHash, window.scrollY);
-    // The panels of these views have pages and filters of their own. The view stays where it is when one changes.
+    // The panels of a run and of the operations page have their own pagers and filters, which change only the query.
+    // The page is then patched in place, so that it keeps its scroll position.
     const isSameView = /^#\/(runs\/|operations)/.test(hash) && hash.split("?")[0] === renderedHash?.split("?")[0];
     renderedHash = hash;
     if (isSameView) return morph(layout.main, h("main", { id: "main", tabindex: "-1" }, view));
     replaceView(layout.main, view);
-    // Only a history entry that is reached with Back or Forward is already marked.
+    // The saved position applies only after Back or Forward. Only then has the history entry been marked as visited.
     window.scrollTo(0, (history.state?.isVisited && scrollPositions.get(hash)) || 0);
     history.replaceState({ isVisited: true }, "");
   };
   const refresher = new Refresher(
     async (signal) => {
-      // The tokens of applications and of deployments cannot see the overview.
+      // The tokens of applications and of deployments cannot see the overview, so they go to the first page that they
+      // can.
       if (currentRoute()?.path === "/" && !canOpen("/") && homePath()) history.replaceState(null, "", `#${homePath()}`);
       const route = currentRoute();
       const hash = location.hash;

@@ -1,4 +1,6 @@
 // The console's menu, and which of its pages the current token can open.
+//
+// Each page names the API operation that it needs. It is shown only if `/api/v1/whoami` has listed that operation.
 
 import { can } from "./session.js";
 

@@ -1,4 +1,6 @@
 // Maps API states to labels and colour tones. Colour always accompanies a label and never replaces it.
+//
+// A *tone*, such as `good` or `warn`, selects the CSS class `tone-…` and with it a colour.
 
 /** Tone for each API state: `good`, `busy`, `info`, `warn`, `bad`, `uncertain` or `muted`. */
 const TONES = {

@@ -1,4 +1,4 @@
-//! Reading the audit log.
+//! `GET /api/v1/audit`, which lists who has changed something or read a payload. `crate::audit` writes the entries.
 
 use axum::extract::State;
 use forebay_api as api;

@@ -1,4 +1,7 @@
 //! Bindings: a tenant's overrides for a shared destination.
+//!
+//! A shared destination is one that the operator has configured for all tenants. A binding gives one tenant its own
+//! base URL, credential or rate limit there, and is also what allows that tenant's tokens to send to it.
 
 use axum::Json;
 use axum::extract::State;
@@ -6,6 +9,7 @@ use forebay_api as api;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_tenants::Binding;
 
+use crate::deps::{AdminDeps, Services};
 use crate::error::ApiError;
 use crate::error_codes as codes;
 use crate::extract::{Deps, JsonBody, Name, Page, Paged, Path, Query, Reply};
@@ -43,8 +47,11 @@ async fn list(
     let services = deps.synced_services().await?;
     let mut bound = services.resources().bound_tenants(&name, &page.listing(None));
     let next = page.cut(&mut bound, |tenant| format!("{tenant}/{name}"));
-    let binding = |tenant| Ok(describe(tenant, services.resources().binding(tenant, &name)?.as_deref()));
-    Ok(Paged(api::List { items: bound.iter().map(binding).collect::<Result<_, ApiError>>()?, next }))
+    let mut items = Vec::new();
+    for tenant in &bound {
+        items.push(describe(tenant, services.resources().binding(tenant, &name)?.as_deref()));
+    }
+    Ok(Paged(api::List { items, next }))
 }
 
 async fn bind(
@@ -60,19 +67,24 @@ async fn bind(
     if let Some(url) = &binding.url {
         services.publisher.check(url).map_err(|reason| ApiError::Unprocessable(format!("`url`: {reason}")))?;
     }
-    let check_destination = async || {
-        let exists = services.destinations.is_configured(&name)
-            || deps.store.destinations().list(None).await?.iter().any(|row| row.name == name);
-        exists.then_some(()).ok_or_else(|| super::destinations::not_found(&name))
-    };
-    check_destination().await?;
+    check_destination_exists(&deps, &services, &name).await?;
     services.resources().bind(&tenant, &name, &binding).await?;
-    // A concurrent removal of the destination may have missed this binding.
-    if let Err(error @ ApiError::NotFound(_)) = check_destination().await {
+    // Removing a destination deletes its bindings, but a concurrent removal may have missed this one.
+    if let Err(error @ ApiError::NotFound(_)) = check_destination_exists(&deps, &services, &name).await {
         services.resources().unbind(&tenant, &name).await?;
         return Err(error);
     }
     Ok(Json(describe(&tenant, Some(&binding))))
+}
+
+async fn check_destination_exists(
+    deps: &AdminDeps,
+    services: &Services,
+    name: &DestinationName,
+) -> Result<(), ApiError> {
+    let exists = services.destinations.is_configured(name)
+        || deps.store.destinations().list(None).await?.iter().any(|row| row.name == *name);
+    if exists { Ok(()) } else { Err(super::destinations::not_found(name)) }
 }
 
 async fn unbind(State(deps): Deps, Path(name): Path<Name>, Path(tenant): Path<TenantName, 1>) -> Reply<api::Binding> {

@@ -1,4 +1,8 @@
 //! Cancels runs, one at a time or in batches (CAN-1 to CAN-3).
+//!
+//! The store first commits the cancellation. A flow may then *compensate*, that is, undo what it has done, unless the
+//! request passes `force`. Ending the run's pending steps and its children is the *wind-down*, which takes further
+//! transactions. The request does the first few, and a background task does the rest.
 
 use axum::Json;
 use axum::extract::State;
@@ -82,7 +86,7 @@ async fn cancel_batch(
 async fn submit(deps: &AdminDeps, ids: Vec<WorkItemId>, mode: CancelMode) -> Result<Vec<CancelRunOutcome>, ApiError> {
     let outcomes = deps.store.runs().cancel(ids, mode, deps.env.now()).await?;
     for _ in 0..WIND_DOWN_PAGES_MAX {
-        // The cancellation is durable, so a failure here is not the request's.
+        // The cancellation is already durable, and the background task continues the wind-down, so an error is ignored.
         if !deps.store.runs().wind_down(deps.env.now()).await.unwrap_or(false) {
             break;
         }
@@ -90,6 +94,7 @@ async fn submit(deps: &AdminDeps, ids: Vec<WorkItemId>, mode: CancelMode) -> Res
     Ok(outcomes)
 }
 
+/// Converts the outcome for one run into its result.
 fn check(deps: &AdminDeps, id: WorkItemId, outcome: CancelRunOutcome) -> Result<(), ApiError> {
     match outcome {
         CancelRunOutcome::Cancelled | CancelRunOutcome::Cancelling => Ok(()),
@@ -102,7 +107,7 @@ fn check(deps: &AdminDeps, id: WorkItemId, outcome: CancelRunOutcome) -> Result<
     }
 }
 
-/// Returns the error for a replay or redrive of work that belongs to the cancelled `chain` (CAN-5).
+/// Returns the error for a replay or redrive of work that belongs to the cancelled run `chain` (CAN-5).
 pub(super) fn left_out(chain: WorkItemId) -> ApiError {
     let message = format!(
         "it belongs to {chain}, which was cancelled: to carry it out anyway, pass `include_cancelled` (--include-cancelled)"

@@ -1,4 +1,5 @@
-//! Operations that describe the API itself.
+//! Operations that describe the API itself: the OpenAPI document, and `whoami`, from which the console learns which
+//! pages and buttons to show for a token.
 
 use std::sync::Arc;
 

@@ -1,6 +1,11 @@
 //! Connections, which link a tenant to its account at an app.
 //!
-//! They are stored among the credentials, but these operations reach nothing else (APP-9).
+//! An *app* is the operator's OAuth2 client at a provider, or a form in which a customer enters a key. A connection
+//! contains the *grant*: the tokens or the key that the customer has given. It is created when the customer opens a
+//! single-use *link*, or directly with `PUT`.
+//!
+//! Connections are stored among the credentials, under the name of their app, but these operations reach no other kind
+//! of credential (APP-9).
 
 use axum::Json;
 use axum::extract::{FromRequestParts, State};
@@ -138,7 +143,8 @@ async fn set(
     Target(id): Target,
     JsonBody(grant): JsonBody<api::ConnectionGrant>,
 ) -> Reply<api::Connection> {
-    // Even an empty body is an import, because an app with a fixed installation needs no token.
+    // A body without `fields` imports an existing grant, which only an admin may do. The operation's restricted options
+    // do not cover an empty body, which is an import too if the app has a fixed installation and so needs no token.
     if grant.fields.is_empty() && caller.check(Some(Role::Admin), Scope::Host).is_err() {
         return Err(ApiError::Unprocessable("set `fields`, or create a link if the app has no form".to_owned()));
     }
@@ -159,6 +165,7 @@ async fn remove(
     let services = deps.synced_services().await?;
     let credentials = services.tenants().credentials();
     credentials.check_connectable(&id)?;
+    // The connection may be gone after the removal, and the response still has to describe it.
     let last = credentials.connection(&id)?;
     credentials.remove(&id, if force { Removal::Forced } else { Removal::Orderly }).await?;
     match credentials.connection(&id) {

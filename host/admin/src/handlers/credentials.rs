@@ -1,4 +1,8 @@
 //! Credentials, with which the host authenticates to destinations, and apps, to which tenants connect.
+//!
+//! An *app* is a credential that all tenants share: the operator's OAuth2 client at a provider, or a form in which a
+//! customer enters a key. What a tenant gets by connecting to one is served by `connections`, which reuses [`page_of`]
+//! and [`link`]. No response contains a secret.
 
 use std::sync::Arc;
 
@@ -7,7 +11,9 @@ use axum::extract::{FromRequestParts, State};
 use forebay_api as api;
 use forebay_core::model::destination::Destination;
 use forebay_core::model::names::{CredentialName, TenantName};
-use forebay_tenants::{ApiPreset, Author, Change, CredentialId, Listing, Removal, TenantError, redirect_uri};
+use forebay_tenants::{
+    ApiPreset, Author, Change, CredentialId, Listing, PresetError, Removal, TenantError, redirect_uri,
+};
 use http::request::Parts;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -68,20 +74,31 @@ pub(super) fn operations() -> Vec<Operation> {
     ]
 }
 
-/// A credential in a request body.
+/// A credential in a request body. If it names a `preset`, that provider's defaults are filled in before it is parsed.
 #[derive(Deserialize)]
 #[serde(try_from = "serde_json::Map<String, serde_json::Value>")]
 struct Spec(api::CredentialSpec);
 
-impl TryFrom<serde_json::Map<String, serde_json::Value>> for Spec {
-    type Error = String;
+/// Why a request body is not a credential.
+#[derive(Debug, thiserror::Error)]
+enum SpecError {
+    #[error("a connection is not a credential: use `PUT /api/v1/connections/APP`")]
+    Connection,
+    #[error("`preset` {0}")]
+    Preset(#[from] PresetError),
+    #[error(transparent)]
+    Malformed(#[from] serde_json::Error),
+}
 
-    fn try_from(mut document: serde_json::Map<String, serde_json::Value>) -> Result<Self, String> {
+impl TryFrom<serde_json::Map<String, serde_json::Value>> for Spec {
+    type Error = SpecError;
+
+    fn try_from(mut document: serde_json::Map<String, serde_json::Value>) -> Result<Self, SpecError> {
         if document.get("type").is_some_and(|kind| kind == "connection") {
-            return Err("a connection is not a credential: use `PUT /api/v1/connections/APP`".to_owned());
+            return Err(SpecError::Connection);
         }
-        ApiPreset::expand_credential(&mut document).map_err(|reason| format!("`preset` {reason}"))?;
-        serde_json::from_value(document.into()).map(Self).map_err(|error| error.to_string())
+        ApiPreset::expand_credential(&mut document)?;
+        Ok(Self(serde_json::from_value(document.into())?))
     }
 }
 
@@ -92,6 +109,8 @@ impl JsonContent for Spec {
         api::CredentialSpec::schemas(&mut named);
         let mut schema = json!(api::CredentialSpec::schema());
         for variant in schema["oneOf"].as_array_mut().into_iter().flatten() {
+            // A variant that wraps a struct is derived as `allOf: [reference, tag]`. The struct forbids unknown fields,
+            // and so the tag. Both are therefore merged into one object.
             let referenced = variant["allOf"][0]["$ref"].as_str().and_then(|path| path.rsplit('/').next());
             if let Some((_, keys)) = named.iter().find(|(name, _)| Some(name.as_str()) == referenced) {
                 let tag = variant["allOf"][1]["properties"]["type"].take();
@@ -100,7 +119,7 @@ impl JsonContent for Spec {
                 let required = variant["required"].as_array().into_iter().flatten().cloned();
                 variant["required"] = required.chain([json!("type")]).collect();
             }
-            // An inlined enum is combined with an object that holds its description, so that no value would match.
+            // An inlined enum is derived as `allOf: [choices, object with the description]`, which no value matches.
             for property in variant["properties"].as_object_mut().into_iter().flat_map(Map::values_mut) {
                 if let Some([choices, described]) = property["allOf"].as_array().cloned().as_deref() {
                     *property = choices.clone();
@@ -201,11 +220,14 @@ impl Describe for Target {
     }
 }
 
+/// Returns the status of a credential. That of an OAuth2 app includes the redirect URI to register with the provider.
 fn status(services: &Services, id: &CredentialId) -> Reply<api::Credential> {
     let mut status = services.tenants().credentials().status(id)?;
     if let Some(app) = status.app.as_mut().filter(|app| app.fields.is_empty()) {
         app.redirect_uri = services.intake.link_base().map(|base| redirect_uri(&base, id.name.as_str()));
-        // An app needs no grant of its own, unless it has lost one or a destination would send it.
+        // An OAuth2 client that no user has authorized reports `NeedsAuthorization`. That is normal for an app, whose
+        // tenants have their own grants. It matters only if the app has lost a grant, or a destination uses the app
+        // itself as its credential.
         let is_sent = |destination: &Arc<Destination>| {
             destination.access.allow_shared_credential && destination.access.credential.as_ref() == Some(&id.name)
         };
@@ -231,6 +253,7 @@ pub(super) fn page_of<T>(
     let ids = services.tenants().credentials().ids(name, &Listing { limit: SCANNED_MAX, ..page.listing(tenant) });
     let mut found = Vec::from_iter(ids.iter().filter_map(|id| Some((id, describe(id)?))).take(page.lookahead()));
     let mut next = page.cut(&mut found, |(id, _)| cursor(id));
+    // The scan has stopped at its limit, so the page may be short although more follow.
     if next.is_none() && ids.len() == SCANNED_MAX {
         next = ids.last().map(cursor);
     }

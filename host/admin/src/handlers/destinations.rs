@@ -1,4 +1,13 @@
-//! Destinations that are managed at run time, instead of in the configuration file.
+//! Destinations (the APIs and receivers that packs send to) that are managed at run time, instead of in the
+//! configuration file.
+//!
+//! Each is stored as a row with a version and a JSON document, which has the keys of `[destinations.NAME]`. A change
+//! reads the row, validates the new document, and writes it only if the version is still the same. A destination that
+//! is removed while it has pending messages keeps its row, marked as `removed`.
+//!
+//! A destination named `TENANT.NAME` belongs to that tenant, whose tokens may change it. Its document also lists, under
+//! [`TENANT_KEYS`], the keys that the tenant has set, so that the tenant cannot override a limit that an operator has
+//! set.
 
 use std::sync::LazyLock;
 
@@ -154,21 +163,23 @@ async fn modify(
     Query(options): Query<SetOptions>,
     JsonBody(Changes(update)): JsonBody<Changes>,
 ) -> Reply<api::DestinationUpdated> {
-    set(&deps, &caller, name, options, |mut document| {
-        for (key, value) in update {
-            match value {
-                // A misspelled key is kept, for validation to report.
-                Value::Null if document.contains_key(&key) || SCHEMA["properties"][&key].is_object() => {
-                    document.remove(&key)
-                }
-                value => document.insert(key, value),
-            };
-        }
-        document
-    })
-    .await
+    set(&deps, &caller, name, options, |document| apply_changes(document, update)).await
 }
 
+/// Applies the body of a `PATCH`, in which null removes a key.
+fn apply_changes(mut document: Document, changes: Document) -> Document {
+    for (key, value) in changes {
+        // A misspelled key is kept even if it is null, so that validation reports it.
+        if value.is_null() && (document.contains_key(&key) || SCHEMA["properties"][&key].is_object()) {
+            document.remove(&key);
+        } else {
+            document.insert(key, value);
+        }
+    }
+    document
+}
+
+/// Validates and stores the document that `update` makes of the current one, which is empty for a new destination.
 async fn set(
     deps: &AdminDeps,
     caller: &Caller,
@@ -218,10 +229,12 @@ async fn set(
         }
     }
     let expected = live_row.map_or(0, |row| row.version);
-    // A guess at the next version would otherwise overwrite a change that the checks above have not seen.
+    // The client's `version` is compared with the row that was checked above, and not passed to the store. Otherwise, a
+    // guess at the next version could overwrite a concurrent change that these checks have not seen.
     if version.is_some_and(|version| version != expected) {
         return Err(version_conflict(&name, expected));
     }
+    // A new shared destination must not inherit the bindings of an earlier one with the same name.
     if live_row.is_none() && expected == 0 && !name.is_owned() {
         let purged = registry.tenants().resources().purge_stale_bindings(|bound| *bound == name).await?;
         if purged > 0 {
@@ -229,7 +242,8 @@ async fn set(
         }
     }
     change(deps, &name, ResourceOp::Set(document), expected).await?;
-    // These are no errors, because the application's migration may come later.
+    // Problems with a SQL destination's database are only notes, because the application may migrate that database
+    // later.
     notes.extend(publisher.check_database(&destination, registry.tenants()).await);
     if destination.sql().is_some_and(|target| target.receipts.is_none()) {
         notes.push("without receipts, a write is applied again if its commit is unconfirmed".to_owned());
@@ -244,7 +258,8 @@ fn parse_row(row: &DestinationRow) -> (Document, Vec<String>) {
     (document, tenant_keys.unwrap_or_default())
 }
 
-/// Lists the tenant's keys in `new`. A key belongs to whoever has last changed its value.
+/// Records in `new`, under [`TENANT_KEYS`], which of its keys the tenant has set. A key belongs to whoever has last
+/// changed its value.
 fn record_tenant_keys(caller: &Caller, old: &Document, old_tenant_keys: &[String], new: &mut Document) {
     let mut tenant_keys = Vec::new();
     for (key, value) in &*new {
@@ -259,8 +274,8 @@ fn record_tenant_keys(caller: &Caller, old: &Document, old_tenant_keys: &[String
     }
 }
 
-/// Fails if a tenant names a secret or a credential that is not its own. Its server would get the credential, and
-/// signatures with which it could forge the webhooks that the secret verifies.
+/// Fails if a tenant names a secret or a credential that is not its own. The tenant's server would receive the
+/// credential, or signatures with which it could forge the webhooks that the secret verifies.
 fn check_new_references(
     tenants: &Tenants,
     tenant: &TenantName,
@@ -279,14 +294,16 @@ fn check_new_references(
 
 /// Returns a note on the stored keys that have taken precedence over a preset, if there are any.
 fn describe_kept(preset: &ApiPreset, stored: &Document, updated: &Document) -> Option<String> {
-    let is_kept = |key: &str, default: &Value| {
-        stored.get(key).is_some_and(|value| value != default && updated.get(key) == Some(value))
-    };
-    let kept = preset.destination.iter().filter(|(key, default)| is_kept(key, default));
-    let kept: Vec<String> = kept.map(|(key, _)| format!("`{key}`")).collect();
-    (!kept.is_empty()).then(|| {
-        format!("kept the destination's own {}: to use the preset's, also pass KEY= (or null)", kept.join(", "))
-    })
+    let mut kept = Vec::new();
+    for (key, default) in &preset.destination {
+        if stored.get(key).is_some_and(|value| value != default && updated.get(key) == Some(value)) {
+            kept.push(format!("`{key}`"));
+        }
+    }
+    if kept.is_empty() {
+        return None;
+    }
+    Some(format!("kept the destination's own {}: to use the preset's, also pass KEY= (or null)", kept.join(", ")))
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -323,6 +340,7 @@ async fn remove(
     let pending = deps.store.destinations().count_pending(&name).await?;
     // A destination that is also in the configuration file remains usable after its row is removed.
     let has_pending = !configured && (pending.messages > 0 || pending.has_more);
+    // A purge deletes the row, for a shared destination together with its bindings. `Remove` only marks the row.
     let operation = match (has_pending, row.removed) {
         (false, _) if configured || name.is_owned() => ResourceOp::Purge,
         (false, _) => ResourceOp::PurgeWith(BINDING_KIND),
@@ -360,6 +378,7 @@ async fn find_row(deps: &AdminDeps, name: &DestinationName) -> Result<Option<Des
     Ok(deps.store.destinations().list(name.owner().as_ref()).await?.into_iter().find(|row| row.name == *name))
 }
 
+/// Applies `operation` if the destination is at version `expected` (0 if it is not set), and returns the new version.
 async fn change(
     deps: &AdminDeps,
     name: &DestinationName,

@@ -1,4 +1,13 @@
-//! Diagnoses why a message has not been sent, and suggests an action.
+//! Diagnoses why a message has not been sent, and suggests an action. `GET /api/v1/messages/{id}?why=true` calls
+//! [`diagnose`].
+//!
+//! A pending message waits in a *lane*, the queue of one tenant's messages to one destination. Each lane is in a
+//! *shard*, which one host owns. The causes are checked from the outside in, and the first that applies is reported:
+//! the due time, an operator's hold, the tenant's state and quota, the *gates* with which a lane is paused or closed,
+//! and finally the lane itself.
+//!
+//! Only the shard's owner knows why a lane is blocked. If that is another host, the answer comes from the blocked lanes
+//! that it reports with its heartbeat.
 
 use std::time::Duration;
 
@@ -17,7 +26,8 @@ use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::scope::Caller;
 
-/// Every message waits briefly for its Publish Admission. Only a longer wait is reported as a lack of capacity.
+/// Every message waits briefly for its Publish Admission, the commit that records the start of an attempt. Only a
+/// longer wait is reported as a lack of capacity.
 const ADMISSION_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The first applicable reason, with an explanation and advice. Advice that ends in a command has no trailing period,
@@ -59,7 +69,7 @@ pub(super) async fn diagnose(
     })
 }
 
-/// Returns a sentence, with a leading space, for each fault of the host that may hold back an unfinished message.
+/// Returns a sentence, with a leading space, for each fault of the host that may delay an unfinished message.
 fn host_faults(deps: &AdminDeps, message: &StoredMessage) -> Vec<String> {
     let &StoredMessage { ref detail, ref entry, shard } = message;
     let now = deps.env.now();
@@ -80,6 +90,7 @@ fn host_faults(deps: &AdminDeps, message: &StoredMessage) -> Vec<String> {
     faults
 }
 
+/// Diagnoses a message that waits for its first attempt or for a retry.
 async fn diagnose_pending(deps: &AdminDeps, message: &StoredMessage) -> Result<Diagnosis, ApiError> {
     let &StoredMessage { ref detail, ref entry, shard } = message;
     if entry.state == MessageState::Scheduled && entry.due_at > deps.env.now() {
@@ -88,10 +99,10 @@ async fn diagnose_pending(deps: &AdminDeps, message: &StoredMessage) -> Result<D
             .then(|| format!("To send it now: forebay message reschedule {} --in 0s", entry.id));
         return Ok(Diagnosis { reason: None, explanation, advice });
     }
-    if let Some(diagnosis) = diagnose_hold(deps, entry) {
+    if let Some(diagnosis) = diagnose_hold_or_tenant(deps, entry) {
         return Ok(diagnosis);
     }
-    if entry.step.is_some() && !deps.store.messages().held_by_quota(&[entry.id]).await?.is_empty() {
+    if entry.step.is_some() && !deps.store.messages().postponed_by_quota(&[entry.id]).await?.is_empty() {
         return Ok(Diagnosis {
             reason: Some(BlockReason::LanePaused),
             explanation: "The tenant is far over its storage quota, which holds the step's run.".to_owned(),
@@ -176,6 +187,7 @@ pub(super) fn reported_reason(
             reasons.push(lane.reason);
         }
     }
+    // The variants of `BlockReason` are ordered by precedence.
     reasons.into_iter().min()
 }
 
@@ -183,8 +195,9 @@ pub(super) fn gate_applies(gate: &api::GateStatus, entry: &MessageEntry) -> bool
     gate.destination == entry.destination && gate.tenant.as_ref().is_none_or(|tenant| *tenant == entry.tenant)
 }
 
-/// Diagnoses a hold on all work, on the tenant or on its timers.
-fn diagnose_hold(deps: &AdminDeps, entry: &MessageEntry) -> Option<Diagnosis> {
+/// Diagnoses an operator's hold on all work, a tenant that is not active, or a timer of a pack that the tenant has
+/// lost.
+fn diagnose_hold_or_tenant(deps: &AdminDeps, entry: &MessageEntry) -> Option<Diagnosis> {
     if deps.store.tenants().directory().is_on_hold() {
         let explanation = "Delivery is held on all hosts.".to_owned();
         let advice = Some("To resume it: forebay rewind --release".to_owned());
@@ -206,7 +219,7 @@ fn diagnose_hold(deps: &AdminDeps, entry: &MessageEntry) -> Option<Diagnosis> {
         return Some(Diagnosis { reason: Some(BlockReason::LanePaused), explanation, advice });
     }
     let target = if entry.step.is_some() { "its run" } else { "the timer" };
-    services.resources().tenants().holds_timers(tenant, &entry.destination).then(|| Diagnosis {
+    services.resources().tenants().postpones_timers(tenant, &entry.destination).then(|| Diagnosis {
         reason: Some(BlockReason::LanePaused),
         explanation: "The tenant no longer uses the pack that set this timer.".to_owned(),
         advice: Some(format!("Cancel {target}, or list the pack again in: forebay tenant set {tenant} --packs")),
@@ -254,6 +267,7 @@ fn resolve_advice(id: MessageId) -> String {
     format!("Check with the receiver, then run: forebay message resolve {id} --as retry|published|failed")
 }
 
+/// Explains a state that needs no further inquiry, because the message is not waiting in its lane.
 fn diagnose_state(detail: &api::MessageDetail) -> Diagnosis {
     let id = detail.summary.id;
     let last_error = detail.error.as_deref().unwrap_or("no error was recorded");
@@ -286,6 +300,7 @@ fn diagnose_state(detail: &api::MessageDetail) -> Diagnosis {
     Diagnosis { reason: None, explanation, advice }
 }
 
+/// Puts the reason why the message's lane is blocked into words.
 fn diagnose_blocked(reason: BlockReason, entry: &MessageEntry) -> Diagnosis {
     let tenant = &entry.tenant;
     let destination = &entry.destination;

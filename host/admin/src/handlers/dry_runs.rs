@@ -1,4 +1,9 @@
 //! Previews and verifications, which run past events again without side effects.
+//!
+//! A *preview* runs them with another version of the pack, and shows where the outcomes differ from a baseline. A
+//! *verification* runs them with the version that has processed them, and checks that the output is the recorded one.
+//! The supervisor does the work. Both are expensive, so except for a single event, they need the permit that also
+//! limits uploads of packs.
 
 use axum::Json;
 use axum::extract::State;

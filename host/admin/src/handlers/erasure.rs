@@ -1,4 +1,8 @@
-//! Erases the runs of one person (ERA-1 to ERA-6).
+//! `POST /api/v1/runs/erase`, which deletes the runs of one person and everything that derives from them (ERA-1 to
+//! ERA-6).
+//!
+//! The request selects the runs by an ID, a key or a tag. The handler only records the erasure in the store. A
+//! background task carries it out, and the handler polls for a while so that it can usually report completion.
 
 use std::time::Duration;
 
@@ -74,27 +78,38 @@ async fn erase(State(deps): Deps, JsonBody(request): JsonBody<api::EraseRuns>) -
     }
 }
 
+/// Validates the combination of fields, and returns what they select.
 fn selector(request: api::EraseRuns) -> Result<ErasureSelector, ApiError> {
     let api::EraseRuns { tenant, id, key, key_kind, route, pack, tag, dry_run } = request;
-    let text = key.as_ref().or(tag.as_ref());
-    let problem = if [id.is_some(), key.is_some(), tag.is_some()].into_iter().filter(|is_set| *is_set).count() != 1 {
-        "specify exactly one of `id`, `key` and `tag`"
-    } else if key.is_none() && (key_kind.is_some() || route.is_some() || pack.is_some()) {
-        "`key_kind`, `route` and `pack` apply only to a `key`"
-    } else if let Some(id) = id {
+    if [id.is_some(), key.is_some(), tag.is_some()].into_iter().filter(|is_set| *is_set).count() != 1 {
+        return refuse("specify exactly one of `id`, `key` and `tag`");
+    }
+    if key.is_none() && (key_kind.is_some() || route.is_some() || pack.is_some()) {
+        return refuse("`key_kind`, `route` and `pack` apply only to a `key`");
+    }
+    if let Some(id) = id {
         return Ok(ErasureSelector::Run(tenant, id));
-    } else if text.is_some_and(|text| text.is_empty() || text.contains('\0')) {
-        "the key or tag must not be empty or contain NUL"
-    } else if tenant.is_none() {
-        "`key` and `tag` need a `tenant`"
-    } else if key_kind.is_some_and(|kind| !KeyKind::OF_EVENTS.contains(&kind)) {
-        "`key_kind` must be `source`, `dedup` or `idempotency`"
-    } else if key.is_some() && !dry_run && (key_kind.is_none() || route.is_none()) {
-        // Even a single match may be somebody else's, as when the request is repeated.
-        "the same key can stand for unrelated things: add `key_kind` (--key-kind) and `route` (--route), which a dry run lists"
-    } else {
-        let filter = EventFilter { tenant, key, key_kind, route, pack, tag, ..EventFilter::default() };
-        return Ok(ErasureSelector::Search(Box::new(filter)));
-    };
+    }
+    if key.as_ref().or(tag.as_ref()).is_some_and(|text| text.is_empty() || text.contains('\0')) {
+        return refuse("the key or tag must not be empty or contain NUL");
+    }
+    if tenant.is_none() {
+        return refuse("`key` and `tag` need a `tenant`");
+    }
+    if key_kind.is_some_and(|kind| !KeyKind::OF_EVENTS.contains(&kind)) {
+        return refuse("`key_kind` must be `source`, `dedup` or `idempotency`");
+    }
+    // Even a single match may be somebody else's, as when the request is repeated after the intended runs are gone.
+    if key.is_some() && !dry_run && (key_kind.is_none() || route.is_none()) {
+        return refuse(
+            "the same key can stand for unrelated things: add `key_kind` (--key-kind) and `route` (--route), which a \
+             dry run lists",
+        );
+    }
+    let filter = EventFilter { tenant, key, key_kind, route, pack, tag, ..EventFilter::default() };
+    Ok(ErasureSelector::Search(Box::new(filter)))
+}
+
+fn refuse(problem: &str) -> Result<ErasureSelector, ApiError> {
     Err(ApiError::Unprocessable(problem.to_owned()))
 }

@@ -1,4 +1,7 @@
-//! Events: the webhooks that intake admitted.
+//! Events: the stored records of webhooks, of schedules' ticks, of signals and of the inputs of flows.
+//!
+//! Besides listing and showing them, these operations export an event's run as a *fixture*, which is a file of inputs
+//! for `forebay pack test`, and claim its run ahead of the queue.
 
 use axum::Json;
 use axum::extract::{Extension, State};
@@ -155,8 +158,8 @@ async fn export_fixture(
         ))
     })?;
     redact::check_fixture(&caller, &recording, &fixture)?;
-    // A seed also yields the values that a flow has only used, and that no journal shows. An admin could get those by
-    // previewing other code (RND-3).
+    // The seed of a run's random values also yields those that the flow has used without sending them, and that no
+    // journal shows. Only an admin gets it, who could obtain those values anyway by previewing other code (RND-3).
     let is_admin = caller.tenant.is_none() && caller.has_role(Role::Admin);
     if is_admin && Recording::is_seed_spent(item, &detail.work_items) {
         let audit = AuditDetails(vec![("seed_of", item.id.to_string())]);
@@ -176,7 +179,7 @@ async fn prioritize(State(deps): Deps, Path(id): Path<EventId>) -> Reply<api::Ex
     if target.state.is_terminal() || target.state == WorkState::Blocked {
         return Err(not_claimable(&target, &obstacle(&target)));
     }
-    if deps.store.tenants().directory().holds_runs(&target.tenant, &target.pack, target.origin) {
+    if deps.store.tenants().directory().postpones_runs(&target.tenant, &target.pack, target.origin) {
         let reason = "all work is on hold, or its tenant is disabled or far over its storage quota";
         return Err(not_claimable(&target, reason));
     }

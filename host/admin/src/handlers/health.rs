@@ -1,4 +1,7 @@
-//! Liveness, readiness and metrics endpoints.
+//! Liveness, readiness and metrics endpoints, for load balancers and Prometheus.
+//!
+//! `checks` decides whether the host is ready. Most metrics are recorded where things happen, but the gauges below
+//! describe the database, so each scrape of `/metrics` refreshes them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -115,9 +118,9 @@ async fn metrics(State(deps): Deps) -> Response {
         }
         Ok(Err(_)) | Err(_) => counter!(STATS_FAILURES).increment(1),
     }
-    let steps = deps.env.guard.pending();
+    let jumps = deps.env.guard.pending();
     for clock in ClockName::ALL {
-        let step_ms = steps.iter().find(|step| step.clock == clock).map_or(0, |step| step.step_ms);
+        let step_ms = jumps.iter().find(|jump| jump.clock == clock).map_or(0, |jump| jump.step_ms);
         gauge!(CLOCK_STEP, "clock" => clock.as_str()).set(step_ms as f64 / 1e3);
     }
     let mut text = deps.metrics.render();

@@ -1,4 +1,8 @@
 //! Destination Lanes and their gates.
+//!
+//! A *lane* is the queue of one tenant's messages to one destination. Its live state is known only to the host that
+//! owns its shard, so the list has the lanes of this host. A *gate* is the setting with which a destination is paused
+//! or closed, for one tenant or for all. Gates are stored in the database, so any host can list and set them.
 
 use axum::Json;
 use axum::extract::State;
@@ -47,8 +51,24 @@ struct Filter {
     degraded: bool,
 }
 
+impl Filter {
+    fn matches_lane(&self, lane: &LaneView) -> bool {
+        self.tenant.as_ref().is_none_or(|tenant| *tenant == lane.tenant)
+            && self.destination.as_ref().is_none_or(|destination| *destination == lane.destination)
+            && (!self.degraded || is_degraded(lane))
+    }
+
+    /// A gate for all tenants matches every tenant that can use its destination.
+    fn matches_gate(&self, gate: &GateStatus) -> bool {
+        if self.destination.as_ref().is_some_and(|destination| *destination != gate.destination) {
+            return false;
+        }
+        let Some(tenant) = &self.tenant else { return true };
+        gate.destination.is_usable_by(tenant) && gate.tenant.as_ref().is_none_or(|own| own == tenant)
+    }
+}
+
 async fn list(State(deps): Deps, caller: Caller, Query(filter): Query<Filter>) -> Reply<api::Lanes> {
-    let Filter { tenant, destination, degraded: degraded_only } = filter;
     let snapshots = match deps.services() {
         Ok(services) => services.timeline.inspect().await,
         Err(_) => Vec::new(),
@@ -56,24 +76,14 @@ async fn list(State(deps): Deps, caller: Caller, Query(filter): Query<Filter>) -
     let local_shards: Vec<_> = snapshots.iter().map(|(view, _)| view.shard).collect();
     let remote_shards =
         (0..deps.store.shard_count()).map(ShardId).filter(|shard| !local_shards.contains(shard)).collect();
-    let matches_filter = |lane_tenant: &TenantName, lane_destination: &DestinationName| {
-        tenant.as_ref().is_none_or(|tenant| tenant == lane_tenant)
-            && destination.as_ref().is_none_or(|destination| destination == lane_destination)
-    };
     let lanes = snapshots.into_iter().flat_map(|(_, lanes)| lanes);
-    let lanes = lanes.filter(|lane| matches_filter(&lane.tenant, &lane.destination));
-    let mut lanes: Vec<_> = lanes.filter(|lane| !degraded_only || is_degraded(lane)).collect();
+    let mut lanes: Vec<_> = lanes.filter(|lane| filter.matches_lane(lane)).collect();
     lanes.sort_by(|a, b| (&a.tenant, &a.destination, &a.lane).cmp(&(&b.tenant, &b.destination, &b.lane)));
     let has_more = lanes.len() > api::LANES_LISTED_MAX;
     lanes.truncate(api::LANES_LISTED_MAX);
     lanes.iter_mut().for_each(|lane| redact::lane_key(&caller, lane));
-    let gates = deps.store.destinations().gates().await?.into_iter().filter(|gate| {
-        destination.as_ref().is_none_or(|destination| *destination == gate.destination)
-            && tenant.as_ref().is_none_or(|tenant| {
-                gate.destination.is_usable_by(tenant) && gate.tenant.as_ref().is_none_or(|own| own == tenant)
-            })
-    });
-    let mut gates: Vec<GateStatus> = gates.collect();
+    let mut gates = deps.store.destinations().gates().await?;
+    gates.retain(|gate| filter.matches_gate(gate));
     for gate in &mut gates {
         if !caller.manages(&gate.destination) {
             gate.reason = None;
@@ -117,11 +127,7 @@ async fn check_target(
     gate: Gate,
 ) -> Result<(), ApiError> {
     let Ok(services) = deps.services() else { return Ok(()) };
-    let has_pending = async || {
-        let pending = deps.store.destinations().count_pending(destination).await?;
-        Ok::<bool, ApiError>(pending.messages > 0 || pending.has_more)
-    };
-    let missing_resource = if !services.timeline.can_deliver_to(destination) && !has_pending().await? {
+    let missing_resource = if !services.timeline.can_deliver_to(destination) && !has_pending(deps, destination).await? {
         format!("destination `{destination}`")
     } else if let Some(tenant) = tenant.filter(|tenant| !tenant.is_reserved() && !services.supervisor.serves(tenant)) {
         format!("tenant `{tenant}`")
@@ -134,4 +140,9 @@ async fn check_target(
         return Ok(());
     }
     Err(ApiError::NotFound(missing_resource))
+}
+
+async fn has_pending(deps: &AdminDeps, destination: &DestinationName) -> Result<bool, ApiError> {
+    let pending = deps.store.destinations().count_pending(destination).await?;
+    Ok(pending.messages > 0 || pending.has_more)
 }

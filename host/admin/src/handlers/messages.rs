@@ -1,4 +1,8 @@
-//! Outgoing messages. A message cannot be cancelled or rescheduled after Publish Admission.
+//! Listing and changing the outgoing messages that the host queues and delivers. `send` creates them.
+//!
+//! A message can be cancelled or rescheduled only until its Publish Admission, the durable record that an attempt is
+//! starting. A failed message can be *redriven*, that is, sent again. If it is unknown whether the receiver has
+//! processed an attempt, the message is *uncertain*, and an operator can *resolve* it by saying what has happened.
 
 use std::future::ready;
 use std::time::Duration;
@@ -33,9 +37,7 @@ use crate::tenant_rights::{MessageChange, check_message};
 
 /// Maximum delay. Guards against values given in the wrong unit.
 const DELAY_MAX: Duration = Duration::from_secs(10 * 366 * 86_400);
-const TOO_FAR: &str = "the time must be less than ten years in the future";
 const STEP_TIMER: &str = "this is the timer of a step, which cannot be changed: cancel its run instead";
-const ONE_DUE_TIME: &str = "specify exactly one of `due_at` and `delay_ms`";
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
@@ -205,8 +207,8 @@ async fn reschedule(
 ) -> Reply<api::MessageDetail> {
     let now = deps.env.now();
     let api::Reschedule { due_at, delay_ms } = request;
-    let due = parse_due(due_at, delay_ms, now).map_err(ApiError::Unprocessable)?;
-    let result = match due.ok_or_else(|| ApiError::Unprocessable(ONE_DUE_TIME.to_owned()))? {
+    let due = parse_due(due_at, delay_ms, now)?.ok_or(TimeError::NotExactlyOne)?;
+    let result = match due {
         Due::At(due_at) => deps.store.messages().reschedule(id, due_at).await?,
         Due::After(delay) => deps.store.messages().delay(id, delay, now).await?,
     };
@@ -247,7 +249,11 @@ async fn redrive(
         return Ok(Json(batch.summarize(outcomes, |_, ()| Ok(()))));
     }
     let outcomes = deps.store.messages().redrive(batch.ids.clone(), deps.env.now()).await?;
-    Ok(Json(batch.summarize(outcomes, |id, outcome| match outcome {
+    Ok(Json(batch.summarize(outcomes, |id, outcome| check_redrive(&deps, id, outcome))))
+}
+
+fn check_redrive(deps: &AdminDeps, id: MessageId, outcome: RedriveOutcome) -> Result<(), ApiError> {
+    match outcome {
         RedriveOutcome::Redriven { .. } => Ok(()),
         RedriveOutcome::NotDead(state) => {
             let message = format!("only a failed message can be redriven, and this one's state is `{state}`");
@@ -257,7 +263,7 @@ async fn redrive(
             Err(ApiError::new(codes::EXPIRED, format!("the message expired at {at} and cannot be redriven")))
         }
         RedriveOutcome::NotFound => Err(deps.not_found(RowId::Message(id))),
-    })))
+    }
 }
 
 async fn resolve(
@@ -285,25 +291,42 @@ pub(super) enum Due {
     After(Duration),
 }
 
+/// Why a message's due time or expiry is refused.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum TimeError {
+    #[error("specify exactly one of `due_at` and `delay_ms`")]
+    NotExactlyOne,
+    #[error("the time must not be before 1970")]
+    BeforeEpoch,
+    #[error("the time must be less than ten years in the future")]
+    TooFar,
+}
+
+impl From<TimeError> for ApiError {
+    fn from(error: TimeError) -> Self {
+        Self::Unprocessable(error.to_string())
+    }
+}
+
 /// Validates the fields `due_at` and `delay_ms`. Returns `None` if neither is set.
 pub(super) fn parse_due(
     due_at: Option<Timestamp>,
     delay_ms: Option<u64>,
     now: Timestamp,
-) -> Result<Option<Due>, String> {
+) -> Result<Option<Due>, TimeError> {
     match (due_at, delay_ms.map(Duration::from_millis)) {
-        (Some(_), Some(_)) => Err(ONE_DUE_TIME.to_owned()),
+        (Some(_), Some(_)) => Err(TimeError::NotExactlyOne),
         (Some(time), None) => Ok(Some(Due::At(check_time(time, now)?))),
-        (None, Some(delay)) if delay > DELAY_MAX => Err(TOO_FAR.to_owned()),
+        (None, Some(delay)) if delay > DELAY_MAX => Err(TimeError::TooFar),
         (None, delay) => Ok(delay.map(Due::After)),
     }
 }
 
 /// Checks that a time is within the range that guest output may use.
-pub(super) fn check_time(time: Timestamp, now: Timestamp) -> Result<Timestamp, String> {
+pub(super) fn check_time(time: Timestamp, now: Timestamp) -> Result<Timestamp, TimeError> {
     match time {
-        time if time.as_millis() < 0 => Err("the time must not be before 1970".to_owned()),
-        time if time > now + DELAY_MAX => Err(TOO_FAR.to_owned()),
+        time if time.as_millis() < 0 => Err(TimeError::BeforeEpoch),
+        time if time > now + DELAY_MAX => Err(TimeError::TooFar),
         time => Ok(time),
     }
 }

@@ -1,4 +1,9 @@
-//! Packs: their generations, rollouts and queues.
+//! Installing, activating, draining and removing packs, and looking at their queues.
+//!
+//! Each installed version of a pack is an immutable *generation*, such as `orders@3`. At most one is *active*, and
+//! receives the new events. Runs that have started stay on their generation until they end, or until an operator
+//! *drains* it by moving them to another. The supervisor's rollouts do the work, and these handlers translate the
+//! requests and results.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,7 +12,7 @@ use axum::Json;
 use axum::extract::State;
 use forebay_api::{self as api, ActivationKeyword, ActivationTarget};
 use forebay_core::model::generation::UnstartedRuns;
-use forebay_core::model::names::{CredentialName, PackName};
+use forebay_core::model::names::{CredentialName, DestinationName, PackName};
 use forebay_core::model::pack::{DeclaredDestination, Manifest};
 use forebay_executor::SERVED_WORK_TYPES;
 use forebay_store::{GenerationStatus, PEEK_ROWS_MAX, PeekRequest};
@@ -237,20 +242,25 @@ fn describe_flows(manifest: &Manifest) -> Vec<api::DeclaredFlow> {
 }
 
 fn describe_destinations(deps: &AdminDeps, manifest: &Manifest) -> Vec<api::DeclaredDestination> {
-    let is_missing = |name| {
-        deps.services().is_ok_and(|services| {
-            !services.destinations.is_configured(name) && !services.resources().has_destination(name)
-        })
-    };
-    let described = manifest.destinations.iter().map(|declared| api::DeclaredDestination {
-        create_with: is_missing(&declared.name)
-            .then(|| ApiPreset::creation_command(declared, app_for(manifest, declared))),
-        ..declared.into()
-    });
-    described.collect()
+    let mut described = Vec::new();
+    for declared in &manifest.destinations {
+        let mut destination = api::DeclaredDestination::from(declared);
+        if is_missing(deps, &declared.name) {
+            destination.create_with = Some(ApiPreset::creation_command(declared, app_for(manifest, declared)));
+        }
+        described.push(destination);
+    }
+    described
 }
 
-/// Returns the pack's app that has the name of `declared`, or its only app if it has no other destination.
+/// Returns `true` if the host is known to have no destination of this name.
+fn is_missing(deps: &AdminDeps, name: &DestinationName) -> bool {
+    let Ok(services) = deps.services() else { return false };
+    !services.destinations.is_configured(name) && !services.resources().has_destination(name)
+}
+
+/// Guesses which app provides the credential for `declared`: the pack's app of the same name, or its only app if it has
+/// no other destination.
 fn app_for<'a>(manifest: &'a Manifest, declared: &DeclaredDestination) -> Option<&'a CredentialName> {
     let of_routes = manifest.routes.iter().filter_map(|route| Some(&route.app.as_ref()?.name));
     let apps = BTreeSet::from_iter(of_routes.chain(manifest.connections.iter().map(|flows| &flows.app)));

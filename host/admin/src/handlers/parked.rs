@@ -1,4 +1,9 @@
-//! Parked events. They may belong to any tenant or to none, so only admins of all tenants see them.
+//! Listing and discarding parked events.
+//!
+//! An app (the operator's registration at a provider) receives the webhooks of all tenants on one route, and finds the
+//! tenant by the provider's account ID. If no tenant can take an event yet, for example because none has connected that
+//! account, intake *parks* it: the event is stored, but starts no run. Parked events may belong to any tenant or to
+//! none, so only admins of all tenants see them.
 
 use axum::Json;
 use axum::extract::State;
@@ -68,16 +73,20 @@ async fn list_events(
     let parked = deps.store.parked().accounts(&app, &[&account]).await?;
     let routes = Vec::from_iter(parked.into_iter().map(|parked| parked.route));
     let page = deps.store.parked().events(&app, &account, &routes, page.into()).await?;
-    let describe = |ParkedEvent { route, received_at, dedup_key, anomalies, headers, body, .. }| api::ParkedEvent {
+    let items = page.items.into_iter().map(describe_event).collect();
+    Ok(Paged(api::List { items, next: page.next.map(|ordinal| ordinal.to_string()) }))
+}
+
+fn describe_event(event: ParkedEvent) -> api::ParkedEvent {
+    let ParkedEvent { route, received_at, dedup_key, anomalies, headers, body, .. } = event;
+    api::ParkedEvent {
         route,
         received_at,
         dedup_key,
         anomalies: anomalies.iter().collect(),
         headers: headers.into_iter().map(Into::into).collect(),
         body: api::Body::from_bytes(&body),
-    };
-    let items = page.items.into_iter().map(describe).collect();
-    Ok(Paged(api::List { items, next: page.next.map(|ordinal| ordinal.to_string()) }))
+    }
 }
 
 #[derive(Deserialize, IntoParams)]

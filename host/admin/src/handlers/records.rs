@@ -1,4 +1,8 @@
-//! The records of packs, which include the state of their sources (REC-1).
+//! Reading and deleting *records*: the key-value data that a pack's flows keep for each tenant (REC-1).
+//!
+//! One kind of record is the *state* of a source, which is the object that a series of events is about. An application
+//! can keep a copy of a pack's records by following the *feed*, which returns their changes after a cursor. Only flows
+//! write records.
 
 use axum::Json;
 use axum::extract::State;
@@ -117,7 +121,7 @@ async fn changes(
     let cursor = cursor.map(|text| text.parse::<FeedCursor>()).transpose();
     let cursor = cursor.map_err(|error| ApiError::Unprocessable(error.to_string()))?.unwrap_or_default();
     deps.check_installed(&pack).await?;
-    // An empty feed would pass for an exact copy.
+    // An unknown tenant must be an error, because the reader would take its empty feed for an exact copy.
     deps.synced_services().await?.check_tenant(&tenant)?;
     let prefix = RecordId { tenant, pack, kind: RecordKind::Shared, key: prefix };
     deps.store.records().changes(&prefix, cursor, limit).await?.map(Json).ok_or_else(|| {

@@ -1,4 +1,8 @@
-//! The acknowledgement of rewinds, and the hold. The statistics show both.
+//! `PATCH /api/v1/rewinds`, with which an operator recovers from a rewind.
+//!
+//! A *rewind* is the loss of the database's latest commits, as when a backup is restored or a lagging replica is
+//! promoted. The operator acknowledges it here, and sets or releases the *hold* that stops delivery and flows on all
+//! hosts in the meantime. `GET /api/v1/stats` shows both.
 
 use axum::Json;
 use axum::extract::State;

@@ -1,4 +1,12 @@
-//! Runs, which the host stores as chains of WorkItems (RUN-5).
+//! Listing, showing, skipping and replaying runs. `start` creates them, and `cancel` ends them.
+//!
+//! A *run* is one job as users see it. It is stored as a *chain* of one or more WorkItems, its executions, and has the
+//! ID of the first (RUN-5).
+//!
+//! A failed run can block its ordering lane, the queue of runs that must execute one after another. An operator then
+//! either *skips* it, which lets the next run start, or *replays* it. A replay is a new execution that takes over the
+//! completed steps of the failed one. It is refused if it could repeat a write that has succeeded, unless the request
+//! allows that.
 
 use axum::extract::State;
 use axum::{Extension, Json};
@@ -152,7 +160,8 @@ async fn list(
     Ok(Paged(api::List { items, next: page.next.map(|cursor| format_cursor(&cipher, cursor)) }))
 }
 
-/// The execution is one that the caller has been shown, or none, so only the event needs to be hidden.
+/// Formats a cursor as `EVENT.EXECUTION`. Only the event is encrypted, because it may be another tenant's. The
+/// execution is either a placeholder or one that the caller has been shown.
 fn format_cursor(cipher: &CursorCipher, RunCursor { event, execution }: RunCursor) -> String {
     format!("{}.{execution}", EventId::from_bytes(cipher.encrypt(event.as_bytes())))
 }
@@ -173,7 +182,7 @@ async fn show(
 ) -> Reply<api::Run> {
     let has_waited = wait.duration()?.is_some();
     let run = resource(deps.clone(), caller, id).await?;
-    // The run may have ended just after the wait.
+    // The run may have ended just after the wait, in a commit that is not durable yet.
     if has_waited && run.status.is_terminal() {
         deps.store.runs().wait_durable().await?;
     }
@@ -240,6 +249,7 @@ async fn replay(
     let batch = Batch::confine(&deps, &caller, ids, RowId::WorkItem).await?;
     let targets = deps.store.runs().replay_targets(&batch.ids).await?;
     let batch = batch.retain(|id| tenant_rights::check_replay(&deps, &caller, targets[&id])).await?;
+    // In a `Replay`, the parent is the execution that is replayed, and the child is the new one.
     let parents = Vec::from_iter(batch.ids.iter().map(|id| targets[id]));
     let now = deps.env.now();
     let requests = Vec::from_iter(parents.iter().map(|&parent| {
@@ -258,52 +268,62 @@ async fn replay(
     let unchecked = outcomes.iter().filter(|outcome| **outcome == ReplayForecast::Unknown).count();
     let mut replays = Vec::new();
     let result = batch.summarize(outcomes, |id, outcome| {
-        let outcome = match outcome {
-            ReplayForecast::Clear | ReplayForecast::Unknown => return Ok(()),
-            ReplayForecast::Stops(conflict) => ReplayOutcome::WouldRepeat(conflict.step),
-            ReplayForecast::Decided(outcome) => outcome,
-        };
-        let (code, message) = match outcome {
-            ReplayOutcome::Replayed(run_id) | ReplayOutcome::AlreadyReplayed(run_id) => {
-                let already_replayed = outcome == ReplayOutcome::AlreadyReplayed(run_id);
-                replays.push(api::Replay { replay_of: id, run_id, already_replayed });
-                return Ok(());
-            }
-            ReplayOutcome::Cancelled(chain) => return Err(super::cancel::left_out(chain)),
-            ReplayOutcome::OverQuota => return Err(ApiError::QuotaExceeded),
-            ReplayOutcome::NotFound => return Err(deps.not_found(RowId::WorkItem(id))),
-            ReplayOutcome::NotFinished(state) if state.is_terminal() => {
-                (codes::NOT_FINISHED, "a write of the run is still in flight: try again when it has ended".to_owned())
-            }
-            ReplayOutcome::NotFinished(_) => {
-                (codes::NOT_FINISHED, "the run has not ended, so it cannot be replayed".to_owned())
-            }
-            ReplayOutcome::Fenced(at) => (
-                codes::LEGACY_REPLAY,
-                format!(
-                    "the event was replayed under the legacy protocol at {at}, so its runs cannot be replayed again"
-                ),
-            ),
-            ReplayOutcome::NoGeneration => (codes::NO_GENERATION, missing_generation(generation)),
-            ReplayOutcome::WouldRepeat(step) => (
-                codes::WOULD_REPEAT,
-                format!(
-                    "the replay could repeat step {step}, a write that has succeeded, and every later step: if that is \
-                     safe, pass `allow_repeats` (--allow-repeats)"
-                ),
-            ),
-            ReplayOutcome::JournalPruned => (codes::WOULD_REPEAT, JOURNAL_PRUNED.to_owned()),
-            ReplayOutcome::Signal => (
-                codes::NOT_REPLAYABLE,
-                "the event is a signal, which has no flow to replay: send a new one with `forebay run signal`"
-                    .to_owned(),
-            ),
-        };
-        Err(ApiError::new(code, message))
+        replays.extend(check_outcome(&deps, id, outcome, generation)?);
+        Ok(())
     });
-    let shown =
+    // The conflicts quote steps of journals, so even a dry run is audited if it has any.
+    let audit =
         (!conflicts.is_empty()).then(|| Extension(AuditDetails(vec![("conflicts", conflicts.len().to_string())])));
-    Ok((shown, Json(api::Replays { result, replays, conflicts, unchecked })))
+    Ok((audit, Json(api::Replays { result, replays, conflicts, unchecked })))
+}
+
+/// Returns the replay of the run `id`, or `None` if a dry run has found no obstacle to one.
+///
+/// The error is the reason for which the run is skipped. `generation` is the one that the request has named.
+fn check_outcome(
+    deps: &AdminDeps,
+    id: WorkItemId,
+    forecast: ReplayForecast,
+    generation: Option<GenerationNumber>,
+) -> Result<Option<api::Replay>, ApiError> {
+    let outcome = match forecast {
+        ReplayForecast::Clear | ReplayForecast::Unknown => return Ok(None),
+        ReplayForecast::Stops(conflict) => ReplayOutcome::WouldRepeat(conflict.step),
+        ReplayForecast::Decided(outcome) => outcome,
+    };
+    match outcome {
+        ReplayOutcome::Replayed(run_id) => Ok(Some(api::Replay { replay_of: id, run_id, already_replayed: false })),
+        ReplayOutcome::AlreadyReplayed(run_id) => {
+            Ok(Some(api::Replay { replay_of: id, run_id, already_replayed: true }))
+        }
+        ReplayOutcome::Cancelled(chain) => Err(super::cancel::left_out(chain)),
+        ReplayOutcome::OverQuota => Err(ApiError::QuotaExceeded),
+        ReplayOutcome::NotFound => Err(deps.not_found(RowId::WorkItem(id))),
+        ReplayOutcome::NotFinished(state) if state.is_terminal() => Err(ApiError::new(
+            codes::NOT_FINISHED,
+            "a write of the run is still in flight: try again when it has ended",
+        )),
+        ReplayOutcome::NotFinished(_) => {
+            Err(ApiError::new(codes::NOT_FINISHED, "the run has not ended, so it cannot be replayed"))
+        }
+        ReplayOutcome::Fenced(at) => Err(ApiError::new(
+            codes::LEGACY_REPLAY,
+            format!("the event was replayed under the legacy protocol at {at}, so its runs cannot be replayed again"),
+        )),
+        ReplayOutcome::NoGeneration => Err(ApiError::new(codes::NO_GENERATION, missing_generation(generation))),
+        ReplayOutcome::WouldRepeat(step) => Err(ApiError::new(
+            codes::WOULD_REPEAT,
+            format!(
+                "the replay could repeat step {step}, a write that has succeeded, and every later step: if that is \
+                 safe, pass `allow_repeats` (--allow-repeats)"
+            ),
+        )),
+        ReplayOutcome::JournalPruned => Err(ApiError::new(codes::WOULD_REPEAT, JOURNAL_PRUNED)),
+        ReplayOutcome::Signal => Err(ApiError::new(
+            codes::NOT_REPLAYABLE,
+            "the event is a signal, which has no flow to replay: send a new one with `forebay run signal`",
+        )),
+    }
 }
 
 fn missing_generation(requested: Option<GenerationNumber>) -> String {
@@ -336,7 +356,8 @@ async fn conflicts(
 
 async fn submit_replays(deps: &AdminDeps, requests: Vec<Replay>) -> Result<Vec<ReplayOutcome>, ApiError> {
     let outcomes = deps.store.work().replay(requests).await?;
-    // A named generation may have retired. One request suffices, because it triggers a full reconciliation.
+    // The generation that the request has named may no longer be loaded. Asking for one replay's is enough, because the
+    // supervisor then checks what all packs need.
     let created = outcomes.iter().find(|outcome| matches!(outcome, ReplayOutcome::Replayed(_)));
     if let (Ok(services), Some(ReplayOutcome::Replayed(child))) = (deps.services(), created) {
         let item = executions::find(deps, *child).await?;

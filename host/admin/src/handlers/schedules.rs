@@ -1,4 +1,8 @@
-//! The schedules of a pack in one tenant (TMR-6). `POST /api/v1/runs` runs one now.
+//! Listing, pausing and changing the period of a pack's schedules in one tenant (TMR-6).
+//!
+//! A schedule is declared in the pack's manifest, and starts a run at each tick. One that names an `app` works for the
+//! tenant's connection to that app, so applications and tenants may control it. Any other is the operator's.
+//! `POST /api/v1/runs` runs a schedule at once.
 
 use std::time::Duration;
 
@@ -76,6 +80,7 @@ async fn modify(
         manifest.schedule(&name).ok_or_else(|| ApiError::NotFound(format!("schedule `{name}` of pack `{pack}`")))?;
     check_offered(&caller, declared)?;
     let period = declared_period(declared, deps.env.now()).unwrap_or(Duration::MAX).as_secs();
+    // 0 is allowed, because it restores the manifest's cadence.
     if caller.tenant.is_some() && (1..period).contains(&seconds.into()) {
         return Err(ApiError::Forbidden(format!(
             "this token is limited to a tenant, and cannot set less than {period} s"
@@ -86,7 +91,8 @@ async fn modify(
     Ok(Json(services.supervisor.schedule_planner().describe(&id, declared, deps.env.now())))
 }
 
-/// Fails unless the schedule belongs to a connection, or the caller is an operator. Others may bill or expire a tenant.
+/// Fails unless the schedule belongs to a connection, or the caller is an operator. Any other schedule could be one
+/// that bills or expires the tenant.
 pub(super) fn check_offered(caller: &Caller, schedule: &Schedule) -> Result<(), ApiError> {
     if caller.is_operator() || schedule.app.is_some() {
         return Ok(());
@@ -97,6 +103,7 @@ pub(super) fn check_offered(caller: &Caller, schedule: &Schedule) -> Result<(), 
     )))
 }
 
+/// Returns the time between the next two ticks according to the manifest.
 fn declared_period(schedule: &Schedule, now: Timestamp) -> Option<Duration> {
     let next = next_tick(&schedule.cadence, now)?;
     Some(next_tick(&schedule.cadence, next)?.since(next))

@@ -1,4 +1,6 @@
 //! A tenant's stored secrets, which verify webhooks and sign messages.
+//!
+//! A secret can have several values, so that it can be rotated. The API accepts the values, but never returns them.
 
 use axum::Json;
 use axum::extract::State;

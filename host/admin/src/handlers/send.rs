@@ -1,6 +1,10 @@
-//! The send API: `POST /api/v1/messages`.
+//! The send API: `POST /api/v1/messages`, with which an application sends messages without a pack.
 //!
-//! This module validates and addresses messages. `forebay_admission` admits them, and the store deduplicates them.
+//! This module validates each message, and makes a copy for its destination, or for every destination that subscribes
+//! to its type. `forebay_admission` limits the memory and the concurrency of the requests by the same rules as for
+//! webhooks, and the store deduplicates the messages by their idempotency keys.
+//!
+//! `start` reuses [`receive`], [`conclude`] and [`start_span`] for flows and signals.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +20,7 @@ use forebay_api as api;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::limits::{
-    check_content_type, check_header, check_idempotency_key, check_ordering_key,
+    MessagePartError, check_content_type, check_header, check_idempotency_key, check_ordering_key,
 };
 use forebay_core::model::message::{NewMessage, TYPE_HEADER, is_privileged_header, type_header};
 use forebay_core::model::names::{DestinationName, MessageType, TenantName};
@@ -32,7 +36,7 @@ use serde::Deserialize;
 use sha2::{Digest, Sha256};
 use utoipa::IntoParams;
 
-use super::messages::{Due, check_time, parse_due};
+use super::messages::{Due, TimeError, check_time, parse_due};
 use crate::access::reauthenticate;
 use crate::deps::{AdminDeps, Services};
 use crate::error::ApiError;
@@ -43,7 +47,8 @@ use crate::redact::OPERATIONAL_TYPE_PREFIX;
 use crate::scope::{Caller, Role, Scope};
 use crate::tenant_rights::scoped_key;
 
-/// What a message counts as, in bytes to parse. It is matched against all subscriptions, and copied for each match.
+/// The cost of one message, expressed as the number of bytes that would take as long to parse. Each message is matched
+/// against all subscriptions, and copied for each match.
 const MESSAGE_WORK_BYTES: usize = 1_024;
 
 const RESPONSES: &str = "forebay_send_responses_total";
@@ -97,7 +102,8 @@ async fn send(
     }
 }
 
-/// Counts the result of a send, and turns an error into a response that spreads the retries.
+/// Counts the result of a send in the metrics, and turns an error into a response. Its `Retry-After` is randomized, so
+/// that refused clients do not all retry at once.
 pub(super) fn conclude<T>(deps: &AdminDeps, result: Result<T, ApiError>) -> Result<T, Box<Response>> {
     counter!(RESPONSES, "result" => result.as_ref().err().map_or("accepted", |error| error.code().name)).increment(1);
     result.map_err(|error| {
@@ -152,7 +158,8 @@ pub(super) async fn receive<T: Send + 'static>(
     }
     let services = deps.services()?;
     let (json, permit) = services.sends.receive(tenant, body).await?;
-    // A stale copy would skip a subscriber that another host has just added, and still respond with `202` (SND-4).
+    // A stale cache of the destinations would skip a subscriber that another host has just added, and the response
+    // would still be `202` (SND-4).
     let resources = services.resources();
     tokio::time::timeout_at(permit.deadline(), resources.sync()).await.map_err(|_| ApiError::Timeout)??;
     reauthenticate(deps, caller, headers)?;
@@ -161,18 +168,30 @@ pub(super) async fn receive<T: Send + 'static>(
     }
     deps.check_enabled(tenant)?;
     // A large request is parsed on the blocking pool, so that it does not stall other connections.
-    let messages_max = || json.iter().filter(|byte| **byte == b'{').count();
-    let is_large = json.len() > INLINE_BYTES_MAX || messages_max() * MESSAGE_WORK_BYTES > INLINE_BYTES_MAX;
-    let turn = if is_large { Some(services.sends.wait_for_core(tenant, permit.deadline()).await?) } else { None };
-    let parse = move || parse(json).map(|request| (request, permit));
-    match turn {
-        None => parse(),
-        Some(turn) => env::spawn_blocking(move || (parse(), turn).0).await.map_err(|_| ApiError::NotServing)?,
+    if !is_expensive_to_parse(&json) {
+        return Ok((parse(json)?, permit));
     }
+    let core_slot = services.sends.wait_for_core(tenant, permit.deadline()).await?;
+    // The task owns the slot and the permit, so both stay taken if the client disconnects during the parsing.
+    let task = env::spawn_blocking(move || {
+        let _core_slot = core_slot;
+        parse(json).map(|request| (request, permit))
+    });
+    task.await.map_err(|_| ApiError::NotServing)?
 }
 
-/// Confines a tenant to its own destinations and those bound to it. Any other shared destination would lend it the
-/// operator's signature, credential and network access (ACC-3).
+/// Returns `true` if `json` is too long, or may have too many messages, to be parsed on the async runtime.
+fn is_expensive_to_parse(json: &[u8]) -> bool {
+    if json.len() > INLINE_BYTES_MAX {
+        return true;
+    }
+    // Every message begins with a brace, so this is an upper bound.
+    let messages_max = json.iter().filter(|byte| **byte == b'{').count();
+    messages_max * MESSAGE_WORK_BYTES > INLINE_BYTES_MAX
+}
+
+/// Confines a tenant's token to the tenant's own destinations, and to the shared ones for which an admin has given it a
+/// binding. Any other shared destination would lend it the operator's signature, credential and network access (ACC-3).
 fn require_bindings(services: &Services, caller: &Caller, request: &mut SendRequest) -> Result<(), ApiError> {
     let Some(tenant) = &caller.tenant else { return Ok(()) };
     for message in request.items.iter_mut().flat_map(|item| &mut item.messages) {
@@ -180,8 +199,8 @@ fn require_bindings(services: &Services, caller: &Caller, request: &mut SendRequ
         if destination.owner() == caller.tenant {
             continue;
         }
-        // The operator's messages would wait for its delay and its retries. The destination's `ordering` is not consulted,
-        // because it can change.
+        // The operator's messages with the same key would wait for the delay and the retries of the tenant's. This is
+        // refused even if the destination is not ordered, because its `ordering` can change.
         if ordering_key.is_some() {
             return caller.require_host("set an `ordering_key` for a shared destination");
         }
@@ -195,7 +214,8 @@ fn require_bindings(services: &Services, caller: &Caller, request: &mut SendRequ
         if headers.iter().any(is_reserved_type) {
             return caller.require_host("send the types of operational events to a shared destination");
         }
-        // The receiver would drop an operator's later message with this key. It gets the message's ID instead.
+        // If the tenant chose the key that the receiver sees, the receiver could drop a later message of the operator
+        // as a duplicate. It gets the message's ID instead.
         *idempotency_key = None;
         headers.push(Header { name: Access::REQUIRES_BINDING.to_owned(), value: Bytes::from_static(b"true") });
         if services.resources().binding(tenant, destination)?.is_none() {
@@ -237,6 +257,29 @@ fn to_response(outcome: SendOutcome) -> Result<api::SendResponse, ApiError> {
     }
 }
 
+/// Why one message of a request is refused.
+#[derive(Debug, thiserror::Error)]
+enum InvalidMessage {
+    #[error("specify `destination` or `type`")]
+    NoRecipient,
+    #[error("specify exactly one of `body`, `body_text` and `body_base64`")]
+    NotExactlyOneBody,
+    #[error("`body_base64` is not padded base64")]
+    MalformedBase64,
+    #[error("give the destination a credential instead of setting `authorization`")]
+    AuthorizationHeader,
+    #[error("use `type` instead of setting `{TYPE_HEADER}`")]
+    TypeHeader,
+    #[error("header `{0}` is reserved")]
+    PrivilegedHeader(String),
+    #[error("`expire_at` must be later than `due_at`")]
+    ExpiresBeforeDue,
+    #[error(transparent)]
+    Part(#[from] MessagePartError),
+    #[error(transparent)]
+    Time(#[from] TimeError),
+}
+
 /// Converts the request of one tenant into messages.
 struct Sender {
     caller: Caller,
@@ -254,17 +297,18 @@ impl Sender {
         let mut items = Vec::with_capacity(messages.len());
         for (index, message) in messages.into_iter().enumerate() {
             let destinations = self.destinations(index, &message)?;
-            items.push(self.item(message, destinations).map_err(|reason| invalid(index, reason))?);
+            items.push(self.item(message, destinations).map_err(|reason| invalid(index, &reason))?);
         }
         Ok(SendRequest { tenant: self.tenant, items, now: self.now })
     }
 
+    /// Returns the destination that a message names, or else all that subscribe to its type.
     fn destinations(&self, index: usize, message: &api::SendMessage) -> Result<Vec<DestinationName>, ApiError> {
         let resources = self.services.resources();
         let name = match (&message.destination, &message.event_type) {
             (Some(name), _) => name,
             (None, Some(message_type)) => return Ok(resources.subscribers(&self.tenant, message_type)),
-            (None, None) => return Err(invalid(index, "specify `destination` or `type`")),
+            (None, None) => return Err(invalid(index, &InvalidMessage::NoRecipient)),
         };
         let exists = self.services.destinations.is_configured(name) || resources.has_destination(name);
         if !exists || !name.is_usable_by(&self.tenant) {
@@ -280,7 +324,8 @@ impl Sender {
     }
 
     /// Validates a message, and copies it for each destination.
-    fn item(&self, message: api::SendMessage, destinations: Vec<DestinationName>) -> Result<SendItem, String> {
+    fn item(&self, message: api::SendMessage, destinations: Vec<DestinationName>) -> Result<SendItem, InvalidMessage> {
+        // The digest lets the store tell a retry from a different message with the same key.
         let key = message.idempotency_key.as_ref().map(|key| {
             let content = serde_json::to_vec(&message).expect("all map keys are strings");
             SendKey::new(&self.tenant, &scoped_key(&self.caller, key), Sha256::digest(content).into())
@@ -288,11 +333,10 @@ impl Sender {
         let (body, default_type): (Bytes, _) = match (message.body, message.body_text, message.body_base64) {
             (Some(json), None, None) => (Box::<str>::from(json).into_string().into(), "application/json"),
             (None, Some(text), None) => (text.into(), "text/plain; charset=utf-8"),
-            (None, None, Some(text)) => (
-                STANDARD.decode(text).map_err(|_| "`body_base64` is not padded base64")?.into(),
-                "application/octet-stream",
-            ),
-            _ => return Err("specify exactly one of `body`, `body_text` and `body_base64`".to_owned()),
+            (None, None, Some(text)) => {
+                (STANDARD.decode(text).map_err(|_| InvalidMessage::MalformedBase64)?.into(), "application/octet-stream")
+            }
+            _ => return Err(InvalidMessage::NotExactlyOneBody),
         };
         let content_type = check_content_type(message.content_type.unwrap_or_else(|| default_type.to_owned()))?;
         let mut headers = message.headers.into_iter().map(custom_header).collect::<Result<Vec<_>, _>>()?;
@@ -304,7 +348,7 @@ impl Sender {
         let (due_at, due_after) = match due.unwrap_or(Due::After(Duration::ZERO)) {
             // The expiry is not compared with the clock: that would reject the retry of an accepted request.
             Due::At(due_at) if expire_at.is_some_and(|expire_at| expire_at <= due_at) => {
-                return Err("`expire_at` must be later than `due_at`".to_owned());
+                return Err(InvalidMessage::ExpiresBeforeDue);
             }
             Due::At(due_at) => (due_at, None),
             Due::After(delay) => (self.now + delay, Some(delay)),
@@ -325,16 +369,17 @@ impl Sender {
     }
 }
 
-fn custom_header((name, value): (String, String)) -> Result<Header, String> {
+/// Validates one of the `headers` of a message.
+fn custom_header((name, value): (String, String)) -> Result<Header, InvalidMessage> {
     let header = check_header(&name, value.into())?;
     match header.name.as_str() {
-        "authorization" => Err("give the destination a credential instead of setting `authorization`".to_owned()),
-        TYPE_HEADER => Err(format!("use `type` instead of setting `{TYPE_HEADER}`")),
-        lowercase if is_privileged_header(lowercase) => Err(format!("header `{name}` is reserved")),
+        "authorization" => Err(InvalidMessage::AuthorizationHeader),
+        TYPE_HEADER => Err(InvalidMessage::TypeHeader),
+        lowercase if is_privileged_header(lowercase) => Err(InvalidMessage::PrivilegedHeader(name)),
         _ => Ok(header),
     }
 }
 
-fn invalid(index: usize, reason: impl std::fmt::Display) -> ApiError {
+fn invalid(index: usize, reason: &InvalidMessage) -> ApiError {
     ApiError::Unprocessable(format!("messages[{index}]: {reason}"))
 }

@@ -1,4 +1,7 @@
 //! A tenant's overrides for the settings of a pack.
+//!
+//! A pack's manifest declares its settings with their defaults, and its flows read them. These operations show and
+//! override them for one tenant.
 
 use axum::Json;
 use axum::extract::State;

@@ -1,4 +1,8 @@
-//! Delay Shards and their checkpoints.
+//! Listing Delay Shards, and creating their checkpoints.
+//!
+//! A *shard* is a partition of the pending messages. One host at a time owns it under a lease, and keeps a local index
+//! of it. A *checkpoint* is a copy of that index in the object store, from which the next owner can start. The list
+//! combines the shards' rows in the database with what this host knows about those that it owns.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -78,7 +82,7 @@ async fn checkpoint(State(deps): Deps, Path(shard): Path<u32>) -> Reply<api::Che
     let checkpoint = match deps.services()?.timeline.checkpoint(shard).await {
         CheckpointOutcome::Created(row) => Some(row.into()),
         CheckpointOutcome::InProgress => None,
-        CheckpointOutcome::Failed(reason) => return Err(StoreError::Unavailable(reason).into()),
+        CheckpointOutcome::Failed(reason) => return Err(StoreError::Unavailable(reason.to_string()).into()),
         CheckpointOutcome::NotOwner => {
             let reason = format!(
                 "this host does not own shard {}: send the request to its owner (see `forebay status shards`)",

@@ -1,6 +1,11 @@
 //! What applications give to packs: `POST /api/v1/runs` starts a flow, and `POST /api/v1/signals` sends a signal.
 //!
-//! Both are admitted like the messages of the send API, and stored as Events (RUN-1, SIG-1).
+//! Both are admitted like the messages of the send API (see `send::receive`), and are then stored as Events, in the
+//! same way as a webhook (RUN-1, SIG-1). That is why [`Parser`] builds a [`Webhook`]. A *signal* is an Event that
+//! starts no flow, but ends the wait of a run that expects its name and key.
+//!
+//! Unless the caller is an operator, the pack's manifest must *offer* the flow or the signal, by listing it under
+//! `api`.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -87,6 +92,7 @@ struct Parser {
     env: Env,
 }
 
+/// [`Parser::start`] or [`Parser::signal`].
 type Parse = fn(&Parser, &[u8]) -> Result<Webhook, ApiError>;
 
 async fn start(
@@ -153,6 +159,7 @@ async fn signal(
     }
 }
 
+/// Receives the request's body, converts it with `parse`, and returns once the Event is durable.
 async fn store(
     deps: &AdminDeps,
     caller: &Caller,
@@ -200,10 +207,11 @@ impl Parser {
         let api::StartRun { pack, flow, input, source_key, idempotency_key } = parse_object(json)?;
         let (recipient, manifest) = self.recipient(pack)?;
         let mut key = self.scoped_key(idempotency_key)?;
-        // The key also records that the tenant has started the run, and so may cancel it.
+        // A tenant's run always gets a key, because the prefix of the key is what later allows the tenant to cancel it.
         if key.is_none() && self.caller.tenant.is_some() {
             key = Some(scoped_key(&self.caller, &EventId::new(self.env.now(), self.env.id_entropy()).to_string()));
         }
+        // The name of a schedule requests an extra tick of it, instead of starting a flow.
         if let Some(schedule) = manifest.schedule(&flow) {
             super::schedules::check_offered(&self.caller, schedule)?;
             let id = ScheduleId { tenant: self.tenant.clone(), pack: recipient.pack.clone(), name: flow.clone() };
@@ -224,7 +232,8 @@ impl Parser {
         }
         self.check_offered(&flow, &manifest.api.flows, "api.flows")?;
         if source_key.is_some() {
-            // Sources belong to the whole pack, so the run would read a webhook's state and block its lane.
+            // This needs its own permission. Source keys are shared by the whole pack, so the run could read the state
+            // that a webhook's flow has kept, and block the ordering lane of that webhook.
             self.check_offered(&flow, &manifest.api.with_source_key, "api.with_source_key")?;
         }
         if !manifest.flows.contains(&flow) {
@@ -263,11 +272,13 @@ impl Parser {
 
     /// Validates an idempotency key, and returns its stored form.
     fn scoped_key(&self, key: Option<String>) -> Result<Option<String>, ApiError> {
-        let key = key.map(check_idempotency_key).transpose().map_err(ApiError::Unprocessable)?;
+        let key = key.map(check_idempotency_key).transpose();
+        let key = key.map_err(|error| ApiError::Unprocessable(error.to_string()))?;
         Ok(key.map(|key| scoped_key(&self.caller, &key)))
     }
 
-    /// Fails unless the pack offers `name` under `key`, or the caller is an operator (ACC-15).
+    /// Fails unless `name` is in `offered`, which is the list `key` of the manifest, or the caller is an operator
+    /// (ACC-15).
     fn check_offered<T: PartialEq + Display>(&self, name: &T, offered: &[T], key: &str) -> Result<(), ApiError> {
         if self.caller.is_operator() || offered.contains(name) {
             return Ok(());

@@ -1,4 +1,7 @@
 //! Statistics: counts by state, traffic over time and the progress of retention.
+//!
+//! `GET /api/v1/stats` always returns the counts and the rewinds (losses of the database's latest commits). The other
+//! parts cost further queries, so a client has to ask for them.
 
 use std::collections::BTreeMap;
 
@@ -82,17 +85,19 @@ fn summarize(range: HistoryRange, intervals: &BTreeMap<Timestamp, SeriesCounts>)
         *total.entry(series.clone()).or_default() += count;
     }
     api::History {
-        step_seconds: range.step().as_secs(),
+        step_seconds: range.interval().as_secs(),
         total: traffic(intervals.keys().next().copied().unwrap_or_default(), &total),
         items: intervals.iter().map(|(started_at, counts)| traffic(*started_at, counts)).collect(),
     }
 }
 
+/// Returns the percentiles of `series` in milliseconds, rounded to microseconds, or `None` if it has no samples.
+fn percentiles(series: Latency, counts: &SeriesCounts) -> Option<api::Latency> {
+    let millis = |quantile| series.quantile(counts, quantile).map(|seconds| (seconds * 1e6).round() / 1e3);
+    Some(api::Latency { p50: millis(0.5)?, p95: millis(0.95)?, p99: millis(0.99)? })
+}
+
 fn traffic(started_at: Timestamp, counts: &SeriesCounts) -> api::Traffic {
-    let latency = |series: Latency| {
-        let millis = |quantile| series.quantile(counts, quantile).map(|seconds| (seconds * 1e6).round() / 1e3);
-        Some(api::Latency { p50: millis(0.5)?, p95: millis(0.95)?, p99: millis(0.99)? })
-    };
     api::Traffic {
         started_at,
         accepted: Count::Accepted.of(counts),
@@ -102,8 +107,8 @@ fn traffic(started_at: Timestamp, counts: &SeriesCounts) -> api::Traffic {
         published: Count::Published.of(counts),
         requests: Count::Requests.of(counts),
         failed_attempts: Count::FailedAttempts.of(counts),
-        intake_latency: latency(Latency::Intake),
-        queue_latency: latency(Latency::Queue),
-        delivery_latency: latency(Latency::Delivery),
+        intake_latency: percentiles(Latency::Intake, counts),
+        queue_latency: percentiles(Latency::Queue, counts),
+        delivery_latency: percentiles(Latency::Delivery, counts),
     }
 }

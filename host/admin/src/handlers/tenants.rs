@@ -1,4 +1,8 @@
-//! Tenants.
+//! Creating, changing and deleting tenants, which are the operator's customers.
+//!
+//! A tenant is either in the host's configuration file or created here. An application may create and delete the
+//! latter, but only an admin may change a tenant's weight, packs, quota or state. A deletion only begins here: a
+//! background task erases the data, and the tenant is listed as `deleting` until then.
 
 use std::ops::Bound;
 
@@ -55,20 +59,23 @@ async fn describe(deps: &AdminDeps, services: &Services, names: Vec<TenantName>)
     let tenants: Vec<_> = names.iter().filter_map(|name| Some((name, directory.get(name)?))).collect();
     let mut erasures = deps.store.retention().erasures(&names).await?;
     let usage = deps.store.tenants().usage(&names).await?;
-    let describe = |(name, Tenant { state, weight, packs, .. }): (&TenantName, Tenant)| api::Tenant {
-        name: name.clone(),
-        state,
-        configured: directory.is_configured(name),
-        weight,
-        packs: packs.map(|packs| packs.iter().cloned().collect()),
-        storage: describe_storage(usage.get(name), directory.quota(name)),
-        erasure: erasures.remove(name),
-    };
-    Ok(tenants.into_iter().map(describe).collect())
+    let mut described = Vec::with_capacity(tenants.len());
+    for (name, Tenant { state, weight, packs, .. }) in tenants {
+        described.push(api::Tenant {
+            name: name.clone(),
+            state,
+            configured: directory.is_configured(name),
+            weight,
+            packs: packs.map(|packs| packs.iter().cloned().collect()),
+            storage: describe_storage(usage.get(name), directory.quota(name)),
+            erasure: erasures.remove(name),
+        });
+    }
+    Ok(described)
 }
 
 fn describe_storage(usage: Usage, quota: StorageQuota) -> api::TenantStorage {
-    // A snapshot can show a decrement without the increment before it.
+    // A sum can be negative for a moment, because a snapshot can show a decrement without the increment before it.
     let [rows, bytes, blob_bytes, backlog] =
         [usage.rows, usage.bytes, usage.blob_bytes, usage.backlog].map(|sum| u64::try_from(sum).unwrap_or(0));
     api::TenantStorage {
@@ -103,7 +110,8 @@ async fn list(
     Query(page): Query<Page<TenantName>>,
 ) -> Result<Paged<api::Tenant>, ApiError> {
     let services = deps.synced_services().await?;
-    // A prefix of a name is empty or a valid name itself.
+    // The page starts after the cursor or at the prefix, whichever is later. A prefix of a name is empty or is a valid
+    // name itself.
     let first = prefix.parse::<TenantName>().ok();
     let start = match (&page.after, &first) {
         (Some(after), _) if page.after >= first => Bound::Excluded(after),
@@ -151,7 +159,8 @@ async fn set(
     describe_one(&deps, &services, name).await
 }
 
-/// Keeps an application from the operator's own tenants, such as when a user signs up as `default` (ACC-20).
+/// Stops an application from creating or deleting a tenant of the configuration file. Such a tenant is the operator's
+/// own, and one of the application's users could sign up under its name, such as `default` (ACC-20).
 fn check_customer(deps: &AdminDeps, caller: &Caller, name: &TenantName) -> Result<(), ApiError> {
     if caller.has_role(Role::Admin) || !deps.services()?.resources().tenants().is_configured(name) {
         return Ok(());

@@ -1,7 +1,7 @@
-//! API tokens.
+//! Creating, listing and revoking API tokens.
 //!
-//! A new token never exceeds its creator (ACC-3): only admins create tokens, [`Scope::Tenant`] keeps the tenant,
-//! and [`expiry`] bounds the lifetime.
+//! A new token never has more rights than its creator (ACC-3): only admins create tokens, [`Scope::Tenant`] limits the
+//! token to the creator's tenant, and [`expiry`] bounds its lifetime.
 
 use axum::Json;
 use axum::extract::State;
@@ -84,7 +84,8 @@ async fn revoke(
     Path(name): Path<TokenName>,
     Query(Owner { tenant }): Query<Owner>,
 ) -> Reply<Token> {
-    // An operator's own application may depend on a token that is limited to the tenant.
+    // A tenant's token may revoke itself, and the tokens that the tenant has created. It may not revoke others, because
+    // the operator's own application may depend on a token that is limited to the tenant.
     if let Some(own) = &caller.tenant
         && caller.name != format!("{own}/{name}")
     {

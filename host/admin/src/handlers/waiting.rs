@@ -1,7 +1,11 @@
-//! Finds out why runs wait, beyond what their rows say (RUN-6).
+//! Finds out why runs wait, beyond what their rows say (RUN-6). `runs` calls [`explain`] before it returns any.
 //!
-//! This is the diagnosis of a message, reduced to what an application can show. A page of runs shares its reads, so their
-//! number depends only on the number of hosts.
+//! A run's row says, for example, only that it waits for a request. That request is a message in a *lane*, the queue of
+//! one tenant's messages to one destination, and may be delayed by a paused destination, a rate limit or a missing
+//! connection. This module looks for such a cause as `diagnosis` does, but reduces it to a [`WaitReason`] that an
+//! application can show to its users.
+//!
+//! All runs of a page share the reads, so the number of queries depends only on the number of hosts.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -32,8 +36,16 @@ struct Lanes<'a> {
     shards: Option<Vec<ShardRow>>,
     /// What other hosts say in their heartbeats.
     reports: HashMap<HostId, Vec<BlockedLane>>,
-    /// The answers of this host's shards, by lane and by whether the request is due.
-    answers: HashMap<(TenantName, DestinationName, bool), Option<BlockReason>>,
+    /// The answers of this host's shards.
+    answers: HashMap<AnswerKey, Option<BlockReason>>,
+}
+
+/// The requests that share one answer of a shard: those in the same lane that are all due, or all not due.
+#[derive(PartialEq, Eq, Hash)]
+struct AnswerKey {
+    tenant: TenantName,
+    destination: DestinationName,
+    is_due: bool,
 }
 
 /// Makes the reasons for which `runs` wait more specific.
@@ -64,19 +76,21 @@ impl Lanes<'_> {
         let run = &stored.listed.run;
         let waiting = run.waiting.clone()?;
         let tenants = self.deps.store.tenants().directory();
-        let holds_run = tenants.holds_runs(&run.tenant, &run.pack, stored.origin);
+        let holds_run = tenants.postpones_runs(&run.tenant, &run.pack, stored.origin);
         let is_overdue = waiting.until.is_some_and(|until| until <= self.now);
-        // A hold shows in a run's row only once a claim has come across it.
+        // A run's row records a hold or a postponement only once a claim has come across it, so the tenant is checked
+        // here.
         let is_held = match waiting.reason {
             WaitReason::Queued => holds_run,
             WaitReason::Sleep | WaitReason::Signal | WaitReason::Child => {
-                is_overdue && (holds_run || tenants.is_held(&run.tenant))
+                is_overdue && (holds_run || tenants.postpones_messages(&run.tenant))
             }
             _ => false,
         };
         if is_held {
             return Some(Waiting { reason: WaitReason::Hold, target: None, until: None });
         }
+        // If the run is retrying because one of the pack's readers has failed, a missing connection may be the cause.
         if waiting.reason == WaitReason::Retry
             && run.error.as_ref().is_some_and(|error| matches!(error.class, FailureClass::ReadFailed { .. }))
             && let Some(manifest) = self.services.supervisor.active_manifest(&run.pack)
@@ -95,10 +109,13 @@ impl Lanes<'_> {
             return Ok(waiting(WaitReason::Uncertain, None));
         }
         let tenants = self.deps.store.tenants().directory();
-        if state.is_pending() && (tenants.is_held(tenant) || tenants.quota_holds_runs(tenant, stored.origin)) {
+        if state.is_pending()
+            && (tenants.postpones_messages(tenant) || tenants.quota_postpones_runs(tenant, stored.origin))
+        {
             return Ok(Waiting { reason: WaitReason::Hold, target: None, until: None });
         }
-        // A rejected key is tried again and again, and the reason must not change for the duration of each attempt.
+        // The host keeps retrying with a rejected key. An attempt in flight is checked too, so that the reason does not
+        // change for the duration of each retry.
         if (state.is_pending() || request.failing_since.is_some())
             && let Some(unconnected) = self.waiting_for_connection(tenant, destination)
         {
@@ -147,8 +164,12 @@ impl Lanes<'_> {
     /// Asks the request's shard, or reads what the host that owns it has reported.
     async fn block_reason(&mut self, request: &PendingRequest) -> Result<Option<BlockReason>, ApiError> {
         let &PendingRequest { ref entry, shard, .. } = request;
-        let lane = (entry.tenant.clone(), entry.destination.clone(), entry.eligible_at <= self.now);
-        let answer = match self.answers.entry(lane) {
+        let key = AnswerKey {
+            tenant: entry.tenant.clone(),
+            destination: entry.destination.clone(),
+            is_due: entry.eligible_at <= self.now,
+        };
+        let answer = match self.answers.entry(key) {
             Entry::Occupied(answer) => *answer.get(),
             Entry::Vacant(slot) => *slot.insert(self.services.timeline.block_reason(shard, entry.clone()).await),
         };

@@ -1,5 +1,9 @@
 //! The named schemas of the OpenAPI document, rewritten so that generators of clients can use them.
 //!
+//! utoipa derives nested and anonymous schemas from our types, which generators handle badly. `openapi::document`
+//! therefore collects them with [`Schemas::new`], passes each request and response through [`Schemas::content`], and
+//! gets the `components.schemas` of the document from [`Schemas::finish`].
+//!
 //! Invariants:
 //! - A rewritten schema accepts the same values as the derived one.
 //! - Every object with fields has a name. That is its `title`, or else is derived from where it occurs.

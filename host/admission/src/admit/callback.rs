@@ -1,8 +1,11 @@
 //! Admits requests to callback URLs (SIG-4).
 //!
+//! A flow can create a single-use *callback URL*, give it to another service, and wait for the request to it. The URL
+//! ends in a secret token, which takes the place of a signature. The request is stored as a signal for the waiting run.
+//!
 //! Invariants:
 //! - A token is verified before the body is read. Only the store knows the genuine ones, so anyone can cause a lookup.
-//!   These take turns at a few read connections, and a flood of them delays only other callbacks.
+//!   Lookups share a few read connections, so a flood of them delays only other callbacks.
 //! - The token is a credential. It is in no Event, log, span or metric.
 
 use std::time::Duration;
@@ -66,9 +69,9 @@ impl Intake {
         token: &CallbackToken,
         connection: &Connection,
     ) -> Result<(Recipient, usize), Rejection> {
-        let _turn = tokio::select! {
+        let _slot = tokio::select! {
             biased;
-            turn = self.lookups.acquire() => turn,
+            slot = self.lookups.acquire() => slot,
             () = connection.evicted() => return Err(Rejection::ConnectionsFull),
         };
         let callback = self.store.runs().callback(token).await.map_err(|_| Rejection::StoreUnavailable)?;
@@ -79,7 +82,7 @@ impl Intake {
         if is_used {
             return Err(Rejection::CallbackUsed);
         }
-        // A dead run may be replayed, and then finds the signal.
+        // A failed run still accepts the request, because an operator may replay it, and it then finds the signal.
         if state == WorkState::Done {
             return Err(Rejection::CallbackGone);
         }
@@ -91,7 +94,8 @@ impl Intake {
         Ok((recipient, self.options.body_bytes_max.min(usize::try_from(bytes_max).unwrap_or(usize::MAX))))
     }
 
-    /// Returns the limit of the run's own generation, which need not be the active one.
+    /// Returns the largest signal that the run can receive. That depends on its own generation of the pack, which need
+    /// not be the active one.
     async fn signal_bytes_max(&self, Recipient { tenant, pack, generation }: &Recipient) -> Option<u64> {
         if let Some(active) = self.routes.active_generation(tenant, pack).filter(|active| active.number == *generation)
         {

@@ -1,11 +1,17 @@
-//! Stores the events of a request to an app's route: each account's for its tenant, or else parked (APP-15 to APP-19).
+//! Stores the events of a verified request to the route of an app (APP-15 to APP-19).
+//!
+//! An *app* is an operator's client at a provider, which sends the webhooks of all customers to one URL. Each event
+//! names an *account*, such as a Slack workspace, and one request can have events of many. An account is *connected* if
+//! a tenant has connected it, and otherwise *unknown*. [`Intake::distribute`] stores each account's events for its
+//! tenant. If no tenant can take them yet, it *parks* them: they are stored without a run, and *handed over* later.
 //!
 //! Invariants:
 //! - Accounts succeed or fail separately. If one fails, the others are still stored and the request gets a `503`.
-//! - Strangers cannot make that happen to the URL that all accounts share. Their events come last, wait for nothing that
+//! - Unknown accounts cannot cause such a failure for the others. Their events come last, wait for nothing that
 //!   connected accounts need, and are dropped if there is no room or no time to park them.
 //! - The owner of an account is read after the request has arrived, so a stale cache cannot misdirect events.
-//! - An event never overtakes those that its account has parked. It is parked behind them if they cannot be handed over.
+//! - An event never overtakes those that its account has parked. It is parked behind them if they cannot be handed
+//!   over.
 //! - An account's events count against the budget of its tenant, or else against that of unknown accounts.
 
 use std::collections::HashSet;
@@ -34,11 +40,12 @@ use crate::response::{self, Accepted, DedupStatus, Distribution, Rejection};
 use crate::routes::RouteEntry;
 use crate::verify::SignedDigest;
 
-/// Number of connected accounts that are stored concurrently. Each needs a permit, so a large batch takes several rounds.
+/// Number of connected accounts that are stored concurrently. Each needs a permit, so a large batch takes several
+/// rounds.
 const ACCOUNTS_PER_ROUND: usize = 16;
 
-/// Maximum number of requests that park the events of connected accounts at once, of those that park others, and of those
-/// that claim a signature. They share the queue of the store's maintenance writes.
+/// Maximum number of concurrent writes of each of three kinds: parking for connected accounts, parking for unknown
+/// ones, and claiming a signature. They share the queue of the store's maintenance writes.
 pub(super) const WRITES_MAX: usize = 16;
 
 /// Number of events of unknown accounts that are being parked at once. All parking takes one lock, so this is what a
@@ -58,8 +65,16 @@ pub(super) struct AppRequest<'a> {
     pub(super) deadline: Instant,
 }
 
-/// A signed message, and the [digest](accounts_digest) of the accounts that its request names.
-type SignatureClaim = (SignedDigest, [u8; 32]);
+/// Ties a signed message to the accounts that its request names.
+///
+/// Some providers name the account in a header that the signature does not cover. Without a claim, anyone who has seen
+/// one request could send it again for another account.
+#[derive(Clone, Copy)]
+struct SignatureClaim {
+    signed: SignedDigest,
+    /// The [digest](accounts_digest) of the accounts.
+    accounts: [u8; 32],
+}
 
 /// The events of one account, and the permit that covers them.
 struct Admitted {
@@ -104,6 +119,7 @@ impl Progress {
 }
 
 impl Intake {
+    /// Stores or parks the events of each account, and returns the response to the whole request.
     pub(super) async fn distribute(
         &self,
         request: AppRequest<'_>,
@@ -112,7 +128,11 @@ impl Intake {
     ) -> Result<Outcome, Rejection> {
         let routes = self.apps.pack_routes(&request.entry).ok_or(Rejection::NoRoute)?;
         let mut progress = Progress::default();
-        let claim = self.apps.has_movable_accounts(&routes.app).then(|| (signed, accounts_digest(&accounts)));
+        let claim = if self.apps.has_movable_accounts(&routes.app) {
+            Some(SignatureClaim { signed, accounts: accounts_digest(&accounts) })
+        } else {
+            None
+        };
         // Permits only account for memory, so the cached owners are good enough to choose them.
         let mut connected = Vec::new();
         let mut unknown = Vec::new();
@@ -139,23 +159,25 @@ impl Intake {
         if !unknown.is_empty() {
             self.store_unknown(&request, &routes, unknown, claim, &mut progress).await?;
         }
-        match (progress, &request.entry.route.response) {
-            (Progress { rejection: Some(rejection), .. }, _) => Err(rejection),
-            // Such a route has no event list, so this was the only event.
-            (Progress { last_stored: Some((tenant, accepted)), .. }, AckResponse::Flow { .. }) => {
-                let entry = RouteEntry { tenant: Some(tenant), ..RouteEntry::clone(&request.entry) };
-                Ok(Outcome::Accepted(accepted, Arc::new(entry)))
-            }
-            (Progress { distribution, .. }, _) => Ok(self.acknowledge_distribution(distribution, &request.entry)),
+        if let Some(rejection) = progress.rejection {
+            return Err(rejection);
         }
+        // A route that answers with its flow's response has no event list, so the last event was the only one.
+        if matches!(request.entry.route.response, AckResponse::Flow { .. })
+            && let Some((tenant, accepted)) = progress.last_stored
+        {
+            let entry = RouteEntry { tenant: Some(tenant), ..RouteEntry::clone(&request.entry) };
+            return Ok(Outcome::Accepted(accepted, Arc::new(entry)));
+        }
+        Ok(self.acknowledge_distribution(progress.distribution, &request.entry))
     }
 
-    /// Ties a signed message to the accounts that its request names, if the route needs that. Returns `false` if others
-    /// have used it (APP-21).
+    /// Stores `claim`, if the route needs one. Returns `false` if the message has been used for other accounts
+    /// (APP-21).
     async fn claim_signature(&self, claim: Option<SignatureClaim>, deadline: Instant) -> Result<bool, Rejection> {
-        let Some((signed, accounts)) = claim else { return Ok(true) };
+        let Some(SignatureClaim { signed, accounts }) = claim else { return Ok(true) };
         let claim = async {
-            let _turn = self.claiming.acquire().await;
+            let _slot = self.claiming.acquire().await;
             self.store.signatures().claim(signed, accounts, self.env.now()).await
         };
         let result = timeout_at(deadline, claim).await.map_err(|_| Rejection::StoreBusy)?;
@@ -237,6 +259,7 @@ impl Intake {
         let reads = async { tokio::try_join!(self.apps.sync(), self.store.parked().accounts(&routes.app, &accounts)) };
         let reads = timeout_at(request.deadline, reads).await.map_err(|_| Rejection::StoreBusy)?;
         let ((), parked) = reads.map_err(|error| self.store_rejection(&error))?;
+        // Only the events that were parked on this pack's routes have to stay ahead of the new ones.
         let parked = parked.into_iter().filter(|parked| routes.get(&parked.route).is_some());
         let parked: HashSet<String> = parked.map(|parked| parked.account).collect();
 
@@ -279,7 +302,7 @@ impl Intake {
     async fn catch_up(&self, routes: &PackRoutes, account: &str, deadline: Instant) -> bool {
         let deadline = deadline.min(env::deadline(CATCH_UP_TIME_MAX));
         let page = timeout_at(deadline, self.apps.hand_over(routes, account)).await;
-        page.is_ok_and(|page| page.is_ok_and(|page| page.is_complete))
+        matches!(page, Ok(Ok(page)) if page.is_complete)
     }
 
     /// Stores an account's events if its tenant can take them.
@@ -299,7 +322,8 @@ impl Intake {
         let receipt_id = ReceiptId::new(now, self.env.id_entropy());
         let mut webhook = webhook_for(&request.entry, tenant.clone(), receipt_id, now, admitted.events.clone());
         webhook.app = Some(link);
-        // The IDs date from the request's arrival, and would list its events before any that were handed over since.
+        // Events are listed in the order of their IDs, which date from the request's arrival. With a new time, they
+        // come after the parked events that have been handed over since.
         for event in &mut webhook.events {
             event.id = event.id.with_time(now);
             event.work_item_id = event.work_item_id.with_time(now);
@@ -313,16 +337,17 @@ impl Intake {
         }
     }
 
+    /// Parks the events of connected accounts. They are never dropped: if there is no time, the request fails.
     async fn park_connected(
         &self,
         request: &AppRequest<'_>,
         app: &CredentialName,
         unplaced: Vec<Admitted>,
     ) -> Result<ParkOutcome, Rejection> {
-        let Ok(Ok(turn)) = timeout_at(request.deadline, Arc::clone(&self.parking).acquire_owned()).await else {
+        let Ok(Ok(slot)) = timeout_at(request.deadline, Arc::clone(&self.parking).acquire_owned()).await else {
             return Err(Rejection::ParkingBusy);
         };
-        self.park(request, app, unplaced, turn).await
+        self.park(request, app, unplaced, slot).await
     }
 
     /// Parks the events of unknown accounts, or drops them if other such events keep them waiting for too long.
@@ -333,16 +358,17 @@ impl Intake {
         unplaced: Vec<Admitted>,
     ) -> Result<ParkOutcome, Rejection> {
         let events: usize = unplaced.iter().map(|admitted| admitted.events.events.len()).sum();
+        // The minimum weight keeps the number of concurrent writes within `WRITES_MAX`.
         let weight_min = UNKNOWN_EVENTS_MAX / WRITES_MAX as u32;
         let weight = u32::try_from(events).unwrap_or(u32::MAX).clamp(weight_min, UNKNOWN_EVENTS_MAX);
         // The other half of the request's time is left for the commit.
         let deadline = request.deadline - self.options.deadline / 2;
-        let Ok(Ok(turn)) = timeout_at(deadline, Arc::clone(&self.parking_unknown).acquire_many_owned(weight)).await
+        let Ok(Ok(slot)) = timeout_at(deadline, Arc::clone(&self.parking_unknown).acquire_many_owned(weight)).await
         else {
             self.apps.record_dropped(app, events);
             return Ok(ParkOutcome { dropped: events, ..ParkOutcome::default() });
         };
-        self.park(request, app, unplaced, turn).await
+        self.park(request, app, unplaced, slot).await
     }
 
     /// Parks events in a separate task, which holds their permits until the store responds.
@@ -351,7 +377,7 @@ impl Intake {
         request: &AppRequest<'_>,
         app: &CredentialName,
         unplaced: Vec<Admitted>,
-        turn: OwnedSemaphorePermit,
+        slot: OwnedSemaphorePermit,
     ) -> Result<ParkOutcome, Rejection> {
         let mut accounts = Vec::with_capacity(unplaced.len());
         let mut permits = Vec::with_capacity(unplaced.len());
@@ -366,7 +392,7 @@ impl Intake {
         let unfinished = self.unfinished.token();
         let task = env::spawn("intake park", async move {
             let result = store.parked().park(parking).await;
-            drop((turn, permits, unfinished));
+            drop((slot, permits, unfinished));
             result
         });
         let joined = timeout_at(request.deadline, task).await.map_err(|_| Rejection::CommitTimeout)?;

@@ -1,4 +1,5 @@
-//! The paths of intake.
+//! The axum router of the intake listener. It recognizes webhooks (`/in/…`), the links with which customers connect
+//! (`/connect/…`), and the callback URLs that runs wait for.
 //!
 //! The routes of packs change at runtime, so one wildcard covers them all, and its handler consults the route table.
 //! Links and callbacks are recognized by the end of their paths, because a proxy may leave the path of `public_url` in

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use data_encoding::{BASE64, Encoding, HEXLOWER_PERMISSIVE};
+use data_encoding::{BASE64, HEXLOWER_PERMISSIVE};
 use forebay_core::model::verification::{Algorithm, KeyFormat, SignatureEncoding, SignatureHash};
 use forebay_platform::secrets::Secret;
 use hmac::{Hmac, KeyInit, Mac};
@@ -111,12 +111,14 @@ pub(super) fn expected_format(algorithm: Algorithm) -> &'static str {
 
 /// Decodes a hex or base64 public key, either raw or wrapped in a SubjectPublicKeyInfo.
 fn decode_public_key(text: &[u8], spki_prefix: &[u8], key_len: usize) -> Option<Vec<u8>> {
-    let decode_with = |encoding: &Encoding| {
-        let decoded = encoding.decode(text).ok()?;
+    for encoding in [HEXLOWER_PERMISSIVE, BASE64] {
+        let Ok(decoded) = encoding.decode(text) else { continue };
         let key = decoded.strip_prefix(spki_prefix).unwrap_or(&decoded);
-        (key.len() == key_len).then(|| key.to_vec())
-    };
-    decode_with(&HEXLOWER_PERMISSIVE).or_else(|| decode_with(&BASE64))
+        if key.len() == key_len {
+            return Some(key.to_vec());
+        }
+    }
+    None
 }
 
 fn output_bytes(hash: SignatureHash) -> usize {

@@ -43,23 +43,28 @@ pub fn create_private_dir(dir: &Path) -> io::Result<()> {
 ///
 /// Fails if a secret cannot be generated or written. The files created until then remain.
 pub fn generate_secrets(manifest: &Manifest, dir: &Path, env: &Env) -> io::Result<()> {
-    let route_secrets = manifest.routes.iter().flat_map(|route| {
-        let signing_secret = route.verification.secret().map(|name| (name.to_string(), Some(&route.verification)));
-        let token =
-            route.handshake.as_ref().and_then(|handshake| handshake.secret()).map(|name| (name.to_string(), None));
-        signing_secret.into_iter().chain(token)
-    });
-    for (name, verification) in route_secrets {
-        if dir.join(TENANT).join(&name).exists() {
-            continue;
+    for route in &manifest.routes {
+        if let Some(name) = route.verification.secret() {
+            generate_if_missing(Some(&route.verification), dir, name.as_str(), env)?;
         }
-        match OpenOptions::new().write(true).create_new(true).mode(0o600).open(dir.join(&name)) {
-            Ok(mut file) => writeln!(file, "{}", new_secret(verification, dir, &name, env)?)?,
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            Err(error) => return Err(error),
+        if let Some(name) = route.handshake.as_ref().and_then(|handshake| handshake.secret()) {
+            generate_if_missing(None, dir, name.as_str(), env)?;
         }
     }
     Ok(())
+}
+
+/// Creates the secret `name`, unless the tenant has its own file or a shared one exists. The token of a provider's
+/// handshake has no `verification`.
+fn generate_if_missing(verification: Option<&Verification>, dir: &Path, name: &str, env: &Env) -> io::Result<()> {
+    if dir.join(TENANT).join(name).exists() {
+        return Ok(());
+    }
+    match OpenOptions::new().write(true).create_new(true).mode(0o600).open(dir.join(name)) {
+        Ok(mut file) => writeln!(file, "{}", new_secret(verification, dir, name, env)?),
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        Err(error) => Err(error),
+    }
 }
 
 /// Generates a public key for asymmetric schemes, or `user:password` for basic auth. All other schemes accept a secret

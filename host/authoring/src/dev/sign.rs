@@ -1,5 +1,7 @@
-//! Prepares a fixture for sending: gives it a fresh dedup key to avoid deduplication, and signs it with the route's
-//! scheme.
+//! Prepares a fixture, which is a sample webhook, for `forebay dev` or `forebay demo` to send to a real host.
+//!
+//! The host drops a webhook whose *dedup key* it has already seen, so a fixture that is sent on every save needs a
+//! fresh key each time. The fixture is then signed as the provider would sign it, with the scheme of its route.
 
 use std::path::Path;
 
@@ -29,16 +31,13 @@ const STANDARD_WEBHOOKS_PREFIX: &str = "whsec_";
 ///
 /// Fails if the header or the body that holds the key cannot be rewritten.
 pub fn refresh_dedup_key(fixture: &mut Fixture<'_>, now: Timestamp) -> anyhow::Result<()> {
-    fixture.route.dedup_key.as_ref().map_or(Ok(()), |rule| refresh(fixture, rule, now))
+    let route = fixture.route;
+    let Some(rule) = &route.dedup_key else { return Ok(()) };
+    refresh(fixture, rule, now)
 }
 
 /// Changes the value that `rule` selects. A missing value stays missing: the fixture may be testing that.
 fn refresh(fixture: &mut Fixture<'_>, rule: &KeyRule, now: Timestamp) -> anyhow::Result<()> {
-    let refresh_at = |event: &mut Value, pointer: &str| match event.pointer_mut(pointer) {
-        Some(Value::String(key)) => *key = unique_key(key, now),
-        Some(key @ Value::Number(_)) => *key = now.as_millis().into(),
-        Some(_) | None => {}
-    };
     match rule {
         // These bodies are sent as they are, so sending one again is a duplicate.
         KeyRule::Body | KeyRule::Field(_) => Ok(()),
@@ -48,10 +47,11 @@ fn refresh(fixture: &mut Fixture<'_>, rule: &KeyRule, now: Timestamp) -> anyhow:
             }
             Ok(())
         }
-        KeyRule::Pointer(pointer) => edit_events(fixture, |event| refresh_at(event, pointer)),
+        KeyRule::Pointer(pointer) => edit_events(fixture, |event| refresh_at(event, pointer, now)),
         // Changing one component of a composite key is enough.
         KeyRule::Pointers(pointers) => {
-            pointers.last().map_or(Ok(()), |last| edit_events(fixture, |event| refresh_at(event, last)))
+            let Some(last) = pointers.last() else { return Ok(()) };
+            edit_events(fixture, |event| refresh_at(event, last, now))
         }
         KeyRule::BodyExcept(_) => edit_events(fixture, |event| {
             if let Value::Object(members) = event {
@@ -62,6 +62,16 @@ fn refresh(fixture: &mut Fixture<'_>, rule: &KeyRule, now: Timestamp) -> anyhow:
     }
 }
 
+/// Makes the string or number at a JSON `pointer` unique.
+fn refresh_at(event: &mut Value, pointer: &str, now: Timestamp) {
+    match event.pointer_mut(pointer) {
+        Some(Value::String(key)) => *key = unique_key(key, now),
+        Some(key @ Value::Number(_)) => *key = now.as_millis().into(),
+        Some(_) | None => {}
+    }
+}
+
+/// Applies `edit` to each event in the body. A body that is not JSON stays as it is.
 fn edit_events(fixture: &mut Fixture<'_>, edit: impl Fn(&mut Value)) -> anyhow::Result<()> {
     let Ok(mut body) = serde_json::from_slice::<Value>(&fixture.body) else { return Ok(()) };
     events(&mut body, fixture.route).into_iter().for_each(edit);

@@ -47,7 +47,9 @@ pub enum Action {
 #[derive(Debug, Clone, Copy, Default)]
 struct PackState {
     building: bool,
+    /// Whether a source file was saved during the running build.
     dirty: bool,
+    /// Whether any build has been activated on the host.
     active: bool,
 }
 
@@ -104,7 +106,8 @@ impl DevState {
         vec![Action::Build(index)]
     }
 
-    /// Ends a build. This is all that happens if it or its installation has failed.
+    /// Ends a build, and starts another if a file was saved meanwhile. The caller uses this directly if the build or
+    /// its installation has failed.
     pub fn finish_build(&mut self, index: PackIndex) -> Vec<Action> {
         let pack = &mut self.packs[index];
         pack.building = false;

@@ -1,4 +1,4 @@
-//! Detects file changes in a pack directory.
+//! Detects file changes in a pack directory, for `forebay dev`.
 //!
 //! Polling works on every file system, and coalesces an editor's multi-step save into one change.
 
@@ -24,8 +24,22 @@ const GENERATED_SUFFIXES: [&str; 4] = [".fpk", EXPECTED_SUFFIX, ".log", ".out"];
 const INSTALLATION_MARKERS: [&str; 3] =
     ["node_modules/.package-lock.json", "node_modules/.modules.yaml", "node_modules/.yarn-integrity"];
 
-/// Inode, size and time of the last change. The modification time would not do, because tools can preserve it.
-type FileStamp = (u64, u64, i64, i64);
+/// The metadata by which a change to a file is detected.
+///
+/// It has the `ctime` and not the modification time, because tools can preserve the latter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct FileStamp {
+    inode: u64,
+    bytes: u64,
+    ctime_seconds: i64,
+    ctime_nanos: i64,
+}
+
+impl FileStamp {
+    fn has_changed_since(self, time: Timestamp) -> bool {
+        self.ctime_seconds * 1_000 + self.ctime_nanos / 1_000_000 >= time.as_millis()
+    }
+}
 
 /// The state of a directory tree at one point in time.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -48,7 +62,9 @@ pub struct Watcher {
     extra_files: BTreeSet<PathBuf>,
     /// A directory whose changes are not reported.
     ignored: Option<PathBuf>,
+    /// The state up to which changes have been reported.
     reported: Snapshot,
+    /// The result of the latest scan.
     last: Snapshot,
 }
 
@@ -83,13 +99,15 @@ impl Watcher {
         for file in files {
             let path = file.strip_prefix(&self.dir).unwrap_or(&file);
             let is_scanned = file.starts_with(&self.dir) && path.iter().all(|part| is_watched(&part.to_string_lossy()));
-            if !is_scanned && self.extra_files.insert(path.to_owned()) {
-                let is_older =
-                    |(.., seconds, nanos): &FileStamp| seconds * 1_000 + nanos / 1_000_000 < read_at.as_millis();
-                let unchanged = stamp(&file).filter(is_older);
-                for snapshot in [&mut self.reported, &mut self.last] {
-                    snapshot.0.extend(unchanged.map(|stamp| (path.to_owned(), stamp)));
-                }
+            if is_scanned || !self.extra_files.insert(path.to_owned()) {
+                continue;
+            }
+            // A file that is left out of the snapshots appears as new in the next scan, and so is reported.
+            if let Some(stamp) = stamp(&file)
+                && !stamp.has_changed_since(read_at)
+            {
+                self.reported.0.insert(path.to_owned(), stamp);
+                self.last.0.insert(path.to_owned(), stamp);
             }
         }
     }
@@ -118,7 +136,7 @@ impl Watcher {
         let mut dirs = vec![PathBuf::new()];
         while let Some(relative) = dirs.pop() {
             let entries = match fs::read_dir(dir.join(&relative)) {
-                // Removed after its parent was read.
+                // The directory was removed after its parent was read.
                 Err(error) if error.kind() == io::ErrorKind::NotFound && relative != Path::new("") => continue,
                 entries => entries?,
             };
@@ -147,7 +165,12 @@ impl Watcher {
 /// Returns the stamp of a file, or of the file that it links to, if there is one.
 fn stamp(file: &Path) -> Option<FileStamp> {
     let metadata = fs::metadata(file).ok().filter(fs::Metadata::is_file)?;
-    Some((metadata.ino(), metadata.len(), metadata.ctime(), metadata.ctime_nsec()))
+    Some(FileStamp {
+        inode: metadata.ino(),
+        bytes: metadata.len(),
+        ctime_seconds: metadata.ctime(),
+        ctime_nanos: metadata.ctime_nsec(),
+    })
 }
 
 impl Snapshot {

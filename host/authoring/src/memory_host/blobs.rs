@@ -9,7 +9,7 @@ use forebay_core::model::ids::BlobId;
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::GuestLimits;
 use forebay_core::model::step::{StepError, StepErrorKind, StepRequest, StepResponse};
-use forebay_wasm::BlobSource;
+use forebay_wasm::{BlobSource, BlobSourceError};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
 use parking_lot::Mutex;
@@ -41,7 +41,7 @@ impl MemoryBlobs {
     pub(super) fn check(&self, request: &StepRequest) -> Result<(), StepError> {
         let checked =
             request.options.attachments.iter().try_for_each(|range| range.resolve(self.get(range.blob)).map(drop));
-        checked.map_err(|message| StepError { kind: StepErrorKind::Failed, message })
+        checked.map_err(|error| StepError { kind: StepErrorKind::Failed, message: error.to_string() })
     }
 
     /// Moves the body of a response into a blob if the host would, or if it was `recorded` as one.
@@ -72,20 +72,28 @@ impl MemoryBlobs {
     }
 }
 
+/// A flow has read a blob whose contents the fixture does not include.
+#[derive(Debug, thiserror::Error)]
+#[error("add a body of {size} bytes to the fixture's response with {id}")]
+struct MissingContents {
+    id: BlobId,
+    size: u64,
+}
+
 impl BlobSource for MemoryBlobs {
     fn find<'a>(
         &'a self,
         _: &'a TenantName,
         _: &'a PackName,
         id: BlobId,
-    ) -> BoxFuture<'a, Result<Option<Blob>, String>> {
+    ) -> BoxFuture<'a, Result<Option<Blob>, BlobSourceError>> {
         ready(Ok(self.get(id))).boxed()
     }
 
-    fn read(&self, Blob { id, size }: Blob, range: Range<u64>) -> BoxFuture<'_, Result<Bytes, String>> {
+    fn read(&self, Blob { id, size }: Blob, range: Range<u64>) -> BoxFuture<'_, Result<Bytes, BlobSourceError>> {
         let contents =
             self.0.lock().get(&id).map(|(_, bytes)| bytes.clone()).filter(|bytes| bytes.len() as u64 == size);
-        let missing = || format!("add a body of {size} bytes to the fixture's response with {id}");
+        let missing = || BlobSourceError::new(MissingContents { id, size });
         ready(contents.map(|bytes| bytes.slice(range.start as usize..range.end as usize)).ok_or_else(missing)).boxed()
     }
 }

@@ -1,6 +1,12 @@
-//! Carries out what steps do: timers, signals, children and cancellation. It follows `forebay_store::flows::runs`.
+//! Carries out the steps that a run of the `MemoryHost` has committed: timers, signals, records, children and
+//! cancellation. It imitates in memory what `forebay_store::flows::runs` does in SQL, and must behave the same.
+//!
+//! A step that has a *stub*, a canned outcome from the test, has no effect and just ends as the stub says. Whatever is
+//! to happen later goes on the host's *agenda*. A *chain* is a run with the successors in which its flow has continued.
+//! A *shielded* step is one that is carried out even if its run is cancelled, so that the flow can compensate.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_core::model::cancellation::Cancellation;
@@ -23,7 +29,7 @@ use forebay_wasm::{Outcome, RunOutcome};
 use sha2::{Digest, Sha256};
 
 use super::stubs::{Stubs, with_content_type};
-use super::{Answer, Lane, MemoryHost, RunIndex, Scheduled, StepKey, Stub, TIMER, UNPLACED};
+use super::{AgendaKey, Answer, MemoryHost, OrderingLane, RunIndex, Scheduled, StepKey, Stub, TIMER, UNPLACED};
 use forebay_executor::{Ending, RunInput};
 
 /// The signals and waits of a host.
@@ -45,10 +51,12 @@ struct Signal {
     is_consumed: bool,
 }
 
+/// The signals and the waits with one name and key.
 #[derive(Default)]
 struct Queue {
+    /// The signals that no wait has consumed, as indexes into `Signals::all`.
     available: BTreeSet<usize>,
-    /// Includes steps that have ended otherwise.
+    /// The steps that wait, oldest first. One that has ended, as by a timeout, stays until it reaches the front.
     waits: VecDeque<StepKey>,
 }
 
@@ -103,12 +111,13 @@ impl MemoryHost {
             }
         }
         if has_cancelled {
-            self.timers.retain(|(_, key, _)| !setters.contains(&self.setters[key]));
+            self.timers.retain(|timer| !setters.contains(&self.setters[&timer.key]));
         }
         has_cancelled
     }
 
-    /// Returns `false` if the run has already ended.
+    /// Cancels one run. It is woken to compensate if it has any steps and `mode` allows that, and otherwise ends at
+    /// once. Returns `false` if the run has already ended.
     fn cancel_run(&mut self, index: RunIndex, mode: CancelMode) -> bool {
         let run = &mut self.runs[index];
         if run.has_ended() {
@@ -120,17 +129,27 @@ impl MemoryHost {
         }
         run.rerun.cancellation = Cancellation::Requested;
         self.evict(index);
-        // A request that has a response ahead is in flight. The others have not been sent, or are being retried.
-        let ahead = self.agenda.iter().filter(|(_, scheduled)| !matches!(scheduled, Scheduled::Send(_)));
-        let in_flight = BTreeSet::from_iter(ahead.map(|((.., step), _)| *step).filter(|step| step.0 == index));
-        let is_spared = |step: &Step| step.is_shielded && mode == CancelMode::Compensate;
-        let children = &self.runs[index].family.children;
-        let fails = |step: &&Step| match step.operation.kind() {
-            _ if is_spared(step) => false,
-            StepKind::Request => !in_flight.contains(&(index, step.number)),
-            _ => can_compensate && !children.contains_key(&step.number),
-        };
-        for number in Vec::from_iter(self.runs[index].journal.iter().filter(fails).map(|step| step.number)) {
+        // A request is in flight if the end of its attempt is on the agenda. Any other is unsent or awaits a retry.
+        let mut in_flight = BTreeSet::new();
+        for (key, scheduled) in &self.agenda {
+            let (owner, number) = key.step;
+            if owner == index && !matches!(scheduled, Scheduled::Send(_)) {
+                in_flight.insert(number);
+            }
+        }
+        let run = &self.runs[index];
+        let mut failing = Vec::new();
+        for step in &run.journal {
+            let is_spared = step.is_shielded && mode == CancelMode::Compensate;
+            let fails = match step.operation.kind() {
+                StepKind::Request => !in_flight.contains(&step.number),
+                _ => can_compensate && !run.family.children.contains_key(&step.number),
+            };
+            if fails && !is_spared {
+                failing.push(step.number);
+            }
+        }
+        for number in failing {
             self.end_step((index, number), Err(StepError::run_cancelled()));
         }
         if can_compensate {
@@ -150,9 +169,9 @@ impl MemoryHost {
         messages: &[NewMessage],
     ) {
         self.runs[run].apply(&update);
-        // The numbers of undone steps are used again, and must not inherit their ends.
+        // A truncated journal uses its step numbers again. The new steps must not get the outcomes of the old ones.
         if let Some(first) = update.truncate {
-            self.agenda.retain(|(position, _, step), _| *position != UNPLACED || step.0 != run || step.1 < first);
+            self.agenda.retain(|key, _| key.position != UNPLACED || key.step.0 != run || key.step.1 < first);
         }
         let messages = BTreeMap::from_iter(messages.iter().map(|message| (message.id, message)));
         let mut stubbed_signals = BTreeSet::new();
@@ -170,19 +189,17 @@ impl MemoryHost {
                         Some(_) => Scheduled::End { outcome, sent_at: None, reception: None },
                         None => Scheduled::Expiry(outcome),
                     };
-                    self.agenda.insert((UNPLACED, at.max(self.now), key), scheduled);
+                    self.agenda.insert(AgendaKey::unplaced(at.max(self.now), key), scheduled);
                 }
                 (None, None) => {}
             }
-            stubbed_signals.extend(stubs.contains_key(&step.number).then_some(step.idempotency_key));
+            if stubs.contains_key(&step.number) {
+                stubbed_signals.insert(step.idempotency_key);
+            }
             self.signals.callbacks.extend(callback_of(step));
         }
-        // The timer stands still while a request is held, and that of a playback fires only as recorded.
-        let hosted = &mut self.runs[run];
-        let has_timer = hosted.held.is_empty() && hosted.rerun.input.began_at.is_none();
-        hosted.wake_at = if has_timer { update.wake_after.map(|delay| self.now + delay) } else { None };
-        self.agenda.extend(hosted.wake_at.map(|at| ((UNPLACED, at, (run, TIMER)), Scheduled::Wake)));
-        // A signal that is given back precedes later ones, also for the waits of this commit (SIG-1).
+        self.set_run_timer(run, update.wake_after);
+        // Withdrawn waits return their signals first, so the waits of this commit get those before newer ones (SIG-1).
         let withdrawn = update.effects.iter().filter_map(|effect| match effect {
             Effect::Withdraw(number) => Some(*number),
             _ => None,
@@ -216,13 +233,24 @@ impl MemoryHost {
         }
     }
 
-    /// Puts the end of a stubbed step on the agenda. A request is `due_at` some time.
+    /// Makes a run wake after `delay`, or not at all.
+    fn set_run_timer(&mut self, index: RunIndex, delay: Option<Duration>) {
+        // The timer is paused while a request is postponed. In a playback, it fires only as it was recorded.
+        let run = &mut self.runs[index];
+        let has_timer = run.postponed.is_empty() && run.rerun.input.began_at.is_none();
+        run.wake_at = if has_timer { delay.map(|delay| self.now + delay) } else { None };
+        if let Some(at) = run.wake_at {
+            self.agenda.insert(AgendaKey::unplaced(at, (index, TIMER)), Scheduled::Wake);
+        }
+    }
+
+    /// Puts the end of a stubbed step on the agenda. A request counts as sent at `due_at`, unless its stub says when.
     fn schedule(&mut self, key @ (run, number): StepKey, Stub { sent_at, answer }: Stub, due_at: Option<Timestamp>) {
         let sent_at = sent_at.or(due_at);
         self.runs[run].journal[number as usize].sent_at = sent_at;
         if let Some(Answer { outcome, at, reception }) = answer {
             let position = reception.map_or(UNPLACED, |reception| reception.position);
-            self.agenda.insert((position, at, key), Scheduled::End { outcome, sent_at, reception });
+            self.agenda.insert(AgendaKey { position, at, step: key }, Scheduled::End { outcome, sent_at, reception });
         }
     }
 
@@ -232,14 +260,17 @@ impl MemoryHost {
         self.leave_lanes(index);
         let run = &mut self.runs[index];
         run.outcome = Some(outcome);
-        // A dead run keeps its signals for its replay.
-        let gives_back = |step: &Step| {
-            let holds_signal = self.signals.consumed.contains_key(&(index, step.number));
-            holds_signal && step.reception.is_none() && !matches!(ending, Ending::Dead(_))
-        };
-        let is_open = |step: &Step| step.finished.is_none() && step.operation.kind().has_timer();
-        let withdrawn = run.journal.iter().filter(|step| is_open(step) || gives_back(step));
-        let withdrawn = Vec::from_iter(withdrawn.map(|step| step.number));
+        // A failed run keeps the signals that it has consumed, because an operator may replay it.
+        let keeps_signals = matches!(ending, Ending::Dead(_));
+        let mut withdrawn = Vec::new();
+        for step in &run.journal {
+            let is_open = step.finished.is_none() && step.operation.kind().has_timer();
+            let has_unread_signal =
+                self.signals.consumed.contains_key(&(index, step.number)) && step.reception.is_none();
+            if is_open || (has_unread_signal && !keeps_signals) {
+                withdrawn.push(step.number);
+            }
+        }
         let id = run.rerun.input.id;
         let error = |kind, message| Err(StepError { kind, message });
         let reported = match ending {
@@ -304,11 +335,12 @@ impl MemoryHost {
         *self.signals.queue(address) = queue;
     }
 
+    /// Creates the child that `step` asks for, or fails the step if that would exceed the family's `limits`.
     fn start_child(&mut self, step: StepKey, id: WorkItemId, child: ChildRun, limits: FamilyLimits) {
         let parent = &self.runs[step.0];
         let source_key = parent.lanes.iter().find_map(|lane| match lane {
-            Lane::Source(key) => Some(key.as_str()),
-            Lane::Route(_) => None,
+            OrderingLane::Source(key) => Some(key.as_str()),
+            OrderingLane::Route(_) => None,
         });
         let root = parent.family.root;
         let first = parent.family.first;
@@ -325,7 +357,9 @@ impl MemoryHost {
         self.runs[root].family.size += 1;
         self.runs[step.0].family.children.insert(step.1, index);
         let family = &mut self.runs[index].family;
-        (family.lineage, family.root, family.caller) = (lineage, root, is_awaited.then_some(step));
+        family.lineage = lineage;
+        family.root = root;
+        family.caller = is_awaited.then_some(step);
         family.first = first;
         family.is_descendant = true;
         if !is_awaited {
@@ -339,6 +373,7 @@ impl MemoryHost {
         if self.is_endless() {
             return;
         }
+        // The successor takes over the head of each ordering lane, so that no queued run gets in between.
         let lanes = std::mem::take(&mut self.runs[run].lanes);
         for lane in &lanes {
             self.lanes.entry(lane.clone()).or_default()[0] = self.runs.len();
@@ -372,14 +407,14 @@ impl MemoryHost {
         }
     }
 
-    /// Returns the records of a page, and one more if there is any.
+    /// Returns the records of a page, and the next record if there is one, which shows that more follow.
     fn page_of_records(&self, RecordRange { prefix, after, limit }: &RecordRange) -> Vec<(&String, &Record)> {
         let range = self.records.range(after.as_ref().unwrap_or(prefix).max(prefix).clone()..);
         let range = range.filter(|(key, _)| Some(*key) != after.as_ref());
         range.take_while(|(key, _)| key.starts_with(prefix)).take(*limit as usize + 1).collect()
     }
 
-    /// Returns the outcome of the step on records that has this message ID.
+    /// Carries out a step that reads or changes the pack's records. `call` is a `RecordCall` in JSON.
     fn use_records(&mut self, id: MessageId, call: &[u8], bytes_max: u64) -> StepOutcome {
         let call: RecordCall = serde_json::from_slice(call).expect("the host has written the call");
         let found: Vec<_> = match &call {
@@ -428,15 +463,20 @@ pub(super) fn find_stub(
     messages: &[NewMessage],
     now: Timestamp,
 ) -> Option<Stub> {
-    // A step that has already failed has no effect. A playback has a stub even for that, which keeps its clocks.
+    // A step that has already failed has no effect, and needs no stub. A playback of an exported run has one all the
+    // same, which carries the recorded times.
     if let Some((Err(error), _)) = &step.finished {
-        let is_same = |answer: &Answer| answer.outcome.as_ref().is_err_and(|recorded| recorded.kind == error.kind);
-        let stub = is_playback.then(|| stubs.for_step(&step.operation, now, manifest)).flatten();
-        return stub.filter(|stub| stub.answer.as_ref().is_some_and(is_same));
+        if !is_playback {
+            return None;
+        }
+        let stub = stubs.for_step(&step.operation, now, manifest)?;
+        let is_same = stub.answer.as_ref()?.outcome.as_ref().is_err_and(|recorded| recorded.kind == error.kind);
+        return is_same.then_some(stub);
     }
     // Only a request that is sent again has a delay.
-    let retry = (step.retries > 0).then(|| messages.iter().find(|message| message.id == step.message)).flatten();
+    let retry = if step.retries > 0 { messages.iter().find(|message| message.id == step.message) } else { None };
     let mut stub = stubs.for_step(&step.operation, retry.map_or(now, |message| message.due_at), manifest)?;
+    // Starting a child returns its ID, so a stub without a body gets that ID.
     if let (Some(Answer { outcome: Ok(response), .. }), Some(child)) = (&mut stub.answer, step.child())
         && step.operation.kind() == StepKind::Start
         && response.body.is_empty()

@@ -1,4 +1,8 @@
-//! Makes the attempts of requests against the stubs. The publisher's own code decides what follows each.
+//! Simulates the attempts of the requests that runs of the `MemoryHost` send.
+//!
+//! A *stub*, which is a canned response from the test, answers each attempt. SQL statements can instead run on a real
+//! database. The reply waits on the host's *agenda* until its simulated time, and the publisher's own code then decides
+//! whether the step ends or is retried.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +16,7 @@ use forebay_publisher::simulated::{Decision, SimulatedReply, SimulatedRequest};
 use http::{HeaderMap, StatusCode};
 
 use super::stubs::StubbedAttempt;
-use super::{MemoryHost, Scheduled, StepKey, UNPLACED};
+use super::{AgendaKey, MemoryHost, Scheduled, StepKey};
 use crate::database::TestDatabase;
 
 /// A request that is on the agenda.
@@ -31,7 +35,7 @@ pub(super) struct DatabaseCall {
 }
 
 impl MemoryHost {
-    /// Sends a new request, or holds it until it is due.
+    /// Sends a new request, or postpones it until it is due.
     pub(super) fn submit_request(&mut self, step: StepKey, message: &NewMessage) {
         if message.step.as_ref().is_some_and(|call| call.tag.throttles_lane) {
             self.back_off(&message.destination, message.due_at);
@@ -46,8 +50,8 @@ impl MemoryHost {
         run.journal[number as usize].sent_at = None;
         let due_at = request.attempts.due_at(self.backoffs.get(&request.destination).copied().unwrap_or(self.now));
         if due_at > self.now {
-            run.held.insert(number);
-            self.agenda.insert((UNPLACED, due_at, step), Scheduled::Send(request));
+            run.postponed.insert(number);
+            self.agenda.insert(AgendaKey::unplaced(due_at, step), Scheduled::Send(request));
             return;
         }
         if let Err(error) = request.attempts.admit(self.now) {
@@ -67,7 +71,7 @@ impl MemoryHost {
             }
             (_, Some(attempt)) => self.await_reply(step, request, attempt),
             (_, None) => {
-                run.held.insert(number);
+                run.postponed.insert(number);
                 run.unstubbed.insert(number);
             }
         }
@@ -90,7 +94,8 @@ impl MemoryHost {
         self.await_reply(step, request, attempt);
     }
 
-    /// Says how to name a database, if a call of a statement lacks a stub. The text continues a sentence.
+    /// Returns advice to append to an error, if the request that lacks a stub is an SQL statement, or else an empty
+    /// string.
     pub(crate) fn database_hint(&self) -> String {
         let target = self.unstubbed_request().map(|operation| operation.target());
         let mut databases = self.flow.manifest().destinations.iter().filter(|declared| !declared.statements.is_empty());
@@ -107,8 +112,8 @@ impl MemoryHost {
         let run = &mut self.runs[index];
         let sent_at = Some(self.now);
         run.journal[number as usize].sent_at = sent_at;
-        // The run's timer has stood still, and must be set again.
-        if run.held.remove(&number) {
+        // The run's timer was paused while this request was postponed. Executing the run sets it again.
+        if run.postponed.remove(&number) {
             self.woken.insert(index);
         }
         let (after, scheduled) = match attempt {
@@ -122,10 +127,10 @@ impl MemoryHost {
                 (request.attempts.timeout(), Scheduled::Reply(request, SimulatedReply::TimedOut))
             }
         };
-        self.agenda.insert((UNPLACED, self.now + after, step), scheduled);
+        self.agenda.insert(AgendaKey::unplaced(self.now + after, step), scheduled);
     }
 
-    /// Ends an attempt, and either the step with it or goes on to the next one.
+    /// Handles the reply to an attempt, by either ending the step or going on to the next attempt.
     pub(super) fn receive(&mut self, step: StepKey, mut request: Box<OpenRequest>, reply: SimulatedReply) {
         let Decision { outcome, backoff_until } = request.attempts.conclude(reply, self.now);
         if let Some(until) = backoff_until {
@@ -136,7 +141,7 @@ impl MemoryHost {
         if let Some(outcome) = outcome {
             self.carry_out(step, Scheduled::End { outcome, sent_at: entry.sent_at, reception: None }, self.now);
         } else if run.has_ended() || run.rerun.cancellation != Cancellation::None && !entry.is_shielded {
-            // A cancellation has waited only for the attempt in flight (CAN-1).
+            // A cancellation lets the attempt in flight finish, but allows no retry (CAN-1).
             self.end_step(step, Err(StepError::run_cancelled()));
         } else {
             self.send(step, request);

@@ -1,4 +1,8 @@
 //! Executes one run of a [`MemoryHost`], and keeps its journal.
+//!
+//! The guest executes until it ends or waits for a step. While it waits, it is either *parked* in memory or *evicted*.
+//! An evicted guest is rebuilt by a *journal replay*, which executes the flow from the start and answers its steps from
+//! the journal. Each run that ends gets one more journal replay, to check that its flow is deterministic.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -18,15 +22,15 @@ use forebay_wasm::{JournalSource, Outcome, RunOutcome};
 use futures_util::future::BoxFuture;
 
 use super::effects::find_stub;
-use super::{Lane, MemoryHost, RunIndex, RunReport, StepKey};
+use super::{MemoryHost, OrderingLane, RunIndex, RunReport, StepKey};
 use forebay_executor::{Commit, Ending, FlowTrace, Rerun, TracedStep};
 
-/// A WorkItem and its journal.
+/// One execution of a run, with what a real host would store about it.
 pub(crate) struct HostedRun {
     pub(crate) rerun: Rerun,
-    /// Whether its batch reads go to the readers, for lack of records.
+    /// Whether its batch reads call the pack's readers, because the test has not supplied their results.
     pub(super) calls_readers: bool,
-    pub(super) lanes: Vec<Lane>,
+    pub(super) lanes: Vec<OrderingLane>,
     pub(crate) has_begun: bool,
     /// Whether its timer was cancelled or replaced before it began.
     pub(super) is_obsolete: bool,
@@ -46,11 +50,11 @@ pub(crate) struct HostedRun {
     pub(crate) tags: Tags,
     /// What its flow has set last, or else its predecessor.
     pub(crate) progress: Option<Progress>,
-    /// See [`Finished::signal`], for each wait that has received one.
+    /// For each wait that has received a signal, that signal's time of arrival and sequence number.
     pub(super) arrivals: Arrivals,
     /// Its outstanding requests that are not in flight.
-    pub(super) held: BTreeSet<u32>,
-    /// Those of them that have no stub.
+    pub(super) postponed: BTreeSet<u32>,
+    /// The postponed requests for which the test has no response.
     pub(super) unstubbed: BTreeSet<u32>,
     /// Set once it has ended.
     pub(crate) outcome: Option<Outcome>,
@@ -59,7 +63,7 @@ pub(crate) struct HostedRun {
 
 type Arrivals = BTreeMap<u32, (Timestamp, i64)>;
 
-/// A run's steps, with the arrivals by which a replayed flow receives its signals in order (SIG-1).
+/// A run's steps, with the arrivals by which a journal replay delivers its signals in order (SIG-1).
 struct Journal<'a> {
     steps: &'a Vec<Step>,
     arrivals: &'a Arrivals,
@@ -92,7 +96,7 @@ pub(crate) struct Family {
     /// The ID of the first run of its chain.
     pub(crate) chain: WorkItemId,
     pub(super) lineage: Lineage,
-    /// The ancestor that has no parent.
+    /// The run whose `size` counts this one: the nearest ancestor that is not a child, or the run itself.
     pub(super) root: RunIndex,
     /// The number of descendants, if this is the root.
     pub(super) size: u32,
@@ -111,7 +115,13 @@ pub(crate) struct Family {
 }
 
 impl HostedRun {
-    pub(super) fn new(index: RunIndex, rerun: Rerun, calls_readers: bool, lanes: Vec<Lane>, now: Timestamp) -> Self {
+    pub(super) fn new(
+        index: RunIndex,
+        rerun: Rerun,
+        calls_readers: bool,
+        lanes: Vec<OrderingLane>,
+        now: Timestamp,
+    ) -> Self {
         let chain = rerun.input.id;
         Self {
             log: BTreeMap::new(),
@@ -141,7 +151,7 @@ impl HostedRun {
             retried: BTreeMap::new(),
             wake_at: None,
             fired_at: None,
-            held: BTreeSet::new(),
+            postponed: BTreeSet::new(),
             unstubbed: BTreeSet::new(),
             outcome: None,
             replay_difference: None,
@@ -161,12 +171,13 @@ impl HostedRun {
         step.finished = finished.outcome.clone().map(|outcome| (outcome, finished.at));
         step.sent_at = finished.sent_at;
         step.reception = reception;
-        self.held.remove(&number);
+        self.postponed.remove(&number);
         self.unstubbed.remove(&number);
         self.rerun.finish(number, Finished { signal: self.arrivals.get(&number).copied(), ..finished }, reception);
         true
     }
 
+    /// Applies a commit to the journal. The steps that it replaces are kept for the report.
     pub(super) fn apply(&mut self, update: &JournalUpdate) {
         for undone in self.journal.iter().skip(update.truncate.unwrap_or(u32::MAX) as usize) {
             self.retried.entry(undone.number).or_default().push_back(undone.clone());
@@ -180,7 +191,7 @@ impl HostedRun {
         update.apply(&mut self.journal);
     }
 
-    /// Replays a flow that has ended, and notes how that differs.
+    /// Performs a journal replay of a flow that has ended, and notes if the outcome differs.
     async fn check_replay(&mut self, now: Timestamp) {
         if self.journal.is_empty() {
             return;
@@ -188,6 +199,7 @@ impl HostedRun {
         let Some((original, replayed)) = self.rerun.replay(self.journal.clone(), now).await else { return };
         let timed_out =
             |outcome: &Outcome| outcome.as_ref().is_err_and(|failure| failure.class == FailureClass::Deadline);
+        // A deadline depends on the speed of the machine, so missing it says nothing about determinism.
         if replayed == original || timed_out(&original) || timed_out(&replayed) {
             return;
         }
@@ -203,11 +215,13 @@ impl HostedRun {
         // A stored run that was cancelled by force has stopped in the middle of its steps.
         let is_cancelled = self.rerun.cancellation == Cancellation::Completed || self.rerun.input.was_cancelled;
         let waiting = (!self.has_ended()).then(|| self.describe_wait());
-        let trace_step = |number: &u32| {
+        let mut steps = Vec::with_capacity(self.sent.len());
+        for number in &self.sent {
+            // A number that was sent several times stands for the replaced steps first, and then for the final one.
             let retried = self.retried.get_mut(number).and_then(VecDeque::pop_front);
-            TracedStep::timed(retried.unwrap_or_else(|| self.journal[*number as usize].clone()), self.created_at)
-        };
-        let steps = self.sent.iter().map(trace_step).collect();
+            let step = retried.unwrap_or_else(|| self.journal[*number as usize].clone());
+            steps.push(TracedStep::timed(step, self.created_at));
+        }
         let outcome = self.outcome.unwrap_or(Ok(RunOutcome::Unanswered));
         RunReport {
             input: self.rerun.input,
@@ -276,6 +290,7 @@ impl MemoryHost {
         }
         let is_playback = rerun.input.began_at.is_some();
         let mut stubs = BTreeMap::new();
+        // The commit asks, for each new step, whether a stub answers it. The stubs are collected for `commit_steps`.
         let answers = |step: &Step, messages: &[NewMessage]| {
             let stub = find_stub(&self.stubs, self.flow.manifest(), is_playback, step, messages, self.now);
             stubs.extend(stub.map(|stub| (step.number, stub)));

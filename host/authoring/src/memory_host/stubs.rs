@@ -1,4 +1,9 @@
-//! Serves a scenario's stubbed responses to readers and steps.
+//! Keeps the *stubs* of a test, which are its canned responses, and hands them out in order.
+//!
+//! Each queue of stubs has a name: that of a destination, of a *reader* (which fetches data before a flow starts), of
+//! another kind of step such as `flow:NAME`, or the start of a URL. A stub usually answers one attempt of a request, so
+//! that retries work as on a real host. For other steps, and in a run that was exported from a real host, it replaces
+//! the whole step. Requests are also recorded here, for the test's report.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -56,16 +61,17 @@ pub(crate) struct SentRequest {
     pub(crate) is_aborted: bool,
 }
 
-/// What a stub makes of an attempt, and after how long.
+/// The result that a stub gives to an attempt, and the simulated time that the attempt takes.
 pub(super) enum StubbedAttempt {
     /// The publisher decides what follows.
     Reply(Duration, SimulatedReply),
-    /// The step fails, whatever the attempts were that would have led to that.
+    /// The whole step fails with this error, without a retry.
     Error(Duration, StepError),
     /// The destination never responds.
     Pending,
 }
 
+/// One canned response. It arrives `after` a delay, or `at` the time that an exported run has recorded.
 struct Stub {
     /// `None` if the request never finishes.
     outcome: Option<Result<ReadResponse, StepError>>,
@@ -96,7 +102,7 @@ impl Stub {
         };
         ensure!(response.after.is_none() || response.at.is_none(), "set either `after` or `at`");
         let millis = response.after.as_deref().map_or(Ok(0), parse_delay_ms);
-        let after = Duration::from_millis(millis.map_err(anyhow::Error::msg).context("invalid `after`")?);
+        let after = Duration::from_millis(millis.context("invalid `after`")?);
         let elapsed = Duration::from_millis(response.elapsed_ms.unwrap_or(0));
         Ok(Self {
             outcome,
@@ -174,7 +180,7 @@ impl Stubs {
         std::mem::take(&mut self.calls.lock())
     }
 
-    /// Describes a response that was missing, or else that of a request that still waits for one.
+    /// Describes the first queue that ran out of responses, or else the `unstubbed` request that still waits for one.
     pub(crate) fn missing(&self, unstubbed: Option<&Operation>) -> Option<String> {
         let name = self.exhausted.lock().clone().or_else(|| unstubbed.map(stub_name))?;
         Some(format!("`{name}` needs another entry in `responses`"))
@@ -209,13 +215,15 @@ impl Stubs {
     /// Returns what replaces a whole step, if anything does. A request is [attempted](Self::attempt) instead, unless its
     /// response was recorded.
     ///
-    /// A child needs a stub once its flow has had any. Other steps use theirs for as long as they last.
+    /// Once a child's flow has had any stub, each such child needs one, and is reported as missing otherwise. Other
+    /// steps are carried out normally when their stubs have run out.
     pub(super) fn for_step(&self, operation: &Operation, now: Timestamp, manifest: &Manifest) -> Option<super::Stub> {
         let name = self.name_of(operation, manifest);
         let responses = self.responses.lock();
         let queue = responses.get(&name);
         let next = queue.and_then(VecDeque::front);
-        // An exported run has a stub even for a request that was not sent.
+        // Only the stubs of an exported run have `at`, and they exist even for requests that were never sent. Any other
+        // request is replaced only if its attachments are invalid.
         if let Some(request) = operation.request()
             && next.is_none_or(|stub| stub.at.is_none())
         {
@@ -273,6 +281,7 @@ impl Stubs {
         }
     }
 
+    /// Takes the next stub of a queue. If there is none, the queue is remembered as exhausted.
     fn next(&self, name: &str) -> Option<Stub> {
         let stub = self.responses.lock().get_mut(name).and_then(VecDeque::pop_front);
         if stub.is_none() {
@@ -281,11 +290,9 @@ impl Stubs {
         stub
     }
 
+    /// Records a reader's request, and answers it with the reader's next stub.
     fn respond(&self, call: &ReaderCall<'_>) -> Result<ReadResponse, ReadCallError> {
         let request = &call.request;
-        let header = |(name, value): (&HeaderName, &HeaderValue)| {
-            format!("{name}: {}", String::from_utf8_lossy(value.as_bytes()))
-        };
         let body = match serde_json::from_slice(&request.body) {
             Ok(json) => json,
             Err(_) if request.body.is_empty() => serde_json::Value::Null,
@@ -294,7 +301,7 @@ impl Stubs {
         self.calls.lock().push(RecordedCall {
             reader: call.reader.name.to_string(),
             request: format!("{} {}", request.method, request.path),
-            headers: request.headers.iter().map(header).collect(),
+            headers: request.headers.iter().map(|(name, value)| format_header(name, value)).collect(),
             body,
         });
         self.sent.lock().push(SentRequest {
@@ -329,6 +336,10 @@ impl ReadTransport for Stubs {
     fn base_url(&self, _: &TenantName, destination: &DestinationName) -> Option<Uri> {
         self.base_urls.get(destination).cloned()
     }
+}
+
+fn format_header(name: &HeaderName, value: &HeaderValue) -> String {
+    format!("{name}: {}", String::from_utf8_lossy(value.as_bytes()))
 }
 
 /// Returns the URL of a request, if it is absolute or the manifest has its destination's.

@@ -1,4 +1,7 @@
-//! Describes a test's host to the SDKs. Bodies and the values of headers are in base64, and times in milliseconds.
+//! Builds the JSON report that a unit test receives after each request to its simulated host.
+//!
+//! The report lists everything that the test's runs have done so far, and the `TestHost` of each SDK parses it. Bodies
+//! and the values of headers are in base64, and times in milliseconds.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -17,6 +20,7 @@ use serde_json::{Value, json};
 
 use crate::memory_host::{HostedRun, MemoryHost, RunIndex};
 
+/// Describes the whole host. `submitted` are the runs that the current request has created.
 pub(super) fn report(host: &MemoryHost, submitted: Range<RunIndex>) -> Value {
     let sent = host.stubs.sent.lock();
     let requests = sent.iter().map(|sent| {

@@ -1,4 +1,8 @@
 //! Runs the unit tests of a JavaScript pack, which are a guest of their own (GST-12).
+//!
+//! The tests are built as a separate pack with one flow, and so cannot do any I/O. To reach its simulated host, a test
+//! starts a step whose body is the request. This module answers that step and resumes the guest. `forebay pack test`
+//! calls it once to list the tests, and then once for each test.
 
 use std::time::Duration;
 

@@ -1,12 +1,13 @@
-//! The load of `forebay certify`: the worst case of an envelope.
+//! Generates the load of `forebay certify`: the worst case of an *envelope*, which is the load up to which a host
+//! promises that no ready lane (a queue of messages) waits longer than a bound.
 //!
-//! A gap is longest when a tenant has only its guaranteed permits, and those are fewest when every tenant holds some. So
-//! the envelope's tenants have these parts:
+//! Each message in flight needs a *permit*, and tenants share the host's permits. A lane waits longest when its tenant
+//! has only its guaranteed permits, and those are fewest when every tenant holds some. So the tenants have these roles:
 //!
 //! - Two hoarders come first, one after the other, and take all of the host's permits with requests that hang. Their
 //!   ordering keys make up the envelope's lanes.
 //! - `backlogged` has the most lanes that a tenant may have, as ordering keys that never run empty, at the highest latency.
-//!   The bound is theirs, and they are the ones that a faulty round robin starves.
+//!   The bound applies to these lanes, which are the ones that a faulty round robin starves.
 //! - `saturated` has a backlog behind a limit of one message in flight.
 //! - The steady tenants send messages and start flows at the envelope's rates, whether or not the host keeps up. Every
 //!   other batch of messages has a delay, so that its lane has to be discovered.
@@ -92,6 +93,7 @@ impl Load {
         let receiver = Arc::new(Receiver::new(Duration::from_millis(latency_ms.into())));
         let shared = Arc::clone(&receiver);
         let handler = move |uri: Uri, headers: HeaderMap, body: Bytes| shared.receive(uri, headers, body);
+        // The envelope's rate includes the steps. It is raised if the bodies would otherwise not fit into a request.
         let messages_per_second =
             messages_per_second.saturating_sub(steps_per_second).max(kib_per_second.div_ceil(REQUEST_KIB_MAX));
         Ok(Self {
@@ -111,6 +113,7 @@ impl Load {
 
     /// Returns the `publish.in_flight_max` of which each tenant is guaranteed exactly the envelope's permits.
     pub(super) fn in_flight_max(&self) -> u32 {
+        // A tenant is guaranteed half of its equal share.
         2 * (self.steady_tenants + SPECIAL_TENANTS) * self.envelope.load.permits_per_tenant
     }
 
@@ -165,18 +168,18 @@ impl Load {
         // By the share rule, the first tenant gets three quarters and the second one quarter. If they began together, they
         // would leave a seventh free.
         let shares = [self.in_flight_max() * 3 / 4, self.in_flight_max() / 4];
-        let mut held = 0;
+        let mut hanging = 0;
         for (tenant, share) in HOARDERS.into_iter().zip(shares) {
             let keys = Vec::from_iter(0..share.max(self.envelope.load.lanes.div_ceil(2)));
             self.send(admin, tenant, HANGING, &keys, Duration::ZERO).await?;
-            held += share;
-            self.await_stage("the requests that hang", |state| state.hanging >= held).await?;
+            hanging += share;
+            self.await_stage("the requests that hang", |state| state.hanging >= hanging).await?;
         }
         for tenant in (0..self.steady_tenants).map(steady_tenant).chain([SATURATED.to_owned()]) {
             self.send(admin, &tenant, HANGING, &[0], Duration::ZERO).await?;
-            held += 1;
+            hanging += 1;
         }
-        self.await_stage("the requests that hang", |state| state.hanging >= held).await
+        self.await_stage("the requests that hang", |state| state.hanging >= hanging).await
     }
 
     /// Waits for a stage of the preparation.
@@ -202,10 +205,10 @@ impl Load {
         Ok(())
     }
 
-    /// Divides `seconds` evenly into `count` turns that go round the steady tenants, and returns when `tenant` has one.
-    fn turns(&self, tenant: u32, count: u32, started_at: Instant, seconds: u32) -> impl Iterator<Item = Instant> {
-        let turns = (tenant..count).step_by(self.steady_tenants as usize);
-        turns.map(move |turn| started_at + Duration::from_secs(seconds.into()) * turn / count)
+    /// Spreads `count` sends evenly over `seconds` and over the steady tenants, and returns the times of `tenant`.
+    fn send_times(&self, tenant: u32, count: u32, started_at: Instant, seconds: u32) -> impl Iterator<Item = Instant> {
+        let indexes = (tenant..count).step_by(self.steady_tenants as usize);
+        indexes.map(move |index| started_at + Duration::from_secs(seconds.into()) * index / count)
     }
 
     /// Sends one tenant's part of the messages.
@@ -218,8 +221,8 @@ impl Load {
     ) -> Result<(), CliError> {
         let batches_per_second_max = self.steady_tenants * 1_000 / BATCH_INTERVAL.subsec_millis();
         let batch = self.messages_per_second.div_ceil(batches_per_second_max);
-        let turns = self.turns(tenant, (self.messages_per_second * seconds).div_ceil(batch), started_at, seconds);
-        for (send_at, delay) in turns.zip([Duration::ZERO, BATCH_INTERVAL / 2].into_iter().cycle()) {
+        let times = self.send_times(tenant, (self.messages_per_second * seconds).div_ceil(batch), started_at, seconds);
+        for (send_at, delay) in times.zip([Duration::ZERO, BATCH_INTERVAL / 2].into_iter().cycle()) {
             env::sleep(send_at - env::instant()).await;
             // Lateness counts from the plan, so a host cannot hide it by making its senders wait.
             let numbers = self.receiver.state.lock().expect_messages(batch, send_at + delay);
@@ -237,7 +240,7 @@ impl Load {
         seconds: u32,
     ) -> Result<(), CliError> {
         let runs = (self.envelope.load.steps_per_second * seconds).div_ceil(STEPS_PER_RUN);
-        for send_at in self.turns(tenant, runs, started_at, seconds) {
+        for send_at in self.send_times(tenant, runs, started_at, seconds) {
             env::sleep(send_at - env::instant()).await;
             self.start_run(intake, &steady_tenant(tenant), send_at).await?;
         }
@@ -276,6 +279,7 @@ impl Load {
         env::sleep(grace + BATCH_INTERVAL).await;
     }
 
+    /// Sends one message for each of `numbers`, which is both its ordering key and how the receiver recognizes it.
     async fn send(
         &self,
         admin: &Client,

@@ -1,4 +1,8 @@
 //! The destinations of `forebay certify`, which time what arrives without asking the host.
+//!
+//! One local server plays all destinations. *Steady* messages and the steps of flows arrive at a fixed rate, and the
+//! load generator announces when each is due. *Backlogged* ordering keys always have another message waiting, so the
+//! time between two of their requests is the scheduler's delay. *Hanging* requests only tie up the host's capacity.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,7 @@
 //! `forebay connection delete`: disconnects a tenant, and reports how the connection's flows have ended.
+//!
+//! Packs can have flows that run when a tenant disconnects from an app, for example to unregister webhooks. The
+//! connection stays `disconnecting` until they have ended, so the command polls it, and then looks up their runs.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -61,7 +64,7 @@ async fn describe_failures(
     last: &Connection,
     mut runs: BTreeSet<WorkItemId>,
 ) -> Result<Vec<String>, CliError> {
-    // A short flow starts and ends between two polls.
+    // Polling misses a flow that starts and ends between two polls, so also search for the connection's events.
     let key = ConnectionFlows { app: last.app.clone(), on_connect: None, on_disconnect: None }.source_key();
     let query = Query::new("/api/v1/events").param("tenant", Some(&last.tenant)).param("key", Some(key));
     let events: List<EventSummary> = client.get(query.param("since", Some(last.changed_at)).as_str()).await?.json()?;

@@ -74,6 +74,7 @@ pub(crate) fn expired() -> CliError {
 
 pub(super) async fn run(Arguments { target, link }: Arguments) -> Result<(), CliError> {
     let client = Client::new(&target.host)?;
+    // The credential may have a grant already, so only a change of this time shows that the link was used.
     let authorized_at = target.find(&client).await?.and_then(|credential| credential.authorized_at);
     let Some(deadline) = link.create(&client, &target.host, target.query("/links")).await? else { return Ok(()) };
     while !env::has_passed(deadline) {

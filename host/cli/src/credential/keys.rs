@@ -1,4 +1,7 @@
-//! The types of credentials and their keys, which are read from the API's schema so that the two cannot diverge.
+//! Parses and documents the `KEY=VALUE` arguments of `forebay credential set`, `app set` and `connection set`.
+//!
+//! Each type of credential, such as `bearer` or `oauth2`, has its own keys. Their names, JSON types and descriptions
+//! are read from the API's OpenAPI schema, so that the CLI and the API cannot diverge.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -41,11 +44,18 @@ impl Types {
         let mut named = Vec::new();
         CredentialSpec::schemas(&mut named);
         let named: Map<String, Value> = named.into_iter().map(|(name, schema)| (name, json!(schema))).collect();
-        let variant = |schema: &Value| {
-            let mut keys = properties(schema, &named);
-            Some((keys.remove("type")?["enum"][0].as_str()?.to_owned(), keys))
-        };
-        Self(items(&json!(CredentialSpec::schema())["oneOf"]).filter_map(variant).collect())
+        let schema = json!(CredentialSpec::schema());
+        let mut types = BTreeMap::new();
+        for variant in items(&schema["oneOf"]) {
+            let mut keys = properties(variant, &named);
+            // The tag of each variant is an enum with one value, which is the name of the type.
+            if let Some(tag) = keys.remove("type")
+                && let Some(kind) = tag["enum"][0].as_str()
+            {
+                types.insert(kind.to_owned(), keys);
+            }
+        }
+        Self(types)
     }
 
     /// Forgets all types but `kinds`.
@@ -72,22 +82,7 @@ impl Types {
                 if kind == "oauth2" && !oauth2_keys.contains(&name.as_str()) {
                     continue;
                 }
-                let entry = if has_type(schema, "object") { ".NAME" } else { "" };
-                let file = if is_secret(kind, name) { "=@FILE" } else { "" };
-                let description =
-                    items(&schema["allOf"]).chain([schema]).filter_map(|part| part["description"].as_str());
-                let mut description = description.last().unwrap_or_default().to_owned();
-                if let Some(choices) = choices(schema) {
-                    let _ = write!(description, " One of {}.", choices.join(", "));
-                }
-                let mut line = format!("  {:width$}", format!("{name}{entry}{file}"), width = NAME_COLUMNS - 3);
-                for word in description.split_whitespace() {
-                    if line.len() + 1 + word.len() > HELP_COLUMNS {
-                        let _ = write!(text, "\n{}", std::mem::replace(&mut line, " ".repeat(NAME_COLUMNS - 1)));
-                    }
-                    let _ = write!(line, " {word}");
-                }
-                let _ = write!(text, "\n{line}");
+                write_key_help(&mut text, kind, name, schema);
             }
             if kind == "oauth2" {
                 text.push_str(
@@ -99,6 +94,26 @@ impl Types {
     }
 }
 
+/// Appends a key's name and its description, which is wrapped in a column of its own.
+fn write_key_help(text: &mut String, kind: &str, name: &str, schema: &Value) {
+    let entry = if has_type(schema, "object") { ".NAME" } else { "" };
+    let file = if is_secret(kind, name) { "=@FILE" } else { "" };
+    let description = items(&schema["allOf"]).chain([schema]).filter_map(|part| part["description"].as_str());
+    let mut description = description.last().unwrap_or_default().to_owned();
+    if let Some(choices) = choices(schema) {
+        let _ = write!(description, " One of {}.", choices.join(", "));
+    }
+    let mut line = format!("  {:width$}", format!("{name}{entry}{file}"), width = NAME_COLUMNS - 3);
+    for word in description.split_whitespace() {
+        if line.len() + 1 + word.len() > HELP_COLUMNS {
+            let _ = write!(text, "\n{line}");
+            line = " ".repeat(NAME_COLUMNS - 1);
+        }
+        let _ = write!(line, " {word}");
+    }
+    let _ = write!(text, "\n{line}");
+}
+
 /// The keys of one type.
 pub(crate) struct Keys<'a> {
     pub(crate) kind: &'a str,
@@ -106,7 +121,9 @@ pub(crate) struct Keys<'a> {
 }
 
 impl Keys<'_> {
-    /// Converts `KEY=VALUE` arguments to a JSON merge patch. `read` takes a key and the file with its secret.
+    /// Converts `KEY=VALUE` arguments to a JSON merge patch. `KEY.NAME=VALUE` sets one entry of a map.
+    ///
+    /// A secret must be given as `KEY=@FILE`, and JSON may be. `read` is then called with the key and the file's name.
     pub(crate) fn parse(
         &self,
         pairs: &[(&str, &str)],
@@ -151,7 +168,8 @@ impl Keys<'_> {
     }
 }
 
-/// The `fields` of a form describe its inputs, and those of a connection are their values.
+/// Returns `true` if the key's value is a secret. `fields` is one only in a connection, where it has what the customer
+/// has entered. In a form, it just describes the inputs.
 fn is_secret(kind: &str, name: &str) -> bool {
     SECRETS.contains(&name) || (kind, name) == ("connection", "fields")
 }

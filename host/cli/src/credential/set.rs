@@ -1,6 +1,8 @@
 //! `forebay credential set`, and the reading of keys that `app set` and `connection set` share with it.
 //!
-//! Secrets are never taken as arguments.
+//! Secrets are never taken as arguments, where the shell's history would keep them. Most types have one *main secret*,
+//! such as a token, which is read from standard input. Any secret can also be given as `KEY=@FILE`. A *preset* supplies
+//! the default keys for a known provider.
 
 use std::fs::File;
 use std::io;
@@ -38,7 +40,7 @@ Examples:
 const TYPES: [&str; 6] = ["api_key", "aws_sigv4", "basic", "bearer", "oauth2", "template"];
 /// The keys of `oauth2` that the help describes.
 const OAUTH2_KEYS: [&str; 6] = ["authorize_url", "client_id", "client_secret", "private_key", "scopes", "token_url"];
-/// Keys that name the owner of the main secret, which therefore changes with them.
+/// Keys that say whose the main secret is. A patch that changes one of them also asks for a new secret.
 const IDENTIFIERS: [&str; 3] = ["access_key_id", "client_id", "username"];
 
 type Document = Map<String, Value>;
@@ -109,7 +111,7 @@ impl KeyArguments {
 
     /// Reads the keys and their secrets. A patch needs the `current` status.
     pub(crate) fn read(&self, types: &Types, current: Option<&Credential>) -> Result<Edit, CliError> {
-        // Clap takes the first pair for the type.
+        // If the type is omitted, clap puts the first `KEY=VALUE` argument in its place.
         let kind = self.kind.as_deref().filter(|word| !word.contains('='));
         let first = self.kind.iter().filter(|word| word.contains('='));
         let mut pairs = split_pairs(first.chain(&self.keys))?;
@@ -175,9 +177,10 @@ fn current_type(current: Option<&Credential>) -> Result<&str, CliError> {
     current.ok_or_else(missing)?.kind.as_deref().ok_or_else(unreadable)
 }
 
+/// Whether the arguments replace the whole credential, or only change some keys.
 #[derive(Clone, Copy)]
 enum Change<'a> {
-    /// Has the preset's keys, if there is one.
+    /// Carries the default keys of the preset, if there is one.
     Replace(Option<&'a Document>),
     Patch,
 }
@@ -196,13 +199,17 @@ fn read_document(
         // What follows the `@` is not quoted, because it may be the secret itself.
         let text = text.map_err(|error| usage(format!("failed to read the file after `{key}=@`: {error}")))?;
         // An empty value would remove the secret.
-        Some(text).filter(|text| !text.is_empty()).ok_or_else(|| usage(format!("the secret for `{key}` is empty")))
+        if text.is_empty() {
+            return Err(usage(format!("the secret for `{key}` is empty")));
+        }
+        Ok(text)
     })?;
     let (defaults, needs_secret) = match change {
         Change::Replace(defaults) => (defaults, true),
         Change::Patch => (None, pairs.is_empty() || IDENTIFIERS.iter().any(|key| document.contains_key(*key))),
     };
     let has = |key: &str| document.contains_key(key) || defaults.is_some_and(|defaults| defaults.contains_key(key));
+    // Decide which secret standard input is expected to contain.
     let main = match keys.kind {
         "bearer" => Some("token"),
         "api_key" => Some("key"),
@@ -218,7 +225,11 @@ fn read_document(
         "template" if pairs.is_empty() => return Err(usage("name the secret: secrets.NAME=@- or certificate=@FILE")),
         _ => None,
     };
-    if let Some(main) = main.filter(|main| needs_secret && !is_input_used && !has(main)) {
+    if let Some(main) = main
+        && needs_secret
+        && !is_input_used
+        && !has(main)
+    {
         let secret = read_input(main)?;
         let is_optional = match change {
             Change::Replace(_) => matches!(main, "client_secret" | "password" | "refresh_token"),

@@ -1,4 +1,5 @@
-//! What the demo shows. Each claim is checked before it is printed.
+//! The script of `forebay demo`. It sends webhooks to a real host, kills that host twice, and shows that no order is
+//! lost or charged twice. Each claim is checked before it is printed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

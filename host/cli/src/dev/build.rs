@@ -1,8 +1,10 @@
-//! Builds a pack and activates it on the dev host.
+//! Builds a pack and activates it on the in-process host of `forebay dev`, each time that one of its files is saved.
 //!
 //! Types are checked after the activation, because they do not affect the code and can take longer than the rest.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,7 +14,9 @@ use forebay_builder::{BuildChecks, BuiltPack, Bundler, PackBuildOptions, check_t
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::{GenerationNumber, Manifest};
 use forebay_platform::env::{self, Env};
+use forebay_wasm::LoadError;
 use tokio::sync::Mutex;
+use tokio::task::JoinError;
 
 use super::print_line;
 use crate::client::Client;
@@ -26,8 +30,25 @@ const FIRST_BUILD_SUFFIX: &str = "(first build only)";
 /// The host accepts one upload at a time.
 static UPLOAD: Mutex<()> = Mutex::const_new(());
 
-/// The pack that a build has activated, or a message for the user.
-pub(super) type BuildOutcome = Result<ActivePack, String>;
+/// The pack that a build has activated, or why there is none.
+pub(super) type BuildOutcome = Result<ActivePack, BuildError>;
+
+/// Why a pack was not built and activated.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum BuildError {
+    /// The pack is invalid or does not compile. `output` has the lines that the tools have printed.
+    #[error("{}", format_build_error(.output, .source))]
+    Compile { output: Vec<String>, source: LoadError },
+    /// The blocking task has panicked or was cancelled.
+    #[error("build task failed: {0}")]
+    Task(#[from] JoinError),
+    /// The pack file cannot be read back.
+    #[error("{}: {source}", .file.display())]
+    Read { file: PathBuf, source: io::Error },
+    /// A request to the host has failed.
+    #[error("{}", .error.message())]
+    Host { error: CliError },
+}
 
 /// How the lines start in which the build says that the pack may be slow or wrong.
 const NOTICE_PREFIXES: [&str; 2] = ["note: top-level code", "warning: the pack "];
@@ -57,7 +78,7 @@ pub(super) struct ActivePack {
     pub(super) summary: String,
 }
 
-/// Deactivates what an earlier session has left under other names than these. It could hold their routes.
+/// Deactivates all packs except `names`. An earlier session may have left them active, with the same routes.
 pub(super) async fn deactivate_all_but(client: &Client, names: &[&PackName]) -> Result<(), CliError> {
     let packs: api::Packs = client.get("/api/v1/packs").await?.json()?;
     for pack in BTreeSet::from_iter(packs.items.iter().map(|item| &item.pack)) {
@@ -106,12 +127,13 @@ impl Builder {
         let start = clock.monotonic();
         self.builds.fetch_add(1, Ordering::Relaxed);
         let task = env::spawn_blocking(move || builder.write_file());
-        let manifest = task.await.map_err(|error| format!("build task failed: {error}"))??.report.manifest;
-        let file = std::fs::read(&self.output).map_err(|error| format!("{}: {error}", self.output.display()))?;
-        let api_error = |error: CliError| error.message().to_owned();
+        let manifest = task.await??.report.manifest;
+        let file =
+            std::fs::read(&self.output).map_err(|source| BuildError::Read { file: self.output.clone(), source })?;
+        let api_error = |error: CliError| BuildError::Host { error };
         let mut name = self.name.lock().await;
         if let Some(previous) = name.take_if(|name| *name != manifest.name) {
-            // It would keep its routes from the renamed pack.
+            // The author has renamed the pack. Under its old name, it would still own the routes.
             deactivate(&self.client, &previous).await.map_err(api_error)?;
         }
         let api::InstallResponse { pack, generation, .. } = install(&self.client, file).await.map_err(api_error)?;
@@ -135,33 +157,36 @@ impl Builder {
             return;
         }
         let builder = Arc::clone(&self);
-        let task = env::spawn_blocking(move || {
-            let mut lines = Vec::new();
-            match check_types(builder.options(), &mut |line| collect(&mut lines, line)) {
-                Ok(true) => Ok(()),
-                Ok(false) => {
-                    Err(format_build_error(&lines, "the pack runs, but `forebay pack build` rejects its types"))
-                }
-                Err(error) => Err(format_build_error(&lines, &format!("failed to check the types: {error}"))),
-            }
-        });
-        let Ok(outcome) = task.await else { return };
+        let task = env::spawn_blocking(move || builder.describe_type_errors());
+        let Ok(errors) = task.await else { return };
         if is_outdated() {
             return;
         }
-        match &outcome {
-            Ok(()) if *has_errors => print_line("the types are correct again"),
-            Ok(()) => {}
-            Err(text) => print_line(text.trim()),
+        match &errors {
+            Some(text) => print_line(text.trim()),
+            None if *has_errors => print_line("the types are correct again"),
+            None => {}
         }
-        *has_errors = outcome.is_err();
+        *has_errors = errors.is_some();
     }
 
-    fn write_file(&self) -> Result<BuiltPack, String> {
+    /// Runs the type checker, which blocks. Returns the text to print, or `None` if the types are correct.
+    fn describe_type_errors(&self) -> Option<String> {
+        let mut lines = Vec::new();
+        let checked = check_types(self.options(), &mut |line| collect(&mut lines, line));
+        match checked {
+            Ok(true) => None,
+            Ok(false) => Some(format_build_error(&lines, "the pack runs, but `forebay pack build` rejects its types")),
+            Err(error) => Some(format_build_error(&lines, format!("failed to check the types: {error}"))),
+        }
+    }
+
+    /// Compiles the pack and writes its file, which blocks.
+    fn write_file(&self) -> Result<BuiltPack, BuildError> {
         let mut lines = Vec::new();
         let built =
             rebuild_pack(self.options(), &mut self.bundler.blocking_lock(), &mut |line| collect(&mut lines, line));
-        built.map_err(|error| format_build_error(&lines, &error.to_string()))
+        built.map_err(|source| BuildError::Compile { output: lines, source })
     }
 
     fn options(&self) -> PackBuildOptions<'_> {
@@ -184,7 +209,7 @@ fn collect(lines: &mut Vec<String>, line: &str) {
 }
 
 /// Formats the compiler output, without progress lines, followed by `reason`.
-fn format_build_error(lines: &[String], reason: &str) -> String {
+fn format_build_error(lines: &[String], reason: impl Display) -> String {
     let is_diagnostic = |line: &&String| !line.trim_start().starts_with("Compiling ");
     let mut diagnostics: Vec<&str> = lines.iter().filter(is_diagnostic).map(String::as_str).collect();
     let omitted = diagnostics.len().saturating_sub(OUTPUT_LINES_MAX);

@@ -1,4 +1,8 @@
-//! Sends a fixture to the dev host, or simulates it.
+//! Sends a fixture, which is a sample input of a pack, to the host of `forebay dev`.
+//!
+//! A plain webhook, flow or signal goes to the real host. A fixture that needs canned responses, fresh state or a
+//! simulated clock is played in memory instead, as by `forebay pack test`, unless the author has chosen real
+//! destinations.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

@@ -38,6 +38,7 @@ pub(super) struct DevDestinations {
     declared: BTreeMap<String, Option<String>>,
     /// The URLs of those that do not use the local receiver.
     urls: BTreeMap<String, String>,
+    /// The bearer token that `--bearer` gives to a destination.
     tokens: BTreeMap<String, String>,
     /// The user and the password of each database in `urls`.
     logins: BTreeMap<String, (String, String)>,
@@ -151,9 +152,10 @@ impl DevDestinations {
         self.urls.is_empty()
     }
 
-    /// Returns the keys of a destination.
+    /// Returns the settings of a destination, as the admin API takes them.
     ///
-    /// The local receiver gets no credential. It would make requests wait for a connection, and then follow its `api_url`.
+    /// A destination that uses the local receiver gets no credential. With an app's credential, its requests would wait
+    /// for a connection, and then go to that connection's `api_url`.
     fn document(&self, name: &str, receiver: SocketAddr) -> Value {
         let Some(url) = self.urls.get(name) else {
             let path = if self.databases.contains(name) { NO_DATABASE_PATH } else { "/" };
@@ -199,39 +201,43 @@ impl DevDestinations {
 
     /// Says where each destination points that has a URL, and how to connect to each app.
     pub(super) fn describe(&self, admin_flag: &str) -> Vec<String> {
-        let describe_destination = |(name, declared): (&String, &Option<String>)| {
-            Some(match (self.urls.get(name), declared) {
+        let mut lines = Vec::new();
+        for (name, declared) in &self.declared {
+            lines.push(match (self.urls.get(name), declared) {
                 (Some(url), _) => format!("destination `{name}` calls {url}"),
                 (None, _) if self.databases.contains(name) => describe_missing_database(name),
                 (None, Some(url)) => {
                     format!("destination `{name}` goes to a local receiver: to call {url}, pass --destination {name}")
                 }
-                (None, None) => return None,
-            })
-        };
-        let describe_app = |app: &String| {
-            if self.are_local() {
-                return format!("app `{app}` is simulated: to connect to it, pass --destination");
-            }
-            let has_preset = ApiPreset::find(app).is_ok_and(|preset| preset.credential.contains_key("authorize_url"));
-            let kind = if has_preset { format!("preset={app}") } else { "oauth2".to_owned() };
-            let mut text = format!(
-                "to connect to the app `{app}`:\n  \
-                 forebay app set {app} {kind} client_id=ID …{admin_flag} < client-secret"
+                (None, None) => continue,
+            });
+        }
+        lines.extend(self.apps.iter().map(|app| self.describe_app(app, admin_flag)));
+        lines
+    }
+
+    /// Lists the commands that define an app and connect the tenant to it.
+    fn describe_app(&self, app: &str, admin_flag: &str) -> String {
+        if self.are_local() {
+            return format!("app `{app}` is simulated: to connect to it, pass --destination");
+        }
+        let has_preset = ApiPreset::find(app).is_ok_and(|preset| preset.credential.contains_key("authorize_url"));
+        let kind = if has_preset { format!("preset={app}") } else { "oauth2".to_owned() };
+        let mut text = format!(
+            "to connect to the app `{app}`:\n  \
+             forebay app set {app} {kind} client_id=ID …{admin_flag} < client-secret"
+        );
+        if !has_preset {
+            text += &format!(
+                "\n  or, for a pasted key: forebay app set {app} form fields=@fields.json \
+                 credential=@credential.json check=URL{admin_flag}"
             );
-            if !has_preset {
-                text += &format!(
-                    "\n  or, for a pasted key: forebay app set {app} form fields=@fields.json \
-                     credential=@credential.json check=URL{admin_flag}"
-                );
-            }
-            text += &format!("\n  forebay connection link {app} --tenant {TENANT}{admin_flag}");
-            if !self.urls.contains_key(app) {
-                text += &format!("\n  forebay destination set DESTINATION credential={app}{admin_flag}");
-            }
-            text
-        };
-        self.declared.iter().filter_map(describe_destination).chain(self.apps.iter().map(describe_app)).collect()
+        }
+        text += &format!("\n  forebay connection link {app} --tenant {TENANT}{admin_flag}");
+        if !self.urls.contains_key(app) {
+            text += &format!("\n  forebay destination set DESTINATION credential={app}{admin_flag}");
+        }
+        text
     }
 }
 

@@ -1,6 +1,9 @@
 //! Prints what the dev host's runs do, as it happens.
 //!
 //! It polls the admin API, so it also shows children, and runs that were started from another terminal.
+//!
+//! It also keeps the loop moving. A run from before an edit keeps its old code, and is cancelled if it is in the way of
+//! a newer run. A failed run is skipped if it blocks its ordering lane, the queue of its source's runs.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -44,6 +47,18 @@ struct Followed {
     printed: BTreeMap<(WorkItemId, Option<u32>), String>,
 }
 
+impl Followed {
+    /// Prints a line about a run or one of its steps, unless it repeats the last one. Returns whether it was printed.
+    fn print_if_new(&mut self, run: WorkItemId, step: Option<u32>, line: &str) -> bool {
+        let is_new = self.printed.insert((run, step), line.to_owned()).is_none_or(|last| last != line);
+        if is_new {
+            // Further lines are indented, so that they cannot pass for those of another event.
+            print_line(&format!("  {} {}", self.id, line.replace('\n', "\n    ")));
+        }
+        is_new
+    }
+}
+
 /// What decides whether a run is in the way of a later one.
 struct FollowedRun {
     id: WorkItemId,
@@ -82,7 +97,7 @@ impl FollowedRun {
 pub(super) async fn run(follower: Arc<Mutex<Follower>>) {
     loop {
         env::sleep(POLL_INTERVAL).await;
-        // The host is busy or stopping. The next poll catches up.
+        // A poll fails if the host is busy or stopping. The next poll catches up.
         let _ = follower.lock().await.poll().await;
     }
 }
@@ -119,6 +134,7 @@ impl Follower {
         for _ in 0..self.followed.len() {
             let Some(mut event) = self.followed.pop_front() else { break };
             let shown = self.show(&mut event).await;
+            // Keep following an event that is unfinished, or whose request may succeed next time.
             if matches!(shown, Ok(false) | Err(CliError::Failed(_) | CliError::Unreachable(_))) {
                 self.followed.push_back(event);
             }
@@ -131,8 +147,10 @@ impl Follower {
     async fn new_events(&mut self) -> Result<Vec<api::EventSummary>, CliError> {
         let page: api::List<api::EventSummary> =
             self.client.get(&format!("/api/v1/events?limit={EVENTS_MAX}")).await?.json()?;
-        let known = std::mem::replace(&mut self.listed, page.items.iter().map(|event| event.id).collect());
-        Ok(page.items.into_iter().rev().filter(|event| !known.contains(&event.id)).collect())
+        let listed = page.items.iter().map(|event| event.id).collect();
+        let new = page.items.into_iter().rev().filter(|event| !self.listed.contains(&event.id)).collect();
+        self.listed = listed;
+        Ok(new)
     }
 
     /// Ends the runs of earlier builds that are in the way of a later run.
@@ -154,31 +172,22 @@ impl Follower {
         let event: api::EventDetail = self.client.get(&format!("/api/v1/events/{id}")).await?.json()?;
         let Some(run) = event.runs.first() else { return Ok(false) };
         followed.run = event.signal.is_none().then(|| FollowedRun::new(run, event.source_key.clone()));
-        let mut print_if_new = |step: Option<u32>, line: String| {
-            let is_new = followed.printed.insert((run.id, step), line.clone()).is_none_or(|last| last != line);
-            if is_new {
-                // Further lines are indented, so that they cannot pass for those of another event.
-                print_line(&format!("  {id} {}", line.replace('\n', "\n    ")));
-            }
-            is_new
-        };
         if let Some(api::Signal { name, state, .. }) = &event.signal {
             let key = if name.as_str() == CALLBACK_SIGNAL { None } else { event.source_key.as_ref() };
-            print_if_new(
-                None,
-                format!("signal {name}{}: {state}", key.map(|key| format!(" {key}")).unwrap_or_default()),
-            );
+            let key = key.map(|key| format!(" {key}")).unwrap_or_default();
+            followed.print_if_new(run.id, None, &format!("signal {name}{key}: {state}"));
             return Ok(*state != SignalState::Kept);
         }
         for step in &run.steps {
-            if format_step(step).is_some_and(|line| print_if_new(Some(step.number), line))
+            if let Some(line) = format_step(step)
+                && followed.print_if_new(run.id, Some(step.number), &line)
                 && let Some(command) = self.command_for(run, step).await?
             {
                 print_line(&format!("    to send it: {}", sanitize(&command)));
             }
         }
         if let Some(line) = format_status(run) {
-            print_if_new(None, line);
+            followed.print_if_new(run.id, None, &line);
         }
         if !run.status.is_terminal() {
             return Ok(false);

@@ -1,4 +1,8 @@
 //! `forebay event parked`: lists and discards the events of apps that no tenant can take yet.
+//!
+//! All tenants share the webhook route of an *app*, and each event goes to the tenant that has connected the event's
+//! account at the provider. An event is *parked*, which means stored without a run, until there is such a tenant that
+//! can take it.
 
 use clap::Args;
 use forebay_api as api;
@@ -86,17 +90,18 @@ fn account_table(accounts: &[api::ParkedAccount]) -> String {
 }
 
 fn format_events(events: &[api::ParkedEvent]) -> String {
-    let format = |event: &api::ParkedEvent| {
-        let fields = format_fields(&[
-            ("route", Some(&event.route)),
-            ("received", Some(&event.received_at)),
-            ("dedup key", Some(&event.dedup_key)),
-            ("anomalies", optional(&join_any(&event.anomalies, ", "))),
-        ]);
-        fields + &format_headers_and_body(&event.headers, &event.body)
-    };
     if events.is_empty() {
         return "no matching events are parked\n".to_owned();
     }
-    join(events.iter().map(format), "\n")
+    join(events.iter().map(format_event), "\n")
+}
+
+fn format_event(event: &api::ParkedEvent) -> String {
+    let fields = format_fields(&[
+        ("route", Some(&event.route)),
+        ("received", Some(&event.received_at)),
+        ("dedup key", Some(&event.dedup_key)),
+        ("anomalies", optional(&join_any(&event.anomalies, ", "))),
+    ]);
+    fields + &format_headers_and_body(&event.headers, &event.body)
 }

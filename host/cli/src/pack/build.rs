@@ -1,4 +1,5 @@
-//! `forebay pack build` and `forebay pack check`.
+//! `forebay pack build`, which compiles a pack, and `forebay pack check`, which validates an existing pack file. Both
+//! work without a host, and print the same summary.
 
 use std::path::PathBuf;
 
@@ -85,7 +86,7 @@ struct Report {
     schedules: Vec<String>,
     /// Each app and its flows.
     connections: Vec<String>,
-    /// Contract version that the component targets.
+    /// The interfaces that the component imports.
     imports: Vec<String>,
     exports: Vec<String>,
 }

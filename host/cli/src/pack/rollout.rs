@@ -1,4 +1,8 @@
-//! Commands that install, list, activate and drain generations on a running host.
+//! `forebay pack install`, `show`, `activate` and `drain`, which manage the generations of a pack on a running host.
+//!
+//! A *generation* is an installed, immutable version of a pack, and the active one gets the new events. Runs that have
+//! started stay on their generation until a *drain* moves them to another or fails them. The host drains one page of
+//! runs per request and skips those that are busy, so the command repeats whole passes until none is left.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,7 +15,7 @@ use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_platform::env::{self, Env};
 
-use super::{GenerationName, format_destination, read_file};
+use super::{GenerationName, ParseGenerationError, format_destination, read_file};
 use crate::bulk::progress;
 use crate::client::{Client, HostArguments, Query};
 use crate::conflict::format_conflict;
@@ -61,7 +65,8 @@ replay the runs with `forebay run replay`, and redrive the timers with `forebay 
 
 Each run is first checked against the target, and a busy one is paused for that. If the target starts the same steps, the \
 run moves as it is. If not, it repeats its steps from the first difference on, unless they include a write: then it stays, \
-and the difference is shown. A run that moves keeps its ID, its place in its lane and the due times of its sleeps.
+and the difference is shown. A run that moves keeps its ID, its place in its ordering lane and the \
+due times of its sleeps.
 
 Examples:
   forebay pack drain orders@2 --to 3 --dry-run
@@ -116,10 +121,11 @@ pub(crate) struct ActivateArguments {
     host: HostArguments,
 }
 
-fn parse_target(text: &str) -> Result<(PackName, ActivationTarget), String> {
-    if let Some((pack, Ok(keyword))) = text.split_once('@').map(|(pack, keyword)| (pack, keyword.parse())) {
-        let pack = pack.parse::<PackName>().map_err(|error| error.to_string())?;
-        return Ok((pack, ActivationTarget::Keyword(keyword)));
+fn parse_target(text: &str) -> Result<(PackName, ActivationTarget), ParseGenerationError> {
+    if let Some((pack, keyword)) = text.split_once('@')
+        && let Ok(keyword) = keyword.parse()
+    {
+        return Ok((pack.parse::<PackName>()?, ActivationTarget::Keyword(keyword)));
     }
     let GenerationName { pack, number } = text.parse()?;
     Ok((pack, ActivationTarget::Number(number)))
@@ -229,6 +235,8 @@ pub(super) async fn drain(args: DrainArguments) -> Result<(), CliError> {
     let mut progressed_at = clock.monotonic();
     loop {
         drain_pass(&client, &path, &mut request, &mut total).await?;
+        // Runs that would repeat a write or fail stay in any case. Only the others, which are busy, are worth waiting
+        // for.
         let undecided = total.remaining.saturating_sub(total.would_repeat + total.failing);
         if undecided < fewest_undecided {
             fewest_undecided = undecided;
@@ -285,11 +293,11 @@ fn format_drain(pack: &PackName, request: &api::Drain, report: &api::DrainReport
         Some(to) => format!("{rows} {would_be}moved to {pack}@{to}"),
         None => format!("{rows} {would_be}marked as failed"),
     };
-    let held = report.would_repeat + report.failing;
+    let refused = report.would_repeat + report.failing;
     text += &match report.remaining {
         _ if request.dry_run => format!(", of {} on {from}\n", report.remaining),
         0 => format!("; {from} is fully drained\n"),
-        remaining if remaining <= held => format!("; {remaining} remain on {from}\n"),
+        remaining if remaining <= refused => format!("; {remaining} remain on {from}\n"),
         remaining => format!("; {remaining} remain on {from}, and some are busy: drain again\n"),
     };
     for (count, what) in [
@@ -356,7 +364,7 @@ fn format_activation(activation: &api::Activation) -> String {
     text
 }
 
-/// Each line begins with a line break.
+/// Formats which waiting work an activation has moved, and why the rest stays. Each line begins with a line break.
 fn format_moved(pack: &PackName, active: GenerationNumber, runs: &api::MovedRuns) -> String {
     if *runs == api::MovedRuns::default() {
         return String::new();

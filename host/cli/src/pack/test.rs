@@ -1,4 +1,8 @@
 //! `forebay pack test`: runs a pack's unit tests and fixtures in the real engine.
+//!
+//! A *fixture* is a file of inputs and canned responses. Its result is compared with a stored one, and `--bless`
+//! updates that. Unit tests in JavaScript are run from here too. Those in Rust run under `cargo test`, and start this
+//! command with `--serve` as their simulated host.
 
 use std::fs;
 use std::io::Write;
@@ -79,7 +83,7 @@ struct FixtureResult {
     name: String,
     /// `same`, `differs`, `blessed`, or `failed` if there is an `error`.
     status: &'static str,
-    /// A missing or unused response, or a difference between a run and its replay.
+    /// A missing or unused response, or a difference between a run and its journal replay.
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
     /// Diff from the expected result to the actual one. Empty if they match.

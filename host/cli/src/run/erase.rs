@@ -1,4 +1,8 @@
-//! `forebay run erase`.
+//! `forebay run erase`: irrevocably deletes the runs that an ID, key or tag selects, as for a request to erase a
+//! person's data.
+//!
+//! The command repeats its request until the host reports that the erasure is complete. It then lists the *remnants*,
+//! which are related data that the erasure does not cover, each with the way to remove it.
 
 use clap::{ArgGroup, Args};
 use forebay_api::{self as api, RemnantKind};

@@ -1,4 +1,8 @@
-//! `forebay run replay`.
+//! `forebay run replay`: executes a finished run again, usually after a failure.
+//!
+//! This module handles a single run, and `bulk` handles filters. The command first asks the host for a *forecast*, a
+//! dry run that shows whether the replay could repeat a write that has succeeded. If so, it prints the difference and
+//! stops.
 
 use clap::Args;
 use forebay_api as api;
@@ -14,10 +18,10 @@ use crate::output::print_as;
 use crate::search::RunSelection;
 
 pub(super) const HELP: &str = "\
-A replay executes the flow again for the same event. It uses the active generation, joins the end of its source's lane, \
-and emits new messages. A run that has failed goes on under its ID, and any other is repeated as a new run. An event ID \
-selects the event's latest execution. Repeating the command with a run's ID shows the same replay, unless that has \
-failed too.
+A replay executes the flow again for the same event. It uses the active generation, joins the end of its ordering \
+lane, and emits new messages. A run that has failed goes on under its ID, and any other is repeated as a new run. An \
+event ID selects the event's latest execution. Repeating the command with a run's ID shows the same replay, unless \
+that has failed too.
 
 A run is skipped if its replay could repeat a write that has succeeded, because it starts over or because the code has \
 changed. The command then shows the difference. Pass --allow-repeats if repeating the write is safe.
@@ -75,6 +79,7 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
     Ok(print_as(host.json, &result, &format!("{outcome}\n{}", format_run(&run)))?)
 }
 
+/// Returns the execution to replay. For an event, that is its latest one that has not been replayed.
 async fn resolve(client: &Client, target: EventOrRun) -> Result<WorkItemId, CliError> {
     let id = match target {
         EventOrRun::Run(id) => return Ok(id),

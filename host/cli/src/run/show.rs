@@ -1,4 +1,8 @@
 //! `forebay run show`, and the text form of runs and executions (RUN-3).
+//!
+//! A *run* is one whole job. It has several *executions* if its flow has continued with an empty journal, or an
+//! operator has replayed it. The first execution has the run's ID. The command prints the run, and then one execution
+//! with its steps, children and log. Other commands reuse the formatters.
 
 use std::fmt::{Display, Write as _};
 use std::time::Duration;
@@ -108,6 +112,7 @@ fn format_wait_reason(waiting: &api::Waiting) -> String {
 /// Formats everything about an execution that has not been said about its run.
 fn format_detail(run: &api::Run, detail: &api::ExecutionDetail) -> String {
     let api::ExecutionDetail { execution, latest_execution, response, children, next_child, logs, .. } = detail;
+    // These fields have already been printed for the run.
     let mut known = vec!["run", "tenant"];
     // The execution is read after the run, and may have gone on since.
     if execution.id == run.execution_id && execution.status == run.status {
@@ -199,7 +204,7 @@ fn format_fields_without(omitted: &[&str], fields: &[(&str, Option<&dyn Display>
 }
 
 fn format_steps(execution: &api::Execution) -> String {
-    // A replay begins with a copy of all steps, including the failed ones that it is going to send again.
+    // An operator's replay begins with a copy of all steps, including the failed ones that it is going to send again.
     let has_only_copies = !execution.steps.is_empty() && execution.steps.iter().all(|step| step.reused);
     if has_only_copies && matches!(execution.status, RunStatus::Queued | RunStatus::Running) {
         return "the replay has not yet decided which steps to reuse\n".to_owned();
@@ -259,8 +264,13 @@ fn format_waits(run: &api::Execution) -> Option<String> {
         (_, None) => format_wait(wait),
     }));
     let more = (run.pending_step_count as usize).saturating_sub(lines.len());
-    lines.extend((!lines.is_empty() && more > 0).then(|| format!("and {more} more")));
-    (!lines.is_empty()).then(|| lines.join("\n"))
+    if lines.is_empty() {
+        return None;
+    }
+    if more > 0 {
+        lines.push(format!("and {more} more"));
+    }
+    Some(lines.join("\n"))
 }
 
 fn format_wait(api::Wait { kind, target, key, .. }: &api::Wait) -> String {
@@ -338,11 +348,14 @@ fn format_reads(reads: &api::Reads) -> String {
     if !reads.recorded {
         return format!("{} readings, too large to store or hidden from this token", reads.count);
     }
-    let record = |record: &api::ReadRecord| match &record.value {
+    reads.records.iter().map(format_reading).collect::<Vec<_>>().join(", ")
+}
+
+fn format_reading(record: &api::ReadRecord) -> String {
+    match &record.value {
         Some(value) => format!("{} {} ({} bytes)", record.reader, record.key, value.bytes),
         None => format!("{} {} (none)", record.reader, record.key),
-    };
-    reads.records.iter().map(record).collect::<Vec<_>>().join(", ")
+    }
 }
 
 fn format_logs(logs: &api::Logs) -> String {

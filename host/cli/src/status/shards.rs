@@ -1,4 +1,8 @@
 //! `forebay status shards`: lists Delay Shards with their owner, epoch, progress and latest checkpoint.
+//!
+//! A *Delay Shard* is a partition of the pending messages, which one host owns under a lease. Its *epoch* increases
+//! whenever a host acquires it. Only the owner knows a shard's progress, so those columns are empty for other hosts'
+//! shards.
 
 use std::fmt::Write;
 

@@ -1,37 +1,41 @@
-//! The steps that a store has accepted, by which a time from before them is converted (TL-15).
+//! The clock jumps that a store has accepted, by which a time from before them is converted (TL-15).
 //!
-//! An acceptance moves the stored ends of delays. This module is for the times that it cannot move: those that a replay
-//! must find unchanged, and those that are in a host's memory at that moment.
+//! When the store accepts a sudden change of the wall clock as the new time, it shifts the stored ends of delays by the
+//! same amount. This module is for the times that it cannot shift: those that a journal replay must find unchanged, and
+//! those that are in a host's memory at that moment. The *old time* is the clock's scale before a jump, and the *new
+//! time* its scale afterwards.
 
 use std::time::Duration;
 
 use super::AGREEMENT;
 use crate::model::time::Timestamp;
 
-/// An attempt goes by the time with which it began, so the old time lives on for up to the longest timeout.
+/// How long after an acceptance the old time can still be in use. An attempt keeps the time with which it began, for up
+/// to the longest timeout.
 const OVERRUN_MAX: Duration = Duration::from_mins(15);
 
-/// A step by which a store has moved its delays.
+/// A jump by which a store has moved its delays.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct AcceptedStep {
-    /// Counts the store's steps from one.
+pub struct AcceptedJump {
+    /// Counts the store's jumps from one.
     pub number: u64,
     /// The new time minus the old one, in milliseconds.
     pub step_ms: i64,
     /// The moment of the acceptance, in the old time.
     pub accepted_at: Timestamp,
-    /// Delays that began earlier are not moved, because they may date from before the error that the step corrects.
+    /// Delays that began earlier are not moved, because they may date from before the error that the jump corrects.
     pub moves_from: Timestamp,
-    /// Whether the hosts' clocks have made the step, and not only the database's.
+    /// Whether the hosts' clocks have made the jump, and not only the database's.
     pub includes_host: bool,
 }
 
-/// Accepted steps, oldest first.
+/// Accepted jumps, oldest first.
 #[derive(Debug, Clone, Default)]
-pub struct StepHistory(pub Vec<AcceptedStep>);
+pub struct JumpHistory(pub Vec<AcceptedJump>);
 
-impl AcceptedStep {
-    /// Returns the milliseconds to add to a time that was read a moment before `now`: the step, if it is an old time.
+impl AcceptedJump {
+    /// Returns the milliseconds to add to a time that was read a moment before `now`. That is the size of the jump if
+    /// `recent` is in the old time, and zero otherwise.
     pub fn correction(self, recent: Timestamp, now: Timestamp) -> i64 {
         if recent > self.accepted_at + OVERRUN_MAX {
             return 0;
@@ -41,35 +45,37 @@ impl AcceptedStep {
     }
 }
 
-impl StepHistory {
+impl JumpHistory {
     /// Returns what the clock would have shown at a `past` time if it had always been set as it is `now`.
     ///
     /// A time that the clock has shown twice is taken for the later moment, so that no delay ends early.
     pub fn convert(&self, past: Timestamp, now: Timestamp) -> Timestamp {
+        // Walk back through the periods between the jumps, until one contains `past`. Only the jumps after it apply.
         let mut first_later = self.0.len();
         let mut end = now + AGREEMENT;
-        for step in self.0.iter().rev() {
-            let start = step.accepted_at.shifted(step.step_ms) - AGREEMENT;
+        for jump in self.0.iter().rev() {
+            let start = jump.accepted_at.shifted(jump.step_ms) - AGREEMENT;
             if (start..=end).contains(&past) {
                 break;
             }
             first_later -= 1;
-            end = step.accepted_at + OVERRUN_MAX;
+            end = jump.accepted_at + OVERRUN_MAX;
         }
+        // A time that fits into no period cannot be converted.
         if past > end {
             return past;
         }
         let mut converted = past;
-        for step in &self.0[first_later..] {
-            if converted >= step.moves_from {
-                converted = converted.shifted(step.step_ms);
+        for jump in &self.0[first_later..] {
+            if converted >= jump.moves_from {
+                converted = converted.shifted(jump.step_ms);
             }
         }
         converted
     }
 
-    /// Returns the number of the latest step, or zero.
+    /// Returns the number of the latest jump, or zero.
     pub fn last_number(&self) -> u64 {
-        self.0.last().map_or(0, |step| step.number)
+        self.0.last().map_or(0, |jump| jump.number)
     }
 }

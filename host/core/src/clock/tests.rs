@@ -10,15 +10,15 @@ fn reading(second: u64, error_ms: i64) -> Reading {
     Reading { shown: (START + at).shifted(error_ms), before: at, after: at }
 }
 
-fn started() -> ClockSteps {
-    let mut steps = ClockSteps::new(Duration::from_secs(300));
+fn started() -> ClockJumps {
+    let mut steps = ClockJumps::new(Duration::from_secs(300));
     for name in ClockName::ALL {
         steps.observe(name, reading(0, 0));
     }
     steps
 }
 
-impl ClockSteps {
+impl ClockJumps {
     /// Returns the step that is pending after a reading.
     fn read(&mut self, name: ClockName, second: u64, error_ms: i64) -> i64 {
         self.observe(name, reading(second, error_ms)).step_ms()
@@ -33,10 +33,10 @@ fn step_is_pending_until_it_is_undone_or_has_lasted() {
         assert_eq!(steps.read(Host, 1, step_ms), step_ms);
         assert_eq!(steps.read(Host, 4, 0), 0);
         assert_eq!([10, 309, 310].map(|second| steps.read(Host, second, step_ms)), [step_ms, step_ms, 0]);
-        let events = Vec::from_iter(steps.take_events().into_iter().map(|(_, _, event)| event));
+        let events = Vec::from_iter(steps.take_events().into_iter().map(|report| report.event));
         assert_eq!(
             events,
-            [StepEvent::Began, StepEvent::Undone, StepEvent::Began, StepEvent::Accepted("it has lasted")]
+            [JumpEvent::Began, JumpEvent::Undone, JumpEvent::Began, JumpEvent::Accepted("it has lasted")]
         );
     }
 }
@@ -64,7 +64,7 @@ fn suspend_drift_leap_second_and_slow_query_are_no_steps() {
 #[test]
 fn correction_that_the_other_clock_confirms_is_accepted_at_once() {
     for (wrong, right) in [(Host, Database), (Database, Host)] {
-        let mut steps = ClockSteps::new(Duration::from_secs(300));
+        let mut steps = ClockJumps::new(Duration::from_secs(300));
         steps.read(wrong, 0, DAY_MS);
         steps.read(right, 0, 0);
         assert_eq!(steps.read(wrong, 1, 300), 0);
@@ -96,7 +96,7 @@ fn reading_from_before_a_change_does_not_reverse_it() {
 #[test]
 fn only_a_heartbeat_from_after_the_step_confirms_it() {
     let peer = HostId::from_bytes([1; 16]);
-    let mut steps = ClockSteps::new(Duration::from_secs(300));
+    let mut steps = ClockJumps::new(Duration::from_secs(300));
     steps.inherit(Database, reading(0, -5_000), -5_000);
     for (live_until, pending) in
         [(START, -5_000), (START, -5_000), (START.shifted(5_000), -5_000), (START.shifted(1), 0)]
@@ -125,14 +125,14 @@ fn starting_host_doubts_the_database_only_if_its_own_clock_does() {
     for (name, seconds) in cases {
         let [own, shown, until, step, expected] = seconds.map(|seconds| seconds * 1_000);
         let heartbeats = [(START.shifted(until), step)];
-        assert_eq!(step_before_start(START.shifted(own), START.shifted(shown), &heartbeats), expected, "{name}");
+        assert_eq!(jump_before_start(START.shifted(own), START.shifted(shown), &heartbeats), expected, "{name}");
     }
 }
 
 // TL-14
 #[test]
 fn countdown_of_a_step_that_both_clocks_have_made_is_shorter() {
-    let mut steps = ClockSteps::new(Duration::from_secs(300));
+    let mut steps = ClockJumps::new(Duration::from_secs(300));
     for (clock, step_ms) in [(Host, 0), (Database, 0), (Host, 9_000), (Database, 9_000)] {
         steps.read(clock, 0, step_ms);
     }
@@ -144,7 +144,7 @@ fn countdown_of_a_step_that_both_clocks_have_made_is_shorter() {
 fn hosts_trust_a_step_only_once_the_store_has_recorded_it() {
     let mut hosts = [started(), started()];
     for steps in &mut hosts {
-        steps.attach_store(Database, StepHistory::default());
+        steps.attach_store(Database, JumpHistory::default());
         for second in [1, 400] {
             assert_eq!(ClockName::ALL.map(|name| steps.read(name, second, DAY_MS)), [DAY_MS; 2]);
         }
@@ -152,7 +152,7 @@ fn hosts_trust_a_step_only_once_the_store_has_recorded_it() {
     let now = Duration::from_secs(400);
     assert!(hosts[0].try_acceptance(now));
     assert!(!hosts[0].try_acceptance(now), "a second try must wait");
-    let history = StepHistory(vec![hosts[0].approved(now).unwrap()]);
+    let history = JumpHistory(vec![hosts[0].approved(now).unwrap()]);
     for steps in &mut hosts {
         steps.follow_store(history.clone(), now);
         assert_eq!(ClockName::ALL.map(|name| steps.read(name, 401, DAY_MS)), [0; 2]);

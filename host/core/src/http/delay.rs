@@ -28,31 +28,40 @@ pub fn retry_after(headers: &HeaderMap, now: Timestamp) -> Option<Duration> {
 /// `reset` and `limit` in place of `remaining`. It can also be an item of the IETF's `RateLimit` header.
 pub(super) fn exhausted_quota(headers: &HeaderMap, now: Timestamp) -> Option<Duration> {
     let now = server_time(headers, now);
-    let reset = |name: &str, remaining: &HeaderValue| {
-        let is_quota = name.contains("remaining") && (name.contains("ratelimit") || name.contains("rate-limit"));
-        let sibling = |word| headers.get(name.replace("remaining", word));
-        // With a limit of one, every response reports that nothing remains.
-        if !is_quota || number(remaining)? > 0.0 || sibling("limit").and_then(number) == Some(1.0) {
-            return None;
-        }
-        parse_wait(sibling("reset-after").or_else(|| sibling("reset"))?, now)
-    };
+    let separate = headers.iter().filter_map(|(name, value)| quota_reset(headers, name.as_str(), value, now));
     let structured =
         headers.get_all("ratelimit").iter().filter_map(|value| structured_reset(value.to_str().ok()?, now));
-    headers.iter().filter_map(|(name, value)| reset(name.as_str(), value)).chain(structured).max()
+    separate.chain(structured).max()
+}
+
+/// Returns the time until a quota is reset, if the header `name` says that nothing of it remains.
+fn quota_reset(headers: &HeaderMap, name: &str, remaining: &HeaderValue, now: Timestamp) -> Option<Duration> {
+    let is_quota = name.contains("remaining") && (name.contains("ratelimit") || name.contains("rate-limit"));
+    if !is_quota || number(remaining)? > 0.0 {
+        return None;
+    }
+    let sibling = |word| headers.get(name.replace("remaining", word));
+    // With a limit of one, every response reports that nothing remains.
+    if sibling("limit").and_then(number) == Some(1.0) {
+        return None;
+    }
+    parse_wait(sibling("reset-after").or_else(|| sibling("reset"))?, now)
 }
 
 /// Reads `"hour";r=0;t=30, "day";r=9;t=600`, or `limit=9, remaining=0, reset=30` as earlier drafts had it.
 fn structured_reset(text: &str, now: Timestamp) -> Option<Duration> {
-    let reset = |item: &str, [remaining, reset]: [&str; 2]| {
-        let parameter = |name: &str| item.split([';', ',']).find_map(|parameter| parameter.trim().strip_prefix(name));
-        let is_exhausted = parameter(remaining)? == "0" && parameter("limit=") != Some("1");
-        if !is_exhausted {
-            return None;
-        }
-        parse_delay(parameter(reset)?, now)
-    };
-    text.split(',').filter_map(|item| reset(item, ["r=", "t="])).chain(reset(text, ["remaining=", "reset="])).max()
+    let items = text.split(',').filter_map(|item| item_reset(item, "r=", "t=", now));
+    items.chain(item_reset(text, "remaining=", "reset=", now)).max()
+}
+
+/// Returns the time until an exhausted quota is reset, given the prefixes of its two parameters.
+fn item_reset(item: &str, remaining: &str, reset: &str, now: Timestamp) -> Option<Duration> {
+    let parameter = |name: &str| item.split([';', ',']).find_map(|parameter| parameter.trim().strip_prefix(name));
+    let is_exhausted = parameter(remaining)? == "0" && parameter("limit=") != Some("1");
+    if !is_exhausted {
+        return None;
+    }
+    parse_delay(parameter(reset)?, now)
 }
 
 /// Returns the time at which a response was made according to its sender, or `now` if it does not say.

@@ -68,32 +68,65 @@ pub enum ResponseMeaning {
     Refused,
 }
 
+/// The reason why a [`ResponseRule`] is invalid. The text is phrased to follow the rule's name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum RuleError {
+    /// A method, header name, pointer or value is too long.
+    #[error("has a value of more than {TEXT_BYTES_MAX} bytes")]
+    ValueTooLong,
+    /// A method is empty, or is not in capitals.
+    #[error("needs `methods` in capitals, such as `POST`")]
+    InvalidMethod,
+    /// The rule names two values to test.
+    #[error("must not have both `header` and `pointer`")]
+    HeaderAndPointer,
+    /// The header name is malformed.
+    #[error("has a `header` that is not a header name")]
+    InvalidHeader,
+    /// The JSON pointer does not start with `/`.
+    #[error("needs a `pointer` such as `/errors/0/code`")]
+    InvalidPointer,
+    /// The rule has `equals`, but names no value to test.
+    #[error("needs a `header` or a `pointer` to compare with `equals`")]
+    NothingToCompare,
+    /// The rule has two tests for its value.
+    #[error("must not have both `equals` and `contains`")]
+    EqualsAndContains,
+    /// The rule sets the delay of a retry that never happens.
+    #[error("must not have `wait_ms`, because a refused request is not repeated")]
+    WaitAfterRefusal,
+}
+
 impl ResponseRule {
     /// Checks the constraints between the keys.
     ///
     /// # Errors
     ///
-    /// Describes the first constraint that is violated. The message is phrased to follow the rule's name.
-    pub fn check(&self) -> Result<(), String> {
+    /// Returns the first constraint that is violated.
+    pub fn check(&self) -> Result<(), RuleError> {
         let Self { methods, header, pointer, equals, contains, .. } = self;
         let mut values = methods.iter().chain(header).chain(pointer).chain(equals).chain(contains);
         if values.any(|text| text.len() > TEXT_BYTES_MAX) {
-            return Err(format!("has a value of more than {TEXT_BYTES_MAX} bytes"));
+            return Err(RuleError::ValueTooLong);
         }
         let is_method = |text: &String| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_uppercase());
-        let problem = match (header, pointer) {
-            _ if !methods.iter().all(is_method) => "needs `methods` in capitals, such as `POST`",
-            (Some(_), Some(_)) => "must not have both `header` and `pointer`",
-            (Some(name), None) if name.parse::<HeaderName>().is_err() => "has a `header` that is not a header name",
-            (None, Some(pointer)) if !pointer.starts_with('/') => "needs a `pointer` such as `/errors/0/code`",
-            (None, None) if !equals.is_empty() => "needs a `header` or a `pointer` to compare with `equals`",
-            _ if !equals.is_empty() && contains.is_some() => "must not have both `equals` and `contains`",
-            _ if self.means == ResponseMeaning::Refused && self.wait_ms.is_some() => {
-                "must not have `wait_ms`, because a refused request is not repeated"
-            }
-            _ => return Ok(()),
-        };
-        Err(problem.to_owned())
+        if !methods.iter().all(is_method) {
+            return Err(RuleError::InvalidMethod);
+        }
+        match (header, pointer) {
+            (Some(_), Some(_)) => return Err(RuleError::HeaderAndPointer),
+            (Some(name), None) if name.parse::<HeaderName>().is_err() => return Err(RuleError::InvalidHeader),
+            (None, Some(pointer)) if !pointer.starts_with('/') => return Err(RuleError::InvalidPointer),
+            (None, None) if !equals.is_empty() => return Err(RuleError::NothingToCompare),
+            _ => {}
+        }
+        if !equals.is_empty() && contains.is_some() {
+            return Err(RuleError::EqualsAndContains);
+        }
+        if self.means == ResponseMeaning::Refused && self.wait_ms.is_some() {
+            return Err(RuleError::WaitAfterRefusal);
+        }
+        Ok(())
     }
 
     /// Returns `true` if the rule concerns a response with this status, to a request with this method.
@@ -126,17 +159,20 @@ impl ResponseRule {
     }
 
     fn matches(&self, headers: &HeaderMap, prefix: &[u8]) -> bool {
-        let accepts = |value: &str| {
-            (self.equals.is_empty() || self.equals.iter().any(|expected| expected == value))
-                && self.contains.as_deref().is_none_or(|text| value.contains(text))
-        };
         match (&self.header, &self.pointer) {
-            (Some(name), _) => {
-                headers.get_all(name.as_str()).iter().any(|value| accepts(&String::from_utf8_lossy(value.as_bytes())))
-            }
-            (None, Some(pointer)) => pointer::find_in_prefix(prefix, pointer).is_some_and(|value| accepts(&value)),
-            (None, None) => accepts(&String::from_utf8_lossy(prefix)),
+            (Some(name), _) => headers
+                .get_all(name.as_str())
+                .iter()
+                .any(|value| self.accepts(&String::from_utf8_lossy(value.as_bytes()))),
+            (None, Some(pointer)) => pointer::find_in_prefix(prefix, pointer).is_some_and(|value| self.accepts(&value)),
+            (None, None) => self.accepts(&String::from_utf8_lossy(prefix)),
         }
+    }
+
+    /// Returns `true` if the tested value satisfies `equals` and `contains`.
+    fn accepts(&self, value: &str) -> bool {
+        (self.equals.is_empty() || self.equals.iter().any(|expected| expected == value))
+            && self.contains.as_deref().is_none_or(|text| value.contains(text))
     }
 }
 

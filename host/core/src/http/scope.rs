@@ -1,5 +1,9 @@
 //! Where a request and its redirects may go.
 //!
+//! A destination's credential may be sent only to URLs below its *base URL*. A pack can declare further hosts, which
+//! are *outside* and get no credential. The HTTP exchange asks the [`Scope`] for the first request, and again for each
+//! redirect. Each request in that chain is a [`Hop`].
+//!
 //! Invariants:
 //! - A hop that is not [outside](Hop::is_outside) has a URL that [`url::join`] has built from the base URL (CRD-3),
 //!   or from one of the operator's `redirect_hosts`.
@@ -149,13 +153,14 @@ impl Scope<'_> {
             None if self.declares(&target) => (target, true),
             None => return Err(RedirectError::Undeclared),
         };
-        let is_same_origin = url::is_same_origin(&url, &hop.url);
+        // A redirect within the outside origin that the guest itself has called diverts nothing.
+        let stays_at_outside_origin = hop.is_outside && url::is_same_origin(&url, &hop.url);
         Ok(Some(Hop {
             method: if becomes_get { Method::GET } else { hop.method.clone() },
             url,
             redirects: hop.redirects + 1,
             is_outside,
-            is_diverted: hop.is_diverted || is_outside && !(hop.is_outside && is_same_origin),
+            is_diverted: hop.is_diverted || (is_outside && !stays_at_outside_origin),
             is_retrieval: hop.is_retrieval || becomes_get,
         }))
     }

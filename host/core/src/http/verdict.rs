@@ -1,4 +1,8 @@
 //! What a response says about repeating its request.
+//!
+//! Every outbound request that no rule of its destination matches is judged here, by its status and its headers. The
+//! [`Verdict`] decides whether the host retries, and whether the other requests to the same destination should wait
+//! too.
 
 use std::time::Duration;
 
@@ -45,7 +49,7 @@ impl Verdict {
         }
         // Every response reports the quota, so a `404` that has used up the last of it is still a `404`.
         let may_blame_quota = THROTTLING.contains(&code) || matches!(code, 409 | 423 | 500..=599);
-        let reset = may_blame_quota.then(|| exhausted_quota(headers, now)).flatten();
+        let reset = if may_blame_quota { exhausted_quota(headers, now) } else { None };
         let requested = retry_after(headers, now).or(reset);
         let delay = requested.filter(|delay| !delay.is_zero());
         if code == 429 || requested.is_some() && THROTTLING.contains(&code) {

@@ -1,4 +1,9 @@
-//! A limit on requests in flight that follows its API (LAN-9).
+//! An adaptive limit on the number of requests in flight to one API, for destinations that configure none (LAN-9).
+//!
+//! `SharedLimits` calls [`AdaptiveLimit::begin`] and [`AdaptiveLimit::end`] around every attempt. Like TCP's congestion
+//! window, the limit grows while that raises throughput, and shrinks on an *overload*, which is an attempt that the API
+//! refuses because of load, or lets time out. A [`Lowering`] is such a reduction until it has been confirmed or undone.
+//! Overloads are measured as *odds*: their number for each other attempt.
 //!
 //! The limit is changed on *trial*, and each trial is judged by one *round*. A round samples the requests that start
 //! until the limit has been in use for a moment, and lasts until they have ended. It cannot end earlier, because an API
@@ -8,7 +13,7 @@
 //! |---------------------------------------------------------|--------------------------------------------------------|
 //! | The limit is in use                                     | Try a higher one that cannot cause timeouts            |
 //! | Latency has grown with the limit, so throughput has not | Go back, and wait longer before each further trial     |
-//! | Requests are refused, or time out                       | Try half the limit, and then grow in small steps       |
+//! | Requests are refused, or time out                       | Try half the limit, and then grow slowly               |
 //! | As large a share is refused at the lower limit          | Go back, and put up with that share                    |
 //! | The API answers again after an outage                   | Go back                                                |
 //! | Requests take more than half of their timeout           | Try half the limit, and keep it if they become quicker |
@@ -24,29 +29,31 @@ use macro_rules_attribute::apply;
 use crate::model::time::Timestamp;
 use crate::named_enum;
 
-/// Leaves room for new messages beside a doubted backlog (LAN-8).
+/// The lowest limit. It leaves room for new messages beside a backlog that may consist of poison messages (LAN-8).
 const LIMIT_MIN: u32 = 4;
 /// A round goes on sampling for this long once the limit is in use. By then, quick requests have been replaced several
 /// times, and slow ones hold their share of the permits.
 const SAMPLING_TIME: Duration = Duration::from_millis(250);
-/// It also samples as many requests as the limit, within this range. A slow API ends only a few in that time, and their
-/// mean would be mostly noise.
+/// A round also samples as many requests as the limit, within this range. A slow API ends only a few within
+/// [`SAMPLING_TIME`], and their mean would be mostly noise.
 const SAMPLES_MIN: u32 = 16;
 const SAMPLES_ENOUGH: u32 = 32;
-/// A round does not wait for the last of each this many requests, which may be a long download.
+/// A round may end with one sampled request outstanding for each this many permits, because that may be a long
+/// download.
 const STRAGGLER_DIVISOR: u32 = 32;
-/// The most and the least that one trial adds, as a multiple of the limit. Each successful trial doubles the step.
-const STEP_MAX: f64 = 2.0;
-const STEP_MIN: f64 = 0.125;
-/// The step after a trial that has raised only the latency. A smaller one would be lost in the noise.
-const STEP_AFTER_NO_GAIN: f64 = 1.0;
+/// The most and the least that one trial adds, as a multiple of the limit. Each successful trial doubles the growth.
+const GROWTH_MAX: f64 = 2.0;
+const GROWTH_MIN: f64 = 0.125;
+/// The growth after a trial that has raised only the latency. A smaller one would be lost in the noise.
+const GROWTH_AFTER_NO_GAIN: f64 = 1.0;
 /// Throughput counts as following the limit if latency changes by less than this part of the limit's change.
 const LATENCY_CHANGE_MAX: f64 = 0.25;
 /// Latencies below this count as equal. They are mostly the host's own commits, and a queue that short harms nobody.
 const HARMLESS_LATENCY: Duration = Duration::from_millis(250);
-/// The part of their timeout that requests would take if all of a trial's additional ones had to queue.
+/// A trial is so small that requests would take at most this part of their timeout if all additional ones had to queue.
 const TRIAL_TIMEOUT_SHARE_MAX: f64 = 0.75;
-/// The same if it is estimated from the rate of answers, which is too low until the first requests have all ended.
+/// The same bound for the estimate from the rate of answers. It is looser, because that rate is too low until the first
+/// requests have all ended.
 const TRIAL_RATE_SHARE_MAX: f64 = 0.875;
 /// The part of their timeout beyond which requests are suspected of queueing.
 const TIMEOUT_SHARE_MAX: f64 = 0.5;
@@ -59,7 +66,7 @@ const ATTEMPTS_REMEMBERED_MIN: u32 = 256;
 /// A [`Lowering`] is judged by as many attempts as would have brought this many overloads before, up to a maximum.
 const EXPECTED_OVERLOADS: u32 = 20;
 const LOWERING_SAMPLES_MAX: u32 = EXPECTED_OVERLOADS * OVERLOAD_DIVISOR;
-/// With this many overloads for each answer, it halves the limit again without waiting for its round.
+/// With this many overloads for each answer, a [`Lowering`] halves the limit again without waiting for its round.
 const URGENT_ODDS: f64 = 1.0;
 /// If an API refuses what exceeds its capacity, twice the limit brings more than twice the overloads for each answer.
 const ODDS_FACTOR: f64 = 2.0;
@@ -98,14 +105,14 @@ pub enum LimitReason {
 pub enum Load {
     /// The destination answered.
     Answered {
-        /// The time that it took.
+        /// The duration of the attempt.
         elapsed: Duration,
-        /// The time that it was allowed.
+        /// The timeout of the attempt.
         timeout: Duration,
     },
     /// The destination refused the request because it has too many, or did not answer in time.
     Overloaded,
-    /// Nothing.
+    /// The attempt shows nothing about the load.
     Unknown,
 }
 
@@ -114,6 +121,7 @@ pub enum Load {
 pub(super) struct LimitTicket {
     started_at: Timestamp,
     epoch: u64,
+    /// The number of answers that had arrived when the attempt started.
     answers: u64,
     /// The round that waits for the attempt, if any.
     sampled_in: Option<u64>,
@@ -135,11 +143,12 @@ pub(super) struct AdaptiveLimit {
     lowering: Option<Lowering>,
     /// A lowering that was blamed on a queue. It is undone only if the failures turn out to be an outage.
     queue_lowering: Option<Lowering>,
-    /// The attempts that have been answered, and those of them since the last failure.
+    /// The number of attempts that have been answered, in total and since the last failure.
     answers: u64,
     answers_in_a_row: u32,
-    /// Whether the API has kept up with its traffic since a queue was last blamed. Otherwise, a long queue would get its
-    /// limit back again and again, because it fails probes too.
+    /// Whether the API has kept up with its traffic since a queue was last blamed. Only then is `queue_lowering` set. A
+    /// long queue fails the circuit's probes too, so it would otherwise pass for an outage and get its limit back again
+    /// and again.
     has_kept_up: bool,
     /// The timeout of the latest attempt that was answered.
     timeout: Duration,
@@ -150,14 +159,18 @@ pub(super) struct AdaptiveLimit {
     round: Round,
     /// What to compare the round with, if the limit has just been changed on trial.
     trial: Option<Baseline>,
-    step: f64,
-    /// Rounds until the next trial, and the number that the next failure sets this to.
+    /// What the next trial adds to the limit, as a multiple of the limit.
+    growth: f64,
+    /// The number of rounds until the next trial.
     rest: u32,
+    /// The value of `rest` after the next trial that fails. It doubles each time.
     next_rest: u32,
-    /// Whether a lower limit has not made requests quicker. It is not tried again during the rest, or below `initial`.
+    /// Whether a lower limit has failed to make requests quicker. If so, none is tried during the rest, or below
+    /// `initial`.
     is_api_slow: bool,
 }
 
+/// The measurements of the present round.
 #[derive(Debug, Default)]
 struct Round {
     number: u64,
@@ -168,12 +181,12 @@ struct Round {
     outstanding: u32,
     /// The time for which the sampled attempts held their permits, in seconds. It includes the host's own work, so the
     /// limit also stops growing when the host is what limits throughput.
-    held: SelfWeightedMean,
+    latency: SelfWeightedMean,
     /// The part of their timeouts that they took.
     timeout_share: SelfWeightedMean,
     /// The answers that the API gives in the time of one timeout, at its rate during the latest of them.
     answers_per_timeout: f64,
-    /// Those of them that have shown anything, during a [`Lowering`].
+    /// During a [`Lowering`], the sampled attempts that have ended with an answer or an overload.
     ended: Tally,
 }
 
@@ -184,10 +197,11 @@ impl Round {
     }
 }
 
+/// The limit before a trial, and the latency that was measured under it.
 #[derive(Debug, Clone, Copy)]
 struct Baseline {
     limit: u32,
-    held_seconds: f64,
+    latency_seconds: f64,
 }
 
 /// The trial of a lower limit after overloads. It may halve the limit several times before it is judged.
@@ -201,6 +215,7 @@ struct Lowering {
 }
 
 impl Lowering {
+    /// Returns the number of attempts by which the lower limit is judged.
     fn samples(&self) -> u32 {
         (EXPECTED_OVERLOADS * self.before.attempts / self.before.overloads).clamp(SAMPLES_ENOUGH, LOWERING_SAMPLES_MAX)
     }
@@ -268,7 +283,7 @@ impl AdaptiveLimit {
             failing_since: None,
             round: Round::default(),
             trial: None,
-            step: STEP_MAX,
+            growth: GROWTH_MAX,
             rest: 0,
             next_rest: 1,
             is_api_slow: false,
@@ -307,9 +322,9 @@ impl AdaptiveLimit {
         }
     }
 
-    /// Notes that the endpoint allows no more attempts of some kind. A doubted backlog gets only a part of the limit, so a
-    /// lower one holds it back without ever being full.
-    pub(super) fn note_held_back(&mut self, now: Timestamp) {
+    /// Notes that the endpoint allows no more attempts of some kind, which counts as full use of a lowered limit. A
+    /// backlog that may be poison gets only a part of the limit, so the limit restricts it without ever being reached.
+    pub(super) fn note_saturated(&mut self, now: Timestamp) {
         if self.lowering.is_some() || self.limit < self.initial {
             self.round.full_at.get_or_insert(now);
         }
@@ -323,6 +338,7 @@ impl AdaptiveLimit {
             Load::Unknown => {}
         }
         if ticket.epoch != self.epoch {
+            // The attempt started under another limit. It can only complete the figures that a lowering is compared to.
             if let Some(lowering) = self.lowering.as_mut().filter(|lowering| lowering.epoch == ticket.epoch) {
                 lowering.before.end(load);
             }
@@ -336,7 +352,7 @@ impl AdaptiveLimit {
                 round.ended.attempts += 1;
                 round.ended.end(load);
             } else if let Load::Answered { elapsed, timeout } = load {
-                round.held.add(at_least_a_tick(now.since(ticket.started_at)).as_secs_f64());
+                round.latency.add(at_least_a_tick(now.since(ticket.started_at)).as_secs_f64());
                 round.timeout_share.add(share_of(elapsed, timeout));
                 round.answers_per_timeout = (self.answers - ticket.answers) as f64 / share_of(elapsed, timeout);
             }
@@ -348,11 +364,16 @@ impl AdaptiveLimit {
         if let Some(lowering) = self.lowering {
             self.judge_lowering(lowering);
         } else if !round.is_sampling(self.limit, now) && round.outstanding <= self.limit / STRAGGLER_DIVISOR {
-            if let Some((held_seconds, timeout_share)) = round.held.get().zip(round.timeout_share.get()) {
-                self.judge_round(held_seconds.max(HARMLESS_LATENCY.as_secs_f64()), timeout_share);
+            if let Some((latency_seconds, timeout_share)) = round.latency.get().zip(round.timeout_share.get()) {
+                self.judge_round(latency_seconds.max(HARMLESS_LATENCY.as_secs_f64()), timeout_share);
             }
             self.start_round();
         }
+        self.decay_recent();
+    }
+
+    /// Halves the counts of recent attempts once they are large, so that old overloads lose their weight.
+    fn decay_recent(&mut self) {
         if self.recent.attempts >= ATTEMPTS_REMEMBERED_MIN.max(2 * self.limit) {
             self.tolerated_odds = self.tolerated_odds.min(ODDS_FACTOR * self.recent.odds());
             self.recent.attempts /= 2;
@@ -372,7 +393,8 @@ impl AdaptiveLimit {
 
     /// Notes that no message waits while `in_flight` are under way.
     ///
-    /// The next burst may be for other endpoints, so it must not start with a limit that was found for this one.
+    /// The next burst may call other, slower paths of the API, so it must not start with a limit that was raised for
+    /// this one.
     pub(super) fn note_no_backlog(&mut self, in_flight: u32) {
         if in_flight > self.limit / UNUSED_DIVISOR {
             return;
@@ -398,8 +420,8 @@ impl AdaptiveLimit {
         self.timeout = timeout;
         self.answers += 1;
         self.answers_in_a_row = self.answers_in_a_row.saturating_add(1);
-        // Any overload makes the step smaller.
-        let is_light = self.step >= STEP_MAX && self.round.full_at.is_none();
+        // Any overload reduces the growth, so the maximum shows that there has been none lately.
+        let is_light = self.growth >= GROWTH_MAX && self.round.full_at.is_none();
         self.has_kept_up |= is_light || self.answers_in_a_row >= 2 * self.limit;
         self.queue_lowering = None;
         let ends_outage = self.failing_since.take().is_some_and(|since| ticket.started_at >= since + OUTAGE_MIN);
@@ -425,12 +447,14 @@ impl AdaptiveLimit {
         let lowering = self.lowering.unwrap_or(Lowering { limit, reason, epoch, before: recent });
         self.is_api_slow = false;
         if self.lowering.is_none() {
-            self.step = STEP_MIN;
+            self.growth = GROWTH_MIN;
             self.start_rest();
         }
         match self.trial.take() {
+            // The limit has just been raised on trial, so the previous one is the obvious remedy.
             Some(baseline) if baseline.limit < self.limit => self.set(baseline.limit, LimitReason::Overload),
-            // A queue that has outgrown the timeout needs no trial, and would pass for an outage.
+            // Answers were already close to the timeout, so the cause is a queue at the API. The lower limit needs no
+            // trial, in which the queue would pass for an outage.
             _ if is_timeout && self.last_answer.is_some_and(|(_, share)| share > TRIAL_TIMEOUT_SHARE_MAX) => {
                 if std::mem::take(&mut self.has_kept_up) {
                     self.queue_lowering = Some(lowering);
@@ -449,7 +473,7 @@ impl AdaptiveLimit {
     /// Keeps or undoes a lowering, if there is enough to judge it by.
     fn judge_lowering(&mut self, lowering: Lowering) {
         if self.round.full_at.is_none() && self.recent.attempts >= ATTEMPTS_REMEMBERED_MIN {
-            // The lower limit has held nothing back, so it has not helped.
+            // The lower limit has never been reached, so it has not helped.
             self.tolerated_odds = self.recent.odds().min(COMPARABLE_ODDS_MAX);
             return self.undo(lowering);
         }
@@ -474,25 +498,28 @@ impl AdaptiveLimit {
     /// Goes back to the limit from before overloads that load has not caused.
     fn undo(&mut self, lowering: Lowering) {
         self.lowering = None;
-        self.step = STEP_AFTER_NO_GAIN;
+        self.growth = GROWTH_AFTER_NO_GAIN;
         self.rest = 0;
         self.next_rest = 1;
         self.set(lowering.limit, lowering.reason);
         self.start_round();
     }
 
-    fn judge_round(&mut self, held_seconds: f64, timeout_share: f64) {
-        let current = Baseline { limit: self.limit, held_seconds };
+    /// Ends a round that has its samples: keeps or reverts the limit on trial, and then decides on the next trial.
+    ///
+    /// Throughput is the limit divided by the latency, so it has followed the limit if the latency has hardly changed.
+    fn judge_round(&mut self, latency_seconds: f64, timeout_share: f64) {
+        let current = Baseline { limit: self.limit, latency_seconds };
         if let Some(baseline) = self.trial.take() {
             let was_raised = baseline.limit < self.limit;
             let limit_change = f64::from(self.limit) / f64::from(baseline.limit) - 1.0;
-            let latency_change = held_seconds / baseline.held_seconds - 1.0;
+            let latency_change = latency_seconds / baseline.latency_seconds - 1.0;
             let has_throughput_followed = latency_change / limit_change < LATENCY_CHANGE_MAX;
             match (was_raised, has_throughput_followed) {
-                (true, true) => self.step = STEP_MAX.min(2.0 * self.step),
+                (true, true) => self.growth = GROWTH_MAX.min(2.0 * self.growth),
                 (true, false) => {
                     self.is_api_slow = false;
-                    self.step = STEP_AFTER_NO_GAIN;
+                    self.growth = GROWTH_AFTER_NO_GAIN;
                     self.start_rest();
                     return self.set(baseline.limit, LimitReason::NoGain);
                 }
@@ -513,19 +540,24 @@ impl AdaptiveLimit {
         } else if self.rest > 0 {
             self.rest -= 1;
         } else {
-            if self.step >= STEP_MAX {
+            if self.growth >= GROWTH_MAX {
                 self.next_rest = 1;
             }
-            let factor = (1.0 + self.step).min(TRIAL_TIMEOUT_SHARE_MAX / timeout_share);
-            // The first requests of a burst find the API's queue empty, so their latency understates it. The rate of
-            // answers does not, in whatever order they arrive.
-            let answerable = (TRIAL_RATE_SHARE_MAX * self.round.answers_per_timeout) as u32;
-            let limit = scale(self.limit, factor).min(answerable).max(self.limit + 1);
+            let limit = self.raised_limit(timeout_share);
             self.set(limit, if limit < self.max { LimitReason::Raised } else { LimitReason::Maximum });
         }
         if self.limit != current.limit {
             self.trial = Some(current);
         }
+    }
+
+    /// Returns the next higher limit to try. It is small enough that requests would not time out if they all queued.
+    fn raised_limit(&self, timeout_share: f64) -> u32 {
+        let factor = (1.0 + self.growth).min(TRIAL_TIMEOUT_SHARE_MAX / timeout_share);
+        // The first requests of a burst find the API's queue empty, so their latency understates the queue. The rate of
+        // answers does not, in whatever order they arrive.
+        let answerable = (TRIAL_RATE_SHARE_MAX * self.round.answers_per_timeout) as u32;
+        scale(self.limit, factor).min(answerable).max(self.limit + 1)
     }
 
     fn set(&mut self, limit: u32, reason: LimitReason) {
@@ -534,9 +566,11 @@ impl AdaptiveLimit {
             self.epoch += 1;
             self.recent = Tally::default();
         }
-        (self.limit, self.reason) = (limit, reason);
+        self.limit = limit;
+        self.reason = reason;
     }
 
+    /// Postpones the next trial, for twice as many rounds as the last time.
     fn start_rest(&mut self) {
         self.rest = self.next_rest;
         self.next_rest = REST_ROUNDS_MAX.min(2 * self.next_rest);

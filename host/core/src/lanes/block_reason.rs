@@ -1,4 +1,7 @@
-//! Reasons why a due message is not admitted.
+//! The reasons why a message that is due cannot start an attempt yet.
+//!
+//! A Destination Lane, which is the queue of one tenant's messages to one destination, returns one when it refuses a
+//! claim. Operators see them in the API and the metrics.
 
 use macro_rules_attribute::apply;
 

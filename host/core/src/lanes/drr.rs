@@ -19,14 +19,14 @@
 //! ```
 //!
 //! A caller that learns costs only afterwards selects with a cost of 1 and debits the real cost. A caller that must
-//! bound its work takes single steps under a [`Turn`], with [`Drr::next`], [`Drr::offer`] and [`Drr::serve`].
+//! bound its work serves one item at a time under a [`Turn`], with [`Drr::next`], [`Drr::offer`] and [`Drr::serve`].
 //!
 //! Invariants:
 //! - A key that leaves its ring forfeits its credit but keeps its debt. The ring of its children is unaffected.
 //! - Between visits, a deficit is less than `cost_max`. A large item is simply served after enough visits.
 //! - A key with quantum `Q` and maximum cost `L` that stays active for `m` visits receives `m Q ± (L - 1)` of service,
 //!   excluding the first pass.
-//! - A step is amortized O(depth). Rings are doubly linked lists over a slab.
+//! - Serving an item is amortized O(depth). Rings are doubly linked lists over a slab.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -91,7 +91,9 @@ struct Node {
     /// Credit that was missing at the end of the last visit.
     shortfall: u64,
     has_work: bool,
+    /// See [`Drr::set_parked`].
     is_parked: bool,
+    /// Whether the key has ever been served, which ends its part in the [first pass](DrrStart::FirstPass).
     was_served: bool,
     /// Neighbours in the parent's ring, or `None` while inactive. A sole member links to itself.
     links: Option<Links>,
@@ -106,6 +108,7 @@ struct Links {
     next: usize,
 }
 
+/// The active children of a node, as a circular list.
 #[derive(Debug, Default)]
 struct Ring {
     len: usize,
@@ -157,7 +160,8 @@ impl<K: Copy + Eq + Hash> Drr<K> {
             self.keys.push(key);
             self.nodes.push(node);
         } else {
-            (self.keys[slot - 1], self.nodes[slot]) = (key, node);
+            self.keys[slot - 1] = key;
+            self.nodes[slot] = node;
         }
         self.nodes[parent].child_count += 1;
         self.slots.insert(key, slot);
@@ -253,6 +257,7 @@ impl<K: Copy + Eq + Hash> Drr<K> {
             return None;
         }
         let mut slot = ROOT;
+        // Descend along the cursors of the rings to a leaf, and begin a visit at each level that has none.
         while let Ring { len: 1.., cursor, is_visiting, .. } = self.nodes[slot].children {
             if !is_visiting {
                 if !turn.begin_visit() {
@@ -399,7 +404,8 @@ impl<K: Copy + Eq + Hash> Drr<K> {
         self.links(previous).next = next;
         self.links(next).previous = previous;
         let node = &mut self.nodes[slot];
-        (node.links, node.deficit) = (None, node.deficit.min(0));
+        node.links = None;
+        node.deficit = node.deficit.min(0);
     }
 
     fn links(&mut self, slot: usize) -> &mut Links {
@@ -420,7 +426,8 @@ impl Node {
     /// Adds the credit for one visit.
     fn grant(&mut self, options: DrrOptions) {
         let grant = self.quantum(options);
-        if std::mem::replace(&mut self.last_grant, grant) != grant {
+        if self.last_grant != grant {
+            self.last_grant = grant;
             // After a weight change, cap the carried-over credit at one visit under the new weight.
             self.deficit = self.deficit.min(grant);
         }

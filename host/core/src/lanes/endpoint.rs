@@ -1,10 +1,13 @@
-//! State shared by all lanes from one tenant to one destination.
+//! The circuit breaker, backoff and limits of an *endpoint*, which is one destination as used by one tenant.
+//!
+//! A shard can have many Destination Lanes (queues of messages) for one endpoint, and each
+//! [`DestinationLane`](super::DestinationLane) reports the start and the end of its attempts here.
 //!
 //! Health and rate limits do not depend on the ordering key, so these lanes share one circuit and one backoff. A
 //! failure observed in one lane protects the retry budget of the others.
 //!
-//! A run of errors is either an outage or a run of poison messages, and only trying other messages tells which. The
-//! endpoint is then *in doubt* of its backlog (LAN-8):
+//! A series of errors is caused either by an outage or by *poison* messages, which the destination always fails. Only
+//! trying other messages tells which. Until then, the endpoint is *in doubt* of its backlog (LAN-8):
 //!
 //! - Attempts alternate between the oldest message and the newest one that has not been tried.
 //! - Each kind of [`Pick`] has its own concurrency, so poison that hangs cannot take the place of new messages.
@@ -31,7 +34,7 @@ const BRISK_PROBES_MAX: u32 = 128;
 const SELECTIVE_REJECTIONS_MAX: u32 = 256;
 /// Amount by which each further success lowers that number again, down to `failures_to_open`.
 const SELECTIVE_DECAY: u32 = 8;
-/// Each end of a doubted backlog may use the destination's concurrency divided by this.
+/// The oldest and the newest messages of a doubted backlog may each use the destination's concurrency divided by this.
 const BACKLOG_DIVISOR: u32 = 3;
 
 /// How a message was chosen for an attempt.
@@ -57,7 +60,7 @@ pub struct Endpoint {
     in_flight: u32,
     /// Attempts of the current epoch that are in flight, by [`Pick`].
     picked: [u32; 3],
-    streak: Streak,
+    errors: RecentErrors,
     /// When the destination became unreachable, unless an attempt has succeeded since.
     unreachable_since: Option<Timestamp>,
     /// Rejections that open the circuit, if that is more than `failures_to_open`.
@@ -66,18 +69,23 @@ pub struct Endpoint {
     pub(super) shared: SharedLimits,
 }
 
-/// Results since the last success.
+/// The errors since the last success.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Streak {
+struct RecentErrors {
+    /// Attempts that were [`AttemptHealth::Rejected`], apart from probes.
     rejected: u32,
+    /// Attempts that were [`AttemptHealth::Invalid`].
     invalid: u32,
+    /// Probes that were rejected.
     probes: u32,
 }
 
+/// The state of an endpoint that suspects its backlog of being poison.
 #[derive(Debug)]
 struct Doubt {
     /// Messages that were due before this time are the backlog.
     since: Timestamp,
+    /// Whether the next attempt goes to an untried message.
     prefers_newest: bool,
     /// Consecutive successes of the oldest messages. Enough of them end the doubt.
     successes: u32,
@@ -101,7 +109,7 @@ impl Endpoint {
             backoff_until: None,
             in_flight: 0,
             picked: [0; 3],
-            streak: Streak::default(),
+            errors: RecentErrors::default(),
             unreachable_since: None,
             tolerance: 0,
             doubt: None,
@@ -204,7 +212,9 @@ impl Endpoint {
         let probes_max = self.policy.probes_max;
         let backlog_max = self.backlog_max();
         let picked = |pick: Pick| self.picked[pick as usize];
-        let (limit, used) = match (self.circuit, self.doubt.is_some().then_some(pick)) {
+        // The kinds of pick have separate limits only while the endpoint is in doubt.
+        let doubted_pick = self.doubt.is_some().then_some(pick);
+        let (limit, used) = match (self.circuit, doubted_pick) {
             (Circuit::Closed { .. }, None | Some(Pick::Arrival)) => (u32::MAX, 0),
             (Circuit::Closed { .. }, Some(_)) => (backlog_max, picked(pick)),
             (Circuit::Ramping { limit, .. }, None) => (limit, self.in_flight),
@@ -245,7 +255,7 @@ impl Endpoint {
 
     /// Starts an attempt if the circuit allows it. The caller must check that there is [room](Self::room).
     pub(super) fn begin(&mut self, pick: Pick, now: Timestamp) -> Result<AttemptTicket, BlockReason> {
-        // Arrivals have their own probes.
+        // In doubt, arrivals have their own probes, beside those of the backlog.
         let probes_max = self.policy.probes_max * if self.doubt.is_some() { 2 } else { 1 };
         let begun = self.circuit.begin(&CircuitPolicy { probes_max, ..self.policy }, now);
         let (circuit, attempt) = begun.map_err(|_| BlockReason::CircuitOpen)?;
@@ -268,11 +278,13 @@ impl Endpoint {
         let was_open = matches!(self.circuit, Circuit::Open { .. });
         let is_probe = ticket.attempt == AttemptKind::Probe;
         match self.circuit {
-            // A second success might never come, because the probes in between go to poison.
+            // In doubt, one successful probe starts the ramp. A second success might never come, because the probes in
+            // between go to poison messages.
             Circuit::Open { openings, .. } | Circuit::HalfOpen { openings, .. }
                 if is_probe && health == AttemptHealth::Healthy && self.doubt.is_some() =>
             {
-                // Each doubling takes as long as a request, which adds up to minutes for a slow API (PRG-2).
+                // The ramp starts at the backlog's concurrency, because each doubling takes as long as a request, which
+                // adds up to minutes for a slow API (PRG-2).
                 let limit = self.backlog_max().max(self.policy.successes_to_close);
                 self.circuit = Circuit::ramp(&self.policy, limit, openings);
             }
@@ -294,7 +306,8 @@ impl Endpoint {
         } else if health == AttemptHealth::Failed {
             let since = *self.unreachable_since.get_or_insert(now);
             if let Circuit::Open { until, .. } = &mut self.circuit {
-                // The other half is for the probes and the ramp, for which the backlog waits too.
+                // Only half of the allowed wait is used here. The rest is for the probes and the ramp, for which the
+                // backlog waits too.
                 *until = (*until).min(now + outage_wait_max(now.since(since)) / 2);
             }
         }
@@ -306,7 +319,7 @@ impl Endpoint {
         let is_probing = matches!(self.circuit, Circuit::HalfOpen { .. });
         if let Some(doubt) = &mut self.doubt {
             match (pick, health) {
-                // The same kind of message is next again.
+                // No request was sent, so the same kind of message is next again.
                 (_, AttemptHealth::NotCalled) => doubt.prefers_newest = pick != Pick::Oldest,
                 (Pick::Oldest, AttemptHealth::Healthy) => doubt.successes += 1,
                 (Pick::Oldest, _) => doubt.successes = 0,
@@ -315,27 +328,31 @@ impl Endpoint {
         }
         match health {
             AttemptHealth::Healthy => {
-                let is_selective = std::mem::take(&mut self.streak) != Streak::default();
+                // A success right after errors shows that the destination is up, and fails only certain messages.
+                let is_selective = self.errors != RecentErrors::default();
+                self.errors = RecentErrors::default();
                 self.tolerance = if is_selective {
                     SELECTIVE_REJECTIONS_MAX
                 } else {
                     self.tolerance.saturating_sub(SELECTIVE_DECAY)
                 };
-                self.doubt.take_if(|doubt| doubt.successes >= failures_to_open);
+                if self.doubt.as_ref().is_some_and(|doubt| doubt.successes >= failures_to_open) {
+                    self.doubt = None;
+                }
             }
             AttemptHealth::Rejected | AttemptHealth::Repeated if is_probing => {
-                self.streak.probes = self.streak.probes.saturating_add(1);
+                self.errors.probes = self.errors.probes.saturating_add(1);
                 self.pause(now);
             }
             AttemptHealth::Rejected => {
-                self.streak.rejected = self.streak.rejected.saturating_add(1);
-                if self.streak.rejected >= self.tolerance.max(failures_to_open) {
+                self.errors.rejected = self.errors.rejected.saturating_add(1);
+                if self.errors.rejected >= self.tolerance.max(failures_to_open) {
                     self.pause(now);
                 }
             }
             AttemptHealth::Invalid => {
-                self.streak.invalid = self.streak.invalid.saturating_add(1);
-                if self.streak.invalid == failures_to_open {
+                self.errors.invalid = self.errors.invalid.saturating_add(1);
+                if self.errors.invalid == failures_to_open {
                     self.doubt_backlog(now);
                 }
             }
@@ -349,11 +366,12 @@ impl Endpoint {
 
     /// Opens the circuit until the next probe.
     fn pause(&mut self, now: Timestamp) {
-        let pause = if self.streak.probes < BRISK_PROBES_MAX { BRISK_PAUSE } else { self.policy.open_initial };
+        let pause = if self.errors.probes < BRISK_PROBES_MAX { BRISK_PAUSE } else { self.policy.open_initial };
         self.circuit = Circuit::Open { until: now + pause, openings: 1 };
         self.doubt_backlog(now);
     }
 
+    /// Begins or renews the doubt. Every message that is due by `now` then belongs to the backlog.
     fn doubt_backlog(&mut self, now: Timestamp) {
         let prefers_newest = self.doubt.as_ref().is_none_or(|doubt| doubt.prefers_newest);
         self.doubt = Some(Doubt { since: now, prefers_newest, successes: 0 });

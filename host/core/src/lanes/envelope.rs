@@ -1,8 +1,12 @@
-//! The certified envelope: a load, and how long a ready, healthy lane may wait under it (DRR-3, DRR-9).
+//! The certified envelope: a load, and how long a ready, healthy Destination Lane may wait under it (DRR-3, DRR-9).
 //!
-//! Whatever other tenants hold, a tenant keeps the permits that the [share rule](crate::share) guarantees, and its lanes
-//! take turns with those. The bound on the service gap follows from that. The limits on the host's load are there to keep
-//! the host's own part of each turn within [`OVERHEAD_MS`].
+//! A lane is a queue of one tenant's messages to one destination, and its *service gap* is the time for which it waits
+//! to start its next attempt. The timeline measures the host's load, and compares it with the envelope to tell whether
+//! the bounds applied.
+//!
+//! A permit allows one attempt in flight. Whatever other tenants hold, a tenant keeps the permits that the [share
+//! rule](crate::share) guarantees, and its lanes take turns with those. The bound on the service gap follows from that.
+//! The limits on the host's load keep the host's own part of each attempt within [`OVERHEAD_MS`].
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

@@ -1,10 +1,15 @@
 //! The rules that let a shard move while its attempts stay with the host that sends them (TL-7).
 //!
+//! A shard is a partition of the pending messages, and has one owning host at a time. Its *epoch* increases with each
+//! change of owner. A new owner may find attempts that have no outcome yet. It uses these rules to decide whether their
+//! sender can still record the outcome, or whether it must *recover* them by recording that the outcome is unknown.
+//!
 //! An attempt names the [`ShardEpoch`] under which it was admitted, and only one process ever holds that epoch. A host's
 //! heartbeat lists the epochs in which it has claims, or may still make some. Such an epoch is *live*, whoever owns the
 //! shard by now. The owner waits for the attempts of live epochs, and recovers the others.
 //!
-//! A host that has restarted or has seen a rewind lists none of its former epochs, so that needs no rule of its own.
+//! A host lists none of its former epochs after a restart or a rewind (the loss of the database's latest commits), so
+//! these cases need no rule of their own.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -38,13 +43,13 @@ impl ShardEpoch {
 
 /// The recent heartbeats of a host, by the database's clock.
 ///
-/// Every heartbeat expires during an outage of the database, so that alone does not show that a host has died. It does
-/// only if another host has been able to write its own all along (TL-16).
+/// Every heartbeat expires during an outage of the database, so an expired heartbeat alone does not show that a host
+/// has died. It does so only if another host has been able to write its own heartbeats all along (TL-16).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Liveness {
     /// The first of the heartbeats that have followed each other without a long gap.
     pub steady_since: Timestamp,
-    /// The expiry of the latest.
+    /// The expiry of the latest heartbeat.
     pub live_until: Timestamp,
 }
 

@@ -1,8 +1,12 @@
-//! Admission state of a Destination Lane.
+//! Decides whether a Destination Lane, which is a queue of one tenant's messages to one destination, may start an
+//! attempt.
 //!
-//! A lane has its own gate, and shares the circuit and backoff of its [`Endpoint`]. An ordered lane has its own in-flight
-//! limits, and the unordered ones have the endpoint's. Unlike a shard, a lane has no owner. Its messages are queued in the
-//! timeline's index, not here.
+//! The timeline [claims](DestinationLane::claim) a [`Permit`] before it sends a message, and releases the permit when
+//! the attempt ends.
+//!
+//! A lane has its own *gate*, which opens, pauses or closes it. It shares the circuit breaker and backoff of its
+//! [`Endpoint`] with the other lanes of the same tenant and destination. An ordered lane has its own in-flight limits,
+//! and the unordered ones have the endpoint's. The messages themselves are queued in the timeline's index.
 //!
 //! Invariants:
 //! - No permit is issued beyond the message or byte limit.
@@ -29,7 +33,7 @@ pub struct Permit {
     shared: Option<SharedPermit>,
 }
 
-/// The part of a lane's limits that an attempt of a previous owner takes.
+/// The part of a lane's limits that is taken by an attempt which the shard's previous owner may still be sending.
 #[derive(Debug)]
 #[must_use = "dropping a permit without releasing it leaks lane capacity"]
 pub struct InheritedPermit {
@@ -55,7 +59,8 @@ pub struct DestinationLane {
 }
 
 impl DestinationLane {
-    /// Creates an open lane that has its own limits, as an overflow lane does.
+    /// Creates an open lane that has its own limits. That suits the overflow lane, which serves all ordering keys that
+    /// have no lane of their own.
     pub fn new(limits: LaneLimits) -> Self {
         Self {
             gate: Gate::Open,
@@ -167,7 +172,7 @@ impl DestinationLane {
         let ticket = endpoint.begin(pick, now)?;
         let shared = self.class.map(|class| endpoint.shared.take(class, demand, now));
         if shared.is_some() && endpoint.room(pick, now) == 0 {
-            endpoint.shared.note_held_back(now);
+            endpoint.shared.note_saturated(now);
         }
         self.in_flight_messages += 1;
         self.unresolved += 1;
@@ -199,10 +204,11 @@ impl DestinationLane {
 
     /// Undoes the claim that was just made, because the host has no capacity for it.
     ///
-    /// The lane keeps its turn. Otherwise its sibling would get every permit of an endpoint that can hold only one.
+    /// The lane stays first in the alternation of the two unordered lanes. Otherwise the other lane would get every
+    /// permit of an endpoint that can hold only one.
     pub fn withdraw(&mut self, endpoint: &mut Endpoint, permit: Permit, now: Timestamp) {
         if let Some(shared) = &permit.shared {
-            endpoint.shared.restore_turn(shared);
+            endpoint.shared.restore_order(shared);
         }
         self.release(endpoint, permit, AttemptHealth::NotCalled, Load::Unknown, now);
         self.resolve_claim();

@@ -1,17 +1,21 @@
 //! The permit allocator: shares a host's in-flight messages and bytes between its tenants, across all shards.
 //!
+//! A shard is a partition of the pending messages. Its task acquires a permit here, through `forebay_publisher`, before
+//! it sends a message.
+//!
 //! A permit covers one message from claim to outcome. A *stream* is the traffic of one tenant to one destination on
 //! one shard. Its permits count in three [`NestedLedger`]s, by tenant and then by destination: the host's messages,
 //! the host's bytes and the shard's messages. The [share rule](crate::share) thus bounds what a tenant holds, however
-//! long its destinations take to respond.
+//! long its destinations take to respond. The rule also gives each destination a *guarantee*, which it can always use.
 //!
 //! - A request that is within its destination's guarantee never waits.
 //! - Other requests queue if any are waiting, but stay there only while their own tenant is at a limit. Each tenant has
 //!   its own queue, which [`Drr`] serves over shards and then streams. A large message at its front is not overtaken.
 //! - Released capacity goes first to the waiting tenant that holds least for its weight.
 //!
-//! A denied stream queues a batch of requests, sized like its next message and corrected on use. This lets one
-//! [`PermitAllocator::poll`] divide many permits by weight, without switching threads for each message.
+//! A denied stream queues a batch of *requests*, each with the size of its next message. [`PermitAllocator::poll`] turns
+//! requests into *grants*, which reserve capacity until the stream redeems them for permits of the real size. One poll
+//! can thus divide many permits by weight, without switching threads for each message.
 //!
 //! A permit for a SQL destination also includes one of its [`connections`]. These have queues of their own, so a stream
 //! that waits for one holds up no other destination.
@@ -95,6 +99,7 @@ pub struct PermitAllocator<S> {
 struct Stream<S> {
     shard: S,
     tenant: TenantName,
+    /// The stream's place in the ledgers. Its `holder` is the index of the tenant's queue.
     part: Part<usize, DestinationName>,
     /// Sizes of the waiting requests.
     requests: VecDeque<u32>,
@@ -104,7 +109,7 @@ struct Stream<S> {
     is_denied: bool,
     /// Number of outstanding permits.
     permits: usize,
-    /// If not, the stream is removed with its last permit.
+    /// Whether the stream is registered. If not, it is removed with its last permit.
     is_registered: bool,
     connection: ConnectionRequest,
 }
@@ -118,6 +123,18 @@ enum ConnectionRequest {
     Granted,
 }
 
+/// The order in which waiting tenants are served, least first. The derived `Ord` compares the fields in this order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct TenantRank {
+    /// What the tenant would hold after one more permit, relative to its weight.
+    weighted_permits: u64,
+    /// The distance from `next_tenant`, which breaks ties in round robin order.
+    distance: usize,
+    /// The index of the tenant's queue.
+    tenant: usize,
+}
+
+/// A node in a tenant's queue, which has its shards at the top level and their streams below.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Key<S> {
     Shard(S),
@@ -166,8 +183,10 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
             }))
         });
         let stream = &mut self.streams[id.0];
-        (stream.part, stream.is_registered) = (part, true);
+        stream.part = part;
+        stream.is_registered = true;
         self.queues[holder].insert(&[(Key::Shard(shard), shard_weight), (Key::Stream(id), weight)]);
+        // This creates the shard's ledger if it has none.
         shard_shares(&mut self.shard_messages, shard);
         id
     }
@@ -181,7 +200,9 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
 
     /// Unregisters all streams of a shard.
     pub fn unregister_shard(&mut self, shard: S) {
-        self.streams_of(shard).into_iter().for_each(|id| self.retire(id));
+        for id in self.streams_of(shard) {
+            self.retire(id);
+        }
         self.ready.remove(&shard);
     }
 
@@ -329,7 +350,8 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
 
     fn try_acquire_permit(&mut self, id: StreamId, bytes: u32, backlog: usize) -> bool {
         let tenant = self.streams[id.0].part.holder;
-        // Otherwise a tenant that has never had to wait would keep taking released permits ahead of those that do.
+        // While others wait, only a guaranteed request may bypass the queue. Otherwise a tenant that has never had to
+        // wait would keep taking released permits ahead of those that do.
         let required = if self.waiters.is_empty() { Standing::Shared } else { Standing::Guaranteed };
         if self.redeem_grant(id, bytes) || self.standing(id, bytes) >= required {
             self.take(id, bytes);
@@ -357,23 +379,9 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
     /// Grants free capacity to the waiters of all shards, and returns the streams of `shard` that should try again.
     pub fn poll(&mut self, shard: S, now: Duration) -> Vec<StreamId> {
         self.polled_at = now;
-        let mut expired = Vec::new();
-        for (id, deadline) in &mut self.grant_deadlines {
-            if self.streams[id.0].shard == shard {
-                *deadline = now + GRANT_TTL;
-            } else if *deadline <= now {
-                expired.push(*id);
-            }
-        }
-        for id in expired {
-            let stream = &self.streams[id.0];
-            // It loses its place in the queue too, so it has to ask again.
-            if stream.connection == ConnectionRequest::Waiting {
-                self.ready.entry(stream.shard).or_default().push(id);
-            }
-            self.cancel(id);
-        }
+        self.expire_grants(shard, now);
         self.dispatch(now);
+        // A request within its destination's guarantee does not wait behind its tenant's other requests.
         for id in Vec::from_iter(self.waiters_of(shard)) {
             while let Some(&bytes) = self.streams[id.0].requests.front()
                 && self.standing(id, bytes) == Standing::Guaranteed
@@ -384,6 +392,26 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
         self.ready.remove(&shard).unwrap_or_default()
     }
 
+    /// Renews the unused grants of `shard`, which is polling, and takes back those of shards that have stopped.
+    fn expire_grants(&mut self, shard: S, now: Duration) {
+        let mut expired = Vec::new();
+        for (id, deadline) in &mut self.grant_deadlines {
+            if self.streams[id.0].shard == shard {
+                *deadline = now + GRANT_TTL;
+            } else if *deadline <= now {
+                expired.push(*id);
+            }
+        }
+        for id in expired {
+            let stream = &self.streams[id.0];
+            // Cancelling also removes the stream from the queue for a connection, so it has to ask again.
+            if stream.connection == ConnectionRequest::Waiting {
+                self.ready.entry(stream.shard).or_default().push(id);
+            }
+            self.cancel(id);
+        }
+    }
+
     /// Returns the shards that should poll because they have ready streams.
     pub fn ready_shards(&self) -> impl Iterator<Item = S> + '_ {
         self.ready.keys().copied()
@@ -391,7 +419,9 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
 
     /// Drops the requests and unused grants of a stream. Its permits count until they are released.
     pub fn cancel(&mut self, id: StreamId) {
-        std::mem::take(&mut self.streams[id.0].grants).into_iter().for_each(|bytes| self.put_back(id, bytes));
+        for bytes in std::mem::take(&mut self.streams[id.0].grants) {
+            self.put_back(id, bytes);
+        }
         self.grant_deadlines.remove(&id);
         self.streams[id.0].requests.clear();
         self.remove_waiter(id);
@@ -400,7 +430,9 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
 
     /// Cancels all streams of a shard.
     pub fn cancel_shard(&mut self, shard: S) {
-        self.streams_of(shard).into_iter().for_each(|id| self.cancel(id));
+        for id in self.streams_of(shard) {
+            self.cancel(id);
+        }
         self.ready.remove(&shard);
     }
 
@@ -443,7 +475,8 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
         }
         let correction = message_cost(bytes).cast_signed() - message_cost(granted).cast_signed();
         let queue = &mut self.queues[part.holder];
-        // Only waiters may gain credit, and only contention may cause debt.
+        // The queue has charged the estimated size, so the difference is charged or refunded. Only waiters may gain
+        // credit, and only contention may cause debt.
         if self.waiters.contains(&id) || (correction > 0 && !queue.is_idle()) {
             queue.debit(Key::Stream(id), correction);
         }
@@ -456,7 +489,7 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
         let weights: BTreeMap<usize, u32> = parts.map(|part| (part.holder, part.holder_weight)).collect();
         let mut tenants: BinaryHeap<_> = weights.iter().map(|(tenant, weight)| self.rank(*tenant, *weight)).collect();
         let mut parked = Vec::new();
-        while let Some(Reverse((_, _, tenant))) = tenants.pop() {
+        while let Some(Reverse(TenantRank { tenant, .. })) = tenants.pop() {
             let next_size = |key: Key<S>| self.streams[key.stream().0].requests[0];
             let Some(key) = self.queues[tenant].select(|key| message_cost(next_size(key))) else { continue };
             let id = key.stream();
@@ -476,17 +509,19 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
             }
             tenants.push(self.rank(tenant, weights[&tenant]));
         }
-        parked.into_iter().for_each(|(tenant, shard)| self.queues[tenant].set_parked(shard, false));
+        for (tenant, shard) in parked {
+            self.queues[tenant].set_parked(shard, false);
+        }
     }
 
-    /// Orders tenants by what they would hold after one more permit, relative to their weights, and then in turn.
-    fn rank(&self, tenant: usize, weight: u32) -> Reverse<(u64, usize, usize)> {
+    /// Returns a tenant's key in the max-heap of [`Self::dispatch`].
+    fn rank(&self, tenant: usize, weight: u32) -> Reverse<TenantRank> {
         let held = self.messages.holders().held(&tenant) + 1;
-        Reverse((
-            held * u64::from(WEIGHT_MAX) / u64::from(weight.max(1)),
-            tenant.wrapping_sub(self.next_tenant),
+        Reverse(TenantRank {
+            weighted_permits: held * u64::from(WEIGHT_MAX) / u64::from(weight.max(1)),
+            distance: tenant.wrapping_sub(self.next_tenant),
             tenant,
-        ))
+        })
     }
 
     /// Takes capacity for the stream's oldest request.
@@ -494,7 +529,8 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
         let stream = &mut self.streams[id.0];
         let bytes = stream.requests.pop_front().expect("a waiter has a request");
         stream.grants.push_back(bytes);
-        if std::mem::take(&mut stream.is_denied) {
+        if stream.is_denied {
+            stream.is_denied = false;
             self.ready.entry(stream.shard).or_default().push(id);
         }
         if stream.requests.is_empty() {

@@ -26,13 +26,14 @@ pub fn assign_shards(
     let mut assigned = vec![0; live.len()];
     let mut owners = Vec::with_capacity(usize::from(shards));
     for shard in 0..shards {
-        let has_capacity = |index: usize| assigned[index] < share || (assigned[index] == share && remainder > 0);
-        // Withdrawal and spare capacity take precedence over rank.
-        let fitness = |index: &usize| {
-            let host = live[*index];
-            (!has_withdrawn(shard, &host), has_capacity(*index), rank(shard, &host), host)
-        };
-        let chosen = (0..live.len()).max_by_key(fitness).expect("`live` is not empty");
+        let best = (0..live.len()).max_by_key(|&index| Fitness {
+            is_willing: !has_withdrawn(shard, &live[index]),
+            // `remainder` hosts may still get one shard more than the share.
+            has_capacity: assigned[index] < share || (assigned[index] == share && remainder > 0),
+            rank: rank(shard, &live[index]),
+            host: live[index],
+        });
+        let chosen = best.expect("`live` is not empty");
         if assigned[chosen] == share {
             remainder = remainder.saturating_sub(1);
         }
@@ -40,6 +41,15 @@ pub fn assign_shards(
         owners.push(Some(live[chosen]));
     }
     owners
+}
+
+/// How well a host suits a shard. The derived `Ord` compares the fields in this order, and the greatest wins.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Fitness {
+    is_willing: bool,
+    has_capacity: bool,
+    rank: u64,
+    host: HostId,
 }
 
 fn rank(shard: u16, host: &HostId) -> u64 {

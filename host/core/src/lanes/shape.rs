@@ -1,6 +1,9 @@
 //! Executor shapes: the queue classes that an executor serves, the division of a pack's executors into shapes, and the
 //! order in which shapes claim.
 //!
+//! An executor runs one flow at a time, and a queue class is a run's priority. A pack's claim scheduler uses the shapes
+//! so that a bulk backlog cannot delay other runs, and is not starved by them either.
+//!
 //! | shape | serves | prefers |
 //! |---|---|---|
 //! | latency | interactive, default | |
@@ -10,7 +13,7 @@
 //!
 //! Invariants:
 //! - Every layout has an executor that serves all classes, so any ready item can be claimed.
-//! - A shape waits for at most one turn of each other shape ([`Rotation`]).
+//! - A shape waits for at most one claim of each other shape ([`Rotation`]).
 
 use macro_rules_attribute::apply;
 

@@ -1,8 +1,11 @@
-//! The in-flight limits that the two unordered lanes of an endpoint share (LAN-1).
+//! The in-flight limits that the two unordered Destination Lanes of one tenant and destination share (LAN-1).
 //!
-//! Bulk work has a lane of its own, so that its backlog is ahead of nothing else. The destination must not notice that,
-//! so both lanes count against one limit. If both have messages, the next permit goes to the one that holds fewer, and
-//! they alternate if they hold equally many.
+//! The limits are part of an [`Endpoint`](super::Endpoint). A lane takes a permit from them for each attempt. The limit
+//! on messages is either configured, or *adaptive*, which means that it follows the API's latency and errors.
+//!
+//! The messages of bulk runs have a lane of their own, so that their backlog delays no other message. That must not
+//! double the load on the destination, so both lanes count against one limit. If both have messages, the next permit
+//! goes to the one that holds fewer, and they alternate if they hold equally many.
 //!
 //! An adaptive limit has a second one within it, which counts and learns from writes alone. An API often takes far more
 //! reads than writes, and a write that times out in its queue may take effect twice.
@@ -26,10 +29,10 @@ pub struct Demand {
 #[derive(Debug)]
 pub struct SharedLimits {
     limits: LaneLimits,
-    /// These apply only if `limits` allow that.
+    /// The adaptive limits on all messages and on writes. They apply only if `limits.adaptive_max` is set.
     adaptive: AdaptiveLimit,
     adaptive_writes: AdaptiveLimit,
-    /// Indexed by class.
+    /// The messages in flight, indexed by [`LaneClass`].
     messages: [u32; 2],
     /// The attempts of the shard's previous owners.
     inherited: u32,
@@ -37,6 +40,7 @@ pub struct SharedLimits {
     bytes: u64,
     /// Set when a message exceeds the remaining bytes or writes. Blocks both lanes until a permit is released.
     is_waiting_for_room: bool,
+    /// The lane that got the latest permit.
     served_last: LaneClass,
 }
 
@@ -48,6 +52,7 @@ pub(super) struct SharedPermit {
     is_write: bool,
     ticket: Option<LimitTicket>,
     write_ticket: Option<LimitTicket>,
+    /// The lane that got the previous permit, for [`SharedLimits::restore_order`].
     served_before: LaneClass,
 }
 
@@ -69,7 +74,8 @@ impl SharedLimits {
 
     /// Replaces the limits. What is in flight counts against the new ones.
     pub(super) fn set(&mut self, limits: LaneLimits) {
-        if std::mem::replace(&mut self.limits, limits) != limits {
+        if self.limits != limits {
+            self.limits = limits;
             self.is_waiting_for_room = false;
             self.forget_api();
         }
@@ -89,11 +95,11 @@ impl SharedLimits {
 
     /// Returns how many of those messages may be writes, and why.
     pub fn write_limit(&self) -> (u32, LimitReason) {
-        let all = self.limit();
-        let (earned, reason) = self.adaptive_writes.get();
+        let (limit, reason) = self.limit();
+        let (adapted, write_reason) = self.adaptive_writes.get();
         // Reads wait behind a write that has no room, so a few writes that hang must not be enough to stop them.
-        let writes = (earned.max(self.limits.messages), reason);
-        if self.is_adaptive() && writes.0 < all.0 { writes } else { all }
+        let write_limit = adapted.max(self.limits.messages);
+        if self.is_adaptive() && write_limit < limit { (write_limit, write_reason) } else { (limit, reason) }
     }
 
     /// Returns the limit on writes while that has been reached, and otherwise the limit on all messages.
@@ -150,8 +156,8 @@ impl SharedLimits {
         SharedPermit { class, bytes, is_write, ticket, write_ticket, served_before }
     }
 
-    /// Gives a lane back the turn that it has spent on the latest permit.
-    pub(super) fn restore_turn(&mut self, permit: &SharedPermit) {
+    /// Undoes the effect of the latest permit on the alternation of the two lanes.
+    pub(super) fn restore_order(&mut self, permit: &SharedPermit) {
         self.served_last = permit.served_before;
     }
 
@@ -169,9 +175,9 @@ impl SharedLimits {
         }
     }
 
-    pub(super) fn note_held_back(&mut self, now: Timestamp) {
-        self.adaptive.note_held_back(now);
-        self.adaptive_writes.note_held_back(now);
+    pub(super) fn note_saturated(&mut self, now: Timestamp) {
+        self.adaptive.note_saturated(now);
+        self.adaptive_writes.note_saturated(now);
     }
 
     pub(super) fn note_no_backlog(&mut self) {

@@ -1,6 +1,8 @@
-//! Turns: bounded batches of scheduling work, after which the caller yields to other work.
+//! Turns: bounded batches of scheduling work, after which a shard yields to its other work.
 //!
-//! Reaching a limit ends the turn but not the visit. The next turn resumes the visit without granting or losing credit.
+//! The caller passes a [`Turn`] to the deficit round robin ([`Drr`](super::Drr)), which spends it on the items that it
+//! serves. A *visit* is the period in which the round robin serves one key, until that key's credit is spent. Reaching
+//! a limit ends the turn but not the visit. The next turn resumes the visit without granting or losing credit.
 
 use crate::model::message::MESSAGE_BYTES_MAX;
 

@@ -1,5 +1,9 @@
 //! Fair scheduling of work classes on a shard's single writer.
 //!
+//! A shard is a partition of the pending messages, and one task does all of its work. A *work class* is a category of
+//! that work, such as expiry. The task asks [`WorkScheduler::next`] for a class, and gives it one *turn*, which is a
+//! bounded batch of records.
+//!
 //! Each class has its own queue, weight and per-turn limit. Classes with work are served by a [`Drr`]. A visit grants
 //! `weight * QUANTUM` records of credit, and the class gets turns until the credit is spent. A turn's cost is known
 //! only afterwards, so the last turn may overdraw; the debt is deducted from the next visit. Exceeding the per-turn
@@ -98,8 +102,38 @@ pub struct WorkPlan {
 
 /// Error for a [`WorkPlan`] that could stall a shard.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct WorkPlanError(String);
+pub enum WorkPlanError {
+    /// A setting that a class needs to make progress is zero.
+    #[error("work class {class}: {setting} must be greater than 0")]
+    ZeroSetting {
+        /// The class.
+        class: WorkClass,
+        /// The name of the setting.
+        setting: &'static str,
+    },
+    /// The reserve of a class does not fit into its queue.
+    #[error("work class {class}: reserve of {reserve} {dimension} exceeds the queue capacity of {queue}")]
+    ReserveExceedsQueue {
+        /// The class.
+        class: WorkClass,
+        /// The unit of the amounts: `records` or `bytes`.
+        dimension: &'static str,
+        /// The size of the reserve.
+        reserve: usize,
+        /// The capacity of the queue.
+        queue: usize,
+    },
+    /// The reserves of all classes do not fit into the shard.
+    #[error("work class reserves total {reserves} {dimension}, exceeding the shard capacity of {capacity}")]
+    ReservesExceedCapacity {
+        /// The unit of the amounts: `records` or `bytes`.
+        dimension: &'static str,
+        /// The sum of the reserves.
+        reserves: usize,
+        /// The capacity of the shard.
+        capacity: usize,
+    },
+}
 
 impl WorkPlan {
     /// Validates `shares` for a shard whose queues may hold `capacity` in total.
@@ -115,9 +149,7 @@ impl WorkPlan {
         let reserves = shares.iter().fold(Amount::default(), add);
         for ((dimension, reserves), (_, capacity)) in reserves.dimensions().into_iter().zip(capacity.dimensions()) {
             if reserves > capacity {
-                return Err(WorkPlanError(format!(
-                    "work class reserves total {reserves} {dimension}, exceeding the shard capacity of {capacity}"
-                )));
+                return Err(WorkPlanError::ReservesExceedCapacity { dimension, reserves, capacity });
             }
         }
         Ok(Self { shares, capacity })
@@ -173,13 +205,11 @@ impl WorkShare {
             ("reserve", needs_reserve && (self.reserve.records == 0 || self.reserve.bytes == 0)),
         ];
         if let Some((setting, _)) = checks.into_iter().find(|(_, is_zero)| *is_zero) {
-            return Err(WorkPlanError(format!("work class {class}: {setting} must be greater than 0")));
+            return Err(WorkPlanError::ZeroSetting { class, setting });
         }
         for ((dimension, reserve), (_, queue)) in self.reserve.dimensions().into_iter().zip(self.queue.dimensions()) {
             if reserve > queue {
-                return Err(WorkPlanError(format!(
-                    "work class {class}: reserve of {reserve} {dimension} exceeds the queue capacity of {queue}"
-                )));
+                return Err(WorkPlanError::ReserveExceedsQueue { class, dimension, reserve, queue });
             }
         }
         Ok(())

@@ -1,8 +1,14 @@
-//! Work belongs to the accounts that its tenant had when it began (APP-24).
+//! Keeps work that began under one account at a provider from using the account that has replaced it (APP-24).
 //!
-//! The grants of a tenant at an app are numbered, and its [`Account`] there is a range of those numbers. Work carries an
-//! [`AccountStamp`] with one number for each app, and may use an account if that is within the range. Another account
-//! begins a new range, so a change is one write, however much work there is.
+//! An *app* is the operator's definition of how tenants connect to a provider, and a *grant* is the OAuth2 tokens or
+//! the key that a customer gives for an account there. If a tenant connects a different Slack workspace, for example,
+//! its queued runs and messages must not write to the new one. A new grant is on *trial* while the pack's connect flows
+//! run, and is then *kept* or *refused*.
+//!
+//! The grants of a tenant at an app are numbered, and its [`Account`] there is a range of those numbers. When the store
+//! creates a run or message, it gives it a *stamp* ([`AccountStamp`]) with one grant number for each app. The work may
+//! use an account if that number is within the range. Another account begins a new range, so a change is one write,
+//! however much work there is.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +26,8 @@ const REFUSED_GRANTS_MAX: usize = 64;
 /// A tenant's account at one app. It outlasts the connection, so that the next one can be compared with it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Account {
-    /// Its first grant. That of a tenant's first account is 0, so that work which waits for the connection can use it.
+    /// The account's first grant. For a tenant's first account it is 0, so that work which waits for the connection can
+    /// use it.
     first: u32,
     /// The latest grant.
     last: u32,
@@ -38,6 +45,7 @@ pub struct Account {
     pub is_connection: bool,
 }
 
+/// The state of a grant that has been neither kept nor refused.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Trial {
     succession: Succession,
@@ -52,11 +60,13 @@ struct Trial {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct RefusedGrant {
     number: u32,
-    /// If so, what its connect flows have stored stays visible, because that has replaced the account's own data.
+    /// Whether the grant was certainly for the present account. If so, what its connect flows have stored stays
+    /// visible, because that has replaced the account's own data.
     is_known_same: bool,
 }
 
-/// How a grant follows the one before it. This decides if the provider names no account.
+/// How a grant follows the one before it. If the provider names no account, this decides whether both are for the same
+/// one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Succession {
@@ -66,21 +76,21 @@ pub enum Succession {
     Fresh,
 }
 
-/// Whether what a run has written is there to stay.
+/// Whether the records that a run has written can still be undone by the refusal of its grant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
-    /// No decision on a grant can take it back.
+    /// No decision on a grant can undo them.
     Firm,
-    /// Its grant may yet be refused, and may be another account's.
+    /// The run's grant is on trial, and may be another account's.
     Provisional,
-    /// Such a grant has been refused.
+    /// The run's grant has been refused, and may have been another account's.
     Void,
 }
 
 /// Why work may not use an [`Account`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum AccountError {
-    /// It never may.
+    /// The account that the work began under has been replaced, or its grant was refused. This is permanent.
     #[error("{ACCOUNT_CHANGED}")]
     Changed,
     /// The work belongs to a later grant than this copy of the account knows of.
@@ -104,10 +114,10 @@ impl Account {
         self.trial.is_some()
     }
 
-    /// Numbers a new grant, which itself names `identity`. Nothing changes for other work until it is
-    /// [kept](Self::keep_grant).
+    /// Numbers a new grant and begins its trial. `identity` is the account that the grant itself names, if any. Nothing
+    /// changes for other work until the grant is [kept](Self::keep_grant).
     pub fn begin_grant(&mut self, identity: Option<&str>, succession: Succession) {
-        // A forced removal leaves the previous trial undecided.
+        // The previous trial is still undecided if its connection was removed by force.
         self.refuse_grant();
         self.last += 1;
         let seems_same = self.is_same(identity, succession);
@@ -127,7 +137,8 @@ impl Account {
         self.trial.as_ref().map_or(&[][..], |trial| trial.route_secrets.as_slice())
     }
 
-    /// Keeps the new grant, if there is one. If it is another account's, all earlier work is shut out.
+    /// Keeps the new grant, if there is one. If it is another account's, no earlier work may use the account from now
+    /// on.
     pub fn keep_grant(&mut self, identity: Option<String>) {
         let Some(trial) = self.trial.take() else { return };
         if !self.is_same(identity.as_deref(), trial.succession) {
@@ -139,7 +150,8 @@ impl Account {
         self.has_connected = true;
     }
 
-    /// Shuts out the work that the new grant's connect flows have caused, if there is such a grant.
+    /// Refuses the new grant, if there is one. The work that its connect flows have caused may no longer use the
+    /// account.
     pub fn refuse_grant(&mut self) {
         let Some(trial) = self.trial.take() else { return };
         if self.refused.len() == REFUSED_GRANTS_MAX {
@@ -163,6 +175,7 @@ impl Account {
         Ok(())
     }
 
+    /// Returns `true` if a grant that names `identity` counts as one for this account.
     fn is_same(&self, identity: Option<&str>, succession: Succession) -> bool {
         match (self.identity.as_deref(), identity) {
             (Some(old), Some(new)) => old == new,
@@ -259,7 +272,7 @@ impl Accounts {
         run.apps(pack_apps).iter().any(|app| self.has_replaced(run, app))
     }
 
-    /// Returns whether what `writer` has written is there to stay (APP-26).
+    /// Returns whether the records of a run with the stamp `writer` can still be undone (APP-26).
     pub fn standing(&self, writer: &AccountStamp) -> Standing {
         let Some(app) = &writer.app else { return Standing::Firm };
         let Some(account) = self.0.get(app) else { return Standing::Firm };
@@ -275,17 +288,20 @@ impl Accounts {
 
     /// Returns `true` if a record that `writer` has written exists for `reader`.
     ///
-    /// What belongs to no app survives a change of account, because it may have nothing to do with it.
+    /// A record of a run that no app has caused survives a change of account, because it may be unrelated to any
+    /// account.
     pub fn shows_record(&self, writer: &AccountStamp, reader: &AccountStamp) -> bool {
         self.agree(writer, reader, writer.app.as_slice())
     }
 
-    /// Like [`Self::shows_record`], for a state. That of an app's run starts empty, whoever has written it.
+    /// Like [`Self::shows_record`], for the state of a source. After a change of account, a run that the app has caused
+    /// starts with an empty state, whoever has written the old one.
     pub fn shows_state(&self, writer: &AccountStamp, reader: &AccountStamp) -> bool {
         self.shows_record(writer, reader) && self.agree(writer, reader, reader.app.as_slice())
     }
 
-    /// Returns `true` if the sweep of `sweeper` covers a record that `writer` has written.
+    /// Returns `true` if a run with the stamp `sweeper` may delete a record of `writer` in a sweep, which deletes the
+    /// records that have not been written lately (REC-3).
     pub fn sweeps(&self, writer: &AccountStamp, sweeper: &AccountStamp, pack_apps: &[CredentialName]) -> bool {
         self.shows_record(writer, sweeper) && self.agree(writer, sweeper, sweeper.apps(pack_apps))
     }

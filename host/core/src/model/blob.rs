@@ -1,4 +1,7 @@
 //! Blobs: response bodies that are kept in the object store, and that flows pass on by reference.
+//!
+//! A body that is too large for a run's journal becomes a blob. The flow can then name a range of it as an
+//! [`Attachment`] of a later request, and the publisher inserts those bytes while it sends.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -40,18 +43,41 @@ pub struct Attachment {
     pub length: u64,
 }
 
+/// The reason why an [`Attachment`] cannot be sent. The text is shown to the pack's author.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum AttachmentError {
+    /// The run cannot use a blob with this ID.
+    #[error("{}", unknown_blob(*id))]
+    UnknownBlob {
+        /// The blob.
+        id: BlobId,
+    },
+    /// The range extends beyond the end of the blob.
+    #[error("cannot attach {length} bytes from offset {offset} of {id}, which has {size}")]
+    OutOfRange {
+        /// The blob.
+        id: BlobId,
+        /// The size of the blob, in bytes.
+        size: u64,
+        /// The start of the range, in bytes.
+        offset: u64,
+        /// The length of the range, in bytes.
+        length: u64,
+    },
+}
+
 impl Attachment {
     /// Returns the blob and the range to send, given what the run finds under the blob's ID.
     ///
     /// # Errors
     ///
-    /// A message for the pack's author, if no blob was found or the range extends beyond its end.
-    pub fn resolve(&self, found: Option<Blob>) -> Result<(Blob, Range<u64>), String> {
+    /// Fails if no blob was found or the range extends beyond its end.
+    pub fn resolve(&self, found: Option<Blob>) -> Result<(Blob, Range<u64>), AttachmentError> {
         let Self { blob: id, offset, length, .. } = *self;
-        let blob = found.ok_or_else(|| unknown_blob(id))?;
-        match offset.checked_add(length).filter(|end| *end <= blob.size) {
-            Some(end) => Ok((blob, offset..end)),
-            None => Err(format!("cannot attach {length} bytes from offset {offset} of {id}, which has {}", blob.size)),
+        let blob = found.ok_or(AttachmentError::UnknownBlob { id })?;
+        match offset.checked_add(length) {
+            Some(end) if end <= blob.size => Ok((blob, offset..end)),
+            _ => Err(AttachmentError::OutOfRange { id, size: blob.size, offset, length }),
         }
     }
 }

@@ -1,5 +1,8 @@
 //! The progress of a run's cancellation (CAN-1).
 //!
+//! A cancellation is first a request, so that the flow can undo its work with *shielded* steps, which are still carried
+//! out.
+//!
 //! A run that has not started, or is cancelled by force, goes straight to `Completed`. One that finishes its work before it
 //! notices the request stays `Requested`, and has succeeded.
 

@@ -43,8 +43,10 @@ impl<K: Clone + Ord> ChangeLog<K> {
     ///
     /// Returns `None` if the log does not reach back that far. The reader must then assume that all keys changed.
     pub fn catch_up(&self, revision: &mut u64) -> Option<Vec<K>> {
-        let missed = usize::try_from(self.revision - std::mem::replace(revision, self.revision)).ok()?;
-        let mut keys: Vec<K> = self.keys.range(self.keys.len().checked_sub(missed)?..).cloned().collect();
+        let missed = self.revision - *revision;
+        *revision = self.revision;
+        let first_missed = self.keys.len().checked_sub(usize::try_from(missed).ok()?)?;
+        let mut keys: Vec<K> = self.keys.range(first_missed..).cloned().collect();
         keys.sort_unstable();
         keys.dedup();
         Some(keys)

@@ -1,4 +1,8 @@
-//! Operator-configured destinations and their delivery policies.
+//! Destinations, which are the APIs and receivers that packs may send to, and their delivery policies.
+//!
+//! A *shared* destination is defined by the operator for all tenants, and an *owned* one belongs to one tenant.
+//! Messages wait for a destination in *lanes* (Destination Lanes), of which each tenant has its own. The lanes are
+//! spread over *shards*, the partitions of the pending messages, each of which has one owning host.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -364,7 +368,8 @@ impl Destination {
 
     /// Returns which shards the destination's messages may be stored in.
     pub fn spread(&self) -> Spread {
-        // Order and a configured limit hold only within a shard.
+        // Order and a configured limit are enforced only within a shard, so a step may change its shard only if neither
+        // applies.
         let keeps_steps_local =
             self.ordering == Ordering::None && self.limits.adaptive_max.is_some() && !self.has_byte_limit;
         Spread { partitions: self.partitions, keeps_steps_local }

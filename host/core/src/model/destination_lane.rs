@@ -1,4 +1,8 @@
-//! Identity, ordering and gate of a Destination Lane.
+//! Identity, ordering and gate of a Destination Lane, which is a queue of one tenant's messages to one destination.
+//!
+//! A destination's [`Ordering`] maps each message to an [`OrderingDomain`], and the timeline keeps one lane for each
+//! tenant, destination and domain. A lane that is blocked delays no other. Its [`Gate`] says whether it is open, paused
+//! or closed.
 
 use std::fmt;
 use std::hash::{Hash, Hasher};

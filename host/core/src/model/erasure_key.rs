@@ -1,6 +1,8 @@
 //! The secret with which the keys of erased Events are hashed (ERA-3).
 //!
-//! A dedup key can be an email address, whose plain digest would confirm a guess.
+//! Erasing an Event removes its personal data, but its deduplication key must stay comparable, so that a redelivery is
+//! still recognized. That key can be an email address, whose plain digest would let anyone confirm a guess. An HMAC
+//! does not.
 
 use std::fmt;
 

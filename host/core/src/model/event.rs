@@ -100,9 +100,10 @@ pub struct Event {
 }
 
 impl Event {
-    /// Returns the dedup key as the flow sees it, which is the same if the Event is created again after a rewind.
+    /// Returns the dedup key as the flow sees it. That stays the same if the Event is created again, after the database
+    /// has lost its latest commits.
     ///
-    /// The stored key of a child is its ID, which begins with a time.
+    /// The stored key of a child run is its ID. That begins with a time, which is therefore left out.
     pub fn lasting_key(&self) -> &str {
         lasting_key(self.id, &self.dedup_key)
     }

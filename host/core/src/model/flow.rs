@@ -1,4 +1,8 @@
-//! Data that a durable flow keeps between runs: its recorded input, its source's state and its timers.
+//! Data that a durable flow keeps between executions: its recorded input, its source's state and its timers.
+//!
+//! The executor collects it in [`FlowChanges`], and the store writes that in the transaction which suspends or finishes
+//! the run. A *source* is the object that an event is about, such as an order. A pack can keep one state document and
+//! named timers for each source.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

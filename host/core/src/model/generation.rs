@@ -1,4 +1,6 @@
-//! Lifecycle of an installed generation.
+//! Lifecycle of a generation, which is an installed, immutable version of a pack.
+//!
+//! When a generation is activated, runs that have not started move to it if their [`EntryPoints`] agree.
 //!
 //! ```text
 //!  staged ──activate──> active ──another is activated──> draining ───no unfinished work───> retired

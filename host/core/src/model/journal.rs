@@ -1,16 +1,24 @@
-//! The stored journal of a WorkItem: the steps that its flow started, their outcomes and the order of their completions.
+//! The stored journal of a WorkItem: the steps that its flow started, their outcomes and the order of their
+//! completions.
 //!
-//! Steps are *numbered* in the order in which the flow starts them. An outcome can be recorded at any time and by any
-//! host. It gets its *position* and its clocks only when an execution hands it to the flow, and these are stored with the
-//! first thing that can depend on it: a later step, or the result of the run. [`Cursor`] makes these decisions.
+//! A WorkItem is the queue row of one execution of a flow, and a *step* is an operation that the host carries out for
+//! the flow, such as a request or a sleep. The *guest* is the flow's code in the sandbox. A guest that is no longer in
+//! memory is rebuilt by a *journal replay*, which executes it from the start and answers its steps from the journal. An
+//! *operator's replay* is a new WorkItem, which *inherits* a copy of the steps of an ended one.
+//!
+//! Steps are *numbered* in the order in which the flow starts them. Any host can record a step's outcome at any time.
+//! Handing the outcome to the flow is a *completion*, and the code that runs until the next completion is a *segment*.
+//! The order and the times of the completions ([`Reception`]) are stored with the first thing that can depend on them:
+//! a later step, or the result of the run. [`Cursor`] makes these decisions, and the store applies the resulting
+//! [`JournalUpdate`].
 
 mod amendments;
 mod cursor;
 mod open;
+mod seniority;
 #[cfg(test)]
 mod tests;
 mod timer;
-mod turn;
 mod unsent;
 
 use std::collections::BTreeMap;
@@ -21,8 +29,8 @@ use bytes::Bytes;
 
 pub use self::amendments::{Amendments, DeferredSteps, KeyChoice, StartTimes};
 pub use self::cursor::{Cursor, JournalPrefix, Next, Origin, StartError};
-pub use self::timer::HELD;
-pub use self::turn::TURN_STEPS_MIN;
+pub use self::seniority::SENIORITY_STEPS_MIN;
+pub use self::timer::NOT_IN_FLIGHT;
 use super::destination::StepTerms;
 use super::header::Header;
 use super::ids::{MessageId, WorkItemId};
@@ -55,15 +63,16 @@ pub type StepOutcome = Result<StepResponse, StepError>;
 pub struct JournalHead {
     /// Recorded when the flow first suspends, or when it ends after seeing state or settings.
     pub input: Option<RecordedInput>,
-    /// The guest's clock in its first segment. A replay inherits it together with the steps.
+    /// The guest's clock in its first segment. An operator's replay inherits it together with the steps.
     pub began_at: Option<Timestamp>,
     /// Recorded batch reads.
     pub readings: Vec<Reading>,
     /// The number of completions that preceded the last successful step. Only known while `input` is `None`.
     pub handled: u32,
-    /// The last step that a replay must not repeat, unless the operator allows it. Only known while `input` is `None`.
+    /// The last step that an operator's replay must not repeat, unless the operator allows that. Only known while
+    /// `input` is `None`.
     pub last_write: Option<u32>,
-    /// What drains and replays have changed.
+    /// What drains and operators' replays have changed about the meaning of the steps.
     pub amendments: Amendments,
     /// The first page of steps.
     pub steps: Vec<StepEntry>,
@@ -122,7 +131,7 @@ pub struct Step {
     pub finished: Option<(StepOutcome, Timestamp)>,
 }
 
-/// What a replay needs to know about a [`Step`]. Its size is bounded, whatever the size of the step.
+/// What a journal replay needs to know about a [`Step`]. Its size is bounded, whatever the size of the step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StepEntry {
     /// See [`Step::number`].
@@ -152,7 +161,7 @@ pub struct StepEntry {
 pub struct Finished {
     /// Time at which the outcome arrived.
     pub at: Timestamp,
-    /// Time at which the last attempt of a request began. Until then, the host has held it.
+    /// Time at which the last attempt of a request began. Earlier time does not count towards the guest's timer.
     pub sent_at: Option<Timestamp>,
     /// The time at which the signal of a wait arrived, and its place among the signals of that millisecond.
     pub signal: Option<(Timestamp, i64)>,
@@ -392,7 +401,8 @@ pub fn timer_outcome(kind: StepKind) -> StepOutcome {
     let error = |kind, message: &str| Err(StepError { kind, message: message.to_owned() });
     match kind {
         StepKind::Wait => error(StepErrorKind::TimedOut, "no signal arrived in time"),
-        // A timer is no success, so the replay of a run that has failed because of it waits anew.
+        // A fired timer is recorded as an error. An operator's replay reuses successful steps, and must instead wait
+        // anew if the run has failed because of this timer.
         StepKind::Timer => error(StepErrorKind::TimedOut, "the timer fired"),
         StepKind::Call => error(StepErrorKind::Expired, "the flow reached its maximum age before its child ended"),
         _ => Ok(StepResponse::ok(Bytes::new())),
@@ -421,8 +431,8 @@ fn header_bytes(headers: &[Header]) -> usize {
 /// Returns the error for a step whose message became terminal without a response.
 ///
 /// Uncertainty takes precedence, because a flow may take any other error to mean that no response was lost. The
-/// exception is a message that was cancelled after an uncertain attempt, which only its run's end or cancellation can
-/// do. The flow must learn of that, or it would not compensate.
+/// exception is a message that was cancelled after an uncertain attempt, which happens only when its run ends or is
+/// cancelled. The flow must learn of the cancellation, or it would not compensate.
 pub fn step_error(message: &Lifecycle, last_error: Option<&str>) -> StepError {
     let (kind, text) = match message.state {
         MessageState::Published => {

@@ -1,7 +1,8 @@
-//! The idempotency keys of a run's requests and messages (STP-14).
+//! The idempotency keys of a run's requests and messages, by which a receiver recognizes a repetition (STP-14).
 //!
-//! A key is a hash of the run's identity, of what is sent, and of how often the run has sent the same before. It depends
-//! on no time, ID or step number, so it survives a rewind, after which parallel steps may start in another order.
+//! A key is a hash of the run's identity, of what is sent, and of how often the run has sent the same before. It
+//! depends on no time, ID or step number. It therefore survives a *rewind*, in which the database loses its latest
+//! commits, so that the run executes again and may start parallel steps in another order.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,7 +12,8 @@ use sha2::{Digest, Sha256};
 use super::ids::MessageId;
 use super::time::Timestamp;
 
-/// Returns `true` if an API may answer a request's key with this failure `status` again, so that a replay needs another.
+/// Returns `true` if an API may answer a request's key with this failure `status` again, so that an operator's replay
+/// needs another key.
 ///
 /// The excepted statuses say that the request was not looked at, or that an earlier attempt is still running
 /// (<https://docs.stripe.com/error-low-level#idempotency>). Such an attempt may take effect, so its key must stay.
@@ -22,7 +24,7 @@ pub fn spends_key(status: u16) -> bool {
 /// Approximate size of one entry of [`Occurrences`].
 const ENTRY_BYTES: u64 = 24;
 
-/// The secret from which the keys of one run derive. Each replay has another.
+/// The secret from which the keys of one run derive. Each of an operator's replays has another.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct RunKeys(pub [u8; 32]);
 
@@ -86,8 +88,12 @@ impl Occurrences {
 
 /// Hashes `parts` with their lengths, so that no other list has the same digest.
 pub fn digest_parts<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> [u8; 32] {
-    let add = |digest: Sha256, part: &[u8]| digest.chain_update((part.len() as u64).to_be_bytes()).chain_update(part);
-    parts.into_iter().fold(Sha256::new(), add).finalize().into()
+    let mut digest = Sha256::new();
+    for part in parts {
+        digest.update((part.len() as u64).to_be_bytes());
+        digest.update(part);
+    }
+    digest.finalize().into()
 }
 
 #[cfg(test)]

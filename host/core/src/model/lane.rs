@@ -1,9 +1,11 @@
-//! WorkItem lanes: FIFO queues in which only the head may run.
+//! Ordering lanes: FIFO queues of WorkItems (the queue rows of runs) in which only the head may run. In this module,
+//! *lane* always means an ordering lane, and never a Destination Lane.
 //!
 //! This module holds the decisions and the store applies them. The tests explore every interleaving.
 //!
-//! An item belongs to at most two lanes, its source lane and its route's route lane, and has the same position in
-//! both. A generation of a source projection belongs only to its projection lane.
+//! An item belongs to at most two lanes, and has the same position in both: that of its *source*, which is the object
+//! that its event is about, and that of its route. A route can instead coalesce a source's events into a *projection*,
+//! of which one item is active and at most one is queued. Such an item belongs only to its projection lane.
 //!
 //! ```text
 //!  enqueue ──> blockers = lanes with an earlier item
@@ -30,15 +32,15 @@ pub enum LaneKind {
     Route,
     /// All events with one source key.
     Source,
-    /// The projection of one source: its active generation and the one queued behind it. Items in a projection lane
-    /// belong to no other lane.
+    /// The projection of one source: its active item and the one queued behind it. Items in a projection lane belong to
+    /// no other lane.
     Projection,
 }
 
 /// Ids of the lanes that a WorkItem belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LaneIds {
-    /// The route's route lane.
+    /// The lane of the item's route.
     pub route: Option<i64>,
     /// The source lane or projection lane.
     pub source: Option<i64>,
@@ -95,7 +97,8 @@ impl Lane {
     pub fn append(&mut self, item: i64, position: i64) -> Blockers {
         assert!(position > self.last, "lane positions must increase");
         self.last = position;
-        Blockers(u32::from(*self.head.get_or_insert(item) != item))
+        let head = *self.head.get_or_insert(item);
+        if head == item { Blockers::NONE } else { Blockers(1) }
     }
 }
 
@@ -156,7 +159,8 @@ impl LaneSnapshot {
     }
 }
 
-/// Returns how many items are superseded: all but the last of the leading `coalescible` items.
+/// Returns how many of a lane's waiting items are superseded by a later one. `coalescible` says for each item, in
+/// order, whether it may be coalesced. Of the leading items that may, only the last one runs.
 pub fn count_superseded(coalescible: impl Iterator<Item = bool>) -> usize {
     coalescible.take_while(|coalescible| *coalescible).count().saturating_sub(1)
 }

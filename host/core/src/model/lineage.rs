@@ -1,4 +1,11 @@
 //! A child run's place in its family, and the rules for starting further children (CHD-2, CHD-3).
+//!
+//! A *family* is a run with all its descendants. The store keeps a [`Lineage`] with each child, and consults it when a
+//! step starts another. That bounds the family's depth and size, and prevents a deadlock: runs with the same *source
+//! key* execute one after another, so a child must not have the key of an ancestor that waits for it.
+//!
+//! A *chain* is the sequence of WorkItems of one run, which has several if its flow continues with an empty journal. An
+//! [`Ancestry`] lists the chains above a run, so that the store can find all descendants of one.
 
 use std::ops::Range;
 
@@ -59,7 +66,7 @@ impl Ancestry {
     /// Returns the range of the encoded ancestries that begin with this one.
     pub fn key_range(&self) -> Range<Vec<u8>> {
         let start = self.encode();
-        // An ID begins with a time, whose first byte is far below this.
+        // Any longer key continues with an ID. That begins with a time, whose first byte is far below `u8::MAX`.
         let end = [&start[..], &[u8::MAX]].concat();
         start..end
     }
@@ -107,8 +114,8 @@ impl Lineage {
 
     /// Returns the lineage of a new child of this run.
     ///
-    /// `source_key` is that of the lane which this run heads, and `family_size` is the number of children that the whole
-    /// family has started so far.
+    /// `source_key` is that of the ordering lane which this run heads, and `family_size` is the number of children that
+    /// the whole family has started so far.
     ///
     /// # Errors
     ///
@@ -120,7 +127,6 @@ impl Lineage {
         family_size: u32,
         limits: FamilyLimits,
     ) -> Result<Self, StepError> {
-        let refuse = |message| Err(StepError { kind: StepErrorKind::Refused, message });
         if self.depth >= limits.depth {
             let depth = limits.depth;
             return refuse(format!(
@@ -133,6 +139,7 @@ impl Lineage {
                 "a run and its descendants started more than {children} children: raise `limits.children`"
             ));
         }
+        // Nothing waits for a child that is not awaited, so it blocks no source.
         let mut blocked_sources = Vec::new();
         if child.relation == Relation::Awaited {
             blocked_sources.extend(self.blocked_sources.iter().copied().chain(source_key.map(digest)));
@@ -168,6 +175,10 @@ impl Lineage {
             blocked_sources: sources.to_vec(),
         })
     }
+}
+
+fn refuse<T>(message: String) -> Result<T, StepError> {
+    Err(StepError { kind: StepErrorKind::Refused, message })
 }
 
 fn digest(source_key: &str) -> SourceDigest {

@@ -14,8 +14,10 @@
 //! An uncertain attempt is remembered regardless of the policy. Cancel and reschedule fail with [`TooLate`] until an
 //! operator resolves the uncertainty; retries and expiry proceed as usual.
 //!
-//! A *claim* is not a state: it only holds permits in memory. `publishing` is the durable Publish Admission, after
-//! which the message can no longer be cancelled or rescheduled.
+//! A *claim* is not a state: it only reserves in-flight capacity in memory. Entering `publishing` is the *Publish
+//! Admission*, the durable record that an attempt is starting. After it, the message can no longer be cancelled or
+//! rescheduled. An *action* is a message that a pack addresses to itself, such as a named timer. It is not sent, but
+//! handed off to a new run.
 
 mod lifecycle;
 pub mod limits;
@@ -239,8 +241,8 @@ pub struct NewMessage {
     pub due_at: Timestamp,
     /// Due time relative to insertion. Measured on the store's clock, which is the database's if hosts share one.
     pub due_after: Option<Duration>,
-    /// For a step that is due at once, the time since its run began its turn. An unordered lane ranks the message as if it
-    /// had been due for that long (STP-16).
+    /// For a step that is due at once, the time since its run's seniority began. An unordered lane ranks the message as
+    /// if it had been due for that long, so that older runs finish first (STP-16).
     pub head_start: Duration,
     /// Expiry time, if any.
     pub expire_at: Option<Timestamp>,
@@ -330,7 +332,7 @@ pub struct DueAction {
 pub struct MessageEntry {
     /// Unique ID.
     pub id: MessageId,
-    /// Sequence number in the shard's feed.
+    /// Sequence number in the shard's feed, which is its message rows in the order in which the timeline applies them.
     pub seq: u64,
     /// Originating event, or `None` if no flow emitted the message.
     pub event_id: Option<EventId>,

@@ -28,6 +28,7 @@ const SYNTAX_HINT: &str = "use 1-63 characters (a-z, 0-9, `-`, `_`) starting wit
 const OWNER_PATTERN: &str = "[a-z0-9][a-z0-9_-]{0,61}";
 const OWNER_HINT: &str = "use 1-62 characters (a-z, 0-9, `-`, `_`) starting with a letter or digit";
 
+/// Like the other checks below, this returns the hint for a [`ParseNameError`] if the name is invalid.
 fn check_name(text: &str) -> Result<(), &'static str> {
     let bytes = text.as_bytes();
     let is_valid = bytes.len() <= NAME_BYTES_MAX

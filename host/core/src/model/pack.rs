@@ -1,4 +1,8 @@
 //! Validated pack manifests. Parsing and validation are done in the `forebay-wasm` crate.
+//!
+//! A pack is a connector in one file. Its [`Manifest`] declares what starts its flows (webhook routes, schedules and
+//! the API), where they may send, and the limits of its *guest*, which is its code in the sandbox. A *source* is the
+//! object that an event is about, and an *app* is the operator's definition of how tenants connect to a provider.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -253,11 +257,13 @@ impl Manifest {
 
     /// Returns the URL of each route for `tenant`, on a host whose intake listener is reached at `base`.
     pub fn route_urls(&self, base: &str, tenant: &TenantName) -> BTreeMap<String, String> {
-        let url = |Route { path, app, .. }: &Route| match app {
-            Some(_) => format!("{base}/in/{path}"),
-            None => format!("{base}/in/{tenant}/{path}"),
-        };
-        self.routes.iter().map(|route| (route.path.to_string(), url(route))).collect()
+        let mut urls = BTreeMap::new();
+        for Route { path, app, .. } in &self.routes {
+            // All tenants share the route of an app.
+            let url = if app.is_some() { format!("{base}/in/{path}") } else { format!("{base}/in/{tenant}/{path}") };
+            urls.insert(path.to_string(), url);
+        }
+        urls
     }
 
     /// Returns the reader called `name`.
@@ -359,7 +365,7 @@ pub struct Route {
     pub ordering: Ordering,
     /// Whether later events of a source supersede earlier ones.
     pub coalescing: Coalescing,
-    /// Whether a failed head blocks its lane.
+    /// Whether a failed run blocks the later runs of its ordering lane.
     pub failed_head: FailedHeadPolicy,
     /// Rule that assigns each event a queue class.
     pub queue_class: QueueClassRule,
@@ -549,7 +555,7 @@ pub enum Coalescing {
     SourceProjection,
 }
 
-/// Effect of a failed head on its successors.
+/// Effect of a failed head, which is the first run of an ordering lane, on the runs behind it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FailedHeadPolicy {
     /// Policy while the head is being retried.

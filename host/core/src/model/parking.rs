@@ -1,4 +1,8 @@
-//! The bounds on parked events: those of an app that no tenant can take yet (APP-18).
+//! The bounds on parked events (APP-18).
+//!
+//! An *app* has one webhook URL for all tenants, and each event on it names an account at the provider. If no tenant
+//! can take an event yet, for example because nobody has connected that account, the event is *parked*: it is stored
+//! until one can. The store asks [`Room::of`] before it parks a request.
 //!
 //! A request is parked if the amounts before it are below the bounds, so they can be exceeded by one request.
 
@@ -15,8 +19,8 @@ pub const ACCOUNT_MAX: Amount = Amount { events: 10_000, bytes: 64 << 20 };
 /// What a connected account can have parked on one route while its app has room.
 const CONNECTED_MAX: Amount = Amount { events: 50_000, bytes: 512 << 20 };
 
-/// What an app can have parked before connected accounts are held to [`ACCOUNT_MAX`] too. It exceeds [`UNKNOWN_MAX`] by
-/// [`CONNECTED_MAX`], so that strangers cannot take that room from a customer.
+/// What an app can have parked before connected accounts are limited to [`ACCOUNT_MAX`] too. It exceeds [`UNKNOWN_MAX`]
+/// by [`CONNECTED_MAX`], so that unknown accounts cannot take that room from a customer.
 const OVERDRAFT_MAX: Amount = Amount { events: 150_000, bytes: 1_536 << 20 };
 
 /// What an app can have parked before events of unknown accounts are dropped.

@@ -33,6 +33,7 @@ const METHOD_OVERRIDE: &str = "_method";
 
 /// Returns `true` if a header may carry a credential, judging by its lowercase name with `-` for punctuation.
 pub fn is_credential_name(name: &str) -> bool {
+    // `author` contains `auth`, but is harmless unless it is part of `authorization`.
     let mentions_author = name.contains("author") && !name.contains("authoriz") && !name.contains("authoris");
     let name = if mentions_author { name.replace("author", "") } else { name.to_owned() };
     CREDENTIAL_NAME_PARTS.iter().any(|part| name.contains(part))
@@ -52,13 +53,6 @@ pub struct RetainedQuery {
 /// A value is masked if its name suggests a credential or is one of `secret_names`. A parameter for which
 /// `reveals_secret` returns `true` is masked too, and is left out if the secret is in its name.
 pub fn retain(query: &str, secret_names: &[&str], reveals_secret: impl Fn(&str) -> bool) -> RetainedQuery {
-    let is_secret_name = |name: Vec<u8>| {
-        let name = fold(&name);
-        is_credential_name(&name)
-            || PARAMETER_NAME_PARTS.iter().any(|part| name.contains(part))
-            || PARAMETER_NAMES.contains(&name.as_str())
-            || secret_names.iter().any(|secret| fold(secret.as_bytes()) == name)
-    };
     let mut kept = String::new();
     let mut is_truncated = false;
     for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
@@ -66,7 +60,8 @@ pub fn retain(query: &str, secret_names: &[&str], reveals_secret: impl Fn(&str) 
         if reveals_secret(name) {
             continue;
         }
-        let is_secret = !value.is_empty() && (parameter_names(parameter).any(is_secret_name) || reveals_secret(value));
+        let is_secret = !value.is_empty()
+            && (parameter_names(parameter).any(|name| is_secret_name(&name, secret_names)) || reveals_secret(value));
         let parameter = if is_secret { format!("{}={MASK}", escape(name)) } else { escape(parameter) };
         let separator = if kept.is_empty() { "" } else { "&" };
         if kept.len() + separator.len() + parameter.len() > QUERY_BYTES_MAX {
@@ -77,6 +72,15 @@ pub fn retain(query: &str, secret_names: &[&str], reveals_secret: impl Fn(&str) 
     }
     let header = (!kept.is_empty()).then(|| Header { name: QUERY_HEADER.to_owned(), value: kept.into() });
     RetainedQuery { header, is_truncated }
+}
+
+/// Returns `true` if the decoded name of a parameter suggests a credential, or is one of `secret_names`.
+fn is_secret_name(name: &[u8], secret_names: &[&str]) -> bool {
+    let name = fold(name);
+    is_credential_name(&name)
+        || PARAMETER_NAME_PARTS.iter().any(|part| name.contains(part))
+        || PARAMETER_NAMES.contains(&name.as_str())
+        || secret_names.iter().any(|secret| fold(secret.as_bytes()) == name)
 }
 
 /// Returns what to [join](super::url::join) to `base` to forward a query: `?` and its parameters, or nothing.

@@ -92,7 +92,7 @@ impl Bucket {
         let drained = now.since(self.updated_at).as_millis() * per_period / period_ms;
         let debt = u128::from(self.debt).saturating_sub(drained) + u128::from(requests) * REQUEST_DEBT;
         // Transactions may commit slightly out of time order, which must not drain an interval twice. A larger gap is
-        // a clock step, which must not stop the bucket from draining.
+        // a clock jump, which must not stop the bucket from draining.
         if self.updated_at < now || self.updated_at.since(now) > Duration::from_secs(10) {
             self.updated_at = now;
         }
@@ -124,7 +124,7 @@ mod tests {
             |limit: &str, at| bucket.reserve(limit.parse().unwrap(), 1, Timestamp::from_millis(at)).as_millis();
         assert_eq!([0, 0, 0, 0, 1_000].map(|at| wait("2/s", at)), [0, 0, 500, 1_000, 500]);
         assert_eq!([60_000; 3].map(|at| wait("2/s", at)), [0, 0, 500], "idle time earns only one burst");
-        assert_eq!([0, 2_000].map(|at| wait("2/s", at)), [1_000, 0], "the bucket drains after a clock step");
+        assert_eq!([0, 2_000].map(|at| wait("2/s", at)), [1_000, 0], "the bucket drains after a clock jump");
         assert_eq!(["1/d", "100/s"].map(|limit| wait(limit, 2_000)), [86_400_000, 0]);
     }
 }

@@ -1,4 +1,8 @@
 //! Requests and results of batch reads.
+//!
+//! Before a flow runs, its pack can name the keys that it needs from a *reader*, which is a provider's API for looking
+//! up many keys in one call. The host fetches them and passes the results to the flow. It also stores them with the
+//! run, so that the run can be verified later.
 
 use bytes::Bytes;
 
@@ -57,17 +61,18 @@ pub enum RecordedReads {
 /// Maximum total size of the keys and records stored per run, in bytes.
 pub const RECORDED_BYTES_MAX: u64 = 256 * 1024;
 
+fn stored_bytes(reading: &Reading) -> u64 {
+    let value = reading.value.as_ref().map_or(0, Bytes::len);
+    (reading.reader.as_str().len() + reading.key.len() + value) as u64
+}
+
 impl RecordedReads {
     /// Nothing was read.
     pub const NONE: RecordedReads = RecordedReads::Retained(Vec::new());
 
     /// Retains `readings`, or only their count and size if they exceed [`RECORDED_BYTES_MAX`].
     pub fn new(readings: Vec<Reading>) -> Self {
-        let size = |reading: &Reading| {
-            let value = reading.value.as_ref().map_or(0, Bytes::len);
-            (reading.reader.as_str().len() + reading.key.len() + value) as u64
-        };
-        let bytes = readings.iter().map(size).sum();
+        let bytes: u64 = readings.iter().map(stored_bytes).sum();
         if bytes <= RECORDED_BYTES_MAX {
             return RecordedReads::Retained(readings);
         }

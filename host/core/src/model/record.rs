@@ -1,4 +1,10 @@
 //! Records: the key-value store of a tenant and pack (REC-1). The state of a source is stored in the same way.
+//!
+//! A flow reads and writes records through steps, whose body is a [`RecordCall`]. The store and the test host fetch the
+//! rows, and use the functions here to decide on the changes and the response.
+//!
+//! A *round* lets a flow delete what a provider no longer has. The flow begins a round, writes every record that still
+//! exists, and then deletes those that have not been written since the round began (REC-3).
 
 use bytes::Bytes;
 use macro_rules_attribute::apply;
@@ -63,7 +69,7 @@ impl RecordId {
 pub struct Record {
     /// JSON, unless the record is a state, whose format is up to the pack.
     pub value: Bytes,
-    /// Differs after every write. It is 0 for a state, whose writers the source's lane serializes.
+    /// Differs after every write. It is 0 for a state, whose writers the source's ordering lane serializes.
     pub version: u64,
     /// Time of the last write that has changed the value.
     pub updated_at: Timestamp,
@@ -127,7 +133,8 @@ impl RecordCall {
         match self {
             Self::Get(_) => RecordVerb::Get,
             Self::List(_) => RecordVerb::List,
-            // A replay does not repeat writes, so it must not begin a later round than the one in which they were seen.
+            // Beginning a round counts as a write. An operator's replay does not repeat the original run's writes, so
+            // it must keep their round too, or its deletion would remove those records.
             Self::Write(_) | Self::BeginRound | Self::Delete { .. } => RecordVerb::Write,
         }
     }
@@ -198,14 +205,16 @@ pub fn round_response(round: u64) -> StepResponse {
 
 /// Returns the response to a read. If it leaves records out, they follow the key `next`.
 pub fn read_response(records: &[(String, Record)], next: Option<&str>) -> StepResponse {
-    let describe = |(key, Record { value, version, .. }): &(String, Record)| {
-        format!(r#"{{"key":{},"version":{version},"value":{}}}"#, json!(key), String::from_utf8_lossy(value))
-    };
-    let list = Vec::from_iter(records.iter().map(describe)).join(",");
+    let list = Vec::from_iter(records.iter().map(|(key, record)| record_json(key, record))).join(",");
     StepResponse::ok(match next {
         Some(next) => format!(r#"{{"records":[{list}],"next":{}}}"#, json!(next)),
         None => format!(r#"{{"records":[{list}]}}"#),
     })
+}
+
+/// Formats a record for a response. Its value is already JSON, and is inserted as it is.
+fn record_json(key: &str, Record { value, version, .. }: &Record) -> String {
+    format!(r#"{{"key":{},"version":{version},"value":{}}}"#, json!(key), String::from_utf8_lossy(value))
 }
 
 /// Decides on the `writes` of the step that has this `message` ID, given the current version of each key.
@@ -217,12 +226,17 @@ pub fn decide_writes(
     message: MessageId,
     now: Timestamp,
 ) -> (StepResponse, Vec<(String, Option<Record>)>) {
-    let conflicts = |write: &&RecordWrite| write.version.is_some_and(|own| own != version_of(&write.key).unwrap_or(0));
-    let conflicts = Vec::from_iter(writes.iter().filter(conflicts).map(|write| &write.key));
+    let mut conflicts = Vec::new();
+    for write in &writes {
+        if write.version.is_some_and(|expected| expected != version_of(&write.key).unwrap_or(0)) {
+            conflicts.push(&write.key);
+        }
+    }
     if !conflicts.is_empty() {
         return (StepResponse::new(409, Vec::new(), json!({ "conflicts": conflicts }).to_string()), Vec::new());
     }
-    // A counter would repeat its values once a record has been deleted. JavaScript's numbers hold 48 bits exactly.
+    // The version derives from the message ID, because a counter would repeat its values once a record has been
+    // deleted. It has 48 bits, which JavaScript's numbers hold exactly.
     let version = 1 + (u128::from_be_bytes(*message.as_bytes()) % (1 << 48)) as u64;
     let record = |value: Box<RawValue>| Record {
         value: Bytes::copy_from_slice(value.get().as_bytes()),

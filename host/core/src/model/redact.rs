@@ -10,17 +10,19 @@ const QUOTED_CHARS_MAX: usize = 80;
 
 /// Returns whether `text` resembles a URL, `user:password@host` or a random token.
 pub fn may_be_credential(text: &str) -> bool {
-    let is_random = |word: &str| {
-        let classes = [char::is_ascii_digit, char::is_ascii_lowercase, char::is_ascii_uppercase];
-        word.len() >= RANDOM_WORD_BYTES_MIN
-            && classes.iter().filter(|class| word.chars().any(|character| class(&character))).count() > 1
-    };
     let is_id = ["evt_", "run_", "msg_"].iter().any(|prefix| text.starts_with(prefix));
     text.contains("://")
         || (text.contains(':') && text.contains('@'))
         || text.starts_with("whsec_")
         || text.starts_with("fbt.")
         || (!is_id && text.split(['-', '_', '.', ' ', ':']).any(is_random))
+}
+
+/// Returns `true` if a word is long, and has at least two of digits, lowercase letters and capitals.
+fn is_random(word: &str) -> bool {
+    let classes = [char::is_ascii_digit, char::is_ascii_lowercase, char::is_ascii_uppercase];
+    word.len() >= RANDOM_WORD_BYTES_MIN
+        && classes.iter().filter(|class| word.chars().any(|character| class(&character))).count() > 1
 }
 
 /// Returns rejected input in a form that is safe to quote in an error.

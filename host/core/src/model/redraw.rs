@@ -1,10 +1,14 @@
-//! Decides which random values a replay draws anew (RND-2).
+//! Decides which random values an operator's replay of a run draws anew (RND-2).
 //!
-//! A replay draws the same values as the run that it replays, or its requests would not match the journal. But an API
-//! answers the key of a rejected request with the stored error, so a key that was drawn for one must change. The host
-//! does not see what a guest makes of a value, and so takes it to belong to a rejected write in two cases:
+//! The store builds a [`Redraw`] from the original run's journal, and the guest's source of randomness consults it for
+//! each value. A *segment* is the code that a guest executes between two awaits, and a *mark* is the first eight
+//! hexadecimal digits of a number in a request.
 //!
-//! - It was drawn in the segment that started the write, and that segment started nothing else but sleeps.
+//! A replay normally draws the same values as the original run, or its requests would not match the journal. But an API
+//! answers the idempotency key of a rejected request with the stored error, so a random key of such a request must
+//! change. The host cannot see how a guest uses a value, so it assumes that one belongs to a rejected write if:
+//!
+//! - It was drawn in the segment that started the write, and that segment started nothing else but sleeps, or
 //! - The write contains it in hexadecimal or as a UUID, and no other step does.
 
 use std::collections::BTreeSet;
@@ -45,7 +49,8 @@ impl Redraw {
 
     /// Returns `true` if the replay must get another value than the one that its predecessor drew in `segment`.
     pub fn covers(&self, segment: u32, value: &[u8]) -> bool {
-        // Rust's `uuid` reads its bytes as a little-endian number.
+        // The text of a value begins with its first bytes, or with its last ones if it is read as a little-endian
+        // number, as Rust's `uuid` does.
         let ends =
             [value.first_chunk().copied().map(u32::from_be_bytes), value.last_chunk().copied().map(u32::from_le_bytes)];
         self.segments.contains(&segment) || ends.into_iter().flatten().any(|mark| self.marks.contains(&mark))

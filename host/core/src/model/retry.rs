@@ -1,8 +1,8 @@
 //! Capped exponential backoff. Jitter is derived from a hash, so the same history always yields the same delays.
 //!
-//! A wait for the end of an outage stops doubling at a tenth of the waits before it, so that work resumes soon after
-//! the outage (LAN-5). That time is computed from the number of failures. Unlike a clock's, it includes no time in which
-//! the lane was paused or the host was stopped, and no step of the clock.
+//! During an outage, a delay stops doubling at a tenth of the sum of the earlier delays, so that work resumes soon
+//! after the outage ends (LAN-5). That sum is computed from the number of failures, and is not read from a clock. It
+//! therefore includes no clock jump, and no time in which the Destination Lane was paused or the host was stopped.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! The log lines that are stored with a run (RUN-4).
 //!
-//! Lines are grouped by *segment*: what a flow does between two completions. A flow repeats its segments whenever it is
-//! replayed or retried, so storing a segment replaces its earlier lines.
+//! Lines are grouped by *segment*, which is the code that a flow executes between two awaits. A flow repeats its
+//! segments in every journal replay and retry, so storing a segment replaces its earlier lines.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,6 @@
 //! The status of a run, as clients and statistics see it.
+//!
+//! The status is not stored. It derives from the state of the run's WorkItem, which is its row in the queue.
 
 use macro_rules_attribute::apply;
 
@@ -42,7 +44,8 @@ impl RunStatus {
         Self::Cancelled,
     ];
 
-    /// Returns the status under which a WorkItem that is not held is counted, or `None` if it stands in for a signal.
+    /// Returns the status under which a WorkItem that is not postponed or held is counted, or `None` if it stands in
+    /// for a signal.
     pub const fn counted(state: WorkState, conclusion: Conclusion) -> Option<Self> {
         Some(match (state, conclusion) {
             (WorkState::Ready | WorkState::Blocked, _) => Self::Queued,

@@ -1,5 +1,8 @@
 //! Decides whether an operation is a stored step although their digests differ (STP-18).
 //!
+//! In a journal replay, the cursor recognizes each operation of the guest by the digest that is stored with its step.
+//! It calls this module if that fails, which can happen when a run has moved to a new version of its pack.
+//!
 //! A client library puts its version into its headers, so every update of a dependency changes the digests of all its
 //! requests. Stored digests and keys never change. Instead, the operations themselves are compared.
 

@@ -1,4 +1,6 @@
-//! The SQL statements of a generation, and which of them may run (DST-1).
+//! The SQL statements of a generation (an installed version of a pack), and which of them may run (DST-1).
+//!
+//! A pack defines statements in its manifest, and its flows call them by name on the operator's databases.
 //!
 //! A statement runs if an admin has approved it, or while its destination trusts its pack. Trust is never recorded as
 //! an approval, so an operator who withdraws it stops all text that nobody has read.

@@ -1,4 +1,8 @@
 //! Steps: the operations that a flow starts and awaits, and their outcomes.
+//!
+//! A flow does no I/O of its own. Its code (the *guest*) describes an [`Operation`], and the host carries that out and
+//! records the outcome in the run's journal. A request travels as a message with a [`StepCall`], through the same
+//! queues as any other outbound message. The guest receives a [`StepResponse`] or a [`StepError`].
 
 use std::time::Duration;
 
@@ -207,21 +211,25 @@ impl Operation {
         }
     }
 
-    /// Returns the digest by which a replay recognizes the operation. Journals store it, so it must never change.
+    /// Returns the digest by which a journal replay recognizes the operation. Journals store it, so it must never
+    /// change.
     pub fn digest(&self) -> [u8; 32] {
         let mut digest = Sha256::new();
-        let mut add = |part: &[u8]| {
-            digest.update((part.len() as u64).to_be_bytes());
-            digest.update(part);
-        };
-        // The destination of an absolute URL depends on the operator's configuration, which a replay must not.
+        let mut add = |part: &[u8]| add_part(&mut digest, part);
+        // The destination of an absolute URL depends on the operator's configuration, which may change between
+        // executions.
         let target = if self.absolute_url().is_some() { "" } else { self.target() };
-        [self.kind().as_str(), target].into_iter().chain(self.key()).for_each(|text| add(text.as_bytes()));
+        add(self.kind().as_str().as_bytes());
+        add(target.as_bytes());
+        if let Some(key) = self.key() {
+            add(key.as_bytes());
+        }
         add(self.body());
         if let Self::Request(StepRequest { method, content_type, report_uncertain, options, .. }) = self {
             add(method.as_str().as_bytes());
             add(content_type.as_bytes());
-            // The timeout and the retries are left out, so that a replay can change them.
+            // The timeout and the retries are left out, so that a new version of the pack can change them for a stored
+            // step.
             add(&[*report_uncertain, options.manual_redirect, options.store].map(u8::from));
             if let Some(Registration { secret, pointer }) = options.registers.as_deref() {
                 add(secret.as_str().as_bytes());
@@ -240,9 +248,18 @@ impl Operation {
             Some(relative) => add(&relative.delay().unwrap_or_default().as_millis().to_be_bytes()),
             None => {}
         }
-        self.headers().iter().flat_map(|header| [header.name.as_bytes(), &header.value]).for_each(add);
+        for header in self.headers() {
+            add(header.name.as_bytes());
+            add(&header.value[..]);
+        }
         digest.finalize().into()
     }
+}
+
+/// Hashes `part` with its length, so that bytes cannot move from one part to the next.
+fn add_part(digest: &mut Sha256, part: &[u8]) {
+    digest.update((part.len() as u64).to_be_bytes());
+    digest.update(part);
 }
 
 impl From<StepRequest> for Operation {
@@ -297,12 +314,12 @@ pub struct RequestOptions {
     /// Set if the request subscribes one of the pack's routes to the provider's webhooks.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub registers: Option<Box<Registration>>,
-    /// Set in a [`StepCall`] if its destination kept receipts for this long when it was stored. The write is then never
-    /// sent without one (DST-3).
+    /// Set in a [`StepCall`] if its SQL destination kept receipts for this long when the step was stored. A receipt is
+    /// a row in that database which makes a write apply once. The write is then never sent without one (DST-3).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub receipts: Option<Duration>,
-    /// Set with [`Self::receipts`] if a replay sends the write again because it has had no response. It may have been
-    /// applied, at any time since the original run was created.
+    /// Set with [`Self::receipts`] if an operator's replay sends the write again because it has had no response. It may
+    /// have been applied, at any time since the original run was created.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_unanswered: bool,
 }

@@ -1,4 +1,9 @@
 //! The tenants that a host serves, from its configuration or created at runtime.
+//!
+//! The [`TenantDirectory`] is a host's in-memory copy of their settings, which intake, the store and the timeline
+//! consult without a query. It also decides whose work must wait. Work is *postponed* while its tenant is inactive or
+//! far over its storage quota, and continues by itself afterwards. A *hold* stops the work of all tenants after the
+//! database has lost commits or was restored, until an operator releases it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -81,7 +86,9 @@ impl TenantDirectory {
     pub fn new(configured: impl IntoIterator<Item = TenantName>) -> Self {
         let tenants = Self::default();
         tenants.0.write().configured = Some(BTreeSet::from_iter(configured));
-        tenants.configured().iter().for_each(|name| tenants.set(name, None));
+        for name in tenants.configured() {
+            tenants.set(&name, None);
+        }
         tenants
     }
 
@@ -109,15 +116,17 @@ impl TenantDirectory {
 
     /// Returns `true` if the tenant may give new work to `pack`.
     ///
-    /// A tenant chooses its own verification secret, so a forward would let it send anything to the operator's
-    /// destinations, under the operator's signature. That needs an explicit grant (FWD-3).
+    /// A forward is a pack that copies each event to the operator's destinations. A tenant chooses its own verification
+    /// secret, so a forward would let it send anything there, under the operator's signature. That needs an explicit
+    /// grant (FWD-3).
     pub fn grants(&self, tenant: &TenantName, pack: &PackName, is_forward: bool) -> bool {
         let needs_grant = is_forward && !self.is_configured(tenant);
         self.get(tenant).is_some_and(|tenant| tenant.uses(pack) && (!needs_grant || tenant.packs.is_some()))
     }
 
-    /// Returns `true` if `destination` holds the timers of a pack that the tenant no longer uses (ACC-10).
-    pub fn holds_timers(&self, tenant: &TenantName, destination: &DestinationName) -> bool {
+    /// Returns `true` if the messages to `destination` must wait, because they are the timers of a pack that the tenant
+    /// no longer uses (ACC-10).
+    pub fn postpones_timers(&self, tenant: &TenantName, destination: &DestinationName) -> bool {
         destination.pack().is_some_and(|pack| self.get(tenant).is_some_and(|tenant| !tenant.uses(&pack)))
     }
 
@@ -129,13 +138,14 @@ impl TenantDirectory {
     /// Begins or ends the hold, which counts as a change of every tenant.
     pub fn set_hold(&self, is_on_hold: bool) {
         let mut state = self.0.write();
-        if std::mem::replace(&mut state.is_on_hold, is_on_hold) != is_on_hold {
+        if state.is_on_hold != is_on_hold {
+            state.is_on_hold = is_on_hold;
             state.changes.record_all();
         }
     }
 
     /// Returns `true` if the tenant's messages must wait. An unknown tenant may be configured on another host.
-    pub fn is_held(&self, tenant: &TenantName) -> bool {
+    pub fn postpones_messages(&self, tenant: &TenantName) -> bool {
         self.is_on_hold() || self.get(tenant).is_some_and(|tenant| tenant.state != TenantState::Active)
     }
 
@@ -146,20 +156,21 @@ impl TenantDirectory {
 
     /// Returns `true` if the tenant's runs of this pack and origin must wait: the tenant is on hold, disabled or far over
     /// its quota, or no longer has the pack.
-    pub fn holds_runs(&self, tenant: &TenantName, pack: &PackName, origin: RunOrigin) -> bool {
-        // The timeline holds the timers of a suspended tenant, but successors do not pass through it.
-        let is_origin_held =
-            self.quota_holds_runs(tenant, origin) || (origin == RunOrigin::Successor && self.is_held(tenant));
+    pub fn postpones_runs(&self, tenant: &TenantName, pack: &PackName, origin: RunOrigin) -> bool {
+        // The timeline postpones the timers of a suspended tenant. A successor (the execution in which a flow continues
+        // with an empty journal) does not pass through the timeline, so it is stopped here.
+        let is_origin_postponed = self.quota_postpones_runs(tenant, origin)
+            || (origin == RunOrigin::Successor && self.postpones_messages(tenant));
         let has_lost_pack = self.get(tenant).and_then(|tenant| tenant.packs).is_some_and(|packs| !packs.contains(pack));
-        is_origin_held || has_lost_pack || self.is_on_hold() || self.is_disabled(tenant)
+        is_origin_postponed || has_lost_pack || self.is_on_hold() || self.is_disabled(tenant)
     }
 
     /// Returns `true` if the tenant is so far over its quota that its runs of this origin, and their unsent requests,
     /// must wait (QUO-4).
-    pub fn quota_holds_runs(&self, tenant: &TenantName, origin: RunOrigin) -> bool {
+    pub fn quota_postpones_runs(&self, tenant: &TenantName, origin: RunOrigin) -> bool {
         let level = self.level(tenant);
         match origin {
-            // Each of these can cause another without end.
+            // Each of these can cause another without end, so they wait at a lower level.
             RunOrigin::Timer | RunOrigin::Successor => level >= QuotaLevel::Overrun,
             RunOrigin::Route
             | RunOrigin::App
@@ -171,7 +182,7 @@ impl TenantDirectory {
         }
     }
 
-    /// Returns the number of the key from which the seeds of new runs derive. The first has the number 1.
+    /// Returns the number of the key from which the random seeds of new runs derive. The first has the number 1.
     pub fn seed_key(&self) -> u32 {
         self.0.read().seed_key.max(1)
     }
@@ -282,7 +293,11 @@ impl TenantDirectory {
         if let Some(previous) = state.tenants.remove(name) {
             state.by_state[previous.state as usize].remove(name);
         }
-        if let Some(tenant) = tenant.or_else(|| state.lists(name).then(|| Tenant::with_weight(1))) {
+        let tenant = match tenant {
+            None if state.lists(name) => Some(Tenant::with_weight(1)),
+            tenant => tenant,
+        };
+        if let Some(tenant) = tenant {
             state.by_state[tenant.state as usize].insert(name.clone());
             state.tenants.insert(name.clone(), tenant);
         } else {
@@ -293,6 +308,7 @@ impl TenantDirectory {
 }
 
 impl State {
+    /// Returns `true` if there is a configuration, and it names the tenant.
     fn lists(&self, tenant: &TenantName) -> bool {
         self.configured.as_ref().is_some_and(|configured| configured.contains(tenant))
     }
@@ -318,8 +334,9 @@ mod tests {
         let name: TenantName = "acme".parse().unwrap();
         let pack: PackName = "shop".parse().unwrap();
         let tenants = TenantDirectory::new([name.clone()]);
-        let held =
-            || Vec::from_iter(RunOrigin::ALL.into_iter().filter(|&origin| tenants.holds_runs(&name, &pack, origin)));
+        let held = || {
+            Vec::from_iter(RunOrigin::ALL.into_iter().filter(|&origin| tenants.postpones_runs(&name, &pack, origin)))
+        };
         let in_state = |state| Tenant { state, ..Tenant::with_weight(1) };
         let with_packs = |packs| Tenant { packs: Some(Arc::new(packs)), ..Tenant::with_weight(1) };
         let cases: [(Tenant, QuotaLevel, &[RunOrigin]); 7] = [

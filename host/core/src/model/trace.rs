@@ -17,25 +17,25 @@ impl TraceContext {
     /// Parses a `traceparent` header. Returns `None` if it is malformed.
     pub fn parse(header: &str) -> Option<Self> {
         let mut fields = header.split('-');
-        let mut hex = |digits: usize| {
-            let field = fields.next().filter(|field| field.len() == digits)?;
-            let is_lowercase_hex = field.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-            // `from_str_radix` alone would also accept capitals and a leading `+`.
-            if !is_lowercase_hex {
-                return None;
-            }
-            u128::from_str_radix(field, 16).ok()
-        };
-        let version = hex(2)?;
-        let trace_id = hex(32)?;
-        let span_id = u64::try_from(hex(16)?).ok()?;
-        let flags = hex(2)?;
+        let version = parse_hex(fields.next()?, 2)?;
+        let trace_id = parse_hex(fields.next()?, 32)?;
+        let span_id = u64::try_from(parse_hex(fields.next()?, 16)?).ok()?;
+        let flags = parse_hex(fields.next()?, 2)?;
         // Later versions may append fields.
         if version == 0xff || (version == 0 && fields.next().is_some()) || trace_id == 0 || span_id == 0 {
             return None;
         }
         Some(Self { trace_id: trace_id.to_be_bytes(), span_id: span_id.to_be_bytes(), sampled: flags & 1 == 1 })
     }
+}
+
+/// Parses a field of exactly `digits` lowercase hexadecimal digits.
+fn parse_hex(field: &str, digits: usize) -> Option<u128> {
+    // `from_str_radix` alone would also accept capitals and a leading `+`.
+    if field.len() != digits || !field.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f')) {
+        return None;
+    }
+    u128::from_str_radix(field, 16).ok()
 }
 
 impl fmt::Display for TraceContext {

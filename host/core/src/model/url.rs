@@ -123,7 +123,7 @@ impl FromStr for HostPattern {
         let is_port = |port: &str| port.parse::<NonZeroU16>().is_ok_and(|number| number.to_string() == port);
         let is_valid = (host == "*" || host.strip_prefix("*.").map_or_else(is_host, is_dns_name))
             && port.is_none_or(|port| port == "*" || is_port(port));
-        is_valid.then(|| Self(text.to_ascii_lowercase())).ok_or(HostPatternError)
+        if is_valid { Ok(Self(text.to_ascii_lowercase())) } else { Err(HostPatternError) }
     }
 }
 
@@ -288,11 +288,13 @@ pub fn check_path(path_and_query: &str) -> Result<(), PathError> {
     }
     // Servers and proxies variously decode before normalizing, split at backslashes, and drop `;parameters`.
     let decoded = decode_fully(path);
-    let is_dots = |segment: &[u8]| {
-        let name = segment.split(|byte| b";?#\0".contains(byte)).next().unwrap_or_default();
-        matches!(name.trim_ascii(), b"." | b"..")
-    };
-    if decoded.split(|byte| b"/\\".contains(byte)).any(is_dots) { Err(PathError::Traversal) } else { Ok(()) }
+    if decoded.split(|byte| b"/\\".contains(byte)).any(is_dot_segment) { Err(PathError::Traversal) } else { Ok(()) }
+}
+
+/// Returns `true` if a server may read a decoded segment of a path as `.` or `..`.
+fn is_dot_segment(segment: &[u8]) -> bool {
+    let name = segment.split(|byte| b";?#\0".contains(byte)).next().unwrap_or_default();
+    matches!(name.trim_ascii(), b"." | b"..")
 }
 
 /// Appends a guest's path and query to `base`, keeping the base's own path and query.
@@ -342,7 +344,8 @@ pub fn relative_to(base: &Uri, url: &Uri) -> Option<String> {
         return None;
     }
     let fixed: HashSet<&str> = base.query().into_iter().flat_map(|query| query.split('&')).collect();
-    // The length of a mask says nothing, because an access token may have been replaced since.
+    // The host overwrites credentials in a response with `*`. The length of such a mask says nothing, because an access
+    // token may have been replaced since.
     let is_mask = |pair: &str| !fixed.is_empty() && !pair.is_empty() && pair.bytes().all(|byte| byte == b'*');
     let is_fixed = |pair: &str| fixed.contains(pair) || is_mask(pair);
     let query = Vec::from_iter(url.query().unwrap_or_default().split('&').filter(|pair| !is_fixed(pair))).join("&");
@@ -422,15 +425,16 @@ pub fn decode_fully(text: &str) -> Vec<u8> {
 /// the name as an IPv4 address.
 fn is_dns_name(text: &str) -> bool {
     let name = text.strip_suffix('.').unwrap_or(text);
-    let is_label = |label: &str| {
-        (1..=LABEL_LENGTH_MAX).contains(&label.len())
-            && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
-    };
     let last = name.rsplit('.').next().unwrap_or_default();
     let is_number = last.bytes().all(|byte| byte.is_ascii_digit())
         || last.get(..2).is_some_and(|prefix| prefix.eq_ignore_ascii_case("0x"))
             && last[2..].bytes().all(|byte| byte.is_ascii_hexdigit());
-    name.len() <= NAME_LENGTH_MAX && name.split('.').all(is_label) && !is_number
+    name.len() <= NAME_LENGTH_MAX && name.split('.').all(is_dns_label) && !is_number
+}
+
+fn is_dns_label(label: &str) -> bool {
+    (1..=LABEL_LENGTH_MAX).contains(&label.len())
+        && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
 }
 
 #[cfg(test)]

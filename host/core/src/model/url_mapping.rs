@@ -1,5 +1,8 @@
 //! Decides which destination an absolute URL of a flow belongs to (URL-1).
 //!
+//! A flow can request a full URL instead of naming a destination, which is a configured API with a base URL and a
+//! credential. A base URL is *above* a URL if both have the same origin, and its path is a prefix of the other's.
+//!
 //! This happens in two stages. [`map`] uses only the manifest, so its result is the same in every execution and becomes
 //! part of the journal's digest. [`resolve`] also uses the operator's current configuration, so it runs only once, when
 //! the step is stored.
@@ -103,11 +106,14 @@ pub fn resolve<'a>(
     let url = url::parse(url)?;
     let origin = url::origin(&url);
     let base_url = |name: &DestinationName| base_urls.iter().find(|(other, _)| other == name).map(|(_, base)| base);
-    let above = candidates(declared, named).filter_map(|DeclaredDestination { name, .. }| {
-        let base = base_url(name).filter(|base| relative_to(base, &url).is_some())?;
-        Some((depth(base), name))
-    });
-    let mut above = Vec::from_iter(above);
+    let mut above = Vec::new();
+    for DeclaredDestination { name, .. } in candidates(declared, named) {
+        if let Some(base) = base_url(name)
+            && relative_to(base, &url).is_some()
+        {
+            above.push((depth(base), name));
+        }
+    }
     above.sort_by_key(|(depth, _)| *depth);
     match above[..] {
         [.., (depth, first), (same, second)] if depth == same => {
@@ -125,11 +131,11 @@ pub fn resolve<'a>(
         return Ok(name);
     }
 
-    let has_same_origin = |declared: &&DeclaredDestination| {
-        declared.url.iter().chain(base_url(&declared.name)).any(|base| is_same_origin(base, &url))
-    };
-    if let Some(DeclaredDestination { name, .. }) = candidates(declared, named).find(has_same_origin) {
-        return Err(ResolveError::OutsideBase { name: name.clone(), origin });
+    // No destination covers the URL. What follows only chooses the most helpful error.
+    for candidate in candidates(declared, named) {
+        if candidate.url.iter().chain(base_url(&candidate.name)).any(|base| is_same_origin(base, &url)) {
+            return Err(ResolveError::OutsideBase { name: candidate.name.clone(), origin });
+        }
     }
     let port = url::unusual_port(&url).map(|port| format!(":{port}")).unwrap_or_default();
     let host = format!("{}{port}", url.host().unwrap_or_default());

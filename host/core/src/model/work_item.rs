@@ -1,4 +1,7 @@
-//! WorkItems, the rows that track executions: their states, and the transition after a failure.
+//! WorkItems, the queue rows that track executions: their states, and the transition after a failure.
+//!
+//! An item is *blocked* while it waits behind another in an ordering lane, which is a queue of runs that execute one
+//! after another. In this module, *lane* always means such a queue.
 //!
 //! ```text
 //!  enqueue ──> blocked ──promote──> ready <──due── delayed
@@ -35,7 +38,7 @@ use crate::named_enum;
 /// at a time, so that the next crash counts against no other (CLM-14).
 pub const SUSPECT_CRASHES: u32 = 2;
 
-/// After this many, the run fails without being executed again.
+/// After this many such executions, the run fails without being executed again.
 pub const CRASHES_MAX: u32 = 5;
 
 /// Kind of execution.
@@ -137,7 +140,7 @@ pub struct ClaimedWorkItem {
     pub failures: u32,
     /// Number of consecutive executions before this one that ended with an expired lease, outside of outages.
     pub crashes: u32,
-    /// Number of the key from which its seed derives.
+    /// Number of the key from which its random seed derives.
     pub seed_key: u32,
     /// The accounts under which it began.
     pub accounts: AccountStamp,
@@ -151,7 +154,7 @@ pub struct ClaimedWorkItem {
     pub cancellation: Cancellation,
     /// Decides which slots may execute it.
     pub class: QueueClass,
-    /// Its lanes, if items wait behind it there and its executor may run them too.
+    /// Its ordering lanes, if items wait behind it there and its executor may run them too.
     pub backlog: Option<LaneIds>,
 }
 

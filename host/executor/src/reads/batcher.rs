@@ -1,4 +1,7 @@
-//! Collects the read requests of a batch of events and distributes the results.
+//! Collects the keys that a batch of events wants to look up, and distributes the results.
+//!
+//! The events are those that were claimed together. Their keys are merged, so that each *reader*, a bulk lookup that
+//! the pack declares, makes as few calls to its API as possible.
 //!
 //! Each event has a [`BatchTicket`], which it either submits a request with or drops. The reads start once every ticket
 //! is accounted for, or when none has been for a whole [`LINGER_INTERVAL`].
@@ -108,7 +111,8 @@ impl ReadBatcher {
     async fn linger(self: Arc<Self>, mut outstanding: usize, end: Instant) {
         loop {
             sleep_until(env::deadline(LINGER_INTERVAL).min(end)).await;
-            let earlier = std::mem::replace(&mut outstanding, self.state.lock().outstanding);
+            let earlier = outstanding;
+            outstanding = self.state.lock().outstanding;
             if outstanding == earlier || outstanding == 0 || env::has_passed(end) {
                 break;
             }
@@ -307,12 +311,19 @@ impl PendingReads {
             return;
         }
         let Some(Waiter { request, reply }) = self.events[index].waiter.take() else { return };
-        let reading = |reader: &ReaderName, key: &String| {
-            let value = self.resolved[&(reader.clone(), key.clone())].clone()?;
-            Ok(Reading { reader: reader.clone(), key: key.clone(), value })
-        };
-        let readings = request.reads.iter().flat_map(|read| read.keys.iter().map(|key| reading(&read.reader, key)));
         // The receiver is gone if the event lost its lease.
-        let _ = reply.send(readings.collect());
+        let _ = reply.send(self.readings(&request.reads));
+    }
+
+    /// Returns the records for `reads`, whose keys are all resolved, or the first failure among them.
+    fn readings(&self, reads: &[RequestedRead]) -> EventReadResult {
+        let mut readings = Vec::new();
+        for read in reads {
+            for key in &read.keys {
+                let value = self.resolved[&(read.reader.clone(), key.clone())].clone()?;
+                readings.push(Reading { reader: read.reader.clone(), key: key.clone(), value });
+            }
+        }
+        Ok(readings)
     }
 }

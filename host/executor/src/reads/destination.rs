@@ -1,4 +1,8 @@
-//! Sends reader calls to their destination, whose base URL, credential and rate limits they share with messages.
+//! Sends the calls of batch reads over HTTP.
+//!
+//! A *reader* is a bulk lookup that a pack declares on one of its destinations. Its calls use that destination's base
+//! URL, credential and rate limits, as messages do. Unlike messages, they are sent directly while the events wait in
+//! their executors, and nothing about them is stored first.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +16,9 @@ use forebay_core::model::names::{CredentialName, DestinationName, TenantName};
 use forebay_core::model::pack::Reader;
 use forebay_platform::env::{self, Env};
 use forebay_platform::outbound::{CallFailure, Client};
-use forebay_tenants::{Access, Exchange, ExchangeError, Hold, HoldReason, Judgement, SignedBody, Tenants, Traffic};
+use forebay_tenants::{
+    Access, Exchange, ExchangeError, Judgement, Postponement, PostponementReason, SignedBody, Tenants, Traffic,
+};
 use forebay_wasm::{ReadRequest, ReadResponse};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -63,7 +69,7 @@ impl DestinationTransport {
             let signed = access.sign(&mut hop, &mut headers, SignedBody::Bytes(&body));
             let request = access.request(target, hop, headers, Full::new(body));
             async move {
-                signed.map_err(invalid)?;
+                signed.map_err(|error| invalid(error.to_string()))?;
                 let response = self.client.send(Some(call.tenant), request, deadline);
                 response.await.map_err(|failure| classify(failure, reader))
             }
@@ -123,16 +129,16 @@ impl DestinationTransport {
                     access.check_account(call.accounts).map_err(|error| wrong_account(error, call.reader))?;
                     return Ok(access);
                 }
-                Err(Hold { reason: HoldReason::Unusable(reason), .. }) => {
+                Err(Postponement { reason: PostponementReason::Unusable(reason), .. }) => {
                     return Err(ReadCallError::transient(CallOutcome::NoCredential, call.reader, None, reason));
                 }
                 // Waiting for the connect flows here would take the executors and call permits that they need.
-                Err(Hold { retry_in, reason })
-                    if reason != HoldReason::Connecting && env::deadline(retry_in) < give_up_at =>
+                Err(Postponement { retry_in, reason })
+                    if reason != PostponementReason::Connecting && env::deadline(retry_in) < give_up_at =>
                 {
                     env::sleep(retry_in).await;
                 }
-                Err(Hold { retry_in, reason }) => {
+                Err(Postponement { retry_in, reason }) => {
                     return Err(ReadCallError::transient(CallOutcome::Throttled, call.reader, Some(retry_in), reason));
                 }
             }

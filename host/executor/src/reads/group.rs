@@ -1,4 +1,8 @@
-//! Reads a group of keys for one reader and tenant, bisecting calls that a single key may have failed.
+//! Makes the API calls for one group of keys, which share a tenant and a *reader*, a bulk lookup that the pack
+//! declares.
+//!
+//! `batcher` forms the groups. The guest encodes each call and decodes its response. If a single key may have failed a
+//! call, `bisect` splits the keys, so that the others can still succeed.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -156,16 +160,17 @@ impl BatchReader {
 
 /// Maps each requested key to its result in the decoded response.
 fn results_by_key(keys: Vec<String>, mut decoded: DecodedRecords, reader: &Reader) -> KeyResults {
-    let record = |key: String| {
+    let mut results = KeyResults::with_capacity(keys.len());
+    for key in keys {
         let record = if decoded.ambiguous.contains(&key) {
             let message = format!("reader `{}`, in decode-read: returned more than one record for a key", reader.name);
             Err(Failure::new(FailureClass::BadOutput, message))
         } else {
             Ok(decoded.records.remove(&key))
         };
-        (key, record)
-    };
-    keys.into_iter().map(record).collect()
+        results.insert(key, record);
+    }
+    results
 }
 
 impl ReadMetrics {

@@ -1,4 +1,8 @@
-//! The transport for reader calls, and the classification of their failures.
+//! The transport for batch reads, and the classification of their failures.
+//!
+//! A *reader* is a bulk lookup that a pack declares, and a [`ReaderCall`] is one of its requests. `destination`
+//! implements [`ReadTransport`] over the network. A [`ReadCallError`] says how the waiting events fail, and whether a
+//! single key may be the cause.
 
 use std::time::Duration;
 

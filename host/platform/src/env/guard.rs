@@ -1,53 +1,58 @@
-//! Passes every reading of a wall clock through the host's [`ClockSteps`], and logs what that finds.
+//! Shares the host's detector of clock jumps, [`ClockJumps`], among threads, and logs what it finds (TL-14).
+//!
+//! A *jump* is a sudden change of a wall clock relative to the monotonic clock. It may be an error, so it is *pending*
+//! at first, and the host goes on with the *trusted* time, which continues from before the jump. The jump is later
+//! either undone or accepted. [`Env::now`](super::Env::now) passes every reading of the host's clock through here, and
+//! the store does the same for the database's clock.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use forebay_core::clock::{ClockName, ClockSteps, PendingStep, Reading, StepEvent, StepHistory, WallTime};
+use forebay_core::clock::{ClockJumps, ClockName, JumpEvent, JumpHistory, JumpReport, PendingJump, Reading, WallTime};
 use parking_lot::Mutex;
 
-/// Protects a host from steps of its clocks (TL-14). Clones share state. The default believes every reading.
+/// Protects a host from jumps of its clocks (TL-14). Clones share state. The default believes every reading.
 #[derive(Debug, Clone, Default)]
-pub struct ClockGuard(Option<Arc<Mutex<ClockSteps>>>);
+pub struct ClockGuard(Option<Arc<Mutex<ClockJumps>>>);
 
 impl ClockGuard {
-    /// Creates a guard that accepts any step once it has lasted for `accept_after`.
+    /// Creates a guard that accepts any jump once it has lasted for `accept_after`.
     pub fn new(accept_after: Duration) -> Self {
-        Self(Some(Arc::new(Mutex::new(ClockSteps::new(accept_after)))))
+        Self(Some(Arc::new(Mutex::new(ClockJumps::new(accept_after)))))
     }
 
-    /// Judges a reading of a clock.
+    /// Checks a reading of a clock for a jump, and returns both the trusted time and the one that the clock shows.
     pub fn observe(&self, clock: ClockName, reading: Reading) -> WallTime {
-        self.update(|steps| steps.observe(clock, reading)).unwrap_or_else(|| reading.shown.into())
+        self.update(|jumps| jumps.observe(clock, reading)).unwrap_or_else(|| reading.shown.into())
     }
 
-    /// Returns the steps that are pending.
-    pub fn pending(&self) -> Vec<PendingStep> {
-        let Some(steps) = &self.0 else { return Vec::new() };
-        ClockName::ALL.into_iter().filter_map(|clock| steps.lock().pending(clock)).collect()
+    /// Returns the jumps that are pending.
+    pub fn pending(&self) -> Vec<PendingJump> {
+        let Some(jumps) = &self.0 else { return Vec::new() };
+        ClockName::ALL.into_iter().filter_map(|clock| jumps.lock().pending(clock)).collect()
     }
 
-    /// Returns the steps of the hosts' clocks that the store has accepted.
-    pub fn host_steps(&self) -> StepHistory {
-        let Some(steps) = &self.0 else { return StepHistory::default() };
-        StepHistory(steps.lock().history().0.iter().filter(|step| step.includes_host).copied().collect())
+    /// Returns the jumps of the hosts' clocks that the store has accepted.
+    pub fn host_jumps(&self) -> JumpHistory {
+        let Some(jumps) = &self.0 else { return JumpHistory::default() };
+        JumpHistory(jumps.lock().history().0.iter().filter(|jump| jump.includes_host).copied().collect())
     }
 
     /// Applies `change` to the state. Returns `None` for the default guard, which has none.
-    pub fn update<T>(&self, change: impl FnOnce(&mut ClockSteps) -> T) -> Option<T> {
-        let mut steps = self.0.as_ref()?.lock();
-        let result = change(&mut steps);
-        let events = steps.take_events();
+    pub fn update<T>(&self, change: impl FnOnce(&mut ClockJumps) -> T) -> Option<T> {
+        let mut jumps = self.0.as_ref()?.lock();
+        let result = change(&mut jumps);
+        let events = jumps.take_events();
         // Logging may block, and every reading of the time needs this lock.
-        drop(steps);
-        for (clock, step_ms, event) in events {
+        drop(jumps);
+        for JumpReport { clock, step_ms, event } in events {
             match event {
-                StepEvent::Began => tracing::warn!(
+                JumpEvent::Began => tracing::warn!(
                     parent: None, %clock, step_ms,
                     "clock has stepped; using both times until it is corrected or accepted (see `forebay clock`)"
                 ),
-                StepEvent::Undone => tracing::info!(parent: None, %clock, step_ms, "clock step undone"),
-                StepEvent::Accepted(reason) => {
+                JumpEvent::Undone => tracing::info!(parent: None, %clock, step_ms, "clock step undone"),
+                JumpEvent::Accepted(reason) => {
                     tracing::warn!(parent: None, %clock, step_ms, reason, "clock step accepted")
                 }
             }

@@ -1,4 +1,8 @@
 //! CPU, memory, disk and file descriptor usage, as reported by the operating system.
+//!
+//! The host uses these figures to size its limits and to notice when a resource runs short. Memory respects the limits
+//! of the process's cgroups. In a simulation, the results are simulated or absent, so that they cannot make a run
+//! nondeterministic.
 
 use std::fs;
 use std::path::Path;
@@ -10,7 +14,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::simulator;
 
-/// The names that a version of cgroups has for its memory controller and for the figures of that.
+/// The names that one version of cgroups uses for its memory controller and for that controller's files.
 struct CgroupVersion {
     /// In `/proc/self/cgroup`.
     controller: &'static str,
@@ -37,7 +41,7 @@ const CGROUP_V2: CgroupVersion = CgroupVersion {
     inactive_cache_key: "inactive_file ",
 };
 
-/// What a machine is taken to have if it does not say, as macOS does not.
+/// The memory that is assumed if the system does not report it, as on macOS.
 const UNKNOWN_MEMORY_BYTES: u64 = 4 << 30;
 /// Directory that lists this process's open descriptors.
 const OPEN_DESCRIPTORS: &str = if cfg!(target_os = "linux") { "/proc/self/fd" } else { "/dev/fd" };
@@ -106,11 +110,13 @@ fn machine_memory() -> Option<Headroom> {
 
 /// Parses `MemAvailable` and `MemTotal`, which `/proc/meminfo` reports in KiB.
 fn parse_meminfo(text: &str) -> Option<Headroom> {
-    let field = |name: &str| {
-        let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
-        line.split_whitespace().next()?.parse::<u64>().ok().map(|kib| kib.saturating_mul(1024))
-    };
-    Some(Headroom { free: field("MemAvailable")?, total: field("MemTotal")? })
+    Some(Headroom { free: meminfo_bytes(text, "MemAvailable")?, total: meminfo_bytes(text, "MemTotal")? })
+}
+
+fn meminfo_bytes(text: &str, name: &str) -> Option<u64> {
+    let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
+    let kib: u64 = line.split_whitespace().next()?.parse().ok()?;
+    Some(kib.saturating_mul(1024))
 }
 
 /// Returns the memory of each cgroup that limits this process. A limit is often that of a parent, such as a pod.

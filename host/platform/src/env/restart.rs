@@ -1,4 +1,6 @@
-//! Restarts tasks that panic, up to a limit.
+//! Restarts a long-lived background task after a panic, so that one bug does not stop a service for good.
+//!
+//! A task that keeps panicking is given up, and its caller decides what follows.
 
 use std::future::Future;
 use std::time::Duration;
@@ -11,7 +13,7 @@ use super::{deadline, has_passed, sleep, spawn};
 pub const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// Number of consecutive panics after which a task is disabled.
 pub const PANICS_MAX: u32 = 8;
-/// A run that lasts this long resets the panic count.
+/// A task that runs for this long before it panics resets the panic count.
 const PANIC_RESET_AFTER: Duration = Duration::from_secs(60);
 
 /// Error returned when a task reaches [`PANICS_MAX`] consecutive panics.

@@ -52,7 +52,7 @@ pub trait Simulator: Sync {
 /// Work that a [`Simulator`] gives a duration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Work {
-    /// One turn of a guest on a core.
+    /// One time slice of a guest on a core.
     Guest,
     /// Handing work to another thread, or its result back.
     Handoff,
@@ -77,8 +77,8 @@ pub async fn spend(work: Work) {
 
 /// Awaits a future that waits for the threads of a library, such as sqlx's SQLite driver or `tokio::fs`.
 ///
-/// A simulation completes it in one step, so it must never have to wait for a timer, a socket or another task. A
-/// timeout is harmless, and so is a permit that is only ever held within such a step.
+/// A simulation blocks on the future and runs nothing else meanwhile, so it must never have to wait for a timer, a
+/// socket or another task. A timeout is harmless, and so is a permit that is only ever held inside such a future.
 pub async fn threaded<T>(future: impl Future<Output = T>) -> T {
     let Some(simulator) = installed() else { return future.await };
     let mut output = None;
@@ -98,6 +98,8 @@ pub(super) fn spawn<T: Send + 'static>(
     let task = simulator.schedule(name, Box::pin(async { _ = sender.send(future.await) }));
     tokio::spawn(async {
         task.await;
+        // There is no output if the simulation has killed the task's process. Whoever waits for it then hangs, as in a
+        // crash.
         let Ok(output) = receiver.await else { return std::future::pending().await };
         output
     })

@@ -29,7 +29,7 @@ impl ManualClock {
         self.monotonic_millis.fetch_add(millis, Ordering::SeqCst);
     }
 
-    /// Sets the wall clock without changing monotonic time, like an NTP step.
+    /// Sets the wall clock without changing monotonic time, as NTP does when it makes the clock jump.
     pub fn jump_to(&self, now: Timestamp) {
         self.offset_millis.store(now.as_millis() - self.monotonic_millis.load(Ordering::SeqCst), Ordering::SeqCst);
     }

@@ -1,4 +1,7 @@
-//! Lets tests tell a wakeup from the timeout or the poll that would hide its loss (A11).
+//! Test helpers that prove that a future is woken directly.
+//!
+//! Every service also polls, in case a wakeup is lost (A11), so an ordinary test would pass even without the wakeup. A
+//! [`Sleeper`] observes a future's waker, and [`without_timers`] keeps polls and timeouts from firing.
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,4 +1,4 @@
-//! Loads and reloads a listener's certificate.
+//! Loads the TLS certificate of the intake or the admin listener at startup, and reloads it while the listener runs.
 //!
 //! The files are polled and compared by content, which works however they are replaced: in place, by renaming, or by
 //! swapping a symbolic link as Kubernetes does.
@@ -28,6 +28,39 @@ pub struct Certificate {
     acceptor: TlsAcceptor,
 }
 
+/// Why a certificate cannot be loaded. `kind` is "certificate" or "key".
+///
+/// Causes are kept as text, so that the reload task can compare two failures and log only a new one.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum CertificateError {
+    /// The operating system has refused to read a file.
+    #[error("the {kind} file cannot be read: {reason}")]
+    Unreadable {
+        /// Which of the two files it is.
+        kind: &'static str,
+        /// The I/O error.
+        reason: String,
+    },
+    /// A path names a directory, a device or an oversized file.
+    #[error("the {kind} file must be a regular file of at most {FILE_BYTES_MAX} bytes")]
+    NotASmallFile {
+        /// Which of the two files it is.
+        kind: &'static str,
+    },
+    /// The certificate file is empty or malformed.
+    #[error("the certificate file is not a PEM certificate chain")]
+    InvalidChain,
+    /// The key file has no usable key.
+    #[error("the key file has no unencrypted PEM private key")]
+    InvalidKey,
+    /// The key belongs to another certificate.
+    #[error("the key does not match the first certificate")]
+    KeyMismatch,
+    /// rustls has rejected the pair, with this message.
+    #[error("the certificate or key is not supported: {0}")]
+    Unsupported(String),
+}
+
 #[derive(Clone)]
 struct Files {
     chain: PathBuf,
@@ -47,7 +80,7 @@ impl Certificate {
     ///
     /// Fails if a file is unusable or the key does not match. The message quotes neither contents nor paths, because a
     /// key may have been pasted in place of its path.
-    pub fn load(listener: &'static str, chain: &Path, key: &Path) -> Result<Self, String> {
+    pub fn load(listener: &'static str, chain: &Path, key: &Path) -> Result<Self, CertificateError> {
         let files = Files { chain: chain.to_owned(), key: key.to_owned() };
         let pem = files.read()?;
         Ok(Self { listener, files, acceptor: pem.acceptor()?, pem })
@@ -67,7 +100,7 @@ impl Certificate {
                 if current == last {
                     continue;
                 }
-                match current.as_ref().map_err(String::clone).and_then(Pem::acceptor) {
+                match current.as_ref().map_err(CertificateError::clone).and_then(Pem::acceptor) {
                     Ok(acceptor) => {
                         sender.send_replace(acceptor);
                         failing.set(0.0);
@@ -86,31 +119,31 @@ impl Certificate {
 }
 
 impl Files {
-    fn read(&self) -> Result<Pem, String> {
-        let read = |kind: &str, path: &Path| {
-            let unreadable = |error| format!("the {kind} file cannot be read: {error}");
-            let metadata = std::fs::metadata(path).map_err(unreadable)?;
-            if !metadata.is_file() || metadata.len() > FILE_BYTES_MAX {
-                return Err(format!("the {kind} file must be a regular file of at most {FILE_BYTES_MAX} bytes"));
-            }
-            std::fs::read(path).map_err(unreadable)
-        };
-        Ok(Pem { chain: read("certificate", &self.chain)?, key: read("key", &self.key)? })
+    fn read(&self) -> Result<Pem, CertificateError> {
+        Ok(Pem { chain: read_file("certificate", &self.chain)?, key: read_file("key", &self.key)? })
     }
 }
 
+fn read_file(kind: &'static str, path: &Path) -> Result<Vec<u8>, CertificateError> {
+    let unreadable = |error: std::io::Error| CertificateError::Unreadable { kind, reason: error.to_string() };
+    let metadata = std::fs::metadata(path).map_err(unreadable)?;
+    if !metadata.is_file() || metadata.len() > FILE_BYTES_MAX {
+        return Err(CertificateError::NotASmallFile { kind });
+    }
+    std::fs::read(path).map_err(unreadable)
+}
+
 impl Pem {
-    fn acceptor(&self) -> Result<TlsAcceptor, String> {
-        let chain = CertificateDer::pem_slice_iter(&self.chain).collect::<Result<Vec<_>, _>>().ok();
-        let chain =
-            chain.filter(|chain| !chain.is_empty()).ok_or("the certificate file is not a PEM certificate chain")?;
-        let key =
-            PrivateKeyDer::from_pem_slice(&self.key).map_err(|_| "the key file has no unencrypted PEM private key")?;
-        let config = ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key);
-        let config = config.map_err(|error| match error {
-            rustls::Error::InconsistentKeys(_) => "the key does not match the first certificate".to_owned(),
-            error => format!("the certificate or key is not supported: {error}"),
-        })?;
-        Ok(Arc::new(config).into())
+    fn acceptor(&self) -> Result<TlsAcceptor, CertificateError> {
+        let chain = match CertificateDer::pem_slice_iter(&self.chain).collect::<Result<Vec<_>, _>>() {
+            Ok(chain) if !chain.is_empty() => chain,
+            _ => return Err(CertificateError::InvalidChain),
+        };
+        let key = PrivateKeyDer::from_pem_slice(&self.key).map_err(|_| CertificateError::InvalidKey)?;
+        match ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key) {
+            Ok(config) => Ok(Arc::new(config).into()),
+            Err(rustls::Error::InconsistentKeys(_)) => Err(CertificateError::KeyMismatch),
+            Err(error) => Err(CertificateError::Unsupported(error.to_string())),
+        }
     }
 }

@@ -1,11 +1,14 @@
-//! The connection limit, enforced by evicting old connections instead of rejecting new ones (ADM-8).
+//! A listener's limit on open connections, which is enforced by evicting old connections instead of rejecting new ones
+//! (ADM-8). The accept loop registers each connection here, and handlers tell its [`Connection`] when a request has
+//! been authenticated.
 //!
 //! Connections are ranked by age, which a client cannot improve by trickling bytes. Addresses play no part, because
 //! behind a proxy all clients share one. Connections that have carried an authenticated request are queued separately,
 //! by the age of their latest one, and the longer queue loses an entry. Neither kind can therefore push the other below
 //! half of the limit. Among authenticated connections, the tenant that has the most loses its oldest (SHR-5).
 //!
-//! A handler can instead [transfer](Connection::transfer) a connection to a quota, where it is never evicted.
+//! A handler can also [transfer](Connection::transfer) a connection to a separate [`Quota`]. It then no longer counts
+//! against the listener's limit, and is never evicted.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -122,6 +125,7 @@ impl Connection {
         self.renew(None);
     }
 
+    /// Moves the connection to the end of the authenticated queue, unless it has been evicted or transferred.
     fn renew(&self, tenant: Option<TenantName>) {
         let mut state = self.state.lock();
         state.unauthenticated_requests = 0;

@@ -1,9 +1,9 @@
-//! The HTTP/1.1 accept loop, with timeouts and graceful shutdown.
+//! The HTTP/1.1 accept loop of the intake and admin listeners, with timeouts and graceful shutdown.
 //!
 //! Invariants:
 //! - A new connection is always served. At the limit, an old one is evicted (ADM-8).
-//! - On eviction, a request that is being handled gets its normal response, and any other client is sent the listener's
-//!   notice (ADM-2). Eviction never waits for the peer.
+//! - On eviction, a request that is being handled gets its normal response, and any other client is sent a prepared
+//!   response, the *eviction notice* (ADM-2). Eviction never waits for the peer.
 //! - Every wait on a peer has a timeout: slow headers, idle connections and unread responses. Handlers limit the time
 //!   that they take themselves, including the time for reading a body.
 
@@ -152,7 +152,8 @@ struct Server {
 impl Server {
     async fn serve_connection(self: Arc<Self>, mut stream: Stream, connection: Arc<Connection>) {
         match self.serve_requests(&mut stream, &connection).await {
-            // A request may be on its way. The write fails if the peer has stopped reading or is in its TLS handshake.
+            // The connection was evicted between requests. One may be on its way, so the client gets the notice. The
+            // write is tried only once, and fails if the peer has stopped reading or is in its TLS handshake.
             None => drop(stream.write(&(self.options.eviction_notice)()).now_or_never()),
             Some(Err(error)) if error.is_parse() => self.options.metrics.malformed.increment(1),
             // Other errors are ordinary client behavior: disconnects and timeouts.
@@ -196,6 +197,8 @@ impl Server {
             result = http.as_mut() => return Some(result),
             () = self.stop.cancelled() => {}
         }
+        // The connection is too old, was evicted during a request, or the listener is stopping. It finishes its current
+        // request and then closes.
         http.as_mut().graceful_shutdown();
         let mut eviction = pin!(connection.evicted());
         let mut close = poll_fn(|context| match http.as_mut().poll(context) {

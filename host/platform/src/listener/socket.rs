@@ -95,19 +95,20 @@ impl Stream {
             return poll;
         }
         let timeout = self.write_timeout;
-        ready!(
-            self.write_deadline.get_or_insert_with(|| Box::pin(sleep_until(env::deadline(timeout)))).as_mut().poll(cx)
-        );
+        let timer = self.write_deadline.get_or_insert_with(|| Box::pin(sleep_until(env::deadline(timeout))));
+        ready!(timer.as_mut().poll(cx));
         let socket = match &self.state {
             State::Plain(socket) => Some(socket),
             State::Tls(stream) => Some(stream.get_ref().0),
             State::Handshaking(_) | State::Failed => None,
         };
-        // After an orderly close, the kernel would keep the unsent bytes for minutes.
+        // The deadline has passed. Without lingering, closing resets the connection. After an orderly close, the kernel
+        // would keep the unsent bytes for minutes.
         let _ = socket.and_then(net::tcp).map(TcpStream::set_zero_linger);
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
 
+    /// Extends the write deadline for the bytes that were written, and then enforces it.
     fn finish_write(&mut self, cx: &mut Context<'_>, poll: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         if let (Poll::Ready(Ok(bytes)), Some(timer)) = (&poll, &mut self.write_deadline) {
             let earned = timer.deadline() + Duration::from_secs_f64(*bytes as f64 / READ_RATE_MIN);

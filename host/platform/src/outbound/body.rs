@@ -1,8 +1,9 @@
-//! Response bodies without their content codings.
+//! Decompresses response bodies according to their `content-encoding`, as they are read.
 //!
 //! A body is decoded only as fast as it is read, so the reader's limit on decoded bytes also bounds the work. Decoders
-//! run in their tenant's [turns](crate::offload), and yield after every slice of input and every chunk of output. A few
-//! bytes can make one fill its window, so the reader must reserve [`DecodedBody::window_bytes`] before it reads.
+//! are polled through [`offload`], which shares the CPU among tenants, and they yield after every slice of input and
+//! every chunk of output. A few bytes of input can make a decoder fill its whole *window*, the history buffer of up to
+//! 16 MiB. The reader must therefore reserve [`DecodedBody::window_bytes`] of memory before it reads.
 
 use std::io;
 use std::pin::Pin;
@@ -64,7 +65,7 @@ pub enum BodyError {
          zstd, with at most one br or zstd"
     )]
     Unsupported,
-    /// The response contains a text that its reader must not see, and that must not be masked either.
+    /// The response contains a secret that its reader must not see, and that must not be masked either.
     #[error("the response is withheld, because it contains a secret that the tenant has chosen: change the credential")]
     Withheld,
 }
@@ -148,7 +149,8 @@ impl DecodedBody {
 
 /// Receives `body` in a task of its own, which joins the chunks that arrive while the decoder is busy.
 ///
-/// Each input of a decoder takes several turns, which cost far more than a tiny chunk takes to send.
+/// Each input of a decoder takes several offloaded polls, which cost the host far more than a tiny chunk costs the
+/// server.
 fn in_batches(body: IncomingBody) -> Chunks {
     let (sender, mut receiver) = mpsc::channel(1);
     env::spawn("encoded response", async move {
@@ -208,6 +210,8 @@ fn parse_codings(headers: &HeaderMap) -> Option<Vec<Coding>> {
 }
 
 /// Undoes one coding.
+///
+/// The output side counts its bytes, so that the input side can fail once far more has gone in than has come out.
 fn decode(encoded: Chunks, coding: Coding) -> Chunks {
     let corrupt = move || BodyError::Corrupt(coding.into());
     let produced = Arc::new(AtomicU64::new(0));
@@ -228,6 +232,7 @@ fn decode(encoded: Chunks, coding: Coding) -> Chunks {
         .boxed()
 }
 
+/// Splits a chunk into slices of at most [`SLICE_BYTES_MAX`].
 fn slices(mut chunk: Bytes) -> Chunks {
     let next = move || (!chunk.is_empty()).then(|| Ok(chunk.split_to(chunk.len().min(SLICE_BYTES_MAX))));
     stream::iter(std::iter::from_fn(next)).boxed()

@@ -1,6 +1,8 @@
-//! Counts open outbound connections: active ones, idle ones, and those that the pool completed for a cancelled request.
+//! The socket underneath each outbound HTTP connection, which we call a [`Channel`].
 //!
-//! Each connection reports what it reads and writes to its [`Meter`].
+//! It counts the open connections for the pool's limits: active ones, idle ones, and those that hyper finished opening
+//! for a request that was cancelled. It also reports every read, write and wait to the connection's [`Meter`], which
+//! closes the connection if the server floods it or leaves it waiting for too long.
 
 use std::io;
 use std::pin::Pin;
@@ -95,6 +97,7 @@ impl Channel {
     }
 }
 
+/// Attaches the meter to hyper's metadata of the connection, which is how a request finds it.
 impl Connection for Channel {
     fn connected(&self) -> Connected {
         Connected::new().extra(Arc::clone(&self.meter))
@@ -113,6 +116,7 @@ impl AsyncRead for Channel {
             return self.wait(context, IDLE_MAX);
         }
         let metered = self.meter.record_read(buffer.filled().len() - filled);
+        // A read that fails must not also deliver bytes.
         Poll::Ready(metered.inspect_err(|_| buffer.set_filled(filled)))
     }
 }

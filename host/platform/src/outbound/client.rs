@@ -1,4 +1,7 @@
 //! An HTTP client that buffers the whole response, up to a size limit.
+//!
+//! It serves the reads that a flow declares before it runs, and the host's own calls, such as those to an OAuth2 token
+//! endpoint. Messages are delivered through a [`Pool`] directly. Both apply the same address [`Guard`].
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,8 +15,8 @@ use hyper::body::Body;
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    BodyError, ConnectError, DecodedBody, Dialer, Guard, Pool, PoolKey, PoolLimits, Proxy, client_config,
-    describe_broken_connection, describe_refused_certificate, find_cause,
+    BodyError, ConnectError, DecodedBody, Dialer, Guard, InvalidNetwork, Pool, PoolKey, PoolLimits, Proxy,
+    TlsConfigError, UrlRefused, client_config, describe_broken_connection, describe_refused_certificate, find_cause,
 };
 
 /// Configuration of a [`Client`].
@@ -29,6 +32,17 @@ pub struct ClientOptions {
     pub pool: PoolLimits,
     /// Egress proxy, if any.
     pub proxy: Option<Proxy>,
+}
+
+/// Why [`ClientOptions`] are invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum ClientError {
+    /// An allowed network is malformed.
+    #[error(transparent)]
+    Network(#[from] InvalidNetwork),
+    /// The CA file is unusable.
+    #[error(transparent)]
+    Tls(#[from] TlsConfigError),
 }
 
 /// An HTTP client for any host that the address guard allows. Clones share the connection pool.
@@ -77,7 +91,7 @@ impl Client {
     /// # Errors
     ///
     /// Fails if an allowed network or the CA file is invalid.
-    pub fn new(options: &ClientOptions) -> Result<Self, String> {
+    pub fn new(options: &ClientOptions) -> Result<Self, ClientError> {
         let guard = Guard::new(&options.allow_networks, &options.deny_addresses)?;
         let tls = client_config("publish.ca_file", options.ca_file.as_deref())?;
         Ok(Self { pool: Arc::new(Pool::new(Dialer::new(guard, options.proxy.clone()), tls, options.pool)) })
@@ -89,11 +103,12 @@ impl Client {
     ///
     /// Fails if the host or port is invalid, or the host is a denied IP address. The message names the reason, so it is
     /// only for an operator or for whoever wrote the URL.
-    pub fn check(&self, url: &http::Uri) -> Result<(), String> {
-        self.pool.dialer().check(url).map_err(|error| error.explain())
+    pub fn check(&self, url: &http::Uri) -> Result<(), UrlRefused> {
+        self.pool.dialer().check(url).map_err(UrlRefused)
     }
 
-    /// Sends a request and reads a response body of at most `body_bytes_max` bytes. A lookup counts against `tenant`.
+    /// Sends a request and reads a response body of at most `body_bytes_max` bytes. A DNS lookup counts against
+    /// `tenant`.
     ///
     /// # Errors
     ///

@@ -1,4 +1,7 @@
-//! Guarded connector: resolves a URL's host, checks every address, and then connects.
+//! Opens the connections of outbound HTTP, as hyper's connector.
+//!
+//! A [`Dialer`] resolves a URL's host, checks every address with the SSRF [`Guard`], and then connects directly or
+//! through the egress proxy. A [`Connector`] adds TLS. This module also words their errors for operators and tenants.
 //!
 //! Invariants:
 //! - The checked addresses are the ones dialled. A name is resolved once per connection, which defeats DNS rebinding.
@@ -53,7 +56,8 @@ const KEEPALIVE_AFTER: Duration = Duration::from_secs(60);
 const ADDRESSES_MAX: usize = 8;
 
 tokio::task_local! {
-    /// The tenant whose request is being polled. hyper starts to connect from there, but passes on only the URL.
+    /// The tenant whose request is being polled. hyper calls the connector during that poll, but passes it only the
+    /// URL, so the tenant has to travel in a task-local.
     pub(super) static REQUESTER: Option<TenantName>;
 }
 
@@ -117,6 +121,14 @@ impl ConnectError {
         self.detail().unwrap_or_else(|| self.to_string())
     }
 }
+
+/// Why a URL can never be called, as reported when it is configured.
+///
+/// Unlike that of a [`ConnectError`], the message names the denied address. It is only for an operator, or for whoever
+/// wrote the URL.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", .0.explain())]
+pub struct UrlRefused(pub ConnectError);
 
 /// Returns rustls's error, which is wrapped in `io::Error`s that do not expose it through `source()`.
 fn find_tls_error<'a>(error: &'a (dyn StdError + 'static)) -> Option<&'a rustls::Error> {
@@ -232,6 +244,7 @@ impl Dialer {
         self.route(&url).await.inspect_err(|error| self.log_detail(&url, error))
     }
 
+    /// Resolves the URL's host and dials it, unless the operator has left name resolution to the proxy.
     async fn route(&self, url: &Uri) -> Result<Socket, ConnectError> {
         let proxy = self.proxy.as_ref().filter(|proxy| proxy.resolves_names);
         let (Some(proxy), Host::Name(name)) = (proxy, Host::from_url(url)?) else {
@@ -247,6 +260,7 @@ impl Dialer {
         self.tunnel(proxy, &format!("{name}:{}", port_or_default(url)?)).await
     }
 
+    /// Logs the cause that the error's message hides from tenants.
     fn log_detail(&self, url: &Uri, error: &ConnectError) {
         let (Some(host), Some(error)) = (url.host(), error.detail()) else { return };
         let log = &self.logs[fnv1a(host.bytes()) as usize % LOGGED_HOSTS_MAX];
@@ -316,8 +330,12 @@ fn interleave_families(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let prefers_ipv6 = addresses.first().is_some_and(SocketAddr::is_ipv6);
     let (preferred, other): (Vec<_>, Vec<_>) =
         addresses.into_iter().partition(|address| address.is_ipv6() == prefers_ipv6);
-    let pairs = (0..preferred.len().max(other.len())).flat_map(|index| [preferred.get(index), other.get(index)]);
-    pairs.flatten().copied().collect()
+    let mut interleaved = Vec::with_capacity(preferred.len() + other.len());
+    for index in 0..preferred.len().max(other.len()) {
+        interleaved.extend(preferred.get(index).copied());
+        interleaved.extend(other.get(index).copied());
+    }
+    interleaved
 }
 
 async fn connect_tcp(address: SocketAddr) -> Result<Socket, ConnectError> {
@@ -374,7 +392,7 @@ impl Service<Uri> for Connector {
         let is_tls = url.scheme() == Some(&Scheme::HTTPS);
         let tenant = REQUESTER.try_with(Clone::clone).unwrap_or(None);
         let connecting = self.inner.call(url);
-        // The server decides how many signatures its certificates take to verify.
+        // The handshake is offloaded, because the server decides how many signatures its certificates take to verify.
         let connecting =
             async move { if is_tls { offload::run(tenant.as_ref(), connecting).await } else { connecting.await } };
         let connecting = timeout_at(env::deadline(CONNECT_TIMEOUT), connecting);

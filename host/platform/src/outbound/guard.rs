@@ -85,18 +85,21 @@ pub enum AddressDenied {
     OwnListener(SocketAddr),
 }
 
+/// An entry of the allowed networks that cannot be parsed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("`{0}` is not a network in CIDR notation")]
+pub struct InvalidNetwork(String);
+
 impl Guard {
     /// Creates a guard that allows public addresses and `allow_networks`, except for `own_listeners`.
     ///
     /// # Errors
     ///
     /// Fails if an entry of `allow_networks` is not in CIDR notation.
-    pub fn new(allow_networks: &[String], own_listeners: &[SocketAddr]) -> Result<Self, String> {
-        let network =
-            |text: &str| text.parse::<IpNet>().map_err(|_| format!("`{text}` is not a network in CIDR notation"));
+    pub fn new(allow_networks: &[String], own_listeners: &[SocketAddr]) -> Result<Self, InvalidNetwork> {
         Ok(Self {
-            denied: DENIED_NETWORKS.into_iter().map(network).collect::<Result<_, _>>()?,
-            allowed: allow_networks.iter().map(|text| network(text)).collect::<Result<_, _>>()?,
+            denied: DENIED_NETWORKS.into_iter().map(parse_network).collect::<Result<_, _>>()?,
+            allowed: allow_networks.iter().map(|text| parse_network(text)).collect::<Result<_, _>>()?,
             own_listeners: own_listeners.iter().copied().map(canonical).collect(),
         })
     }
@@ -120,6 +123,10 @@ impl Guard {
         }
         Ok(())
     }
+}
+
+fn parse_network(text: &str) -> Result<IpNet, InvalidNetwork> {
+    text.parse().map_err(|_| InvalidNetwork(text.to_owned()))
 }
 
 /// Converts an IPv4-mapped IPv6 address to IPv4, as the operating system does when connecting.

@@ -1,4 +1,10 @@
-//! The body of a response as it arrives, which keeps its connection in use.
+//! The body of a response as it arrives, still compressed. It wraps hyper's body, and decides what becomes of the
+//! connection when the response ends.
+//!
+//! An HTTP/1.1 request uses a *shared* hyper client, which reuses connections by itself. A request that may use HTTP/2
+//! has borrowed an *exclusive* client with a single connection (see `pool`), which the body returns or closes. Such a
+//! request also *paces* its connection: it lets the socket be read only when the body is waiting for more (see
+//! `meter`).
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -12,11 +18,12 @@ use super::{BodyError, root_cause};
 
 /// What becomes of a connection when its response ends.
 pub(super) enum Reuse {
-    /// It is a shared client's, and hyper decides. It may be another request's before this body is dropped.
+    /// The connection belongs to a shared client, so hyper decides. Another request may get it before this body is
+    /// dropped.
     Shared,
-    /// The function gives it back to its pool.
+    /// The connection is exclusive, and this function returns its client to the pool.
     Release(Box<dyn FnOnce() + Send>),
-    /// It is closed.
+    /// The connection is exclusive, and is closed.
     Never,
 }
 
@@ -49,12 +56,14 @@ impl IncomingBody {
         response.map(|body| Self { body, is_http2, connection, reuse })
     }
 
+    /// Releases or closes the connection, unless that has been done already.
     fn finish(&mut self) {
         let Some(connection) = self.connection.take() else { return };
         match std::mem::replace(&mut self.reuse, Reuse::Never) {
             Reuse::Shared => {}
             Reuse::Release(release) => {
-                // This ends the pacing, which it must not do to the next request.
+                // Dropping the guard ends the pacing. That must happen before the release, or it would affect the next
+                // request.
                 drop(connection);
                 release();
             }

@@ -1,8 +1,11 @@
-//! Bounds the memory and CPU time that a server can cause through one connection (HTP-12).
+//! Bounds the memory and CPU time that a server can cost the host through one outbound HTTP connection (HTP-12).
 //!
 //! Limits on a body do not see what surrounds it: interim responses, padding, the framing of tiny chunks, or HTTP/2's
 //! control frames. Instead of a limit for each, a connection has *credit*. Whatever it reads costs credit, and only
 //! progress earns it. A connection that runs out is closed.
+//!
+//! The socket reports its reads, writes and waits to its [`Meter`], and a request has an [`InUse`] guard on the same
+//! meter. A request that may use HTTP/2 also *paces* the connection: the socket is read only when it asks for more.
 //!
 //! Invariants:
 //! - A [paced](InUse::request_more) connection reads only [`READ_AHEAD_BYTES`] more than its request has consumed.
@@ -61,7 +64,9 @@ struct State {
     /// Set once the connection has had to wait while no request uses it.
     closes_at: Option<Instant>,
     closed: Option<Closed>,
+    /// The waker of hyper's task that drives the connection.
     connection: Option<Waker>,
+    /// The waker of a request that paces the connection and is waiting for data.
     request: Option<Waker>,
 }
 
@@ -120,7 +125,8 @@ impl Meter {
         if !state.is_paused() {
             return Poll::Ready(Ok(()));
         }
-        // If nothing that was read is for the request, hyper has not woken it.
+        // The read-ahead is used up. If it contained only control frames, hyper has not woken the request, which would
+        // then never ask for more.
         if let Some(request) = state.request.take() {
             request.wake();
         }
@@ -157,8 +163,8 @@ impl Meter {
         }
     }
 
-    /// Records that the connection has to wait. Unless a request uses it, it may do so for at most `limit`, and the time
-    /// that is left is returned.
+    /// Records that the socket is not ready. If no request uses the connection, it may wait for at most `limit`: this
+    /// returns the time that is left, or fails once there is none. Otherwise it returns `None`.
     pub(super) fn record_wait(&self, waker: &Waker, limit: Duration) -> io::Result<Option<Duration>> {
         let mut state = self.0.lock();
         state.check_open()?;
@@ -195,7 +201,8 @@ impl InUse {
         Arc::ptr_eq(&self.0, meter)
     }
 
-    /// Lets the connection read a little further, and wakes the request once it has. Call it when hyper has nothing.
+    /// Lets the connection read a little further, and wakes the request once it has. Call it when hyper returns
+    /// `Pending`.
     ///
     /// This paces HTTP/2, for which hyper would otherwise read as fast as the server sends. The flow-control window does
     /// not bound the memory, because a frame of one byte takes hundreds, and can keep a whole read buffer alive.
@@ -213,8 +220,8 @@ impl InUse {
         if state.credit < 0 { Err(Closed::Flooded) } else { Ok(()) }
     }
 
-    /// Closes the connection at once, which no other request may be using. hyper would first send all that it has
-    /// buffered, for as long as the server likes.
+    /// Closes the connection at once. No other request may be using it. If left to hyper, it would first send all that
+    /// is buffered, for as long as the server likes.
     pub(super) fn close(self) {
         self.0.0.lock().closed.get_or_insert(Closed::Abandoned);
     }
@@ -226,7 +233,7 @@ impl Drop for InUse {
         state.requests -= 1;
         state.read_ahead = None;
         state.request = None;
-        // It may have to close, to read again, or to limit its wait.
+        // The connection's task may now have to close the socket, resume reading, or start its idle timer.
         state.wake_connection();
     }
 }

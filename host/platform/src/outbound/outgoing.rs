@@ -1,4 +1,8 @@
-//! The body of a request, which reveals whether hyper still holds any of it.
+//! Wraps the body of an outbound request, to find out whether hyper has finished sending it.
+//!
+//! An HTTP/2 server may respond before it has read the request, and the pool must not reuse the connection while that
+//! upload continues. hyper does not report this. So the body and each of its chunks hold a clone of one `Arc`, and the
+//! upload has ended when all of them have been dropped.
 
 use std::io::IoSlice;
 use std::pin::Pin;

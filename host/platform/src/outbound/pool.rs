@@ -1,10 +1,12 @@
-//! Keep-alive connections, pooled per host, port, client certificate and protocol.
+//! The keep-alive connections of outbound HTTP, pooled per host, port, client certificate and protocol. In this module,
+//! *host* means the remote server.
 //!
-//! A connection carries one request at a time, also with HTTP/2 (HTP-11). Streams would share its fate, its windows and
-//! the server's limit on their number, so one request could break or hold up the others. hyper's client always
-//! multiplexes, so each request that allows HTTP/2 borrows a client of its own, which has one connection.
+//! A connection carries one request at a time, also with HTTP/2 (HTP-11). Concurrent streams would share its failures,
+//! its flow-control windows and the server's limit on their number, so one request could break or delay the others.
+//! hyper's client always multiplexes, so each request that allows HTTP/2 borrows an *exclusive* client, which has one
+//! connection. HTTP/1.1 requests use one *shared* client per host.
 //!
-//! A host's connections are retired together, by replacing its hyper clients. Requests in progress are unaffected.
+//! A host's connections are *retired* together, by replacing its hyper clients. Requests in progress are unaffected.
 //! This happens:
 //!
 //! - Periodically, because a busy connection never becomes idle and would hide a DNS change forever.
@@ -120,7 +122,9 @@ type IdleClients<B> = Mutex<Vec<Client<Connector, Outgoing<B>>>>;
 
 impl<B> Hosts<B> {
     fn remove(&mut self, key: &PoolKey) -> Option<HostPool<B>> {
-        self.pools.remove(key).inspect(|host| _ = self.queue.remove(host.ticket))
+        let host = self.pools.remove(key)?;
+        self.queue.remove(host.ticket);
+        Some(host)
     }
 
     /// Bounds the table to the hosts that were called within one lifetime.
@@ -170,6 +174,7 @@ where
         let connection = capture_connection(&mut request);
         let key = PoolKey::of(&request);
         let mut hosts = self.hosts.lock();
+        // The host's entry is removed here and inserted again below, which marks it as the most recently used.
         let (clients, channels, retire_at) = match hosts.remove(&key) {
             Some(host) if !env::has_passed(host.retire_at) => (host.clients, host.channels, host.retire_at),
             _ => {
@@ -191,7 +196,7 @@ where
                 (client.request(request), self.release(client, Arc::downgrade(idle), upload))
             }
         };
-        // This request may open one more.
+        // The host counts with the connections that it can keep, including one that this request may open.
         let connections = (channels.open() + 1).min(self.limits.idle_connections_max).max(1);
         let ticket = hosts.queue.insert(tenant.cloned(), connections as u64, key.clone());
         hosts.pools.insert(key, HostPool { clients, channels, ticket, retire_at });
@@ -247,7 +252,8 @@ where
     }
 }
 
-/// Waits for the head of a response.
+/// Waits for the head of a response. Meanwhile it marks the request's connection as in use and, if that is exclusive,
+/// lets its socket be read a little at a time (see `meter`).
 async fn receive(
     response: ResponseFuture,
     connection: CaptureConnection,
@@ -301,6 +307,7 @@ impl Drop for Unanswered {
     fn drop(&mut self) {
         let Some(in_use) = self.in_use.take() else { return };
         if let Some(connected) = self.connection.connection_metadata().as_ref() {
+            // This keeps hyper from giving the connection to another request.
             connected.poison();
         }
         in_use.close();

@@ -21,6 +21,16 @@ use crate::secrets::Secret;
 /// Maximum size of the proxy's response head, in bytes.
 const HEAD_BYTES_MAX: usize = 8 * 1024;
 
+/// Returns the `Proxy-Authorization` line for the percent-encoded `user[:password]` of a URL.
+fn authorization_header(credentials: &str) -> Secret {
+    let mut decoded: Vec<u8> = percent_decode_str(credentials).collect();
+    // Basic authentication needs the colon even without a password.
+    if !credentials.contains(':') {
+        decoded.push(b':');
+    }
+    Secret::new(format!("Proxy-Authorization: Basic {}\r\n", STANDARD.encode(decoded)).into_bytes())
+}
+
 /// An HTTP proxy that supports `CONNECT`.
 #[derive(Debug, Clone)]
 pub struct Proxy {
@@ -41,17 +51,10 @@ impl Proxy {
         let rest = text.strip_prefix("http://")?;
         let (credentials, address) = rest.rsplit_once('@').unzip();
         let url = url::parse(&format!("http://{}", address.unwrap_or(rest))).ok()?;
-        let authorization = credentials.map(|credentials| {
-            let mut decoded: Vec<u8> = percent_decode_str(credentials).collect();
-            decoded.extend((!credentials.contains(':')).then_some(b':'));
-            Secret::new(format!("Proxy-Authorization: Basic {}\r\n", STANDARD.encode(decoded)).into_bytes())
-        });
-        (url.path() == "/" && url.query().is_none()).then_some(Self {
-            url,
-            authorization,
-            bypass,
-            resolves_names: false,
-        })
+        if url.path() != "/" || url.query().is_some() {
+            return None;
+        }
+        Some(Self { url, authorization: credentials.map(authorization_header), bypass, resolves_names: false })
     }
 
     pub(super) fn has_bypass(&self) -> bool {

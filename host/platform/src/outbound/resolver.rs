@@ -1,4 +1,4 @@
-//! Name resolution on threads of its own, which tenants share (SHR-7).
+//! DNS lookups for outbound HTTP, on a bounded set of dedicated threads that tenants share fairly (SHR-7).
 //!
 //! The system resolver blocks its thread and cannot be cancelled, and whoever controls a name decides for how long.
 //!
@@ -28,6 +28,7 @@ static SYSTEM: LazyLock<Arc<Resolver>> =
     LazyLock::new(|| Resolver::new(|name| (name, 0).to_socket_addrs().map(Iterator::collect)));
 
 type LookUp = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
+/// A lookup that several callers can await. Its error is text, because a shared result must be `Clone`.
 type Answer = Shared<oneshot::Receiver<Result<Vec<SocketAddr>, String>>>;
 
 /// Resolves names with a blocking function.

@@ -1,12 +1,15 @@
-//! TLS trust roots: Mozilla's, the machine's and the operator's own. Also the certificates of clients.
+//! The TLS configuration of outbound connections.
+//!
+//! Servers are verified against Mozilla's roots, the machine's own, and those in an optional CA file of the operator. A
+//! request may also present a client certificate, its [`ClientIdentity`].
 
 use std::hash::{Hash, Hasher};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, WebPkiServerVerifier, verify_server_name};
-use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -14,7 +17,7 @@ use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootC
 
 /// Number of a server's intermediate certificates that are considered, which is the longest path that webpki accepts.
 ///
-/// webpki tries every order of certificates that name each other as their issuer. Ten of them take it 200,000 steps.
+/// webpki tries every order of certificates that name each other as their issuer. Ten of them take it 200,000 tries.
 const INTERMEDIATES_MAX: usize = 6;
 
 /// Returns the usable certificates of the system's store, or of `SSL_CERT_FILE` and `SSL_CERT_DIR` if either is set.
@@ -47,6 +50,32 @@ pub fn default_roots() -> RootCertStore {
     ROOTS.clone()
 }
 
+/// Why a file of certificate authorities is unusable. The message is phrased to follow the file's name.
+#[derive(Debug, thiserror::Error)]
+pub enum CaFileError {
+    /// The path names a directory or a device.
+    #[error("is not a regular file")]
+    NotAFile,
+    /// The file is missing, unreadable or malformed.
+    #[error("cannot be read as a PEM file: {0}")]
+    Unreadable(pem::Error),
+    /// A certificate in the file cannot be a trust root.
+    #[error("contains an invalid CA certificate: {0}")]
+    InvalidCertificate(Error),
+    /// The file has no PEM section with a certificate.
+    #[error("contains no certificates")]
+    Empty,
+}
+
+/// Error returned by [`client_config`]: a [`CaFileError`], with the file and the setting that names it.
+#[derive(Debug, thiserror::Error)]
+#[error("{key}: {} {reason}", .file.display())]
+pub struct TlsConfigError {
+    key: String,
+    file: PathBuf,
+    reason: CaFileError,
+}
+
 /// Builds a TLS client configuration that trusts the [`default_roots`] and the PEM certificates in `ca_file`.
 ///
 /// `key` is the name of the setting, used in error messages.
@@ -54,11 +83,15 @@ pub fn default_roots() -> RootCertStore {
 /// # Errors
 ///
 /// Fails if `ca_file` is unreadable or is not a valid CA file.
-pub fn client_config(key: &str, ca_file: Option<&Path>) -> Result<ClientConfig, String> {
+pub fn client_config(key: &str, ca_file: Option<&Path>) -> Result<ClientConfig, TlsConfigError> {
     let mut roots = default_roots();
     let mut listed = Vec::new();
     if let Some(file) = ca_file {
-        listed = add_ca_file(&mut roots, file).map_err(|reason| format!("{key}: {} {reason}", file.display()))?;
+        listed = add_ca_file(&mut roots, file).map_err(|reason| TlsConfigError {
+            key: key.to_owned(),
+            file: file.to_owned(),
+            reason,
+        })?;
     }
     let verifier = WebPkiServerVerifier::builder(Arc::new(roots)).build().expect("there are public roots");
     let verifier = Arc::new(BoundedVerifier { standard: verifier, listed });
@@ -128,23 +161,22 @@ impl ServerCertVerifier for BoundedVerifier {
 /// # Errors
 ///
 /// Fails if `file` cannot be read as PEM certificates. The message is phrased to follow the file name.
-pub fn check_ca_file(file: &Path) -> Result<(), String> {
+pub fn check_ca_file(file: &Path) -> Result<(), CaFileError> {
     add_ca_file(&mut RootCertStore::empty(), file).map(drop)
 }
 
-fn add_ca_file(roots: &mut RootCertStore, file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+fn add_ca_file(roots: &mut RootCertStore, file: &Path) -> Result<Vec<CertificateDer<'static>>, CaFileError> {
     if std::fs::metadata(file).is_ok_and(|metadata| !metadata.is_file()) {
-        return Err("is not a regular file".to_owned());
+        return Err(CaFileError::NotAFile);
     }
-    let certificates =
-        CertificateDer::pem_file_iter(file).map_err(|error| format!("cannot be read as a PEM file: {error}"))?;
+    let certificates = CertificateDer::pem_file_iter(file).map_err(CaFileError::Unreadable)?;
     let mut added = Vec::new();
     for certificate in certificates {
-        let certificate = certificate.map_err(|error| format!("cannot be read as a PEM file: {error}"))?;
+        let certificate = certificate.map_err(CaFileError::Unreadable)?;
         added.push(certificate.clone());
-        roots.add(certificate).map_err(|error| format!("contains an invalid CA certificate: {error}"))?;
+        roots.add(certificate).map_err(CaFileError::InvalidCertificate)?;
     }
-    if added.is_empty() { Err("contains no certificates".to_owned()) } else { Ok(added) }
+    if added.is_empty() { Err(CaFileError::Empty) } else { Ok(added) }
 }
 
 /// Returns `true` if a server has presented the certificate of an authority as its own.
@@ -217,6 +249,7 @@ mod tests {
         std::fs::write(file.path(), text).unwrap();
         client_config("publish.ca_file", Some(file.path()))
             .unwrap_err()
+            .to_string()
             .replace(&file.path().display().to_string(), "FILE")
     }
 
@@ -228,7 +261,7 @@ mod tests {
         assert!(garbage.starts_with("publish.ca_file: FILE contains an invalid CA certificate"), "{garbage}");
         let truncated = error_for("-----BEGIN CERTIFICATE-----\nAAAA\n");
         assert!(truncated.starts_with("publish.ca_file: FILE cannot be read as a PEM file"), "{truncated}");
-        let missing = client_config("publish.ca_file", Some(Path::new("/nowhere/ca.pem"))).unwrap_err();
+        let missing = client_config("publish.ca_file", Some(Path::new("/nowhere/ca.pem"))).unwrap_err().to_string();
         assert!(missing.starts_with("publish.ca_file: /nowhere/ca.pem cannot be read"), "{missing}");
     }
 }

@@ -1,11 +1,15 @@
-//! Builds the body of a request from its own bytes and ranges of blobs.
+//! Builds the body of a request from its own bytes and ranges of *blobs*, which are response bodies in the object
+//! store.
+//!
+//! A flow names such ranges as *attachments*, so that it can pass on a large body without loading it. [`Blobs::splice`]
+//! checks them before the attempt sends anything, and `upload` then streams the result.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use forebay_core::model::blob::{Attachment, Blob};
+use forebay_core::model::blob::{Attachment, AttachmentError, Blob};
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::TenantName;
 use forebay_platform::semaphore::FairPermit;
@@ -18,7 +22,7 @@ use super::{Blobs, Unavailable, object_path};
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum AttachError {
     /// The flow has named a blob or a range that does not exist. The message is for its author.
-    Invalid(String),
+    Invalid(AttachmentError),
     Unavailable(Unavailable),
 }
 

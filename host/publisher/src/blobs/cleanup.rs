@@ -53,7 +53,8 @@ impl Blobs {
 
     /// Deletes the objects of discarded blobs, and then their rows. The store reports its own failures.
     pub(super) async fn delete_discarded(&self) {
-        // An object that is not here would count as deleted.
+        // An isolated host does not share the other hosts' location. It would not find their objects, and would take
+        // them for deleted.
         if self.is_isolated.load(Ordering::Relaxed) {
             return;
         }

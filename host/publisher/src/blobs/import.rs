@@ -12,7 +12,18 @@ use object_store::{ObjectStore, ObjectStoreExt as _};
 use tokio::io::AsyncWriteExt as _;
 
 use super::BUCKET_PART_BYTES;
-use crate::objects::ObjectLocation;
+use crate::objects::{ObjectLocation, OpenError};
+
+/// The reason why [`import`] has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum ImportError {
+    /// The object store cannot be opened.
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    /// A blob cannot be read or written.
+    #[error("failed to copy a blob ({0}): check `[objects]`")]
+    Copy(io::Error),
+}
 
 /// Copies the blobs that the object store at `location` lacks from the data directory `data`.
 ///
@@ -20,13 +31,13 @@ use crate::objects::ObjectLocation;
 ///
 /// # Errors
 ///
-/// Returns a message for the operator if the location cannot be opened or a copy fails. The copies made so far stay.
+/// Fails if the location cannot be opened or a copy fails. The copies made so far stay.
 pub async fn import(
     stored: &StoredBlobs,
     data: &Path,
     location: &ObjectLocation,
     progress: MoveProgress<'_>,
-) -> Result<usize, String> {
+) -> Result<usize, ImportError> {
     let source = data.join(BLOB_DIRECTORY);
     let location = location.join(BLOB_DIRECTORY);
     let mut opened = None;
@@ -42,7 +53,7 @@ pub async fn import(
                 upload(blob, &source.join(&name), opened.insert(objects), name.into()).await
             }
         };
-        missing += result.map_err(|error| format!("failed to copy a blob ({error}): check `[objects]`"))?;
+        missing += result.map_err(ImportError::Copy)?;
         progress(MoveStage::Blobs, done, Some(stored.blobs.len() as u64));
     }
     Ok(missing)

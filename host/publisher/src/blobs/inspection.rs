@@ -20,7 +20,7 @@ use object_store::memory::InMemory;
 use object_store::{ObjectStore, ObjectStoreExt as _, PutPayload};
 
 use super::{Backend, Blobs, object_path};
-use crate::objects::{ObjectLocation, limit};
+use crate::objects::{CheckError, ObjectLocation, limit};
 
 /// Name of the findings.
 pub const OBJECTS_CHECK: &str = "object store";
@@ -43,7 +43,7 @@ where
     };
     let absent = match objects {
         Ok(objects) => find_absent(&*objects, &catalog, load).await,
-        Err(error) => Err(error),
+        Err(error) => Err(CheckError::Open(error)),
     };
     absent.map_or_else(|error| vec![unusable(&error)], |absent| describe(&catalog, &absent))
 }
@@ -83,7 +83,7 @@ impl Blobs {
 }
 
 /// Returns the size of an object, if it exists.
-async fn size(objects: &dyn ObjectStore, id: impl Display) -> Result<Option<u64>, String> {
+async fn size(objects: &dyn ObjectStore, id: impl Display) -> Result<Option<u64>, CheckError> {
     let path = object_path(id);
     limit(async {
         match objects.head(&path).await {
@@ -99,7 +99,7 @@ async fn find_absent<F: Future<Output = Result<BlobCatalog, StoreError>>>(
     objects: &dyn ObjectStore,
     catalog: &BlobCatalog,
     load: impl Fn() -> F,
-) -> Result<BlobCatalog, String> {
+) -> Result<BlobCatalog, CheckError> {
     let hosts = absent_among(objects, catalog.hosts.clone(), |host| (host.to_string(), 0)).await?;
     let mut blobs = absent_among(objects, catalog.blobs.clone(), |blob| (blob.id.to_string(), blob.size)).await?;
     // Retention may have deleted a blob since the catalog was read.
@@ -116,16 +116,16 @@ async fn absent_among<T>(
     objects: &dyn ObjectStore,
     items: Vec<T>,
     expect: fn(&T) -> (String, u64),
-) -> Result<Vec<T>, String> {
+) -> Result<Vec<T>, CheckError> {
     let lookups = stream::iter(items).map(|item| async move {
         let (name, expected) = expect(&item);
-        Ok::<_, String>((size(objects, name).await? != Some(expected)).then_some(item))
+        Ok::<_, CheckError>((size(objects, name).await? != Some(expected)).then_some(item))
     });
     let results: Vec<_> = lookups.buffered(CONCURRENT_REQUESTS_MAX).try_collect().await?;
     Ok(results.into_iter().flatten().collect())
 }
 
-fn unusable(error: &str) -> Finding {
+fn unusable(error: &dyn Display) -> Finding {
     Finding::failure(OBJECTS_CHECK, error)
         .with_remedy("check that `objects.location` exists, and that the host may read and write there")
 }

@@ -1,21 +1,22 @@
-//! Accounts for the operations of the object store, and admits requests by them (WRK-3).
+//! Counts the operations on the object store, and postpones requests while it is overloaded (WRK-3).
 //!
-//! Whether a response becomes a blob is known only when it arrives. Admission therefore goes by the *transfers* that the
-//! tenant already has with the destination. While the object store is busy, a lane that has its share of them sends
-//! nothing more. Its steps stay queued instead of waiting in the middle of an attempt, and other lanes go on (LAN-2).
+//! Whether a response becomes a blob is known only when it arrives. The decision therefore goes by the tenant's current
+//! *transfers* with the destination, which are attempts that read or write a blob. While the object store is busy, a
+//! lane that has its share of them sends nothing more. Its steps stay queued instead of waiting in the middle of an
+//! attempt, and other lanes go on (LAN-2).
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use forebay_core::model::names::{DestinationName, TenantName};
-use forebay_tenants::{Hold, HoldReason};
+use forebay_tenants::{Postponement, PostponementReason};
 use metrics::gauge;
 use parking_lot::Mutex;
 
 /// The object store is busy from this many operations on, including those that wait for a buffer.
 const OPERATIONS_MAX: usize = 32;
-/// Time after which a lane that was held asks again.
+/// Time after which a postponed lane asks again.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 pub(super) const OPERATIONS: &str = "forebay_blob_operations";
@@ -38,14 +39,14 @@ pub(crate) struct Transfer<'a>(&'a ObjectLoad, Endpoint);
 
 impl ObjectLoad {
     /// Checks that the tenant may send another request to the destination.
-    pub(crate) fn admit(&self, tenant: &TenantName, destination: &DestinationName) -> Result<(), Hold> {
+    pub(crate) fn admit(&self, tenant: &TenantName, destination: &DestinationName) -> Result<(), Postponement> {
         if self.operations.load(Ordering::Relaxed) < OPERATIONS_MAX {
             return Ok(());
         }
         let transfers = self.transfers.lock();
         match transfers.get(&(tenant.clone(), destination.clone())) {
             Some(own) if own * transfers.len() >= OPERATIONS_MAX => {
-                Err(Hold { retry_in: RETRY_DELAY, reason: HoldReason::ObjectStore })
+                Err(Postponement { retry_in: RETRY_DELAY, reason: PostponementReason::ObjectStore })
             }
             Some(_) | None => Ok(()),
         }

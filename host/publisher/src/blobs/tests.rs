@@ -321,9 +321,9 @@ async fn bucket_that_is_emptied_or_read_only_fails_the_check() {
     assert!(report(blobs).await.contains(&format!("are missing or incomplete ({})", blob.id)));
 
     let mut bucket = fake_s3::location(endpoint);
-    assert_eq!(bucket.clone().check().await, Ok(()));
+    bucket.clone().check().await.unwrap();
     bucket.access_key_id = "read-only-key".to_owned();
-    assert!(bucket.clone().check().await.unwrap_err().starts_with("failed to write"));
+    assert!(bucket.clone().check().await.unwrap_err().to_string().starts_with("failed to write"));
     let options = BlobOptions { location: ObjectLocation::S3(bucket), disk_reserve_bytes: 0 };
     let read_only = Blobs::open(options, harness.fixture.store.clone(), harness.fixture.env.clone()).await.unwrap();
     assert!(report(&read_only).await.starts_with("failed to write"));

@@ -1,4 +1,7 @@
-//! Streams a response body into a new blob.
+//! Streams a response body into a new *blob*, which is an object in the object store with a row in the database.
+//!
+//! The writer records the row, and reserves the tenant's storage quota as the body grows. From time to time it also
+//! *confirms* that the blob is still wanted, because its run may be erased during the transfer.
 //!
 //! ```text
 //!   record ──> reserve ──> create ──> confirm ──> write a part ──> make durable ──> mark as stored
@@ -44,11 +47,11 @@ const SPARE_BYTES_MIN: u64 = 4 << 20;
 const SMALL_PART_BYTES: usize = 128 << 10;
 /// A writer consults the database at every multiple of this size, which lies between two parts.
 const CONFIRM_BYTES: u64 = 1 << 20;
-/// It also does so at this interval while it waits for the body.
+/// The interval at which a writer consults the database while it waits for the body.
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
-/// The body is not read meanwhile, so the writer waits no longer than this for the answer.
+/// The longest wait for such a confirmation, during which the body is not read.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
-/// If it gets none, it does not ask again for this long.
+/// After a confirmation has failed, the writer does not ask again for this long.
 const CONFIRM_PAUSE: Duration = Duration::from_secs(10);
 /// Bounds of the delay before the response to a write is offered to its bucket again.
 const PUT_BACKOFF_INITIAL: Duration = Duration::from_millis(100);
@@ -114,7 +117,8 @@ impl Blobs {
         new: NewBlob<'_>,
         body: impl Stream<Item = Result<Bytes, E>>,
     ) -> Result<Blob, WriteError<E>> {
-        // The response to a write would be lost, whereas an operator can still copy its object to the right place.
+        // An isolated host does not share the other hosts' location, so it postpones a download that can be repeated.
+        // The response to a write is stored anyway, because an operator can still copy it to the right place.
         if new.is_repeatable && self.is_isolated.load(Ordering::Relaxed) {
             return Err(self.fail(Unavailable::Isolated, "a download was postponed").into());
         }
@@ -248,15 +252,22 @@ impl Writer<'_> {
         if self.reserved < Some(size) {
             let spare = if expected_bytes == Some(size) { 0 } else { SPARE_BYTES_MIN.max(size / 4) };
             let room = BlobRoom { needed: size, spare };
-            let reservation = match self.reserved.replace(0) {
-                None => self.record(|| blobs.store.blobs().begin(id, origin, room)).await?,
-                Some(_) => self.record(|| blobs.store.blobs().reserve(id, room)).await?,
+            let is_recorded = self.reserved.is_some();
+            // The row may exist even if the next write fails, so `abandon` must discard it from here on.
+            self.reserved = Some(0);
+            let reservation = if is_recorded {
+                self.record(|| blobs.store.blobs().reserve(id, room)).await?
+            } else {
+                self.record(|| blobs.store.blobs().begin(id, origin, room)).await?
             };
-            (self.reserved, self.other_bytes) = match reservation {
-                BlobReservation::Granted { bytes, other_bytes } => (Some(bytes), other_bytes),
+            match reservation {
+                BlobReservation::Granted { bytes, other_bytes } => {
+                    self.reserved = Some(bytes);
+                    self.other_bytes = other_bytes;
+                }
                 BlobReservation::OverQuota => return Err(WriteError::OverQuota),
                 BlobReservation::Abandoned => return Err(Unavailable::Abandoned.into()),
-            };
+            }
         }
         Ok(())
     }

@@ -467,32 +467,38 @@ pub(super) fn parse_ordering(document: &str) -> Option<Ordering> {
     }
 }
 
+/// A lane's limit that a tenant's share of the host's limit could never reach. The text follows the key's path.
+#[derive(Debug, thiserror::Error)]
+enum UnreachableLimit {
+    #[error(
+        "is {messages}, but must not exceed half of `publish.in_flight_max`: lower it to {allowed}, \
+         or raise that limit to at least {required}"
+    )]
+    Messages { messages: u32, allowed: usize, required: usize },
+    #[error(
+        "is {mib}, but must not exceed an eighth of `memory.buffers_mib`: lower it to {allowed}, or raise that limit"
+    )]
+    Bytes { mib: usize, allowed: usize },
+}
+
 /// Checks that a lane's message limit is reachable.
 ///
 /// A tenant gets only a share of `in_flight_max`, regardless of its lanes' limits.
-fn check_message_share(messages: u32, in_flight_max: usize) -> Result<(), String> {
+fn check_message_share(messages: u32, in_flight_max: usize) -> Result<(), UnreachableLimit> {
     let required = messages as usize * DESTINATION_SHARE_DIVISOR;
     if required <= in_flight_max {
         return Ok(());
     }
-    Err(format!(
-        "is {messages}, but must not exceed half of `publish.in_flight_max`: lower it to {}, \
-         or raise that limit to at least {required}",
-        in_flight_max / DESTINATION_SHARE_DIVISOR
-    ))
+    Err(UnreachableLimit::Messages { messages, allowed: in_flight_max / DESTINATION_SHARE_DIVISOR, required })
 }
 
 /// Checks that a lane's byte limit is reachable.
-fn check_byte_share(bytes: usize, in_flight_max: usize) -> Result<(), String> {
+fn check_byte_share(bytes: usize, in_flight_max: usize) -> Result<(), UnreachableLimit> {
     let required = bytes.saturating_mul(DESTINATION_SHARE_DIVISOR);
     if required <= in_flight_max {
         return Ok(());
     }
-    Err(format!(
-        "is {}, but must not exceed an eighth of `memory.buffers_mib`: lower it to {}, or raise that limit",
-        bytes / MIB,
-        in_flight_max / DESTINATION_SHARE_DIVISOR / MIB
-    ))
+    Err(UnreachableLimit::Bytes { mib: bytes / MIB, allowed: in_flight_max / DESTINATION_SHARE_DIVISOR / MIB })
 }
 
 /// Parses `permanent_statuses`. On failure, returns the first invalid entry.
@@ -501,29 +507,53 @@ fn parse_statuses(entries: &[String]) -> Result<Vec<u16>, String> {
     entries.iter().map(|entry| parse(entry).ok_or_else(|| entry.clone())).collect()
 }
 
-fn parse_header(name: &str, value: &str) -> Result<(HeaderName, HeaderValue), String> {
+/// The reason why a destination cannot have a header. The text follows the key's path.
+#[derive(Debug, thiserror::Error)]
+enum InvalidHeader {
+    #[error("must have a name and a value of at most {} bytes", HEADER_BYTES_MAX)]
+    TooLong,
+    #[error("is not a header name")]
+    Name,
+    #[error("would be stored and shown in plain text: use a `credential` instead")]
+    Sensitive,
+    #[error("is reserved for the host or for the sender of each request")]
+    Reserved,
+    #[error("must be printable ASCII")]
+    Value,
+}
+
+fn parse_header(name: &str, value: &str) -> Result<(HeaderName, HeaderValue), InvalidHeader> {
     if name.len().max(value.len()) > HEADER_BYTES_MAX {
-        return Err(format!("must have a name and a value of at most {HEADER_BYTES_MAX} bytes"));
+        return Err(InvalidHeader::TooLong);
     }
-    let name: HeaderName = name.parse().map_err(|_| "is not a header name")?;
+    let name: HeaderName = name.parse().map_err(|_| InvalidHeader::Name)?;
     let folded = fold_header(name.as_str());
     if matches!(&*folded, "authorization" | "cookie") {
-        return Err("would be stored and shown in plain text: use a `credential` instead".to_owned());
+        return Err(InvalidHeader::Sensitive);
     }
     if is_privileged_header(name.as_str()) || folded.starts_with("content-") {
-        return Err("is reserved for the host or for the sender of each request".to_owned());
+        return Err(InvalidHeader::Reserved);
     }
     let value = value.parse::<HeaderValue>().ok().filter(|value| value.to_str().is_ok());
-    Ok((name, value.ok_or("must be printable ASCII")?))
+    Ok((name, value.ok_or(InvalidHeader::Value)?))
 }
 
 fn parse_key<T: FromStr<Err: Display>>(text: Option<&str>, path: &str, report: &mut Report) -> Option<T> {
     text?.parse::<T>().map_err(|error| report.reject(path, format_args!("is invalid: {error}"))).ok()
 }
 
-fn parse_url(text: &str) -> Result<http::Uri, String> {
+/// The reason why a URL cannot be a destination's.
+#[derive(Debug, thiserror::Error)]
+enum InvalidUrl {
+    #[error("{0}: sign with `secret` instead")]
+    HasLogin(UrlError),
+    #[error("{0}")]
+    Malformed(UrlError),
+}
+
+fn parse_url(text: &str) -> Result<http::Uri, InvalidUrl> {
     url::parse_base(text).map_err(|error| match error {
-        UrlError::UserInfo => format!("{error}: sign with `secret` instead"),
-        error => error.to_string(),
+        UrlError::UserInfo => InvalidUrl::HasLogin(error),
+        error => InvalidUrl::Malformed(error),
     })
 }

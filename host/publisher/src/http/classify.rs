@@ -1,5 +1,8 @@
 //! Classifies HTTP responses and errors.
 //!
+//! The table shows what each result means for the message, and for the destination's circuit breaker. A *refunded*
+//! attempt does not count against the message's retries.
+//!
 //! | result                                 | outcome             | circuit      |
 //! |----------------------------------------|---------------------|--------------|
 //! | 2xx                                    | published           | healthy      |

@@ -1,8 +1,11 @@
-//! Keeps the `hosts` of a pack from taking all of their destination's lane (HTP-10).
+//! Limits how much of a Destination Lane the requests to one outside origin may occupy (HTP-10).
 //!
-//! They have no circuit, because they say nothing about the API. So one that hangs would fill the lane with its retries.
-//! An origin may hold as many requests as the lane's other origins and itself leave free: half of the lane for the first
-//! one, and a quarter for a second.
+//! A pack may call the `hosts` that it declares, which are outside its destination's base URL. Such requests use the
+//! destination's lane, but their failures do not open its circuit breaker, because they say nothing about the
+//! destination. An origin that hangs could therefore fill the lane with its retries.
+//!
+//! To prevent that, an origin may start a request only while it has fewer in flight than all origins together leave
+//! free. That gives half of the lane to the first one, and a quarter to a second.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -28,7 +31,7 @@ pub(crate) struct OriginShares {
 
 struct Origin {
     requests: u32,
-    /// When waiting for it ends.
+    /// The time from which the origin counts as unresponsive, and requests no longer wait for its share.
     silent_at: Instant,
 }
 

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use forebay_platform::outbound;
+use forebay_platform::outbound::{self, TlsConfigError};
 use http_body_util::BodyExt as _;
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::connect::HttpConnector as Dialer;
@@ -26,7 +26,7 @@ pub(super) struct Client(HyperClient<HttpsConnector<Dialer>, HttpRequestBody>);
 
 impl Client {
     /// Creates a client that trusts the CAs in `ca_file` in addition to the public roots.
-    pub(super) fn new(ca_file: Option<&Path>) -> Result<Self, String> {
+    pub(super) fn new(ca_file: Option<&Path>) -> Result<Self, TlsConfigError> {
         let tls = outbound::client_config("publish.ca_file", ca_file)?;
         let mut dialer = Dialer::new();
         dialer.enforce_http(false);

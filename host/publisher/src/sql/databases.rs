@@ -93,7 +93,9 @@ impl Databases {
 }
 
 impl SqlDestination {
-    /// Adds the server's objections to `rejections`, where they outlast a timeout. Returns why it has not judged all.
+    /// Has the server parse `statements`, and returns the reason if it could not judge all of them.
+    ///
+    /// Its objections go into `rejections`, so that the caller keeps them even if this times out.
     async fn try_all(&self, statements: &[(String, Statement)], rejections: &mut Vec<String>) -> Option<String> {
         let mut pooled = match self.pool.connect().await {
             Ok(pooled) => pooled,

@@ -2,6 +2,9 @@
 //!
 //! Nothing waits here. A call arrives with a [`ConnectionPermit`], which its lane has taken before Publish Admission. It
 //! opens a connection only if none is idle, so the permits also bound the connections that are open.
+//!
+//! Each pool also has a background task that looks after the destination's *receipts*. These are rows in the
+//! destination's own database that record which writes have been applied, so that a retry does not repeat one.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -26,10 +29,10 @@ use crate::permits::ConnectionPermit;
 const LIFETIME: Duration = Duration::from_secs(60);
 /// Interval at which receipts are inspected, and expired ones deleted. It is also the longest that this may take.
 const PURGE_INTERVAL: Duration = Duration::from_secs(3_600);
-/// Time allowed for each page of them.
+/// Time allowed for deleting one page of expired receipts.
 const PURGE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time allowed for an abandoned statement to end. After that the server is taken to have vanished, and holding the
-/// permit any longer would keep calls from its successor.
+/// Time allowed for an abandoned statement to end. After that the server is assumed to be gone, and keeping the permit
+/// would only block calls to the server that replaces it.
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Name of this module's findings.
@@ -61,7 +64,8 @@ pub(crate) struct Pools {
 type PoolKey = (DestinationName, String, u16);
 
 impl Pools {
-    /// Returns what endangers the receipts. A publication may be intended, so it is only logged.
+    /// Returns the problems of all destinations' receipts. Their table being published for replication may be intended,
+    /// so that is only logged.
     pub(crate) fn findings(&self) -> Vec<Finding> {
         let pools = Vec::from_iter(self.latest.lock().values().filter_map(Weak::upgrade));
         let mut findings = Vec::new();
@@ -147,7 +151,7 @@ impl Pool {
     fn account(&self) -> Result<Option<Account>, ConnectError> {
         match self.tenants.database_account(&self.destination) {
             Ok(account) => Ok(account.map(|(user, password)| Account { user, password })),
-            Err(hold) => Err(ConnectError::NoAccount(hold.reason.to_string())),
+            Err(postponement) => Err(ConnectError::NoAccount(postponement.reason.to_string())),
         }
     }
 

@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use forebay_core::model::ids::WorkItemId;
-use forebay_core::model::names::DestinationName;
+use forebay_core::model::names::{DestinationName, PackName};
+use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::sql::SqlTarget;
 use forebay_core::model::statements::{GenerationStatements, PackStatement};
 use forebay_sql::destination::{Family, InvalidStatement, Statement};
@@ -67,17 +68,8 @@ impl StatementCache {
     ) -> Result<Statement, LookupError> {
         let generation = self.store.packs().generation_of_run(run.ok_or(LookupError::NoRun)?).await?;
         let RunGeneration { pack, number, digest } = generation.ok_or(LookupError::NoRun)?;
-        let is_trusted = target.trusted_packs.contains(&pack);
-        let select = |statements: &GenerationStatements| {
-            let generation = || format!("{pack}@{number}");
-            let Some(statement) = statements.on(destination).find(|statement| statement.name == name) else {
-                return Err(LookupError::Missing { generation: generation(), name: name.to_owned() });
-            };
-            if !is_trusted && !statements.approved().contains(statement) {
-                return Err(LookupError::Unapproved { generation: generation(), name: name.to_owned() });
-            }
-            Ok(parse(statement, target)?)
-        };
+        let select =
+            |statements: &GenerationStatements| select_statement(statements, destination, target, name, &pack, number);
         let cached = self.generations.lock().get(&digest).cloned();
         match cached.map(|statements| select(&statements)) {
             // An admin may have approved it since it was loaded.
@@ -93,6 +85,24 @@ impl StatementCache {
         drop(generations);
         select(&statements)
     }
+}
+
+/// Returns the statement `name` among those of generation `number` of `pack`, if it is approved or the pack is trusted.
+fn select_statement(
+    statements: &GenerationStatements,
+    destination: &DestinationName,
+    target: &SqlTarget,
+    name: &str,
+    pack: &PackName,
+    number: GenerationNumber,
+) -> Result<Statement, LookupError> {
+    let Some(statement) = statements.on(destination).find(|statement| statement.name == name) else {
+        return Err(LookupError::Missing { generation: format!("{pack}@{number}"), name: name.to_owned() });
+    };
+    if !target.trusted_packs.contains(pack) && !statements.approved().contains(statement) {
+        return Err(LookupError::Unapproved { generation: format!("{pack}@{number}"), name: name.to_owned() });
+    }
+    Ok(parse(statement, target)?)
 }
 
 /// Parses a statement in the dialect of its destination.

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forebay_core::health::Finding;
+use forebay_core::health::{Finding, Severity};
 use forebay_core::model::ids::HostId;
 use forebay_platform::env;
 use forebay_platform::secrets::RECHECK_AFTER;
@@ -23,7 +23,8 @@ const STARTUP_WAIT_MAX: Duration = Duration::from_secs(3);
 
 const REPLICATION_INTERVAL: Duration = Duration::from_secs(180);
 
-/// A healthy host looks for its marker at this interval, and for everything after [`MARKER_ROUNDS`] of them.
+/// Each host writes a *marker* object, by which hosts can tell that they share an object store. A healthy host looks
+/// for its own at this interval, and repeats the whole check after [`MARKER_ROUNDS`] intervals.
 const MARKER_INTERVAL: Duration = Duration::from_secs(15);
 const MARKER_ROUNDS: u32 = 40;
 
@@ -47,6 +48,7 @@ impl RepeatedChecks {
         let task = AbortOnDropHandle::new(env::spawn("checks", async move {
             tokio::join!(keys(&sender, &tenants), objects(&sender, &store, &blobs, host), replication(&sender, &store));
         }));
+        // Each of the three checks adds one entry.
         let _ = timeout_at(env::deadline(STARTUP_WAIT_MAX), results.wait_for(|results| results.len() == 3)).await;
         Self { results, _task: task }
     }
@@ -54,10 +56,6 @@ impl RepeatedChecks {
 
 /// Records the findings of a check, and logs them if their severities or remedies have changed.
 fn report(results: &watch::Sender<Results>, check: &'static str, findings: Vec<Finding>) {
-    let problems = |findings: &[Finding]| {
-        let problems = findings.iter().filter(|finding| finding.is_problem());
-        Vec::from_iter(problems.map(|finding| (finding.severity, finding.remedy.clone())))
-    };
     results.send_modify(|results| {
         let previous = results.entry(check).or_default();
         if problems(previous) != problems(&findings) {
@@ -68,6 +66,12 @@ fn report(results: &watch::Sender<Results>, check: &'static str, findings: Vec<F
         }
         *previous = findings;
     });
+}
+
+/// Returns what is compared to tell whether a check's problems have changed.
+fn problems(findings: &[Finding]) -> Vec<(Severity, Option<String>)> {
+    let problems = findings.iter().filter(|finding| finding.is_problem());
+    problems.map(|finding| (finding.severity, finding.remedy.clone())).collect()
 }
 
 async fn keys(results: &watch::Sender<Results>, tenants: &Tenants) {
@@ -88,6 +92,7 @@ async fn replication(results: &watch::Sender<Results>, store: &Store) {
     }
 }
 
+/// Checks the object store again whenever the set of hosts changes, this host's marker is missing, or a delay ends.
 async fn objects(results: &watch::Sender<Results>, store: &Store, blobs: &Blobs, host: HostId) {
     let mut hosts = store.shards().subscribe_hosts();
     let mut retry_delay = RETRY_DELAY_MIN;

@@ -30,12 +30,26 @@ const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest time that shutdown waits for the collector.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Reason why spans cannot be exported.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TraceError {
+    /// The message omits the variable's value, which may contain a credential.
+    #[error("{name} must be {expected}")]
+    InvalidVariable { name: String, expected: &'static str },
+    #[error(transparent)]
+    Tls(#[from] outbound::TlsConfigError),
+    #[error("failed to create the OTLP client: {0}")]
+    Client(#[from] reqwest::Error),
+    #[error("failed to create the OTLP exporter: {0}")]
+    Exporter(#[from] opentelemetry_otlp::ExporterBuildError),
+}
+
 /// Handle to the export thread.
 pub struct TraceExport(SdkTracerProvider);
 
 impl TraceExport {
     /// Starts the export thread, if an endpoint is configured. Fails if an `OTEL_*` variable is invalid.
-    pub(super) fn start() -> Result<Option<Self>, String> {
+    pub(super) fn start() -> Result<Option<Self>, TraceError> {
         if Variable::get("OTEL_PROPAGATORS").is_some_and(|names| !names.value.contains("tracecontext")) {
             trace::disable_propagation();
         }
@@ -74,7 +88,7 @@ impl TraceExport {
 }
 
 /// Validates the `OTEL_*` variables.
-pub(crate) fn check() -> Result<(), String> {
+pub(crate) fn check() -> Result<(), TraceError> {
     exporter().map(drop)
 }
 
@@ -103,16 +117,16 @@ impl Variable {
     }
 }
 
-/// Checks a variable, if it is set. The error omits the value, which may contain a credential.
-fn require(variable: Option<Variable>, expected: &str, is_valid: fn(&str) -> bool) -> Result<(), String> {
+/// Checks a variable, if it is set.
+fn require(variable: Option<Variable>, expected: &'static str, is_valid: fn(&str) -> bool) -> Result<(), TraceError> {
     match variable {
-        Some(Variable { name, value }) if !is_valid(&value) => Err(format!("{name} must be {expected}")),
+        Some(Variable { name, value }) if !is_valid(&value) => Err(TraceError::InvalidVariable { name, expected }),
         Some(_) | None => Ok(()),
     }
 }
 
 /// Rejects the mistakes for which the SDK would silently use a default, such as sampling everything.
-fn validate() -> Result<(), String> {
+fn validate() -> Result<(), TraceError> {
     require(Variable::get("OTEL_TRACES_EXPORTER"), "`otlp` or `none`", |name| name.eq_ignore_ascii_case("otlp"))?;
     require(Variable::otlp("ENDPOINT"), "a URL such as http://localhost:4318", |url| {
         url.parse::<Uri>().is_ok_and(|url| matches!(url.scheme_str(), Some("http" | "https")))
@@ -130,7 +144,7 @@ fn validate() -> Result<(), String> {
 }
 
 /// Returns the configured exporter, or `None` if export is off.
-fn exporter() -> Result<Option<opentelemetry_otlp::SpanExporter>, String> {
+fn exporter() -> Result<Option<opentelemetry_otlp::SpanExporter>, TraceError> {
     let is = |name, value| Variable::get(name).is_some_and(|variable| variable.value.eq_ignore_ascii_case(value));
     let is_requested = Variable::otlp("ENDPOINT").or(Variable::get("OTEL_TRACES_EXPORTER")).is_some();
     if !is_requested || is("OTEL_SDK_DISABLED", "true") || is("OTEL_TRACES_EXPORTER", "none") {
@@ -138,11 +152,11 @@ fn exporter() -> Result<Option<opentelemetry_otlp::SpanExporter>, String> {
     }
     validate()?;
     let exporter = opentelemetry_otlp::SpanExporter::builder().with_http().with_http_client(client()?).build();
-    exporter.map(Some).map_err(|error| format!("failed to create the OTLP exporter: {error}"))
+    Ok(Some(exporter?))
 }
 
 /// Builds a client with the host's own trust roots. The default one would need the operating system's.
-fn client() -> Result<reqwest::blocking::Client, String> {
+fn client() -> Result<reqwest::blocking::Client, TraceError> {
     let (key, ca_file) = Variable::otlp("CERTIFICATE").map(|Variable { name, value }| (name, value)).unzip();
     let tls = outbound::client_config(&key.unwrap_or_default(), ca_file.as_deref().map(Path::new));
     let timeout = Variable::otlp("TIMEOUT").and_then(|millis| millis.value.parse().ok());
@@ -152,7 +166,7 @@ fn client() -> Result<reqwest::blocking::Client, String> {
         .no_proxy();
     // A blocking client cannot be built on a runtime's thread.
     let client = std::thread::spawn(|| builder.build()).join().expect("building a client does not panic");
-    client.map_err(|error| format!("failed to create the OTLP client: {error}"))
+    Ok(client?)
 }
 
 /// Describes this process. Later sources override earlier ones.

@@ -1,4 +1,8 @@
-//! The URL of a SQL destination, and logging in to it.
+//! Parses the URL of a SQL destination, which is another application's database, and logs in to it.
+//!
+//! The URL has the same syntax as that of the host's own database, but it is stored as plain text. It may therefore
+//! contain no password, which comes from a credential instead. Every address is checked by the same SSRF [`Guard`] as
+//! outbound HTTP.
 
 use std::net::SocketAddr;
 
@@ -40,7 +44,7 @@ pub struct Account {
 #[derive(Clone)]
 pub struct ServerAddress {
     url: DatabaseUrl,
-    /// The options of MySQL's driver do not reveal it again.
+    /// Kept separately, because sqlx's options for MySQL have no getter for the password.
     password: String,
 }
 
@@ -101,8 +105,8 @@ impl ServerAddress {
         };
         // A wildcard in `~/.pgpass` would give this server the password of the host's own database.
         let environment = |variable: &str| (variable == "PGPASSFILE").then(|| "/nonexistent".to_owned());
-        let url =
-            DatabaseUrl::parse(&format!("{scheme}://{login}@{location}"), environment).map_err(SqlError::unusable)?;
+        let url = DatabaseUrl::parse(&format!("{scheme}://{login}@{location}"), environment)
+            .map_err(|error| SqlError::unusable(error.to_string()))?;
         Ok(Self { url, password: account.map(|account| account.password.clone()).unwrap_or_default() })
     }
 
@@ -115,10 +119,13 @@ impl ServerAddress {
         let url = &self.url;
         let mut last_error = SqlError::unusable("the host has no address");
         for host in url.hosts() {
-            let addresses = url.resolve(host).await.unwrap_or_else(|error| {
-                last_error = error.into();
-                Vec::new()
-            });
+            let addresses = match url.resolve(host).await {
+                Ok(addresses) => addresses,
+                Err(error) => {
+                    last_error = error.into();
+                    continue;
+                }
+            };
             for address in addresses {
                 let Some(socket) = url.socket_address(address).filter(|socket| guard.check(*socket).is_ok()) else {
                     return Err(ConnectError::Denied);

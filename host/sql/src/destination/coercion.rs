@@ -1,9 +1,13 @@
-//! Gives a value the meaning that it has to node-postgres or mysql2, unless that would silently change it (DST-4).
+//! Converts the JSON value that a flow passes for a parameter of a SQL destination to the parameter's type, leniently.
 //!
-//! This widens [`convert`], which alone applies to `:tenant`, and which the parameters of a business key must also pass.
+//! A value gets the meaning that it would have with the Node.js drivers node-postgres and mysql2, so that `"7"` is
+//! accepted for an integer. It is refused if the conversion would silently change it (DST-4). The strict counterpart is
+//! [`convert`]. Only that applies to `:tenant`, and the parameters by which rows are deduplicated must pass both. An
+//! `Err` says what was expected instead, for the flow's error message.
 //!
 //! The TypeScript SDK writes what JSON cannot hold as an object with one of the [`TAGS`] as its only key. The host
-//! decides on those, because only it knows the parameter's type, and so that a refusal is the same for every value.
+//! decides whether to accept such a value, because only the host knows the parameter's type, and so that all refusals
+//! look alike.
 
 use data_encoding::BASE64;
 use forebay_core::model::sql::ValueType;
@@ -135,7 +139,8 @@ fn code_unit(text: &str) -> Option<u16> {
 
 fn to_json(input: &Input<'_>, json: &str, family: Family) -> Result<Bound, &'static str> {
     match input {
-        // A driver would store the document that the string spells, and the host the string itself.
+        // A string that is itself JSON is ambiguous: a Node.js driver would store the document in it, whereas the host
+        // would store the string.
         Input::String(text) if serde_json::from_str::<&RawValue>(text).is_ok() => Err(match family {
             Family::Postgres => {
                 "the value itself, not JSON text: leave out `JSON.stringify`. For text, write `:name::text::jsonb` to \

@@ -1,4 +1,8 @@
-//! A destination on the MySQL family. The protocol has no pipelining, so each row of a call takes a round trip.
+//! The [`Driver`] for a SQL destination on the MySQL family: it executes a flow's statement, and maintains the
+//! *receipts*, which are rows in that server that record the writes that have been applied.
+//!
+//! It has its own implementation of the wire protocol, in the submodules, so that it can bound what the server sends.
+//! The protocol has no pipelining, so each row of parameters takes a round trip.
 
 mod connection;
 mod errors;
@@ -36,7 +40,7 @@ const SET_UP: &str = "
         sql_mode = CONCAT_WS(',', NULLIF(@@sql_mode, ''), 'NO_ENGINE_SUBSTITUTION', 'STRICT_ALL_TABLES');
     SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED";
 
-/// An account needs no privilege to see or kill its own sessions.
+/// Selects a session by the ID that is appended. An account needs no privilege to see or kill its own sessions.
 const SESSION: &str = "SELECT id, host FROM information_schema.processlist WHERE id =";
 
 /// The receipts are in a database of their own, because privileges and schema tools usually cover a whole one. Its name
@@ -50,10 +54,12 @@ pub(super) struct MySql {
     interrupter: Interrupter,
     /// The name of the database that has the receipts.
     receipts_database: String,
-    /// By the text of a statement and its string placeholders. They last as long as the connection.
+    /// How the server converts each statement's string parameters, by the statement's text and the indexes of those
+    /// parameters. The entries last as long as the connection.
     conversions: HashMap<(String, Vec<usize>), Conversions>,
 }
 
+/// Stops a session's statement with `KILL QUERY`, on a connection of its own.
 #[derive(Clone)]
 pub(super) struct Interrupter {
     login: Login,
@@ -300,6 +306,8 @@ impl Driver for MySql {
         let table = self.receipts_table();
         let values = [Bound::Integer(now.as_millis().into()), Bound::Integer(PURGED_RECEIPTS_MAX.into())];
         let mut purged = 0;
+        // The expired receipt of a call is deleted. That of a business key, which has a `key_count`, only loses its
+        // result, because the key must never be applied again.
         for change in [
             format!("DELETE FROM {table} WHERE key_count IS NULL"),
             format!("UPDATE {table} SET expire_at = NULL, result = NULL WHERE key_count IS NOT NULL"),
@@ -321,6 +329,8 @@ fn bind(row: &Row, name: &str, declared: ValueType, conversion: Option<Conversio
         check_range(value?, declared)
     })?;
     match (conversion, value) {
+        // Only the server knows which spellings of a time are equal, so `:tenant` is checked as a value of an unknown
+        // type.
         (Some(Conversion::Temporal), value) => {
             row.check_tenant(name, None)?;
             Ok(value)

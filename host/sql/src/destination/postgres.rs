@@ -1,7 +1,9 @@
-//! A destination on PostgreSQL. It shares the store's login, which is tokio-postgres's.
+//! The [`Driver`] for a SQL destination on PostgreSQL: it executes a flow's statement, maintains the *receipts*, which
+//! are rows in that database that record the writes that have been applied, and classifies the server's errors.
 //!
-//! Nothing outlives a transaction, neither a setting nor a prepared statement. So a pooler can be in between, and a
-//! parameter always has the type that its column has now.
+//! It uses tokio-postgres, and logs in with the same code as the store. No setting or prepared statement outlives a
+//! transaction. A transaction pooler can therefore be in between, and a parameter always has the current type of its
+//! column.
 
 mod preparation;
 mod receipts;
@@ -38,6 +40,7 @@ pub(super) struct Postgres {
     types: TypeCache,
 }
 
+/// Stops a session's statement with a cancel request, on a connection of its own.
 pub(super) struct Interrupter {
     login: Login,
     token: CancelToken,
@@ -155,7 +158,8 @@ impl Driver for Postgres {
     }
 
     async fn end(&mut self) -> bool {
-        // A pooler discards the server's connection if the client leaves in a transaction, and the residue with it.
+        // If prepared statements may be left on the server, the transaction stays open. A pooler then discards the
+        // server's connection when the client leaves, and those statements with it.
         let request = if self.types.has_residue { "" } else { "ROLLBACK" };
         // The server answers in order, so any answer to this means that the earlier statements have ended.
         match self.connection.run_until(self.client.batch_execute(request)).await {

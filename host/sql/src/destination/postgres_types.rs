@@ -1,4 +1,7 @@
-//! Converts between JSON and PostgreSQL's types. Parameters are sent as text, and results arrive in the binary format.
+//! Converts between a flow's JSON and the types of a SQL destination on PostgreSQL.
+//!
+//! A [`Parameter`] is sent as text, which lets the server parse the types that the host does not know. Results arrive
+//! in the binary format, and [`Raw::to_json`] converts each value.
 
 use std::error::Error;
 
@@ -242,6 +245,12 @@ fn time(days: i64, micros: i64) -> Result<String, ConversionError> {
     Ok(if (0..=9_999).contains(&year) { format!("{year:04}{rest}Z") } else { format!("{year:+07}{rest}Z") })
 }
 
+/// Formats the base-10,000 digit at `index` as four decimal digits. Those outside `digits` are zeros that were omitted.
+fn decimal_group(digits: &[u16], index: i32) -> String {
+    let digit = usize::try_from(index).ok().and_then(|index| digits.get(index));
+    format!("{:04}", digit.unwrap_or(&0))
+}
+
 /// Formats a `numeric`, which has digits to the base 10,000 (`numeric_send` in PostgreSQL's `numeric.c`).
 fn numeric(mut raw: &[u8]) -> Result<String, ConversionError> {
     let count = raw.try_get_u16()?;
@@ -256,10 +265,7 @@ fn numeric(mut raw: &[u8]) -> Result<String, ConversionError> {
     };
     let scale = raw.try_get_u16()?;
     let digits: Vec<u16> = (0..count).map(|_| raw.try_get_u16()).collect::<Result<_, _>>()?;
-    let digit_at = |exponent: i32| {
-        let digit = usize::try_from(weight - exponent).ok().and_then(|index| digits.get(index));
-        format!("{:04}", digit.unwrap_or(&0))
-    };
+    let digit_at = |exponent: i32| decimal_group(&digits, weight - exponent);
     let whole = String::from_iter((0..=weight).rev().map(digit_at));
     let mut text = format!("{sign}{:0>1}", whole.trim_start_matches('0'));
     if scale > 0 {

@@ -1,6 +1,11 @@
-//! The receipts that make a write apply once (DST-2, DST-9, DST-10).
+//! The receipts that make a write to a SQL destination apply only once (DST-2, DST-9, DST-10).
 //!
-//! They are in a schema of their own, and their format never changes, because it outlives every release:
+//! A *receipt* is a row in the destination's own database, which commits together with the write and holds its result. A
+//! retry finds the receipt and returns that result. There is one for each *call*, which is a flow's execution of a
+//! statement, and one for each value of a *business key*: parameters, such as an order number, that the statement
+//! declares to identify a row across calls.
+//!
+//! Receipts are in a schema of their own, and their format must never change, because they outlive releases:
 //!
 //! | a row for      | its `id` derives from                            | `key_count`   | after `expire_at`      |
 //! |----------------|--------------------------------------------------|---------------|------------------------|
@@ -8,11 +13,11 @@
 //! | a business key | destination, tenant, its creation, scope, values | the row count | it loses its `result`  |
 //! | a destination  | its name                                         | null          | it has no expiry       |
 //!
-//! The row of a destination is its *mark*. Once the host has seen that, its absence means that the table has been
-//! emptied, dropped or left behind, and so no longer knows what has been applied.
+//! The row of a destination is its *mark*. If the mark is missing after the destination's first use, the table has been
+//! emptied, dropped or left behind in a migration, and no longer shows what has been applied.
 //!
 //! A `result` is encrypted with a key that derives from the same parts as the ID. So dumps, replicas and other roles
-//! cannot read it, and that of a call is lost for good when its run is erased.
+//! cannot read it, and a call's result is lost for good when its run is erased.
 
 use data_encoding::HEXLOWER;
 use forebay_core::model::keys::digest_parts;
@@ -41,7 +46,7 @@ pub struct ReceiptTerms<'a> {
     pub expire_at: Timestamp,
     /// The destination that is called.
     pub destination: &'a DestinationName,
-    /// Tells the tenant from earlier ones of its name. Only a statement with a business key needs it.
+    /// Distinguishes the tenant from deleted ones of the same name. Only a statement with a business key needs it.
     pub tenant_created_at: Option<Timestamp>,
     /// Whether the destination has never had receipts. Otherwise the call is refused if they are gone.
     pub is_first_use: bool,
@@ -50,7 +55,7 @@ pub struct ReceiptTerms<'a> {
 /// Why the receipts of a destination are not safe.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReceiptProblem {
-    /// The destination's mark is missing. It has the statement that inserts it.
+    /// The destination's mark is missing. The text is the statement that would insert it.
     #[error(
         "the destination's receipts are gone, so writes wait instead of applying twice: restore their table, or \
          accept the loss with: {0}"
@@ -111,7 +116,7 @@ impl Receipt {
         StoredReceipt { id: self.id.to_vec(), key_count: None, result: Some(self.encrypt(json)) }
     }
 
-    /// Returns the row that spends a business key.
+    /// Returns the row that records a business key as applied.
     pub(super) fn with_output(&self, output: &Output) -> StoredReceipt {
         StoredReceipt {
             key_count: Some(i64::try_from(output.count).unwrap_or(i64::MAX)),

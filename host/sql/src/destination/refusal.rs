@@ -1,7 +1,8 @@
-//! Says why a call was refused, without its values (DST-12).
+//! Explains why a SQL destination has refused the values of a flow's call, without quoting them (DST-12).
 //!
-//! A server's message can quote a value, and a run's failure must not. So the reason is put together from the SQLSTATE
-//! and the names of the schema's objects.
+//! The flow gets a [`Refusal`] as a response with the status 409 or 422. A server's message can quote a value, which
+//! must not appear in a run's recorded failure. So the reason is put together from the SQLSTATE and the names of
+//! columns, tables and constraints.
 
 use forebay_core::model::failure::truncate_message;
 use serde_json::json;
@@ -18,7 +19,7 @@ pub(super) const NO_DATA: &str = "02000";
 pub struct Refusal {
     /// The SQLSTATE.
     pub code: String,
-    /// What is wrong, and what to do. It has no value.
+    /// What is wrong, and what to do. It quotes no value.
     pub(super) problem: String,
     /// The server's own words, which may quote a value, or else the problem.
     pub message: String,
@@ -39,7 +40,7 @@ impl Refusal {
         self.code.starts_with("23") || self.code == NO_DATA
     }
 
-    /// Returns the text for the failure of a run that has called `statement`. It has no value.
+    /// Returns the text for the failure of a run that has called `statement`. It quotes no value.
     pub fn reason(&self, statement: &str) -> String {
         match self.row {
             Some(row) => format!("statement `{statement}`, row {row}: {}", self.problem),

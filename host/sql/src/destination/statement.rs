@@ -1,4 +1,9 @@
-//! Finds the named parameters of a pack's statement, and replaces them with the server's placeholders.
+//! Validates a statement that a pack declares for a SQL destination, and replaces its named `:parameters` with the
+//! server's placeholders.
+//!
+//! This needs no connection, and only tokenizes the text far enough to skip quotations and comments. The host binds
+//! `:tenant` itself, so that a flow cannot act as another tenant. A statement may declare a *business key*: parameters,
+//! such as an order number, by whose values each row is applied only once.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +12,8 @@ use forebay_core::model::sql::{StatementSpec, ValueType};
 /// The parameter that the host binds.
 pub(super) const TENANT: &str = "tenant";
 
-/// Any other statement could end the transaction, and so commit a write without its receipt.
+/// The words that a statement may start with. Any other statement could end the transaction, and so commit a write
+/// without the record that keeps a retry from repeating it.
 const VERBS: [&str; 7] = ["SELECT", "INSERT", "UPDATE", "DELETE", "WITH", "MERGE", "REPLACE"];
 
 /// A family of database servers.
@@ -27,9 +33,12 @@ pub struct Statement {
     pub(super) parameters: Vec<String>,
     /// For MySQL, the position of each placeholder in `sql`.
     pub(super) offsets: Vec<usize>,
+    /// The names of the parameters that form the business key.
     pub(super) key: Vec<String>,
-    /// Set exactly if there is a key.
+    /// What the business key identifies. Statements with the same scope share their keys. Set exactly if there is a
+    /// key.
     pub(super) key_scope: Option<String>,
+    /// Whether the call is refused if a row of parameters changes nothing.
     pub(super) must_change: bool,
     pub(super) types: BTreeMap<String, ValueType>,
 }
@@ -78,7 +87,11 @@ impl Statement {
         if !is_name(name) {
             return Err(InvalidStatement::Name);
         }
-        if !spec.key_scope.as_deref().map_or(spec.key.is_empty(), |scope| is_name(scope) && !spec.key.is_empty()) {
+        let is_key_valid = match &spec.key_scope {
+            Some(scope) => is_name(scope) && !spec.key.is_empty(),
+            None => spec.key.is_empty(),
+        };
+        if !is_key_valid {
             return Err(InvalidStatement::KeyScope);
         }
         if family == Family::Postgres && !spec.types.is_empty() {
@@ -174,6 +187,7 @@ fn token_bytes(text: &str, family: Family) -> Option<usize> {
         ([b'\'' | b'"', ..], Family::MySql) => escaped_quotation_bytes(text),
         // A doubled quotation mark is read as two quotations, which comes to the same.
         ([mark @ (b'\'' | b'"' | b'`'), ..], _) => Some(text[1..].find(char::from(*mark))? + 2),
+        // A dollar quotation, such as `$tag$text$tag$`.
         ([b'$', ..], Family::Postgres) if text[word_end(1)..].starts_with('$') => {
             let (tag, rest) = text.split_at(word_end(1) + 1);
             Some(rest.find(tag)? + 2 * tag.len())

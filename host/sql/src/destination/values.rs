@@ -1,6 +1,11 @@
-//! The values of a call, and their exact forms in JSON. [`super::coercion`] adds the other forms (DST-4).
+//! Parses the parameters that a flow passes to a statement of a SQL destination, and converts them strictly.
 //!
-//! They stay JSON text until their type is known, because a parser would round large numbers.
+//! The body of a call is a JSON object, or an array with one object for each execution. Each becomes a [`Row`]. Its
+//! values stay JSON text until the parameter's type is known, because a parser would round large numbers. [`convert`]
+//! accepts only the exact form of each type, and [`super::coercion`] adds the lenient forms (DST-4).
+//!
+//! Values that serve as identities, namely `:tenant` and the *business key* by which rows are deduplicated, also have a
+//! canonical text, so that two spellings of one value cannot count as different.
 
 use std::collections::BTreeMap;
 
@@ -88,7 +93,8 @@ impl Row {
         names
     }
 
-    /// Refuses the tenant as a value of the type `kind`, unless its name is that value's one spelling (DST-7).
+    /// Refuses the tenant's name as a value of the type `kind`, unless it is the canonical spelling of that value
+    /// (DST-7).
     ///
     /// Otherwise two tenants, such as `7` and `07`, would be the same value. Any other parameter passes.
     pub(super) fn check_tenant(&self, name: &str, kind: Option<ValueType>) -> Result<(), CallError> {

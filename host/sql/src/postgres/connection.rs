@@ -1,7 +1,8 @@
-//! Polls the I/O half of a tokio-postgres client from the task that waits for it.
+//! Polls the I/O half of a tokio-postgres client from the task that waits for a reply.
 //!
-//! It is usually spawned. Polling it in place saves two task switches for each round trip, and closes the socket as soon
-//! as the client is dropped. A spawned connection would first send what a cancelled request has queued, such as `COMMIT`.
+//! tokio-postgres expects its `Connection` future to be spawned as a task. Polling it in place saves two task switches
+//! for each round trip, and closes the socket as soon as the client is dropped. A spawned connection would first send
+//! whatever a cancelled request has queued, which could be a `COMMIT`.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -18,13 +19,13 @@ use crate::error::{Class, SqlError};
 /// Maximum number of notifications that are kept during a request. They are hints, so further ones are dropped.
 const NOTIFICATIONS_MAX: usize = 1_024;
 
-/// Before it says goodbye, tokio-postgres waits for outstanding replies, which a server that hangs never sends.
+/// Bounds an orderly close. tokio-postgres first waits for outstanding replies, which a hung server never sends.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) struct PolledConnection {
     /// The connection, or why it has ended. Dropping it fails the requests that have no reply yet.
     state: Result<Connection, SqlError>,
-    /// The ID of the server's process, which receives its own notifications too.
+    /// The ID of the server's process, by which the session's own notifications are recognized and ignored.
     process_id: i32,
     notifications: VecDeque<String>,
 }

@@ -1,6 +1,8 @@
-//! Finds the messages in what a PostgreSQL server sends, and charges each to a [`Meter`] as soon as its length is known.
+//! Finds the message boundaries in what a destination's PostgreSQL server sends, in order to limit its size.
 //!
-//! tokio-postgres would buffer a message of up to 2 GiB.
+//! tokio-postgres would buffer a message of up to 2 GiB. The socket therefore passes all received bytes through
+//! [`Frames::scan`] first, which charges each message to the connection's byte allowance, its [`Meter`], as soon as the
+//! length is known.
 
 use std::io;
 
@@ -11,7 +13,8 @@ const HEADER_BYTES: usize = 5;
 /// The least that a notice, a notification or a parameter is charged. tokio-postgres keeps some of them, each in
 /// allocations of its own.
 const ASYNC_MESSAGE_BYTES_MIN: usize = 256;
-/// The same for any other message, such as a row that it collects. No row with a column has less than a third as much JSON.
+/// The least that any other message is charged, such as a row that tokio-postgres collects. The meter allows three
+/// bytes for each byte of a result's JSON, and the JSON of a row with a column has at least a third of this size.
 const MESSAGE_BYTES_MIN: usize = 24;
 
 pub(super) struct Frames {

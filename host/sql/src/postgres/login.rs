@@ -1,4 +1,7 @@
-//! Opens a socket as libpq's `sslmode` says, and has tokio-postgres log in on it.
+//! Connects and logs in to PostgreSQL, for both the store and SQL destinations.
+//!
+//! This module opens the socket and negotiates TLS itself, following libpq's `sslmode`. It then has tokio-postgres log
+//! in on that socket, wrapped in a [`StartupSocket`] that inspects the server's messages.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
@@ -16,6 +19,7 @@ use super::startup::{AllowedMethods, Negotiated, Socket, StartupSocket, login_er
 use super::tls::{self, Tls, TlsMode};
 use crate::error::{Class, SqlError};
 use crate::meter::Meter;
+use crate::url::DatabaseUrlError;
 
 /// Time without traffic before each TCP keepalive. They keep a firewall from forgetting an idle connection.
 const KEEPALIVE: Duration = Duration::from_secs(5);
@@ -40,7 +44,7 @@ pub(crate) struct Login {
     port: u16,
     /// The address that the host was resolved to. `None` for a Unix socket.
     pub(crate) ip: Option<IpAddr>,
-    /// Limits what the server may send, unless it is the host's own.
+    /// Limits how much a destination's server may send. `None` for the host's own database.
     pub(crate) meter: Option<Meter>,
     config: Config,
     tls: Tls,
@@ -62,10 +66,10 @@ enum Transport {
 }
 
 impl Login {
-    /// Takes [complete](super::parameters::complete) parameters.
-    pub(crate) fn new(parameters: &Parameters, host: &str, port: u16, mode: TlsMode) -> Result<Self, String> {
+    /// Creates a login from parameters that have been through [`complete`](super::parameters::complete).
+    pub(crate) fn new(parameters: &Parameters, host: &str, port: u16, mode: TlsMode) -> Result<Self, DatabaseUrlError> {
         let get = |name: &str| parameters.get(name).filter(|value| !value.is_empty()).cloned();
-        let user = get("user").or_else(|| whoami::username().ok()).ok_or("the URL names no user")?;
+        let user = get("user").or_else(|| whoami::username().ok()).ok_or(DatabaseUrlError::MissingUser)?;
         let database = get("dbname").unwrap_or_default();
         let key = [if host.starts_with('/') { "localhost" } else { host }, &port.to_string(), &database, &user];
         let password = get("password").or_else(|| stored_password(parameters, key)).unwrap_or_default();
@@ -112,8 +116,8 @@ impl Login {
         }
     }
 
-    /// Asks the server to cancel the statement of the session that `token` belongs to. That takes no login, and so no
-    /// slot of a limit on connections.
+    /// Asks the server to cancel the statement of the session that `token` belongs to. A cancel request needs no login,
+    /// so it works even if the server's connection limit is reached.
     pub(crate) async fn cancel(&self, token: &CancelToken) -> Result<(), SqlError> {
         let ip = self.ip.ok_or_else(|| refusal("cannot cancel a statement over a Unix socket"))?;
         let transport = if self.tls.mode < TlsMode::Prefer { Transport::Plain } else { Transport::Tls };
@@ -133,7 +137,7 @@ impl Login {
         self.log_in(socket, end_point).await
     }
 
-    /// Returns a socket, and what identifies the server's certificate if it is encrypted.
+    /// Returns a socket and, if it is encrypted, the hash of the server's certificate, for SCRAM's channel binding.
     async fn open(
         &self,
         address: SocketAddr,
@@ -162,7 +166,7 @@ impl Login {
         Ok((Box::new(socket), None))
     }
 
-    /// `end_point` identifies the server's certificate.
+    /// Logs in on `socket`. `end_point` is the certificate hash that [`Self::open`] has returned.
     async fn log_in(&self, socket: Box<dyn Socket>, end_point: Option<Vec<u8>>) -> Result<LoggedIn, SqlError> {
         let process_id = Arc::new(OnceLock::new());
         let socket = StartupSocket::new(socket, end_point, self.methods.clone(), Arc::clone(&process_id));

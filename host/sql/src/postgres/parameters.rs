@@ -1,12 +1,15 @@
-//! The connection parameters of libpq, with their environment variables and the password file.
+//! The connection parameters of libpq, PostgreSQL's own client library, with their environment variables and the
+//! password file. They are applied when a `postgres://` URL is parsed, so that a URL that works with `psql` means the
+//! same here.
 //!
-//! A parameter that protects the connection is honoured or refused, wherever it is set. None is ignored (SQL-3).
+//! A parameter that protects the connection is either honoured or refused, wherever it is set. None is ignored (SQL-3).
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
 use self::Support::{Any, OneOf, Refused};
+use crate::url::DatabaseUrlError;
 
 /// The values of parameters, by name.
 pub(crate) type Parameters = BTreeMap<String, String>;
@@ -15,7 +18,7 @@ pub(crate) type Parameters = BTreeMap<String, String>;
 enum Support {
     Any,
     OneOf(&'static [&'static str]),
-    /// None, with what to do instead.
+    /// No value is accepted. The text says what to do instead.
     Refused(&'static str),
 }
 
@@ -64,9 +67,9 @@ const PARAMETERS: [(&str, &str, Support); 39] = [
 ];
 
 /// Adds the parameters that only the environment sets, and checks all of them.
-pub(crate) fn complete(parameters: &mut Parameters, environment: Environment) -> Result<(), String> {
+pub(crate) fn complete(parameters: &mut Parameters, environment: Environment) -> Result<(), DatabaseUrlError> {
     if let Some(name) = parameters.keys().find(|name| !PARAMETERS.iter().any(|(known, ..)| known == name)) {
-        return Err(format!("unknown URL parameter `{name}`: expected one of libpq's, or allow_unsafe"));
+        return Err(DatabaseUrlError::UnknownPostgresParameter(name.clone()));
     }
     for (name, variable, support) in PARAMETERS {
         let (value, origin) = match (parameters.remove(name), environment(variable)) {
@@ -76,12 +79,11 @@ pub(crate) fn complete(parameters: &mut Parameters, environment: Environment) ->
         };
         let value = match support {
             Any => value,
-            OneOf(values) => {
-                let known = values.iter().find(|known| known.eq_ignore_ascii_case(&value));
-                let unsupported = || format!("unsupported value of {origin}: expected {}", values.join(" or "));
-                (*known.ok_or_else(unsupported)?).to_owned()
-            }
-            Refused(advice) => return Err(format!("{origin} is not supported: {advice}")),
+            OneOf(supported) => match supported.iter().find(|known| known.eq_ignore_ascii_case(&value)) {
+                Some(known) => (*known).to_owned(),
+                None => return Err(DatabaseUrlError::UnsupportedValue { origin, supported }),
+            },
+            Refused(advice) => return Err(DatabaseUrlError::UnsupportedParameter { origin, advice }),
         };
         parameters.insert(name.to_owned(), value);
     }
@@ -109,8 +111,15 @@ pub(super) fn stored_password(parameters: &Parameters, key: [&str; 4]) -> Option
         tracing::warn!(path = %path.display(), "ignoring the password file, because its mode is not 0600");
         return None;
     }
-    let is_match = |fields: &Vec<String>| key.iter().zip(fields).all(|(key, field)| field == key || field == "*");
-    std::fs::read_to_string(path).ok()?.lines().map(split_fields).filter(is_match).find_map(|line| line.get(4).cloned())
+    let text = std::fs::read_to_string(path).ok()?;
+    for line in text.lines() {
+        let fields = split_fields(line);
+        let is_match = key.iter().zip(&fields).all(|(key, field)| field == key || field == "*");
+        if is_match && let Some(password) = fields.get(4) {
+            return Some(password.clone());
+        }
+    }
+    None
 }
 
 /// Splits a line of the password file at its colons. A backslash escapes the next character.

@@ -1,4 +1,4 @@
-//! The socket that tokio-postgres logs in on, which supplies three things that it lacks.
+//! The socket that tokio-postgres logs in on, which adds three features that tokio-postgres lacks.
 //!
 //! - **`require_auth`.** The server chooses the method of authentication, so an impostor would ask for the password in
 //!   clear text. A request for a forbidden method becomes a read error, and tokio-postgres never sees it.
@@ -19,6 +19,7 @@ use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
 use super::frames::Frames;
 use crate::error::{Class, SqlError};
 use crate::meter::Meter;
+use crate::url::DatabaseUrlError;
 
 /// The methods that `require_auth` can name. Only the first four are implemented.
 const METHODS: [&str; 7] = ["none", "password", "md5", "scram-sha-256", "gss", "sspi", "oauth"];
@@ -29,17 +30,14 @@ pub(super) struct AllowedMethods(Vec<&'static str>);
 
 impl AllowedMethods {
     /// Parses `require_auth`: a list of methods that are allowed, or of those that are not, each after a `!`.
-    pub(super) fn parse(list: Option<&str>) -> Result<Self, String> {
+    pub(super) fn parse(list: Option<&str>) -> Result<Self, DatabaseUrlError> {
         let Some(list) = list else { return Ok(Self(METHODS.into())) };
         let excludes = list.starts_with('!');
         let mut listed = Vec::new();
         for entry in list.split(',') {
             match entry.strip_prefix(if excludes { "!" } else { "" }) {
                 Some(name) if METHODS.contains(&name) => listed.push(name),
-                _ => {
-                    let methods = METHODS.join(", ");
-                    return Err(format!("invalid require_auth: list some of {methods}, all or none with `!`"));
-                }
+                _ => return Err(DatabaseUrlError::InvalidAuthMethods { methods: &METHODS }),
             }
         }
         Ok(Self(METHODS.into_iter().filter(|method| listed.contains(method) != excludes).collect()))
@@ -183,8 +181,8 @@ impl TlsStream for StartupSocket {
     }
 }
 
-/// Tells tokio-postgres that any TLS handshake is over. The inspection needs the decrypted messages, so TLS has to be
-/// below the [`StartupSocket`].
+/// A TLS connector that does nothing, because any handshake has already happened. The [`StartupSocket`] has to see
+/// decrypted messages, so it wraps the TLS stream instead of being wrapped by it.
 pub(super) struct Negotiated;
 
 impl TlsConnect<StartupSocket> for Negotiated {

@@ -22,6 +22,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::parameters::{Parameters, file};
+use crate::url::DatabaseUrlError;
 
 /// How to protect a connection, under the names that either kind of server's own client uses.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, strum::EnumString)]
@@ -53,7 +54,7 @@ pub(crate) struct Tls {
 }
 
 impl Tls {
-    pub(super) fn new(parameters: &Parameters, mode: TlsMode) -> Result<Self, String> {
+    pub(super) fn new(parameters: &Parameters, mode: TlsMode) -> Result<Self, DatabaseUrlError> {
         let is = |name: &str, value: &str| parameters.get(name).is_some_and(|found| found == value);
         let authorities = if mode >= TlsMode::Require && !is("sslrootcert", "system") {
             file(parameters, "sslrootcert", ".postgresql/root.crt")
@@ -61,16 +62,17 @@ impl Tls {
             None
         };
         if mode == TlsMode::VerifyCa && authorities.is_none() {
-            return Err("sslmode=verify-ca needs an authority: set sslrootcert, or use sslmode=verify-full".to_owned());
+            return Err(DatabaseUrlError::MissingAuthority);
         }
         if let Some(list) = file(parameters, "sslcrl", ".postgresql/root.crl")
             && authorities.is_some()
         {
-            return Err(format!("{} is not supported: revocation lists are not checked", list.display()));
+            let origin = list.display().to_string();
+            return Err(DatabaseUrlError::UnsupportedParameter { origin, advice: "revocation lists are not checked" });
         }
         let key = file(parameters, "sslkey", ".postgresql/postgresql.key");
         let identity = match file(parameters, "sslcert", ".postgresql/postgresql.crt") {
-            Some(certificate) => Some((certificate, key.ok_or("a client certificate needs its key: set sslkey")?)),
+            Some(certificate) => Some((certificate, key.ok_or(DatabaseUrlError::MissingClientKey)?)),
             None => None,
         };
         let needs_tls13 = is("ssl_min_protocol_version", "TLSv1.3");

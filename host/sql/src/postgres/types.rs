@@ -1,4 +1,7 @@
-//! Parameters and rows in PostgreSQL's binary format.
+//! Encodes the store's parameters, and decodes its rows, in PostgreSQL's binary format.
+//!
+//! The store uses only integers, text and blobs. A batched statement receives each column of its batch as one array
+//! parameter. SQL destinations have their own conversions, in `destination::postgres_types`.
 
 use std::borrow::Cow;
 use std::error::Error;
@@ -35,26 +38,22 @@ impl<'a> Parameters<'a> {
         let is_same =
             |known: &Parameter<'_>| matches!(known, Parameter::Value(known) if std::ptr::eq(&**known, &*value));
         let known = self.0.iter().position(is_same);
-        let (scalar, _) = types_of(value.kind());
-        let index = known.unwrap_or_else(|| {
+        let scalar = scalar_type(value.kind());
+        let index = known.unwrap_or(self.0.len());
+        if known.is_none() {
             self.0.push(Parameter::Value(value));
-            self.0.len() - 1
-        });
+        }
         let _ = write!(sql, "${}::{}", index + 1, scalar.name());
     }
 
     /// Appends a placeholder for an array of the first of `values` and every `stride`th after it.
     pub(crate) fn push_array(&mut self, sql: &mut String, values: &'a [Value], stride: usize) {
         self.0.push(Parameter::Array { values, stride });
-        let _ = write!(sql, "${}::{}[]", self.0.len(), types_of(values[0].kind()).0.name());
+        let _ = write!(sql, "${}::{}[]", self.0.len(), scalar_type(values[0].kind()).name());
     }
 
     pub(super) fn types(&self) -> Vec<Type> {
-        let type_of = |parameter: &Parameter<'_>| match parameter {
-            Parameter::Value(value) => types_of(value.kind()).0,
-            Parameter::Array { values, .. } => types_of(values[0].kind()).1,
-        };
-        self.0.iter().map(type_of).collect()
+        self.0.iter().map(Parameter::sql_type).collect()
     }
 
     pub(super) fn into_values(self) -> Vec<Parameter<'a>> {
@@ -62,12 +61,28 @@ impl<'a> Parameters<'a> {
     }
 }
 
-/// Returns the types of a value and of an array of them.
-fn types_of(kind: Kind) -> (Type, Type) {
+impl Parameter<'_> {
+    fn sql_type(&self) -> Type {
+        match self {
+            Self::Value(value) => scalar_type(value.kind()),
+            Self::Array { values, .. } => array_type(values[0].kind()),
+        }
+    }
+}
+
+fn scalar_type(kind: Kind) -> Type {
     match kind {
-        Kind::Integer => (Type::INT8, Type::INT8_ARRAY),
-        Kind::Text => (Type::TEXT, Type::TEXT_ARRAY),
-        Kind::Blob => (Type::BYTEA, Type::BYTEA_ARRAY),
+        Kind::Integer => Type::INT8,
+        Kind::Text => Type::TEXT,
+        Kind::Blob => Type::BYTEA,
+    }
+}
+
+fn array_type(kind: Kind) -> Type {
+    match kind {
+        Kind::Integer => Type::INT8_ARRAY,
+        Kind::Text => Type::TEXT_ARRAY,
+        Kind::Blob => Type::BYTEA_ARRAY,
     }
 }
 

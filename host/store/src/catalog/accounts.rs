@@ -1,7 +1,11 @@
-//! The accounts of each tenant, which are a column of its row (APP-24).
+//! Stores which *account* (a customer's identity at a provider) each tenant has at each app (APP-24).
 //!
-//! They change only together with a connection, under the lock on all resources. Queries that need them select that
-//! column along with their own, so they cost no statement.
+//! A tenant's grants at an app are numbered, and an account is the range of grants that belong to one identity. Runs
+//! and messages record the grant number at which they began, so work from a replaced account can be refused.
+//!
+//! The accounts are one column of the tenant's row. Only `resources::apply` changes them, together with a connection
+//! and under the lock on all resources. Queries that need them select that column along with their own, so they cost no
+//! statement.
 
 use forebay_core::model::account::{Account, Accounts};
 use forebay_core::model::names::{CredentialName, TenantName};
@@ -48,11 +52,14 @@ pub(super) async fn save(
     let app: CredentialName = key.name.parse().map_err(|_| corrupt("name", &key.name))?;
     let mut accounts = load(tx, tenant).await?;
     let stored = accounts.0.insert(app, account.clone());
-    // A new row has no version that would show that another connection has come and gone since the account was read.
+    // A new connection has no version to compare. If the stored account already has this grant number, another
+    // connection was created and deleted since the caller read the account.
     if version == 0 && stored.as_ref().is_some_and(|stored| stored.last_grant() >= account.last_grant()) {
         return Ok(false);
     }
     if stored.as_ref() != Some(account) {
+        // This write may keep or refuse a grant that was on trial, which decides what becomes of the records that its
+        // runs have displaced.
         if stored.as_ref().is_some_and(Account::is_undecided) {
             displaced::settle_for_decision(tx, tenant, &accounts, now).await?;
         }

@@ -1,4 +1,7 @@
-//! The catalog of blobs, whose contents are in the object store.
+//! The catalog of blobs: response bodies that are too large for a journal, and whose contents are in the object store.
+//!
+//! The publisher adds a row before it writes an object, and completes the row afterwards. Retention discards the blobs
+//! that nothing can use any more, and their objects are deleted later.
 //!
 //! ```text
 //!   writing ──> stored ──> discarded ──> (the object is deleted, and then the row)
@@ -10,9 +13,9 @@
 //! - A blob counts towards its tenant's usage until it is discarded. While it is being written, it counts with the size
 //!   that its writer has reserved (BLB-4).
 //! - Only a stored blob is named in a journal. A writer whose blob was discarded cannot complete it.
-//! - A blob belongs to a *group*: a run that is no child, its replays, and the children that these have started, directly
-//!   or not. It is kept until retention has deleted all of them, and its `references` (BLB-5).
-//!   [`Blobs::discard_unused`](crate::handles::Blobs::discard_unused) finds out afterwards, so runs without blobs pay nothing.
+//! - A blob belongs to a *group*: a top-level run with its replays and all their descendants. It is kept until
+//!   retention has deleted that group, and every row in `references` that names the blob (BLB-5).
+//!   [`Blobs::discard_unused`] finds that out afterwards, so deleting runs without blobs costs nothing extra.
 
 pub(crate) mod references;
 
@@ -58,7 +61,7 @@ const BY_ID: &str = "SELECT id, tenant, pack, state, bytes FROM {batch} {join} s
 const UPDATE: &str =
     "UPDATE stored_blob {index:PRIMARY} SET state = :state, bytes = :bytes FROM {batch} WHERE id = :id";
 
-/// The wind-down of a run lasts for as long as one of its requests is in flight.
+/// A run that was cancelled by force keeps its row in `wind_down` for as long as one of its requests is in flight.
 const WANTED: &str = "
     SELECT id FROM stored_blob WHERE id = :id AND state = {blob_writing} AND NOT EXISTS (
         SELECT 1 FROM wind_down WHERE wind_down.work_item_id = stored_blob.work_item_id AND wind_down.cause = :cause)";
@@ -101,7 +104,7 @@ const ANY_OF_TENANT: &str =
 /// What the object store must hold, according to the database.
 #[derive(Debug)]
 pub struct BlobCatalog {
-    /// See [`Blobs::original_identity`](crate::handles::Blobs::original_identity).
+    /// See [`Blobs::original_identity`].
     pub prefix: [u8; 16],
     /// The live hosts on a database server. Empty on SQLite.
     pub hosts: Vec<HostId>,
@@ -169,6 +172,15 @@ row_struct! {
         pack: PackName,
         state: BlobState,
         bytes: u64,
+    }
+}
+
+row_struct! {
+    /// A row of [`SCAN`].
+    struct ScannedBlob {
+        id: BlobId,
+        state: BlobState,
+        is_unused: bool,
     }
 }
 
@@ -308,11 +320,14 @@ impl Blobs<'_> {
     /// A [read](StoreError#reads) or [write error](StoreError#writes). After [`StoreError::Unknown`], the change may
     /// have been committed.
     pub async fn discard_unused(self, after: Option<BlobId>, limit: u32) -> Result<Option<BlobId>, StoreError> {
-        let rows = self.store.query(query!(SCAN, after = cursor(after), limit)).await?;
-        let page: Vec<(BlobId, BlobState, bool)> = rows.all(columns!(id, state, is_unused))?;
-        let next = page.get(limit as usize - 1).map(|(id, ..)| *id);
-        let unused = page.into_iter().filter(|(_, state, is_unused)| *is_unused && *state != BlobState::Discarded);
-        let unused = Vec::from_iter(unused.map(|(id, state, _)| (id, state)));
+        let page: Vec<ScannedBlob> = self.store.query_all(query!(SCAN, after = cursor(after), limit)).await?;
+        let next = page.get(limit as usize - 1).map(|last| last.id);
+        let mut unused = Vec::new();
+        for ScannedBlob { id, state, is_unused } in page {
+            if is_unused && state != BlobState::Discarded {
+                unused.push((id, state));
+            }
+        }
         if !unused.is_empty() {
             self.store
                 .write_rows("discard_blobs", unused.len(), move |tx| Box::pin(discard_unchanged(tx, unused)))
@@ -388,11 +403,12 @@ async fn reserve(tx: &mut Transaction<'_>, id: BlobId, room: BlobRoom) -> Result
         return Ok(BlobReservation::Abandoned);
     };
     let stored = UsageByTenant::load(&mut tx.connection, [&row.tenant].into_iter()).await?;
+    // What the tenant stores besides this blob, including the changes that this transaction has yet to write.
     let others = stored.get(&row.tenant) + tx.usage.get(&row.tenant) + -row.usage();
     let Some(free) = tx.tenants.quota(&row.tenant).room_after(others + Usage::blob(room.needed)) else {
         return Ok(BlobReservation::OverQuota);
     };
-    // What is reserved on a guess must not use up the quota, which would refuse the tenant's webhooks.
+    // Spare room may never be needed, so it must not use up the quota, which would refuse the tenant's webhooks.
     let bytes = room.needed + room.spare.min(free / 2);
     update(tx, row, BlobState::Writing, bytes);
     Ok(BlobReservation::Granted { bytes, other_bytes: u64::try_from(others.blob_bytes).unwrap_or(0) })

@@ -1,7 +1,9 @@
-//! The notifications about connections, which are stored with the change of a resource that causes them (APP-29).
+//! Notifies the application when a connection (a tenant's grant at a provider) becomes ready, is rejected or is removed
+//! (APP-29).
 //!
-//! A connection's document is encrypted, so its writer says when it has become ready or rejected. Its removal needs no
-//! such help: the tenant's accounts tell which of its credentials are connections.
+//! A connection is stored as a resource, and `resources::apply` calls [`notify`] in the transaction that changes it.
+//! The store cannot read the encrypted document, so the caller passes a [`ConnectionChange`] when it has become ready
+//! or rejected. A removal needs none, because the tenant's `accounts` tell which of its credentials are connections.
 //!
 //! Invariant: the deletion of a tenant reports the removal of its connections, and nothing is reported after that.
 

@@ -1,4 +1,9 @@
-//! Installed packs, their generations, and tenants. The write path is in `install`.
+//! Reads installed packs and their generations. The writes are in `install`.
+//!
+//! A *generation* is one immutable, numbered version of a pack: its manifest and its WebAssembly *component*, which is
+//! stored in chunks. At most one generation of a pack is *active* and gets new events. Older ones are still needed
+//! while they have unfinished runs or pending *actions*, which are the messages that carry a flow's timers. The
+//! supervisor polls these reads to decide what to route and load.
 
 pub(crate) mod install;
 pub(crate) mod statements;
@@ -85,13 +90,13 @@ pub struct GenerationStatus {
 pub struct StoredManifest {
     /// Its source.
     pub text: String,
-    /// What decides whether runs can move between it and another.
+    /// Its routes, flows and schedules, which decide whether runs can move to it from another generation.
     pub entry_points: EntryPoints,
     /// Its SQL statements, with the approvals that it inherits.
     pub statements: GenerationStatements,
 }
 
-/// Result of [`Packs::install`](crate::handles::Packs::install).
+/// Result of [`Packs::install`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InstallOutcome {
     /// Generation number of the pack file.
@@ -109,7 +114,7 @@ pub enum InstallMode {
     Active,
 }
 
-/// Result of [`Packs::activate`](crate::handles::Packs::activate).
+/// Result of [`Packs::activate`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ActivateOutcome {
     /// The active generation was changed.
@@ -203,12 +208,16 @@ impl Packs<'_> {
             connection.query_all(query!(GENERATIONS, pack, limit = GENERATIONS_SHOWN_MAX)).await?;
         let unfinished = by_generation(connection.query(query!(UNFINISHED, pack)).await?)?;
         let actions = by_generation(connection.query(query!(ACTIONS)).await?)?;
-        let status = |generation: Generation| {
+        let mut statuses = Vec::with_capacity(generations.len());
+        for generation in generations {
             let key = (generation.pack.clone(), generation.number);
-            let count = |counts: &BTreeMap<_, u64>| counts.get(&key).copied().unwrap_or(0);
-            GenerationStatus { generation, unfinished: count(&unfinished), actions: count(&actions) }
-        };
-        Ok(generations.into_iter().map(status).collect())
+            statuses.push(GenerationStatus {
+                generation,
+                unfinished: unfinished.get(&key).copied().unwrap_or(0),
+                actions: actions.get(&key).copied().unwrap_or(0),
+            });
+        }
+        Ok(statuses)
     }
 
     /// Loads a generation's component.
@@ -254,7 +263,7 @@ const ACTIONS: &str = "
 /// Selects generations that are active, or have claimable or waiting WorkItems or pending actions.
 ///
 /// Reads the rows and not the counters, because a wrong counter would strand work on an unloaded generation. Blocked
-/// rows can be ignored, since each waits behind a head.
+/// rows can be ignored, since each waits behind the first run of its ordering lane.
 /// Waiting rows have no index, so their counter is used. That is safe, because they become claimable before they run.
 pub(crate) const SERVING: &str = "
     SELECT generation.pack, generation.number, generation.number = pack.active_generation AS active, activated_at,

@@ -1,4 +1,8 @@
-//! The store's view of the tenants, their quotas and their usage. `commit::transaction::usage` keeps the counters.
+//! Gives the store the *directory* of tenants, which has their states and storage quotas, and reads their *usage*: how
+//! many rows and bytes each stores.
+//!
+//! Writes consult the directory to refuse or postpone a tenant's work. `commit::transaction::usage` keeps the usage
+//! counters.
 
 use forebay_core::model::names::TenantName;
 use forebay_core::model::tenant::TenantDirectory;
@@ -20,7 +24,7 @@ impl Tenants<'_> {
         self.store.query_optional(query!(CREATED_AT, tenant)).await
     }
 
-    /// Makes all later writes follow the states and quotas in `tenants`. Until then, no tenant is held or has a quota.
+    /// Makes all later writes follow the states and quotas in `tenants`. Until then, every tenant is active and has no quota.
     pub fn set_directory(self, tenants: TenantDirectory) {
         self.store.writer.tenants.send_replace(tenants);
     }

@@ -1,6 +1,10 @@
-//! Resources: opaque, versioned documents that hold the configuration managed at run time.
+//! Resources: opaque, versioned documents that contain the configuration managed at run time, such as tenants,
+//! credentials and destinations.
 //!
-//! Hosts follow them with [`Resources::since`](crate::handles::Resources::since), which reads one row if nothing has changed.
+//! Every change takes the next version from one counter, the *head*. Each host caches the resources and polls
+//! [`Resources::since`], which reads only the head if nothing has changed. A resource is either *removed*, which leaves
+//! a tombstone, or *purged*, which deletes its row. A purge is written to a log instead, from which the other hosts
+//! learn of it.
 //!
 //! Invariants:
 //! - Versions increase across all resources, in commit order, and are never reused.
@@ -33,7 +37,8 @@ pub const TOKEN_KIND: &str = "token";
 pub const REWINDS_KIND: &str = "rewinds";
 
 const PAGE_ROWS: u32 = 1_000;
-/// A write may store two notifications for each of its rows, and a tenant has at most 1,024 connections.
+/// The number of rows to declare for the removal of a tenant, which notifies the application of each of its
+/// connections. A write may store two notifications per row, and a tenant has at most 1,024 connections.
 const TENANT_REMOVAL_ROWS: usize = 512;
 /// Number of versions for which purges stay in their log. A host that is further behind reads all resources again.
 const PURGE_LOG_VERSIONS: u64 = 1 << 16;
@@ -126,7 +131,7 @@ pub struct ResourceChange {
     pub now: Timestamp,
 }
 
-/// Result of [`Resources::change`](crate::handles::Resources::change).
+/// Result of [`Resources::change`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ResourceOutcome {
     /// The change was committed with this version.
@@ -221,7 +226,7 @@ impl Resources<'_> {
 
     /// Returns the changes after version `after`. With 0, returns all resources. Any change is read witnessed.
     ///
-    /// If the hold has begun or ended, this applies it to [`Tenants::directory`](crate::handles::Tenants::directory).
+    /// If the hold that follows a rewind has begun or ended, this applies it to [`Tenants::directory`](crate::handles::Tenants::directory).
     ///
     /// # Errors
     ///
@@ -244,6 +249,7 @@ impl Resources<'_> {
         // The head is read first, so that the later snapshots contain every change up to it.
         let head = self.store.read_witnessed("resources_since", |connection| connection.query(query!(HEAD))).await?;
         let (version, last_purge): (u64, u64) = head.one(columns!(version, last_purge))?;
+        // A caller that has no version yet, or one that the store has not reached, gets a snapshot.
         if (1..=version).contains(&after) {
             let changed = self.changed_resources(after).await?;
             let mut purges: Vec<(u64, u64)> = Vec::new();
@@ -319,6 +325,7 @@ pub(crate) async fn lock_all(tx: &mut Transaction<'_>) -> Result<u64, SqlError> 
     tx.connection.query_one(query!(LOCK_HEAD)).await
 }
 
+/// Checks a change against the current rows, and buffers its writes if it is allowed.
 pub(crate) async fn apply(tx: &mut Transaction<'_>, change: ResourceChange) -> Result<ResourceOutcome, SqlError> {
     use ResourceOp::{Set, SetConnection, SetUnique};
 
@@ -332,10 +339,13 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>, change: ResourceChange) -> R
     if expected.is_some_and(|expected| expected != current) {
         return Ok(ResourceOutcome::Stale(current));
     }
+    // A new resource needs a live tenant, and the resource that stands for a tenant also creates or deletes its row.
     if let Some(tenant) = &key.tenant
         && (row.is_none() || kind == TENANT_KIND)
     {
         let deleted_at: Option<Option<Timestamp>> = tx.connection.query_optional(query!(LOCK_TENANT, tenant)).await?;
+        // `None` is a tenant that does not exist, `Some(None)` a live one, and `Some(Some(_))` one that is being
+        // erased.
         match (deleted_at, &op) {
             (None, Set(_)) if kind == TENANT_KIND => tx.connection.buffer(query!(CREATE_TENANT, tenant, now)),
             (Some(None), ResourceOp::Remove) if row.is_some() => {

@@ -1,5 +1,8 @@
 //! Lets the services of a host stop polling while the database does not change (WRK-4).
 //!
+//! The store is *quiet* when no host has changed the database for a few seconds. Here a *writer* is one open store,
+//! usually that of one host, and a *beat* is the small commit with which it regularly records that it is alive.
+//!
 //! A poll finds nothing new unless a transaction has changed something, or a time has come that the service knows.
 //! Services therefore wait with [`Store::pause`], which lasts longer while the store is quiet.
 //!
@@ -103,7 +106,9 @@ impl Activity {
                 quiet_at = env::deadline(QUIET_AFTER);
             }
             let is_quiet = env::has_passed(quiet_at);
-            self.is_quiet.send_if_modified(|state| std::mem::replace(state, is_quiet) != is_quiet);
+            if self.is_quiet() != is_quiet {
+                self.is_quiet.send_replace(is_quiet);
+            }
             if self.has_news.swap(false, Ordering::Relaxed) {
                 peers.wake(Wakeup::Change);
             }

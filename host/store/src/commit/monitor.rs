@@ -1,7 +1,8 @@
 //! The task that watches a PostgreSQL server, on a connection of its own.
 //!
-//! It exchanges [`wakeups`] with other hosts. Every [`CHECK_INTERVAL`] it also looks for what holds back the [`horizon`],
-//! and ends the sessions of hosts that have stopped in the middle of a request.
+//! The task exchanges [`wakeups`] with other hosts through `LISTEN` and `NOTIFY`. Every [`CHECK_INTERVAL`] it also ends
+//! the sessions of hosts that have stopped in the middle of a request, and looks for the old snapshot that keeps
+//! PostgreSQL from removing dead row versions (the [`horizon`]).
 
 pub(crate) mod wakeups;
 
@@ -65,8 +66,9 @@ impl Monitor {
         let mut reported = Some(Route::Direct);
         loop {
             if let Ok(connection) = SideConnection::open(&self.primary).await {
-                if std::mem::replace(&mut reported, connection.route()) != connection.route() {
-                    report(connection.route());
+                if reported != connection.route() {
+                    reported = connection.route();
+                    report(reported);
                 }
                 let Err(error) = self.serve(connection).await;
                 tracing::debug!(%error, "the connection that monitors the database has failed");
@@ -91,7 +93,8 @@ impl Monitor {
         let mut has_warned = false;
         loop {
             if env::has_passed(check_at) {
-                // Hosts announce themselves, and an old snapshot does no harm while nothing changes.
+                // An idle host looks for peers and old snapshots less often: new hosts announce themselves, and an old
+                // snapshot does no harm while nothing changes.
                 let surveys = !self.notifiers.activity.is_quiet() || env::has_passed(survey_at);
                 if surveys {
                     survey_at = env::deadline(Store::QUIET_POLL_INTERVAL);
@@ -105,8 +108,9 @@ impl Monitor {
                 }
                 // A role may lack the privileges for this. If the connection has failed, the next statement shows it.
                 if let Err(error) = self.check(&mut connection, &application, surveys).await
-                    && !std::mem::replace(&mut has_warned, true)
+                    && !has_warned
                 {
+                    has_warned = true;
                     tracing::warn!(%error, "failed to check the database for stalled sessions and old snapshots");
                 }
                 check_at = env::deadline(CHECK_INTERVAL);
@@ -147,7 +151,7 @@ impl Monitor {
     }
 }
 
-/// Logs what a pooler takes away.
+/// Logs which features are unavailable if a connection pooler is in front of the server.
 fn report(route: Option<Route>) {
     match route {
         Some(Route::TrackingPooler) => {

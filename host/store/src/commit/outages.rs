@@ -1,5 +1,8 @@
 //! Remembers when the database last kept this host from renewing its leases (CLM-14).
 //!
+//! An expired lease normally means that its run has crashed a host, and `queue::crashes` counts that against the run.
+//! It asks here first, because an outage of the database makes leases expire too. The writer reports the writes.
+//!
 //! Only heartbeats and renewals are evidence. Any other write can keep failing because of what a run has put into it.
 
 use std::sync::Arc;

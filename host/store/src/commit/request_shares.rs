@@ -41,8 +41,8 @@ impl RequestShares {
     }
 }
 
-/// Waits for a turn at the read pool, if the caller is a tenant's request.
-pub(crate) async fn read_turn() -> Option<FairPermit> {
+/// Waits for a slot in the tenants' share of the read pool, if the caller is a tenant's request.
+pub(crate) async fn read_slot() -> Option<FairPermit> {
     let (tenant, shares) = REQUEST.try_with(Clone::clone).ok()?;
     Some(Box::pin(shares.connections.acquire(Some(&tenant), 1)).await)
 }

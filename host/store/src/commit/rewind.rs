@@ -1,7 +1,12 @@
 //! Rewinds: what a store does about a database that has gone back in time (REW-1 to REW-4).
 //!
-//! `forebay_sql::witness` notices a rewind and stops the writes. The store is then of no more use, and neither is anything
-//! that was derived from it. Its owner drops all of that and opens a new store.
+//! A *rewind* is the loss of the latest commits, as when a lagging replica is promoted. Each open store is a *writer*
+//! that numbers its commits, and its *witness* is the latest of those numbers. `forebay_sql::witness` stops the writes
+//! if the database lacks them. The store is then of no more use, and neither is anything that was derived from it, so
+//! the server drops all of that and opens a new store.
+//!
+//! This module checks the witnesses of earlier stores, keeps the current one in a file, and commits *beats*: small
+//! regular writes that advance the witness and record when the writer was last alive.
 //!
 //! Invariants:
 //! - Whatever a host keeps of the database was committed by it or read with [`Store::read_witnessed`]. It is therefore
@@ -256,7 +261,8 @@ impl RewindLog<'_> {
     pub(crate) fn record_beat(self, Beat { rewinds, seen_at, changes }: Beat) {
         self.store.guard.saves_since_beat.store(0, Ordering::Relaxed);
         self.store.guard.witness.current.send_modify(|current| {
-            (current.rewinds, current.seen_at) = (current.rewinds.max(rewinds), seen_at);
+            current.rewinds = current.rewinds.max(rewinds);
+            current.seen_at = seen_at;
         });
         self.store.writer.notifiers.activity.compare(changes);
     }
@@ -303,6 +309,7 @@ impl Store {
     }
 }
 
+/// Finds out whether the database has the commits of `witness`, and records the rewind if nobody has done so yet.
 async fn judge(tx: &mut Transaction<'_>, witness: Witness, guard: Arc<RewindGuard>) -> Result<Verdict, SqlError> {
     let stored = StoredCommits::decode(tx.connection.query(witness.query()).await?)?;
     if witness.is_in(&stored) {

@@ -1,4 +1,8 @@
-//! State of a write transaction: its connection, counter deltas and pending notifications.
+//! The state of an open write transaction, which every module that writes receives as `tx`.
+//!
+//! The writer applies a group of requests to one [`Transaction`]. Besides the connection, it collects what is better
+//! done once for the whole group: changes to counters, which are written just before the commit, work that one module
+//! leaves to another, and what to announce after the commit. The submodules define those parts.
 
 pub(crate) mod authority;
 pub(crate) mod counter_stripes;
@@ -34,7 +38,7 @@ use self::incidents::IncidentDeltas;
 use self::milestone::Milestone;
 use self::notifications::PendingNotifications;
 use self::usage::UsageByTenant;
-use super::clock_steps::LatestStep;
+use super::clock_jumps::LatestJump;
 use super::outages::Outages;
 use crate::delivery::sharding::Partitions;
 use crate::error::StoreError;
@@ -54,7 +58,7 @@ pub(crate) struct TxContext {
 /// Where a transaction gets its time.
 #[derive(Clone)]
 pub(crate) enum TxClock {
-    /// From each request. The host's clock shows `step_ms` more than that.
+    /// From each request. While a clock jump is pending, the host's clock shows `step_ms` more than that.
     Host { step_ms: i64 },
     /// From the database, of which it has been requested at this monotonic time.
     Database { env: Env, sent_at: Duration },
@@ -87,7 +91,7 @@ pub(crate) struct Transaction<'c> {
     pub(crate) partitions: Partitions,
     /// The states and quotas of the tenants, as this host knows them.
     pub(crate) tenants: TenantDirectory,
-    /// When this host found the database away. Only the transactions of its writer know that.
+    /// When the database was recently unavailable to this host. `None` unless the writer has begun the transaction.
     pub(crate) outages: Option<Outages>,
     /// Whether work became claimable, or the time at which it does changed.
     pub(crate) work_changed: bool,
@@ -123,8 +127,8 @@ pub(crate) struct Transaction<'c> {
     pub(crate) notifications: PendingNotifications,
     /// Changes to what the tenants store.
     pub(crate) usage: UsageByTenant,
-    /// The latest step of the clock that has been accepted.
-    pub(crate) latest_step: Option<LatestStep>,
+    /// The latest clock jump that has been accepted.
+    pub(crate) latest_jump: Option<LatestJump>,
     database_time: OnceLock<StoreTime>,
     work_items: BTreeMap<(Scope, WorkState, Conclusion), i64>,
     messages: BTreeMap<(MessageState, MessageKind), i64>,
@@ -167,7 +171,7 @@ impl<'c> Transaction<'c> {
             incidents: IncidentDeltas::default(),
             notifications: PendingNotifications::default(),
             usage: UsageByTenant::default(),
-            latest_step: None,
+            latest_jump: None,
             database_time: OnceLock::new(),
             work_items: BTreeMap::new(),
             messages: BTreeMap::new(),
@@ -183,15 +187,16 @@ impl<'c> Transaction<'c> {
     pub(crate) fn time(&self, now: Timestamp) -> StoreTime {
         match self.context.clock {
             TxClock::Host { step_ms } => {
-                StoreTime::of_host(WallTime::stepped(now.shifted(self.correction(now)), step_ms))
+                StoreTime::of_host(WallTime::jumped(now.shifted(self.correction(now)), step_ms))
             }
             TxClock::Database { .. } => self.database_time().expect("the database's time is loaded"),
         }
     }
 
-    /// Returns the milliseconds to add to a request's time, which may have been read before a step was accepted (TL-15).
+    /// Returns the milliseconds to add to a request's time, which may have been read before a clock jump was accepted
+    /// (TL-15).
     pub(crate) fn correction(&self, recent: Timestamp) -> i64 {
-        LatestStep::correction(self.latest_step, recent)
+        LatestJump::correction(self.latest_jump, recent)
     }
 
     /// Returns the database's time, if the store uses it and it has arrived.
@@ -211,9 +216,11 @@ impl<'c> Transaction<'c> {
         Ok(())
     }
 
-    /// Returns `true` if the commit of this many requests must advance the store's witness.
+    /// Returns `true` if the commit of this many requests must advance the store's *witness*, the commit numbers by
+    /// which a host notices that the database has lost commits.
     ///
-    /// On SQLite, only indexes can outlive a rewind. Webhooks and claims, from which they derive nothing, are exempt.
+    /// On SQLite, only the timeline's indexes can outlive such a loss. They derive nothing from webhooks and claims,
+    /// which are therefore exempt.
     pub(crate) fn needs_witness(&self, requests: usize) -> bool {
         if self.connection.engine().is_server() {
             return self.inspections < requests || self.connection.has_changes();

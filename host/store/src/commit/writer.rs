@@ -1,5 +1,8 @@
 //! The group-commit writer: one bounded queue per [`WriteClass`], and the tasks that consume them.
 //!
+//! Every write of a host is submitted here. A task takes the requests that have accumulated, applies this *group* in
+//! one transaction, and replies to each caller once the commit is durable.
+//!
 //! On SQLite a single task serves all queues by priority. On a server, each class has its own tasks and connections, so
 //! several transactions are in flight and a class that is slow or blocked delays no other.
 //!

@@ -92,7 +92,7 @@ impl Store {
     }
 
     /// Like [`Store::write_rows`], for a transaction that mostly reads and that delivery waits for. It cannot allocate
-    /// ordinals.
+    /// ordinals, the integer keys of new rows.
     pub(crate) async fn write_feed<A: Send + 'static>(
         &self,
         name: &'static str,
@@ -148,7 +148,8 @@ impl Messages<'_> {
         self.store.writer.submit(Request::Sequence, Sequence { shard, rows_max }).await
     }
 
-    /// Performs Publish Admission, fenced by the shard's epoch. Returns one result per request, in order.
+    /// Performs Publish Admission: records that attempts to send these messages are starting, unless the shard's lease
+    /// has been lost. Returns one result per request, in order.
     ///
     /// # Errors
     ///
@@ -210,7 +211,7 @@ impl Messages<'_> {
 }
 
 impl Leases<'_> {
-    /// Claims and leases eligible lane heads.
+    /// Claims and leases eligible WorkItems, each of which is first in its ordering lanes.
     ///
     /// Rows with an expired lease come first, then ready rows of the preferred classes, then other ready rows. Each
     /// tier is ordered by lane ordinal, `run_after`, creation time and id. A bounded number of due delayed rows is
@@ -328,7 +329,9 @@ impl Shards<'_> {
                 response.await?
             }
         };
-        beat.into_iter().for_each(|beat| self.store.rewinds().record_beat(beat));
+        if let Some(beat) = beat {
+            self.store.rewinds().record_beat(beat);
+        }
         self.store.writer.peer_epochs.lock().clone_from(&membership.confirmed_epochs);
         let live = &membership.live;
         if let Some(own) = own
@@ -337,11 +340,13 @@ impl Shards<'_> {
             let index = live.iter().filter(|host| **host < own).count();
             *self.store.writer.host_share.lock() = HostShare { index: index as u32, hosts: live.len() as u32 };
         }
-        self.store
-            .writer
-            .notifiers
-            .hosts
-            .send_if_modified(|known| is_listed && std::mem::replace(known, live.clone()) != *live);
+        if is_listed {
+            self.store.writer.notifiers.hosts.send_if_modified(|known| {
+                let has_changed = *known != *live;
+                *known = live.clone();
+                has_changed
+            });
+        }
         Ok(membership)
     }
 

@@ -1,4 +1,12 @@
-//! Message operations: the shard feed, Publish Admission, Publish Outcome and operator commands.
+//! The types and reads of messages (queued outgoing requests), and the commands with which operators change them.
+//!
+//! A message belongs to a shard, whose owner learns of it from the shard's `feed` and keeps a [`MessageEntry`] for it
+//! in a local index. When the message is due, the publisher asks for *Publish Admission*, which durably records that an
+//! attempt is starting. It then sends the [`Payload`] and stores an [`OutcomeRecord`]. `transitions` applies these
+//! changes.
+//!
+//! A message's *generation* counts how often it has been scheduled anew, so that a claim from before a reschedule can
+//! be recognized as stale. It is unrelated to the generation of a pack.
 
 pub(crate) mod actions;
 pub(crate) mod attempts;
@@ -72,7 +80,7 @@ pub struct OutcomeRecord {
     pub after: AfterAttempt,
     /// Whether the outcome of the attempt is unknown.
     pub uncertain: bool,
-    /// Whether the attempt is refunded, so that the next one reuses its number.
+    /// Whether the attempt does not count towards the limit, so that the next one reuses its number.
     pub refunded: bool,
     /// HTTP status, if the destination responded.
     pub status: Option<u16>,
@@ -114,14 +122,14 @@ pub struct Payload {
     pub step: Option<StepCall>,
     /// The WorkItem that emitted the message, if any.
     pub work_item_id: Option<WorkItemId>,
-    /// The accounts under which it, or the work that has caused it, began.
+    /// The tenant's accounts at the time when it, or the work that has caused it, began.
     pub accounts: AccountStamp,
     /// Parent span of the request.
     pub trace: Option<TraceContext>,
 }
 
 impl Payload {
-    /// Returns what [`Messages::payloads`](crate::handles::Messages::payloads) will return once the WorkItem has stored `message`.
+    /// Returns what [`Messages::payloads`] will return once the WorkItem has stored `message`.
     pub fn of_new(
         tenant: &TenantName,
         work_item_id: WorkItemId,
@@ -168,7 +176,7 @@ impl OutcomeRecord {
     }
 }
 
-/// Result of [`Messages::cancel`](crate::handles::Messages::cancel).
+/// Result of [`Messages::cancel`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CancelOutcome {
     /// The message will not be published.
@@ -183,7 +191,7 @@ pub enum CancelOutcome {
     NotFound,
 }
 
-/// Result of [`Messages::redrive`](crate::handles::Messages::redrive) for one message.
+/// Result of [`Messages::redrive`] for one message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RedriveOutcome {
     /// The message is due immediately, with a new generation and the same idempotency key.
@@ -199,7 +207,7 @@ pub enum RedriveOutcome {
     NotFound,
 }
 
-/// Result of [`Messages::resolve`](crate::handles::Messages::resolve).
+/// Result of [`Messages::resolve`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ResolveOutcome {
     /// The resolution was recorded.
@@ -210,7 +218,7 @@ pub enum ResolveOutcome {
     NotFound,
 }
 
-/// Result of [`Messages::reschedule`](crate::handles::Messages::reschedule) and [`Messages::delay`](crate::handles::Messages::delay).
+/// Result of [`Messages::reschedule`] and [`Messages::delay`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RescheduleOutcome {
     /// The message is due at the new time.
@@ -240,7 +248,8 @@ impl Messages<'_> {
             .await
     }
 
-    /// Like [`Messages::entries`](crate::handles::Messages::entries), but witnessed, so that an index may be changed to match the result.
+    /// Like [`Messages::entries`], but witnessed: the host notices if the database later loses what was read. An index
+    /// may therefore be changed to match the result.
     ///
     /// Omits the messages that have moved out of `shard`.
     ///
@@ -274,21 +283,21 @@ impl Messages<'_> {
             .await
     }
 
-    /// Returns those of `ids` that are requests of runs which their tenant's quota holds (QUO-4).
+    /// Returns those of `ids` that are requests of runs which are postponed because their tenant is far over its quota (QUO-4).
     ///
     /// # Errors
     ///
     /// A [read error](StoreError#reads).
-    pub async fn held_by_quota(self, ids: &[MessageId]) -> Result<Vec<MessageId>, StoreError> {
+    pub async fn postponed_by_quota(self, ids: &[MessageId]) -> Result<Vec<MessageId>, StoreError> {
         let steps: Vec<StepOfRun> = self.store.query_all(ids.iter().map(|&id| query!(STEPS_OF_RUNS, id))).await?;
         let tenants = self.store.tenants().directory();
-        let mut held = Vec::new();
+        let mut postponed = Vec::new();
         for StepOfRun { id, step, tenant, origin } in steps {
-            if !step.is_timer && tenants.quota_holds_runs(&tenant, origin) {
-                held.push(id);
+            if !step.is_timer && tenants.quota_postpones_runs(&tenant, origin) {
+                postponed.push(id);
             }
         }
-        Ok(held)
+        Ok(postponed)
     }
 
     /// Returns the payloads for `ids`. Missing messages are omitted.
@@ -322,7 +331,7 @@ impl Messages<'_> {
             .await
     }
 
-    /// Changes a message's due time, unless [`Messages::cancel`](crate::handles::Messages::cancel) would refuse it.
+    /// Changes a message's due time, unless [`Messages::cancel`] would refuse it.
     ///
     /// # Errors
     ///
@@ -331,7 +340,7 @@ impl Messages<'_> {
         self.store.command("reschedule", vec![id], move |messages| messages.reschedule(id, due_at, None)).await
     }
 
-    /// Like [`Messages::reschedule`](crate::handles::Messages::reschedule), but relative to the current time: the database's on a shared database, else `now`.
+    /// Like [`Messages::reschedule`], but relative to the current time: the database's on a shared database, else `now`.
     ///
     /// # Errors
     ///

@@ -1,4 +1,8 @@
-//! The buckets of rate limits, shared by all hosts. A transaction updates each bucket once.
+//! Stores the token buckets of destinations' rate limits, so that all hosts share each limit.
+//!
+//! A host reserves capacity before it sends, and is told how long to wait. `forebay_core::model::rate_limit` has the
+//! arithmetic, in which a bucket's *debt* is the capacity that has been reserved and not yet refilled. The writer calls
+//! [`apply`] with all reservations of a group commit, and updates each bucket once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,6 +1,8 @@
-//! The mapping from messages to Delay Shards.
+//! Maps messages to Delay Shards, the partitions of the pending messages that hosts divide between them.
 //!
-//! The messages of one tenant and destination have a *home* shard. They leave it only as the destination's [`Spread`] says.
+//! The messages of one tenant and destination form a Destination Lane, and have a *home* shard, which is a hash of the
+//! two names. The destination's [`Spread`] can let them leave it in two ways: a message's ID may choose among several
+//! consecutive shards, and a run's step may go to a shard of the host that executes the run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

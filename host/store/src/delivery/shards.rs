@@ -1,7 +1,13 @@
-//! Delay Shard ownership.
+//! The leases on Delay Shards. A shard is a partition of the pending messages, and one host at a time owns it and sends
+//! them.
+//!
+//! Every acquisition increments the shard's *epoch*, which is the fencing token. A transaction that relies on a lease
+//! *fences* it: the commit includes a compare-and-swap that fails if the epoch has changed. [`ShardSet`] collects those
+//! checks for the writer, and also allocates the sequence numbers of each shard's feed of messages.
 //!
 //! A lease is lost when the shard is acquired again or released. Expiry alone does not lose it, so a slow owner can
-//! still renew it. Publish Admission requires an unexpired lease, and a Publish Outcome needs none (see `messages`).
+//! still renew it. Starting an attempt (Publish Admission) requires an unexpired lease, whereas recording its outcome
+//! needs none.
 
 pub(crate) mod checkpoints;
 pub(crate) mod destinations;
@@ -295,6 +301,7 @@ impl ShardSet {
             } else if until != old_until {
                 writes.push((shard, query!(EXTEND, shard, until, old_epoch, old_until).upkeep()));
             } else if needs_fence && tx.connection.engine().is_server() {
+                // The writes above compare the epoch too, and on SQLite no other transaction can have changed it.
                 writes.push((shard, query!(FENCE, shard, epoch)));
             }
             if last_seq != loaded.last_seq {

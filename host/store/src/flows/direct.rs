@@ -1,16 +1,19 @@
-//! Direct attempts, for which the step's row is the only record (STP-10).
+//! Direct attempts: requests of a flow that are sent at once, without being queued as messages. The step's row is their
+//! only record (STP-10).
 //!
-//! A step that its lane admits at once has no message. The commit that stores it sets `step.shard`, which is its
-//! Publish Admission, and its response clears that again. If the attempt ends in any other way, the step becomes a
-//! message that is `publishing`, to which the ordinary rules for outcomes and recovery apply.
+//! A step is attempted directly if its Destination Lane, the tenant's queue for that destination, has room. The commit
+//! that stores the step sets `step.shard`. That is its Publish Admission, the durable record that an attempt is
+//! starting, and the response clears it again. If the attempt ends in any other way, the step becomes a message that is
+//! `publishing`, to which the ordinary rules for outcomes and recovery apply.
 //!
 //! The run asks the lane through `publisher::step_lanes`, `queue::finalize` commits the admission, and
-//! `publisher::direct` sends the request. The outcome comes back to `queue::finalize` if the run records it with its
+//! `publisher::step_path` sends the request. The outcome comes back to `queue::finalize` if the run records it with its
 //! next steps, and to [`end`] otherwise.
 //!
 //! A shard's new owner also turns the direct attempts that it inherits into messages, while they are still in flight.
 //!
-//! The lock on the WorkItem protects the row. An outcome must name the epoch that has admitted its attempt.
+//! The lock on the WorkItem protects the row. An outcome must name the *epoch* that has admitted its attempt, which
+//! identifies one host's lease of the shard.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;

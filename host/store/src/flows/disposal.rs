@@ -1,4 +1,5 @@
-//! Deletes journals.
+//! Deletes journals, the recorded steps of runs, together with the runs' inputs and logs. Retention calls this when it
+//! deletes a run, or *prunes* it: keeps the run, but at most one of its steps.
 //!
 //! A journal can have 100,000 steps, so this works in pages. The transaction that deletes or prunes a run handles a
 //! short journal completely. A long one stays behind, and `deleted_journal` lists it until its last step is gone. Nothing reads

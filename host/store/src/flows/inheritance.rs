@@ -1,4 +1,5 @@
-//! Copies the steps that a replay inherits (STP-7).
+//! Copies the steps that an operator's replay takes over from the run that it replays, so that it does not repeat them
+//! (STP-7). In this file, the *parent* is the replayed run and the *child* is the replay.
 //!
 //! The transaction that creates a replay copies a short journal. A long one is copied in pages when it is first read, and
 //! `work_item.uncopied_step` records the progress. The replayed run is retained for as long as its replay (STP-13).

@@ -1,5 +1,10 @@
 //! Reads and writes journals: the tables `step` and `flow_input`.
 //!
+//! A *journal* lists the steps that a run has started, with their outcomes. The executor reads it for a *journal
+//! replay*, which rebuilds a flow's state by executing its code again. It first loads the *head*, which is the flow's
+//! input and the first page of *entries* (steps without their requests), and then further pages. A step's *reception*
+//! is the position and time at which the flow received its outcome, which a journal replay must reproduce.
+//!
 //! A step that has a message keeps its own copy of the request, because the message may be deleted before the WorkItem.
 //! `work_item.journal_bytes` is nonzero exactly if the item has steps, so a claim reveals whether to load them.
 
@@ -14,7 +19,7 @@ use forebay_core::model::blob::Blob;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::journal::{
-    Amendments, Finished, HELD, JournalHead, JournalUpdate, PAGE_OUTCOME_BYTES_MAX, PAGE_STEPS, Reception,
+    Amendments, Finished, JournalHead, JournalUpdate, NOT_IN_FLIGHT, PAGE_OUTCOME_BYTES_MAX, PAGE_STEPS, Reception,
     RecordedInput, Step, StepEntry, StepOutcome, outcome_bytes,
 };
 use forebay_core::model::message::NewMessage;
@@ -106,7 +111,7 @@ pub(crate) const RECORD: &str = "
 
 const DELETE_STEP: &str = "DELETE FROM step WHERE work_item_id = :id AND number = :number";
 
-/// A position without an outcome would make every replay diverge, so the transaction fails instead.
+/// A position without an outcome would make every journal replay diverge, so the transaction fails instead.
 pub(crate) const SET_POSITION: &str = "
     UPDATE step {index:PRIMARY}
     SET completion = :completion, received_at = :received_at, elapsed_ms = :elapsed_ms, changed_epoch = {changed_epoch}
@@ -207,10 +212,11 @@ impl Journals<'_> {
         Ok(Some(changed.into_iter().map(|(number, _)| number).collect()))
     }
 
-    /// Returns the latest start of the attempts of a run's requests `numbers`, or [`HELD`] if any is not in flight.
+    /// Returns the latest start of the attempts of a run's requests `numbers`, or [`NOT_IN_FLIGHT`] if any is not in flight.
     ///
-    /// An attempt that is older than this process has probably died with the previous one, unless a peer reports it.
-    /// Just after the database has failed, any attempt may have ended without being recorded yet. Holding the timer is
+    /// The executor uses this to decide whether a flow's timer may fire while these requests are outstanding. An
+    /// attempt that is older than this process has probably died with the previous one, unless a peer reports it. Just
+    /// after the database has failed, any attempt may have ended without being recorded yet. Postponing the timer is
     /// then safe, because the recorded times still decide whether it precedes the response.
     ///
     /// # Errors
@@ -221,17 +227,17 @@ impl Journals<'_> {
         let attempts: Vec<(Option<Timestamp>, Option<ShardEpoch>)> =
             self.store.query(lookups).await?.all(|row| Ok((row.get("sent_at")?, decode_epoch(row)?)))?;
         if self.store.writer.health.is_recovering() {
-            return Ok(HELD);
+            return Ok(NOT_IN_FLIGHT);
         }
-        // After a step back, new attempts have earlier times than the host's start.
-        let converted = self.store.env.guard.host_steps().convert(self.store.opened_at, self.store.env.now());
+        // After the clock has jumped back, new attempts have earlier times than the host's start.
+        let converted = self.store.env.guard.host_jumps().convert(self.store.opened_at, self.store.env.now());
         let opened_at = self.store.opened_at.min(converted);
         let peer_epochs = self.store.writer.peer_epochs.lock();
         let starts = attempts.into_iter().map(|attempt| match attempt {
             (Some(sent_at), Some(epoch)) if sent_at >= opened_at || peer_epochs.contains(&epoch) => sent_at,
-            _ => HELD,
+            _ => NOT_IN_FLIGHT,
         });
-        Ok(starts.max().unwrap_or(HELD))
+        Ok(starts.max().unwrap_or(NOT_IN_FLIGHT))
     }
 
     /// Returns `true` if a WorkItem is `waiting`, so that no outcome has been recorded since it last suspended.
@@ -560,26 +566,32 @@ pub(super) fn decode_blob(row: &Row) -> Result<Option<Blob>, SqlError> {
     Ok(Some(Blob { id, size: row.get("blob_bytes")? }))
 }
 
+fn decode_address(row: &Row) -> Result<SignalAddress, SqlError> {
+    Ok(SignalAddress { name: row.get("target")?, key: row.get("path")? })
+}
+
+fn decode_child(row: &Row, relation: Relation) -> Result<Operation, SqlError> {
+    let flow = row.get("target")?;
+    let input = row.get("request_body")?;
+    Ok(Operation::Child(ChildRun { flow, input, source_key: row.get("path")?, relation }))
+}
+
+/// Decodes what a step does. All kinds share the columns of a request, so the meaning of `target`, `path` and
+/// `request_body` depends on the kind.
 fn decode_operation(row: &Row) -> Result<Operation, SqlError> {
     let delay = row.get::<Option<u64>>("delay_ms")?.map(Duration::from_millis);
     let due = delay.map(Due::After).or(row.get::<Option<Timestamp>>("due_at")?.map(Due::At));
-    let address = || Ok::<_, SqlError>(SignalAddress { name: row.get("target")?, key: row.get("path")? });
-    let child = |relation| {
-        let flow = row.get("target")?;
-        let input = row.get("request_body")?;
-        Ok::<_, SqlError>(Operation::Child(ChildRun { flow, input, source_key: row.get("path")?, relation }))
-    };
     Ok(match row.get("kind")? {
         StepKind::Request => Operation::Request(row.read()?),
         StepKind::Sleep => Operation::Sleep(due.ok_or_else(|| corrupt("sleep", "no due time"))?),
-        StepKind::Wait => Operation::Wait { address: address()?, timeout: due },
+        StepKind::Wait => Operation::Wait { address: decode_address(row)?, timeout: due },
         StepKind::Callback => Operation::Callback,
-        StepKind::Start => child(Relation::Detached)?,
-        StepKind::Call => child(Relation::Awaited)?,
-        StepKind::Continue => child(Relation::Successor)?,
+        StepKind::Start => decode_child(row, Relation::Detached)?,
+        StepKind::Call => decode_child(row, Relation::Awaited)?,
+        StepKind::Continue => decode_child(row, Relation::Successor)?,
         StepKind::Records => Operation::Records { verb: row.get("target")?, body: row.get("request_body")? },
         StepKind::Timer => Operation::Timer(delay.ok_or_else(|| corrupt("timer", "no delay"))?),
-        StepKind::Signal => Operation::Signal { address: address()?, body: row.get("request_body")? },
+        StepKind::Signal => Operation::Signal { address: decode_address(row)?, body: row.get("request_body")? },
         StepKind::Respond => Operation::Respond(StepResponse::new(
             row.get("answer_status")?,
             row.get("request_headers")?,

@@ -1,4 +1,6 @@
-//! The stored logs of runs (RUN-4): a row of `run_log` for each of a run's latest segments that has lines.
+//! Stores and reads the lines that flows log (RUN-4). A *segment* is what a flow executes between two awaits, and
+//! `run_log` has a row for each of a run's latest segments that has lines. `queue::finalize` writes them, and the admin
+//! API reads them.
 //!
 //! Their size is part of `work_item.input_bytes`. A run that logs nothing causes no statement here.
 

@@ -1,7 +1,14 @@
-//! The records of packs (REC-1), which include the state of sources.
+//! The records of packs: key-value data that flows keep per tenant and pack (REC-1).
 //!
-//! A step's call runs in the transaction that stores the step, under a lock for its tenant and pack. That also covers
-//! records which do not exist yet. A state needs no such lock, because the source's lane serializes the flows that use it.
+//! *Shared* records are read and written by a flow's steps. The *state* of a source (the object that an event is about)
+//! is a record that is loaded before its flow and stored with the result. Changes to shared records are numbered in a
+//! *feed* that applications can follow, in which a deleted record leaves a *tombstone*. A *round* is a pass over a
+//! provider's data, after which a flow can delete the records that it has not written again. Each record has the
+//! *stamp* of its writer, which says under which provider accounts that run began.
+//!
+//! A step's call runs in the transaction that stores the step, under a lock for the records' *owner*, which is their
+//! tenant and pack. That also covers records which do not exist yet. A state needs no such lock, because the runs of a
+//! source execute one after another.
 
 pub(crate) mod displaced;
 pub(crate) mod feed;
@@ -230,17 +237,30 @@ impl Records<'_> {
 
 /// Returns how many of the values with these sizes begin within [`PAGE_BYTES_MAX`].
 fn count_fitting(sizes: impl Iterator<Item = u64>) -> usize {
-    let starts = sizes.scan(0, |total, bytes| Some(std::mem::replace(total, *total + bytes)));
-    starts.take_while(|start| *start < PAGE_BYTES_MAX).count()
+    let mut count = 0;
+    let mut total = 0;
+    for bytes in sizes {
+        if total >= PAGE_BYTES_MAX {
+            break;
+        }
+        count += 1;
+        total += bytes;
+    }
+    count
 }
 
-/// Takes the locks under which the shared records and the feeds of these owners change. They are stripes of signals.
+/// Takes the locks under which the shared records and the feeds of these owners change. They reuse the rows of
+/// `signal_lock`.
 pub(crate) fn lock<'a>(tx: &mut Transaction<'_>, owners: impl Iterator<Item = (&'a TenantName, &'a PackName)>) {
     signals::lock(tx, owners.map(|(tenant, pack)| digest_parts([tenant.as_str(), pack.as_str()].map(str::as_bytes))));
 }
 
 fn select(RecordId { tenant, pack, kind, key }: &RecordId) -> Query {
     query!(SELECT, tenant, pack, kind = *kind, key = key.as_str())
+}
+
+fn select_for_update(RecordId { tenant, pack, kind, key }: &RecordId) -> Query {
+    query!(LOCK, tenant, pack, kind = *kind, key = key.as_str())
 }
 
 pub(super) fn select_state(RecordId { tenant, pack, kind, key }: &RecordId) -> Query {
@@ -258,10 +278,7 @@ pub(crate) struct LockedRecords(BTreeMap<RecordId, Stored>);
 impl LockedRecords {
     /// Adds the query that locks `ids` to `reads`. Pass its results to [`Self::receive`].
     pub(crate) fn lock<'a>(reads: &mut ReadBatch, ids: impl Iterator<Item = &'a RecordId>) -> ReadHandle {
-        let lock = |RecordId { tenant, pack, kind, key }: &RecordId| {
-            query!(LOCK, tenant, pack, kind = *kind, key = key.as_str())
-        };
-        reads.add(BTreeSet::from_iter(ids).into_iter().map(lock))
+        reads.add(BTreeSet::from_iter(ids).into_iter().map(select_for_update))
     }
 
     pub(crate) fn receive(results: &ReadResults, handle: ReadHandle) -> Result<Self, SqlError> {
@@ -300,9 +317,12 @@ impl LockedRecords {
         let mut marks = Vec::new();
         for (id, record) in records {
             let digest = record.as_ref().map(|record| Bytes::copy_from_slice(&Sha256::digest(&record.value)));
+            // A key has either a record or a tombstone, so storing one of them removes the other (`replaced`).
             let (replaced, id, record) = match (self.0.get(&id), record) {
                 (None, None) => continue,
                 (Some(old), Some(Record { version, .. })) if old.digest == digest => {
+                    // The value is the same, so the feed gets no change. The record is only marked as seen in this
+                    // round.
                     let RecordId { ref tenant, ref pack, kind, key: record_key } = id;
                     let updated_at = now;
                     let document = Bytes::new();
@@ -315,22 +335,14 @@ impl LockedRecords {
                 (_, Some(record)) => (tombstone_of(&id), id, record),
                 (Some(_), None) => {
                     let expire_at = Some(now + TOMBSTONE_LIFETIME);
-                    (
-                        id.clone(),
-                        tombstone_of(&id),
-                        Record { value: Bytes::new(), version: 0, updated_at: now, expire_at },
-                    )
+                    let tombstone = Record { value: Bytes::new(), version: 0, updated_at: now, expire_at };
+                    (id.clone(), tombstone_of(&id), tombstone)
                 }
             };
             feed.last_number += 1;
             self.remove(tx, &replaced);
-            upserts.push(self.upsert(
-                tx,
-                &id,
-                record,
-                writer,
-                Tracking { change_number: Some(feed.last_number), seen_round, digest },
-            ));
+            let tracking = Tracking { change_number: Some(feed.last_number), seen_round, digest };
+            upserts.push(self.upsert(tx, &id, record, writer, tracking));
         }
         if !upserts.is_empty() {
             feed.save(tx);
@@ -352,8 +364,8 @@ impl LockedRecords {
         }
         let RecordId { ref tenant, ref pack, kind, key: record_key } = id.clone();
         let Record { value: document, version, updated_at, expire_at } = record;
-        let has_host_stepped = tx.latest_step.is_some_and(|latest| latest.step.includes_host);
-        let correction = if has_host_stepped { tx.correction(updated_at) } else { 0 };
+        let has_host_jumped = tx.latest_jump.is_some_and(|latest| latest.jump.includes_host);
+        let correction = if has_host_jumped { tx.correction(updated_at) } else { 0 };
         let expire_at = expire_at.map(|at| at.shifted(correction));
         let Tracking { change_number, seen_round, digest } = tracking;
         tx.usage.add(tenant, Usage::row(document.len() as u64));

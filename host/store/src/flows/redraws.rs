@@ -1,4 +1,9 @@
-//! Derives from the journals of a replay's predecessors which random values it draws anew (RND-2).
+//! Works out which random values an operator's replay must draw anew (RND-2). The executor asks before it runs a
+//! replay.
+//!
+//! A replay normally gets the same random values as the run that it replays, its *predecessor*, so that its requests
+//! match the journal. But an API may answer the idempotency key of a rejected write with the same error forever. The
+//! values that went into such writes must therefore change, and a [`Redraw`] describes them.
 //!
 //! Nothing is stored for this. The predecessors have ended and are retained with their Event, and outcomes that arrived
 //! after a replay was created are ignored, so every execution gets the same result.
@@ -89,6 +94,8 @@ impl Journals<'_> {
         if rejected.is_empty() {
             return Ok(redraw);
         }
+        // The first pass includes the values of the rejected writes. The second excludes those that other steps use
+        // too.
         for wants_rejected in [true, false] {
             let mut page = self.step_page(id, 0).await?;
             while let Some(next) = page.last().map(|last| last.number + 1) {

@@ -1,9 +1,11 @@
 //! Records the outcomes of steps and wakes their runs, in the transaction that decides those outcomes.
 //!
 //! No outcome may go unnoticed. A waiting run becomes ready. A run that is executing may have read its journal already,
-//! so it is marked as `woken`, which makes it ready again if it suspends. In any other state it has yet to read it.
+//! so it is marked as `woken`, which makes it ready again if it suspends. A run in any other state has yet to read its
+//! journal.
 //!
-//! A run that waits with a timer has a `wake_at`, and is woken in the same way. It finds out itself whether the timer fires.
+//! A run that waits with a timer has a `wake_at`, and `supervisor::wind_down` wakes it in the same way at that time.
+//! Its next execution decides whether the timer fires.
 //!
 //! Only its attempt or its message can end a request. Several things can end any other step, and the first to lock its WorkItem wins.
 //!

@@ -7,8 +7,9 @@
 //! Invariant: a step that has a timer is ended by whoever first finds it outstanding while holding the lock on its
 //! WorkItem. That may be the timer, a signal, the child, a withdrawal or a cancellation.
 //!
-//! A transaction locks its own runs, their parents and their lanes first, and then signal stripes and waiting runs. One that
-//! holds a parent skips its locked children, because they may be waiting for it.
+//! A transaction locks its own runs, their parents and their ordering lanes first, and then the rows of `signal_lock`
+//! and the waiting runs. A transaction that has locked a parent skips children that are locked, because their
+//! transaction may be waiting for that parent.
 
 pub(crate) mod cancel;
 pub(crate) mod cancelled_chains;
@@ -49,7 +50,8 @@ use crate::queue::kinship::Relative;
 use crate::queue::materialize;
 use crate::{NewEvent, StoreError, Webhook, WebhookKind};
 
-/// A source in a projection lane is not held up by a child in its source lane.
+/// `source_key` is NULL for a run in a projection lane, because such a run does not block a child in the source's
+/// ordinary lane.
 const SOURCES: &str = "
     SELECT work_item.id, ordinal, event_id, state, route_lane_id, source_lane_id, seed_key, accounts, tags, progress,
         {kinship}, work_item.tenant, work_item.pack, work_type, generation, queue_class, allows_repeats,
@@ -106,7 +108,8 @@ impl Runs<'_> {
     }
 }
 
-/// Cancels the last run of each chain, and begins to cancel its descendants.
+/// Cancels the last run of each *chain* (a run with the successors that it has continued as), and begins to cancel its
+/// descendants.
 ///
 /// Successors are looked up after their predecessors are locked, so that a run cannot escape by continuing meanwhile.
 pub(crate) async fn cancel_chains(
@@ -150,6 +153,7 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>) -> Result<(), SqlError> {
     let Some(now) = tx.effects.now() else { return Ok(()) };
     tx.load_time().await?;
     let now = tx.time(now).now;
+    // This collects the addresses that get a signal or a wait. They are matched once, at the end.
     let mut rendezvous = Rendezvous::default();
     apply_steps(tx, &mut rendezvous, now).await?;
     end_runs(tx, now).await?;
@@ -166,9 +170,6 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>) -> Result<(), SqlError> {
 async fn apply_steps(tx: &mut Transaction<'_>, rendezvous: &mut Rendezvous, now: Timestamp) -> Result<(), SqlError> {
     let effects = take(&mut tx.effects.steps);
     let pack_apps = take(&mut tx.effects.pack_apps);
-    let needs_source = |effect: &Effect| {
-        !matches!(effect, Effect::Respond(_) | Effect::Withdraw(_) | Effect::Abort(_) | Effect::Abandon)
-    };
     let mut runs = Vec::from_iter(effects.iter().filter(|(_, effect)| needs_source(effect)).map(|(run, _)| *run));
     runs.dedup();
     let sources = tx.connection.query(runs.into_iter().map(|id| query!(SOURCES, id))).await?;
@@ -239,6 +240,11 @@ async fn apply_steps(tx: &mut Transaction<'_>, rendezvous: &mut Rendezvous, now:
     WindDown::begin(tx, abandoned).await?;
     rendezvous.withdraw(tx, withdrawn, now).await?;
     descendants::cancel_growth(tx, growth, now).await
+}
+
+/// Returns `true` if carrying out `effect` needs the [`Source`] row of its run.
+fn needs_source(effect: &Effect) -> bool {
+    !matches!(effect, Effect::Respond(_) | Effect::Withdraw(_) | Effect::Abort(_) | Effect::Abandon)
 }
 
 /// Carries out steps on records one by one, and ends them.

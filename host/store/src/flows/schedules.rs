@@ -1,7 +1,8 @@
-//! The last tick of each schedule.
+//! Stores the last *tick* of each schedule: the latest of its scheduled times that has been handled.
+//! `supervisor::schedules` reads and records it.
 //!
-//! Deduplication of Events already makes concurrent hosts agree. This record outlives the Events, and distinguishes a
-//! missed tick from one that was due before the schedule existed.
+//! Hosts that handle the same tick at once need no coordination, because its Event is deduplicated. This record exists
+//! because it outlives the Events, and distinguishes a missed tick from one that was due before the schedule existed.
 
 use std::collections::HashMap;
 

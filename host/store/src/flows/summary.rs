@@ -1,4 +1,7 @@
 //! The operator's view of steps (RUN-3). A run can have 100,000 of them, so every result is bounded.
+//!
+//! This turns the rows of a run's journal into the types of the admin API. It adds the state of each step's message,
+//! its failed attempts and the child that it has started. `operations::query` uses it for run details and listings.
 
 use std::collections::HashMap;
 
@@ -183,7 +186,8 @@ async fn load(connection: &mut Connection<'_>, selects: Vec<Query>) -> Result<Ve
     let mut attempts: Vec<(MessageId, Attempt)> = results.read_with(attempts, columns!(id, attempt))?;
     attempts.sort_unstable_by_key(|(_, attempt)| attempt.number);
 
-    let complete = |row: StepRow| {
+    let mut steps = Vec::with_capacity(rows.len());
+    for row in rows {
         let child = row.child_event().and_then(|event| children.get(&event));
         let mut step = row.step;
         step.child = child.map(|&(id, status)| Child {
@@ -195,9 +199,9 @@ async fn load(connection: &mut Connection<'_>, selects: Vec<Query>) -> Result<Ve
         });
         let own = attempts.iter().filter(|(id, _)| Some(*id) == step.message_id);
         step.failed_attempts = own.map(|(_, attempt)| attempt.clone()).collect();
-        (row.work_item_id, step)
-    };
-    Ok(rows.into_iter().map(complete).collect())
+        steps.push((row.work_item_id, step));
+    }
+    Ok(steps)
 }
 
 impl StepRow {

@@ -1,10 +1,15 @@
-//! Named timers. A row of `timer` points to the action that a name currently stands for.
+//! Named timers, with which a flow schedules a later run for its source (the object that its event is about).
 //!
-//! That row alone decides whether a timer runs. It is checked once the timer's WorkItem heads its source lane, when all
-//! earlier flows of the source have committed. Cancelling the action's message only avoids an unnecessary WorkItem.
+//! Setting a timer stores an *action*: a message that becomes a WorkItem when it is due. A row of `timer` points to the
+//! action that a name currently stands for, so setting the name again replaces the timer.
 //!
-//! A timer is a descendant of the run that has set it (CAN-3). Its row has the ancestry until it fires, and its run from
-//! then on. The lock on its message decides between the firing and a cancellation.
+//! That row alone decides whether a timer runs. It is checked once the timer's WorkItem is first in its source's
+//! ordering lane, when all earlier flows of the source have committed. Cancelling the action's message only avoids an
+//! unnecessary WorkItem.
+//!
+//! A timer is a descendant of the run that has set it, and is cancelled with that run (CAN-3). Its *ancestry*, the list
+//! of the runs above it, is in the timer's row until it fires, and in the new run's row from then on. The lock on its
+//! message decides between the firing and a cancellation.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;

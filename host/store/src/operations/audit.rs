@@ -1,7 +1,7 @@
 //! The audit log of the admin API.
 //!
-//! An entry counts towards the usage of the tenant whose token caused it. Entries outlive their tenant, so they name it
-//! together with its creation time, and a later tenant of the same name does not pay for them.
+//! An entry counts towards the usage of the tenant whose token caused it. Entries outlive their tenant, so the
+//! column `charged_to` stores the tenant's creation time. A later tenant of the same name is then not charged for them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::handles::Audit;
 use crate::operations::query::scan::{self, Listing, Range, admits};
 use crate::{PAGE_ROWS_MAX, Page, PageRequest, StoreError};
 
-/// Filter for [`Audit::list`](crate::handles::Audit::list).
+/// Filter for [`Audit::list`].
 #[derive(Debug, Clone, Default)]
 pub struct AuditFilter {
     /// Matches entries that concern this tenant.
@@ -145,6 +145,7 @@ async fn save(tx: &mut Transaction<'_>, entry: AuditEntry, payer: Option<TenantN
     let bytes = (path.len() + details.len()) as u64;
     let mut charged_to = None;
     if let Some(payer) = payer {
+        // If this updates an entry, its earlier size has already been counted.
         uncount(tx, &[id]).await?;
         charged_to = lock_tenants(tx, BTreeSet::from([&payer])).await?.remove(&payer);
         if charged_to.is_some() {

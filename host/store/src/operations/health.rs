@@ -170,11 +170,16 @@ impl Health {
     /// Describes each operation that keeps failing.
     fn failing(&self) -> Vec<Finding> {
         let now = self.env.clock.monotonic();
-        let describe = |(operation, Failures { count, first_at, last_at, last_error }): (&&str, &Failures)| {
-            (*count >= FAILURES_MIN && *last_at >= *first_at + FAILING_AFTER && now < *last_at + REPORT_FOR)
-                .then(|| format!("store operation `{operation}` has failed {count} times in a row: {last_error}"))
-        };
-        self.failures.lock().iter().filter_map(describe).map(critical).collect()
+        let mut findings = Vec::new();
+        let failures = self.failures.lock();
+        for (operation, Failures { count, first_at, last_at, last_error }) in failures.iter() {
+            let is_lasting = *count >= FAILURES_MIN && *last_at >= *first_at + FAILING_AFTER;
+            if is_lasting && now < *last_at + REPORT_FOR {
+                let detail = format!("store operation `{operation}` has failed {count} times in a row: {last_error}");
+                findings.push(critical(detail));
+            }
+        }
+        findings
     }
 }
 

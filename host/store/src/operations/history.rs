@@ -31,7 +31,7 @@ impl HistoryRange {
     pub const ALL: [Self; 3] = [Self::Hour, Self::Day, Self::Week];
 
     /// Returns the length of one interval.
-    pub fn step(self) -> Duration {
+    pub fn interval(self) -> Duration {
         Duration::from_secs(match self {
             Self::Hour => 60,
             Self::Day => 15 * 60,
@@ -41,7 +41,7 @@ impl HistoryRange {
 
     /// Returns the start of the interval that contains `time`.
     pub fn align(self, time: Timestamp) -> Timestamp {
-        time - Duration::from_millis(time.as_millis().unsigned_abs() % (self.step().as_secs() * 1_000))
+        time - Duration::from_millis(time.as_millis().unsigned_abs() % (self.interval().as_secs() * 1_000))
     }
 
     fn intervals(self) -> u32 {
@@ -53,7 +53,7 @@ impl HistoryRange {
     }
 
     fn oldest(self, now: Timestamp) -> Timestamp {
-        self.align(now) - self.step() * (self.intervals() - 1)
+        self.align(now) - self.interval() * (self.intervals() - 1)
     }
 }
 
@@ -76,7 +76,7 @@ impl History<'_> {
         // Write in primary key order, so that hosts do not deadlock.
         let mut queries = Vec::new();
         for range in HistoryRange::ALL {
-            let step_seconds = range.step().as_secs();
+            let step_seconds = range.interval().as_secs();
             queries.push(query!(PRUNE, step_seconds, oldest = range.oldest(at)));
             for (series, &total) in &counts {
                 queries.push(query!(ADD, step_seconds, started_at = range.align(at), series = series.as_str(), total));
@@ -96,11 +96,11 @@ impl History<'_> {
         now: Timestamp,
     ) -> Result<BTreeMap<Timestamp, SeriesCounts>, StoreError> {
         let oldest = range.oldest(now);
-        let step = range.step();
-        let rows = self.store.query(query!(SELECT, step_seconds = step.as_secs(), oldest)).await?;
+        let interval = range.interval();
+        let rows = self.store.query(query!(SELECT, step_seconds = interval.as_secs(), oldest)).await?;
         let rows: Vec<(Timestamp, String, u64)> = rows.all(columns!(started_at, series, total))?;
         let mut intervals: BTreeMap<_, _> =
-            (0..range.intervals()).map(|index| (oldest + step * index, SeriesCounts::new())).collect();
+            (0..range.intervals()).map(|index| (oldest + interval * index, SeriesCounts::new())).collect();
         for (started_at, series, total) in rows {
             if let Some(counts) = intervals.get_mut(&started_at) {
                 counts.insert(series, total);

@@ -1,6 +1,9 @@
-//! Incidents: problems that await their report in an operational event (OBS-7).
+//! Incidents: problems that have yet to be reported to the operator in an *operational event*, a message that the
+//! supervisor sends periodically (OBS-7).
 //!
-//! There is one row per kind and subject, so a storm raises counts without adding rows.
+//! An incident is either a *failure*, such as a failed message, which is counted when it happens, or a *condition*,
+//! such as an open circuit breaker, which hosts raise while it lasts. There is one row per kind and subject, so a storm
+//! raises counts without adding rows.
 //!
 //! Invariants:
 //! - A failure is counted by the transaction that records it, and subtracted by the one that stores its report.

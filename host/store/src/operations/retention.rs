@@ -1,11 +1,14 @@
-//! Retention: deletes terminal rows after their retention period, one page at a time.
+//! Retention: deletes finished rows after their retention period, one page at a time. The supervisor's retention task
+//! decides when, and how large the pages are.
 //!
 //! Each page is first scanned on a read connection. If there are candidates, a write transaction locks them, checks
-//! them again and deletes them.
+//! them again and deletes them. The scan follows the index on `retention_key`, a generated column that has a row's
+//! finish time. It is negated for failed (*dead*) rows, which have their own period. Ties are ordered by *ordinal*, the
+//! row's integer primary key.
 //!
 //! Rows are deleted in groups:
 //! - a terminal message and its payload
-//! - a handed-off action, its WorkItem and any replays
+//! - a fired timer (a handed-off action), its WorkItem and any replays
 //! - an Event, its WorkItem, any replays and their recorded reads, plus the receipt if this is its last Event
 //!
 //! Invariants:
@@ -14,7 +17,7 @@
 //! - A run is retained as long as its chain or its family needs it (see `items`).
 //! - A group is deleted atomically, together with its counter updates. Only the steps of a long journal follow later
 //!   (see `flows::disposal`).
-//! - Ordinals are not reused. SQLite continues from the largest stored one, so a deletion records where they stand.
+//! - Ordinals are not reused. SQLite continues from the largest stored one, so a deletion saves the counters.
 //! - The scan reads an index range no longer than the pages of all hosts.
 
 pub(crate) mod erasure;
@@ -114,7 +117,7 @@ impl PurgeScan {
     }
 }
 
-/// Result of [`Retention::purge`](crate::handles::Retention::purge).
+/// Result of [`Retention::purge`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct PurgePage {
     /// Number of Events or messages scanned. All of them were past their retention period.
@@ -256,7 +259,7 @@ pub(crate) async fn find_candidates(
     rows.truncate(limit);
     let mut ordinals = Vec::from_iter(rows.iter().map(|row| row.ordinal));
     ordinals.retain(|ordinal| scan.share.contains(category, *ordinal));
-    // One of the bounds is 0, and the keys of dead rows are negated.
+    // The range is `(0, cutoff)`, or `(-cutoff, 0)` for dead rows, so its width is the cutoff.
     let cutoff = Timestamp::from_millis(high - low);
     let page = PurgePage {
         scanned: ordinals.len() as u64,

@@ -1,4 +1,8 @@
-//! What the watchdog reads, and the corrections that it makes (OBS-9).
+//! The reads and corrections of the watchdog, the supervisor's safety net that looks for overdue work and for times
+//! that were stored while a clock was ahead (OBS-9).
+//!
+//! This module has the view of the store as a whole. `runs` has that of the queue and the schedules, `messages` that of
+//! the shards, and `stuck` reports the runs whose requests keep failing.
 //!
 //! Invariants:
 //! - On a server, every read is part of a write transaction. A connection that only reads could stay on a former
@@ -51,7 +55,7 @@ pub struct Overview {
     pub version: u64,
 }
 
-/// The results of [`Watchdog::read_primary`](crate::handles::Watchdog::read_primary), in the order of its groups of queries.
+/// The results of [`Watchdog::read_primary`], in the order of its groups of queries.
 struct PrimaryReads {
     results: ReadResults,
     handles: std::vec::IntoIter<ReadHandle>,

@@ -1,7 +1,9 @@
-//! The drain budget that hosts share (PRS-2).
+//! Limits how many WorkItems of a pack are processing at once across all hosts. This limit is the pack's *drain budget*
+//! (PRS-2), and `claiming` applies it to the claims that have one.
 //!
-//! A lock on the pack's row makes its claims take turns. They also advance the row's version with a compare-and-swap, so
-//! the budget stays exact on an engine that loses a lock, or that shows the waiter an old snapshot.
+//! A lock on the pack's row of `claim_budget` serializes its claims. They also advance the row's version with a
+//! compare-and-swap, so the budget stays exact on an engine that loses a lock, or that shows the waiter an old
+//! snapshot.
 
 use forebay_core::model::names::PackName;
 use forebay_sql::{ReadBatch, ReadHandle, ReadResults, SqlError, columns, query};
@@ -33,7 +35,8 @@ impl<'a> BudgetRead<'a> {
         Self { pack, rows_max, handle: reads.add(query!(READ, pack)) }
     }
 
-    /// Returns how many rows the transaction may add. If any, it fails should another claim have committed meanwhile.
+    /// Returns how many more rows the transaction may lease. Unless that is zero, the transaction will fail if another
+    /// claim has committed since the count was read.
     pub(super) fn reserve(self, tx: &mut Transaction<'_>, results: &ReadResults) -> Result<usize, SqlError> {
         let Self { pack, rows_max, handle } = self;
         let (version, processing): (i64, i64) =

@@ -1,7 +1,11 @@
 //! The rows that a claim reads before it leases them, and the statements that read them.
 //!
-//! The statements repeat `state IN ({claimable})`, which lets the planner use the partial index `work_item_claim`. Their
-//! subquery reads the item's lane without locking it.
+//! `claiming` and `fairness` choose among these *candidates*. They read the index by [`Range`], which is one pack, work
+//! type, generation and queue class. `sort_key` is the queue position of a ready row, the due time of a delayed one,
+//! and the lease expiry of a processing one. `ready_tenant` is the tenant of a ready row, and otherwise empty.
+//!
+//! The statements repeat `state IN ({claimable})`, which lets the planner use the partial index `work_item_claim`.
+//! Their subquery reads the item's ordering lane without locking it.
 
 use forebay_core::model::account::AccountStamp;
 use forebay_core::model::cancellation::Cancellation;
@@ -153,14 +157,25 @@ impl Range {
     }
 }
 
-/// Makes delayed rows ready, given their ordinals, epochs and scopes. They are then claimed by lane ordinal and not by
-/// due time.
-pub(super) fn make_ready(tx: &mut Transaction<'_>, rows: Vec<(i64, u32, Scope)>) {
-    for (_, _, scope) in &rows {
-        tx.count_work_item(scope, Some(WorkState::Delayed), WorkState::Ready);
+row_struct! {
+    /// A delayed WorkItem that is to become ready.
+    pub(super) struct DelayedRow {
+        ordinal: i64,
+        epoch: u32,
+        scope: Scope,
     }
-    let update = |(ordinal, epoch, Scope { generation, .. })| query!(MAKE_READY, ordinal, generation, epoch);
-    tx.connection.buffer_exact(rows.into_iter().map(update));
+}
+
+/// Makes delayed rows ready. They are then claimed by lane ordinal and not by due time.
+pub(super) fn make_ready(tx: &mut Transaction<'_>, rows: Vec<DelayedRow>) {
+    for row in &rows {
+        tx.count_work_item(&row.scope, Some(WorkState::Delayed), WorkState::Ready);
+    }
+    tx.connection.buffer_exact(
+        rows.into_iter().map(|DelayedRow { ordinal, epoch, scope }| {
+            query!(MAKE_READY, ordinal, generation = scope.generation, epoch)
+        }),
+    );
 }
 
 row_struct! {
@@ -191,8 +206,9 @@ row_struct! {
         /// Whether its Event was offered to legacy workers (see `compat`).
         pub(crate) is_mirror: bool,
         pub(crate) lanes: LaneIds,
-        /// Positive if a later item was appended to its lane. `None` if the item cannot be part of a streak, because it
-        /// has no lane, coalesces, belongs to a projection or is a mirror.
+        /// Positive if a later item was appended to its ordering lane. The executor may then run a *streak*: several
+        /// items of the lane that finish in one commit. `None` if the item cannot be part of one, because it has no
+        /// lane, coalesces, belongs to a projection or is a mirror.
         pub(super) distance_to_tail: Option<i64>,
     }
 }

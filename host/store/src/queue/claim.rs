@@ -1,4 +1,7 @@
 //! API for schedulers and executors: claiming WorkItems and renewing leases. The claim transaction is in `claiming`.
+//!
+//! A claim leases WorkItems to one host for a limited time. It also increments each item's *epoch*, which later writes
+//! must name, so that a previous owner can no longer change the item.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,8 +1,9 @@
 //! The claim transaction. A compare-and-swap decides which caller owns a WorkItem.
 //!
 //! A claim reads short ranges of the `work_item_claim` index for each generation, work type and queue class: expired
-//! leases first, then ready rows, in `sort_key` order. The ranges only contain lane heads, so the cost is independent of
-//! the number of blocked, delayed and terminal rows. `fairness` divides the ready rows between tenants.
+//! leases first, then ready rows, in `sort_key` order. The ranges only contain the *heads* of ordering lanes, the items
+//! that no earlier one blocks, so the cost is independent of the number of blocked, delayed and terminal rows.
+//! `fairness` divides the ready rows between tenants.
 //!
 //! The first round trip locks the candidates, skipping rows that other claims have locked, so that concurrent hosts take
 //! consecutive parts of the queue. The second leases them and commits. Expired leases, due retries and competing
@@ -18,15 +19,15 @@ use forebay_core::model::names::TenantName;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkState};
-use forebay_sql::{ReadBatch, SqlError, columns, query, row_struct};
+use forebay_sql::{ReadBatch, SqlError, query, row_struct};
 
 use super::budget::BudgetRead;
-use super::candidate::{BY_ID, Candidate, Range, make_ready};
+use super::candidate::{BY_ID, Candidate, DelayedRow, Range, make_ready};
 use super::claim::{CLAIM_ROWS_MAX, ClaimRequest, lease_expired, scopes};
 use super::compat::ownership;
 use super::fairness::ReadyPages;
 use super::ordinal::is_replay;
-use super::{crashes, holds, rebind};
+use super::{crashes, postponements, rebind};
 use crate::commit::transaction::{Results, Scope, Transaction};
 
 /// Maximum number of due rows made ready per range and claim. Exceeds the claim size, so that this keeps up when
@@ -67,7 +68,9 @@ pub(crate) async fn claim(tx: &mut Transaction<'_>, request: ClaimRequest) -> Re
         Some(id) => Vec::from_iter(find_by_id(tx, &request, id).await?),
         None => find_next(tx, &request).await?,
     };
-    let candidates = holds::apply(tx, candidates).await?;
+    // Each stage removes the candidates that must not run now: those whose tenant has to wait, those that move to the
+    // active generation, and all but one of those that are suspected of crashing hosts.
+    let candidates = postponements::apply(tx, candidates).await?;
     let candidates = rebind::before_claim(tx, candidates, request.now).await?;
     let candidates = crashes::isolate(tx, candidates, grant).await?;
     acquire(tx, grant, candidates).await
@@ -126,7 +129,7 @@ async fn find_next(tx: &mut Transaction<'_>, request: &ClaimRequest) -> Result<V
     if spare.min(found.new_claims_max) > 0 && !found.due.is_empty() {
         let due =
             found.due.iter().map(|range| range.lock_expired(WorkState::Delayed, time.now.as_millis(), DUE_ROWS_MAX));
-        let due = tx.connection.query(due).await?.all(columns!(ordinal, epoch, scope))?;
+        let due: Vec<DelayedRow> = tx.connection.query_all(due).await?;
         missed_due_rows = due.is_empty();
         make_ready(tx, due);
         // The due rows may precede the ready ones that were read before.
@@ -224,8 +227,9 @@ pub(crate) async fn acquire(
 impl Candidate {
     /// Converts to a claimed item. The lease expiry uses the caller's clock, read before the request.
     fn into_claimed(self, grant: LeaseGrant) -> ClaimedWorkItem {
-        // A follower may be what killed the previous owner, so a reclaimed head runs alone. The followers of an
-        // outdated head need claims of their own, which may move them.
+        // An executor may run the next items of the ordering lane (*followers*) under this item's lease. One of them
+        // may be what killed the previous owner, so a reclaimed item runs alone. The followers of an item on an
+        // outdated generation need claims of their own, which may move them.
         let reclaimed = self.state == WorkState::Processing;
         let starts_streak = self.distance_to_tail > Some(0) && !reclaimed && self.crashes == 0 && !self.is_outdated;
         ClaimedWorkItem {

@@ -1,5 +1,9 @@
 //! Compatibility with legacy workers, which claim Events instead of WorkItems. See `docs/design/cutover.md`.
 //!
+//! A *legacy worker* is an existing program that polls a table of events. During a *cutover*, a pack takes its work
+//! over gradually, and each Event must run on only one of the two sides. To *fence* an Event is to mark it as the
+//! pack's, so that legacy workers leave it alone.
+//!
 //! An Event's executor fields are a row of `legacy_event`, which exists only if the Event was offered to legacy
 //! workers. The WorkItem of such an Event is its *mirror*. Other WorkItems never reach this module.
 //!

@@ -1,4 +1,5 @@
-//! Keeps a busy lane from delaying the other requests of a transaction.
+//! Keeps a locked ordering lane from delaying the other requests of a transaction. An *ordering lane* is a queue of
+//! runs that execute one after another, and adding or finishing a run locks the lane's row.
 //!
 //! A group of webhooks or finishes touches dozens of lanes, so almost any two groups overlap. If they waited for each
 //! other's locks, the whole cluster would commit one group at a time. A group therefore skips locked lanes. It

@@ -1,11 +1,12 @@
 //! Finds the run that keeps killing its host, without blaming the runs beside it (CLM-14).
 //!
-//! A claim that takes over an expired lease counts a crash, and any commit of the run resets the count. Every run that was
-//! executing gets the first ones. From [`SUSPECT_CRASHES`] on, such runs are leased one at a time, so the innocent ones
-//! finish, and further crashes count only against the cause. Its executor then fails it.
+//! `claiming` passes the candidates of every claim through here. Taking over an expired lease counts as a crash of that
+//! run, and any commit of the run resets the count. The first crashes count against every run that the host was
+//! executing. From [`SUSPECT_CRASHES`] on, a run is a *suspect*. Suspects are leased one at a time, so the innocent
+//! ones finish, and further crashes count only against the cause. Its executor eventually fails it.
 //!
-//! An outage of the database ends every lease. So none is counted if the claiming host has seen one since that lease was
-//! last renewed.
+//! An outage of the database makes every lease expire. So no crash is counted if the claiming host has seen an outage
+//! since that lease was last renewed.
 
 use std::time::Duration;
 
@@ -41,19 +42,18 @@ pub(super) async fn isolate(
     grant: LeaseGrant,
 ) -> Result<Vec<Candidate>, SqlError> {
     for candidate in &mut candidates {
-        candidate.crashes +=
-            u32::from(candidate.state == WorkState::Processing && !expired_in_outage(tx, candidate, grant));
+        if candidate.state == WorkState::Processing && !expired_in_outage(tx, candidate, grant) {
+            candidate.crashes += 1;
+        }
     }
     let mut suspects = Vec::from_iter(candidates.extract_if(.., |candidate| candidate.crashes >= SUSPECT_CRASHES));
     if suspects.is_empty() {
         return Ok(candidates);
     }
     let time = tx.time(grant.now);
-    if !tx
-        .connection
-        .query_one::<bool, _>(query!(HAS_LEASED_SUSPECT, now = time.lease, suspect = SUSPECT_CRASHES))
-        .await?
-    {
+    let select = query!(HAS_LEASED_SUSPECT, now = time.lease, suspect = SUSPECT_CRASHES);
+    let has_leased_suspect: bool = tx.connection.query_one(select).await?;
+    if !has_leased_suspect {
         suspects.sort_by_key(|suspect| suspect.crashes);
         candidates.push(suspects.remove(0));
     }

@@ -1,7 +1,11 @@
 //! Creates runs. Whatever its origin, a run is described by a [`NewRun`] and stored by [`create_runs`].
 //!
-//! What it inherits is decided in [`NewRun::inherit`]. The rules that apply later read its stored origin: `holds` and
-//! `rebind`. The end-to-end test `runs::origins` has a cell for each origin and rule.
+//! This inserts the run's WorkItem and appends it to its *ordering lanes*, the queues of runs with the same source or
+//! route that execute one after another. It is ready if they are empty, and blocked otherwise.
+//!
+//! [`NewRun::inherit`] decides what a run takes over from whatever has caused it. The rules that apply later read its
+//! stored origin: `postponements` and `rebind`. The end-to-end test `runs::origins` has a cell for each origin and
+//! rule.
 
 use std::collections::BTreeMap;
 
@@ -44,12 +48,13 @@ pub(crate) struct NewRun {
     pub(crate) event_id: EventId,
     pub(crate) event_ordinal: i64,
     pub(crate) tenant: TenantName,
-    /// With the generation of whatever has caused it. It may move on before it starts (GEN-1).
+    /// Has the generation of whatever has caused the run, which may move to a newer one before it starts (GEN-1).
     pub(crate) scope: Scope,
     pub(crate) queue_class: QueueClass,
     pub(crate) ordering: EventOrdering,
     pub(crate) origin: Origin,
-    /// That of whatever has caused it, or else the tenant's present accounts (APP-24).
+    /// The provider accounts that the run may use: those of whatever has caused it, or else the tenant's present ones
+    /// (APP-24).
     pub(crate) accounts: AccountStamp,
     pub(crate) created_at: Timestamp,
 }
@@ -143,6 +148,8 @@ pub(crate) async fn create_runs(tx: &mut Transaction<'_>, mut lanes: Lanes, runs
     let mut heads = Vec::new();
     let mut queued_projections = BTreeMap::new();
     for (run, mut inherited) in runs.into_iter().zip(inherited) {
+        // An Event's first run derives its ordinal from the Event's. Replays and timers get negative ones from a
+        // sequence.
         let number = if inherited.is_original { run.event_ordinal } else { -tx.sequences.replay() };
         let ordinal = item_ordinal(number, run.scope.work_type);
         let mut position = lanes.append(tx, inherited.lanes.drain(..), ordinal, run.created_at)?;
@@ -177,7 +184,7 @@ pub(crate) async fn create_runs(tx: &mut Transaction<'_>, mut lanes: Lanes, runs
 }
 
 impl NewRun {
-    /// `seed_key` is the current one.
+    /// Returns what the run has because of its origin. `seed_key` identifies the current key for seeding random values.
     fn inherit(&self, seed_key: u32) -> Inherited {
         let original = |origin| Inherited {
             origin,

@@ -1,5 +1,8 @@
 //! Draining: moves a generation's unfinished WorkItems and pending actions to another generation, or marks them dead.
 //!
+//! `supervisor::drain` calls this when an operator wants to retire a *generation*, an installed version of a pack. An
+//! *action* is the message that stands for a timer, and becomes a run when it is due.
+//!
 //! Invariants:
 //! - Rows with a valid lease are skipped and finish on their current generation. Rows with an expired lease are
 //!   drained. The previous owner then loses its lease immediately if the row is dead, or at the next claim if it moved.

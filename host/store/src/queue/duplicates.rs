@@ -1,4 +1,7 @@
-//! Webhooks whose key is already in use (ADM-5).
+//! Records the webhooks whose deduplication key already belongs to an Event (ADM-5). `materialize` calls this.
+//!
+//! An exact duplicate is only counted. A *variant* has the same key but another body or event type, and its content is
+//! stored once, under a *fingerprint* (a digest of that content), so that operators can inspect it.
 //!
 //! Events are immutable, so their duplicates are counted in a separate table. A webhook with a new key never
 //! touches it.
@@ -69,6 +72,14 @@ struct Duplicate {
     body: Option<EncodedBody>,
 }
 
+/// A variant that this transaction has written. It adds to its tenant's usage only if its row is new.
+struct WrittenVariant {
+    key: DuplicateKey,
+    tenant: TenantName,
+    count: u64,
+    body_bytes: u64,
+}
+
 impl Duplicates {
     /// Records `event` as a duplicate of the Event `ordinal`.
     pub(super) fn add(
@@ -105,7 +116,7 @@ impl Duplicates {
         let mut variants = Vec::new();
         for ((ordinal, fingerprint), Duplicate { tenant, count, received_at, event_type, body_bytes, body }) in self.0 {
             if fingerprint != EXACT {
-                variants.push(((ordinal, fingerprint), tenant, count, body_bytes));
+                variants.push(WrittenVariant { key: (ordinal, fingerprint), tenant, count, body_bytes });
             }
             let row = |part: i64, codec: Option<i64>, bytes: Option<Bytes>| {
                 let count = if part == 0 { count } else { 0 };
@@ -121,8 +132,8 @@ impl Duplicates {
         }
         connection.buffer(rows);
         // Another transaction may be storing the same variant, so only the result tells which of them created it.
-        let totals = counts(connection, variants.iter().map(|(key, ..)| *key).collect()).await?;
-        for (key, tenant, count, body_bytes) in variants {
+        let totals = counts(connection, variants.iter().map(|variant| variant.key).collect()).await?;
+        for WrittenVariant { key, tenant, count, body_bytes } in variants {
             if totals.get(&key) == Some(&count) {
                 tx.usage.add(&tenant, Usage::row(body_bytes));
             }

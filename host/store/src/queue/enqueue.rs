@@ -1,4 +1,7 @@
-//! API for enqueuing webhooks. The transaction is in `materialize`.
+//! The request and result types of `Work::enqueue`, which stores a webhook. The transaction is in `materialize`.
+//!
+//! Everything that creates an Event is described as a [`Webhook`]: also a schedule's tick, the start of a flow, a child
+//! run and a signal. One request has a *receipt*, the row with its headers, and one or more Events.
 
 use bytes::Bytes;
 use forebay_core::model::account::{AccountStamp, AppLink};
@@ -166,7 +169,7 @@ pub(crate) struct EncodedWebhook {
     pub(super) is_accepted: bool,
     /// The run that has created it, if it is a child, a successor or a signal.
     pub(super) sender: Option<WorkItemId>,
-    /// The stamp of the sender.
+    /// The provider accounts that the sender may use, which the new run inherits.
     pub(super) accounts: Option<AccountStamp>,
     /// The origin of its run, if another run has caused that.
     pub(crate) cause: Option<Origin>,

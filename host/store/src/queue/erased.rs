@@ -1,7 +1,9 @@
-//! What stays of an erased Event: keyed hashes of exactly what deduplication compares (ERA-3).
+//! Tombstones of erased Events. A tombstone has keyed hashes of exactly what deduplication compares, and none of the
+//! Event's data (ERA-3). Erasure writes it, and `keys` looks it up for arriving webhooks.
 //!
-//! A provider that sends the event again must neither run it twice nor bring its data back. A row lasts for the
-//! retention period of Events. That begins with the erasure, because a message or a failure may have kept the Event so far.
+//! If a provider sends the event again, it must neither run twice nor bring the data back. A tombstone lasts for the
+//! retention period of Events. The period counts from the erasure, because a pending message or a failed run may have
+//! kept the Event beyond its own.
 
 use std::time::Duration;
 

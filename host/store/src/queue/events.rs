@@ -1,4 +1,7 @@
 //! Loads Events with their bodies.
+//!
+//! Executors read the Events of claimed WorkItems here, and signals are read when a run receives them. A large body is
+//! stored in several rows. The first comes with the Event, and the others take a further query.
 
 use std::collections::HashMap;
 

@@ -131,11 +131,15 @@ impl Selection<'_> {
             }
         }
         // If the DRR's backlogs were outdated, use the rows at hand instead of leaving executors idle.
-        let spare = |(tenant, queue): (TenantName, Queue)| {
-            queue.rows.into_iter().take(self.shares.rows_max(&tenant)).skip(queue.taken)
-        };
-        let spare = self.queues.into_iter().flat_map(spare);
-        Ok(self.taken.into_iter().chain(spare).take(self.rows_max).collect())
+        for (tenant, queue) in self.queues {
+            if self.taken.len() >= self.rows_max {
+                break;
+            }
+            let spare = queue.rows.into_iter().take(self.shares.rows_max(&tenant)).skip(queue.taken);
+            let room = self.rows_max - self.taken.len();
+            self.taken.extend(spare.take(room));
+        }
+        Ok(self.taken)
     }
 
     /// Reports the tenants of the first page to the DRR, then searches for more from where the previous claim stopped.

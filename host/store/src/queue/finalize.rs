@@ -4,8 +4,11 @@
 //! [`Disposition::Wait`]. Each new request is then admitted directly (see `flows::direct`) or emitted as a message. The
 //! caller is `executor::finish`.
 //!
-//! The lanes here order WorkItems, and are not the timeline's Destination Lanes. A *follower* is an item that was
-//! executed right after the head of its lane, without a claim. A *group* is the finishes that share a transaction.
+//! An *ordering lane* is a queue of runs that execute one after another. When its *head* ends, the next item becomes
+//! ready. A *follower* is an item that was executed right after the head, without a claim. A *resident* run has kept
+//! its guest in memory while waiting, and went on without a claim when its responses arrived: its finish is a
+//! [`Continuation`]. A *group* is the finishes that share a transaction. `item_update` computes the new row of each
+//! item.
 //!
 //! Invariant: only the lease holder can change a row. State, token and epoch are checked in memory and again in the
 //! update's predicate. A follower has no lease of its own. It is only changed together with its leased head, once the
@@ -17,35 +20,33 @@
 //! a server, children that end take one more to lock their parents.
 
 mod accounts;
+pub(crate) mod item_update;
+pub(crate) mod renewal;
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
-use bytes::Bytes;
 use forebay_core::model::account::{AccountStamp, Accounts};
-use forebay_core::model::failure::{Failure, FailureClass};
-use forebay_core::model::flow::{FlowChanges, GuestUsage};
+use forebay_core::model::failure::FailureClass;
+use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::ids::{EventId, LeaseToken, MessageId, WorkItemId};
-use forebay_core::model::journal::{JournalUpdate, outcome_bytes};
-use forebay_core::model::message::NewMessage;
+use forebay_core::model::journal::outcome_bytes;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::origin::RunOrigin;
 use forebay_core::model::queue::QueueClass;
-use forebay_core::model::reading::{RecordedReads, RunRecord};
 use forebay_core::model::storage::Usage;
 use forebay_core::model::tags::Tags;
 use forebay_core::model::time::Timestamp;
-use forebay_core::model::work_item::{ClaimedWorkItem, Conclusion, WorkState};
-use forebay_sql::{Lock, Query, ReadBatch, ReadHandle, SqlError, columns, query, row_struct};
+use forebay_core::model::work_item::{ClaimedWorkItem, WorkState};
+use forebay_sql::{Lock, ReadBatch, ReadHandle, SqlError, query, row_struct};
 
-use super::claim::Renewal;
+use self::item_update::ItemUpdate;
 use super::contention::{Attempt, Attempted, OnBusy};
 use super::finish::{AttemptOutcome, Continuation, Disposition, Finish, FinishAuthority, FinishOutcome};
 use super::handoff::{self, Handoff};
 use super::lane::LaneIds;
 use super::promotion::{Departure, LockedLanes};
-use super::readings;
-use super::tags::{self, TagChange};
+use super::{readings, tags};
 use crate::catalog::blobs::references;
 use crate::commit::transaction::effects::Ending;
 use crate::commit::transaction::emitted::EmittedMessage;
@@ -57,7 +58,7 @@ use crate::flows::direct::InFlight;
 use crate::flows::journal::{Admissions, DirectAdmission, FinishedStep};
 use crate::flows::logs::StoredLogs;
 use crate::flows::records::LockedRecords;
-use crate::flows::{self, RunChanges, journal};
+use crate::flows::{self, RunChanges};
 
 pub(crate) const LOAD: &str = "
     SELECT ordinal, id, event_id, tenant, pack, work_type, generation, state, route_lane_id, source_lane_id,
@@ -70,43 +71,6 @@ pub(crate) const LOAD: &str = "
 
 const LOCK_PARENT: &str = "
     SELECT id FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
-
-/// A follower is still blocked and has no lease. Its epoch advances as if it had been claimed.
-pub(crate) const FINALIZE: &str = "
-    UPDATE work_item {index:PRIMARY}
-    SET state = :state, sort_key = :sort_key, woken = 0, source_lane_id = :source_lane,
-        route_lane_id = :route_lane, run_after = :run_after, attempt = :attempt, failures = :failures,
-        finished_at = :finished_at, conclusion = :conclusion, note = :note, output_digest = :output_digest,
-        failure_class = coalesce(:failure_class, failure_class),
-        failure_message = coalesce(:failure_message, failure_message),
-        journal_bytes = :journal_bytes, input_bytes = input_bytes + :input_bytes,
-        guest_usage = coalesce(:guest_usage, guest_usage), began_at = coalesce(:began_at, began_at), wake_at = :wake_at,
-        progress = coalesce(:progress, progress), lease_token = NULL, blockers = 0, crashes = 0,
-        epoch = CASE WHEN :old_state = {blocked} THEN :epoch + 1 ELSE :epoch END,
-        projection_active_key = CASE WHEN :state = {done} OR :source_lane IS NULL THEN NULL ELSE projection_active_key END
-    FROM {batch} WHERE ordinal = :ordinal AND state = :old_state AND epoch = :epoch
-        AND (:old_state <> {processing} OR lease_token = :lease)";
-
-/// For a locked item that goes on waiting until the same `wake_at`. Unlike [`FINALIZE`], this touches no index.
-pub(crate) const RESIZE_JOURNAL: &str = "
-    UPDATE work_item {index:PRIMARY}
-    SET journal_bytes = :journal_bytes, input_bytes = input_bytes + :input_bytes,
-        guest_usage = coalesce(:guest_usage, guest_usage), progress = coalesce(:progress, progress)
-    FROM {batch} WHERE ordinal = :ordinal";
-
-/// The columns that most runs never set.
-const SET_RARE_COLUMNS: &str = "
-    UPDATE work_item {index:PRIMARY}
-    SET has_timers = :has_timers, cancellation = coalesce(:cancellation, cancellation), result = :result
-    FROM {batch} WHERE ordinal = :ordinal";
-
-pub(crate) const RENEW: &str = "
-    UPDATE work_item {index:work_item_id} SET sort_key = :until
-    FROM {batch} WHERE id = :id AND state = {processing} AND lease_token = :lease AND epoch = :epoch";
-
-pub(crate) const SELECT_OWNED: &str = "
-    SELECT id, lease_token, epoch
-    FROM {batch} {join} work_item ON id = :id AND state = {processing} AND lease_token = :lease AND epoch = :epoch";
 
 row_struct! {
     /// The WorkItem columns needed for finalization.
@@ -142,34 +106,6 @@ row_struct! {
         /// Whether the item is in a projection lane, as a generation or an operator's replay.
         is_projected: bool,
     }
-}
-
-/// New column values for a row whose execution has finished.
-struct ItemUpdate {
-    row: LockedItem,
-    state: WorkState,
-    sort_key: i64,
-    leaves_lanes: bool,
-    run_after: Timestamp,
-    attempt: u32,
-    failures: u32,
-    finished_at: Option<Timestamp>,
-    conclusion: Conclusion,
-    note: Option<String>,
-    failure: Option<Failure>,
-    output_digest: Option<[u8; 32]>,
-    guest_usage: Option<[u8; 32]>,
-    began_at: Option<Timestamp>,
-    wake_at: Option<Timestamp>,
-    journal_bytes: u64,
-    /// The size of the input and reads that this execution records outside the journal.
-    input_bytes: usize,
-    /// The change of the size of the log.
-    log_bytes: i64,
-    /// Replaces the stored progress.
-    progress: Option<Bytes>,
-    reads: RecordedReads,
-    changes: Option<RunChanges>,
 }
 
 /// The changes that a group of finishes makes.
@@ -267,10 +203,11 @@ pub(crate) async fn finish(
     let lanes = LockedLanes::lock(tx, &departures, on_busy).await?;
 
     // Every finish is decided in memory first, so that the whole group shares its writes.
-    let database_now = tx.database_time().map(|time| time.now);
-    // A finish that was made before a step was accepted has the old time.
-    let has_old_time = finishes().any(|finish| tx.correction(finish.now) != 0);
-    let database_now = database_now.or(tx.latest_step.filter(|_| has_old_time).map(|latest| latest.now));
+    let mut database_now = tx.database_time().map(|time| time.now);
+    // A finish that was submitted before a clock jump was accepted has the old time, so its delays need the new one.
+    if database_now.is_none() && finishes().any(|finish| tx.correction(finish.now) != 0) {
+        database_now = tx.latest_jump.map(|latest| latest.now);
+    }
     let mut plan = Plan {
         rows,
         lanes,
@@ -362,9 +299,10 @@ impl Plan<'_> {
         };
         let Some(head) = head else { return Ok(FinishOutcome::NotRecorded) };
         if !finish.admissions.is_empty() {
-            // The quota may have begun to hold the run since its claim. Its steps then wait in their lanes (QUO-4).
-            let is_held = tx.tenants.quota_holds_runs(&head.tenant, head.origin);
-            let admitted = if is_held { Vec::new() } else { self.admit(tx, &head.tenant, &mut finish) };
+            // The quota may have begun to postpone the run since its claim. Its requests then become messages, and wait
+            // in their Destination Lanes (QUO-4).
+            let is_postponed = tx.tenants.quota_postpones_runs(&head.tenant, head.origin);
+            let admitted = if is_postponed { Vec::new() } else { self.admit(tx, &head.tenant, &mut finish) };
             self.update(head, finish.disposition, finish.now);
             return Ok(FinishOutcome::Admitted(admitted));
         }
@@ -427,7 +365,7 @@ impl Plan<'_> {
         let row = self.rows.get(&id)?;
         let is_current = matches!(row.state, WorkState::Waiting | WorkState::Ready)
             && (row.epoch, row.scope.generation) == (finish.epoch, *generation)
-            && !tx.tenants.holds_runs(&row.tenant, &row.scope.pack, row.origin);
+            && !tx.tenants.postpones_runs(&row.tenant, &row.scope.pack, row.origin);
         if !is_current || outcomes.is_empty() {
             return None;
         }
@@ -471,7 +409,8 @@ impl Plan<'_> {
         }
     }
 
-    /// Takes the steps that can be attempted directly out of the messages of a suspension, and returns their IDs.
+    /// Takes the requests that can be sent at once, without a message, out of the messages of a suspension. Returns
+    /// their IDs.
     fn admit(&mut self, tx: &Transaction<'_>, tenant: &TenantName, finish: &mut Finish) -> Vec<MessageId> {
         let Disposition::Wait { messages, .. } = &mut finish.disposition else { return Vec::new() };
         let leases: HashMap<_, _> = finish.admissions.iter().copied().collect();
@@ -572,16 +511,7 @@ async fn write(
     flows::write(tx, changes, finished, admissions, &states).await?;
     let records: Vec<_> = updates.iter_mut().filter_map(ItemUpdate::take_reads).collect();
     let (waiting, updates): (Vec<_>, Vec<_>) = updates.into_iter().partition(ItemUpdate::goes_on_waiting);
-    tx.connection.buffer_exact(waiting.iter().map(|update| {
-        query!(
-            RESIZE_JOURNAL,
-            ordinal = update.row.ordinal,
-            journal_bytes = update.journal_bytes,
-            input_bytes = update.replaced_bytes(),
-            progress = update.progress.clone(),
-            guest_usage = update.guest_usage
-        )
-    }));
+    tx.connection.buffer_exact(waiting.iter().map(ItemUpdate::resize_journal));
     tx.connection.buffer_exact(updates.into_iter().map(ItemUpdate::into_query));
     tx.connection.buffer(records.into_iter().map(|(ordinal, reads)| readings::insert(ordinal, reads)));
     let successors = handoff::supersede(tx, &mut lanes, handoffs).await?;
@@ -623,233 +553,6 @@ impl LockedItem {
             now: finish.now,
         })
     }
-}
-
-impl ItemUpdate {
-    /// Computes the row update for `disposition`, and returns it with the emitted messages.
-    fn new(row: LockedItem, disposition: Disposition, now: Timestamp) -> (Self, Vec<NewMessage>) {
-        let changes = disposition.changes();
-        let journal = changes.and_then(|changes| changes.journal.as_ref());
-        let can_continue = row.is_woken || journal.is_some_and(|journal| journal.can_continue);
-        let mut update = Self {
-            state: WorkState::Ready,
-            sort_key: row.lane_ordinal,
-            leaves_lanes: false,
-            run_after: row.run_after,
-            attempt: row.attempt,
-            failures: row.failures,
-            finished_at: None,
-            conclusion: disposition.conclusion(),
-            note: None,
-            failure: None,
-            output_digest: None,
-            guest_usage: changes.and_then(|changes| changes.usage).map(GuestUsage::to_bytes),
-            began_at: changes.and_then(|changes| changes.began_at),
-            wake_at: None,
-            journal_bytes: row.journal_bytes.saturating_add_signed(journal.map_or(0, |journal| journal.bytes)),
-            input_bytes: changes.and_then(|changes| changes.input.as_ref()).map_or(0, journal::input_bytes),
-            log_bytes: 0,
-            progress: changes.and_then(|changes| changes.progress.as_ref()).map(|progress| progress.json().clone()),
-            reads: RecordedReads::NONE,
-            changes: None,
-            row,
-        };
-        match disposition {
-            Disposition::Done { note, messages, record, changes, .. } => {
-                update.output_digest = (record != RunRecord::empty()).then_some(record.output_digest);
-                update.input_bytes += readings::bytes(&record.reads);
-                update.input_bytes += changes.iter().flat_map(|changes| &changes.result).map(Bytes::len).sum::<usize>();
-                update.reads = record.reads;
-                update.changes = changes.map(|changes| update.row.run_changes(changes, now));
-                update.state = WorkState::Done;
-                update.finished_at = Some(now);
-                update.note = note;
-                return (update, messages);
-            }
-            Disposition::Wait { messages, reads, changes } => {
-                update.reads = reads;
-                update.changes = Some(update.row.run_changes(changes, now));
-                if can_continue {
-                    // The run becomes ready. Its next claim increments the attempt, although it continues this one.
-                    update.attempt = update.attempt.saturating_sub(1);
-                } else {
-                    update.state = WorkState::Waiting;
-                }
-                return (update, messages);
-            }
-            Disposition::Retry { failure, run_after, leaves_lane, changes } => {
-                update.changes = changes.map(|changes| update.row.run_changes(changes, now));
-                update.state = WorkState::Delayed;
-                update.sort_key = run_after.as_millis();
-                update.run_after = run_after;
-                // A projection's active item stays at the head, so that its successor waits until it is terminal.
-                update.leaves_lanes = leaves_lane && !update.row.is_projected;
-                update.failures += u32::from(failure.class.spends_budget());
-                update.failure = Some(failure);
-            }
-            Disposition::Dead { failure, leaves_lane, changes } => {
-                update.changes = changes.map(|changes| update.row.run_changes(changes, now));
-                update.state = WorkState::Dead;
-                update.finished_at = Some(now);
-                update.leaves_lanes = leaves_lane;
-                update.failures += 1;
-                update.failure = Some(failure);
-            }
-            Disposition::Release => update.attempt = update.attempt.saturating_sub(1),
-            Disposition::Postpone { run_after } => {
-                update.attempt = update.attempt.saturating_sub(1);
-                update.state = WorkState::Delayed;
-                update.sort_key = run_after.as_millis();
-            }
-        }
-        (update, Vec::new())
-    }
-
-    fn journal(&self) -> Option<&JournalUpdate> {
-        self.changes.as_ref()?.changes.journal.as_ref()
-    }
-
-    /// Returns when the timer of a waiting run should wake it.
-    fn next_wake_at(&self, now: Timestamp) -> Option<Timestamp> {
-        if self.state != WorkState::Waiting {
-            return None;
-        }
-        let delay = self.journal()?.wake_after?;
-        let due = now + delay;
-        match self.row.wake_at {
-            // A wakeup that is too early does no harm. Keeping it means that a run that sets a long timer at every step
-            // rarely changes the index.
-            Some(stored) if (now + delay / 2..=due).contains(&stored) => Some(stored),
-            _ => Some(due),
-        }
-    }
-
-    /// Returns `false` if no notification can result, so that a webhook that succeeds costs no further query.
-    fn may_notify(&self) -> bool {
-        let may_be_from_api = matches!(self.row.origin, RunOrigin::Api | RunOrigin::Successor | RunOrigin::Replay);
-        let has_successor = self.changes.as_ref().is_some_and(|run| run.changes.has_successor());
-        self.state == WorkState::Dead || (self.state == WorkState::Done && may_be_from_api && !has_successor)
-    }
-
-    fn goes_on_waiting(&self) -> bool {
-        self.row.state == WorkState::Waiting && self.state == WorkState::Waiting && self.wake_at == self.row.wake_at
-    }
-
-    fn has_timers(&self) -> bool {
-        let mut steps = self.journal().into_iter().flat_map(|journal| &journal.steps);
-        self.row.has_timers || steps.any(|step| step.operation.kind().has_timer())
-    }
-
-    fn set_rare_columns(&self) -> Option<Query> {
-        let changes = &self.changes.as_ref()?.changes;
-        let has_timers = self.has_timers();
-        let cancellation = changes.cancellation;
-        if has_timers == self.row.has_timers && cancellation.is_none() && changes.result.is_none() {
-            return None;
-        }
-        Some(query!(
-            SET_RARE_COLUMNS,
-            ordinal = self.row.ordinal,
-            has_timers,
-            cancellation,
-            result = changes.result.clone()
-        ))
-    }
-
-    fn tag_change(&self) -> Option<TagChange> {
-        let added = &self.changes.as_ref()?.changes.tags;
-        if added.is_empty() {
-            return None;
-        }
-        let stored = self.row.tags.clone().unwrap_or_default();
-        let tags = stored.followed_by(added);
-        Some(TagChange { run: self.row.id, event_id: self.row.event_id, tenant: self.row.tenant.clone(), stored, tags })
-    }
-
-    /// Returns the change of the size of the log and the progress, which can also shrink.
-    fn replaced_bytes(&self) -> i64 {
-        let progress_bytes = self.progress.as_ref().map_or(self.row.progress_bytes, |progress| progress.len() as u64);
-        self.log_bytes + progress_bytes.cast_signed() - self.row.progress_bytes.cast_signed()
-    }
-
-    fn usage_change(&self) -> Usage {
-        let change = self.replaced_bytes();
-        let replaced = Usage::bytes(change.unsigned_abs());
-        let replaced = if change < 0 { -replaced } else { replaced };
-        Usage::bytes(self.journal_bytes + self.input_bytes as u64) + -Usage::bytes(self.row.journal_bytes) + replaced
-    }
-
-    /// Takes the reads recorded by a successful run, if any.
-    fn take_reads(&mut self) -> Option<(i64, RecordedReads)> {
-        let reads = std::mem::replace(&mut self.reads, RecordedReads::NONE);
-        (reads != RecordedReads::NONE).then_some((self.row.ordinal, reads))
-    }
-
-    /// Returns `true` if the items behind this one become the heads of its lanes.
-    fn advances_lanes(&self) -> bool {
-        let is_replaced = self.changes.as_ref().is_some_and(|run| run.changes.has_successor());
-        self.state.releases_lanes(self.leaves_lanes) && !is_replaced
-    }
-
-    fn into_query(self) -> Query {
-        let lanes = if self.leaves_lanes { LaneIds::default() } else { self.row.lanes };
-        let input_bytes = (self.input_bytes as u64).cast_signed() + self.replaced_bytes();
-        let (failure_class, failure_message) = self.failure.map(|failure| (failure.class, failure.message)).unzip();
-        query!(
-            FINALIZE,
-            ordinal = self.row.ordinal,
-            old_state = self.row.state,
-            lease = self.row.lease,
-            epoch = self.row.epoch,
-            state = self.state,
-            sort_key = self.sort_key,
-            source_lane = lanes.source,
-            route_lane = lanes.route,
-            run_after = self.run_after,
-            attempt = self.attempt,
-            failures = self.failures,
-            finished_at = self.finished_at,
-            conclusion = self.conclusion,
-            note = self.note,
-            output_digest = self.output_digest,
-            guest_usage = self.guest_usage,
-            began_at = self.began_at,
-            wake_at = self.wake_at,
-            journal_bytes = self.journal_bytes,
-            input_bytes,
-            progress = self.progress,
-            failure_class,
-            failure_message
-        )
-    }
-}
-
-/// Extends leases. Returns, for each renewal, the items that its caller still owns.
-pub(crate) async fn renew(
-    tx: &mut Transaction<'_>,
-    renewals: Vec<Renewal>,
-) -> Result<Results<Vec<WorkItemId>>, SqlError> {
-    let mut leases = Vec::new();
-    for renewal in &renewals {
-        tx.load_time().await?;
-        let until = tx.time(renewal.now).lease + renewal.lease_duration;
-        leases.extend(renewal.rows.iter().map(|&(id, lease, epoch)| (id, query!(RENEW, id, lease, epoch, until))));
-    }
-    // Finishes and the outcomes of steps lock the same rows, in this order.
-    leases.sort_by_key(|(id, _)| *id);
-    let expected = leases.len();
-    let renewed = tx.connection.modify(leases.into_iter().map(|(_, query)| query)).await?;
-    let mut renewals: Vec<_> = renewals.into_iter().map(|renewal| renewal.rows).collect();
-    if usize::try_from(renewed) != Ok(expected) {
-        // The count does not tell which leases were lost.
-        let checks = renewals.iter().flatten().map(|&(id, lease, epoch)| query!(SELECT_OWNED, id, lease, epoch));
-        let owned = tx.connection.query(checks).await?.all(columns!(id, lease_token, epoch))?;
-        let owned: HashSet<(WorkItemId, LeaseToken, u32)> = HashSet::from_iter(owned);
-        for rows in &mut renewals {
-            rows.retain(|row| owned.contains(row));
-        }
-    }
-    Ok(renewals.into_iter().map(|rows| Ok(rows.into_iter().map(|(id, _, _)| id).collect())).collect())
 }
 
 /// Locks the items in the order of their IDs, as `renew` does, so that the two do not deadlock.

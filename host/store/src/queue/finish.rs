@@ -1,4 +1,8 @@
-//! API for reporting execution results. The transaction is in `finalize`.
+//! The request and result types of `Leases::finish`, with which an executor reports the result of executing a claimed
+//! WorkItem. The transaction is in `finalize`.
+//!
+//! The *lanes* here are ordering lanes: queues of runs that execute one after another. A *suspension* is an execution
+//! that ends because the flow awaits steps, and a *resident* run is a suspended one whose guest is still in memory.
 
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::tags::Tags;

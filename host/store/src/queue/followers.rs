@@ -1,5 +1,6 @@
-//! Reads the *followers* of claimed heads: the blocked items that the same executor may run next (CLM-11). A head
-//! and its followers form a *streak*, which finishes in one commit.
+//! Reads the *followers* of claimed items: the blocked items behind them in their ordering lanes, which the same
+//! executor may run next (CLM-11). An *ordering lane* is a queue of runs that execute one after another, and its *head*
+//! is the first. A head and its followers form a *streak*, which `executor::streak` finishes in one commit.
 //!
 //! Followers are not leased. They stay blocked behind the head, whose lease keeps everyone else away from them. This
 //! read is only a prediction, and `finalize` checks under the lane locks that each follower really is next.

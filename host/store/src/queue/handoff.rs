@@ -1,6 +1,10 @@
 //! Handoff for coalescing routes. The transaction that finishes a WorkItem also claims the source's latest waiting item
 //! for the same caller, and supersedes the items in between.
 //!
+//! On a *coalescing* route, only the latest event of a source matters. The earlier ones that are still waiting in the
+//! source's ordering lane are *superseded*: marked as done without being executed. `finalize` calls
+//! [`supersede`](fn@supersede) and then [`claim`].
+//!
 //! Invariants:
 //! - Finishing, superseding and claiming are atomic. If the successor cannot be claimed, the finish is rolled back.
 //! - Only consecutive items with the same route and generation are superseded. The first item that differs keeps its
@@ -68,6 +72,16 @@ row_struct! {
     }
 }
 
+impl WaitingItem {
+    /// Returns `true` if this item may supersede, or be superseded by, other items behind the head of `handoff`.
+    fn can_coalesce(&self, handoff: &Handoff, verdicts: &Verdicts) -> bool {
+        self.coalesces.as_ref() == Some(&handoff.route)
+            && self.candidate.scope == handoff.scope
+            && self.candidate.lanes.route == handoff.lanes.route
+            && verdicts.grants(self.candidate.ordinal)
+    }
+}
+
 /// Supersedes all but the latest waiting item for each handoff, advances its lanes, and returns the successors to claim.
 pub(crate) async fn supersede(
     tx: &mut Transaction<'_>,
@@ -77,27 +91,24 @@ pub(crate) async fn supersede(
     let mut successors = Vec::new();
     let departures: Vec<_> = handoffs.iter().map(|handoff| Departure::of_head(handoff.lanes)).collect();
     let mut reads = ReadBatch::default();
-    let read_queues = |Handoff { lanes, .. }: &Handoff| {
-        let route = lanes.route.map(|lane_id| reads.add(query!(WAITING_IN_ROUTE_LANE, lane_id)));
-        (reads.add(query!(WAITING, lane_id = lanes.source)), route)
-    };
-    let queues: Vec<_> = handoffs.iter().map(read_queues).collect();
+    let mut queues = Vec::with_capacity(handoffs.len());
+    for Handoff { lanes, .. } in &handoffs {
+        let route_queue = lanes.route.map(|lane_id| reads.add(query!(WAITING_IN_ROUTE_LANE, lane_id)));
+        let source_queue = reads.add(query!(WAITING, lane_id = lanes.source));
+        queues.push((source_queue, route_queue));
+    }
     let results = reads.fetch(&mut tx.connection).await?;
     for (handoff, (queue, route_queue)) in handoffs.into_iter().zip(queues) {
         let mut waiting = results.read::<WaitingItem, _>(queue)?;
         if let Some(route_queue) = route_queue {
             let next = results.read::<i64, _>(route_queue)?;
-            waiting
-                .truncate(waiting.iter().zip(next).take_while(|(item, next)| item.candidate.ordinal == *next).count());
+            // Only the items that are also next in the route lane can be taken without overtaking another source.
+            let in_both = waiting.iter().zip(next).take_while(|(item, next)| item.candidate.ordinal == *next).count();
+            waiting.truncate(in_both);
         }
         let mirrors = waiting.iter().filter_map(|waiting| waiting.candidate.as_mirror()).collect();
         let verdicts = Verdicts::lock(tx, mirrors, handoff.now).await?;
-        let can_coalesce = |waiting: &WaitingItem| {
-            waiting.coalesces.as_ref() == Some(&handoff.route)
-                && waiting.candidate.scope == handoff.scope
-                && waiting.candidate.lanes.route == handoff.lanes.route
-                && verdicts.grants(waiting.candidate.ordinal)
-        };
+        let can_coalesce = |waiting: &WaitingItem| waiting.can_coalesce(&handoff, &verdicts);
         let count = count_superseded(waiting.iter().map(can_coalesce));
         if !waiting.get(count).is_some_and(can_coalesce) {
             continue;
@@ -117,10 +128,10 @@ pub(crate) async fn supersede(
             at: handoff.now,
         });
         supersede::apply(tx, superseded.collect());
-        // An executor only serves its own classes, so leave an item of another class to the scheduler. So too
-        // one that must be held, or may have to move.
-        let is_held = tx.tenants.holds_runs(&candidate.tenant, &candidate.scope.pack, candidate.origin);
-        if candidate.class == handoff.queue_class && !is_held && !candidate.is_outdated {
+        // An executor only serves its own classes, so an item of another class is left to the scheduler. So is one that
+        // must be postponed, or that may have to move to another generation.
+        let is_postponed = tx.tenants.postpones_runs(&candidate.tenant, &candidate.scope.pack, candidate.origin);
+        if candidate.class == handoff.queue_class && !is_postponed && !candidate.is_outdated {
             let SuccessorLease { lease, lease_duration } = handoff.successor;
             let grant = LeaseGrant { lease, lease_duration, now: handoff.now };
             successors.push(PendingClaim { finish_index: handoff.finish_index, candidate, grant });

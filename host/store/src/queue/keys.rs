@@ -1,4 +1,5 @@
-//! Decides which Event owns each dedup key, and inserts the Events whose keys are free.
+//! Deduplicates the events of webhooks for `materialize`. It finds the *owner* of each dedup key, which is the Event
+//! that was first stored with it, and inserts the Events whose keys are free. An *arrival* is one incoming event.
 //!
 //! | the event's key | result |
 //! |---|---|

@@ -1,7 +1,10 @@
-//! A run's place among other runs.
+//! How a run is related to other runs, and what a new child, successor or replay derives from an existing one. `create`
+//! stores the result with the new run.
 //!
-//! A *chain* is a run with its successors, and the replays of those that have failed. It has the ID of its first run. A
-//! *family* is a chain with all its descendants.
+//! A flow can continue with an empty journal as a *successor*. A *chain* is a run with its successors, and an
+//! operator's replays of those that have failed. It has the ID of its first run. A *family* is a chain with all its
+//! descendants. A run's *ancestry* lists the chains above it, for cancellation, and its *lineage* has what the limits
+//! on starting children need.
 
 use std::collections::{BTreeSet, HashMap};
 

@@ -1,5 +1,8 @@
-//! Storage and locking of WorkItem lanes, and appending to them. `promotion` advances them, and the lane logic itself
+//! Stores and locks ordering lanes, and appends WorkItems to them. `promotion` advances them, and the lane logic itself
 //! is in [`forebay_core::model::lane`].
+//!
+//! An *ordering lane* is a queue of runs that execute one after another, because they have the same source or route. An
+//! item can be in one of each kind, and is ready when it is the *head*, the first item, of all its lanes.
 //!
 //! A lane's row allocates positions and points to the head. Enqueue and completion both lock it. Otherwise an enqueue
 //! could block behind a head that is concurrently finishing without seeing a successor.

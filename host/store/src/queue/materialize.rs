@@ -1,5 +1,10 @@
 //! Materialization: stores the receipt, Events, lanes and WorkItems of a webhook in one transaction.
 //!
+//! The writer calls this for the webhooks that share a commit, and `flows::runs` for children and signals. A *receipt*
+//! is the row of the request, with its headers. The *lanes* are ordering lanes, the queues of runs that execute one
+//! after another. An *arrival* is one incoming event, and its *owner* is the Event that has its dedup key, whether that
+//! is new or not.
+//!
 //! A group of webhooks takes three round trips:
 //!
 //! 1. Read the owners of the dedup keys and the usage, and lock the lanes that are not busy (see `contention`).
@@ -55,6 +60,17 @@ struct Plan<'a> {
     signals: Vec<Query>,
 }
 
+/// What the first round trip has read.
+struct Lookup {
+    /// The Events that already have the webhooks' dedup keys.
+    owners: Owners,
+    lanes: Lanes,
+    /// The modes of the packs that share their Events with legacy workers.
+    offers: Offers,
+    /// The usage of the tenants that have a quota.
+    usage: UsageByTenant,
+}
+
 /// Whether a webhook may be stored.
 enum Admission {
     Unauthorized(StoreError),
@@ -100,7 +116,7 @@ pub(crate) async fn apply(
     let lane_keys: Vec<Vec<LaneKey>> = group.iter().copied().map(lane_keys).collect();
     // If all webhooks need the same lanes, none could proceed without the others.
     let on_busy = if lane_keys.windows(2).all(|pair| pair[0] == pair[1]) { OnBusy::Wait } else { on_busy };
-    let (mut owners, mut lanes, offers, usage) = look_up(tx, &webhooks, lane_keys.concat(), on_busy).await?;
+    let Lookup { mut owners, mut lanes, offers, usage } = look_up(tx, &webhooks, lane_keys.concat(), on_busy).await?;
     let refused = over_quota(tx, group, &owners, usage).await?;
 
     let mut admissions = Vec::new();
@@ -200,7 +216,7 @@ async fn look_up(
     webhooks: &[&Webhook],
     lane_keys: Vec<LaneKey>,
     on_busy: OnBusy,
-) -> Result<(Owners, Lanes, Offers, UsageByTenant), SqlError> {
+) -> Result<Lookup, SqlError> {
     let mut reads = ReadBatch::default();
     let mut lanes = Lanes::default();
     let tenants =
@@ -221,7 +237,7 @@ async fn look_up(
     tx.authority.receive_generations(&results, generations)?;
     lanes.receive(&results, lane_lookup)?;
     let usage = UsageByTenant::receive(&results, usage)?;
-    Ok((owners.receive(&results)?, lanes, Offers::from_lookup(&results, modes)?, usage))
+    Ok(Lookup { owners: owners.receive(&results)?, lanes, offers: Offers::from_lookup(&results, modes)?, usage })
 }
 
 impl<'a> Plan<'a> {

@@ -1,8 +1,10 @@
-//! Moves a run that a drain has checked against other code, if it is still as it was checked (GEN-3).
+//! Moves a run that has started to another generation of its pack (GEN-3). `supervisor::drain` first checks that the
+//! new code matches the run's journal. The move then applies only if the run is still as it was checked.
 //!
-//! A busy run never is, so the drain *pauses* it first: it is delayed under a new epoch. As with a cancellation, that fences
-//! the segment that is executing, which has had no effect yet. Its requests in flight end as usual. A pause is only a
-//! delay, so the run goes on by itself if the drain does not come back.
+//! A busy run keeps changing, so the drain *pauses* it first: the run is delayed, and its epoch is incremented. As with
+//! a cancellation, the new epoch makes the store refuse the result of the current execution, which has had no effect
+//! yet. Requests in flight end as usual. A pause is only a delay, so the run goes on by itself if the drain does not
+//! come back.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,8 +17,8 @@ use forebay_core::model::work_item::WorkState;
 use forebay_sql::{SqlError, query};
 
 use super::drain::move_to;
-use super::holds::is_held;
 use super::kinship::Relative;
+use super::postponements::is_postponed;
 use super::unfinished::UnfinishedRun;
 use crate::StoreError;
 use crate::StoreTime;
@@ -71,7 +73,9 @@ pub enum MoveOutcome {
 impl UnfinishedRun {
     /// Returns `true` if a drain has paused it. A retry is due at `run_after` instead.
     pub fn is_paused(&self) -> bool {
-        self.run.state == WorkState::Delayed && !is_held(self.sort_key) && self.sort_key != self.run_after.as_millis()
+        self.run.state == WorkState::Delayed
+            && !is_postponed(self.sort_key)
+            && self.sort_key != self.run_after.as_millis()
     }
 
     /// Returns `true` if the run has stored no step since it was `earlier`.

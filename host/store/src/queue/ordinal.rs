@@ -1,4 +1,7 @@
-//! The layout of a WorkItem's ordinal.
+//! The layout of a WorkItem's *ordinal*, which is its integer primary key.
+//!
+//! The ordinal of an Event's first WorkItem is computed from the Event's own, so either row can be found from the other
+//! without an index. Later runs of the Event, which are an operator's replays and timers, have negative ordinals.
 
 use forebay_core::model::work_item::WorkType;
 use forebay_sql::codes::Coded as _;

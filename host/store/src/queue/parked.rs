@@ -1,5 +1,9 @@
 //! Parked events: those that arrived on the route of an app when no tenant could take them (APP-17 to APP-20).
 //!
+//! An *app* is the definition of how tenants connect to one provider, and all of them share its webhook route. An event
+//! there names an *account* at the provider, which may not be connected to a tenant yet. Intake parks such an event
+//! here. The *hand-over* later turns it into an ordinary Event of the tenant.
+//!
 //! Invariants:
 //! - Every change first locks one row, so ordinals are in commit order, and the totals per account and app are exact.
 //! - One transaction creates an Event and deletes its parked row. Hosts can therefore hand over the same page at once,
@@ -215,11 +219,14 @@ impl AccountEvents {
 
 impl ParkRequest {
     fn encode(&self) -> Vec<EncodedAccount> {
-        let encode = |AccountEvents { account, headers, events, .. }: &AccountEvents| EncodedAccount {
+        self.accounts.iter().map(|(_, events)| self.encode_account(events)).collect()
+    }
+
+    fn encode_account(&self, AccountEvents { account, headers, events, .. }: &AccountEvents) -> EncodedAccount {
+        EncodedAccount {
             headers: headers::encode_compressed(headers),
             events: events.iter().map(|new| (self.fingerprint(account, new), EncodedBody::new(&new.body))).collect(),
-        };
-        self.accounts.iter().map(|(_, events)| encode(events)).collect()
+        }
     }
 
     /// Returns a value that is equal for duplicates. An event with a known key and another payload is parked too, and
@@ -401,14 +408,15 @@ async fn park(
     let mut reads = ReadBatch::default();
     let last = reads.add(query!(LOCK));
     let total = reads.add(query!(APP, app));
-    let held = reads.add(request.accounts.iter().map(|(_, new)| query!(ACCOUNTS, app, account = new.account.as_str())));
+    let parked =
+        reads.add(request.accounts.iter().map(|(_, new)| query!(ACCOUNTS, app, account = new.account.as_str())));
     let fingerprints = encoded.iter().flat_map(|account| &account.events).map(|(fingerprint, _)| *fingerprint);
     let known = reads.add(fingerprints.map(|fingerprint| query!(FINGERPRINTS, fingerprint)));
     let results = reads.fetch(&mut tx.connection).await?;
     let mut last: i64 = results.read(last)?.pop().ok_or_else(SqlError::no_row)?;
     let total: Amount = results.read(total)?.pop().unwrap_or_default();
-    let held = results.read::<ParkedAccount, _>(held)?.into_iter().filter(|held| held.route == *route);
-    let held: HashMap<String, Amount> = held.map(|held| (held.account, held.amount)).collect();
+    let on_route = results.read::<ParkedAccount, _>(parked)?.into_iter().filter(|parked| parked.route == *route);
+    let parked: HashMap<String, Amount> = on_route.map(|parked| (parked.account, parked.amount)).collect();
     let mut known: HashSet<[u8; 32]> = HashSet::from_iter(results.read(known)?);
     // Nothing would ever erase or expire the events of a tenant that has been deleted since the request was admitted.
     let tenants = request.accounts.iter().filter_map(|(tenant, _)| tenant.clone()).collect();
@@ -421,7 +429,7 @@ async fn park(
     let mut counters = Vec::new();
     for ((tenant, new), encoded) in request.accounts.iter().zip(encoded) {
         let tenant = tenant.as_ref().filter(|tenant| existing.check_tenant(tenant).is_ok());
-        let room = Room::of(tenant, held.get(&new.account).copied().unwrap_or_default(), total);
+        let room = Room::of(tenant, parked.get(&new.account).copied().unwrap_or_default(), total);
         let header_bytes: usize = new.headers.iter().map(|header| header.name.len() + header.value.len()).sum();
         let account = new.account.as_str();
         let id = last + 1;

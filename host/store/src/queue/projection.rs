@@ -1,5 +1,7 @@
-//! Source projections. For each route and source, one WorkItem at a time is the *active generation*. An item that
-//! arrives in the meantime is queued as its successor and supersedes any previously queued one.
+//! Source projections, for routes on which only the latest event of a source matters. For each route and source, one
+//! WorkItem at a time is active. An item that arrives in the meantime is queued as its successor, and *supersedes* any
+//! previously queued one, which is marked as done without being executed. The specification calls these items the
+//! projection's *generations*, which have nothing to do with those of a pack.
 //!
 //! ```text
 //!   enqueue ──> none is active ──> active: ready, processing, delayed

@@ -1,8 +1,10 @@
-//! Advances lanes whose heads leave. One round trip locks the lanes and reads the successors. The lanes then advance
-//! in memory, any number of times, and are written once.
+//! Advances ordering lanes when their first item, the *head*, leaves. An *ordering lane* is a queue of runs that
+//! execute one after another. Whatever ends a run calls this: a finish, a cancellation, a drain. One round trip locks
+//! the lanes and reads the items that are next. The lanes then advance in memory, any number of times, and are written
+//! once.
 //!
-//! These lanes order WorkItems, and are not Destination Lanes. An item has a *blocker* for each of its lanes that it
-//! does not head, and is *promoted* to ready when it has none left. Waking a suspended run is in `flows::resume`.
+//! An item can be in a route's lane and a source's lane. It has a *blocker* for each of them that it does not head, and
+//! is *promoted* to ready when it has none left. Waking a suspended run is in `flows::resume`.
 //!
 //! Every write is a compare-and-swap on what was read. That covers a successor that another transaction promotes in its
 //! other lane or drains, and a server that loses a lock.
@@ -174,10 +176,10 @@ impl LockedLanes {
         self.write(tx);
     }
 
-    /// Overwrites one lane's head and one item's blocker count.
-    pub(crate) fn repair(mut self, tx: &mut Transaction<'_>, (lane_id, head): (i64, i64), item: (i64, Waiting)) {
+    /// Overwrites the head of the lane `lane_id`, and the blocker count of the item with the ordinal `item`.
+    pub(crate) fn repair(mut self, tx: &mut Transaction<'_>, lane_id: i64, head: i64, item: i64, waiting: Waiting) {
         self.lanes.entry(lane_id).and_modify(|row| row.lane.head = Some(head));
-        Self { waiting: BTreeMap::from([item]), ..self }.write(tx);
+        Self { waiting: BTreeMap::from([(item, waiting)]), ..self }.write(tx);
     }
 
     fn write(self, tx: &mut Transaction<'_>) {

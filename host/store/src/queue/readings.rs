@@ -1,5 +1,8 @@
 //! Stores the reads of a successful run, so that it can be re-executed with the same inputs. They are in a separate
 //! table because most runs read nothing.
+//!
+//! The *reads* are the lookups that a pack asks the host to make before its flow runs. `finalize` stores their keys and
+//! results as one encoded blob, or only their size if they are too large to keep.
 
 use bytes::Bytes;
 use forebay_core::model::names::ReaderName;
@@ -52,20 +55,21 @@ impl FromRow<Local> for RecordedReads {
 fn encode(entries: &[Reading]) -> Vec<u8> {
     let mut blob = vec![VERSION];
     for entry in entries {
-        let length = |bytes: usize| {
-            u32::try_from(bytes).expect("recorded reads are limited to far less than 4 GiB").to_le_bytes()
-        };
-        blob.extend_from_slice(&length(entry.reader.as_str().len()));
-        blob.extend_from_slice(&length(entry.key.len()));
+        blob.extend_from_slice(&encode_length(entry.reader.as_str().len()));
+        blob.extend_from_slice(&encode_length(entry.key.len()));
         match &entry.value {
             None => blob.extend_from_slice(&NO_RECORD.to_le_bytes()),
-            Some(value) => blob.extend_from_slice(&length(value.len())),
+            Some(value) => blob.extend_from_slice(&encode_length(value.len())),
         }
         blob.extend_from_slice(entry.reader.as_str().as_bytes());
         blob.extend_from_slice(entry.key.as_bytes());
         blob.extend_from_slice(entry.value.as_deref().unwrap_or_default());
     }
     blob
+}
+
+fn encode_length(bytes: usize) -> [u8; 4] {
+    u32::try_from(bytes).expect("recorded reads are limited to far less than 4 GiB").to_le_bytes()
 }
 
 fn decode(blob: &Bytes) -> Option<Vec<Reading>> {

@@ -1,5 +1,8 @@
 //! Gives the active generation to runs that have not started, if that is safe (GEN-1, GEN-2).
 //!
+//! A *generation* is an installed version of a pack, and a run is *outdated* if its own is no longer the active one.
+//! [`Rule`] decides whether such a run moves, and [`StayReason`] lists why it may not.
+//!
 //! The claim of an outdated run moves it instead of leasing it. That covers every origin, and needs no agreement between
 //! hosts, because it reads the active generation from the database. An activation also goes through the runs and timers that
 //! exist, so that it can report them, and so that their generation can retire even if it cannot be loaded.
@@ -68,7 +71,8 @@ impl Rule {
         if row.run.kinship.parent_id.is_some() {
             return Err(StayReason::Child);
         }
-        // A rewind may have lost any number of a chain's runs, which are then created again.
+        // The age of the chain's first run counts too. A *rewind*, in which the database loses its latest commits, may
+        // have lost any number of the chain's runs, which are then created again.
         self.for_event(row.route.as_ref(), row.run.event_id.time().min(row.run.chain().time()))
     }
 
@@ -162,7 +166,9 @@ impl Work<'_> {
             let started = self.undrained(pack, generation).await?.saturating_sub(counts.values().sum());
             counts.insert(Err(StayReason::Started), started);
             for (verdict, count) in counts {
-                if let (Err(reason), 1..) = (verdict, count) {
+                if let Err(reason) = verdict
+                    && count > 0
+                {
                     report.staying.push(StayingRuns { generation, reason, count });
                 }
             }

@@ -1,7 +1,9 @@
-//! Replay: runs a finished WorkItem again as exactly one child on the same Event.
+//! An operator's replay, which runs a finished WorkItem again as a new WorkItem on the same Event. In this file, the
+//! *parent* is the replayed item and the *child* is the new one. A parent has at most one child.
 //!
-//! This is an operator's replay, which makes a new run. The executor also *replays* a run from its journal to restore
-//! its guest, which makes none (see `wasm::run`).
+//! The child of a failed parent takes over its journal, so that completed steps are not repeated. A replay that would
+//! repeat a write is refused unless the request allows that. None of this concerns a *journal replay*, in which the
+//! executor restores a guest from its journal (see `wasm::run`).
 //!
 //! Invariants:
 //! - The parent's `replayed_at` is set by compare-and-swap in the transaction that inserts the child, so a repeated
@@ -233,16 +235,7 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>, batch: Vec<Replay>) -> Resul
 
 async fn check(tx: &mut Transaction<'_>, batch: Vec<Replay>) -> Result<Vec<ReplayCheck>, SqlError> {
     let locked = LockedRows::load(tx, &batch).await?;
-    // For a replay from a step, `first_writes` leaves out the steps that it takes over.
-    let is_guarded = |request: &Replay| {
-        !request.allows_repeats && (request.from_step > Some(0) || locked.first_writes.contains_key(&request.parent))
-    };
-    let check = |request| match locked.admit(tx, request) {
-        Ok(generation) if is_guarded(request) => ReplayCheck::Guarded(generation),
-        Ok(_) => ReplayCheck::Unguarded,
-        Err(outcome) => ReplayCheck::Refused(outcome),
-    };
-    Ok(batch.iter().map(check).collect())
+    Ok(batch.iter().map(|request| locked.check(tx, request)).collect())
 }
 
 /// Returns the refusal for each of `runs` that has written from the given step on, or may have because its journal is
@@ -292,10 +285,13 @@ impl LockedRows {
         let cancelled = cancelled_chains::find(connection, &parents, Lock::Share).await?;
         let parents: HashMap<WorkItemId, Parent> = HashMap::from_iter(results.read_with(locked, columns!(id, parent))?);
         // The child repeats what its parent does not have, which may include the writes of earlier replays.
-        let start = |request: &Replay| {
-            Some((request.parent, request.from_step.unwrap_or(0).min(parents.get(&request.parent)?.step_count)))
-        };
-        let first_writes = first_writes(connection, batch.iter().filter_map(start).collect()).await?;
+        let mut starts = BTreeMap::new();
+        for request in batch {
+            if let Some(parent) = parents.get(&request.parent) {
+                starts.insert(request.parent, request.from_step.unwrap_or(0).min(parent.step_count));
+            }
+        }
+        let first_writes = first_writes(connection, starts).await?;
         let tenants: Vec<_> = parents.values().map(|parent| &parent.tenant).collect();
         let usage = UsageByTenant::load(connection, tenants.into_iter()).await?;
         let key = |request: &Replay| Some((parents.get(&request.parent)?.scope.pack.clone(), request.generation));
@@ -312,6 +308,22 @@ impl LockedRows {
         Ok(Self { events, orderings, parents, children, cancelled, first_writes, generations, usage })
     }
 
+    /// Returns what [`Self::decide`] would do with `request`.
+    fn check(&self, tx: &Transaction<'_>, request: &Replay) -> ReplayCheck {
+        let generation = match self.admit(tx, request) {
+            Ok(generation) => generation,
+            Err(outcome) => return ReplayCheck::Refused(outcome),
+        };
+        // For a replay from a step, `first_writes` leaves out the steps that it takes over.
+        let may_inherit_writes = request.from_step > Some(0) || self.first_writes.contains_key(&request.parent);
+        if may_inherit_writes && !request.allows_repeats {
+            ReplayCheck::Guarded(generation)
+        } else {
+            ReplayCheck::Unguarded
+        }
+    }
+
+    /// Adds the child to `plan`, unless the request is refused.
     fn decide(&mut self, tx: &mut Transaction<'_>, plan: &mut Plan, request: &Replay) -> ReplayOutcome {
         let generation = match self.admit(tx, request) {
             Ok(generation) => generation,

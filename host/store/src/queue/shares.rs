@@ -1,4 +1,8 @@
-//! The scheduling state that a claimer carries from one claim to the next.
+//! The state with which a scheduler divides its claims fairly between tenants.
+//!
+//! The scheduler passes the same [`TenantShares`] to each claim, and charges tenants for their executor time. Inside
+//! the claim, `fairness` asks its deficit round robin whose rows are next. The claim also leaves hints here on whether
+//! it has seen the whole queue.
 
 use std::collections::HashMap;
 use std::fmt;

@@ -1,4 +1,8 @@
-//! Ties a signed message to the first account that uses it, if its signature does not cover the account (APP-21).
+//! Ties a signed webhook to the first account that uses it, if its signature does not cover the account (APP-21).
+//!
+//! All tenants share the webhook route of an app, and the request names the provider account that it is for. If that
+//! name is not signed, whoever has one genuine request could send it again for another account. Intake calls this to
+//! refuse that.
 //!
 //! Rows hold only digests and belong to no tenant, so they outlast Events, disconnections and erasure.
 

@@ -1,6 +1,9 @@
 //! Marks waiting items as done and ignored when a later item replaces them. `handoff` and `projection` choose the
 //! items.
 //!
+//! On some routes only the latest event of a source matters, so an earlier one that is still blocked in the source's
+//! ordering lane need not be executed. Its row records which item has *superseded* it.
+//!
 //! Invariant: only coalescing items and queued projection items are ever superseded.
 
 use forebay_core::model::ids::WorkItemId;

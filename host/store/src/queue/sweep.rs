@@ -1,4 +1,7 @@
-//! The sweep finds and repairs stuck lanes, whose blocked items would never be promoted.
+//! The sweep finds and repairs stuck ordering lanes. `supervisor::sweeper` calls it periodically.
+//!
+//! An *ordering lane* is a queue of runs that execute one after another. It is stuck if its first blocked item would
+//! never become ready, because the lane's *head* is gone or the item's count of blockers is wrong.
 //!
 //! A stuck lane can only result from a bug or a manual edit, so repairs are counted and the count should stay at 0.
 //!
@@ -172,6 +175,6 @@ async fn repair(tx: &mut Transaction<'_>, suspect: Suspect) -> Result<bool, SqlE
     };
     let Some((head, blockers)) = state.required_repair() else { return Ok(false) };
     let first = Waiting { scope, stored: state.blockers, blockers };
-    locked.repair(tx, (suspect.lane_id, head), (suspect.first, first));
+    locked.repair(tx, suspect.lane_id, head, suspect.first, first);
     Ok(true)
 }

@@ -1,6 +1,8 @@
 //! Lists the unfinished runs and the pending timers of a generation.
 //!
-//! Every activation does this, so it reads only indexes of unfinished rows, and never the table's history.
+//! A *generation* is an installed version of a pack. `rebind` and `drain` use these lists to move its work to another.
+//! Every activation of a generation does that, so this reads only indexes of unfinished rows, and never the table's
+//! history.
 
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};

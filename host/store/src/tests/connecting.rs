@@ -50,7 +50,7 @@ async fn login_verifies_password_and_certificate() {
         }
     }
     let weak = format!("{by_name}?sslmode=require&sslrootcert=system").parse::<crate::DatabaseUrl>();
-    assert!(weak.unwrap_err().contains("needs sslmode=verify-full"));
+    assert!(weak.unwrap_err().to_string().contains("needs sslmode=verify-full"));
     let url = format!("{by_name}?sslrootcert={ca}").parse().unwrap();
     let fixture = Fixture::with(|options| options.database_url = Some(url)).await;
     assert_eq!(fixture.emit(vec![fixture.message("sink", START)]).await.len(), 1);
@@ -126,7 +126,7 @@ fn invalid_url_is_explained_without_its_password() {
         ("postgres://u:secret@db/forebay?sslpassword=secret", "not encrypted"),
         ("postgres://u:secret@db/forebay?connect_timeout=2s", "whole number of seconds"),
     ] {
-        let error = url.parse::<DatabaseUrl>().unwrap_err();
+        let error = url.parse::<DatabaseUrl>().unwrap_err().to_string();
         assert!(error.contains(expected) && !error.contains("secret"), "{error}");
     }
     let url: DatabaseUrl = "postgresql://u:secret@[::1]:6432/forebay".parse().unwrap();

@@ -297,7 +297,7 @@ impl Fixture {
             let claim = meter.lap(tx).await;
             let rows = items.iter().map(|item| (item.id, item.lease, item.epoch)).collect();
             let renewal = Renewal { rows, lease_duration: LEASE, now: self.now() };
-            let renewed = finalize::renew(tx, vec![renewal]).await.unwrap();
+            let renewed = finalize::renewal::renew(tx, vec![renewal]).await.unwrap();
             assert_eq!(renewed[0].as_ref().unwrap().len(), 32);
             let renewal = meter.lap(tx).await;
             self.finish_in(tx, &items).await;

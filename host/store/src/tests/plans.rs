@@ -67,11 +67,19 @@ async fn queue_statements_use_indexes() {
                 SEARCH work_item USING INDEX sqlite_autoindex_work_item_1 (id=?)
                 SEARCH lane USING INTEGER PRIMARY KEY (rowid=?)"#]],
         ),
-        ("finish: update", finalize::FINALIZE, expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"]),
-        ("renew", finalize::RENEW, expect!["SEARCH work_item USING INDEX sqlite_autoindex_work_item_1 (id=?)"]),
+        (
+            "finish: update",
+            finalize::item_update::FINALIZE,
+            expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"],
+        ),
+        (
+            "renew",
+            finalize::renewal::RENEW,
+            expect!["SEARCH work_item USING INDEX sqlite_autoindex_work_item_1 (id=?)"],
+        ),
         (
             "renew: read back",
-            finalize::SELECT_OWNED,
+            finalize::renewal::SELECT_OWNED,
             expect!["SEARCH work_item USING INDEX sqlite_autoindex_work_item_1 (id=?)"],
         ),
         (
@@ -186,7 +194,11 @@ async fn journal_statements_use_keys() {
                 SEARCH work_item USING INDEX sqlite_autoindex_work_item_1 (id=?)"#]],
         ),
         ("wake", resume::WAKE, expect!["SEARCH work_item USING INDEX sqlite_autoindex_work_item_1 (id=?)"]),
-        ("resize", finalize::RESIZE_JOURNAL, expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"]),
+        (
+            "resize",
+            finalize::item_update::RESIZE_JOURNAL,
+            expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"],
+        ),
     ])
     .await;
 }

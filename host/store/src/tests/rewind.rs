@@ -218,7 +218,7 @@ async fn rewind_that_loses_the_record_of_another_takes_over_its_start_and_its_ho
     let hold = RewindsUpdate { held: Some(true), acknowledge: None, resume_tokens: false };
     fixture.store.rewinds().update(hold, fixture.now()).await.unwrap().unwrap();
     fixture.store.resources().since(0).await.unwrap();
-    assert!(fixture.store.tenants().directory().holds_runs(
+    assert!(fixture.store.tenants().directory().postpones_runs(
         &"new".parse().unwrap(),
         &crate::testing::pack(),
         RunOrigin::Route

@@ -19,7 +19,7 @@ const PAGE_TIME_MAX: Duration = Duration::from_secs(3);
 
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
-/// A lag that the interval between passes does not explain.
+/// The lag at which retention counts as behind. The interval between passes does not explain that much.
 const LAG_HIGH: Duration = Duration::from_secs(15 * 60);
 
 /// What the pace depends on.
@@ -66,7 +66,8 @@ impl Pace {
             self.overhead = cost;
         }
         let is_behind = lag >= LAG_HIGH;
-        // On a saturated host, the smallest page spends the shortest time just waiting for its turn.
+        // On a saturated host, even the smallest page can take `PAGE_TIME_MIN` just waiting in queues. Pages would then
+        // never grow, so the target is raised once retention is behind.
         let least = if is_behind { 3 * PAGE_TIME_MIN } else { PAGE_TIME_MIN };
         let target = (self.overhead * PAGE_TIME_FACTOR).clamp(least, PAGE_TIME_MAX);
         let growth = target.div_duration_f64(cost).min(4.0);

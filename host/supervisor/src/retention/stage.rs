@@ -1,4 +1,8 @@
 //! The stages of a retention pass, each of which deletes one kind of row in pages.
+//!
+//! `RetentionTask` takes the list of stages from [`Stage::all`] when it begins a pass, and calls `purge` with the first
+//! until that stage reports no further page. On a shared database, the hosts divide the largest tables between them,
+//! and each deletes its own [`HostShare`] first.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -62,7 +66,8 @@ impl Stage {
             }
             stages.push_back(Self::Rows { category, share, from: None });
             if share != HostShare::ALL {
-                // Then it takes what the others have left, so no row depends on a host that is slow or distrusts its clock.
+                // After its own share, a host deletes what the others have left, so that no row depends on a host that
+                // is slow or distrusts its clock.
                 stages.push_back(Self::Rows { category, share: HostShare::ALL, from: None });
             }
         }
@@ -84,7 +89,8 @@ impl Stage {
         StagePage { has_deleted: rows > 0, ..self.repeated(rows == limit as usize) }
     }
 
-    /// Returns the result of a page that has deleted something exactly if more may remain.
+    /// Returns the result of a page for a stage that has no cursor, and is repeated until it finds nothing more to
+    /// delete.
     fn repeated(self, has_more: bool) -> StagePage {
         StagePage { next: has_more.then_some(self), has_deleted: has_more, rows: PurgePage::default() }
     }
@@ -96,17 +102,21 @@ impl RetentionTask {
         let store = &self.store;
         let now = self.env.now();
         let period = self.policy().events;
-        let few = limit.min(LARGE_ROWS_MAX);
+        let large_limit = limit.min(LARGE_ROWS_MAX);
         Ok(match stage {
             Stage::Lanes { after } => {
                 let (rows, next) = store.retention().purge_lanes(after, limit, now).await?;
                 StagePage { next: next.map(|after| Stage::Lanes { after }), ..stage.counted("lanes", rows, limit) }
             }
-            Stage::Records => stage.counted("states", store.records().purge_states(few, now).await?, few),
+            Stage::Records => {
+                stage.counted("states", store.records().purge_states(large_limit, now).await?, large_limit)
+            }
             Stage::AuditEntries => {
                 stage.counted("audit_entries", store.audit().purge(self.options.audit, limit, now).await?, limit)
             }
-            Stage::ParkedEvents => stage.counted("parked_events", store.parked().purge(period, few, now).await?, few),
+            Stage::ParkedEvents => {
+                stage.counted("parked_events", store.parked().purge(period, large_limit, now).await?, large_limit)
+            }
             Stage::RateBuckets => stage.counted("rate_buckets", store.rate_limits().purge(limit, now).await?, limit),
             Stage::Signatures => stage.counted("signatures", store.signatures().purge(limit, now).await?, limit),
             Stage::Incidents => {
@@ -130,7 +140,7 @@ impl RetentionTask {
             Stage::Counters => stage.repeated(store.health().fold_old_counters().await?),
             Stage::Generations => stage.repeated(self.purge_generations(period).await?),
             Stage::Components => stage.repeated(store.packs().purge_component(now).await?),
-            Stage::Packs => stage.repeated(store.packs().purge_removed(period, few, now).await?),
+            Stage::Packs => stage.repeated(store.packs().purge_removed(period, large_limit, now).await?),
         })
     }
 

@@ -1,4 +1,9 @@
-//! Decides whether and when a schedule ticks for one tenant. The runner, the watchdog and the API all ask here.
+//! Decides whether and when a schedule of a pack's manifest is due for one tenant. The schedule runner, the watchdog
+//! and the admin API all ask [`SchedulePlanner`], so they agree.
+//!
+//! A *tick* is one time at which a schedule is due. A tenant may pause a schedule or override its period. If the
+//! manifest asks for a *spread*, each tenant's ticks are delayed by a fixed fraction of it, so that tenants do not all
+//! start at once.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +33,7 @@ pub(crate) struct Plan {
     pub(super) cadence: Cadence,
     /// How long after its time each tick is due.
     pub(super) delay: Duration,
+    /// The tenant's own settings for the schedule.
     pub(super) own: ScheduleOverride,
 }
 
@@ -67,6 +73,7 @@ impl SchedulePlanner {
         };
         // Every host must compute the same delay, and names that differ in one digit must get unrelated ones.
         let [high, low, ..] = digest_parts([id.tenant.as_str(), id.pack.as_str(), id.name.as_str()].map(str::as_bytes));
+        // The first 16 bits of the digest are the fraction of the spread.
         let delay =
             Duration::from_millis((spread.as_millis() as u64 * u64::from(u16::from_be_bytes([high, low]))) >> 16);
         Plan { state, cadence, delay, own }
@@ -94,7 +101,8 @@ impl SchedulePlanner {
 
 /// Returns `true` if the schedules of `pack` run for a tenant.
 ///
-/// Like timers, schedules need no input to store more and more, so they wait once it is far over its quota (QUO-4).
+/// Like timers, schedules add stored data without any input, so they stop while the tenant is far over its storage
+/// quota (QUO-4).
 pub(super) fn gets_ticks(tenants: &TenantDirectory, name: &TenantName, pack: &PackName) -> bool {
     !tenants.is_on_hold()
         && tenants.level(name) < QuotaLevel::Overrun

@@ -46,7 +46,7 @@ impl TestHost {
             cache_dir: forebay_builder::testing::shared_cache(),
             instances_max: 4,
             parked_max: 0,
-            turns_max: 2,
+            time_slices_max: 2,
             memory_bytes_max: 64 * 1024 * 1024,
             budget_bytes: 1 << 30,
             compile_limits: CompileLimits::DEFAULT,

@@ -1,7 +1,12 @@
-//! Keeps a connection's [`Account`] in step with its grants (APP-25).
+//! Updates a connection's [`Account`] when the tenant gets a new grant (APP-25).
 //!
-//! The document has a copy of the account, so that a request is checked against the very grant that it would use,
-//! however far this host is behind. The store keeps the other copy, which outlasts the connection.
+//! A tenant may connect again, perhaps with another of the customer's accounts at the provider, and work that began for
+//! the old account must not reach the new one. Each *grant* (the tokens or key that the customer gives) therefore has a
+//! number, and the [`Account`] is the range of numbers that belong to the present account. A new grant is first begun,
+//! and then either kept or refused, depending on the connect flows.
+//!
+//! The credential's [`Document`] has a copy of the account, so that a request is checked against the same grant that it
+//! would use, however stale this host's cache is. The store keeps another copy, which outlasts the connection.
 
 use forebay_api::ConnectionCause;
 use forebay_core::model::account::{Account, Succession};
@@ -12,13 +17,14 @@ use super::{CredentialId, Credentials, Document};
 use crate::TenantError;
 
 impl Document {
-    /// Numbers the grant that the document has just been given, and that itself names the account `named`. It must then
-    /// be kept or refused.
+    /// Numbers the grant that the document has just been given. `named` is the account that the provider has named with
+    /// it. The caller must later keep or refuse the grant.
     pub(super) fn begin_grant(&mut self, app: &str, named: Option<&str>, succession: Succession) {
         let identity = named.map(|account| account_key(app, account));
         self.account.get_or_insert_default().begin_grant(identity.as_deref(), succession);
     }
 
+    /// Accepts the latest grant, and notes for the notification whether it belongs to another account than before.
     pub(super) fn keep_grant(&mut self, app: &str) {
         let identity = self.identity(app);
         let Some(account) = &mut self.account else { return };
@@ -28,6 +34,14 @@ impl Document {
         self.grant_outcome = Some(if is_same { ConnectionCause::Connected } else { ConnectionCause::AccountChanged });
     }
 
+    /// Returns the number of the first grant of `account`, if that is the document's account.
+    fn first_grant_of(&self, account: &str) -> Option<u32> {
+        if self.revealed.account.as_deref() != Some(account) {
+            return None;
+        }
+        Some(self.account.as_ref().map_or(0, Account::first_grant))
+    }
+
     pub(super) fn refuse_grant(&mut self) {
         if let Some(account) = &mut self.account {
             account.refuse_grant();
@@ -35,7 +49,8 @@ impl Document {
         self.grant_outcome = Some(ConnectionCause::NotKept);
     }
 
-    /// Only a connection's account comes from a party that the operator trusts (APP-6).
+    /// Returns the digest of the account's name, for a connection only. The name in any other credential does not come
+    /// from a party that the operator trusts (APP-6).
     fn identity(&self, app: &str) -> Option<String> {
         if !self.is_connection() {
             return None;
@@ -51,20 +66,19 @@ impl Credentials {
     pub(super) async fn last_account(&self, id: &CredentialId) -> Result<Option<Account>, TenantError> {
         let Some(tenant) = &id.tenant else { return Ok(None) };
         let stored = self.resources.store.resources().account(tenant, &id.name).await?;
-        Ok(stored.or_else(|| self.is_app(&id.name).then(Account::default)))
+        if stored.is_none() && self.is_app(&id.name) {
+            return Ok(Some(Account::default()));
+        }
+        Ok(stored)
     }
 
     /// Returns the grant that the events of `account` belong to, unless the tenant no longer has that account.
     pub fn grant_of(&self, tenant: &TenantName, app: &CredentialName, account: &str) -> Option<u32> {
         let entry = self.entry(&CredentialId { tenant: Some(tenant.clone()), name: app.clone() }).ok()?;
-        let grant_in = |document: &Document| {
-            let grant = document.account.as_ref().map_or(0, Account::first_grant);
-            (document.revealed.account.as_deref() == Some(account)).then_some(grant)
-        };
         match self.active(&entry) {
-            Ok(active) => grant_in(&active.document),
+            Ok(active) => active.document.first_grant_of(account),
             // A connection that no longer fits its app still gets its events.
-            Err(_) => grant_in(&self.keyring.open::<Document>(&entry).ok()?),
+            Err(_) => self.keyring.open::<Document>(&entry).ok()?.first_grant_of(account),
         }
     }
 }

@@ -1,9 +1,13 @@
-//! The two kinds of apps, an OAuth2 client that asks for consent and a form, and the keys that they have in common.
+//! The two kinds of apps, and the keys that they have in common.
+//!
+//! An *app* is an operator's definition of how tenants connect to one provider. It is either an OAuth2 client that asks
+//! the customer for consent, or a form in which the customer enters a key. The result of both is called a *grant*.
+//! [`AppKeys`] lets the code for links, validation and accounts treat the two kinds alike.
 
 use forebay_api::{CredentialSpec, FormSpec, OAuth2Spec};
 use forebay_core::model::url::HostPattern;
 
-/// What a link can lead to.
+/// The definition of an app, which decides where the customer's browser is sent to connect.
 #[derive(Clone)]
 pub(super) enum AppSpec {
     Consent(Box<OAuth2Spec>),
@@ -35,10 +39,14 @@ pub(super) struct AppKeys<'a> {
     /// A grant works only as long as this stays the same. It is empty for a form.
     pub(super) client_id: &'a str,
     pub(super) client_secret: Option<&'a String>,
-    /// The URL that accepts a new grant, and thereby vouches for the variables in it. It may be empty for a form.
+    /// The URL at which a new grant is tried: the token endpoint, or a form's check. By accepting the grant there, the
+    /// provider confirms the variables in that URL, such as a shop's name. It may be empty for a form.
     pub(super) proof_url: &'a str,
+    /// The template for the name of the customer's account, such as `{/team/id}`.
     pub(super) account: Option<&'a str>,
+    /// The template for the base URL of the customer's API.
     pub(super) api_url: Option<&'a str>,
+    /// The hosts that a provider's response may name in `api_url`.
     pub(super) api_hosts: &'a [HostPattern],
     pub(super) return_urls: &'a [String],
     pub(super) webhook_secrets: &'a [String],

@@ -1,10 +1,12 @@
 //! Apps, and the connections of tenants to them.
 //!
-//! An app is a shared OAuth2 credential with an `authorize_url`, or a form. A connection is a tenant's credential of the
-//! same name. It stores only its grant, which for a form is what the customer has entered, and borrows the rest from the
-//! app whenever it is [opened](Credentials::open).
+//! An *app* is a credential that belongs to no tenant, and is either an OAuth2 client with an `authorize_url` or a
+//! form. A *connection* is a tenant's credential of the same name. It stores only its *grant*, which is the customer's
+//! tokens or what the customer has entered into the form. [`Credentials::open`] adds the rest from the app, and
+//! [`Credentials::seal`] encrypts it for the store. Intake asks this module for an app's webhook secrets, and for the
+//! tenant that has connected the *account* (the customer's identity at the provider) that an event names.
 //!
-//! Invariant: a connection's account is its resource's unique key, so an account has at most one tenant per app.
+//! Invariant: a connection's account is a unique key in the store, so an account has at most one tenant per app.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,7 +32,8 @@ use crate::{TenantError, keyring};
 /// Time for which a replaced client secret still verifies webhooks. Providers sign with it for a while, and retry.
 const ROTATION_OVERLAP: Duration = Duration::from_secs(3_600);
 
-/// The keys of a client or a form that a status shows. Parameters and headers are left out, because they may hold secrets.
+/// The keys of a client or a form that a status shows. Parameters and headers are left out, because they may hold
+/// secrets.
 const PUBLIC_KEYS: [&str; 15] = [
     "title",
     "check",
@@ -60,7 +63,11 @@ pub(super) struct PreviousSecret {
 impl PreviousSecret {
     /// Returns the previous secret of a shared credential once `spec` has replaced that of `old`.
     pub(super) fn after(old: &Document, spec: &CredentialSpec, now: Timestamp) -> Option<Self> {
-        let (before, after) = old.spec.oauth2().zip(spec.oauth2()).filter(|(a, b)| a.client_id == b.client_id)?;
+        let before = old.spec.oauth2()?;
+        let after = spec.oauth2()?;
+        if before.client_id != after.client_id {
+            return None;
+        }
         if before.client_secret == after.client_secret {
             return old.previous_secret.clone();
         }
@@ -117,7 +124,10 @@ impl Credentials {
     /// Returns `true` if the credential is a connection, even one whose app is gone.
     pub fn is_connection(&self, id: &CredentialId) -> bool {
         let Some(entry) = self.resources.get(&id.key()) else { return false };
-        self.active(&entry).map_or_else(|_| self.is_connection_entry(&entry), |active| active.is_connection())
+        match self.active(&entry) {
+            Ok(active) => active.is_connection(),
+            Err(_) => self.is_connection_entry(&entry),
+        }
     }
 
     fn is_connection_entry(&self, entry: &Entry) -> bool {
@@ -126,9 +136,12 @@ impl Credentials {
 
     /// Returns `true` if any tenant has a connection to the app `name`.
     pub(super) fn has_connections(&self, name: &CredentialName) -> bool {
-        let is_named = |key: &ResourceKey| key.tenant.is_some() && key.name == name.as_str();
-        let named = |entry: &Arc<Entry>| is_named(&entry.resource.key).then(|| Arc::clone(entry));
-        self.resources.page(CREDENTIAL_KIND, &Listing::ALL, named).iter().any(|entry| self.is_connection_entry(entry))
+        // Decrypting happens afterwards, because the selection runs under the cache's lock.
+        let entries = self.resources.page(CREDENTIAL_KIND, &Listing::ALL, |entry| {
+            let key = &entry.resource.key;
+            if key.tenant.is_some() && key.name == name.as_str() { Some(Arc::clone(entry)) } else { None }
+        });
+        entries.iter().any(|entry| self.is_connection_entry(entry))
     }
 
     pub(super) fn app_entry(&self, name: &str) -> Result<Arc<Entry>, TenantError> {
@@ -149,7 +162,8 @@ impl Credentials {
         Ok(document)
     }
 
-    /// Makes [`Document::oauth2`] return the client to use. Fails if a connection no longer fits its app.
+    /// Sets [`Document::resolved`] to the spec to use: the app's for a connection, and with the variables filled in.
+    /// Fails if a connection no longer fits its app.
     pub(super) fn resolve(&self, key: &ResourceKey, document: &mut Document) -> Result<(), TenantError> {
         let name = &key.name;
         let (client, app_version) = match &document.spec {
@@ -181,13 +195,12 @@ impl Credentials {
             CredentialSpec::Oauth2(client) if !document.variables.is_empty() => (client.clone(), None),
             _ => return Ok(()),
         };
-        let outdated = |variable: String| {
-            TenantError::Conflict(format!("`{name}` now needs the variable `{variable}`: connect again"))
-        };
+
         if let Some(missing) = callback_names(&client).into_iter().find(|name| !document.variables.contains_key(name)) {
-            return Err(outdated(missing));
+            return Err(needs_variable(name, &missing));
         }
-        let client = with_variables(client, &document.variables).map_err(outdated)?;
+        let client =
+            with_variables(client, &document.variables).map_err(|missing| needs_variable(name, &missing.name))?;
         document.resolved = Some(Resolved {
             spec: CredentialSpec::Oauth2(client),
             app_version,
@@ -225,6 +238,10 @@ pub fn uses_links(secrets: &Secrets, resources: &[Resource]) -> bool {
     let credentials = resources.iter().filter(|resource| resource.key.kind == CREDENTIAL_KIND);
     let mut documents = credentials.filter_map(|resource| keyring::open::<Document>(&keys, resource).ok());
     documents.any(|document| AppKeys::of(&document.spec).is_some())
+}
+
+fn needs_variable(name: &str, variable: &str) -> TenantError {
+    TenantError::Conflict(format!("`{name}` now needs the variable `{variable}`: connect again"))
 }
 
 fn not_an_app(name: &str) -> TenantError {
@@ -267,7 +284,7 @@ pub(super) fn describe(spec: &CredentialSpec) -> Option<App> {
     Some(App { redirect_uri: None, variables, fields, webhooks_verified_with })
 }
 
-/// Gives a replacement the webhook secrets of the same client, if it has none.
+/// Copies the webhook secrets of `old` to its replacement `new`, if that is the same client and states none.
 ///
 /// They cannot be read back, and without them the webhooks of all tenants would fail.
 pub(super) fn keep_webhook_secrets(old: &CredentialSpec, new: &mut CredentialSpec) {

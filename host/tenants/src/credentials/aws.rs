@@ -1,4 +1,7 @@
-//! Signs requests with AWS Signature Version 4.
+//! Signs requests with AWS Signature Version 4, for credentials of the type `aws_sigv4`.
+//!
+//! Each [`Access`](crate::Access) with such a credential has an [`AwsSigner`], which signs every *hop* just before it
+//! is sent. A hop is the request itself, or one of the redirects that follow it.
 //!
 //! Invariants:
 //! - A signature covers the host of its hop, the method, the URL and the final headers, so it is good for nothing else.
@@ -14,7 +17,8 @@ use std::time::SystemTime;
 
 use aws_credential_types::Credentials;
 use aws_sigv4::http_request::{
-    PayloadChecksumKind, PercentEncodingMode, SignableBody, SignableRequest, SigningSettings, UriPathNormalizationMode,
+    PayloadChecksumKind, PercentEncodingMode, SignableBody, SignableRequest, SigningError, SigningSettings,
+    UriPathNormalizationMode,
 };
 use aws_sigv4::sign::v4::SigningParams;
 use data_encoding::HEXLOWER;
@@ -50,6 +54,30 @@ pub enum SignedBody<'a> {
     Digest([u8; 32]),
     /// Nothing. Only valid if [`Access::needs_digest`](crate::Access::needs_digest) has returned `false`.
     Streamed,
+}
+
+/// Reason why a request cannot be signed. Repeating the same request would not help.
+#[derive(Debug, thiserror::Error)]
+pub enum SignError {
+    /// The canonical form of the URL is too long.
+    #[error("the URL is longer than the {limit} bytes that can be signed", limit = URL_BYTES_MAX)]
+    UrlTooLong,
+    /// The value of this header is not UTF-8.
+    #[error("header `{0}` must be UTF-8 to be signed")]
+    HeaderNotUtf8(HeaderName),
+    /// The request announces a body in which each chunk has a signature of its own.
+    #[error("the host cannot sign the chunks of a body: turn off the client's chunked signing")]
+    ChunkedSigning,
+    /// The signing library has refused the request.
+    #[error("the request cannot be signed: {0}")]
+    Refused(#[from] SigningError),
+}
+
+/// Neither the credential nor the host name of the base URL states a part of the signature's scope.
+#[derive(Debug)]
+pub(crate) struct MissingScope {
+    /// The key of the credential that would supply it: `service` or `region`.
+    pub(crate) key: &'static str,
 }
 
 /// A validated access key.
@@ -98,12 +126,12 @@ pub(crate) struct AwsSigner {
 }
 
 impl AwsSigner {
-    /// Prepares to sign requests below `base`. The error is the name of a key that its host name cannot replace.
-    pub(crate) fn new(key: &Arc<AwsKey>, base: &Uri, env: Env) -> Result<Self, &'static str> {
+    /// Prepares to sign requests below `base`. A service or region that `key` omits is read from the host name.
+    pub(crate) fn new(key: &Arc<AwsKey>, base: &Uri, env: Env) -> Result<Self, MissingScope> {
         let host = base.host().unwrap_or_default().to_ascii_lowercase();
         let (service, region) = scope::infer(&host);
-        let service = key.spec.service.as_deref().or(service).ok_or("service")?.to_owned();
-        let region = key.spec.region.as_deref().or(region).ok_or("region")?.to_owned();
+        let service = key.spec.service.as_deref().or(service).ok_or(MissingScope { key: "service" })?.to_owned();
+        let region = key.spec.region.as_deref().or(region).ok_or(MissingScope { key: "region" })?.to_owned();
         Ok(Self { key: Arc::clone(key), region, service, env, signatures: Default::default() })
     }
 
@@ -125,8 +153,8 @@ impl AwsSigner {
         matches!(&*self.service, "s3" | "s3-object-lambda" | "s3-outposts" | "s3express")
     }
 
-    /// Replaces any placeholders with a signature. The error says why the request can never be signed.
-    pub(crate) fn sign(&self, hop: &mut Hop, headers: &mut HeaderMap, body: SignedBody<'_>) -> Result<(), String> {
+    /// Signs the request. Signature headers that it already has, such as an SDK's dummy values, are removed first.
+    pub(crate) fn sign(&self, hop: &mut Hop, headers: &mut HeaderMap, body: SignedBody<'_>) -> Result<(), SignError> {
         let declared = if hop.is_retrieval { None } else { headers.get(CONTENT_SHA256).cloned() };
         let is_replaced = |name: &&HeaderName| Self::is_signature_header(name) || *name == header::HOST;
         for name in Vec::from_iter(headers.keys().filter(is_replaced).cloned()) {
@@ -139,13 +167,15 @@ impl AwsSigner {
         let body = self.signable_body(declared.as_ref(), body)?;
         let settings = self.settings(&body);
         let target = self.canonical_url(&hop.url);
-        let url = Some(&target).filter(|url| url.len() <= URL_BYTES_MAX).and_then(|url| url.parse().ok());
-        hop.url = url.ok_or_else(|| format!("the URL is longer than the {URL_BYTES_MAX} bytes that can be signed"))?;
+        if target.len() > URL_BYTES_MAX {
+            return Err(SignError::UrlTooLong);
+        }
+        hop.url = target.parse::<Uri>().map_err(|_| SignError::UrlTooLong)?;
 
         let mut signed = Vec::with_capacity(headers.len());
         for (name, value) in headers.iter().filter(|(name, _)| !UNSIGNED_HEADERS.contains(&name.as_str())) {
-            let value = str::from_utf8(value.as_bytes());
-            signed.push((name.as_str(), value.map_err(|_| format!("header `{name}` must be UTF-8 to be signed"))?));
+            let value = str::from_utf8(value.as_bytes()).map_err(|_| SignError::HeaderNotUtf8(name.clone()))?;
+            signed.push((name.as_str(), value));
         }
         let AwsSpec { access_key_id, secret_access_key, session_token, .. } = &self.key.spec;
         let identity = Credentials::new(access_key_id, secret_access_key, session_token.clone(), None, "stored").into();
@@ -158,10 +188,8 @@ impl AwsSigner {
             .build()
             .expect("all parameters are set")
             .into();
-        let (instructions, signature) = SignableRequest::new(hop.method.as_str(), &target, signed.into_iter(), body)
-            .and_then(|request| aws_sigv4::http_request::sign(request, &parameters))
-            .map_err(|error| format!("the request cannot be signed: {error}"))?
-            .into_parts();
+        let request = SignableRequest::new(hop.method.as_str(), &target, signed.into_iter(), body)?;
+        let (instructions, signature) = aws_sigv4::http_request::sign(request, &parameters)?.into_parts();
         let (added_headers, _) = instructions.into_parts();
         for added in added_headers {
             let mut value = HeaderValue::from_str(added.value()).expect("the key is printable ASCII");
@@ -172,17 +200,18 @@ impl AwsSigner {
         Ok(())
     }
 
-    /// Chooses what to sign for the body. `declared` is the guest's `x-amz-content-sha256`, which may state an encoding.
+    /// Chooses what to sign for the body. `declared` is the guest's `x-amz-content-sha256`, which may state an
+    /// encoding.
     fn signable_body<'a>(
         &self,
         declared: Option<&HeaderValue>,
         body: SignedBody<'a>,
-    ) -> Result<SignableBody<'a>, String> {
+    ) -> Result<SignableBody<'a>, SignError> {
         Ok(match (declared.map(HeaderValue::as_bytes), body) {
             // With a digest in place of this value, S3 would take the framing of the chunks for the object's content.
             (Some(b"STREAMING-UNSIGNED-PAYLOAD-TRAILER"), _) => SignableBody::StreamingUnsignedPayloadTrailer,
             (Some(declared), _) if declared.starts_with(b"STREAMING-") => {
-                return Err("the host cannot sign the chunks of a body: turn off the client's chunked signing".into());
+                return Err(SignError::ChunkedSigning);
             }
             (Some(b"UNSIGNED-PAYLOAD"), _) | (_, SignedBody::Streamed) => SignableBody::UnsignedPayload,
             _ if self.service == "vpc-lattice-svcs" => SignableBody::UnsignedPayload,
@@ -209,16 +238,21 @@ impl AwsSigner {
     /// Some servers check the signature against what they receive, and others decode that and encode it again. They
     /// also disagree about `+`. Here it is a space in the query, as in a form, and a plus sign in the path.
     fn canonical_url(&self, url: &Uri) -> String {
-        let encode = |text: &str, escaped: &'static AsciiSet| {
-            percent_encode(&Vec::from_iter(percent_decode_str(text)), escaped).to_string()
-        };
-        let path = if self.is_s3() { encode(url.path(), ESCAPED_IN_PATH) } else { url.path().to_owned() };
+        let path = if self.is_s3() { reencode(url.path(), ESCAPED_IN_PATH) } else { url.path().to_owned() };
         let query = url.query().unwrap_or_default().replace('+', " ");
-        let pairs = query.split('&').filter(|pair| !pair.is_empty());
-        let pairs = pairs.map(|pair| Vec::from_iter(pair.splitn(2, '=').map(|part| encode(part, ESCAPED))).join("="));
-        let query = Vec::from_iter(pairs).join("&");
+        let mut pairs = Vec::new();
+        for pair in query.split('&').filter(|pair| !pair.is_empty()) {
+            let name_and_value = Vec::from_iter(pair.splitn(2, '=').map(|part| reencode(part, ESCAPED)));
+            pairs.push(name_and_value.join("="));
+        }
+        let query = pairs.join("&");
         format!("{}{path}{}{query}", url::origin(url), if query.is_empty() { "" } else { "?" })
     }
+}
+
+/// Decodes the percent escapes of `text`, and then encodes exactly the `escaped` bytes.
+fn reencode(text: &str, escaped: &'static AsciiSet) -> String {
+    percent_encode(&Vec::from_iter(percent_decode_str(text)), escaped).to_string()
 }
 
 fn is_presigned(url: &Uri) -> bool {

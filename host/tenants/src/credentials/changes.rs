@@ -1,10 +1,15 @@
-//! Setting and patching credentials, and who may set what.
+//! Sets and patches credentials for the admin API, and decides who may set what.
 //!
-//! An operator's URLs are trusted. A tenant's must not reach the operator's networks, receive the requests of a shared
-//! destination, or be the target of a redirect from the public listener.
+//! The [`Author`] is an operator or a tenant. An operator's URLs are trusted. A tenant's must not reach the operator's
+//! networks, receive the requests of a destination that all tenants share, or be the target of a redirect from the
+//! public listener.
+//!
+//! A change may also give a new *grant* (a customer's tokens or key) to a *connection*, which is a tenant's credential
+//! that takes its other keys from the operator's *app* of the same name. Grants that an operator imports and grants
+//! that a customer gives through a link both pass [`Credentials::with_grant`].
 
 use forebay_api::{ConnectionGrant, CredentialSpec, FormField, OAuth2Spec};
-use forebay_core::model::account::Succession;
+use forebay_core::model::account::{Account, Succession};
 use forebay_core::model::url;
 use forebay_store::ResourceKey;
 use serde_json::{Map, Value};
@@ -16,7 +21,7 @@ use super::refresh::Session;
 use super::render::render;
 use super::revealed::{Refusal, Revealed};
 use super::template::{self, CALLBACK_PREFIX, Variables};
-use super::variables::{callback_variables, check_variables, endpoints};
+use super::variables::{MissingVariable, callback_variables, check_variables, endpoints};
 use super::{CredentialId, Credentials, Document, NewGrant, invalid, spec};
 use crate::entry::Entry;
 use crate::resources::not_found;
@@ -81,61 +86,73 @@ impl Credentials {
         }
         let key = id.key();
         let last_account = self.last_account(id).await?;
-        let decide = |entry: Option<&Entry>| {
-            let old = entry.map(|entry| self.keyring.open::<Document>(entry));
-            let (old, mut spec, is_tenant_defined) = match change {
-                Change::Replace(spec) => (old.and_then(Result::ok), spec.clone(), author == Author::Tenant),
-                Change::Patch(patch) => {
-                    let old = old.ok_or_else(|| not_found(&key))??;
-                    let spec = patched(&old, patch, author)?;
-                    let is_tenant_defined = old.is_tenant_defined;
-                    (Some(old), spec, is_tenant_defined)
-                }
-            };
-            let keeps_tenant_secrets =
-                matches!(change, Change::Patch(_)) && old.as_ref().is_some_and(|old| old.has_tenant_secrets);
-            let has_tenant_secrets = author == Author::Tenant || keeps_tenant_secrets;
-            // A tenant that rotates a secret has not chosen the rest.
-            if is_tenant_defined || author != Author::Tenant {
-                check_may_set(author, &spec)?;
-                if let Some(client) = spec.oauth2() {
-                    self.check_addresses(&key, client)?;
-                }
+        self.resources
+            .update(&key, |entry| {
+                let mut document = self.changed_document(id, entry, change, author, last_account.as_ref())?;
+                document.keep_grant(&key.name);
+                self.seal(&key, &document).map(Some)
+            })
+            .await
+    }
+
+    /// Returns the document that `change` makes of the stored `entry`.
+    ///
+    /// `last_account` is the account that the store remembers from an earlier connection of this name.
+    fn changed_document(
+        &self,
+        id: &CredentialId,
+        entry: Option<&Entry>,
+        change: Change<'_>,
+        author: Author,
+        last_account: Option<&Account>,
+    ) -> Result<Document, TenantError> {
+        let key = id.key();
+        let opened = entry.map(|entry| self.keyring.open::<Document>(entry));
+        let mut is_tenant_defined = author == Author::Tenant;
+        let mut has_tenant_secrets = author == Author::Tenant;
+        let (old, mut spec) = match change {
+            // A credential that cannot be decrypted can still be replaced.
+            Change::Replace(spec) => (opened.and_then(Result::ok), spec.clone()),
+            Change::Patch(patch) => {
+                let old = opened.ok_or_else(|| not_found(&key))??;
+                let spec = patched(&old, patch, author)?;
+                is_tenant_defined = old.is_tenant_defined;
+                has_tenant_secrets |= old.has_tenant_secrets;
+                (Some(old), spec)
             }
-            let own_account = old.as_ref().and_then(|old| old.account.clone());
-            let is_new = own_account.is_none();
-            let account = own_account.or_else(|| last_account.clone());
-            let mut document = match &spec {
-                CredentialSpec::Connection(grant) => {
-                    self.imported(&key, Document { account, ..old.unwrap_or_else(Document::connection) }, grant)?
-                }
-                CredentialSpec::Form(_) if id.tenant.is_some() => {
-                    return Err(invalid("a form is an app for all tenants: use `forebay app set`, or `shared=true`"));
-                }
-                _ => {
-                    spec::validate(&spec)?;
-                    if let Some(old) = &old {
-                        self.check_replaceable(id, old, &spec, author)?;
-                    }
-                    // A tenant's keys could send an operator's grant anywhere, and a tenant's server may have revealed
-                    // the URL that an operator's keys would make trusted.
-                    let old = old.filter(|old| old.is_tenant_defined == is_tenant_defined);
-                    if let (Change::Replace(_), Some(old)) = (change, &old) {
-                        apps::keep_webhook_secrets(&old.spec, &mut spec);
-                    }
-                    let mut document =
-                        Document { is_tenant_defined, has_tenant_secrets, account, ..self.replaced(old, spec) };
-                    // A key that takes the place of a connection may be any account's.
-                    if is_new && document.account.is_some() {
-                        document.begin_grant(&key.name, None, Succession::Fresh);
-                    }
-                    document
-                }
-            };
-            document.keep_grant(&key.name);
-            self.seal(&key, &document).map(Some)
         };
-        self.resources.update(&key, decide).await
+        // A tenant that only rotates a secret in an operator's credential has not chosen the other keys.
+        if is_tenant_defined || author != Author::Tenant {
+            check_may_set(author, &spec)?;
+            if let Some(client) = spec.oauth2() {
+                self.check_addresses(&key, client)?;
+            }
+        }
+        let own_account = old.as_ref().and_then(|old| old.account.clone());
+        let is_new = own_account.is_none();
+        let account = own_account.or_else(|| last_account.cloned());
+        if let CredentialSpec::Connection(grant) = &spec {
+            return self.imported(&key, Document { account, ..old.unwrap_or_else(Document::connection) }, grant);
+        }
+        if matches!(spec, CredentialSpec::Form(_)) && id.tenant.is_some() {
+            return Err(invalid("a form is an app for all tenants: use `forebay app set`, or `shared=true`"));
+        }
+        spec::validate(&spec)?;
+        if let Some(old) = &old {
+            self.check_replaceable(id, old, &spec, author)?;
+        }
+        // Nothing is inherited between a tenant's definition and an operator's. A tenant's keys could send an
+        // operator's grant anywhere, and an operator's keys would make a URL trusted that a tenant's server has named.
+        let old = old.filter(|old| old.is_tenant_defined == is_tenant_defined);
+        if let (Change::Replace(_), Some(old)) = (change, &old) {
+            apps::keep_webhook_secrets(&old.spec, &mut spec);
+        }
+        let mut document = Document { is_tenant_defined, has_tenant_secrets, account, ..self.replaced(old, spec) };
+        // A key that takes the place of a connection may belong to any account.
+        if is_new && document.account.is_some() {
+            document.begin_grant(&key.name, None, Succession::Fresh);
+        }
+        Ok(document)
     }
 
     /// Reports an endpoint that the address guard would deny, so that the mistake shows before the first token request.
@@ -150,7 +167,7 @@ impl Credentials {
         Ok(())
     }
 
-    /// Fails if replacing `old` would end connections without their disconnecting.
+    /// Fails if replacing `old` would break connections, which must be disconnected in an orderly way instead.
     fn check_replaceable(
         &self,
         id: &CredentialId,
@@ -223,11 +240,8 @@ impl Credentials {
             return Err(invalid("the app is a form: set `fields`"));
         };
         let variables = imported_variables(&client, &grant.variables)?;
-        let given_or_fixed = |given: &Option<String>, text: &Option<String>| {
-            given.clone().or_else(|| template::expand(text.as_ref()?, &variables, &Value::Null).ok())
-        };
-        let account = given_or_fixed(&grant.account, &client.account);
-        let api_url = given_or_fixed(&grant.api_url, &client.api_url);
+        let account = grant.account.clone().or_else(|| fixed_value(client.account.as_deref(), &variables));
+        let api_url = grant.api_url.clone().or_else(|| fixed_value(client.api_url.as_deref(), &variables));
         if client.account.is_some() && account.is_none() {
             return Err(invalid("set `account`, because the app's connections have one"));
         }
@@ -242,6 +256,7 @@ impl Credentials {
             ..Session::default()
         };
         if let Some(access) = grant.access_token.clone() {
+            // This only checks that the token can be put into a request.
             render(&CredentialSpec::Oauth2(*client.clone()), Some(&access), &variables)?;
             let tokens = Tokens { access, refresh: None, lifetime: None, response: Value::Null, account: None };
             session = self.next_session(session, Ok(tokens), self.env.now());
@@ -256,7 +271,7 @@ impl Credentials {
         })
     }
 
-    /// Returns `old` with a new grant, which the caller must keep or give to the connect flows. Both links and imports end here.
+    /// Returns `old` with a new grant. The caller must either keep the grant, or start the connect flows that decide.
     pub(super) fn with_grant(
         &self,
         key: &ResourceKey,
@@ -271,7 +286,8 @@ impl Credentials {
         let succession = if old.client_id.is_some() && !has_moved { Succession::Renewal } else { Succession::Fresh };
         // Another client may have other IDs for the same accounts.
         let account = if old.client_id == client_id { old.revealed.account } else { None };
-        // Only a disconnect ends the secrets with which the old site could send webhooks in the name of the new one.
+        // The old site knows the webhook secrets that were registered there, and could send webhooks in the name of the
+        // new site. Only disconnecting deletes those secrets.
         if has_moved && account.is_none() && !old.route_secrets.is_empty() {
             return Err(Refusal::AccountMismatch);
         }
@@ -302,6 +318,11 @@ impl Credentials {
     }
 }
 
+/// Fills in a template that needs no token response. Returns `None` if there is no template, or if it needs one.
+fn fixed_value(text: Option<&str>, variables: &Variables) -> Option<String> {
+    template::expand(text?, variables, &Value::Null).ok()
+}
+
 /// Returns the variables of an import, which also has those that the provider's redirect would supply.
 fn imported_variables(client: &OAuth2Spec, given: &Variables) -> Result<Variables, TenantError> {
     let mut of_link = Variables::new();
@@ -312,8 +333,9 @@ fn imported_variables(client: &OAuth2Spec, given: &Variables) -> Result<Variable
             None => of_link.insert(name, value),
         };
     }
-    let mut variables = callback_variables(client, &query)
-        .map_err(|name| invalid(format!("`variables` needs `{name}`, of letters, digits, `-` and `_`")))?;
+    let mut variables = callback_variables(client, &query).map_err(|MissingVariable { name }| {
+        invalid(format!("`variables` needs `{name}`, of letters, digits, `-` and `_`"))
+    })?;
     variables.extend(check_variables(client, &of_link)?);
     Ok(variables)
 }
@@ -331,6 +353,7 @@ fn forbidden(action: &str) -> TenantError {
     TenantError::Forbidden(format!("this token is limited to a tenant and cannot {action}"))
 }
 
+/// Returns the spec of `old` with `patch` applied, if `author` may make that change.
 fn patched(old: &Document, patch: &Map<String, Value>, author: Author) -> Result<CredentialSpec, TenantError> {
     if old.is_connection() {
         return Err(TenantError::Conflict("a connection has no keys of its own: use `forebay app set`".to_owned()));
@@ -351,7 +374,7 @@ fn patched(old: &Document, patch: &Map<String, Value>, author: Author) -> Result
         if !is_rotation {
             return Err(forbidden("patch more than the secrets of a credential that an operator has set"));
         }
-        // A secret that it has chosen could overlap a copy of one that it does not know, and so defeat the masking.
+        // A secret of the tenant's choice could overlap a copy of the operator's, which would then not be masked.
         if let (CredentialSpec::Template(template), Some(new)) = (&old.spec, patch.get("secrets"))
             && template.secrets.keys().any(|name| new.get(name).is_none())
         {
@@ -364,6 +387,7 @@ fn patched(old: &Document, patch: &Map<String, Value>, author: Author) -> Result
     serde_json::from_value(keys).map_err(|error| TenantError::Invalid(format!("invalid change: {error}")))
 }
 
+/// Applies a JSON merge patch (RFC 7396).
 fn merge(target: &mut Value, patch: &Map<String, Value>) {
     let mut keys = if let Value::Object(keys) = target.take() { keys } else { Map::new() };
     for (key, value) in patch {

@@ -1,11 +1,12 @@
-//! The status of a connection, and the notifications about its changes (APP-28, APP-29).
+//! The status of a connection, and the notifications that tell the application about its changes (APP-28, APP-29).
 //!
-//! A connection's document records whether the application has last been told that it is rejected. Every write compares
-//! that with the truth, and takes a notification along if they differ. Writes are compare-and-swaps, so one host reports
-//! each change. The store itself reports removals.
+//! A *connection* is a tenant's credential for an *app* (an operator's client at a provider). It is *rejected* if the
+//! customer has to connect again. Its document records whether the application was last told so. Every write compares
+//! that record with the present status, and stores a notification in the same commit if they differ. Writes are
+//! compare-and-swaps, so only one host reports each change. The store itself reports removals.
 //!
-//! A token that expires and an app that changes cause no write. Every host looks for those, and then writes the
-//! document as it is. A crash loses nothing, because the difference stays in the store until then.
+//! A token that expires and an app that changes alter the status without any write. Every host therefore scans for such
+//! connections, and rewrites their documents. A crash loses nothing, because the next scan finds the same difference.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -107,7 +108,7 @@ impl Credentials {
         if document.state(self.env.now()) == CredentialState::NeedsAuthorization {
             return Some(if document.session.is_revoked { ConnectionCause::Revoked } else { ConnectionCause::Expired });
         }
-        // Only a new grant ends this. Otherwise, a host whose clock is behind would report a recovery.
+        // Only a new grant ends a reported expiry. Otherwise, a host whose clock is behind would report a recovery.
         if document.reported_rejection == Some(ConnectionCause::Expired) && document.grant_outcome.is_none() {
             return Some(ConnectionCause::Expired);
         }
@@ -116,7 +117,7 @@ impl Credentials {
 
     /// Returns the change that has to be reported when `document` is stored, and records in it that this has been done.
     pub(super) fn take_change(&self, key: &ResourceKey, document: &mut Document) -> Option<ConnectionChange> {
-        // What counts is how a phase ends.
+        // Nothing is reported while the connect or disconnect flows run. Their result is reported when they end.
         if !document.is_connection() || document.phase.is_some() {
             return None;
         }
@@ -142,21 +143,23 @@ impl Credentials {
 
     /// Reports the change of a connection that no write has caused, unless another host has.
     pub(super) async fn report_change(&self, key: &ResourceKey) -> Result<(), TenantError> {
-        let rewrite = |entry: Option<&Entry>| {
-            let document = entry.and_then(|entry| self.unreported(entry));
-            document.map(|document| self.seal(key, &document)).transpose()
-        };
-        self.resources.update(key, rewrite).await
+        self.resources
+            .update(key, |entry| match entry.and_then(|entry| self.unreported(entry)) {
+                // Sealing adds the notification to the write.
+                Some(document) => self.seal(key, &document).map(Some),
+                None => Ok(None),
+            })
+            .await
     }
 
     /// Reports such changes for the connections to `apps`, or for all connections.
     pub(super) async fn report_changes(&self, apps: Option<&[String]>) -> Result<(), TenantError> {
-        let select = |entry: &Arc<Entry>| {
+        let entries = self.resources.page(CREDENTIAL_KIND, &Listing::ALL, |entry| {
             let key = &entry.resource.key;
             let is_selected = key.tenant.is_some() && apps.is_none_or(|apps| apps.contains(&key.name));
-            is_selected.then(|| Arc::clone(entry))
-        };
-        for entry in self.resources.page(CREDENTIAL_KIND, &Listing::ALL, select) {
+            if is_selected { Some(Arc::clone(entry)) } else { None }
+        });
+        for entry in entries {
             if self.unreported(&entry).is_some() {
                 self.report_change(&entry.resource.key).await?;
             }

@@ -1,5 +1,9 @@
 //! The fields of a form: checks what a customer has entered, and fills it into the form's credential and URLs.
 //!
+//! A *form* is an operator's definition of the values, such as an API key and a subdomain, with which a customer
+//! connects to a provider. Its `credential` is an ordinary credential with placeholders such as `{api_key}`, and its
+//! `check` is a URL at which a new key is tried. [`resolve`] runs whenever such a connection is loaded.
+//!
 //! Invariant: no error quotes the value of a field.
 
 use std::collections::BTreeMap;

@@ -1,8 +1,9 @@
-//! Apps whose customers enter a key instead of giving consent (APP-22).
+//! Tries the key that a customer has entered into a form at its provider (APP-22).
 //!
-//! The fields are the connection's grant. They are put into the app's `credential` whenever the connection is opened, and
-//! from there on it is a credential of that type. Phases, accounts and base URLs are those of any connection.
-//! This module tries the [fields](super::fields) at the provider.
+//! A *form* is the kind of app whose customers connect by entering a key instead of giving OAuth2 consent. The entered
+//! [fields](super::fields) are the connection's *grant*. They are put into the form's `credential` whenever the
+//! connection is loaded, which then works like any credential of that type. Before the fields are stored,
+//! [`Credentials::try_fields`] sends the form's `check`, a GET request that succeeds only with a valid key.
 //!
 //! Invariants:
 //! - Fields replace a working grant only after the check and the connect flows have accepted them.
@@ -39,13 +40,14 @@ use crate::{Access, Exchange, ExchangeError, SignedBody, TenantError, random_tok
 /// Time allowed for checking a key, for which a customer is waiting.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Why the fields of a form were not accepted. The message is for the customer, and the variant's name is the error code.
+/// Why the fields of a form were not accepted. The message is for the customer, and the variant's name is the error
+/// code.
 #[derive(Debug, thiserror::Error, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub(super) enum FormError {
     #[error("Check what you have entered: {0}.")]
     InvalidField(#[from] TenantError),
-    /// The text is for the operator, as in the next variant.
+    /// The string is a detail for the operator, as is that of [`Self::CheckFailed`].
     #[error("The provider did not accept these details. Check that they are complete, and have not expired.")]
     KeyRejected(String),
     #[error("The provider could not be asked about these details. Check them, or try again shortly.")]
@@ -60,19 +62,17 @@ impl Credentials {
         _ = self.destinations.set(destinations);
     }
 
-    /// Gives a check what a step would have: the headers, response rules and protocol of the destination of `app`.
+    /// Copies the headers, response rules and protocol of the destination that uses `app` to `check`, so that the check
+    /// is sent like a flow's request.
     ///
-    /// Among several, the one whose URL is closest to the check's wins. None need match, because the customer's own host
-    /// may take the place of a destination's.
+    /// If several destinations use the app, the one whose URL has the longest common prefix with the check's is taken.
+    /// An exact match is not required, because the customer's own host may take the place of a destination's.
     fn apply_destination(&self, app: &CredentialName, check: &mut HttpTarget, path: &str) {
         let Some(destinations) = self.destinations.get().map(|latest| Arc::clone(&latest.borrow())) else { return };
         let checked = format!("{}{path}", check.url.to_string().trim_end_matches('/'));
-        let closeness = |target: &HttpTarget| {
-            let base = format!("{}{}", url::origin(&target.url), target.url.path());
-            base.bytes().zip(checked.bytes()).take_while(|(left, right)| left == right).count()
-        };
         let of_app = destinations.shared().filter(|destination| destination.access.credential.as_ref() == Some(app));
-        if let Some(own) = of_app.filter_map(|destination| destination.http()).max_by_key(|target| closeness(target)) {
+        let targets = of_app.filter_map(|destination| destination.http());
+        if let Some(own) = targets.max_by_key(|target| common_prefix_bytes(target, &checked)) {
             check.headers.clone_from(&own.headers);
             check.response_rules.clone_from(&own.response_rules);
             check.http2 = own.http2;
@@ -119,12 +119,18 @@ impl Credentials {
             self.apply_destination(&id.name, &mut target, &path);
             let credential = Arc::new(ActiveCredential::new(&key, document.clone())?);
             let access = Access::with_credential(self, &id.name, credential, target.url.clone());
-            let access = access.map_err(|hold| failed(hold.reason))?;
+            let access = access.map_err(|postponement| failed(postponement.reason))?;
             response = timeout_at(caller.deadline, check(caller, &target, path, &access)).await.map_err(failed)??;
         }
         let revealed = Revealed::from_response(form.into(), &variables, &response);
         Ok(revealed.map(|revealed| NewGrant { session: document.session, variables, fields, revealed }))
     }
+}
+
+/// Returns the length of the prefix that the base URL of `target` has in common with `other_url`.
+fn common_prefix_bytes(target: &HttpTarget, other_url: &str) -> usize {
+    let base = format!("{}{}", url::origin(&target.url), target.url.path());
+    base.bytes().zip(other_url.bytes()).take_while(|(left, right)| left == right).count()
 }
 
 fn failed(cause: impl ToString) -> FormError {
@@ -134,15 +140,17 @@ fn failed(cause: impl ToString) -> FormError {
 /// Sends the check like a step, and returns its masked response. That is null if it is not JSON, or is large.
 async fn check(caller: Caller<'_>, target: &HttpTarget, path: String, access: &Access) -> Result<Value, FormError> {
     let send = |mut hop: Hop, mut headers| async move {
-        access.sign(&mut hop, &mut headers, SignedBody::Bytes(&[])).map_err(CallFailure::Denied)?;
+        access
+            .sign(&mut hop, &mut headers, SignedBody::Bytes(&[]))
+            .map_err(|error| CallFailure::Denied(error.to_string()))?;
         caller.client.send(caller.tenant, access.request(target, hop, headers, Full::default()), caller.deadline).await
     };
     let mut headers = HeaderMap::new();
-    // Some APIs have their version in the media type, and the request's own header would prevail.
+    // Some APIs have their version in the destination's `Accept` header, which a header of the request would override.
     if target.headers.iter().all(|(name, _)| *name != ACCEPT) {
         headers.insert(ACCEPT, HeaderValue::from_static("application/json"));
     }
-    // A wrong key is often redirected to a page for logging in, which has the status 200.
+    // Redirects are not followed, because a wrong key is often redirected to a login page with the status 200.
     let exchange =
         Exchange { method: Method::GET, target: path.into(), headers, hosts: &[], redirects: Redirects::Manual };
     let mut reply = exchange.run(target, access, send).await.map_err(|error| match error {

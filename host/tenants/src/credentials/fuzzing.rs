@@ -72,12 +72,15 @@ pub fn build_token_request(
     env: &Env,
 ) -> Result<Request<Bytes>, String> {
     let grant = refresh_token.map_or(Grant::Client, Grant::RefreshToken);
-    oauth::token_request(&Provider::new(client, env)?, grant).map_err(|error| error.to_string())
+    let provider = Provider::new(client, env).map_err(|error| error.to_string())?;
+    oauth::token_request(&provider, grant).map_err(|error| error.to_string())
 }
 
 /// Gives `value` to every variable of an endpoint's URL, if the template and the value are allowed.
 pub fn expand_endpoint(url: &str, value: &str) -> Option<String> {
-    template::check(url).ok().filter(|()| template::has_fixed_domain(url))?;
+    if template::check(url).is_err() || !template::has_fixed_domain(url) {
+        return None;
+    }
     let value = template::normalize_value(value)?;
     let variables = template::variables(url).map(|name| (name.to_owned(), value.clone())).collect();
     template::expand(url, &variables, &Value::Null).ok()

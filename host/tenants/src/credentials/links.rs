@@ -1,4 +1,9 @@
-//! Links, with which a customer's browser gives a grant to a tenant's connection or to an OAuth2 credential.
+//! Links: the single-use URLs at which a customer's browser connects a tenant to a provider.
+//!
+//! The application creates a link through the admin API, and sends its customer there. Opening the link sets a cookie
+//! and redirects to the provider's consent page. The provider redirects back to the *callback* with a code, which the
+//! host exchanges for the *grant* (the customer's tokens). The grant is stored in the tenant's *connection* to an *app*
+//! (an operator's OAuth2 client or form), or in an OAuth2 credential that has a consent page of its own.
 //!
 //! ```text
 //! create_link ──► Issued ──open_link──► Opened ──take_link──► removed ──finish_link──► the grant is stored
@@ -10,8 +15,8 @@
 //! them and none affects the current grant.
 //!
 //! Invariants:
-//! - Each step is a compare-and-swap, so a link is opened once and a code is exchanged once.
-//! - A request without the step's secrets writes nothing, and so cannot spoil another browser's link.
+//! - Each transition is a compare-and-swap, so a link is opened once and a code is exchanged once.
+//! - A request without the transition's secrets writes nothing, and so cannot spoil another browser's link.
 //! - The credential changes in one write, after every check has passed.
 
 mod attempts;
@@ -140,7 +145,9 @@ struct Link {
 
 #[derive(Clone, Serialize, Deserialize)]
 enum Stage {
+    /// The link has not been opened. `token` is the secret in its URL.
     Issued { token: String },
+    /// The customer is at the consent page or the form. Only the browser that has `cookie` can finish.
     Opened { pending: PendingAuthorization, cookie: String },
 }
 
@@ -181,6 +188,12 @@ struct Consent {
 }
 
 impl Link {
+    /// Returns `true` if the link has not been opened, and its URL is `/connect/{segment}/{token}`.
+    fn is_issued_as(&self, segment: &str, token: &str) -> bool {
+        self.provider.segment == segment
+            && matches!(&self.stage, Stage::Issued { token: own } if is_same_secret(own, token))
+    }
+
     /// Returns the OAuth2 client of its `target`, with the variables filled in.
     fn client(&self, target: &Target) -> Result<OAuth2Spec, LinkError> {
         let AppSpec::Consent(client) = target.app.clone() else { return Err(LinkError::AppChanged) };
@@ -209,6 +222,14 @@ impl Visit<'_> {
             }
         }
         Err(LinkError::InvalidState)
+    }
+
+    /// Counts an attempt of the link that this browser has opened, and removes the link if that was its last.
+    fn take_attempt(&self, links: &mut Vec<Link>) -> Result<(Link, PendingAuthorization), LinkError> {
+        let (index, pending) = self.find(links)?;
+        links[index].attempts_left -= 1;
+        let link = if links[index].attempts_left == 0 { links.remove(index) } else { links[index].clone() };
+        Ok((link, pending))
     }
 }
 
@@ -264,59 +285,58 @@ impl Credentials {
             origin: request.origin.clone(),
             variables,
         };
-        let add = |links: &mut Vec<Link>| {
+        self.change_links(id, |links| {
+            // Make room by dropping the links that expire first.
             links.sort_by_key(|link| link.expires_at);
             links.drain(..links.len().saturating_sub(LINKS_MAX - 1));
             links.push(link.clone());
             Ok::<_, TenantError>(())
-        };
-        self.change_links(id, add).await?;
+        })
+        .await?;
         Ok(api::Link { url, expires_at, redirect_uri: matches!(app, AppSpec::Consent(_)).then_some(link.redirect_uri) })
     }
 
     /// Uses up a link, and starts its authorization.
     async fn open_link(&self, segment: &str, token: &str, referer: Option<&str>) -> Result<Consent, LinkError> {
         let id = identify(segment, token).ok_or(LinkError::InvalidLink)?;
-        let open = |links: &mut Vec<Link>| {
-            let is_link = |link: &&mut Link| {
-                link.provider.segment == segment
-                    && matches!(&link.stage, Stage::Issued { token: own } if is_same_secret(own, token))
-            };
-            let link = links.iter_mut().find(is_link).ok_or(LinkError::InvalidLink)?;
-            if link.origin.as_ref().is_some_and(|origin| !referer.is_some_and(|referer| is_at(origin, referer))) {
-                return Err(LinkError::WrongOrigin);
-            }
-            let target = self.current_target(&id, &link.provider, self.resources.get(&id.key()).as_deref())?;
-            let pending = PendingAuthorization {
-                state: self.new_token(&id),
-                verifier: random_token(&self.env),
-                redirect_uri: link.redirect_uri.clone(),
-            };
-            let cookie = random_token(&self.env);
-            link.stage = Stage::Opened { pending: pending.clone(), cookie: cookie.clone() };
-            link.expires_at = (self.env.now() + CONSENT_TIMEOUT).as_millis();
-            let url = match &target.app {
-                AppSpec::Consent(_) => oauth::authorize_url(&link.client(&target)?, &pending)?,
-                // The token is used up, so the form has a URL of its own, at which it can be reloaded.
-                AppSpec::Form(_) => format!("{}?state={}", pending.redirect_uri, pending.state),
-            };
-            let is_tenant_defined = target.document.is_tenant_defined;
-            Ok(Consent { url, is_tenant_defined, pending, cookie })
-        };
-        self.change_links(&id, open).await
+        self.change_links(&id, |links| {
+            let link = links.iter_mut().find(|link| link.is_issued_as(segment, token)).ok_or(LinkError::InvalidLink)?;
+            self.begin_consent(&id, link, referer)
+        })
+        .await
     }
 
-    /// Uses up an attempt of the link that has this `state`, if the browser has its cookie. The last one removes the link.
+    /// Moves an issued link to [`Stage::Opened`], and returns where to send the browser.
+    fn begin_consent(&self, id: &CredentialId, link: &mut Link, referer: Option<&str>) -> Result<Consent, LinkError> {
+        if let Some(origin) = &link.origin
+            && !referer.is_some_and(|referer| is_at(origin, referer))
+        {
+            return Err(LinkError::WrongOrigin);
+        }
+        let target = self.current_target(id, &link.provider, self.resources.get(&id.key()).as_deref())?;
+        let pending = PendingAuthorization {
+            state: self.new_token(id),
+            verifier: random_token(&self.env),
+            redirect_uri: link.redirect_uri.clone(),
+        };
+        let cookie = random_token(&self.env);
+        link.stage = Stage::Opened { pending: pending.clone(), cookie: cookie.clone() };
+        link.expires_at = (self.env.now() + CONSENT_TIMEOUT).as_millis();
+        let url = match &target.app {
+            AppSpec::Consent(_) => oauth::authorize_url(&link.client(&target)?, &pending)?,
+            // The token is used up, so the form has a URL of its own, at which it can be reloaded.
+            AppSpec::Form(_) => format!("{}?state={}", pending.redirect_uri, pending.state),
+        };
+        let is_tenant_defined = target.document.is_tenant_defined;
+        Ok(Consent { url, is_tenant_defined, pending, cookie })
+    }
+
+    /// Uses up an attempt of the link that has this `state`, if the browser has its cookie. The last one removes the
+    /// link.
     ///
     /// Providers revoke a grant whose code is used twice, so this precedes the exchange.
     async fn take_link(&self, id: &CredentialId, visit: &Visit<'_>) -> Result<(Link, PendingAuthorization), LinkError> {
-        let take = |links: &mut Vec<Link>| {
-            let (index, pending) = visit.find(links)?;
-            links[index].attempts_left -= 1;
-            let link = if links[index].attempts_left == 0 { links.remove(index) } else { links[index].clone() };
-            Ok((link, pending))
-        };
-        self.change_links(id, take).await
+        self.change_links(id, |links| visit.take_attempt(links)).await
     }
 
     /// Exchanges the code in the provider's redirect, stores the grant, and waits briefly for its flows.
@@ -333,8 +353,9 @@ impl Credentials {
         let target = self.current_target(id, &link.provider, self.resources.get(&key).as_deref())?;
         let client = &link.client(&target)?;
         let code = authorization_code(client, query)?;
-        let mut variables = variables::callback_variables(client, query)
-            .map_err(|name| LinkError::ProviderError(format!("the redirect has no valid value for `{{{name}}}`")))?;
+        let mut variables = variables::callback_variables(client, query).map_err(|missing| {
+            LinkError::ProviderError(format!("the redirect has no valid value for `{{{}}}`", missing.name))
+        })?;
         variables.extend(link.variables.clone());
         target.document.check_idle().map_err(LinkError::Refused)?;
         let (tokens, requested_at) = {
@@ -358,24 +379,29 @@ impl Credentials {
     ) -> Result<Progress, LinkError> {
         let key = id.key();
         let last_account = self.last_account(id).await?;
-        let save = |entry: Option<&Entry>| {
-            let Target { app, document: mut old, .. } = self.current_target(id, provider, entry)?;
-            if entry.is_none() {
-                old.account.clone_from(&last_account);
-            }
-            let previous = SavedGrant::of(&old);
-            let mut document = self.with_grant(&key, app.keys(), old, grant.clone()).map_err(LinkError::Refused)?;
-            self.begin_connecting(id, &mut document, previous);
-            Ok::<_, LinkError>(Some(self.seal(&key, &document)?))
-        };
-        self.resources.try_update(&key, save).await?;
+        self.resources
+            .try_update(&key, |entry| {
+                let Target { app, document: mut old, .. } = self.current_target(id, provider, entry)?;
+                if entry.is_none() {
+                    old.account.clone_from(&last_account);
+                }
+                // The connect flows may refuse the new grant, and then the previous one is restored.
+                let previous = SavedGrant::of(&old);
+                let mut document = self.with_grant(&key, app.keys(), old, grant.clone()).map_err(LinkError::Refused)?;
+                self.begin_connecting(id, &mut document, previous);
+                Ok::<_, LinkError>(Some(self.seal(&key, &document)?))
+            })
+            .await?;
         self.wait_until_connected(id).await.map_err(LinkError::Refused)
     }
 
     /// Deletes the resources whose links have all expired, and old counts of attempts.
     pub(super) async fn remove_expired_links(&self) {
-        let purge =
-            |entry: Option<&Entry>| Ok(entry.filter(|entry| self.has_expired(entry)).map(|_| ResourceOp::Purge));
+        // The resource is checked again, because a new link may have been added since it was listed.
+        let purge = |entry: Option<&Entry>| match entry {
+            Some(entry) if self.has_expired(entry) => Ok(Some(ResourceOp::Purge)),
+            _ => Ok(None),
+        };
         let entries = [LINK_KIND, attempts::ATTEMPTS_KIND].map(|kind| self.resources.list(kind)).concat();
         for entry in entries.iter().filter(|entry| self.has_expired(entry)) {
             if let Err(error) = self.resources.update(&entry.resource.key, purge).await {
@@ -488,7 +514,7 @@ fn identify(segment: &str, token: &str) -> Option<CredentialId> {
     Some(CredentialId { tenant, name })
 }
 
-/// Compares digests, which reveals nothing through timing.
+/// Compares two secrets by their digests, so that the time it takes reveals nothing about them.
 fn is_same_secret(left: &str, right: &str) -> bool {
     digest(&SHA256, left.as_bytes()).as_ref() == digest(&SHA256, right.as_bytes()).as_ref()
 }
@@ -509,7 +535,9 @@ fn authorization_code<'a>(client: &OAuth2Spec, query: &'a BTreeMap<String, Strin
     }
 }
 
-/// Compares the text before the query exactly, so that no difference between URL parsers matters.
+/// Checks that the app allows the browser to be sent to `text` when a link ends.
+///
+/// The part before the query is compared exactly, so that no difference between URL parsers matters.
 fn check_return_url(client: AppKeys<'_>, text: &str) -> Result<(), TenantError> {
     let invalid = |problem: &str| Err(TenantError::Invalid(format!("`return_url` {problem}")));
     let (base, query) = text.split_once('?').unwrap_or((text, ""));

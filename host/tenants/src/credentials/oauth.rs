@@ -1,4 +1,7 @@
-//! The OAuth2 protocol as providers implement it, through the guarded HTTP client.
+//! The OAuth2 protocol as providers implement it: the consent URL, token requests and revocation.
+//!
+//! `links` calls this module to obtain a customer's first tokens, `refresh` to renew them, and `phases` to revoke them.
+//! It stores nothing, and sends all requests through the HTTP client that has the SSRF guard.
 //!
 //! Each request starts from the parameters of the RFCs, which the credential's options replace or remove. Responses
 //! are read tolerantly, because rejecting one over a detail would lose its refresh token.
@@ -38,6 +41,7 @@ pub(super) use self::refusal::Cause;
 pub(super) use self::request::Provider;
 use self::request::{Parameters, Placeholders};
 pub(super) use self::response::{decode, tokens};
+use self::validation::OptionError;
 pub(super) use self::validation::validate;
 use crate::TenantError;
 
@@ -118,14 +122,15 @@ pub(super) fn authorize_url(spec: &OAuth2Spec, pending: &PendingAuthorization) -
     let url = spec.authorize_url.as_deref().ok_or_else(|| {
         TenantError::Conflict("the credential has no `authorize_url`; set it again with one".to_owned())
     })?;
-    let mut placeholders = Placeholders::public(spec).map_err(TenantError::Conflict)?;
+    let conflict = |error: OptionError| TenantError::Conflict(error.to_string());
+    let mut placeholders = Placeholders::public(spec).map_err(conflict)?;
     placeholders.set("redirect_uri", &pending.redirect_uri);
     let mut parameters = Parameters::new(url);
     parameters.suggest("response_type", "code");
     parameters.suggest("client_id", &spec.client_id);
     parameters.suggest("scope", placeholders.get("scope"));
     parameters.set("redirect_uri", &pending.redirect_uri);
-    parameters.apply(&placeholders.expand("authorize_params", &spec.authorize_params).map_err(TenantError::Conflict)?);
+    parameters.apply(&placeholders.expand("authorize_params", &spec.authorize_params).map_err(conflict)?);
     parameters.set("state", &pending.state);
     if uses_pkce(spec) {
         parameters
@@ -135,14 +140,16 @@ pub(super) fn authorize_url(spec: &OAuth2Spec, pending: &PendingAuthorization) -
     Ok(parameters.url_with_all())
 }
 
-/// A page that installs an app does not pass a challenge on, and a verifier without one is an error.
+/// Returns `true` if the client uses PKCE. By default, an app that is installed does not: the installation page drops
+/// the challenge, and the provider then refuses a token request that has a verifier.
 fn uses_pkce(spec: &OAuth2Spec) -> bool {
     spec.pkce.unwrap_or(spec.installation_token_url.is_none())
 }
 
 /// Exchanges a grant for tokens. No request is repeated.
 ///
-/// A tenant can choose the key to sign with and the server whose responses are parsed, so this runs in its turns.
+/// A tenant can choose the key to sign with and the server whose responses are parsed, and thereby the CPU cost. The
+/// work is therefore offloaded, and counts against that tenant's share.
 pub(super) async fn exchange(caller: Caller<'_>, spec: &OAuth2Spec, grant: Grant<'_>) -> Result<Tokens, TokenError> {
     let tokens = Box::pin(offload::run(caller.tenant, request_tokens(caller, spec, grant))).await?;
     if tokens.refresh.iter().chain([&tokens.access]).any(|token| token.len() > TOKEN_BYTES_MAX) {
@@ -192,9 +199,12 @@ pub(super) fn token_request(provider: &Provider<'_>, grant: Grant<'_>) -> Result
         }
         Grant::RefreshToken(token) => {
             parameters = Parameters::new(spec.refresh_url.as_deref().unwrap_or(provider.token_url()));
-            // A grant type in the query of `token_url` is meant for the first request.
-            let set_grant_type = if spec.refresh_url.is_some() { Parameters::suggest } else { Parameters::set };
-            set_grant_type(&mut parameters, "grant_type", "refresh_token");
+            if spec.refresh_url.is_some() {
+                parameters.suggest("grant_type", "refresh_token");
+            } else {
+                // A grant type in the query of `token_url` is meant for the first request, and must be replaced.
+                parameters.set("grant_type", "refresh_token");
+            }
             parameters.set("refresh_token", token);
             placeholders.set("refresh_token", token);
             placeholders.set("access_token", token);
@@ -213,12 +223,12 @@ pub(super) fn token_request(provider: &Provider<'_>, grant: Grant<'_>) -> Result
     if is_refresh {
         provider.request(parameters, "refresh_params", &spec.refresh_params, &placeholders)
     } else {
-        spec.secret_params.iter().for_each(|(name, value)| parameters.set(name, value));
+        parameters.apply(&spec.secret_params);
         provider.request(parameters, "token_params", &spec.token_params, &placeholders)
     }
 }
 
-/// Revokes the grant behind these tokens if the provider has an endpoint for that. A grant that has already ended is no error.
+/// Revokes the grant behind these tokens, if the provider has an endpoint for that. Succeeds if it has already ended.
 pub(super) async fn revoke(
     caller: Caller<'_>,
     spec: &OAuth2Spec,
@@ -239,7 +249,9 @@ async fn request_revocation(
     let (Some(url), Some((kind, token))) = (&spec.revoke_url, refresh.or(access)) else { return Ok(()) };
     let provider = Provider::new(spec, caller.env).map_err(failed)?;
     let mut placeholders = provider.placeholders().map_err(failed)?;
-    access.into_iter().chain(refresh).for_each(|(name, token)| placeholders.set(name, token));
+    for (name, token) in access.into_iter().chain(refresh) {
+        placeholders.set(name, token);
+    }
     let mut parameters = Parameters::new(url);
     parameters.set("token", token);
     if !spec.revoke_params.contains_key("token") {

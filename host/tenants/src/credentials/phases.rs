@@ -1,5 +1,9 @@
 //! The phases that a connection passes through while flows run for it, and while its grant is revoked.
 //!
+//! A *connection* is a tenant's credential for an operator's app at a provider, and its *grant* is the tokens or key
+//! that the customer has given. Packs can have `on_connect` flows, which try a new grant and may register webhooks, and
+//! `on_disconnect` flows, which clean up. The secrets of those webhooks are the connection's *route secrets*.
+//!
 //! ```text
 //! consent ──▶ connecting ──▶ (no phase) ──▶ disconnecting ──▶ revoking ──▶ removed
 //! ```
@@ -35,7 +39,7 @@ use super::template::Variables;
 use super::{CredentialId, Credentials, Document, oauth};
 use crate::entry::Entry;
 use crate::resources::{CREDENTIAL_KIND, SECRET_KIND};
-use crate::{Hold, HoldReason, TenantError, random_token};
+use crate::{Postponement, PostponementReason, TenantError, random_token};
 
 /// Time for which the provider's redirect waits for the flows, and the interval at which it looks at the cache.
 const CONNECT_WAIT: Duration = Duration::from_secs(5);
@@ -75,7 +79,7 @@ pub enum Removal {
     Forced,
 }
 
-/// A connection's phase, as those see it who run its flows.
+/// A connection's phase, with what the supervisor needs to run its flows.
 #[derive(Debug, Clone)]
 pub struct PendingPhase {
     /// Unique among all phases.
@@ -106,6 +110,7 @@ pub(super) struct Phase {
 #[serde(rename_all = "snake_case")]
 enum Stage {
     Connecting {
+        /// The grant to restore if the new one is refused.
         previous: Box<SavedGrant>,
         /// Whether the connection has been asked to disconnect meanwhile.
         then_disconnect: bool,
@@ -133,9 +138,26 @@ pub(super) enum Progress {
     Pending,
 }
 
-/// What to do with a document.
-enum Step {
+/// How a phase has ended, for the log and the metrics.
+struct EndedPhase {
+    name: &'static str,
+    /// The code of the [`Refusal`], if the flows have failed.
+    error_code: Option<&'static str>,
+}
+
+/// What an attempt to end a phase has found, apart from its [`Decision`].
+#[derive(Default)]
+struct Conclusion {
+    ended: Option<EndedPhase>,
+    /// The route secrets of a refused grant, which have to be deleted before the phase can end.
+    secrets_to_remove: Option<Vec<SecretName>>,
+}
+
+/// What [`Credentials::transition`] does with a document.
+enum Decision {
+    /// Write nothing, and discard any change to the document.
     Keep,
+    /// Store the changed document.
     Save,
     /// Revoke its grant and remove it.
     Remove,
@@ -183,13 +205,15 @@ impl Document {
     }
 
     /// Fails if the grant has not been accepted yet, unless `run` is one of those that check it.
-    pub(super) fn check_user(&self, run: Option<WorkItemId>) -> Result<(), Hold> {
+    pub(super) fn check_user(&self, run: Option<WorkItemId>) -> Result<(), Postponement> {
         let Some(Phase { stage: Stage::Connecting { .. }, runs, .. }) = &self.phase else { return Ok(()) };
         match runs {
             Some(runs) if run.is_some_and(|run| runs.contains(&run)) => Ok(()),
-            Some(_) => Err(Hold { retry_in: Hold::CONNECTING_WAIT, reason: HoldReason::Connecting }),
+            Some(_) => {
+                Err(Postponement { retry_in: Postponement::CONNECTING_WAIT, reason: PostponementReason::Connecting })
+            }
             // No request can use the grant yet, so whole lanes may wait, as they do for any new token.
-            None => Err(Hold { retry_in: RECORD_WAIT, reason: HoldReason::Refresh }),
+            None => Err(Postponement { retry_in: RECORD_WAIT, reason: PostponementReason::Refresh }),
         }
     }
 
@@ -209,6 +233,37 @@ impl Document {
         false
     }
 
+    /// Returns `true` if the connection would be without an account if its flows failed, or is without one now.
+    fn has_provisional_account(&self) -> bool {
+        match &self.phase {
+            Some(Phase { stage: Stage::Connecting { previous, .. }, .. }) => previous.revealed.account.is_none(),
+            _ => self.revealed.account.is_none(),
+        }
+    }
+
+    /// Records the runs of the current phase, unless they have been recorded.
+    fn record_runs(&mut self, runs: &[WorkItemId]) -> Decision {
+        match &mut self.phase {
+            Some(phase) if phase.runs.is_none() => {
+                phase.runs = Some(runs.to_vec());
+                Decision::Save
+            }
+            _ => Decision::Keep,
+        }
+    }
+
+    /// Adds a route secret to a connection, unless it has that one.
+    fn attach_route_secret(&mut self, name: &SecretName) -> Decision {
+        if !self.is_connection() || self.route_secrets.contains(name) {
+            return Decision::Keep;
+        }
+        self.route_secrets.push(name.clone());
+        if let Some(account) = &mut self.account {
+            account.add_trial_secret(name);
+        }
+        Decision::Save
+    }
+
     fn is_in_phase(&self, id: &str) -> bool {
         self.phase.as_ref().is_some_and(|phase| phase.id == id)
     }
@@ -222,8 +277,13 @@ impl Credentials {
 
     /// Returns the watch that reports the credentials that are in a phase. A host may have only one.
     pub fn watch_phases(self: &Arc<Self>) -> PhaseWatch {
-        let (backlog, unreadable, retry_at) = Default::default();
-        PhaseWatch { credentials: Arc::clone(self), revision: 0, backlog, unreadable, retry_at }
+        PhaseWatch {
+            credentials: Arc::clone(self),
+            revision: 0,
+            backlog: Vec::new(),
+            unreadable: BTreeSet::new(),
+            retry_at: Duration::ZERO,
+        }
     }
 
     /// Returns the phase of a credential as of the last sync, unless its tenant is being erased.
@@ -244,8 +304,12 @@ impl Credentials {
         let revoked = self.resolve(&key, &mut document).is_err()
             || document.state(self.env.now()) == CredentialState::NeedsAuthorization;
         let reconnected = matches!(&phase.stage, Stage::Connecting { previous, .. } if previous.client_id.is_some());
-        let grant_of = if phase.kind() == PhaseKind::Connecting { Account::last_grant } else { Account::first_grant };
-        let grant = document.account.as_ref().map_or(0, grant_of);
+        let grant = match &document.account {
+            // The connect flows belong to the new grant, which has not been kept yet.
+            Some(account) if phase.kind() == PhaseKind::Connecting => account.last_grant(),
+            Some(account) => account.first_grant(),
+            None => 0,
+        };
         let Revealed { account, api_url } = document.revealed;
         Ok(Some(PendingPhase {
             kind: phase.kind(),
@@ -275,14 +339,10 @@ impl Credentials {
     /// Returns `true` if a connection would lose its account if its flows failed, or has just lost it.
     pub fn is_account_provisional(&self, id: &CredentialId) -> bool {
         let Some(entry) = self.resources.get(&id.key()) else { return true };
-        let is_provisional = |document: &Document| match &document.phase {
-            Some(Phase { stage: Stage::Connecting { previous, .. }, .. }) => previous.revealed.account.is_none(),
-            _ => document.revealed.account.is_none(),
-        };
         match self.active(&entry) {
-            Ok(active) => is_provisional(&active.document),
+            Ok(active) => active.document.has_provisional_account(),
             // A connection without a grant cannot be loaded for use.
-            Err(_) => self.keyring.open::<Document>(&entry).is_ok_and(|document| is_provisional(&document)),
+            Err(_) => self.keyring.open::<Document>(&entry).is_ok_and(|document| document.has_provisional_account()),
         }
     }
 
@@ -294,15 +354,13 @@ impl Credentials {
     /// have been stored anyway.
     pub async fn record_runs(&self, id: &CredentialId, phase: &str, runs: &[WorkItemId]) -> Result<bool, TenantError> {
         let mut is_current = false;
-        let record = |document: &mut Document| {
-            is_current = document.is_in_phase(phase);
-            match &mut document.phase {
-                Some(Phase { runs: recorded @ None, .. }) if is_current => *recorded = Some(runs.to_vec()),
-                _ => return Step::Keep,
-            }
-            Step::Save
-        };
-        Ok(self.step(id, record).await? && is_current)
+        let exists = self
+            .transition(id, |document| {
+                is_current = document.is_in_phase(phase);
+                if is_current { document.record_runs(runs) } else { Decision::Keep }
+            })
+            .await?;
+        Ok(exists && is_current)
     }
 
     /// Ends a phase whose runs have ended, given their results or the description of a failure. Safe to repeat.
@@ -319,6 +377,7 @@ impl Credentials {
     ) -> Result<(), TenantError> {
         let outcome = results.map_err(Refusal::FlowFailed);
         match self.conclude(id, phase, outcome.as_deref()).await {
+            // The store has found that another tenant has the account, so the phase ends with a refusal instead.
             Err(TenantError::Taken) => self.conclude(id, phase, Err(&Refusal::AccountTaken)).await,
             result => result,
         }
@@ -330,7 +389,8 @@ impl Credentials {
         phase: &str,
         outcome: Result<&[Value], &Refusal>,
     ) -> Result<(), TenantError> {
-        // The secrets that a refused grant has added go first, so that no crash leaves them valid for the next account.
+        // The route secrets that a refused grant has added are deleted before the phase ends. Otherwise, a crash in
+        // between would leave them valid for the next account.
         let mut removed = Vec::new();
         while let Some(secrets) = self.try_conclude(id, phase, outcome, &removed).await? {
             self.remove_route_secrets(&id.key(), secrets.clone()).await?;
@@ -347,48 +407,66 @@ impl Credentials {
         outcome: Result<&[Value], &Refusal>,
         removed: &[SecretName],
     ) -> Result<Option<Vec<SecretName>>, TenantError> {
-        let mut ended = None;
-        let mut to_remove = None;
-        let end = |document: &mut Document| {
-            ended = None;
-            to_remove = None;
-            let Some(Phase { stage, .. }) = document.phase.take_if(|current| current.id == phase) else {
-                return Step::Keep;
-            };
-            let Stage::Connecting { previous, then_disconnect } = stage else {
-                ended = Some(("disconnecting", outcome.err().map(<&str>::from)));
-                return Step::Remove;
-            };
-            let accepted =
-                outcome.map_err(Clone::clone).and_then(|results| self.accept(id, document, &previous, results));
-            document.failure = accepted.err();
-            if document.failure.is_some() {
-                let secrets = document.account.as_ref().map_or(&[][..], Account::trial_secrets);
-                if secrets != removed {
-                    to_remove = Some(secrets.to_vec());
-                    return Step::Keep;
-                }
-                document.route_secrets.retain(|name| !removed.contains(name));
-                previous.restore(document);
-                document.refuse_grant();
-            } else {
-                document.keep_grant(id.name.as_str());
-            }
-            ended = Some(("connecting", document.failure.as_ref().map(<&str>::from)));
-            if then_disconnect { self.begin_disconnecting(id, document) } else { Step::Save }
-        };
-        self.step(id, end).await?;
-        if let Some((phase, code)) = ended {
+        let mut conclusion = Conclusion::default();
+        self.transition(id, |document| {
+            // This runs again after a lost compare-and-swap, and only the last attempt counts.
+            conclusion = Conclusion::default();
+            self.decide_end(id, document, phase, outcome, removed, &mut conclusion)
+        })
+        .await?;
+        if let Some(EndedPhase { name: phase, error_code: code }) = conclusion.ended {
             if let Some(code) = code {
                 tracing::warn!(app = %id.name, tenant = ?id.tenant, phase, code, "the flows of a connection failed");
             }
             let outcome = code.unwrap_or("ok");
             counter!(ENDED_PHASES, "phase" => phase, "outcome" => outcome).increment(1);
         }
-        Ok(to_remove)
+        Ok(conclusion.secrets_to_remove)
     }
 
-    /// Adds what the flows have revealed to the document.
+    /// Applies the `outcome` of the flows of `phase` to a document, and notes in `conclusion` what has happened.
+    fn decide_end(
+        &self,
+        id: &CredentialId,
+        document: &mut Document,
+        phase: &str,
+        outcome: Result<&[Value], &Refusal>,
+        removed: &[SecretName],
+        conclusion: &mut Conclusion,
+    ) -> Decision {
+        let Some(Phase { stage, .. }) = document.phase.take_if(|current| current.id == phase) else {
+            // Another host has ended the phase.
+            return Decision::Keep;
+        };
+        let Stage::Connecting { previous, then_disconnect } = stage else {
+            // The connection is removed even if its disconnect flows have failed.
+            let error_code = outcome.err().map(<&'static str>::from);
+            conclusion.ended = Some(EndedPhase { name: "disconnecting", error_code });
+            return Decision::Remove;
+        };
+        let failure = match outcome {
+            Ok(results) => self.accept(id, document, &previous, results).err(),
+            Err(refusal) => Some(refusal.clone()),
+        };
+        document.failure = failure;
+        if document.failure.is_some() {
+            let secrets = document.account.as_ref().map_or(&[][..], Account::trial_secrets);
+            if secrets != removed {
+                conclusion.secrets_to_remove = Some(secrets.to_vec());
+                return Decision::Keep;
+            }
+            document.route_secrets.retain(|name| !removed.contains(name));
+            previous.restore(document);
+            document.refuse_grant();
+        } else {
+            document.keep_grant(id.name.as_str());
+        }
+        let error_code = document.failure.as_ref().map(<&'static str>::from);
+        conclusion.ended = Some(EndedPhase { name: "connecting", error_code });
+        if then_disconnect { self.begin_disconnecting(id, document) } else { Decision::Save }
+    }
+
+    /// Checks the account and API URL that the connect flows have returned, and adds them to the document.
     fn accept(
         &self,
         id: &CredentialId,
@@ -423,17 +501,22 @@ impl Credentials {
 
     /// Waits a few seconds for a connection to finish connecting. This host's own changes reach its cache at once.
     pub(super) async fn wait_until_connected(&self, id: &CredentialId) -> Result<Progress, Refusal> {
-        let wait = async {
-            loop {
-                let document = self.entry(id).and_then(|entry| self.keyring.open::<Document>(&entry)).ok()?;
-                match document.phase.map(|phase| phase.status()) {
-                    None => return Some(document.failure.map_or(Ok(Progress::Connected), Err)),
-                    Some(ConnectionStatus::Connecting) => env::sleep(CONNECT_POLL_INTERVAL).await,
-                    Some(_) => return None,
-                }
+        timeout(CONNECT_WAIT, self.poll_connecting(id)).await.unwrap_or(Ok(Progress::Pending))
+    }
+
+    /// Polls the cache until the connection is no longer connecting. If it is gone or is disconnecting, there is no
+    /// result to report, so it counts as pending.
+    async fn poll_connecting(&self, id: &CredentialId) -> Result<Progress, Refusal> {
+        loop {
+            let Ok(document) = self.entry(id).and_then(|entry| self.keyring.open::<Document>(&entry)) else {
+                return Ok(Progress::Pending);
+            };
+            match document.phase.map(|phase| phase.status()) {
+                None => return document.failure.map_or(Ok(Progress::Connected), Err),
+                Some(ConnectionStatus::Connecting) => env::sleep(CONNECT_POLL_INTERVAL).await,
+                Some(_) => return Ok(Progress::Pending),
             }
-        };
-        timeout(CONNECT_WAIT, wait).await.ok().flatten().unwrap_or(Ok(Progress::Pending))
+        }
     }
 
     /// Removes a credential, and revokes its grant. A connection that has flows to run only starts to disconnect.
@@ -453,30 +536,34 @@ impl Credentials {
             let message = format!("app `{}` has connections: disconnect them first, or force its removal", id.name);
             return Err(TenantError::Conflict(message));
         }
-        let begin = |document: &mut Document| match (document.phase.as_mut().map(|phase| &mut phase.stage), removal) {
+        self.transition(id, |document| self.begin_removal(id, document, removal)).await.map(drop)
+    }
+
+    /// Decides how a removal starts, which depends on the phase that the credential is in.
+    fn begin_removal(&self, id: &CredentialId, document: &mut Document, removal: Removal) -> Decision {
+        match (document.phase.as_mut().map(|phase| &mut phase.stage), removal) {
             (None, Removal::Orderly) => self.begin_disconnecting(id, document),
             (Some(Stage::Connecting { then_disconnect, .. }), Removal::Orderly) => {
                 *then_disconnect = true;
-                Step::Save
+                Decision::Save
             }
             (Some(Stage::Connecting { previous, .. }), Removal::Forced) => {
                 std::mem::take(previous).restore(document);
                 document.refuse_grant();
-                Step::Remove
+                Decision::Remove
             }
-            (Some(Stage::Disconnecting), Removal::Orderly) | (Some(Stage::Revoking), _) => Step::Keep,
-            (None | Some(Stage::Disconnecting), Removal::Forced) => Step::Remove,
-        };
-        self.step(id, begin).await.map(drop)
+            (Some(Stage::Disconnecting), Removal::Orderly) | (Some(Stage::Revoking), _) => Decision::Keep,
+            (None | Some(Stage::Disconnecting), Removal::Forced) => Decision::Remove,
+        }
     }
 
-    fn begin_disconnecting(&self, id: &CredentialId, document: &mut Document) -> Step {
+    fn begin_disconnecting(&self, id: &CredentialId, document: &mut Document) -> Decision {
         let has_connected = document.is_connection() && document.client_id.is_some();
         if has_connected && (self.flow_check.read())(id, PhaseKind::Disconnecting) {
             document.phase = Some(self.new_phase(Stage::Disconnecting));
-            return Step::Save;
+            return Decision::Save;
         }
-        Step::Remove
+        Decision::Remove
     }
 
     /// Takes over from a host that has not finished revoking a grant in time.
@@ -486,22 +573,32 @@ impl Credentials {
     /// [`TenantError::Conflict`] if the credential cannot be decrypted. After [`TenantError::Store`], the grant may
     /// have been revoked anyway.
     pub async fn resume_revoking(&self, id: &CredentialId) -> Result<(), TenantError> {
-        let is_abandoned = || self.entry(id).is_ok_and(|entry| self.resources.unchanged_for(&entry) >= REVOKE_LEASE);
-        let resume = |document: &mut Document| match &document.phase {
-            Some(Phase { stage: Stage::Revoking, .. }) if is_abandoned() => Step::Remove,
-            _ => Step::Keep,
-        };
-        if is_abandoned() { self.step(id, resume).await.map(drop) } else { Ok(()) }
+        if !self.is_abandoned(id) {
+            return Ok(());
+        }
+        // The check is repeated on the latest version, in case another host has just taken over.
+        self.transition(id, |document| match &document.phase {
+            Some(Phase { stage: Stage::Revoking, .. }) if self.is_abandoned(id) => Decision::Remove,
+            _ => Decision::Keep,
+        })
+        .await
+        .map(drop)
+    }
+
+    /// Returns `true` if the credential has not changed for [`REVOKE_LEASE`].
+    fn is_abandoned(&self, id: &CredentialId) -> bool {
+        self.entry(id).is_ok_and(|entry| self.resources.unchanged_for(&entry) >= REVOKE_LEASE)
     }
 
     /// Atomically applies `decide` to the latest version of a credential. Returns `false` if there is none.
     ///
     /// Some providers revoke all grants of a customer at once, so a late revocation could end the next one. Therefore
-    /// only the host that has marked the credential revokes it, and the mark keeps consents out until it has finished.
-    async fn step(
+    /// a removal first stores [`Stage::Revoking`]. Only the host that has stored it revokes the grant, and no new
+    /// consent is accepted until that host has finished.
+    async fn transition(
         &self,
         id: &CredentialId,
-        mut decide: impl FnMut(&mut Document) -> Step,
+        mut decide: impl FnMut(&mut Document) -> Decision,
     ) -> Result<bool, TenantError> {
         let key = id.key();
         let mut exists = false;
@@ -513,9 +610,9 @@ impl Credentials {
             let Some(entry) = entry else { return Ok(None) };
             let mut document: Document = self.keyring.open(entry)?;
             match decide(&mut document) {
-                Step::Keep => return Ok(None),
-                Step::Save => {}
-                Step::Remove => {
+                Decision::Keep => return Ok(None),
+                Decision::Save => {}
+                Decision::Remove => {
                     let runs = document.phase.take().and_then(|phase| phase.runs);
                     let needs_cleanup = runs.is_some() || !document.route_secrets.is_empty();
                     if !needs_cleanup && !self.prepare_revocation(&key, &mut document) {
@@ -528,7 +625,7 @@ impl Credentials {
             self.seal(&key, &document).map(Some)
         };
         self.resources.update(&key, apply).await?;
-        // After a hold, `resume_revoking` finds the mark.
+        // During an operator's hold, the credential stays in `Stage::Revoking`, and `resume_revoking` continues later.
         if let Some(document) = marked
             && !self.resources.tenants().is_on_hold()
         {
@@ -544,6 +641,8 @@ impl Credentials {
             && document.oauth2().is_some_and(|client| client.revoke_url.is_some())
     }
 
+    /// Cancels the runs of a credential in [`Stage::Revoking`], deletes its route secrets, revokes its grant at the
+    /// provider, and finally deletes the credential.
     async fn revoke_and_purge(&self, key: &ResourceKey, mut document: Document) -> Result<(), TenantError> {
         let Some(Phase { id, runs, .. }) = document.phase.take() else { return Ok(()) };
         if let Some(runs) = runs {
@@ -571,11 +670,14 @@ impl Credentials {
             let outcome = if error.is_some() { "failed" } else { "ok" };
             counter!(ENDED_PHASES, "phase" => "revoking", "outcome" => outcome).increment(1);
         }
-        let purge = |entry: Option<&Entry>| {
-            let current = entry.map(|entry| self.keyring.open::<Document>(entry)).transpose()?;
-            Ok(current.is_some_and(|current| current.is_in_phase(&id)).then_some(ResourceOp::Purge))
-        };
-        self.resources.update(key, purge).await
+        self.resources
+            .update(key, |entry| {
+                let Some(entry) = entry else { return Ok(None) };
+                let current: Document = self.keyring.open(entry)?;
+                // If another host has taken over meanwhile, the phase has another ID, and that host deletes it.
+                Ok(if current.is_in_phase(&id) { Some(ResourceOp::Purge) } else { None })
+            })
+            .await
     }
 
     /// Makes a route's secret end with the credential `id`, if that is a connection.
@@ -584,21 +686,11 @@ impl Credentials {
     ///
     /// Fails if the store does.
     pub async fn attach_route_secret(&self, id: &CredentialId, name: &SecretName) -> Result<(), TenantError> {
-        let attach = |document: &mut Document| {
-            if !document.is_connection() || document.route_secrets.contains(name) {
-                return Step::Keep;
-            }
-            document.route_secrets.push(name.clone());
-            if let Some(account) = &mut document.account {
-                account.add_trial_secret(name);
-            }
-            Step::Save
-        };
-        self.step(id, attach).await.map(drop)
+        self.transition(id, |document| document.attach_route_secret(name)).await.map(drop)
     }
 
-    /// Deletes those of a connection's route secrets that no other has. The account that has been disconnected knows
-    /// them, and could otherwise send webhooks in the name of the next.
+    /// Deletes the route secrets `names`, except those that another connection of the tenant also has. The disconnected
+    /// account knows these secrets, and could otherwise send webhooks in the name of the next account.
     async fn remove_route_secrets(&self, key: &ResourceKey, mut names: Vec<SecretName>) -> Result<(), TenantError> {
         let Some(tenant) = &key.tenant else { return Ok(()) };
         for entry in self.resources.list_in(CREDENTIAL_KIND, tenant) {
@@ -633,14 +725,19 @@ impl Credentials {
 }
 
 /// Returns the value of `key` on which the flows' results agree, if any has one. Providers often use integers as IDs.
+///
+/// The error is the text of a [`Refusal`], which is stored, and follows "the account" or "the API URL".
 fn agreed(results: &[Value], key: &str) -> Result<Option<String>, String> {
-    let text = |value: &Value| match value {
-        Value::String(text) => Ok(text.clone()),
-        Value::Number(number) if !number.is_f64() => Ok(number.to_string()),
-        _ => Err("that a flow returns must be a string or an integer"),
-    };
-    let values = results.iter().filter_map(|result| result.get(key)).filter(|value| !value.is_null());
-    let mut values = values.map(text).collect::<Result<BTreeSet<_>, _>>()?;
+    let mut values = BTreeSet::new();
+    for value in results.iter().filter_map(|result| result.get(key)) {
+        let text = match value {
+            Value::Null => continue,
+            Value::String(text) => text.clone(),
+            Value::Number(number) if !number.is_f64() => number.to_string(),
+            _ => return Err("that a flow returns must be a string or an integer".to_owned()),
+        };
+        values.insert(text);
+    }
     if values.len() > 1 {
         return Err("differs between the flows of two packs".to_owned());
     }

@@ -1,9 +1,13 @@
 //! Keeps OAuth2 access tokens valid, with one refresh at a time across all hosts.
 //!
-//! Providers that rotate refresh tokens revoke the whole grant if one is used twice. A host therefore first marks the
-//! credential [`Phase::Refreshing`] by compare-and-swap on the version that it read the token from. No lock is held
-//! during the call, but a slow one renews the mark. If that host dies, another takes over after watching the mark for
-//! [`LEASE`] on its own clock.
+//! [`Credentials::try_use`] is called for every request. If the token is due, it starts a refresh in the background,
+//! and postpones the request only if no valid token is left. The tokens and the state of their refresh are the
+//! credential's [`Session`], which is stored with it.
+//!
+//! Providers that rotate refresh tokens revoke the whole *grant* (the customer's consent) if one is used twice. A host
+//! therefore first sets the *mark* [`Phase::Refreshing`], by compare-and-swap on the version that it read the token
+//! from. No lock is held during the call, but a slow call renews the mark. If that host dies, another takes over after
+//! it has seen the mark unchanged for [`LEASE`] on its own clock.
 //!
 //! Invariants:
 //! - A new access token is used only after its refresh token is durable.
@@ -27,6 +31,7 @@ use http::Uri;
 use metrics::counter;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
 use super::aws::AwsKey;
@@ -36,9 +41,10 @@ use super::render::{Rendered, render};
 use super::{CredentialId, Credentials, Document};
 use crate::entry::Entry;
 use crate::resources::{CREDENTIAL_KIND, STORE_RETRY_INTERVAL};
-use crate::{Access, Hold, HoldReason, TenantError, random_token};
+use crate::{Access, Postponement, PostponementReason, TenantError, random_token};
 
-/// Time allowed for a token request. It is generous, because giving up loses the grant if the provider still rotates it.
+/// Time allowed for a token request. It is generous, because giving up loses the grant if the provider still rotates
+/// it.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time after which a refresh whose mark has not changed is presumed abandoned.
 const LEASE: Duration = Duration::from_secs(45);
@@ -57,8 +63,9 @@ const RENEWABLE_AGE_MIN: Duration = Duration::from_secs(10);
 /// Age at which an unused grant is refreshed, because providers expire idle refresh tokens.
 const IDLE_AGE_MAX: Duration = Duration::from_secs(86_400);
 const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(3_600);
-/// Time after which a failed token request is repeated early in an outage, as is an unanswered one if that is safe. The
-/// holds of a lane add up to 4 s, and the sum must stay below 10 s (CRD-24).
+/// Time after which a failed token request is repeated early in an outage, as is an unanswered one if that is safe. A
+/// lane's postponements add up to 4 s to this, and delivery must resume within 10 s of the provider's recovery
+/// (CRD-24).
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Later, the interval is this much for each failure so far, which stays near or below a twentieth of the outage.
 const RETRY_GROWTH: Duration = Duration::from_millis(250);
@@ -90,7 +97,7 @@ pub(super) struct Session {
     pub(super) is_revoked: bool,
     /// Whether the API keeps rejecting an access token that cannot be refreshed. It is still sent.
     pub(super) is_rejected: bool,
-    /// How often it has recently worked again after that.
+    /// How often the token has recently worked again after being rejected.
     pub(super) recoveries: Option<Recoveries>,
     /// Number of consecutive refreshes without a usable token. It starts again when the grant is found revoked.
     pub(super) failures: u32,
@@ -100,8 +107,8 @@ pub(super) struct Session {
     pub(super) retry_after: Option<Duration>,
     /// For a connection whose last refresh has failed, the version of the app that it used.
     pub(super) failed_app_version: Option<u64>,
-    /// Whether the last successful refresh has returned no refresh token. A provider that returns the same one may
-    /// still replace it now and then.
+    /// Whether the refresh token can safely be used twice, because the last successful refresh returned none. It is not
+    /// enough that the provider returned the same one, since it may still replace that now and then.
     #[serde(default)]
     pub(super) is_reusable: bool,
     /// Error of the last refresh.
@@ -141,7 +148,7 @@ impl Session {
             failures if self.is_revoked => {
                 PROBE_INTERVAL_MIN.saturating_mul(2_u32.saturating_pow(failures - 1)).min(PROBE_INTERVAL_MAX)
             }
-            // Refusals end in a revoked grant, so they must not be counted faster.
+            // Refusals keep the full backoff, because `REFUSALS_MAX` of them make the grant count as revoked.
             _ if self.refusals > 0 => doubled(self.refusals),
             failures => doubled(failures).min((RETRY_GROWTH * failures).max(RETRY_INTERVAL)),
         };
@@ -162,7 +169,7 @@ impl Session {
             installation: tokens.account.or(self.installation),
             access_token: Some(AccessToken { value: tokens.access, requested_at: requested_at.as_millis(), lifetime }),
             failures,
-            error: (failures >= EXPIRED_TOKENS_MAX).then(|| error.to_owned()),
+            error: if failures >= EXPIRED_TOKENS_MAX { Some(error.to_owned()) } else { None },
             ..Self::default()
         }
     }
@@ -188,7 +195,7 @@ fn doubled(failures: u32) -> Duration {
     Duration::from_secs(1 << failures.min(BACKOFF_EXPONENT_MAX))
 }
 
-/// Repeats a token request that has not been answered, one at a time and beside the first, until it gets tokens.
+/// Repeats a token request while the original is still unanswered, one repetition at a time, until one gets tokens.
 async fn repeat_request(caller: Caller<'_>, spec: &OAuth2Spec, grant: Grant<'_>) -> Tokens {
     let mut pause = RETRY_INTERVAL;
     loop {
@@ -202,6 +209,7 @@ async fn repeat_request(caller: Caller<'_>, spec: &OAuth2Spec, grant: Grant<'_>)
     }
 }
 
+/// Whether some host is refreshing a session.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Phase {
@@ -263,7 +271,7 @@ impl ActiveCredential {
         let token = document.session.access_token.as_ref().map(|token| token.value.as_str());
         let mut rendered = render(document.effective_spec(), token, &document.variables)?;
         if let Some(resolved) = &document.resolved {
-            // The operator's are masked first, for the reason that `Access::secrets` gives.
+            // The operator's secrets are masked first, for the reason that `Access::secrets` gives.
             rendered.secrets.sort_by_key(|secret| !resolved.app_secrets.contains(secret));
             // A field may be only a part of what is sent.
             for secret in &resolved.secrets {
@@ -319,7 +327,7 @@ impl ActiveCredential {
     }
 
     /// Fails if the credential is reserved for other runs than `run`.
-    pub(crate) fn check_user(&self, run: Option<WorkItemId>) -> Result<(), Hold> {
+    pub(crate) fn check_user(&self, run: Option<WorkItemId>) -> Result<(), Postponement> {
         self.document.check_user(run)
     }
 
@@ -352,6 +360,11 @@ impl ActiveCredential {
     }
 }
 
+/// Returns the postponement for a `problem` that an operator can solve by running `command` for the credential.
+fn needs_command(id: &CredentialId, problem: &str, command: &str) -> Postponement {
+    Postponement::unusable(format!("{problem}: run forebay {command} {}", id.cli_arguments()))
+}
+
 impl Credentials {
     /// Returns the decrypted credential, which is cached until it or its app changes.
     pub(super) fn active(&self, entry: &Entry) -> Result<Arc<ActiveCredential>, TenantError> {
@@ -375,50 +388,53 @@ impl Credentials {
     }
 
     /// Returns the credential if it can be sent now. Starts a refresh if one is due.
-    pub(crate) fn try_use(self: &Arc<Self>, id: &CredentialId) -> Result<Arc<ActiveCredential>, Hold> {
+    pub(crate) fn try_use(self: &Arc<Self>, id: &CredentialId) -> Result<Arc<ActiveCredential>, Postponement> {
         let name = &id.name;
-        let hold = |problem: &str, command: &str| {
-            Hold::unusable(format!("{problem}: run forebay {command} {}", id.cli_arguments()))
+        let Some(entry) = self.resources.get(&id.key()) else {
+            if self.is_app(name) {
+                return Err(needs_command(id, &format!("the tenant is not connected to `{name}`"), "connection link"));
+            }
+            return Err(needs_command(id, &format!("credential `{name}` is not set"), "credential set"));
         };
-        let entry = self.resources.get(&id.key()).ok_or_else(|| match self.is_app(name) {
-            true => hold(&format!("the tenant is not connected to `{name}`"), "connection link"),
-            false => hold(&format!("credential `{name}` is not set"), "credential set"),
-        })?;
         let active = self.active(&entry)?;
         let document = &active.document;
         let now = self.env.now();
         if document.spec.form().is_some() {
-            return Err(Hold::unusable(format!("the tenant is not connected to `{name}`: give the customer a link")));
+            return Err(Postponement::unusable(format!(
+                "the tenant is not connected to `{name}`: give the customer a link"
+            )));
         }
         if document.oauth2().is_none() {
             return Ok(active);
         }
         let kind = if document.is_connection() { "connection" } else { "credential" };
-        // Hosts whose clocks disagree replace each other's tokens, so they must not do it at once.
+        // A token that seems to come from the future is replaced, but only after a while. Otherwise, hosts whose clocks
+        // disagree would replace each other's tokens in a tight loop.
         let is_misdated =
             |token: &AccessToken| token.is_misdated(now) && self.resources.unchanged_for(&entry) >= RENEWABLE_AGE_MIN;
         if active.access_token().is_none_or(|token| token.is_due(now) || is_misdated(token)) {
             self.start_refresh(&entry, &active);
         }
         if active.access_token().is_some_and(|token| token.is_valid(now)) {
-            // The destination's own URL may be that of another customer or region.
+            // The provider's API URL was refused. The destination's own is no substitute, because it may be that of
+            // another customer or region.
             if let Some(refusal) = &document.refusal
                 && active.api_url.is_none()
             {
-                return Err(Hold::unusable(format!("{kind} `{name}` is unusable: {refusal}")));
+                return Err(Postponement::unusable(format!("{kind} `{name}` is unusable: {refusal}")));
             }
             return Ok(active);
         }
         if document.is_connection() && !document.can_refresh() {
             self.report_expiry(&active);
-            return Err(hold(&format!("connection `{name}` is rejected"), "connection link"));
+            return Err(needs_command(id, &format!("connection `{name}` is rejected"), "connection link"));
+        }
+        if !document.can_refresh() {
+            return Err(needs_command(id, &format!("credential `{name}` needs authorization"), "credential authorize"));
         }
         Err(match &document.session.error {
-            _ if !document.can_refresh() => {
-                hold(&format!("credential `{name}` needs authorization"), "credential authorize")
-            }
-            Some(error) => Hold::unusable(format!("{kind} `{name}` is being retried: {error}")),
-            None => Hold { retry_in: REFRESH_WAIT, reason: HoldReason::Refresh },
+            Some(error) => Postponement::unusable(format!("{kind} `{name}` is being retried: {error}")),
+            None => Postponement { retry_in: REFRESH_WAIT, reason: PostponementReason::Refresh },
         })
     }
 
@@ -445,7 +461,7 @@ impl Credentials {
         self.drain().await;
     }
 
-    /// Starts no further refresh. A shutdown does this with its shards, so that those in flight have most of its time.
+    /// Starts no further refresh. Shutdown calls this early, so that those in flight have most of its timeout.
     pub fn stop_refreshing(&self) {
         self.stopped.cancel();
     }
@@ -460,6 +476,7 @@ impl Credentials {
         self.tasks.wait().await;
     }
 
+    /// Refreshes the grants that no request has needed for [`IDLE_AGE_MAX`], before their refresh tokens expire.
     pub(crate) async fn refresh_idle(self: &Arc<Self>) {
         for entry in self.resources.list(CREDENTIAL_KIND) {
             // This bypasses the cache, so that unused credentials do not stay decrypted in memory.
@@ -476,6 +493,7 @@ impl Credentials {
         }
     }
 
+    /// Spawns a refresh, unless it is backing off, is already running, or the tenant or all delivery is stopped.
     fn start_refresh(self: &Arc<Self>, entry: &Arc<Entry>, active: &Arc<ActiveCredential>) {
         let session = &active.document.session;
         let has_grant = active.document.oauth2().is_some_and(|spec| session.grant(spec).is_some());
@@ -485,7 +503,8 @@ impl Credentials {
         if !is_allowed || is_disabled || tenants.is_on_hold() {
             return;
         }
-        // The mark also ages while only writes fail. Its holder then needs time to renew it, or to save its tokens.
+        // While the store refuses writes, the host that set the mark can neither renew it nor save its tokens. It gets
+        // time to do so before this host takes over.
         if session.phase == Phase::Refreshing && self.resources.store.health().has_failed_within(MARK_AGE_MAX) {
             return;
         }
@@ -506,6 +525,7 @@ impl Credentials {
         env::spawn_on(&self.runtime, "credential refresh", self.tasks.track_future(task));
     }
 
+    /// Sets the mark, asks the provider for new tokens, and saves the result. Does nothing if another host was faster.
     async fn refresh(&self, entry: &Entry, active: &ActiveCredential) -> Result<(), TenantError> {
         let permit = self.permits.acquire(entry.resource.key.tenant.as_ref(), 1);
         let Some(_permit) = self.stopped.run_until_cancelled(permit).await else { return Ok(()) };
@@ -519,7 +539,7 @@ impl Credentials {
         marked.session.phase = Phase::Refreshing;
         marked.session.access_token = active.access_token().cloned();
         let is_won = self.resources.compare_and_swap(key, entry.resource.version, self.seal(key, &marked)?).await?;
-        // After a stall, another host could take over before the mark is renewed.
+        // If setting the mark was slow, another host could take over before it is renewed, so this host gives up.
         if !is_won || self.env.clock.monotonic() > started_at + MARK_AGE_MAX {
             return Ok(self.resources.sync().await?);
         }
@@ -552,11 +572,24 @@ impl Credentials {
             next.failed_app_version = active.app_version();
         }
         let failure = if next.is_revoked { "revoked" } else { "failed" };
-        counter!("forebay_credential_refreshes_total", "outcome" => if response.is_some() { "ok" } else { failure })
-            .increment(1);
+        let outcome = if response.is_some() { "ok" } else { failure };
+        counter!("forebay_credential_refreshes_total", "outcome" => outcome).increment(1);
+        self.save_session(key, spec, &session.id, &next, response.as_ref()).await
+    }
+
+    /// Replaces the session `old_id` with `next`, and retries while the store fails. `response` is the token response,
+    /// if the refresh has succeeded.
+    async fn save_session(
+        &self,
+        key: &ResourceKey,
+        spec: &OAuth2Spec,
+        old_id: &str,
+        next: &Session,
+        response: Option<&Value>,
+    ) -> Result<(), TenantError> {
         let save = |document: &mut Document| {
-            if document.replace_session(&session.id, &next)
-                && let Some(response) = &response
+            if document.replace_session(old_id, next)
+                && let Some(response) = response
             {
                 self.reveal_again(key, spec, document, response);
             }
@@ -572,18 +605,26 @@ impl Credentials {
         self.modify(key, &save).await
     }
 
+    /// Rewrites the credential unchanged if the session is still marked, so that other hosts see a new version.
+    async fn renew_mark(&self, key: &ResourceKey, session_id: &str) -> Result<(), TenantError> {
+        self.resources
+            .update(key, |entry| {
+                let Some(entry) = entry else { return Ok(None) };
+                let document: Document = self.keyring.open(entry)?;
+                if document.session.id != session_id || document.session.phase != Phase::Refreshing {
+                    return Ok(None);
+                }
+                self.seal(key, &document).map(Some)
+            })
+            .await
+    }
+
     /// Keeps renewing the mark on a session, which was set at the monotonic time `marked_at`.
     async fn keep_marked(&self, key: &ResourceKey, session_id: &str, mut marked_at: Duration) -> Infallible {
-        let renew = |entry: Option<&Entry>| {
-            let document = entry.map(|entry| self.keyring.open::<Document>(entry)).transpose()?;
-            let is_marked =
-                |Document { session, .. }: &Document| session.id == session_id && session.phase == Phase::Refreshing;
-            document.filter(is_marked).map(|document| self.seal(key, &document)).transpose()
-        };
         loop {
             env::sleep(STORE_RETRY_INTERVAL).await;
             let now = self.env.clock.monotonic();
-            if now >= marked_at + MARK_AGE_MAX && self.resources.update(key, renew).await.is_ok() {
+            if now >= marked_at + MARK_AGE_MAX && self.renew_mark(key, session_id).await.is_ok() {
                 marked_at = now;
             }
         }

@@ -1,8 +1,10 @@
-//! Shows in the status of a credential or connection that the API keeps rejecting a key, or an access token that cannot be refreshed.
+//! Notices that an API keeps rejecting a key, or an access token that cannot be refreshed.
 //!
-//! No token request would ever reveal that such a grant has ended. A rejection may also concern only one request, so
-//! the mark never holds requests, and a success removes it. Each host counts in memory, and writes only to change the
-//! mark. A key that only some endpoints reject would change it all the time, so that is [limited](Recoveries).
+//! No token request would ever reveal that such a credential has stopped working. Each host therefore counts the
+//! API's rejections in memory, and after [`REJECTIONS_MAX`] in a row stores the *mark* [`Session::is_rejected`], which
+//! the credential's status shows. A rejection may concern only one request, so the mark never postpones requests, and a
+//! success removes it. A key that only some endpoints reject would set and remove the mark all the time, so that is
+//! [limited](Recoveries).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -12,11 +14,12 @@ use forebay_api::CredentialSpec;
 use forebay_core::http::Verdict;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env;
-use forebay_store::ResourceKey;
+use forebay_store::{ResourceKey, ResourceOp};
 use serde::{Deserialize, Serialize};
 
 use super::refresh::Session;
 use super::{ActiveCredential, CredentialId, Credentials, Document};
+use crate::TenantError;
 use crate::entry::Entry;
 use crate::resources::STORE_RETRY_INTERVAL;
 
@@ -41,7 +44,7 @@ impl Session {
         self.recoveries.filter(|recoveries| is_recent(recoveries.since))
     }
 
-    /// Returns `true` if the mark has to change to become `is_rejected`, and may.
+    /// Returns `true` if the mark differs from `is_rejected`, and [`RECOVERIES_MAX`] allows changing it.
     fn may_mark(&self, is_rejected: bool, now: Timestamp) -> bool {
         if is_rejected == self.is_rejected {
             return false;
@@ -90,7 +93,7 @@ impl Rejections {
 impl ActiveCredential {
     /// Returns what only a user changes: the keys, and the time of the grant.
     ///
-    /// Tokens are left out. A rejection causes a refresh, which must not cause another attempt in turn.
+    /// Tokens are left out. A rejection causes a refresh, which must not look like a new credential to retry with.
     pub(crate) fn definition(&self) -> (&CredentialSpec, Option<i64>) {
         (self.document.effective_spec(), self.document.authorized_at)
     }
@@ -146,22 +149,28 @@ impl Credentials {
         env::spawn_on(&self.runtime, "connection expiry", self.tasks.track_future(task));
     }
 
+    /// Returns the write that brings the mark of `entry` in line with the count of `active`, if one is needed.
+    fn mark_operation(
+        &self,
+        active: &ActiveCredential,
+        entry: Option<&Entry>,
+    ) -> Result<Option<ResourceOp>, TenantError> {
+        let Some(entry) = entry else { return Ok(None) };
+        let mut document: Document = self.keyring.open(entry)?;
+        let is_rejected = active.rejections.is_at_limit();
+        let now = self.env.now();
+        if document.session.id != active.document.session.id || !document.session.may_mark(is_rejected, now) {
+            return Ok(None);
+        }
+        document.session.mark(is_rejected, now);
+        self.seal(&active.rejections.key, &document).map(Some)
+    }
+
     /// Stores the mark, unless the grant has been replaced. After a failure, a later response tries again.
     async fn save_mark(&self, active: &ActiveCredential) {
         let rejections = &active.rejections;
         let key = &active.rejections.key;
-        let mark = |entry: Option<&Entry>| {
-            let Some(entry) = entry else { return Ok(None) };
-            let mut document: Document = self.keyring.open(entry)?;
-            let is_rejected = rejections.is_at_limit();
-            let now = self.env.now();
-            if document.session.id != active.document.session.id || !document.session.may_mark(is_rejected, now) {
-                return Ok(None);
-            }
-            document.session.mark(is_rejected, now);
-            self.seal(key, &document).map(Some)
-        };
-        if let Err(error) = self.resources.update(key, mark).await {
+        if let Err(error) = self.resources.update(key, |entry| self.mark_operation(active, entry)).await {
             tracing::warn!(name = key.name, %error, "failed to save whether a token is rejected");
             env::sleep(STORE_RETRY_INTERVAL).await;
         }

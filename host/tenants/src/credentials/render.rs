@@ -1,4 +1,7 @@
-//! Works out what a credential adds to a request, and which strings must then be masked in the response.
+//! Works out what a credential adds to a request: headers, a suffix for the base URL, and a client certificate.
+//!
+//! It also lists the strings to *mask*, which the host overwrites with asterisks wherever a response repeats them.
+//! [`render`] runs when a version of a credential is loaded, and also to validate a credential before it is stored.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -29,7 +32,7 @@ pub(crate) struct Rendered {
     pub(crate) secrets: Vec<String>,
 }
 
-/// What a value keeps in a path. Telegram's tokens have a colon, which it does not accept encoded.
+/// The bytes that are percent-encoded in a path. Telegram's tokens have a colon, which it does not accept encoded.
 const PATH_SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b':');
 /// The passwords that APIs prescribe when the user name is the key. They are public, and occur in ordinary responses.
 const PUBLIC_PASSWORDS: [&str; 5] = ["api", "api_key", "api_token", "apikey", "x-oauth-basic"];
@@ -73,14 +76,16 @@ fn is_public(password: &str, username: &str) -> bool {
     if password.len() <= 1 || PUBLIC_PASSWORDS.contains(&password) {
         return true;
     }
-    // Unlike a generated password, a word has no digits, and changes its case only after its first letter.
-    let is_word = |word: &str| {
-        word.bytes().all(|byte| byte.is_ascii_alphabetic())
-            && (word.bytes().skip(1).all(|byte| byte.is_ascii_lowercase())
-                || word.bytes().all(|byte| byte.is_ascii_uppercase()))
-    };
+
     let is_key = username.len() >= KEY_BYTES_MIN && !username.contains('@');
     is_key && password.len() <= PUBLIC_PASSWORD_BYTES_MAX && password.split(['-', '_', ' ']).all(is_word)
+}
+
+/// Unlike a generated password, a word has no digits, and changes its case only after its first letter.
+fn is_word(word: &str) -> bool {
+    word.bytes().all(|byte| byte.is_ascii_alphabetic())
+        && (word.bytes().skip(1).all(|byte| byte.is_ascii_lowercase())
+            || word.bytes().all(|byte| byte.is_ascii_uppercase()))
 }
 
 /// Returns the names that a template's headers, query and path refer to.
@@ -107,6 +112,7 @@ fn check_entries(spec: &TemplateSpec) -> Result<(), TenantError> {
 }
 
 impl Rendered {
+    /// Adds an access token, and the client's `api_headers`, which are filled in like those of a `template` credential.
     fn add_oauth2(&mut self, client: &OAuth2Spec, token: &str, variables: &Variables) -> Result<(), TenantError> {
         let mut spec = TemplateSpec {
             headers: client.api_headers.clone(),

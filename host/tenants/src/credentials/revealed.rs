@@ -1,9 +1,12 @@
-//! What a grant reveals: the customer's account, and the base URL of that customer's API.
+//! What a provider *reveals* with a grant (a customer's tokens or key): the name of the customer's account, and the
+//! base URL of that customer's API.
 //!
-//! The values come from a token response, the check of a form, a connect flow or an import. They all pass [`Credentials::reveal`].
+//! The values come from a token response, the response to a form's check, the result of a connect flow, or an
+//! operator's import. The account decides which tenant gets an app's webhooks, and the URL where the tokens are sent,
+//! so [`Credentials::reveal`] checks all of them before they are stored.
 
 use forebay_api::OAuth2Spec;
-use forebay_core::model::url;
+use forebay_core::model::url::{self, UrlError};
 use forebay_store::ResourceKey;
 use http::Uri;
 use http::uri::Scheme;
@@ -59,7 +62,7 @@ impl Revealed {
         match self.api_url.as_ref().map(|text| check_api_url(client, variables, text)) {
             Some(Ok(_)) => {}
             Some(Err(problem)) if fixed.is_none() && !client.api_hosts.is_empty() => {
-                return Err(Refusal::InvalidApiUrl(problem));
+                return Err(Refusal::InvalidApiUrl(problem.to_string()));
             }
             Some(Err(_)) | None => self.api_url = fixed,
         }
@@ -77,14 +80,24 @@ impl Revealed {
 
     /// Fills in the app's templates from a provider's response. Every template must have a value.
     pub(super) fn from_response(app: AppKeys<'_>, variables: &Variables, response: &Value) -> Result<Self, Refusal> {
-        let expand = |text: Option<&str>| {
-            let expanded = text.map(|text| template::expand(text, variables, response)).transpose();
-            expanded.map_err(|placeholder| format!("is unknown, because `{{{placeholder}}}` has no value"))
-        };
         Ok(Self {
-            account: expand(app.account).map_err(Refusal::InvalidAccount)?,
-            api_url: expand(app.api_url).map_err(Refusal::InvalidApiUrl)?,
+            account: fill_in(app.account, variables, response, Refusal::InvalidAccount)?,
+            api_url: fill_in(app.api_url, variables, response, Refusal::InvalidApiUrl)?,
         })
+    }
+}
+
+/// Fills in a template, if there is one. `refusal` makes the error for a placeholder without a value.
+fn fill_in(
+    text: Option<&str>,
+    variables: &Variables,
+    response: &Value,
+    refusal: fn(String) -> Refusal,
+) -> Result<Option<String>, Refusal> {
+    let Some(text) = text else { return Ok(None) };
+    match template::expand(text, variables, response) {
+        Ok(expanded) => Ok(Some(expanded)),
+        Err(placeholder) => Err(refusal(format!("is unknown, because `{{{placeholder}}}` has no value"))),
     }
 }
 
@@ -120,12 +133,17 @@ impl Credentials {
             if is_secret(text) {
                 return Err(Refusal::InvalidApiUrl("must not contain a token".to_owned()));
             }
-            let url = check_api_url(client, &document.variables, text).map_err(Refusal::InvalidApiUrl)?;
+            let url = check_api_url(client, &document.variables, text)
+                .map_err(|problem| Refusal::InvalidApiUrl(problem.to_string()))?;
             let allowed = self.caller(key, document).client.check(&url);
             allowed.map_err(|reason| Refusal::InvalidApiUrl(format!("is not allowed: {reason}")))?;
         }
-        let old = &mut document.revealed;
-        *old = Revealed { account: new.account.or(old.account.take()), api_url: new.api_url.or(old.api_url.take()) };
+        if new.account.is_some() {
+            document.revealed.account = new.account;
+        }
+        if new.api_url.is_some() {
+            document.revealed.api_url = new.api_url;
+        }
         Ok(())
     }
 
@@ -161,27 +179,45 @@ fn fixed_api_url(client: AppKeys<'_>, variables: &Variables) -> Option<String> {
     template::expand(client.api_url?, variables, &Value::Null).ok()
 }
 
-pub(super) fn check_api_url(client: AppKeys<'_>, variables: &Variables, text: &str) -> Result<Uri, String> {
-    let url = url::parse(text).map_err(|error| error.to_string())?;
+/// Reason why a revealed API URL is not allowed. Messages are phrased to follow "the API URL".
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ApiUrlError {
+    #[error(transparent)]
+    Malformed(#[from] UrlError),
+    #[error("must be a plain base URL, without a query or dot segments")]
+    NotBase,
+    #[error("is at {origin}, which is not among the `api_hosts`")]
+    UnlistedHost { origin: String },
+    #[error("must use HTTPS")]
+    NotHttps,
+    #[error("must use port 443, or that of the URL that has revealed it")]
+    OtherPort,
+}
+
+/// Parses an API URL, and checks that the client's keys allow its tokens to be sent there.
+pub(super) fn check_api_url(client: AppKeys<'_>, variables: &Variables, text: &str) -> Result<Uri, ApiUrlError> {
+    let url = url::parse(text)?;
     if text.len() > API_URL_BYTES_MAX || url.query().is_some() || url::check_path(url.path()).is_err() {
-        return Err("must be a plain base URL, without a query or dot segments".to_owned());
+        return Err(ApiUrlError::NotBase);
     }
+    // A URL that the client's own template spells out was not chosen by the provider's response.
     if fixed_api_url(client, variables).as_deref() == Some(text) {
         return Ok(url);
     }
     if !client.api_hosts.iter().any(|pattern| pattern.matches(&url)) {
-        return Err(format!("is at {}, which is not among the `api_hosts`", url::origin(&url)));
+        return Err(ApiUrlError::UnlistedHost { origin: url::origin(&url) });
     }
+    // The rules for the scheme and port do not apply to a provider that is itself called without TLS.
     if client.proof_url.starts_with("http://") {
         return Ok(url);
     }
     if url.scheme() != Some(&Scheme::HTTPS) {
-        return Err("must use HTTPS".to_owned());
+        return Err(ApiUrlError::NotHttps);
     }
-    // A pattern names only hosts, and another port of one may be anybody's service.
+    // A pattern names only hosts, and another port of such a host may be anybody's service.
     let port = url::port_or_default(&url);
     if port != Ok(443) && port != url::parse(client.proof_url).and_then(|proof| url::port_or_default(&proof)) {
-        return Err("must use port 443, or that of the URL that has revealed it".to_owned());
+        return Err(ApiUrlError::OtherPort);
     }
     Ok(url)
 }

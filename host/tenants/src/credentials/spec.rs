@@ -1,6 +1,8 @@
 //! Validates a submitted credential of any type, without calling its provider.
 //!
-//! Templates are tried with examples for their variables.
+//! This runs before a credential is stored. An *app* (an OAuth2 client or a form through which customers connect) has
+//! templates such as `https://{shop}.example.com`, whose variables or fields each customer supplies later. They are
+//! tried here with example values.
 //!
 //! Invariant: in an app that passes, no variable or field can choose the domain that a secret is sent to.
 
@@ -47,7 +49,7 @@ pub(super) fn validate(spec: &CredentialSpec) -> Result<(), TenantError> {
     }
     match spec {
         CredentialSpec::Oauth2(client) => {
-            oauth::validate(&validate_client(client)?).map_err(invalid)?;
+            oauth::validate(&validate_client(client)?).map_err(|error| invalid(error.to_string()))?;
             render(spec, Some("token"), &example_variables(client)).map(drop)
         }
         CredentialSpec::AwsSigv4(key) => AwsKey::new(key).map(drop),
@@ -145,7 +147,7 @@ fn invalid_key(key: &str, problem: &str) -> TenantError {
 }
 
 fn check_template(key: &str, text: &str) -> Result<(), TenantError> {
-    template::check(text).map_err(|problem| invalid_key(key, &problem))
+    template::check(text).map_err(|problem| invalid_key(key, &problem.to_string()))
 }
 
 /// Checks the template of a URL whose server no customer may choose.
@@ -158,6 +160,11 @@ fn check_fixed(key: &str, url: &str) -> Result<(), TenantError> {
         return Err(invalid_key(key, "may have variables only in its path or before a domain, as in `{shop}.a.com`"));
     }
     Ok(())
+}
+
+/// Returns `true` for a host pattern such as `*.com`, which has fewer than two labels after its wildcard.
+fn is_too_wide(pattern: &str) -> bool {
+    pattern.strip_prefix('*').is_some_and(|domain| domain.trim_end_matches('.').matches('.').count() < 2)
 }
 
 /// Validates the keys that all apps have, given `examples` for their variables.
@@ -179,10 +186,7 @@ fn validate_keys(client: AppKeys<'_>, examples: &Variables) -> Result<(), Tenant
         }
         None => {}
     }
-    let is_wide = |pattern: String| {
-        pattern.strip_prefix('*').is_some_and(|domain| domain.trim_end_matches('.').matches('.').count() < 2)
-    };
-    if client.api_hosts.iter().map(ToString::to_string).any(is_wide) {
+    if client.api_hosts.iter().any(|pattern| is_too_wide(&pattern.to_string())) {
         return Err(invalid_key("api_hosts", "must name the provider's domains, such as `*.my.example.com`"));
     }
     if let Some(account) = client.account {

@@ -1,7 +1,8 @@
 //! The placeholders in a credential's URLs, `account` and `api_url`, and in the templates for its secrets.
 //!
-//! `{shop}` is a variable of the link, and `{/team/id}` is a JSON pointer into the token response. `{/a|/b}` takes the
-//! first pointer that has a value. `{callback.realmId}` is a variable that the provider's redirect supplies.
+//! `{shop}` is a variable, whose value the application passes when it creates a customer's link to connect.
+//! `{/team/id}` is a JSON pointer into the token response. `{/a|/b}` takes the first pointer that has a value.
+//! `{callback.realmId}` is a variable that the provider's redirect supplies.
 
 use std::collections::BTreeMap;
 
@@ -38,20 +39,29 @@ pub(super) fn reads_response(template: &str) -> bool {
     placeholders(template).any(|placeholder| placeholder.starts_with('/'))
 }
 
-/// Checks that all braces enclose a variable or pointers. The message follows the key's name.
-pub(super) fn check(template: &str) -> Result<(), String> {
+/// Reason why a template is invalid. Messages are phrased to follow the name of the key that has it.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum TemplateError {
+    #[error("must not have more than {limit} variables and pointers", limit = LOOKUPS_MAX)]
+    TooManyLookups,
+    #[error(
+        "may only have placeholders such as `{{shop}}`, a variable, or `{{/team/id}}`, a part of the token response"
+    )]
+    InvalidPlaceholder,
+}
+
+/// Checks that all braces enclose a variable or pointers.
+pub(super) fn check(template: &str) -> Result<(), TemplateError> {
     if has_too_many_lookups(template) {
-        return Err(format!("must not have more than {LOOKUPS_MAX} variables and pointers"));
+        return Err(TemplateError::TooManyLookups);
     }
     let is_pointers = |text: &str| text.split('|').all(|pointer| pointer.starts_with('/') && !pointer.contains('}'));
     let valid =
         placeholders(template).filter(|text| is_name(text) || is_callback_name(text) || is_pointers(text)).count();
-    if template.matches('{').count() == valid && template.matches('}').count() == valid {
-        Ok(())
-    } else {
-        Err("may only have placeholders such as `{shop}`, a variable, or `{/team/id}`, a part of the token response"
-            .into())
+    if template.matches('{').count() != valid || template.matches('}').count() != valid {
+        return Err(TemplateError::InvalidPlaceholder);
     }
+    Ok(())
 }
 
 /// Returns `true` if `text` can be the name of a variable, a secret or a field.
@@ -59,7 +69,8 @@ pub(super) fn is_name(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_')
 }
 
-/// The `code` and the `state` of a redirect are secrets, and variables are shown.
+/// Returns `true` for a name such as `callback.realmId`. `code` and `state` are excluded, because they are secrets, and
+/// the values of variables are not treated as such.
 fn is_callback_name(text: &str) -> bool {
     text.strip_prefix(CALLBACK_PREFIX).is_some_and(|name| is_identifier(name) && !matches!(name, "code" | "state"))
 }
@@ -97,7 +108,7 @@ pub(super) fn normalize_value(value: &str) -> Option<String> {
     is_label.then(|| value.to_ascii_lowercase())
 }
 
-/// Fills in all placeholders, or returns the first that has no value. Values are not expanded in turn.
+/// Fills in all placeholders, or returns the first that has no value. Values are not expanded again.
 pub(super) fn expand<'a>(template: &'a str, variables: &Variables, response: &Value) -> Result<String, &'a str> {
     if has_too_many_lookups(template) {
         return Err(placeholders(template).last().unwrap_or_default());
@@ -123,15 +134,20 @@ pub(super) fn expand<'a>(template: &'a str, variables: &Variables, response: &Va
 ///
 /// The JWT's signature is not checked, because it came straight from the token endpoint (OpenID Connect Core, 3.1.3.7).
 fn read(response: &Value, pointer: &str) -> Option<String> {
-    let in_jwt = |(offset, _)| {
-        let (outer, inner) = pointer.split_at(offset);
-        let claims = response.pointer(outer)?.as_str().filter(|jwt| jwt.len() <= TOKEN_BYTES_MAX)?.split('.').nth(1)?;
-        let claims = BASE64URL_NOPAD.decode(claims.trim_end_matches('=').as_bytes()).ok()?;
-        scalar(serde_json::from_slice::<Value>(&claims).ok()?.pointer(inner)?)
-    };
-    response
-        .pointer(pointer)
-        .map_or_else(|| pointer.match_indices('/').take(JWT_DEPTH_MAX + 1).find_map(in_jwt), scalar)
+    if let Some(value) = response.pointer(pointer) {
+        return scalar(value);
+    }
+    // Any `/` of the pointer may be the place at which it enters a JWT.
+    let mut offsets = pointer.match_indices('/').take(JWT_DEPTH_MAX + 1);
+    offsets.find_map(|(offset, _)| read_claim(response, &pointer[..offset], &pointer[offset..]))
+}
+
+/// Returns the claim at the pointer `inner` of the JWT that `response` has at the pointer `outer`.
+fn read_claim(response: &Value, outer: &str, inner: &str) -> Option<String> {
+    let jwt = response.pointer(outer)?.as_str().filter(|jwt| jwt.len() <= TOKEN_BYTES_MAX)?;
+    let encoded = jwt.split('.').nth(1)?;
+    let claims = BASE64URL_NOPAD.decode(encoded.trim_end_matches('=').as_bytes()).ok()?;
+    scalar(serde_json::from_slice::<Value>(&claims).ok()?.pointer(inner)?)
 }
 
 /// Returns a non-empty string, or the digits of an integer. A float may have been rounded to another account's ID.

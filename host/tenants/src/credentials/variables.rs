@@ -1,7 +1,8 @@
 //! The variables of an OAuth2 client, such as `{shop}` in its `token_url`.
 //!
-//! A link or an import supplies their values, except for those with [`CALLBACK_PREFIX`], which come from the provider's
-//! redirect.
+//! Their values differ per customer. They come with a link (the URL at which the customer gives consent), or with a
+//! grant that an operator imports. Those whose names start with [`CALLBACK_PREFIX`] come from the query of the
+//! provider's redirect instead. The values are stored with the grant, and filled in whenever the credential is loaded.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,6 +11,12 @@ use serde_json::Value;
 
 use super::template::{self, CALLBACK_PREFIX, Variables};
 use crate::TenantError;
+
+/// A variable has no value, or none that can be put into a URL.
+#[derive(Debug)]
+pub(super) struct MissingVariable {
+    pub(super) name: String,
+}
 
 /// Returns the provider's endpoints, which may contain variables, with their keys.
 pub(super) fn endpoints(client: &mut OAuth2Spec) -> impl Iterator<Item = (&'static str, &mut String)> {
@@ -39,12 +46,15 @@ pub(super) fn callback_names(client: &OAuth2Spec) -> BTreeSet<String> {
 /// Returns the variables that the client takes from the `query` of a redirect, or the first that is missing or invalid.
 ///
 /// The browser can change them, so they can choose among a customer's own accounts, but prove nothing.
-pub(super) fn callback_variables(client: &OAuth2Spec, query: &BTreeMap<String, String>) -> Result<Variables, String> {
+pub(super) fn callback_variables(
+    client: &OAuth2Spec,
+    query: &BTreeMap<String, String>,
+) -> Result<Variables, MissingVariable> {
     let mut variables = Variables::new();
     for name in callback_names(client) {
         match query.get(&name[CALLBACK_PREFIX.len()..]) {
             Some(value) if template::is_identifier(value) => variables.insert(name, value.clone()),
-            _ => return Err(name),
+            _ => return Err(MissingVariable { name }),
         };
     }
     Ok(variables)
@@ -63,21 +73,29 @@ pub(super) fn check_variables(client: &OAuth2Spec, given: &BTreeMap<String, Stri
             if names.is_empty() { "be empty".to_owned() } else { format!("have exactly the keys {names:?}") };
         return Err(TenantError::Invalid(format!("`variables` must {expected}")));
     }
-    let normalize = |(name, value): (&String, &String)| match template::normalize_value(value) {
-        Some(value) => Ok((name.clone(), value)),
-        None => Err(TenantError::Invalid(format!(
-            "variable `{name}` must be one label of a host name, such as `my-shop`: letters, digits and hyphens"
-        ))),
-    };
-    given.iter().map(normalize).collect()
+    let mut variables = Variables::new();
+    for (name, value) in given {
+        let Some(value) = template::normalize_value(value) else {
+            return Err(TenantError::Invalid(format!(
+                "variable `{name}` must be one label of a host name, such as `my-shop`: letters, digits and hyphens"
+            )));
+        };
+        variables.insert(name.clone(), value);
+    }
+    Ok(variables)
 }
 
-/// Fills in the variables of the provider's endpoints, or returns the name of one that is missing.
-pub(super) fn with_variables(mut client: OAuth2Spec, variables: &Variables) -> Result<OAuth2Spec, String> {
-    let expand = |text: &str| template::expand(text, variables, &Value::Null).map_err(str::to_owned);
+/// Fills in the variables of the provider's endpoints and of `issuer`.
+pub(super) fn with_variables(mut client: OAuth2Spec, variables: &Variables) -> Result<OAuth2Spec, MissingVariable> {
     for (_, url) in endpoints(&mut client) {
-        *url = expand(url)?;
+        *url = expand(url, variables)?;
     }
-    client.issuer = client.issuer.as_deref().map(expand).transpose()?;
+    if let Some(issuer) = &mut client.issuer {
+        *issuer = expand(issuer, variables)?;
+    }
     Ok(client)
+}
+
+fn expand(text: &str, variables: &Variables) -> Result<String, MissingVariable> {
+    template::expand(text, variables, &Value::Null).map_err(|name| MissingVariable { name: name.to_owned() })
 }

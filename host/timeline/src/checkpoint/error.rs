@@ -1,5 +1,6 @@
 //! Errors from creating and restoring checkpoints.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_store::StoreError;
@@ -25,6 +26,21 @@ pub(crate) enum CheckpointError {
     Fenced,
     #[error("shard is shutting down")]
     Stopped,
+    #[error("shard request queue is full; try again")]
+    RequestQueueFull,
+    #[error("too many pending checkpoint requests; try again")]
+    TooManyWaiters,
+}
+
+/// Why a requested checkpoint was not created. All requests that waited for the same checkpoint share one error.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("{0}")]
+pub struct CheckpointFailure(Arc<CheckpointError>);
+
+impl CheckpointFailure {
+    pub(crate) fn new(error: CheckpointError) -> Self {
+        Self(Arc::new(error))
+    }
 }
 
 /// Reason why a checkpoint cannot be restored.
@@ -62,7 +78,9 @@ impl From<CheckpointError> for CheckpointRejection {
             | CheckpointError::Timeout(_)
             | CheckpointError::Store(_)
             | CheckpointError::Fenced
-            | CheckpointError::Stopped => {
+            | CheckpointError::Stopped
+            | CheckpointError::RequestQueueFull
+            | CheckpointError::TooManyWaiters => {
                 tracing::warn!(%error, "failed to download checkpoint");
                 CheckpointRejection::Unreachable
             }

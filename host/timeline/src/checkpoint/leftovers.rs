@@ -1,4 +1,8 @@
-//! Finds what the listing of a shard's objects misses: interrupted uploads, and shards that no longer exist.
+//! Finds the checkpoint files that a shard's ordinary cleanup cannot see: interrupted uploads, and the objects of
+//! shards that no longer exist.
+//!
+//! [`Checkpoints`] calls both functions whenever it creates a checkpoint. An *epoch* numbers one period of ownership of
+//! a shard, and each epoch's files have their own directory.
 
 use std::path::Path;
 

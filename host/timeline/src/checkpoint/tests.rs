@@ -330,7 +330,7 @@ async fn invalidating_checkpoints_requires_current_lease() {
 fn invalid_directory_is_reported_as_io_error() {
     let dir = TempDir::new().unwrap();
     std::fs::write(dir.path().join("file"), Bytes::from_static(b"x")).unwrap();
-    let error = ObjectLocation::Directory(dir.path().join("file/below")).open().unwrap_err();
+    let error = ObjectLocation::Directory(dir.path().join("file/below")).open().unwrap_err().to_string();
     assert!(error.contains("file/below"), "{error}");
     let is_corruption = Database::open(&dir.path().join("file"), &memory()).err().map(|error| error.is_corruption());
     assert_eq!(is_corruption, Some(false), "an I/O error is not corruption");

@@ -1,7 +1,9 @@
-//! Direct claims: claims of steps that are not stored yet, and that never enter the index (STP-10).
+//! Direct claims, which let a flow's step be sent at once instead of being queued as a message (STP-10).
 //!
-//! A direct claim takes the same permits as any other. It is made only if its lane could send a message now, and the
-//! step would be the next one to be sent if it were queued.
+//! A run asks the shard for permits before it stores its new steps, and the session answers with
+//! [`Claims::claim_direct`]. A direct claim takes the same lane and in-flight permits as any other, but never enters
+//! the index. It is made only if its lane could send a message now, and the step would be the next one to be sent if it
+//! were queued. A step that gets no claim is stored as an ordinary message.
 
 use std::time::Duration;
 
@@ -32,12 +34,13 @@ impl ClaimTurn<'_, '_> {
 
     /// Returns `true` if a queued message is ahead of a step with this head start, or waits for a probe of the circuit.
     ///
-    /// A step ranks as if it had already been due for `head_start` (STP-16).
+    /// So that older runs go first, a step ranks as if it had already been due for `head_start` (STP-16).
     fn is_behind_queue(&self, lane: LaneNumber, head_start: Duration) -> bool {
         self.batch.lane(lane).has_rank_up_to(self.now.latest - head_start) || self.schedule.is_circuit_contended(lane)
     }
 
-    /// Returns `true` if the next permit of the lane's limits is for a message in its sibling.
+    /// Returns `true` if the next permit is for a message in the lane's sibling: the other unordered lane of the same
+    /// tenant and destination, with which it shares its limits.
     fn is_behind_sibling(&self, lane: LaneNumber) -> bool {
         self.schedule.preferred_sibling(lane).is_some_and(|sibling| {
             self.batch.lane(sibling).has_rank_up_to(self.now.latest)
@@ -47,7 +50,8 @@ impl ClaimTurn<'_, '_> {
 }
 
 impl Claims {
-    /// Claims those of a run's `steps` that their lanes admit now. Each may take over one of the `reusable` permits.
+    /// Claims those of a run's `steps` that their lanes admit now. Each may take over one of the `reusable` permits,
+    /// which belong to the run's previous steps that have been answered but not settled yet.
     pub(crate) fn claim_direct(
         &mut self,
         turn: &mut ClaimTurn<'_, '_>,
@@ -68,7 +72,7 @@ impl Claims {
             if turn.is_behind_queue(lane, head_start) {
                 continue;
             }
-            // The end of the previous attempt cannot lift any other reason.
+            // Settling the previous step early can free a permit or close the circuit, but lifts no other block.
             let reason = turn.schedule.block_reason(lane, now);
             if matches!(reason, None | Some(BlockReason::LaneFull | BlockReason::CircuitOpen)) {
                 for previous in reusable {
@@ -78,7 +82,7 @@ impl Claims {
                     }
                 }
             }
-            // This comes after the release, which changes which of the two lanes holds more.
+            // This check follows the release above, which can change which of the siblings gets the next permit.
             if turn.is_behind_sibling(lane) {
                 continue;
             }

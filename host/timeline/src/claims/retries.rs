@@ -1,9 +1,11 @@
-//! Gives the retry of a step its run's rank back once it is due (STP-16).
+//! Keeps the retry of a step ahead of the steps of younger runs (STP-16).
 //!
-//! A lane sends only its head, so a retry must wait for its backoff at the rank of its due time. The rank that it will
-//! regain is only a hint in memory. Without one, the retry is sent in the order of that time.
+//! A lane's queue is sorted by *rank*: a message's due time, less a head start that reflects its run's seniority. A
+//! lane sends only its first message, so a retry must give up its head start during its backoff, or it would block the
+//! lane. [`RetryRanks`] remembers the former rank, and [`Claims::restore_ranks`] gives it back once the retry is due.
 //!
-//! This needs no timer, because a rank matters only when something is about to be claimed.
+//! The remembered rank is only a hint in memory. Without it, the retry is sent in the order of its due time. Restoring
+//! needs no timer, because the session does it before it claims anything.
 
 use std::collections::BTreeMap;
 
@@ -24,8 +26,14 @@ const RESTORED_MAX: usize = 256;
 
 /// The ranks of the retries that are in backoff.
 pub(super) struct RetryRanks {
-    by_due_time: BTreeMap<(Timestamp, ClaimKey), (TenantName, Timestamp)>,
+    by_due_time: BTreeMap<(Timestamp, ClaimKey), SavedRank>,
+    /// Limits each tenant to its share of [`RANKS_MAX`].
     shares: Ledger<TenantName>,
+}
+
+struct SavedRank {
+    tenant: TenantName,
+    rank: Timestamp,
 }
 
 impl RetryRanks {
@@ -40,10 +48,11 @@ impl RetryRanks {
         }
         let key = (entry.eligible_at, entry.claim_key());
         let tenant = &batch.lane(entry.lane).name.tenant;
-        if self.shares.try_take(tenant, 1, 1)
-            && let Some((replaced, _)) = self.by_due_time.insert(key, (tenant.clone(), rank))
-        {
-            self.shares.release(&replaced, 1);
+        if !self.shares.try_take(tenant, 1, 1) {
+            return;
+        }
+        if let Some(replaced) = self.by_due_time.insert(key, SavedRank { tenant: tenant.clone(), rank }) {
+            self.shares.release(&replaced.tenant, 1);
         }
     }
 }
@@ -60,7 +69,7 @@ impl Claims {
             let Some(first) = self.retry_ranks.by_due_time.first_entry().filter(|first| first.key().0 <= now) else {
                 break;
             };
-            let ((due_at, key), (tenant, rank)) = first.remove_entry();
+            let ((due_at, key), SavedRank { tenant, rank }) = first.remove_entry();
             self.retry_ranks.shares.release(&tenant, 1);
             // The message may have been changed, claimed or removed since.
             if let Some(entry) = batch.entry(key.id)?

@@ -55,7 +55,7 @@ fn accumulated_small_steps_gate_clock() {
     for offset_ms in [-4, 4] {
         let (clock, mut trusted) = stable();
         let (mut true_time, mut untrusted) = (clock.now(), false);
-        // A drift of 2%, in steps that are each below `STEP_MAX`.
+        // A drift of 2%, in jumps that are each below `DEVIATION_MAX`.
         for _ in 0..600 {
             true_time = true_time + SAMPLE_INTERVAL;
             clock.jump_to(Timestamp::from_millis(clock.now().as_millis() + offset_ms));
@@ -314,7 +314,7 @@ async fn jump_of_the_database_clock_wakes_the_pollers() {
         options.lease_clock = LeaseClock::Database;
     })
     .await;
-    let years_ago = Sample::between(Duration::ZERO, WallTime::stepped(testing::START, 0), Duration::ZERO);
+    let years_ago = Sample::between(Duration::ZERO, WallTime::jumped(testing::START, 0), Duration::ZERO);
     tokio::time::pause();
     let watcher = watch_database(fixture.store.clone(), watch::Sender::new(Some(years_ago)), CancellationToken::new());
     fixture.store.assert_wakes_pollers(watcher).await;
@@ -326,6 +326,6 @@ fn sample_wakes_a_clock_that_warms_up() {
     let local = testing::env(&Arc::new(ManualClock::at(testing::START)));
     let mut clock = TrustedClock::new(local, TimeSource::Database(samples), SAMPLE_INTERVAL);
     let warm_up = Sleeper::new(clock.warm_up());
-    sender.send_replace(Some(Sample::between(Duration::ZERO, WallTime::stepped(testing::START, 0), Duration::ZERO)));
+    sender.send_replace(Some(Sample::between(Duration::ZERO, WallTime::jumped(testing::START, 0), Duration::ZERO)));
     assert!(warm_up.is_woken());
 }

@@ -1,8 +1,11 @@
-//! Collects the waits and the load of up to a minute, and turns them into service windows.
+//! Collects the waits of lanes and the host's load for up to a minute, and summarizes them in service windows.
 //!
-//! A window has the load of the host, and the figures of the tenant whose lane waited longest. A shard gets separate
-//! windows for the tenants that the envelope covers and for those that it does not. Otherwise one tenant with thousands of
-//! keys would hide every breach of its neighbours' bound.
+//! The parent module stores the windows, and compares them with the *envelope*: a configured load, and the bounds on
+//! the waits that apply under it. A window has the load of the host, and the figures of the tenant whose lane waited
+//! longest.
+//!
+//! A shard gets separate windows for the tenants whose load is within the envelope and for those beyond it. Otherwise
+//! the long waits of one tenant with thousands of ordering keys would hide every breach of the other tenants' bound.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -24,7 +27,7 @@ use crate::reports::BusyTenant;
 /// What has been observed since the windows were last closed.
 #[derive(Clone, Default)]
 pub(super) struct Period {
-    /// Their loads are added at the end.
+    /// The open windows. [`Self::close`] fills in their loads.
     windows: BTreeMap<(ShardId, TenantName), ServiceWindow>,
     tenants: BTreeMap<TenantName, TenantLoad>,
     lanes_max: u32,
@@ -38,6 +41,7 @@ pub(super) struct Period {
 
 #[derive(Clone, Copy, Default)]
 struct TenantLoad {
+    /// The highest [`BusyTenant::turns`].
     turns_max: u32,
     latency_max: Duration,
     admissions: u64,
@@ -46,7 +50,7 @@ struct TenantLoad {
 }
 
 impl Period {
-    /// Adds a wait to the window of its shard and tenant, and returns that.
+    /// Adds a wait to the window of its shard and tenant, and returns the window.
     pub(super) fn observe(
         &mut self,
         shard: ShardId,

@@ -1,4 +1,9 @@
-//! Atomic index updates.
+//! Every change to a shard's index, as part of an [`IndexBatch`] that RocksDB writes atomically.
+//!
+//! A batch also updates the in-memory state of the lanes, and remembers which are *dirty*, so that the caller can
+//! reschedule them before it commits. An *endpoint* is one destination as used by one tenant, and an *epoch* numbers
+//! one period of ownership of the shard. Ordering keys that get no lane of their own share their endpoint's *overflow*
+//! lane, in which a key's messages are called its *members* (see `overflow`).
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -50,6 +55,7 @@ impl<'a> IndexBatch<'a> {
     /// while it has messages or claims, because splitting a key across two lanes would break its order.
     pub(crate) fn get_or_create_lane(&mut self, name: &LaneName) -> LaneNumber {
         if let Some(&number) = self.lanes.numbers.get(name) {
+            // The index stores only the fingerprint of an ordering key, so a lane that was loaded learns its text here.
             if let OrderingDomain::Key(LaneKey { text: None, .. }) = self.lane(number).name.ordering {
                 self.lanes.get_mut(number).name = name.clone();
             }
@@ -110,7 +116,7 @@ impl<'a> IndexBatch<'a> {
         self.vacate(number);
     }
 
-    /// Unmaps a lane's name and makes its number available for reuse.
+    /// Unmaps a lane's name and makes its number available for reuse within its endpoint.
     pub(super) fn vacate(&mut self, number: LaneNumber) {
         let name = self.lanes.get_mut(number).name.clone();
         *self.lanes.get_mut(number) =
@@ -185,6 +191,7 @@ impl<'a> IndexBatch<'a> {
     pub(crate) fn delete_claim(&mut self, epoch: u64, claim: ClaimKey) {
         self.delete(ColumnFamily::InFlight, &keys::in_flight(epoch, claim));
         if let Some(key) = self.lanes.key_claims.remove(claim) {
+            // Listing the key as changed makes `update_offers` queue its next member.
             self.changed_keys.entry(key).or_default();
         }
     }
@@ -364,8 +371,8 @@ impl<'a> IndexBatch<'a> {
         }
     }
 
-    fn delete(&mut self, endpoint: ColumnFamily, key: &[u8]) {
-        self.database.delete(&mut self.writes, endpoint, key);
+    fn delete(&mut self, family: ColumnFamily, key: &[u8]) {
+        self.database.delete(&mut self.writes, family, key);
     }
 }
 
@@ -393,7 +400,9 @@ impl<'a> QueueCursor<'a> {
                 && let Some(entry) =
                     scan.peek(|key, value| Entry::decode_due(self.number, keys::decode_due(key)?.id, value))?
             {
-                entries.extend(Some(entry).filter(|entry| !batch.dequeued_early.contains(&entry.id)));
+                if !batch.dequeued_early.contains(&entry.id) {
+                    entries.push(entry);
+                }
                 scan.advance();
             }
             if entries.is_empty() {

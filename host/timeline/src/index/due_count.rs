@@ -1,7 +1,8 @@
 //! Counts the due messages of a lane, for the gauges.
 //!
-//! Nothing is written when a message becomes due, so there is no counter. Usually all of a lane's messages are eligible,
-//! or none is, and the bounds on their times say so. Only a lane that has both kinds is read.
+//! Nothing is written when a message becomes due, so there is no counter. Each lane keeps bounds on the times at which
+//! its messages are eligible, and these usually show that all of them are due, or none. Only a lane that has both kinds
+//! is read from RocksDB, a limited number of entries per call.
 
 use forebay_core::model::destination_lane::OrderingDomain;
 use forebay_core::model::time::Timestamp;
@@ -23,8 +24,8 @@ pub(crate) struct DueCount {
     pub eligible: u64,
     /// The earliest of those times.
     pub oldest: Option<Timestamp>,
-    /// The messages that wait only because a step of the clock is pending.
-    pub held_by_clock: u64,
+    /// The messages that wait only because the host has not yet accepted or dismissed a clock jump.
+    pub postponed_by_clock: u64,
     /// How many of both kinds are retries. The lane's other retries are in backoff.
     pub retries: u64,
     pub is_complete: bool,
@@ -35,10 +36,12 @@ pub(crate) struct DueCount {
 impl DueCount {
     fn add(&mut self, entry: &Entry, now: Interval) {
         if now.holds_back(entry.eligible_at, entry.expire_at) {
-            self.held_by_clock += 1;
+            self.postponed_by_clock += 1;
         } else if entry.eligible_at <= now.earliest {
             self.eligible += 1;
-            self.oldest = self.oldest.into_iter().chain([entry.eligible_at]).min();
+            if self.oldest.is_none_or(|oldest| entry.eligible_at < oldest) {
+                self.oldest = Some(entry.eligible_at);
+            }
         } else {
             return;
         }
@@ -59,6 +62,7 @@ impl Index {
         let lane = self.lanes.get_mut(number);
         let is_ordered = lane.name.ordering.is_ordered();
         let is_overflow = lane.name.ordering == OrderingDomain::Overflow;
+        // At the start of a count, the lane's bounds may give the answer without a read.
         if count.after.is_none() {
             let has_due = if is_ordered { lane.eligibility.first <= horizon } else { lane.has_rank_up_to(horizon) };
             if lane.pending() == 0 || !has_due {

@@ -1,4 +1,11 @@
-//! In-memory state of the lanes in an index.
+//! In-memory state of the lanes in a shard's index.
+//!
+//! A lane queues one tenant's messages to one destination, a pair that is called an *endpoint*. Each ordering key gets
+//! its own lane up to a limit. Further keys share their endpoint's *overflow* lane, whose messages are called
+//! *members*.
+//!
+//! Lanes are identified by dense numbers, which are recycled. An unused lane is *vacant* if its number can be reused
+//! within its endpoint, and *released* if any endpoint may reuse it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::LazyLock;
@@ -17,7 +24,7 @@ use crate::values::Backlog;
 const KEY_LANES_MAX: u64 = 16_384;
 
 /// Name of every released lane. It is vacant, and its number can be reused by any endpoint. No real lane has this name,
-/// because actions have no ordering key.
+/// because the messages to a `timer:` destination have no ordering key.
 pub(crate) static RELEASED: LazyLock<LaneName> = LazyLock::new(|| LaneName {
     tenant: "released".parse().expect("a valid name"),
     destination: "timer:released".parse().expect("a valid name"),
@@ -36,6 +43,7 @@ pub(crate) struct Lane {
     pub(super) ready_at: Option<Timestamp>,
     /// The backlogs stored in the LANE key. `None` if that key is missing or still has a previous name.
     pub(super) persisted: Option<[Backlog; 2]>,
+    /// Whether the current batch has changed the lane.
     pub(super) is_dirty: bool,
     /// Whether the lane number can be reused for another ordering key.
     pub is_vacant: bool,
@@ -61,11 +69,10 @@ impl Eligibility {
 
 impl Lane {
     pub(super) fn new(name: LaneName) -> Self {
-        let (queue, members) = Default::default();
         Self {
             name,
-            queue,
-            members,
+            queue: LaneQueue::default(),
+            members: Backlog::default(),
             eligibility: Eligibility::UNKNOWN,
             ready_at: None,
             persisted: None,

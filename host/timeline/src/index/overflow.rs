@@ -1,4 +1,7 @@
-//! Order within the keys of an overflow lane, at no cost in memory (LAN-7).
+//! Keeps the messages of each ordering key in order within an overflow lane, at no cost in memory (LAN-7).
+//!
+//! A shard gives each ordering key its own lane only up to a limit. The further keys of a tenant and destination share
+//! one *overflow* lane.
 //!
 //! Each key has a queue of *members* on disk. Only its first member is *offered*: it is in the lane's queue, which is
 //! sorted by eligibility like that of an unordered lane. A head that is not due therefore blocks only its own key.
@@ -52,15 +55,19 @@ impl IndexBatch<'_> {
 
     /// Restores the invariants for every key that the batch has changed. No other change may follow.
     pub(crate) fn update_offers(&mut self) -> Result<(), IndexError> {
-        std::mem::take(&mut self.changed_keys)
-            .into_iter()
-            .try_for_each(|(key, changes)| self.update_offer(key, &changes))
+        for (key, changes) in std::mem::take(&mut self.changed_keys) {
+            self.update_offer(key, &changes)?;
+        }
+        Ok(())
     }
 
+    /// Finds the key's first member after the batch, offers it unless the key has a claim, and rewrites the key's
+    /// record.
     fn update_offer(&mut self, key: OverflowKey, changes: &KeyChanges) -> Result<(), IndexError> {
         let stored = read_record(self.database, key)?;
         let kept =
             stored.map_or(0, |record| record.members).checked_sub(changes.removed.len() as u64).ok_or(CORRUPT)?;
+        // `first_kept` is the first committed member that remains, and `offered` the member that is still in the queue.
         let (first_kept, offered) = match stored {
             Some(KeyRecord { first, is_offered, .. }) if !changes.removed.contains(&first.id) => {
                 (Some(first), is_offered.then_some(first))

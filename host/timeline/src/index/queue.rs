@@ -141,6 +141,7 @@ impl LaneQueue {
 /// The positions from which searches for untried messages continue, both inclusive.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Cursors {
+    /// When the scheduler began to suspect poison messages in the backlog. Both cursors start here.
     pub(super) since: Timestamp,
     /// Moves forwards through what has become due since. `None` at the end of the queue.
     pub(super) arrivals: Option<Position>,

@@ -1,4 +1,7 @@
-//! Finds the untried messages of a lane, for an endpoint that doubts its backlog (LAN-8).
+//! Finds the messages of a lane that have never been attempted (LAN-8).
+//!
+//! After repeated failures, the scheduler *doubts* a destination's backlog: the oldest messages may be poison, which
+//! always fails. It then also sends untried messages from behind the head of the queue (`schedule::doubt`).
 //!
 //! Retries and first attempts share one queue. Two cursors move outwards from the time at which the doubt arose, and
 //! no untried message lies between them. Each retry is therefore skipped only once, and a healthy lane pays nothing.
@@ -35,22 +38,21 @@ impl IndexBatch<'_> {
         now: Timestamp,
     ) -> Result<Search, IndexError> {
         if self.lane(number).name.ordering.is_serial() {
-            let head = self.cursor(number).head(self)?;
-            return Ok(head
-                .filter(|head| !head.retried && head.eligible_at <= now)
-                .map_or(Search::Exhausted, Search::Found));
+            return Ok(match self.cursor(number).head(self)? {
+                Some(head) if !head.retried && head.eligible_at <= now => Search::Found(head),
+                Some(_) | None => Search::Exhausted,
+            });
         }
         let queue = &self.lane(number).queue;
         if queue.is_empty() {
             return Ok(Search::Exhausted);
         }
         let Some(start) = queue.start else { return Ok(Search::Exhausted) };
-        let mut cursors = queue
-            .cursors
-            .as_deref()
-            .copied()
-            .filter(|cursors| cursors.since == since)
-            .unwrap_or_else(|| Cursors::new(since));
+        let mut cursors = match queue.cursors.as_deref() {
+            Some(cursors) if cursors.since == since => *cursors,
+            // Cursors from an earlier period of doubt do not apply.
+            Some(_) | None => Cursors::new(since),
+        };
         // Everything before this key has been dequeued, though perhaps not committed yet.
         let first = start.key(number);
         let mut search = Search::Exhausted;
@@ -69,12 +71,12 @@ impl IndexBatch<'_> {
         Ok(search)
     }
 
-    /// Steps to the next untried entry. Also returns the position at which the scan stopped, unless it ran out.
+    /// Moves `scan` to the next untried entry. Also returns the position at which the scan stopped, unless it ran out.
     fn skip_retries<'a>(
         &self,
         number: LaneNumber,
         mut scan: Scan<'a>,
-        step: fn(&mut Scan<'a>),
+        move_on: fn(&mut Scan<'a>),
         now: Timestamp,
     ) -> Result<(Search, Option<Position>), IndexError> {
         let mut skips = 0;
@@ -87,7 +89,7 @@ impl IndexBatch<'_> {
                 Search::Unfinished
             } else {
                 skips += 1;
-                step(&mut scan);
+                move_on(&mut scan);
                 continue;
             };
             return Ok((search, Some(entry.position())));

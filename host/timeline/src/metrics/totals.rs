@@ -1,4 +1,8 @@
-//! Sums up a shard's lanes for its gauges, over as many turns as that takes.
+//! Sums up a shard's lanes for its gauges: what is queued and in flight, and why due messages wait.
+//!
+//! A shard can have thousands of lanes, and its one thread must keep delivering. The session (the shard's event loop)
+//! therefore calls [`LaneTotals::advance`] with a budget until the totals are complete. A *service gap* is the time for
+//! which a lane that could send has gone without being served.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,7 +29,7 @@ pub(crate) struct LaneTotals {
     pub(super) circuits: BTreeMap<&'static str, u32>,
     /// The longest service gap that has not ended.
     pub(crate) open_gap: Duration,
-    /// The same among healthy lanes.
+    /// The longest such gap that is not the destination's fault, with its lane.
     pub(crate) open_healthy_gap: Option<(Duration, LaneName)>,
 }
 
@@ -85,9 +89,10 @@ impl LaneTotals {
         let groups = [
             (first_in_order, BlockReason::Fairness),
             (count.eligible - first_in_order, BlockReason::OrderingHead),
-            (count.held_by_clock, BlockReason::ClockUntrusted),
+            (count.postponed_by_clock, BlockReason::ClockUntrusted),
             (lane.retries().saturating_sub(count.retries), BlockReason::RetryBackoff),
         ];
+        // Reasons are ordered by priority, so the lesser one is reported.
         for (messages, own_reason) in groups {
             *self.reasons.entry(own_reason.min(lane_reason)).or_default() += messages;
         }

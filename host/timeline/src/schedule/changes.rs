@@ -1,4 +1,9 @@
-//! Applies changes of destinations, gates and tenants to a running schedule, a few lanes at a time.
+//! Applies changes of destinations, gates and tenants to a running schedule.
+//!
+//! A *gate* opens, pauses or closes a lane, and an *endpoint* groups the lanes of one tenant and destination. One
+//! change can affect thousands of lanes, so the affected endpoints are first collected in [`PendingChanges`]. The
+//! session (the shard's event loop) then calls [`Schedule::apply_changes`] with a budget, between its other work, until
+//! none is left.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,7 +32,9 @@ impl PendingChanges {
     }
 
     fn extend(&mut self, endpoints: impl Iterator<Item = EndpointNumber>) {
-        endpoints.for_each(|endpoint| _ = self.endpoints.entry(endpoint).or_default());
+        for endpoint in endpoints {
+            self.endpoints.entry(endpoint).or_default();
+        }
     }
 }
 
@@ -96,7 +103,8 @@ impl Schedule {
                 let name = &batch.lane(number).name;
                 let gate = effective_gate(&self.gates, &self.tenants, name);
                 let id = self.tenants.id(&name.tenant);
-                is_new_tenant |= std::mem::replace(tenant_id, id) != id;
+                is_new_tenant |= *tenant_id != id;
+                *tenant_id = id;
                 is_newly_gated |= lane.gate() == Gate::Open && gate != Gate::Open;
                 lane.set_gate(gate);
                 lane.set_limits(limits);
@@ -108,6 +116,7 @@ impl Schedule {
             if is_newly_gated {
                 self.endpoints.request_recall(endpoint);
             }
+            // A new tenant must not inherit the circuit and the backoff of a deleted one with the same name.
             if is_new_tenant {
                 self.endpoints.update(endpoint, now, Endpoint::reset);
             }

@@ -1,8 +1,14 @@
-//! Chooses the messages of an endpoint that doubts its backlog, so that poison does not delay good ones (LAN-8).
+//! Chooses what to send after repeated failures, so that poison messages, which always fail, do not delay good ones
+//! (LAN-8).
+//!
+//! An *endpoint* (the lanes of one tenant and destination) whose messages keep failing *doubts* its backlog, which is
+//! everything that was due by then. It then gives separate concurrency, or *room*, to three kinds of [`Pick`]: the
+//! oldest messages, the newest untried ones in the backlog, and the *arrivals* that have become due since.
 //!
 //! The round robin still decides when the endpoint is served, but an untried message of any of its lanes may take the
-//! place of the current lane's head. A serial lane whose head has to wait is *deferred*: it leaves the round robin
-//! until there is room again or its head changes, so that thousands of poisoned keys cost nothing per turn.
+//! place of the current lane's head. A *serial* lane sends one message at a time, in order. If its head has to wait, it
+//! is *deferred*: it leaves the round robin until there is room again or its head changes, so that thousands of
+//! poisoned ordering keys cost nothing per turn.
 
 use forebay_core::lanes::Pick;
 use forebay_core::model::time::Timestamp;
@@ -20,7 +26,7 @@ const RECENT_LANES_MAX: usize = 1_024;
 pub(crate) enum Choice {
     /// Try to claim this message, which may be in another lane of the endpoint.
     Send(Entry, Pick),
-    /// Choose again, at the cost of one message.
+    /// The search for an untried message has hit its limit. Charge the cost of one message, and choose again later.
     Searching,
     /// The lane has left the round robin, or its endpoint is parked.
     Wait,
@@ -44,8 +50,10 @@ impl Schedule {
         let has_room = |schedule: &Self, pick| schedule.endpoints.endpoint(endpoint).room(pick, now) > 0;
         let head_pick = if !head.retried && head.eligible_at >= since { Pick::Arrival } else { Pick::Oldest };
         let oldest_deferred = self.deferred.get(&endpoint).and_then(|lanes| lanes.first());
+        // A serial lane must not overtake a deferred one whose head is older.
         let is_next = !head.is_serial() || oldest_deferred.is_none_or(|(oldest, _)| due_position(&head) <= *oldest);
         // A lane whose retry comes due rejoins the round robin at its front, ahead of lanes with older messages.
+        // Defer it if an untried message has waited longer.
         if head.is_serial()
             && head.retried
             && !prefers_newest

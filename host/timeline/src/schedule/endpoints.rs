@@ -1,6 +1,10 @@
-//! Scheduling state per endpoint (one destination for one tenant), and the shard's round robin.
+//! Scheduling state per *endpoint* (one destination as used by one tenant), and the shard's deficit round robin.
 //!
-//! Invariant: an endpoint is parked if and only if it is suspended or is waiting for an in-flight permit.
+//! Every request needs an in-flight permit from an allocator that all shards of the host share. An endpoint registers
+//! there as a *stream*, and queues a request if no permit is free. [`Endpoints::poll_permits`] collects the grants.
+//!
+//! Invariant: an endpoint is *parked*, so that the round robin skips it, if and only if it is waiting for an in-flight
+//! permit or is *suspended* by its circuit breaker or by a backoff.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
@@ -101,6 +105,7 @@ impl Endpoints {
         policy: CircuitPolicy,
     ) -> EndpointNumber {
         let next = EndpointNumber(self.endpoints.vacant_key());
+        // The number only has to be unique, so it does no harm to skip one if the tenant is known.
         self.next_tenant += 1;
         let tenant = *self.tenants.entry(spec.tenant.clone()).or_insert(self.next_tenant);
         let number = *self.numbers.entry((tenant, spec.destination.clone())).or_insert(next);
@@ -166,7 +171,9 @@ impl Endpoints {
 
     pub(super) fn set_weights(&mut self, number: EndpointNumber, tenants: &TenantDirectory, destination_weight: u32) {
         let ScheduledEndpoint { spec, stream, .. } = &mut self.endpoints[number.0];
-        (spec.tenant_weight, spec.destination_weight) = (tenants.weight(&spec.tenant), destination_weight);
+        spec.tenant_weight = tenants.weight(&spec.tenant);
+        spec.destination_weight = destination_weight;
+        // The next request for a permit registers the stream again, with the new weights.
         *stream = None;
         self.drr.set_weight(Key::Tenant(self.tenants[&spec.tenant]), spec.tenant_weight);
         self.drr.set_weight(Key::Endpoint(number), destination_weight);
@@ -218,7 +225,8 @@ impl Endpoints {
 
     /// Suspends an endpoint until a stored backoff ends, unless that one has been applied before.
     pub(super) fn adopt_backoff(&mut self, number: EndpointNumber, until: Timestamp, now: Timestamp) {
-        if self.endpoints[number.0].adopted_backoff.replace(until) != Some(until) {
+        if self.endpoints[number.0].adopted_backoff != Some(until) {
+            self.endpoints[number.0].adopted_backoff = Some(until);
             self.update(number, now, |endpoint| endpoint.back_off(until));
         }
     }
@@ -243,7 +251,8 @@ impl Endpoints {
         let backlog = lane_backlog.max(self.drr.active_children(Key::Endpoint(number)));
         let permit = permits.try_acquire(stream, bytes, backlog);
         if permit.is_none() {
-            (state.requested, state.is_waiting_for_permit) = (Some(stream), true);
+            state.requested = Some(stream);
+            state.is_waiting_for_permit = true;
             self.requesters.insert(stream, number);
             self.sync_parking(number);
         }
@@ -265,7 +274,8 @@ impl Endpoints {
         for stream in &withdrawn {
             let number = self.requesters.remove(stream).expect("only requesters withdraw");
             let state = &mut self.endpoints[number.0];
-            (state.requested, state.is_waiting_for_permit) = (None, false);
+            state.requested = None;
+            state.is_waiting_for_permit = false;
             self.sync_parking(number);
         }
         for stream in permits.poll(&withdrawn) {
@@ -326,7 +336,8 @@ impl Endpoints {
     pub(super) fn update_suspension(&mut self, number: EndpointNumber, now: Timestamp) {
         let state = &mut self.endpoints[number.0];
         let is_suspended = state.endpoint.available(now) == 0;
-        let was_suspended = std::mem::replace(&mut state.is_suspended, is_suspended);
+        let was_suspended = state.is_suspended;
+        state.is_suspended = is_suspended;
         if is_suspended {
             if let Some(resume_at) = state.endpoint.reopens_at(now) {
                 self.resume_times.insert((resume_at, number));

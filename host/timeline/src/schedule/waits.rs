@@ -1,14 +1,17 @@
-//! Measures how long ready lanes wait (DRR-3).
+//! Measures how long a lane that could send a message has to wait for the scheduler (DRR-3).
+//!
+//! The *discovery delay* lasts until the lane joins the round robin, and a *service gap* from then until its next
+//! claim. Both go to the metrics and to `evidence`, which compares them with the configured bounds.
 //!
 //! ```text
 //!   applied and due ──discovery delay──▶ in the round robin ──service gap──▶ claim ──service gap──▶ claim
 //! ```
 //!
-//! The publisher adds the time from each claim to its Publish Admission, at which a gap really ends. If a claim is not
-//! admitted, its lane's gap goes on.
+//! A gap really ends at Publish Admission, the durable record that an attempt is starting, so the publisher adds the
+//! time from each claim until then. If a claim is not admitted, its lane's gap goes on.
 //!
-//! The time until the feed applies a message is a separate signal, the apply lag. A lane that is blocked is not ready, and
-//! has a reason instead of a wait.
+//! The time until a new message reaches the shard's index is a separate signal, the apply lag. A lane that is blocked
+//! is not ready, and has a reason instead of a wait.
 
 use std::time::Duration;
 
@@ -22,10 +25,8 @@ impl Schedule {
     /// Returns a lane's gap so far, which is zero unless it is ready.
     pub(crate) fn open_gap(&self, number: LaneNumber, now: Timestamp) -> ServiceGap {
         let lane = &self.lanes[number];
-        let Some((unserved_since, resumed_at)) = lane.unserved_since.zip(self.endpoints.open_since(lane.endpoint))
-        else {
-            return ServiceGap::default();
-        };
+        let Some(unserved_since) = lane.unserved_since else { return ServiceGap::default() };
+        let Some(resumed_at) = self.endpoints.open_since(lane.endpoint) else { return ServiceGap::default() };
         let since = unserved_since.max(resumed_at).max(self.measured_from);
         let healthy_since = since.max(self.endpoints.saturated_at(lane.endpoint));
         ServiceGap { total: now.since(since), while_healthy: now.since(healthy_since) }

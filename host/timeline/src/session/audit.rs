@@ -1,4 +1,8 @@
-//! Tells the watchdog what the session makes of messages that are due in SQL.
+//! Answers the watchdog's question why a message that is due in SQL has not been sent.
+//!
+//! The watchdog periodically reads such rows, and sends them to the session (the shard's event loop), which calls
+//! [`verdict`] for each. A message that stays [`Verdict::Unknown`] shows that the shard's index has lost track of it,
+//! and makes the watchdog rebuild the index.
 
 use forebay_core::lanes::BlockReason;
 use forebay_core::model::message::{MessageEntry, MessageState};
@@ -21,8 +25,8 @@ pub(super) fn verdict(
     if queues.claims.contains(&entry.claim_key()) {
         return Ok(Verdict::Claimed);
     }
-    // An entry may be due before its row, because outcomes are reconciled lazily, but never after it, unless it
-    // has been postponed, which only the index knows.
+    // An entry may be due earlier than its row, because a restored index learns of past outcomes lazily. It may be due
+    // later only by a postponement, which is not stored in SQL.
     if row.state == MessageState::Publishing
         || entry.generation != row.generation
         || entry.eligible_at > row.eligible_at.max(now + POSTPONEMENT_MAX)
@@ -33,7 +37,8 @@ pub(super) fn verdict(
         return Ok(Verdict::Blocked);
     }
     let reason = blocked.or(queues.schedule.block_reason(entry.lane, now));
-    // A lane is reconciled only once its head is due, so until then it waits for that head and not for its recovery.
+    // A restored lane counts as recovering until it is reconciled with SQL, which happens only once its head is due.
+    // Until then, the message really waits for that head.
     if entry.order.is_some()
         && matches!(reason, None | Some(BlockReason::Recovering))
         && let Some(head) = queues.index.head_id(&entry)?

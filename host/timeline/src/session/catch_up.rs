@@ -1,4 +1,7 @@
-//! Tracks a session's progress from the restored index to the end of the feed.
+//! Tracks how far a shard that this host has just acquired is behind SQL.
+//!
+//! The shard's index is restored from disk, from a checkpoint or from nothing, and then *catches up* by applying the
+//! feed, which is the stream of changed message rows. Nothing is claimed until it has reached the end of the feed once.
 
 use forebay_api::RestoredFrom;
 

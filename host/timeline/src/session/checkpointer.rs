@@ -1,4 +1,8 @@
-//! Schedules a session's checkpoints and handles their results. Each checkpoint runs in a background task.
+//! Schedules a session's checkpoints and handles their results.
+//!
+//! A checkpoint is a copy of the shard's index in the object store, from which the next owner can start. The session
+//! (the shard's event loop) calls [`Checkpointer::turn`] when one is due, requested or finished. The upload itself runs
+//! in a background task.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,7 +14,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
-use crate::checkpoint::{CheckpointError, CheckpointJob, Checkpoints, CreatedCheckpoint};
+use crate::checkpoint::{CheckpointError, CheckpointFailure, CheckpointJob, Checkpoints, CreatedCheckpoint};
 use crate::database::Database;
 use crate::metrics::ShardMetrics;
 use crate::request::{CheckpointReply, REQUESTS_MAX};
@@ -77,7 +81,7 @@ impl Checkpointer {
             self.waiters.push(reply);
         } else {
             // The caller may have timed out.
-            let _ = reply.send(Err("too many pending checkpoint requests; try again".to_owned()));
+            let _ = reply.send(Err(CheckpointFailure::new(CheckpointError::TooManyWaiters)));
         }
     }
 
@@ -161,7 +165,7 @@ impl Checkpointer {
                 self.checkpointed_batches = 0;
                 metrics.record_checkpoint_failure();
                 tracing::warn!(shard, %error, "failed to create shard checkpoint");
-                Err(error.to_string())
+                Err(CheckpointFailure::new(error))
             }
         };
         for reply in waiters {

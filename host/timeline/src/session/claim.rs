@@ -1,4 +1,8 @@
-//! The claim turn, which claims due messages and hands them to the publisher.
+//! Claims messages, which takes them from their queues with the permits to send them, and hands them to the publisher.
+//!
+//! The session (the shard's event loop) calls [`Claimer::turn`] when queued messages may be due, and
+//! [`Claimer::claim_steps`] when runs ask to send new steps without queueing them. Claiming backs off while *admission*
+//! fails, which is the publisher's write to the store before each attempt.
 
 use std::time::Duration;
 
@@ -67,7 +71,8 @@ impl<'s> Claimer<'s> {
             return Ok(Amount::default());
         }
         let ctx = self.ctx;
-        if !std::mem::replace(&mut self.has_claimed, true) {
+        if !self.has_claimed {
+            self.has_claimed = true;
             // Start at a random lane, so that frequent ownership changes do not favor the same lanes.
             queues.schedule.randomize_start(u64::from(ctx.env.id_entropy()[0]));
         }
@@ -134,7 +139,7 @@ impl<'s> Claimer<'s> {
         for (reply, count) in replies {
             let steps = queues.claims.activate(pending.drain(..count).collect());
             // If the run has stopped waiting, the claims are dropped, which releases them.
-            _ = reply.send(publisher.hold_steps(lease, send_deadline, steps, latest, &self.settlement_tx));
+            _ = reply.send(publisher.claim_steps(lease, send_deadline, steps, latest, &self.settlement_tx));
         }
         Ok(claimed)
     }

@@ -1,4 +1,7 @@
-//! Applies gate and destination changes during a session.
+//! Follows changes of the destinations and of the gates, which pause or close lanes, while this host owns a shard.
+//!
+//! The session (the shard's event loop) calls [`LiveConfig::turn`] while [`LiveConfig::has_changes`]. Each call updates
+//! a limited number of lanes. Nothing is claimed until the first snapshot of the gates has reached all of them.
 
 use std::sync::Arc;
 

@@ -1,4 +1,6 @@
-//! Reasons for a session to end.
+//! Reasons for the end of a session, which is the event loop that serves a shard while this host owns it.
+//!
+//! `Shard::handle_session_end` decides from the reason whether to release the lease, back off or give the shard away.
 
 use forebay_store::StoreError;
 use strum::IntoStaticStr;

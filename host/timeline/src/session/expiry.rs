@@ -1,7 +1,9 @@
-//! Expires messages, first in the store and then in the index.
+//! Expires messages that were not sent in time, first in the store and then in the shard's index.
 //!
-//! The store rejects an expiry if the message has changed or the lease is lost. A rejection alone must not remove the
-//! entry, because a later session may reuse this index. The row is reread and the index updated to match.
+//! The session (the shard's event loop) calls [`Expirer::turn`] for one batch whenever the expirer's timer fires.
+//!
+//! The store rejects an expiry if the message has changed or the shard's lease is lost. A rejection alone must not
+//! remove the entry, because a later session may reuse this index. The row is reread and the index updated to match.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -43,6 +45,7 @@ impl<'s> Expirer<'s> {
         now: Interval,
     ) -> Result<usize, IndexError> {
         if self.store.tenants().directory().is_on_hold() {
+            // Nothing expires during a hold, which only an operator can release.
             self.schedule_retry(clock.monotonic());
             return Ok(0);
         }

@@ -1,4 +1,9 @@
-//! A session's input channels: feed pages, operator requests, claim settlements and new steps.
+//! The input channels of a session, which is the event loop that serves one shard.
+//!
+//! They carry pages of changed message rows (the *feed*), requests from operators and the watchdog, the publisher's
+//! reports on claimed messages (*settlements*), and runs' requests for permits to send their new steps. An idle session
+//! waits in [`Inbox::recv_any`], which only buffers the input, so that the session's scheduler still decides what is
+//! handled first.
 
 use tokio::sync::mpsc;
 
@@ -9,7 +14,7 @@ use forebay_publisher::{PermitRequest, Settlement};
 
 /// Maximum number of settlements applied per turn.
 pub(super) const SETTLEMENTS_MAX: usize = 256;
-/// Number of runs that can wait for their steps to be claimed. The steps of further ones queue.
+/// Number of runs that can wait for their steps to be claimed. The steps of further runs are queued as messages.
 const STEP_REQUESTS_MAX: usize = 1_024;
 
 /// A channel whose next item can be awaited without being taken.

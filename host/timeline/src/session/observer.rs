@@ -1,4 +1,8 @@
-//! Reports the waits and the sizes of a shard's lanes, to the metrics and to the evidence.
+//! Reports the waits and the sizes of a shard's lanes, to the metrics and to `evidence`, which stores the longest
+//! waits.
+//!
+//! The session (the shard's event loop) calls [`Observer::tick`] in every iteration. Summing up all lanes takes longer,
+//! so [`Observer::advance_totals`] does that in bounded parts. An *endpoint* is one destination as used by one tenant.
 
 use std::time::Duration;
 
@@ -56,7 +60,8 @@ impl<'s> Observer<'s> {
             schedule.suspend_waits();
             return;
         };
-        if !std::mem::replace(&mut self.was_measuring, true) {
+        if !self.was_measuring {
+            self.was_measuring = true;
             schedule.restart_waits(now.earliest);
         }
         for (number, delay) in schedule.take_discoveries() {
@@ -65,6 +70,7 @@ impl<'s> Observer<'s> {
                 self.evidence.record_wait(self.shard, &index.lane(number).name, Wait::Discovery(delay), now.earliest);
             }
         }
+        // A wait that the destination causes, by slow responses or a lack of connections, is not held against the host.
         if now.at >= self.slow_check_at && schedule.endpoints.has_waiters() {
             self.slow_check_at = now.at + SLOW_CHECK_INTERVAL;
             schedule.endpoints.record_connection_waits(permits, now.earliest);
@@ -94,8 +100,8 @@ impl<'s> Observer<'s> {
         let spent = self.totals.advance(&mut queues.index, &queues.schedule, blocked, now, budget)?;
         self.totals_time += clock.monotonic().saturating_sub(started_at);
         if self.totals.is_complete(&queues.index) {
-            self.totals_at =
-                now.at + (std::mem::take(&mut self.totals_time) * PAUSE_FACTOR).clamp(REPORT_INTERVAL, PAUSE_MAX);
+            self.totals_at = now.at + (self.totals_time * PAUSE_FACTOR).clamp(REPORT_INTERVAL, PAUSE_MAX);
+            self.totals_time = Duration::ZERO;
             if let Some((gap, lane)) = &self.totals.open_healthy_gap {
                 self.evidence.record_wait(self.shard, lane, Wait::ServiceGap(*gap), now.earliest);
             }

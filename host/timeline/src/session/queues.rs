@@ -1,4 +1,8 @@
-//! The message state that all of a session's components work on.
+//! The message state that all parts of a session (a shard's event loop) work on.
+//!
+//! The [`Index`] queues messages by lane in RocksDB, the [`Schedule`] decides which lane is served next, and [`Claims`]
+//! tracks the messages that the publisher has. Rows usually come from the *feed*, the shard's stream of changed message
+//! rows in sequence order.
 
 use std::collections::HashSet;
 
@@ -69,18 +73,16 @@ impl Queues {
         now: Timestamp,
     ) -> Result<(), IndexError> {
         self.update(now, |batch, schedule, claims| {
-            // Such a row was read by id. Its entry would look newer than the one that the feed is going to deliver.
+            // A row without a sequence number was read by id. It is skipped, because its entry would look newer than
+            // the one that the feed is going to deliver.
             for row in rows.iter().filter(|row| row.seq != UNSEQUENCED) {
                 let lane = schedule.assign_lane(batch, row, destinations);
                 claims.apply(batch, schedule, row, lane)?;
-                if let Some(lane) = lane {
-                    schedule.adopt_backoff(batch, lane, now);
-                }
-                // The flow that saw the rate limit may have run on another host. An operator's reschedule is no throttle.
-                if let Some(lane) = lane
-                    && row.generation == 1
-                    && row.step.is_some_and(|step| step.throttles_lane)
-                {
+                let Some(lane) = lane else { continue };
+                schedule.adopt_backoff(batch, lane, now);
+                // A flow that has seen a rate limit may have run on another host, so its step's row carries the request
+                // to throttle. In a later generation, the due time is an operator's, and throttles nothing.
+                if row.generation == 1 && row.step.is_some_and(|step| step.throttles_lane) {
                     schedule.throttle(lane, row.due_at, now);
                 }
             }
@@ -111,16 +113,19 @@ impl Queues {
     ) -> Result<(), IndexError> {
         // Expiring entries have left their queues, but still refer to their lanes.
         let expiring = self.index.expiring(now.latest, lanes_max)?;
-        let mut referenced = HashSet::new();
         if expiring.has_more {
+            // Any lane may be in use by the entries that were not read.
             return Ok(());
         }
+        let mut referenced = HashSet::new();
         for (_, id) in expiring.items {
             referenced.extend(self.index.entry(id)?.map(|entry| entry.lane));
         }
         let numbers = self.index.lane_numbers_from(from).take(lanes_max).filter(|number| !referenced.contains(number));
         self.update(now.earliest, |batch, schedule, _| {
-            numbers.for_each(|number| schedule.release_if_unused(batch, number, destinations, permits, now.earliest));
+            for number in numbers {
+                schedule.release_if_unused(batch, number, destinations, permits, now.earliest);
+            }
             Ok(())
         })
     }

@@ -1,14 +1,15 @@
 //! Reconciles a restored index with attempt outcomes recorded by previous owners.
 //!
-//! The feed carries new messages and commands. Admissions, outcomes and expiries do not change a row's sequence number,
-//! so they reach only the index of the owner that recorded them. They can be missing from a checkpoint, from a local
-//! index that predates another owner, or after a power failure. An index closed cleanly by the immediately preceding
-//! owner has all of them.
+//! A shard's index follows the *feed*, a stream of message rows that carries new messages and operators' commands. The
+//! start of an attempt (its *admission*), its outcome and an expiry do not appear in the feed, so they reach only the
+//! index of the owner that recorded them. They can be missing from a checkpoint, from a local index that predates
+//! another owner, or after a power failure. An index closed cleanly by the immediately preceding owner has all of them.
 //!
 //! Only due messages are attempted, so only a prefix of each queue can be stale. In an unordered lane, that is the
 //! messages that are already eligible. In an ordered lane, it ends at the first entry that matches its row. The prefix
 //! is reconciled in pages when the lane is about to be served (see `reconcile_progress`), and the rest is never read.
-//! An overflow lane has a prefix for each key, so all of its eligible members are reconciled before it is served.
+//! An *overflow* lane is shared by many ordering keys and has a prefix for each, so all of its eligible messages, or
+//! *members*, are reconciled before it is served.
 //!
 //! A stale entry for a terminal message is harmless, because its admission is rejected. The entries that matter are
 //! those of messages waiting for a retry or for an operator.
@@ -105,9 +106,13 @@ impl<'s> Reconciler<'s> {
             && let Some((number, after)) = queues.schedule.reconciliation.pop_request()
         {
             let page = read_queue_page(queues, number, after, budget)?;
-            // Charge at least one unit per lane, so that empty pages are bounded too.
-            let is_full = page.last_member.is_some() && !page.is_last;
-            budget -= if is_full { budget } else { page.entries.len().clamp(1, budget) };
+            if page.last_member.is_some() && !page.is_last {
+                // The scan of an overflow lane has used the whole budget, however few of its members were kept.
+                budget = 0;
+            } else {
+                // Charge at least one unit per lane, so that empty pages are bounded too.
+                budget -= page.entries.len().clamp(1, budget);
+            }
             pages.push(page);
         }
         let ids: Vec<MessageId> = pages.iter().flat_map(|page| &page.entries).map(|entry| entry.id).collect();
@@ -193,7 +198,8 @@ fn diff_page(queues: &mut Queues, page: &QueuePage, rows: &mut HashMap<MessageId
     if !page.is_last
         && let Some(position) = page.last_member
     {
-        return progress.resume_after(page.number, position);
+        progress.resume_after(page.number, position);
+        return;
     }
     match page.entries.last().map(Entry::position) {
         Some(position) if page.ordered && all_differ && !page.is_last => progress.resume_after(page.number, position),

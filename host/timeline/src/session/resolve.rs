@@ -1,10 +1,13 @@
-//! Resolves attempts without a recorded outcome, from previous owners or from this session.
+//! Finds out what became of attempts without a recorded outcome, from previous owners of the shard or from this one.
 //!
-//! A direct attempt that has no claim is an *orphan*. It becomes a message, which the feed then delivers as
-//! `publishing`, so that it is resolved like any other.
+//! The session (the shard's event loop) calls [`Resolver::turn`] while it has such *unresolved* claims, which reads
+//! their rows. Each attempt belongs to an *epoch*, one period of ownership. While the host of that epoch may still
+//! record the outcome, the epoch is *live*, and the row is only polled. The outcome is not put into the *feed* (the
+//! stream of changed rows), where it could arrive after the next attempt has begun. Any other attempt goes to
+//! `recovery`.
 //!
-//! An attempt whose epoch is live is left to its sender, and its row is read until it has an outcome. That outcome is not
-//! put into the feed, where it could arrive after the next attempt has begun.
+//! A *direct* attempt sends a flow's step without a message row. If it has no claim, it is an *orphan*. An orphan is
+//! converted to a message, which the feed then delivers as `publishing`, so that it is resolved like any other.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -46,6 +49,7 @@ impl<'s> Resolver<'s> {
         lease: ShardLease,
         now: Timestamp,
     ) -> Result<Vec<MessageEntry>, StoreError> {
+        // A full batch means that there may be more orphans.
         while self.adopt_orphans(claims, lease, now).await? == recovery::ROWS_MAX as usize {}
         let messages = self.store.messages();
         let mut attempts: Vec<MessageEntry> = Vec::new();
@@ -93,27 +97,28 @@ impl<'s> Resolver<'s> {
     ) -> Result<usize, IndexError> {
         let Ok(now) = clock.read() else { return Ok(0) };
         if self.may_have_orphans {
-            let adopted = with_timeout(self.adopt_orphans(&queues.claims, lease, now.latest)).await;
-            let adopted = adopted.inspect_err(|error| tracing::warn!(%error, "failed to recover direct attempts"));
-            self.may_have_orphans = !adopted.as_ref().is_ok_and(|count| *count < recovery::ROWS_MAX as usize);
-            // The messages that this has made are resolved without the usual delay.
-            if !self.may_have_orphans
-                && let Ok(count) = adopted
-            {
-                return Ok(count);
+            match with_timeout(self.adopt_orphans(&queues.claims, lease, now.latest)).await {
+                Ok(count) if count < recovery::ROWS_MAX as usize => {
+                    self.may_have_orphans = false;
+                    // Returning before `retry_at` is set lets the new messages be resolved without the usual delay.
+                    return Ok(count);
+                }
+                // A full batch means that there may be more orphans.
+                Ok(_) => {}
+                Err(error) => tracing::warn!(%error, "failed to recover direct attempts"),
             }
         }
-        self.retry_at =
-            clock.monotonic() + if queues.claims.inherited() > 0 { INHERITED_POLL_INTERVAL } else { RETRY_DELAY };
+        let delay = if queues.claims.inherited() > 0 { INHERITED_POLL_INTERVAL } else { RETRY_DELAY };
+        self.retry_at = clock.monotonic() + delay;
         let records = queues.claims.unresolved().min(recovery::ROWS_MAX as usize);
         self.resolve(queues, destinations, clock, lease, now).await?;
         Ok(records)
     }
 
-    /// Turns a batch of orphans into messages, and returns its size.
+    /// Converts a batch of orphans into messages, and returns its size.
     ///
-    /// A claim lasts from before the admission until after the outcome. An attempt that has none after the read is
-    /// therefore an orphan, or has ended since, and then the store ignores it.
+    /// A claim lasts from before the admission until after the outcome. An attempt that has no claim after the
+    /// read is therefore an orphan, or has ended since the read, in which case the store ignores it.
     async fn adopt_orphans(&self, claims: &Claims, lease: ShardLease, now: Timestamp) -> Result<usize, StoreError> {
         let attempts = self.store.journals().direct_attempts(lease.shard).await?;
         let orphans = attempts.into_iter().filter(|attempt| !claims.has_direct(attempt.id));

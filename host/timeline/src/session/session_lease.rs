@@ -1,4 +1,7 @@
-//! A session's view of its shard lease.
+//! The shard's lease, as seen by the session (the event loop) that serves the shard under it.
+//!
+//! The host's heartbeat renews the lease, and publishes each result here. The session checks it in every iteration, and
+//! ends as *fenced* once another host may own the shard.
 
 use forebay_store::ShardLease;
 use tokio::sync::watch;
@@ -11,7 +14,7 @@ use forebay_publisher::SendDeadline;
 pub(crate) struct SessionLease {
     /// Latest renewal result. Closed when the renewal task exits.
     state: watch::Receiver<LeaseState>,
-    /// Each claim gets a clone, which keeps the epoch live after the session has ended.
+    /// Each claim gets a clone, so that its attempt can outlast the session without being recovered by the next owner.
     pub(super) send_deadline: SendDeadline,
     /// The lease as it was acquired.
     lease: ShardLease,

@@ -1,4 +1,8 @@
-//! Periodically frees the lanes of idle ordering keys, idle tenants and removed destinations, so that their numbers can be reused.
+//! Periodically frees the lanes of idle ordering keys, idle tenants and removed destinations.
+//!
+//! Lanes are created on demand and their number is limited, so unused ones must be recycled. The session (the shard's
+//! event loop) calls [`Sweep::turn`] for one batch of lanes at a time. A *released* lane's number can be reused by any
+//! lane, and a *vacated* one's by another ordering key of the same tenant and destination.
 
 use std::time::Duration;
 

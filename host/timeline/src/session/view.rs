@@ -1,4 +1,7 @@
-//! Reports on lanes and messages, for operators. Those that cover all lanes may span several turns.
+//! Tells operators the state of a shard's lanes, and why a message has not been sent.
+//!
+//! The session (the shard's event loop) computes the answers between its other work. An [`Inspection`] covers all
+//! lanes, so it proceeds in bounded parts, and replies at the end.
 
 use forebay_api::{LaneView, ShardView};
 use forebay_core::lanes::{BlockReason, Circuit};
@@ -148,6 +151,7 @@ pub(super) fn block_reason(
     let lane_reason = queues.schedule.reported_reason(entry.lane, queues.index.lane(entry.lane), now);
     let is_behind_head = queues.index.head_id(&entry)? != Some(message.id);
     let is_in_backoff = message.state == MessageState::RetryWait && message.eligible_at > now;
+    // Reasons are ordered by priority, so the least one is reported.
     let reasons = [
         lane_reason,
         is_behind_head.then_some(BlockReason::OrderingHead),

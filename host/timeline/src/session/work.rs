@@ -1,4 +1,9 @@
-//! Budgets of a session's work classes.
+//! Defines how a shard divides its one thread and its queue memory between kinds of work.
+//!
+//! The session (the shard's event loop) serves *work classes*, such as outcomes, expiry and claiming, in *turns*. Each
+//! class's [`WorkShare`] has its weight, the capacity of its queue, the part of that capacity that is reserved for it,
+//! and the most that one turn may process and take. `Timeline::start` builds the plan, and fails if it exceeds the
+//! memory.
 
 use std::time::Duration;
 
@@ -40,10 +45,7 @@ pub(crate) fn plan(claimed_max: usize, queue_bytes: usize) -> Result<WorkPlan, W
 /// Returns the share of `class`. Unless stated otherwise, its whole queue is reserved.
 fn share(class: WorkClass, claimed_max: usize) -> WorkShare {
     let amount = |records| Amount::from_records(records, record_bytes(class));
-    let reserved = |weight, queue, turn, turn_time| {
-        let queue = amount(queue);
-        WorkShare { weight, queue, turn: amount(turn), turn_time, reserve: queue }
-    };
+    let reserved = |weight, queue, turn, turn_time| reserved_share(weight, amount(queue), amount(turn), turn_time);
     let unreserved =
         |queue, turn| WorkShare { reserve: amount(0), ..reserved(LOW_WEIGHT, queue, turn, INDEX_TURN_TIME) };
     match class {
@@ -69,6 +71,11 @@ fn share(class: WorkClass, claimed_max: usize) -> WorkShare {
         WorkClass::Query => unreserved(REQUESTS_MAX, QUERY_BATCH_MAX),
         WorkClass::Checkpoint => unreserved(1, 1),
     }
+}
+
+/// Returns a share whose whole queue is reserved.
+fn reserved_share(weight: u32, queue: Amount, turn: Amount, turn_time: Duration) -> WorkShare {
+    WorkShare { weight, queue, turn, turn_time, reserve: queue }
 }
 
 /// Returns the size of one record of `class`. For feed rows and claims this is an estimate.

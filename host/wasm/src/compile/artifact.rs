@@ -39,12 +39,24 @@ pub(super) fn write(file: &mut impl Write, key: &str, code: &Code) -> io::Result
     file.write_all(&code.0)
 }
 
+/// Why a cached artifact cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum InvalidArtifact {
+    #[error("digest mismatch: the file is truncated or corrupt")]
+    DigestMismatch,
+    /// The file is intact, but wasmtime refuses its code.
+    #[error("{0:#}")]
+    Refused(wasmtime::Error),
+}
+
 /// Verifies and deserializes an artifact stored under `key`.
-pub(super) fn decode(engine: &Engine, key: &str, bytes: &[u8]) -> Result<Component, String> {
-    let intact = bytes.split_first_chunk().filter(|(stored_digest, code)| **stored_digest == digest(key, code));
-    let (_, code) = intact.ok_or("digest mismatch: the file is truncated or corrupt")?;
+pub(super) fn decode(engine: &Engine, key: &str, bytes: &[u8]) -> Result<Component, InvalidArtifact> {
+    let (stored_digest, code) = bytes.split_first_chunk::<DIGEST_BYTES>().ok_or(InvalidArtifact::DigestMismatch)?;
+    if *stored_digest != digest(key, code) {
+        return Err(InvalidArtifact::DigestMismatch);
+    }
     // SAFETY: `code` is the unmodified output of `Engine::precompile_component`; see the module docs.
-    unsafe { Component::deserialize(engine, code) }.map_err(|error| format!("{error:#}"))
+    unsafe { Component::deserialize(engine, code) }.map_err(InvalidArtifact::Refused)
 }
 
 fn digest(key: &str, code: &[u8]) -> [u8; DIGEST_BYTES] {

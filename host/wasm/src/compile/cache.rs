@@ -95,7 +95,8 @@ impl ArtifactCache {
             entries.push((metadata.modified()?, entry.file_name(), metadata.len()));
         }
         entries.sort();
-        // The current engine's functions are old, because they are rarely written, but every compilation needs them.
+        // Keep the newest cache of the JavaScript engine's functions (see `functions`). It looks unused because it is
+        // rarely written, but every compilation of a JavaScript pack needs it.
         let has_functions = |name| Path::new(name).extension().is_some_and(|found| found == functions::EXTENSION);
         if let Some(newest) = entries.iter().rposition(|(_, name, _)| has_functions(name)) {
             entries.remove(newest);

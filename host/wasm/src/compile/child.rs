@@ -28,7 +28,7 @@ pub(super) const SUBCOMMAND: &str = "compile-component";
 /// each check starts a program.
 const WATCH_INTERVAL: Duration = Duration::from_millis(if cfg!(target_os = "linux") { 10 } else { 100 });
 /// Memory that a compilation leaves free on the machine and in its container. Kubernetes ends every process of a
-/// container that runs out, whatever their scores.
+/// container that runs out, whatever their `oom_score_adj`.
 const MEMORY_RESERVE_BYTES: u64 = 64 * 1024 * 1024;
 /// Gives the compiler a third of the weight of the host's threads. With less, a busy host could not load its packs.
 const NICENESS: i32 = 5;
@@ -86,7 +86,7 @@ pub(super) fn is_available() -> bool {
 }
 
 fn run(job: Job, cache_dir: Option<PathBuf>) -> io::Result<Exit> {
-    step_back();
+    lower_priority();
     let engine = engine::without_pool(Threads::One, None).map_err(io::Error::other)?;
     if engine::compatibility_hash(&engine) != job.engine {
         return Ok(Exit::WrongVersion);
@@ -106,7 +106,7 @@ fn run(job: Job, cache_dir: Option<PathBuf>) -> io::Result<Exit> {
 
 /// Makes this process yield to the host, for CPU time and when the kernel runs out of memory. A system may lack or
 /// forbid each of these settings, and the limits hold without them.
-fn step_back() {
+fn lower_priority() {
     let _ = rustix::process::nice(NICENESS);
     let _ = rustix::process::setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) });
     let _ = std::fs::write("/proc/self/oom_score_adj", "1000");

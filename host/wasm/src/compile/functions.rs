@@ -44,14 +44,15 @@ struct Used {
 impl FunctionCache {
     /// Opens the cache of the JavaScript engine in a component, if it has one.
     pub(super) fn open(directory: &Path, outline: &Outline<'_>) -> Option<Self> {
-        (outline.origin == Origin::QuickJs).then(|| {
-            let file = directory.join(HEXLOWER.encode(&Sha256::digest(outline.main_code))).with_extension(EXTENSION);
-            let stored = std::fs::read(&file).ok().and_then(|bytes| decode(bytes.into())).unwrap_or_default();
-            Self { file, stored, used: Mutex::default() }
-        })
+        if outline.origin != Origin::QuickJs {
+            return None;
+        }
+        let file = directory.join(HEXLOWER.encode(&Sha256::digest(outline.main_code))).with_extension(EXTENSION);
+        let stored = std::fs::read(&file).ok().and_then(|bytes| decode(bytes.into())).unwrap_or_default();
+        Some(Self { file, stored, used: Mutex::default() })
     }
 
-    /// Replaces the file with the functions of this compilation, unless it has provided most of them.
+    /// Replaces the file with the functions of this compilation, unless the file already had most of their code.
     pub(super) fn save(&self) -> io::Result<()> {
         let used = self.used.lock();
         if used.compiled_bytes <= used.reused_bytes {

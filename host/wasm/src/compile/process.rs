@@ -93,14 +93,9 @@ fn was_killed(status: ExitStatus) -> bool {
     status.signal().is_some_and(|signal| CRASH_SIGNALS.iter().all(|crash| crash.as_raw() != signal))
 }
 
+/// Returns the compiled code, or decides from how the process ended whether the component is to blame.
 fn interpret(job: &Job, Output { status, stdout, stderr }: Output) -> Result<Code, GenerationError> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(&bytes[..bytes.len().min(MESSAGE_BYTES_MAX)]).trim().to_owned();
-    let exceeded = |limit: String, key: &str| {
-        GenerationError::from(LoadError(format!(
-            "compiling the component needs more than {limit}: make it smaller, above all its largest functions, or \
-             raise the host's `compiler.{key}`"
-        )))
-    };
     let memory_exceeded = || exceeded(format!("{} MiB of memory", job.limits.memory_bytes >> 20), "memory_mib");
     let stderr = text(&stderr);
     Err(match status.code().and_then(|code| Exit::from_repr(u8::try_from(code).ok()?)) {
@@ -122,6 +117,14 @@ fn interpret(job: &Job, Output { status, stdout, stderr }: Output) -> Result<Cod
         }
         Some(Exit::Aborted) | None => interrupted(format!("the compiler process ended ({status}) {stderr}").trim_end()),
     })
+}
+
+/// Returns the error for a compilation that has exceeded `limit`, which the host's `compiler.{key}` sets.
+fn exceeded(limit: String, key: &str) -> GenerationError {
+    GenerationError::from(LoadError(format!(
+        "compiling the component needs more than {limit}: make it smaller, above all its largest functions, or \
+         raise the host's `compiler.{key}`"
+    )))
 }
 
 fn interrupted(reason: impl Into<String>) -> GenerationError {

@@ -1,4 +1,7 @@
-//! `destinations`: the APIs that a pack may call.
+//! Validates the manifest's `destinations`, which are the APIs that a pack may call.
+//!
+//! An operator creates each destination, with its real URL and credential. The manifest only names it, and may add
+//! defaults for the requests that its flows make to it.
 
 use std::time::Duration;
 

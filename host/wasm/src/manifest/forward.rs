@@ -1,4 +1,6 @@
-//! `[forward]`: selects the built-in forwarding flow.
+//! Validates the manifest's `[forward]` table, with which a pack has no code and sends its events to its destinations.
+//!
+//! Most checks here reject the other keys of the manifest that only make sense for a pack with code.
 
 use forebay_core::model::names::TypePattern;
 use forebay_core::model::pack::{AckResponse, DeclaredDestination, Forward, Manifest, Route};

@@ -24,7 +24,7 @@ pub(super) fn expand(manifest: &mut Value) {
     let routes = manifest.get_mut("routes").and_then(Value::as_array_mut);
     for route in routes.into_iter().flatten().filter_map(Value::as_object_mut) {
         let Some(mut merged) = defaults(route) else { continue };
-        // A preset only vouches for what its own key identifies.
+        // The preset's `reused_key` is right only for the preset's own `dedup_key`.
         if route.get("dedup_key").is_some_and(|key| Some(key) != merged.get("dedup_key")) {
             merged.remove("reused_key");
         }
@@ -58,7 +58,8 @@ fn defaults(route: &Map<String, Value>) -> Option<Map<String, Value>> {
     {
         keys.extend(app.clone());
     }
-    // A preset only vouches for what surrounds its own list.
+    // `share_companion` shows the JSON around the event list to every account in the list. The preset knows that to be
+    // safe only for its own list and account.
     if route.contains_key("account") || route.contains_key("event_list") {
         keys.remove("share_companion");
     }

@@ -1,4 +1,7 @@
-//! `[[readers]]`: the APIs that a pack may read in batches.
+//! Validates the manifest's `[[readers]]` tables.
+//!
+//! A *reader* is an API from which the host fetches records by key before a flow runs. It combines the keys of many
+//! events into one request, which the pack's code encodes and decodes.
 
 use std::time::Duration;
 

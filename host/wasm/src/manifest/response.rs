@@ -1,4 +1,7 @@
-//! A route's `response`: the receipt, a constant, or what the flow answers.
+//! Validates a route's `response` key, which says how the host answers a webhook that it has stored.
+//!
+//! The answer is the host's own `202` receipt, a constant, or the response that the event's flow gives before a
+//! deadline.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -77,7 +80,8 @@ impl RawResponse {
 impl RawConstant {
     fn check(self, key: &'static str) -> Result<StepResponse, Invalid> {
         let headers = self.headers.into_iter().map(|(name, value)| (name, value.into_bytes())).collect();
-        check_response(self.status, headers, self.body.into_bytes()).or_else(|problem| invalid(key, problem))
+        check_response(self.status, headers, self.body.into_bytes())
+            .or_else(|problem| invalid(key, problem.to_string()))
     }
 }
 

@@ -1,4 +1,8 @@
-//! `[[routes]]`: how a webhook is identified, ordered, prioritized and acknowledged.
+//! Validates the manifest's `[[routes]]` tables, each of which declares a webhook URL.
+//!
+//! A route says how a request is verified, deduplicated, ordered, prioritized and answered. Most routes have one URL
+//! per tenant. The route of an *app* (an operator's registration at a provider) has one URL for all tenants, and finds
+//! the tenant by the *account* that each event names. A *source* is the object that an event is about.
 
 use std::collections::BTreeMap;
 
@@ -145,10 +149,17 @@ struct RawClassRule {
     otherwise: Option<QueueClass>,
 }
 
+/// How the events of a route wait for each other, with the defaults filled in.
+struct QueueRules {
+    ordering: Ordering,
+    coalescing: Coalescing,
+    failed_head: FailedHeadPolicy,
+}
+
 impl RawRoute {
     pub(super) fn check(mut self) -> Result<Route, Invalid> {
         self.check_signal()?;
-        let (ordering, coalescing, failed_head) = self.check_ordering()?;
+        let QueueRules { ordering, coalescing, failed_head } = self.check_ordering()?;
         self.check_registered()?;
         let app = self.check_app()?;
         let verification = check_verify(self.verify, self.secret.map(|secret| secret.0))?;
@@ -251,7 +262,7 @@ impl RawRoute {
         forbid(&queue_keys, "has no effect on a signal, which starts no flow and is not queued: remove it")
     }
 
-    fn check_ordering(&self) -> Result<(Ordering, Coalescing, FailedHeadPolicy), Invalid> {
+    fn check_ordering(&self) -> Result<QueueRules, Invalid> {
         const UNORDERED: &str = "has no effect on an unordered route: remove it or add `ordering = \"source\"`";
         let ordering = self.ordering.unwrap_or(Ordering::None);
         let coalescing = self.coalescing.unwrap_or(Coalescing::None);
@@ -276,7 +287,7 @@ impl RawRoute {
                 "failed_head.retrying",
                 "cannot be `skip` with `source_projection`: only one event per source may be active",
             ),
-            _ => Ok((ordering, coalescing, FailedHeadPolicy { retrying, failed })),
+            _ => Ok(QueueRules { ordering, coalescing, failed_head: FailedHeadPolicy { retrying, failed } }),
         }
     }
 }
@@ -361,12 +372,17 @@ fn check_aliases(
     verification: &Verification,
 ) -> Result<Vec<(HeaderName, HeaderName)>, Invalid> {
     const KEY: &str = "header_aliases";
-    let check = |(alias, name): (String, Parsed<HeaderName>)| match alias.parse() {
-        Ok(alias) if !is_secret(&alias, verification) => Ok((alias, name.0)),
-        Ok(_) => invalid(KEY, format!("cannot rename `{alias}`: it carries a secret")),
-        Err(_) => invalid(KEY, format!("contains `{alias}`, which is not a header name")),
-    };
-    aliases.into_iter().map(check).collect()
+    let mut checked = Vec::new();
+    for (alias, Parsed(name)) in aliases {
+        let Ok(header) = alias.parse::<HeaderName>() else {
+            return invalid(KEY, format!("contains `{alias}`, which is not a header name"));
+        };
+        if is_secret(&header, verification) {
+            return invalid(KEY, format!("cannot rename `{alias}`: it carries a secret"));
+        }
+        checked.push((header, name));
+    }
+    Ok(checked)
 }
 
 /// Checks that nothing copies a secret from a request into its event, and that a secret has one purpose (ADM-9).

@@ -1,6 +1,7 @@
-//! `[statements.DESTINATION.NAME]`: the SQL that a pack's flows run.
+//! Validates the manifest's `[statements.DESTINATION.NAME]` tables, which declare the SQL that a pack's flows may run.
 //!
-//! A manifest does not know its database's dialect, so the text is parsed only when a generation is activated.
+//! A manifest does not know its database's dialect, so the SQL is parsed only when this version of the pack is
+//! activated.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +30,7 @@ pub(super) fn attach(raw: RawStatements, destinations: &mut [DeclaredDestination
             report.reject(&path, format_args!("must have at most {STATEMENTS_MAX} statements"));
         }
         for (name, statement) in &mut statements {
-            // A checkout on Windows has the same statements as any other.
+            // Normalize line endings, so that a pack has the same statements if it is checked out on Windows.
             statement.sql = statement.sql.replace("\r\n", "\n");
             if let Err(reason) = check(name, statement) {
                 report.reject(&format!("{path}.{name}"), reason);
@@ -39,23 +40,37 @@ pub(super) fn attach(raw: RawStatements, destinations: &mut [DeclaredDestination
     }
 }
 
-fn check(name: &str, statement: &StatementSpec) -> Result<(), String> {
+/// Why a statement is invalid. Each message continues a sentence that begins with the statement's path.
+#[derive(Debug, thiserror::Error)]
+enum InvalidStatement {
+    #[error("must have a name of 1 to {NAME_BYTES_MAX} letters, digits, `_` and `-`")]
+    Name,
+    #[error("is too long: {bytes} bytes (maximum {SQL_BYTES_MAX})")]
+    TooLong { bytes: usize },
+    #[error(
+        "needs both `key` and `key_scope`, or neither: the scope says what the key identifies, as in \
+         `key_scope = \"stripe-payment\"`"
+    )]
+    IncompleteKey,
+    #[error("must not contain the control character U+{code_point:04X}")]
+    ControlCharacter { code_point: u32 },
+}
+
+fn check(name: &str, statement: &StatementSpec) -> Result<(), InvalidStatement> {
     let is_name = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-');
     if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_name) {
-        return Err(format!("must have a name of 1 to {NAME_BYTES_MAX} letters, digits, `_` and `-`"));
+        return Err(InvalidStatement::Name);
     }
     if statement.sql.len() > SQL_BYTES_MAX {
-        return Err(format!("is too long: {} bytes (maximum {SQL_BYTES_MAX})", statement.sql.len()));
+        return Err(InvalidStatement::TooLong { bytes: statement.sql.len() });
     }
     if statement.key.is_empty() != statement.key_scope.is_none() {
-        return Err("needs both `key` and `key_scope`, or neither: the scope says what the key identifies, as in \
-                    `key_scope = \"stripe-payment\"`"
-            .to_owned());
+        return Err(InvalidStatement::IncompleteKey);
     }
-    // With these, the text that an admin reads could differ from the text that runs.
+    // Control characters could make the text that an admin reads differ from the text that runs.
     let is_hidden = |character: &char| is_control(*character) && !matches!(character, '\n' | '\t');
     match statement.sql.chars().find(is_hidden) {
-        Some(character) => Err(format!("must not contain the control character U+{:04X}", u32::from(character))),
+        Some(character) => Err(InvalidStatement::ControlCharacter { code_point: u32::from(character) }),
         None => Ok(()),
     }
 }

@@ -24,7 +24,12 @@ pub(super) fn invalid<T>(key: &'static str, reason: impl Into<String>) -> Result
 
 /// Fails with `reason` for the first of `keys` that is set. Each is a name, and whether the manifest sets it.
 pub(super) fn forbid(keys: &[(&'static str, bool)], reason: &str) -> Result<(), Invalid> {
-    keys.iter().find(|(_, is_set)| *is_set).map_or(Ok(()), |(key, _)| invalid(key, reason))
+    for &(key, is_set) in keys {
+        if is_set {
+            return invalid(key, reason);
+        }
+    }
+    Ok(())
 }
 
 /// Collects the entries of the array at `key`, rejecting duplicates.

@@ -1,4 +1,5 @@
-//! A route's `verify` and `handshake` keys.
+//! Validates a route's `verify` key, which says how webhooks are authenticated, and its `handshake` key, which names
+//! the challenge with which a provider tests the URL before it sends any.
 //!
 //! Every signature scheme has a key and covers the body. A timestamp is only checked if it is signed.
 

@@ -72,8 +72,8 @@ async fn fuel_is_renewed_but_not_saved_up() {
 
 // GST-2, STP-6
 #[tokio::test]
-async fn each_segment_has_its_own_deadline_and_turn() {
-    // The work spans several turns.
+async fn each_segment_has_its_own_deadline_and_time_slice() {
+    // The work spans several time slices.
     let run = "(call $get) (call $wait)
         (call $work (i32.const 50000000)) (call $get) (call $wait)
         (loop $again (br $again)) unreachable";

@@ -174,7 +174,7 @@ fn has_own_code(origin: Origin, rule: Rule) -> bool {
         Rule::Role | Rule::Audit => true,
         // `deploys` has the runs of routes, of the API and of timers, as well as successors and drained runs.
         Rule::Generation => matches!(origin, New(App | Schedule | Child | Replay)),
-        // `TenantDirectory::holds_runs` decides these five, and its unit test has every origin.
+        // `TenantDirectory::postpones_runs` decides these five, and its unit test has every origin.
         Rule::Suspended => matches!(origin, New(Route | Successor)),
         Rule::Disabled => origin == Drained,
         Rule::OverQuota => origin == New(Successor),

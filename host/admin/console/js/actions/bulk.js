@@ -1,4 +1,7 @@
-// Bulk actions on selected rows or all matches of a search. The dialog counts them first, and acts on exactly those.
+// Bulk actions: replaying or cancelling runs, and redriving (sending again) or cancelling messages.
+//
+// An action applies to the selected rows, or to all matches of a search. When its dialog opens, it collects the IDs and
+// shows their number. On confirmation it sends exactly those, in batches and in the order in which they were queued.
 
 import { get, post } from "../api.js";
 import { plural } from "../format.js";
@@ -17,7 +20,7 @@ export const REPLAY = {
   kind: "primary",
   noun: "run",
   states: ENDED_STATUSES,
-  // The ID of a run that has succeeded would stand for its first execution.
+  // The ID of a run that has succeeded would replay its first execution, so that of the latest execution is sent.
   usesExecutions: true,
   submit: (ids) => post("/api/v1/runs/replay", {}, { ids }),
   description: "Runs them again in source order, on the active generation of their pack, and sends their messages.",
@@ -30,7 +33,7 @@ export const CANCEL_RUNS = {
   kind: "danger",
   noun: "run",
   states: ACTIVE_STATUSES,
-  // A run would otherwise start when the one ahead of it ends.
+  // The last run is cancelled first. Otherwise, each would start as soon as the one ahead of it is cancelled.
   isLastFirst: true,
   submit: (ids) => post("/api/v1/runs/cancel", {}, { ids }),
   description:
@@ -110,7 +113,10 @@ const targetOf = ({ id, position, ...item }) => ({
   executionId: "flow" in item ? item.execution_id : id,
 });
 
-/** @param {Schema<"ListedRun"> | Schema<"MessageSummary">} item */
+/**
+ * Returns the scope within which a key has one meaning: a tenant's flow or destination.
+ * @param {Schema<"ListedRun"> | Schema<"MessageSummary">} item
+ */
 const placeOf = (item) => `${item.tenant} ${"flow" in item ? `${item.pack} ${item.flow}` : item.destination}`;
 
 /** @param {string} text @param {Action} action @param {Options} options */
@@ -127,7 +133,7 @@ function bulkButton(text, action, { title, command, find }) {
     paragraphs: [description],
     command,
     prepare: async (progress, signal) => {
-      // Lists are newest first, which decides between equal positions.
+      // Lists are newest first. Reversing before the stable sort puts the older of two equal positions first.
       const targets = (await find(progress, signal)).toReversed();
       targets.sort((a, b) => a.position - b.position);
       ids = targets.map((target) => (usesExecutions ? target.executionId : target.id));

@@ -1,4 +1,5 @@
-// Actions on the connections of customers.
+// Buttons that connect a tenant to an app (the operator's registration at a provider), and disconnect it. To connect,
+// the console creates a single-use link, at which the customer gives consent or enters a key.
 
 import { post, send } from "../api.js";
 import { copyable, time } from "../components.js";

@@ -1,4 +1,5 @@
-// Actions on credentials and apps.
+// Buttons that create, change and delete credentials and apps. An *app* is a shared credential to which tenants
+// connect: an OAuth2 client, or a form in which a customer enters a key.
 
 import { post, send } from "../api.js";
 import { button, copyable, hint, propertyList } from "../components.js";

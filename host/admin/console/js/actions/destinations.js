@@ -1,4 +1,5 @@
-// Destination and binding actions.
+// Buttons that create, change and remove destinations and their bindings. A *binding* is one tenant's overrides for a
+// destination that all tenants share.
 
 import { send } from "../api.js";
 import { NAME_FIELD, changes, tenantField } from "../fields.js";

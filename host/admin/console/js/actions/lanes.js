@@ -1,4 +1,7 @@
-// Lane actions. Targets are named as in the CLI: TENANT/DESTINATION, or DESTINATION for all tenants.
+// Buttons that pause, close and resume lanes, by setting their gates.
+//
+// A *lane* is the queue of one tenant's messages to one destination. Targets are named as in the CLI:
+// TENANT/DESTINATION, or DESTINATION for all tenants.
 
 import { post } from "../api.js";
 import { badge } from "../components.js";

@@ -1,4 +1,4 @@
-// Message actions.
+// Buttons that cancel, reschedule and redrive (send again) one message, or resolve one whose outcome is unknown.
 
 import { post } from "../api.js";
 import { badge } from "../components.js";

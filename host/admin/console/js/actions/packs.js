@@ -1,4 +1,6 @@
-// Pack and generation actions.
+// Buttons that activate, roll back, deactivate and drain the generations of a pack.
+//
+// A *generation* is an installed version of a pack. *Draining* one moves its unfinished runs to another, or fails them.
 
 import { post } from "../api.js";
 import { h } from "../dom.js";
@@ -55,7 +57,8 @@ async function activate(pack, generation, unstarted = "move", approve) {
 /** Shows a statement with all of its keys. @param {Schema<"PackStatement">} statement */
 function showStatement({ destination, name, definition: { sql, ...keys } }) {
   const lines = Object.entries(keys).map(([key, value]) => `${key} = ${JSON.stringify(value)}`);
-  // Other characters could be invisible, and without rules between the lines, a wrapped comment could pass for a condition.
+  // An admin approves this text, so it must not deceive. Characters outside ASCII are escaped, because they could be
+  // invisible. Each line is its own element, or else the wrapped end of a comment could pass for a condition.
   const inAscii = (line) => line.replace(/[^\t -~]/gu, (character) => `\\u{${character.codePointAt(0).toString(16)}}`);
   const all = [`[statements.${destination}.${name}]`, ...lines, ...sql.split("\n").map((line) => `| ${line}`)];
   return h("code", { class: "statement" }, ...all.map((line) => h("span", {}, inAscii(line))));

@@ -1,4 +1,4 @@
-// Shard actions.
+// The button that creates a checkpoint, a copy of a shard's index from which its next owner can start.
 
 import { post } from "../api.js";
 import { plural } from "../format.js";

@@ -1,4 +1,5 @@
-// Event and run actions.
+// Buttons that act on one run or event: start, signal, cancel, skip, replay, prioritize and verify. The button that
+// deletes a record is here too.
 
 import { ApiError, get, post, send } from "../api.js";
 import { badge, executionLink, idLink } from "../components.js";

@@ -1,4 +1,5 @@
-// Derives the overview's alerts from API responses.
+// Derives the overview's alerts, such as failed runs or blocked lanes, from the API responses that overview.js has
+// fetched. It sends no requests.
 
 import { count, now, plural, relative } from "../format.js";
 import { circuitTone, stateLabel, stateTone } from "../states.js";

@@ -1,4 +1,5 @@
-// The connections of customers to apps.
+// The list of connections. Each says that a tenant has connected its account at a provider, through one of the
+// operator's apps.
 
 import { disconnect, reconnect } from "../actions/connections.js";
 import { badge, heading, hint, idLink, rowActions, table, tenantLink, time } from "../components.js";

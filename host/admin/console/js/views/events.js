@@ -1,4 +1,5 @@
-// The list of what has arrived. It finds signals, which start no run, and webhooks by the provider's type and key.
+// The list of events, such as webhooks and signals. Unlike the list of runs, it includes signals, which start no run,
+// and can be searched by the provider's type and key.
 
 import { aside, badge, clip, heading, idLink, table, time } from "../components.js";
 import { TENANT_FILTER, TIME_FILTERS, emptyText, fetchPage, filterOf, filters, pager } from "../lists.js";

@@ -1,4 +1,7 @@
 // One execution of a run: its steps, input, children, log and details, with links to the run's other executions.
+//
+// run.js shows this below the summary of a run. A run has more than one execution if its flow has continued afresh, or
+// an operator has replayed it.
 
 import { cancelRun, replayRun, sendSignal, skipRun } from "../actions/work.js";
 import { orElse, withQuery } from "../api.js";

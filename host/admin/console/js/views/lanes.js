@@ -1,4 +1,7 @@
-// The panels of Destination Lanes: gates, circuits and pending messages.
+// The panels of Destination Lanes, on the operations page.
+//
+// A *lane* is the queue of one tenant's messages to one destination. Its *gate* is open, paused or closed by a setting,
+// and its *circuit* breaker opens when the destination keeps failing.
 
 import { REDRIVE, applyToAll } from "../actions/bulk.js";
 import { closeLane, pauseLane, resumeLane, setAnyGate } from "../actions/lanes.js";

@@ -1,4 +1,4 @@
-// Pack view: generations and their unfinished work.
+// The page of packs: their generations (installed versions), and the unfinished work of each.
 
 import { activateGeneration, deactivatePack, drainGeneration, rollbackPack } from "../actions/packs.js";
 import { badge, emptyState, heading, hint, link, notice, rowActions, table, time } from "../components.js";

@@ -1,4 +1,5 @@
-// Parked events: those of an app that no tenant can take yet.
+// Parked events: webhooks that have arrived for an app, but are only stored, because no tenant can take them yet. That
+// happens, for example, if no tenant has connected their account.
 
 import { send } from "../api.js";
 import { actionButton, shellQuote } from "../actions/common.js";

@@ -1,4 +1,5 @@
-// The records of packs, and the state of their sources.
+// The records of packs, which are the key-value data that flows keep for a tenant. They include the state of each
+// source, the object that a series of events is about.
 
 import { deleteRecords } from "../actions/tenants.js";
 import { deleteRecord } from "../actions/work.js";

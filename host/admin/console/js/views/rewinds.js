@@ -1,4 +1,7 @@
 // The overview's banners for rewinds and for the hold.
+//
+// A *rewind* is the loss of the database's latest commits, as after a restore. The *hold* stops delivery and flows on
+// all hosts until an operator releases it.
 
 import { actionButton } from "../actions/common.js";
 import { send } from "../api.js";

@@ -1,4 +1,6 @@
-// The panel of Delay Shards: ownership, progress and faults.
+// The panel of Delay Shards, on the operations page: ownership, progress and faults.
+//
+// A *shard* is a partition of the pending messages, which one host owns at a time.
 
 import { checkpointShard } from "../actions/shards.js";
 import { badge, hint, notice, rowActions, section, table, time } from "../components.js";

@@ -1,4 +1,7 @@
 // The steps of a run as a waterfall. A long run is shown one page at a time, with similar steps folded into one row.
+//
+// A *step* is an operation that the host has carried out for the flow, such as a request or a sleep. Each row has a bar
+// on a common time axis, and `timeScale` shortens the long periods in which nothing happens.
 
 import { get, withQuery } from "../api.js";
 import { badge, body, button, codeBlock, headers, hint, idLink, panel, propertyList, time } from "../components.js";
@@ -15,6 +18,7 @@ const PAGE_STEPS = 100;
 const UNFOLDED_STEPS_MAX = 20;
 /** The last steps show where a run is, so they are never folded. */
 const LAST_STEPS = 3;
+/** Fewer similar steps than this keep their own rows. */
 const FOLD_STEPS_MIN = 3;
 
 /** Size of a bar's coordinate system. */
@@ -24,6 +28,7 @@ const BAR_WIDTH_MIN = 6;
 /** A period in which no step starts or ends is shortened if it lasts this many typical requests, and at least a second. */
 const LONG_GAP_REQUESTS = 20;
 const LONG_GAP_MS_MIN = 1_000;
+/** Beyond this many long gaps, they share the width that this many would have. */
 const FULL_LONG_GAPS_MAX = 8;
 /** Distance between two labels of the time axis, in a bar's coordinates. */
 const TICK_DISTANCE_MIN = 230;
@@ -129,7 +134,7 @@ function fold(steps) {
 /** @param {Step} step */
 const wasRetried = ({ attempts }) => attempts !== null && attempts > 1;
 
-/** @param {Step} step */
+/** Returns a text that is equal for steps that may be folded into one row. @param {Step} step */
 function likeness(step) {
   const [label, tone] = outcome(step);
   if (wasRetried(step)) return `${label} after retries`;
@@ -144,7 +149,9 @@ function span({ started_at: startedAt, finished_at: finishedAt }) {
 
 /**
  * Maps times to positions. The scale is linear, except that long gaps are shortened, since a sleep of a day would
- * otherwise reduce every request to a line.
+ * otherwise reduce every request to a line. A gap is the period between two consecutive starts or ends of steps.
+ *
+ * Returns the mapping `x`, the first time, the times to label, and the `[from, to]` of each shortened gap.
  * @param {Step[]} steps
  */
 function timeScale(steps) {
@@ -161,6 +168,7 @@ function timeScale(steps) {
   const full = Math.max(LONG_GAP_MS_MIN / 4, ...short, short.reduce((sum, gap) => sum + gap, 0) / 4);
   const shortened = full * Math.min(1, FULL_LONG_GAPS_MAX / (gaps.length - short.length));
   const isShortened = (gap) => gaps.length > 1 && isLong(gap) && shortened > 0 && gap > shortened;
+  // `offsets[i]` is the distance of `times[i]` from the start, after shortening. `x` interpolates between them.
   const offsets = [0];
   for (const gap of gaps) offsets.push(offsets[offsets.length - 1] + (isShortened(gap) ? shortened : gap));
   const x = (at) => {

@@ -1,11 +1,14 @@
 //! A host's connections to one SQL destination, and the streams that wait for them (DST-5).
 //!
+//! A *stream* is the traffic of one tenant to the destination on one shard. The permit allocator takes a connection
+//! here before it gives such a stream a permit to send.
+//!
 //! The database's limit cannot be overdrawn, so a share consists of what the others have to leave free. A tenant that
 //! holds nothing gets any free connection. One that holds some gets another only if that leaves
 //! [spare capacity](crate::share).
 //!
-//! Invariant: the owner calls [`Connections::grant_next`] after each release, so no waiting tenant is admissible, and a
-//! request that is admissible overtakes nobody.
+//! Invariant: the allocator calls [`Connections::grant_next`] after each release, so no waiting tenant is admissible,
+//! and a request that is admissible overtakes nobody.
 
 use std::collections::VecDeque;
 
@@ -20,7 +23,7 @@ pub(super) type Holder = Option<TenantName>;
 #[derive(Debug)]
 pub(super) struct Connections {
     pub(super) ledger: Ledger<Holder>,
-    /// In the order of their turns.
+    /// The waiting tenants, in round robin order.
     waiters: VecDeque<Waiter>,
 }
 
@@ -64,7 +67,7 @@ impl Connections {
         });
     }
 
-    /// Takes a connection for the waiting tenant that holds least for its weight. Equal ones take turns.
+    /// Takes a connection for the waiting tenant that holds least for its weight. Ties go in round robin order.
     pub(super) fn grant_next(&mut self) -> Option<StreamId> {
         // At least one of this many tenants holds nothing, so no later one can come first.
         let candidates = self.waiters.iter().enumerate().take(self.ledger.total() as usize + 1);

@@ -1,4 +1,9 @@
-//! What a drain or a replay has changed about the meaning of a run's stored steps.
+//! Exceptions to the rule that a guest must repeat its stored steps exactly. They are stored with the run, and the
+//! cursor applies them in every execution.
+//!
+//! Two operations cause them. A *drain* moves an unfinished run to another version of its pack, and may truncate the
+//! journal where the new code differs. An operator's *replay* is a new run that *inherits* the steps of an ended one,
+//! reuses some of them and replaces the others.
 
 use std::collections::BTreeMap;
 

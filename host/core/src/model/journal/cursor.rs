@@ -1,20 +1,22 @@
-//! An execution's place in its journal.
+//! An execution's place in its journal, which is the stored list of its steps. `forebay_wasm::Run` drives the cursor.
 //!
-//! The guest starts steps and asks for completions. The cursor matches the starts against the stored steps, chooses each
-//! completion, and collects what has to be stored. It works the same during a replay and after it, so a guest cannot tell
-//! whether it has stayed in memory.
+//! The guest starts steps, and asks for *completions*, each of which hands it the outcome of one step. The cursor
+//! matches the starts against the stored steps, chooses each completion, and collects what has to be stored. It works
+//! the same during a journal replay and after it, so a guest cannot tell whether it has stayed in memory. The `commit`
+//! module turns what the cursor has collected into updates for the store, `refresh` catches up with the store, and
+//! `retry` takes back a response.
 //!
 //! A step's *number* is its place in the order of starts, and its *position* is its place in the order of completions.
-//! The `commit` module turns what the cursor has collected into updates for the store, `refresh` catches up with the
-//! store, and `retry` takes back a response. `forebay_wasm::Run` drives the cursor.
-//!
 //! A step is *unsent* until it is stored, then *open* until the guest receives it. An open step without an outcome is
-//! *outstanding*. A completion is *settled* once something may depend on it, so that its position has to be stored.
+//! *outstanding*. The guest *withdraws* a step by no longer waiting for it, which for a request is called an *abort*. A
+//! completion is *settled* once something may depend on it, so that its *reception* (its position and times) has to be
+//! stored. A *shielded* step is carried out even if the run is cancelled.
 //!
 //! Invariants:
 //! - The stored positions are `0..n` without gaps. They include every completion that preceded a stored step,
 //!   withdrawal or timer.
-//! - A completed step leaves nothing in memory but a count for each distinct request, from which keys derive.
+//! - A completed step leaves nothing in memory but a count for each distinct request, from which idempotency keys
+//!   derive.
 
 mod commit;
 mod refresh;
@@ -24,14 +26,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::open::{CompletionOrder, OpenSteps, UNPLACED};
-use super::timer::{HELD, Timer};
-use super::turn::Turn;
+use super::seniority::Seniority;
+use super::timer::{NOT_IN_FLIGHT, Timer};
 use super::unsent::{Key, Pacing, Unsent};
 use super::{
     Amendments, Completion, Effect, Finished, KeyChoice, PAGE_STEPS, Reception, StepContext, StepEntry, StepOutcome,
     operation_bytes, outcome_bytes,
 };
-use crate::clock::StepHistory;
+use crate::clock::JumpHistory;
 use crate::model::cancellation::Cancellation;
 use crate::model::failure::{Failure, FailureClass};
 use crate::model::ids::MessageId;
@@ -52,14 +54,14 @@ pub(super) const FLOW_RETRY_DELAY_MAX: Duration = Duration::from_secs(3_600);
 const STEP_BYTES_MAX: u64 = 5 << 20;
 /// Number of new steps at which a transaction is full. The others follow in later ones.
 pub(super) const COMMIT_STEPS_MAX: usize = 1_024;
-/// The same for the size of their requests, and of the records that they can read.
+/// Size at which a transaction is full, counting the new requests and the records that the steps can read.
 const COMMIT_BYTES_MAX: u64 = 4 << 20;
-/// The same for steps on records, each of which has its own statements.
+/// Number of steps on records at which a transaction is full. Each has its own SQL statements.
 const COMMIT_RECORD_CALLS_MAX: usize = 16;
 /// Number of outstanding requests that a timer looks at. They are the newest, which are the last to be sent.
 const CHECKED_REQUESTS_MAX: usize = 64;
-/// Number of segments in which a cancelled flow may start steps that are refused. One that catches every error in a loop
-/// would otherwise never end.
+/// Number of segments (the code between two completions) in which a cancelled flow may start steps that are refused. A
+/// flow that catches every error in a loop would otherwise never end.
 const REFUSED_SEGMENTS_MAX: u32 = 100;
 /// Allowance for the bookkeeping of one step.
 const STEP_OVERHEAD_BYTES: u64 = 512;
@@ -70,7 +72,7 @@ pub enum Origin {
     /// The run recorded them itself, so it must make the same requests in the same order.
     #[default]
     Own,
-    /// They were copied from the dead run that this one replays. Those that the flow has not asked for when it first
+    /// An operator's replay has copied them from the original run. Those that the flow has not asked for when it first
     /// suspends are discarded, and the rest become its own.
     Inherited {
         /// The number of completions that preceded the last successful step. An unsuccessful step among them is not
@@ -135,68 +137,72 @@ pub struct Cursor {
     has_more: bool,
     /// Number of steps that the guest has started.
     started: u32,
-    /// Number of completions that it has received.
+    /// Number of completions that the guest has received.
     received: u32,
-    /// The value of `received` when it last started a step, waited with a timer, or made a withdrawal that is stored.
+    /// The value of `received` when the guest last started a step, waited with a timer, or made a withdrawal that is
+    /// stored. The completions before this position are settled.
     settled: u32,
     /// The guest's clock.
     clock: Timestamp,
-    /// The time of its latest completion. That is `clock`, except after a step back, during which `clock` stands still.
+    /// The time of the latest completion. It equals `clock`, except after the host's clock has jumped back, because
+    /// `clock` then stands still.
     received_at: Timestamp,
-    /// The accepted steps of the host's clock, none of which counts as time that has passed (TL-15).
-    clock_steps: StepHistory,
-    /// The [`Finished::sent_at`] that was added last, which is not the greatest after a step back.
+    /// The accepted jumps of the host's clock, none of which counts as time that has passed (TL-15).
+    clock_jumps: JumpHistory,
+    /// The [`Finished::sent_at`] that was added last. After a clock jump back, it can be less than `finished_sent_at`.
     last_sent_at: Timestamp,
-    /// Decides where its next requests wait in their lanes.
-    turn: Turn,
-    /// Whether it has ever waited with a timer.
+    /// Decides where the guest's next requests wait in their Destination Lanes.
+    seniority: Seniority,
+    /// Whether the guest has ever waited with a timer.
     has_timers: bool,
-    /// The timer with which it has suspended.
+    /// The timer with which the guest has suspended.
     timer: Option<Timer>,
     /// The latest [`Finished::sent_at`] so far.
     finished_sent_at: Timestamp,
-    /// The same for its outstanding requests, if that has been read since it last suspended.
+    /// The latest start of an attempt of the outstanding requests, if that has been read since the guest last
+    /// suspended.
     outstanding_sent_at: Option<Timestamp>,
-    /// When that read began.
+    /// When the read of `outstanding_sent_at` began.
     attempts_checked_at: Timestamp,
-    /// Stored steps that it has started and not received.
+    /// Stored steps that the guest has started and not received.
     open: OpenSteps,
     /// The latest completions, whose positions may not be stored.
     recent: VecDeque<Received>,
-    /// The completions from the first response on after which nothing but sleeps has been stored.
+    /// The completions that a retry could still take back. They begin with the first response after which nothing but
+    /// sleeps and timers has been stored.
     reversible: Vec<Reversible>,
     /// What a [retry](Self::retry) takes back.
     reversal: Option<Reversal>,
-    /// Steps that it has started, and that are not stored.
+    /// Steps that the guest has started, and that are not stored.
     unsent: VecDeque<Unsent>,
-    /// How often it has started each operation.
+    /// How often the guest has started each operation.
     occurrences: Occurrences,
-    /// Size of the requests that it has started and of the outcomes that it has received.
+    /// Size of the requests that the guest has started and of the outcomes that it has received.
     total_bytes: u64,
-    /// The requests' part of that.
+    /// The requests' part of `total_bytes`.
     started_bytes: u64,
     /// The change of the stored size that is not due to `unsent`.
     size_change: i64,
-    /// Steps that it has withdrawn, and that are not stored as such.
+    /// Steps that the guest has withdrawn, and that are not stored as such.
     withdrawn: BTreeMap<u32, Withdrawal>,
-    /// The outstanding requests in `open` that it has withdrawn. The run cannot end before they have.
+    /// The outstanding requests in `open` that the guest has withdrawn. The run cannot end until they have ended.
     aborted: BTreeSet<u32>,
-    /// Whether the steps that it starts are shielded.
+    /// Whether the steps that the guest starts are shielded.
     is_shielded: bool,
-    /// Whether it has started its response.
+    /// Whether the guest has started its response to the request that caused the run.
     has_responded: bool,
-    /// The first inherited write in whose place it has started something else.
+    /// The first inherited write in whose place the guest has started something else.
     replaced_write: Option<u32>,
-    /// As the store has it.
+    /// The stored progress of the run's cancellation.
     cancellation: Cancellation,
-    /// Whether it has received an error that the cancellation has caused.
+    /// Whether the guest has received an error that the cancellation has caused.
     knows_cancellation: bool,
-    /// The segments in which it has started an unshielded step since then.
+    /// The segments in which the guest has started an unshielded step since it learned of the cancellation.
     refused_segments: BTreeSet<u32>,
 }
 
-/// A step that ends as it is stored takes the time until the guest resumes, or a loop of them would never time out.
-/// Beyond this, the host is just slow.
+/// The most that a step which ends as soon as it is stored adds to the guest's timer. Such a step counts for the time
+/// until the guest resumes, or a loop of them would never time out. Any longer time is due to a slow host.
 const IMMEDIATE_STEP_MAX: Duration = Duration::from_millis(100);
 
 /// A completion as the guest has received it, and what the store has of that.
@@ -204,6 +210,7 @@ const IMMEDIATE_STEP_MAX: Duration = Duration::from_millis(100);
 struct Received {
     number: u32,
     reception: Reception,
+    /// The reception that the store has for the step, if any.
     stored: Option<Reception>,
     arrival: Arrival,
 }
@@ -241,7 +248,7 @@ struct Withdrawal {
     effect: Effect,
 }
 
-/// Tells an outcome from another one of the same step.
+/// Identifies an outcome, so that a refresh notices if the store has a different one for the same step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Arrival {
     message: MessageId,
@@ -258,9 +265,16 @@ impl Cursor {
             // Inherited steps count as discarded until `reuse` adds their size back.
             Origin::Inherited { bytes, .. } => -bytes.cast_signed(),
         };
-        let turn = Turn::new(0, clock);
-        let mut cursor =
-            Self { origin, clock, received_at: clock, turn, finished_sent_at: clock, size_change, ..Self::default() };
+        let seniority = Seniority::new(0, clock);
+        let mut cursor = Self {
+            origin,
+            clock,
+            received_at: clock,
+            seniority,
+            finished_sent_at: clock,
+            size_change,
+            ..Self::default()
+        };
         cursor.add_page(page);
         cursor
     }
@@ -270,7 +284,7 @@ impl Cursor {
         Self { cancellation, ..self }
     }
 
-    /// Sets what drains and replays have changed. This must precede the first step.
+    /// Sets what drains and operators' replays have changed. This must precede the first step.
     pub fn with_amendments(self, amendments: Amendments) -> Self {
         Self { amendments, ..self }
     }
@@ -282,7 +296,8 @@ impl Cursor {
 
     /// Returns the part of the journal from which a guest that has diverged could go on.
     pub fn matching_prefix(&self) -> JournalPrefix {
-        // The old code gave these up later on, for a reason that the new code may not have.
+        // The prefix ends before the first withdrawn step. The old code withdrew that step later on, for a reason that
+        // the new code may not have.
         let withdrawn = self.open.entries().values().find(|entry| entry.error_kind() == Some(StepErrorKind::Withdrawn));
         JournalPrefix { steps: withdrawn.map_or(self.started, |entry| entry.number), completions: self.received }
     }
@@ -341,7 +356,7 @@ impl Cursor {
         let steps = self.open.entries().len() + self.recent.len() + self.unsent.len();
         let bookkeeping = steps as u64 * STEP_OVERHEAD_BYTES + size_of_val(&self.reversible[..]) as u64;
         let unsent_bytes: u64 = self.unsent().map(|(_, operation)| operation_bytes(operation)).sum();
-        self.open.held_bytes() + unsent_bytes + self.occurrences.memory_bytes() + bookkeeping
+        self.open.cached_bytes() + unsent_bytes + self.occurrences.memory_bytes() + bookkeeping
     }
 
     /// Sets whether the steps that the guest starts from now on are carried out even if the run is cancelled.
@@ -403,7 +418,7 @@ impl Cursor {
             operation: operation.clone(),
             key: if let Some((KeyChoice::Kept, key)) = replaced { Key::Kept(key) } else { Key::New(occurrence) },
             retries: 0,
-            pacing: Pacing::InTurn { began_at: self.turn.began_at },
+            pacing: Pacing::BySeniority { began_at: self.seniority.began_at },
             is_shielded: self.is_shielded,
             error: is_refused.then(StepError::after_cancellation),
             reception: None,
@@ -418,6 +433,7 @@ impl Cursor {
         Ok(())
     }
 
+    /// Returns `true` if `new` counts as the `stored` operation although their digests differ (STP-18).
     fn is_equivalent(&self, stored: &Operation, new: &Operation) -> bool {
         is_same_request(stored, new) || self.started < self.amendments.same_writes_below && has_same_target(stored, new)
     }
@@ -441,11 +457,12 @@ impl Cursor {
             Some(end) if end.succeeded() || entry.position().is_some_and(|position| position < handled) => Match::Reuse,
             // A provider answers a known key with the same rejection again.
             Some(Finished { status: Some(status), .. }) if spends_key(*status) => Match::Replace(KeyChoice::New),
-            // The parent's request may have taken effect.
+            // The original run's request may have taken effect, so the provider must see the same key.
             Some(_) | None => Match::Replace(KeyChoice::Kept),
         })
     }
 
+    /// Makes the stored `entry` the step that the guest has just started.
     fn reuse(&mut self, entry: StepEntry, operation: &Operation, limits: &GuestLimits) -> Result<(), StartError> {
         if let Err(error) = self.count_step(operation, entry.digest, limits) {
             // The guest has not got past this step.
@@ -475,7 +492,7 @@ impl Cursor {
         }
         self.check_step(operation, limits).map_err(StartError::Limit)?;
         self.has_responded |= operation.kind() == StepKind::Respond;
-        self.turn = self.turn.of_step(self.started, self.clock);
+        self.seniority = self.seniority.of_step(self.started, self.clock);
         self.started += 1;
         self.settle();
         // A run has one successor, which keeps its keys after a rewind even if its input differs (STP-14).
@@ -585,6 +602,9 @@ impl Cursor {
     }
 
     /// Chooses the completion for a guest that waits at the time `now`, with a timer of `delay` or without one.
+    ///
+    /// Whatever the journal records for the next position comes first. Otherwise the guest gets the earliest available
+    /// outcome, unless its timer ran out before that arrived. With neither, the run suspends.
     pub fn next(&mut self, limits: &GuestLimits, delay: Option<Duration>, now: Timestamp) -> Next {
         self.timer = None;
         self.has_timers |= delay.is_some();
@@ -592,6 +612,7 @@ impl Cursor {
             return self.fire(delay, reception.at, limits);
         }
         let first = self.open.first_available();
+        // Stored steps remain, so the earlier execution received something here, or else started them before it waited.
         if let Some(number) = self.replaying()
             && first.is_none_or(|first| first.position != self.received)
         {
@@ -615,7 +636,8 @@ impl Cursor {
         }
         // A response may have arrived since the attempts were checked, so a slow host must not count that time.
         let waited_until = if self.outstanding_sent_at.is_some() { self.attempts_checked_at } else { now };
-        // A timer that has fired is stored before the next one can, so a short interval cannot keep the slot.
+        // A timer that has fired is stored before the next one can fire, so a short interval cannot occupy the
+        // executor's slot forever.
         if let Some(timer) = timer
             && timer.has_run_out(first.map_or(waited_until, |first| self.convert(first.at, now)))
             && self.unsent.is_empty()
@@ -623,7 +645,8 @@ impl Cursor {
             return self.fire(timer.delay, now, limits);
         }
         let Some(first) = first else {
-            // The timer counts from the guest's clock, which a replay must therefore find.
+            // The timer counts from the guest's clock. The receptions that have set that clock must be stored, so that
+            // a journal replay finds the same time.
             if timer.is_some() {
                 self.settle();
             }
@@ -670,7 +693,7 @@ impl Cursor {
             }
         };
         if entry.kind.has_timer() {
-            self.turn = Turn::new(self.started, self.clock);
+            self.seniority = Seniority::new(self.started, self.clock);
         }
         if entry.kind == StepKind::Request || !self.reversible.is_empty() {
             let Self { started, started_bytes, .. } = *self;
@@ -683,18 +706,25 @@ impl Cursor {
 
     /// Returns `true` unless an available outcome has to wait for the store.
     fn can_receive(&self, first: &CompletionOrder) -> bool {
-        // The flow learns of its cancellation only after the real outcomes of what was under way, so that it knows what to
-        // compensate.
-        let is_under_way =
-            |entry: &StepEntry| entry.finished.is_none() && !entry.is_shielded && !self.aborted.contains(&entry.number);
+        // A new wait may find a signal that has arrived earlier than this one.
+        if first.signal.is_some() && self.unsent().any(|(_, operation)| operation.kind() == StepKind::Wait) {
+            return false;
+        }
+        // The flow learns of its cancellation only after the real outcomes of what was under way, so that it knows what
+        // to compensate.
         let reveals_cancellation =
             first.is_cancelled && self.cancellation == Cancellation::Requested && !self.knows_cancellation;
-        // A new wait may find a signal that has arrived earlier.
-        let may_be_overtaken =
-            first.signal.is_some() && self.unsent().any(|(_, operation)| operation.kind() == StepKind::Wait);
-        let must_wait = may_be_overtaken || reveals_cancellation && self.open.entries().values().any(is_under_way);
-        // A replay must come across all that it reuses before its first commit, which discards the rest.
-        !must_wait && (self.origin != Origin::Own || self.commit_len() == self.unsent.len())
+        if reveals_cancellation && self.open.entries().values().any(|entry| self.is_under_way(entry)) {
+            return false;
+        }
+        // An operator's replay must reach every step that it reuses before its first commit, which discards the rest.
+        // Any other run first stores its new steps if they exceed one transaction.
+        self.origin != Origin::Own || self.commit_len() == self.unsent.len()
+    }
+
+    /// Returns `true` if the guest awaits the outcome of this open step, and the step is not shielded.
+    fn is_under_way(&self, entry: &StepEntry) -> bool {
+        entry.finished.is_none() && !entry.is_shielded && !self.aborted.contains(&entry.number)
     }
 
     /// Returns the reception of a stored timer that is the guest's next completion.
@@ -712,7 +742,7 @@ impl Cursor {
     fn start_timer(&self, delay: Duration, now: Timestamp) -> Result<Timer, Vec<u32>> {
         if self.unsent.iter().any(Unsent::will_be_sent) {
             // A request that is not stored yet is not in flight, so the timer stands still (SLP-2).
-            return Ok(self.new_timer(delay, HELD, now));
+            return Ok(self.new_timer(delay, NOT_IN_FLIGHT, now));
         }
         if let Some(sent_at) = self.outstanding_sent_at {
             return Ok(self.new_timer(delay, sent_at, now));
@@ -729,14 +759,14 @@ impl Cursor {
         Timer { delay, set_at: self.convert(self.received_at, now), sent_at: self.convert(sent_at, now).max(finished) }
     }
 
-    /// Sets the accepted steps of the clock from which `now` is read.
-    pub fn set_clock_steps(&mut self, steps: StepHistory) {
-        self.clock_steps = steps;
+    /// Sets the accepted jumps of the clock from which `now` is read.
+    pub fn set_clock_jumps(&mut self, jumps: JumpHistory) {
+        self.clock_jumps = jumps;
     }
 
-    /// Makes a recorded time comparable with `now`. See [`StepHistory::convert`].
+    /// Makes a recorded time comparable with `now`. See [`JumpHistory::convert`].
     pub fn convert(&self, past: Timestamp, now: Timestamp) -> Timestamp {
-        self.clock_steps.convert(past, now)
+        self.clock_jumps.convert(past, now)
     }
 
     /// Returns the delay of the timer with which the guest has suspended, if any.
@@ -744,18 +774,19 @@ impl Cursor {
         self.timer.map(|timer| timer.delay)
     }
 
-    /// Supplies what [`Next::CheckAttempts`] asked for. It is [`HELD`] if any of the requests is not in flight.
+    /// Supplies what [`Next::CheckAttempts`] asked for. It is [`NOT_IN_FLIGHT`] if any of the requests is not in flight.
     pub fn set_sent_at(&mut self, sent_at: Timestamp) {
         self.outstanding_sent_at = Some(sent_at);
     }
 
-    /// Sets whether the guest's timer stands still. This is for a playback, in which it [fires](Self::fire) as recorded.
-    pub fn hold_timer(&mut self, is_held: bool) {
-        self.finished_sent_at = if is_held { HELD } else { self.clock };
+    /// Sets whether the guest's timer stands still. This is for a rerun of a recorded journal, such as a verification,
+    /// in which the timer [fires](Self::fire) only as recorded.
+    pub fn pause_timer(&mut self, is_paused: bool) {
+        self.finished_sent_at = if is_paused { NOT_IN_FLIGHT } else { self.clock };
         self.last_sent_at = self.clock;
     }
 
-    /// Gives an outstanding step the reception that it had in a past run. This is for a playback.
+    /// Gives an outstanding step the reception that it had in a past run. This is for a rerun of a recorded journal.
     pub fn place(&mut self, number: u32, reception: Option<Reception>) {
         self.open.place(number, reception);
     }
@@ -769,7 +800,7 @@ impl Cursor {
             Err(StartError::Limit(failure)) => return Next::Failed(failure),
         }
         let reception = self.receive(at, delay);
-        self.turn = Turn::new(self.started, self.clock);
+        self.seniority = Seniority::new(self.started, self.clock);
         if self.open.remove(number).is_none() {
             self.unsent.back_mut().expect("a step that is not reused is unsent").reception = Some(reception);
         }
@@ -780,7 +811,7 @@ impl Cursor {
     /// Gives a completion the next position, and advances the guest's clock to `at`.
     fn receive(&mut self, at: Timestamp, elapsed: Duration) -> Reception {
         self.clock = self.clock.max(at);
-        let was_set_back = self.clock_steps.0.iter().any(|step| step.step_ms < 0);
+        let was_set_back = self.clock_jumps.0.iter().any(|jump| jump.step_ms < 0);
         self.received_at = if was_set_back { at } else { self.clock };
         self.received += 1;
         Reception { position: self.received - 1, at: self.received_at, elapsed }
@@ -849,7 +880,9 @@ impl Cursor {
     pub fn forgotten_write(&self) -> Option<u32> {
         let Origin::Inherited { last_write: Some(last), .. } = self.origin else { return None };
         let unreached = self.ahead.iter().find(|entry| entry.has_written()).map(|entry| entry.number);
-        self.replaced_write.or(unreached).or((last >= self.started).then_some(last))
+        // The last write may be on a page that has not been read.
+        let unreached_last = (last >= self.started).then_some(last);
+        self.replaced_write.or(unreached).or(unreached_last)
     }
 
     /// Adds or updates an open step. An aborted request is dropped once it has ended, as the guest will not receive it.

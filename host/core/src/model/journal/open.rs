@@ -1,4 +1,9 @@
 //! The stored steps that a guest has started and not received, and the order in which it will receive them.
+//!
+//! The cursor keeps these *open* steps here. An open step is *outstanding* until it has an outcome, and *available*
+//! from then on. A step that an earlier execution has received has a stored *position* in the order of completions,
+//! which a journal replay must repeat. Large responses are dropped from memory, and are read again when the guest needs
+//! them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +12,7 @@ use crate::model::step::StepErrorKind;
 use crate::model::time::Timestamp;
 
 /// Total size of the outcomes that are kept until the guest asks for them. Others are read again.
-const HELD_BYTES_MAX: u64 = 4 << 20;
+const CACHED_BYTES_MAX: u64 = 4 << 20;
 /// The position of an outcome that has no stored one.
 pub(super) const UNPLACED: u32 = u32::MAX;
 
@@ -18,16 +23,18 @@ pub(super) struct OpenSteps {
     /// The finished ones among them, in the order in which the guest will receive them.
     available: BTreeSet<CompletionOrder>,
     /// Total size of the outcomes in `entries`.
-    held_bytes: u64,
+    cached_bytes: u64,
 }
 
-/// A stored position comes first. Other outcomes follow in the order of their arrival, but cancellations last.
+/// The sort key of an available step. The derived `Ord` compares the fields in this order, so steps with a stored
+/// position come first. Other outcomes follow in the order of their arrival, but cancellations last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct CompletionOrder {
     pub(super) position: u32,
     pub(super) is_cancelled: bool,
     /// For a wait, this is the arrival of its signal, which may precede the step.
     pub(super) at: Timestamp,
+    /// For a wait, the place of its signal among the signals of the same millisecond.
     pub(super) signal: Option<i64>,
     pub(super) number: u32,
 }
@@ -47,8 +54,8 @@ impl OpenSteps {
         self.available.first().copied()
     }
 
-    pub(super) fn held_bytes(&self) -> u64 {
-        self.held_bytes
+    pub(super) fn cached_bytes(&self) -> u64 {
+        self.cached_bytes
     }
 
     /// Adds a step, or replaces one that is outstanding.
@@ -56,10 +63,10 @@ impl OpenSteps {
         self.available.extend(completion_order(&entry));
         if let Some(finished) = entry.finished.as_mut().filter(|finished| finished.outcome.is_some()) {
             // An error always stays, because its kind determines its place in `available`.
-            if finished.status.is_some() && self.held_bytes + finished.bytes > HELD_BYTES_MAX {
+            if finished.status.is_some() && self.cached_bytes + finished.bytes > CACHED_BYTES_MAX {
                 finished.outcome = None;
             } else {
-                self.held_bytes += finished.bytes;
+                self.cached_bytes += finished.bytes;
             }
         }
         self.entries.insert(entry.number, entry);
@@ -70,8 +77,11 @@ impl OpenSteps {
         if let Some(order) = completion_order(&entry) {
             self.available.remove(&order);
         }
-        let held = entry.finished.as_ref().filter(|finished| finished.outcome.is_some());
-        self.held_bytes -= held.map_or(0, |finished| finished.bytes);
+        if let Some(finished) = &entry.finished
+            && finished.outcome.is_some()
+        {
+            self.cached_bytes -= finished.bytes;
+        }
         Some(entry)
     }
 
@@ -87,7 +97,7 @@ impl OpenSteps {
         if let Some(finished) = self.entries.get_mut(&number).and_then(|entry| entry.finished.as_mut())
             && finished.outcome.replace(outcome).is_none()
         {
-            self.held_bytes += finished.bytes;
+            self.cached_bytes += finished.bytes;
         }
     }
 }

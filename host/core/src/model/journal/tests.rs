@@ -1,8 +1,8 @@
 mod interleavings;
 mod model;
 mod operations;
+mod seniority;
 mod timers;
-mod turns;
 
 use std::sync::LazyLock;
 

@@ -1,45 +1,47 @@
-//! The timer with which a guest waits (SLP-2).
+//! The timeout that a guest can set while it waits for its steps (SLP-2). The cursor asks whether it has run out.
 //!
-//! The timer sees a request as one attempt. From its start to the start of its last attempt, a request is *held*. Every
-//! open request has started before the guest began to wait, so the timer runs without a break from the latest of these
-//! attempts on. It does not run while the run waits for an executor, so a slow host never causes a timeout.
+//! The timer measures how long the destination takes, and not how long the host makes a request queue, or retries it.
+//! It therefore counts only a request's last attempt, and stands still while any awaited request is not in flight.
+//! Every open request has started before the guest began to wait, so the timer runs without a break from the latest
+//! start of such an attempt. It does not run while the run waits for an executor, so a slow host never causes a
+//! timeout.
 
 use std::time::Duration;
 
 use crate::model::time::Timestamp;
 
 /// Stands for the start of the attempt of a request that is not in flight.
-pub const HELD: Timestamp = Timestamp::MAX;
+pub const NOT_IN_FLIGHT: Timestamp = Timestamp::MAX;
 
-/// Nothing tells a run that its held request has been sent, so it checks. The time between two checks is at least the
-/// time for which it has waited, divided by this, which keeps a long outage cheap.
+/// Nothing notifies a run when its queued request is sent, so the run polls. The time between two polls is at least the
+/// time for which the run has waited, divided by this, which keeps a long outage cheap.
 const CHECKS_PER_AGE: u32 = 4;
 
 /// The timer of a guest that waits.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Timer {
-    /// How long it must run.
+    /// How long the timer must run.
     pub(super) delay: Duration,
     /// The time of the guest's latest completion.
     pub(super) set_at: Timestamp,
-    /// The latest start of an attempt of the run's open requests, or [`HELD`].
+    /// The latest start of an attempt of the run's open requests, or [`NOT_IN_FLIGHT`].
     pub(super) sent_at: Timestamp,
 }
 
 impl Timer {
-    /// Returns how long it has run at the time `at`.
+    /// Returns how long the timer has run at the time `at`.
     pub(super) fn elapsed(self, at: Timestamp) -> Duration {
         at.since(self.set_at.max(self.sent_at)).min(self.delay)
     }
 
-    /// Returns `true` if it has run out at the time `at`.
+    /// Returns `true` if the timer has run out at the time `at`.
     pub(super) fn has_run_out(self, at: Timestamp) -> bool {
-        self.sent_at != HELD && self.elapsed(at) == self.delay
+        self.sent_at != NOT_IN_FLIGHT && self.elapsed(at) == self.delay
     }
 
-    /// Returns the time from `now` until it may have run out.
+    /// Returns the time from `now` until the timer may have run out.
     pub(super) fn wake_after(self, now: Timestamp) -> Duration {
-        if self.sent_at == HELD {
+        if self.sent_at == NOT_IN_FLIGHT {
             return self.delay.max(now.since(self.set_at) / CHECKS_PER_AGE);
         }
         (self.set_at.max(self.sent_at) + self.delay).since(now)

@@ -1,4 +1,9 @@
 //! Turns a step that the guest has started into what is stored for it: its row, its message and its effect.
+//!
+//! The cursor keeps new steps as [`Unsent`] until the run suspends or ends, and then calls [`Unsent::add_to`] for each.
+//! Every step gets a row in the journal. A request also gets a message that carries it, and a sleep, wait or call gets
+//! a message that serves as its timer. An [`Effect`] is anything else that the store does in the same transaction, such
+//! as starting a child. An *inherited* step is one that an operator's replay has copied from the original run.
 
 use std::time::Duration;
 
@@ -25,31 +30,34 @@ use crate::model::{url, url_mapping};
 #[derive(Debug, Clone)]
 pub(super) struct Unsent {
     pub(super) number: u32,
+    /// The number of outcomes that the guest had received when it started the step.
     pub(super) started_after: u32,
     pub(super) operation: Operation,
     pub(super) key: Key,
     pub(super) retries: u32,
     pub(super) pacing: Pacing,
+    /// Whether the step is carried out even if its run is cancelled.
     pub(super) is_shielded: bool,
     /// Set if the step ends without being sent.
     pub(super) error: Option<StepError>,
     /// Set for a timer, which the guest receives as it becomes a step.
     pub(super) reception: Option<Reception>,
-    /// How much it can read in the transaction that stores it.
+    /// How many bytes of records the step can read in the transaction that stores it.
     pub(super) read_bytes_max: u64,
     /// Whether an inherited step has a row under this number.
     pub(super) replaces_row: bool,
-    /// Whether it keeps the key of an inherited step that has had no response.
+    /// Whether the step keeps the key of an inherited step that has had no response.
     pub(super) is_unanswered: bool,
-    /// For a sleep or wait, when the run first started it, if that was before a drain.
+    /// For a sleep or wait, when the run first started it, if that was before the run was drained to a new generation.
     pub(super) first_started_at: Option<Timestamp>,
 }
 
 /// The idempotency key of a step that is not stored.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Key {
+    /// A key that derives from the operation, and from how often the run has started the same one before.
     New(Occurrence),
-    /// That of an earlier message, which carried the same request.
+    /// The key of an earlier message, which carried the same request.
     Kept(MessageId),
 }
 
@@ -65,8 +73,8 @@ impl Key {
 /// When a step's request is due, and where it waits in its lane.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Pacing {
-    /// At once, in the place of its run's turn.
-    InTurn { began_at: Timestamp },
+    /// At once. The lane ranks the request by its run's seniority, as if it had been due since `began_at`.
+    BySeniority { began_at: Timestamp },
     /// After a delay, behind everything that is due by then.
     Delayed {
         delay: Duration,
@@ -140,6 +148,7 @@ impl Unsent {
 }
 
 impl StepContext<'_> {
+    /// Derives the ID of a step's message. Each retry that the flow requests gets another.
     fn message_id(self, number: u32, retries: u32) -> MessageId {
         let digest = Sha256::new()
             .chain_update(self.work_item.as_bytes())
@@ -185,6 +194,7 @@ impl StepContext<'_> {
         }
     }
 
+    /// Returns what the store must do for a step besides storing its row and its message.
     fn effect(self, step: &Step, read_bytes_max: u64) -> Option<Effect> {
         let number = step.number;
         Some(match &step.operation {
@@ -224,11 +234,14 @@ impl StepContext<'_> {
         }
     }
 
+    /// Builds the message of a request. The manifest supplies the options that the request has left open, and the
+    /// operator's settings for the destination override both.
     fn request_message(self, step: &Step, request: StepRequest, pacing: Pacing) -> NewMessage {
-        let (delay, throttles_lane, head_start) = match pacing {
-            Pacing::InTurn { began_at } => (Duration::ZERO, false, self.now.since(began_at)),
-            Pacing::Delayed { delay, throttles_lane } => (delay, throttles_lane, Duration::ZERO),
+        let (delay, head_start) = match pacing {
+            Pacing::BySeniority { began_at } => (Duration::ZERO, self.now.since(began_at)),
+            Pacing::Delayed { delay, .. } => (delay, Duration::ZERO),
         };
+        let throttles_lane = matches!(pacing, Pacing::Delayed { throttles_lane: true, .. });
         let StepRequest { destination, method, path, content_type, headers, body, report_uncertain, mut options } =
             request;
         let destination = destination.expect("a request without a destination is refused");
@@ -279,6 +292,7 @@ impl StepContext<'_> {
         }
     }
 
+    /// Builds the message that ends a step when it is due. A step without a timeout ends at the flow's maximum age.
     fn timer_message(self, step: &Step) -> NewMessage {
         let due = self.remaining(step).unwrap_or(Due::After(self.expire_at.since(self.now)));
         let tag = StepTag { number: step.number, is_timer: true, ..StepTag::default() };

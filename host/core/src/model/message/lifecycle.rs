@@ -1,5 +1,9 @@
 //! State machine of a single message.
 //!
+//! A message's *generation* counts its reschedules and redrives, so that a claim or an outcome from before one has no
+//! effect. *Publish Admission* is the durable record that an attempt is starting. An attempt is *uncertain* if the
+//! receiver may or may not have processed it.
+//!
 //! The store locks the message's row, applies a transition to its [`Lifecycle`] and writes the result back. The tests
 //! run the same transitions through every interleaving of claims, admissions, outcomes, commands and crashes.
 

@@ -16,18 +16,59 @@ const HEADER_VALUE_BYTES_MAX: usize = 8 * 1_024;
 /// Maximum length of an ordering or idempotency key.
 const KEY_BYTES_MAX: usize = 255;
 
+/// The reason why a part of a message is invalid. The text is shown to the sender.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum MessagePartError {
+    /// The content type is empty, or is not a header value.
+    #[error("message has an invalid content-type")]
+    InvalidContentType,
+    /// The content type has this many bytes, which is too long.
+    #[error("message content-type is {0} bytes long (maximum {CONTENT_TYPE_BYTES_MAX})")]
+    ContentTypeTooLong(usize),
+    /// The name or the value of a header is too long.
+    #[error(
+        "message header is too long: the name has {name_bytes} bytes (maximum {HEADER_NAME_BYTES_MAX}) and the value \
+         {value_bytes} (maximum {HEADER_VALUE_BYTES_MAX})"
+    )]
+    HeaderTooLong {
+        /// The length of the name.
+        name_bytes: usize,
+        /// The length of the value.
+        value_bytes: usize,
+    },
+    /// The name of a header is malformed.
+    #[error("message has an invalid header name")]
+    InvalidHeaderName,
+    /// Only the host may set this header.
+    #[error("message sets the reserved header `{0}`")]
+    ReservedHeader(HeaderName),
+    /// The value of this header is malformed.
+    #[error("message header `{0}` has an invalid value")]
+    InvalidHeaderValue(HeaderName),
+    /// The idempotency key cannot be sent as a header value.
+    #[error("idempotency key must contain only visible ASCII characters")]
+    InvalidIdempotencyKey,
+    /// A key is empty or too long.
+    #[error("{kind} key is {bytes} bytes long (expected 1 to {KEY_BYTES_MAX})")]
+    KeyLength {
+        /// Which key it is: `ordering` or `idempotency`.
+        kind: &'static str,
+        /// The length of the key.
+        bytes: usize,
+    },
+}
+
 /// Checks that a content type is a non-empty header value.
 ///
 /// # Errors
 ///
-/// A message for the sender, if it is empty, too long or not a header value.
-pub fn check_content_type(content_type: String) -> Result<String, String> {
+/// Fails if the content type is empty, too long or not a header value.
+pub fn check_content_type(content_type: String) -> Result<String, MessagePartError> {
     if HeaderValue::from_str(&content_type).is_err() || content_type.is_empty() {
-        return Err("message has an invalid content-type".to_owned());
+        return Err(MessagePartError::InvalidContentType);
     }
     if content_type.len() > CONTENT_TYPE_BYTES_MAX {
-        let bytes = content_type.len();
-        return Err(format!("message content-type is {bytes} bytes long (maximum {CONTENT_TYPE_BYTES_MAX})"));
+        return Err(MessagePartError::ContentTypeTooLong(content_type.len()));
     }
     Ok(content_type)
 }
@@ -36,22 +77,19 @@ pub fn check_content_type(content_type: String) -> Result<String, String> {
 ///
 /// # Errors
 ///
-/// A message for the sender, if the name is reserved, or the name or the value is invalid or too long.
-pub fn check_header(name: &str, value: Bytes) -> Result<Header, String> {
+/// Fails if the name is reserved, or the name or the value is invalid or too long.
+pub fn check_header(name: &str, value: Bytes) -> Result<Header, MessagePartError> {
     let name_bytes = name.len();
     let value_bytes = value.len();
     if name_bytes > HEADER_NAME_BYTES_MAX || value_bytes > HEADER_VALUE_BYTES_MAX {
-        return Err(format!(
-            "message header is too long: the name has {name_bytes} bytes (maximum {HEADER_NAME_BYTES_MAX}) and the \
-             value {value_bytes} (maximum {HEADER_VALUE_BYTES_MAX})"
-        ));
+        return Err(MessagePartError::HeaderTooLong { name_bytes, value_bytes });
     }
-    let name = HeaderName::from_bytes(name.as_bytes()).map_err(|_| "message has an invalid header name")?;
+    let name = HeaderName::from_bytes(name.as_bytes()).map_err(|_| MessagePartError::InvalidHeaderName)?;
     if is_reserved_header(name.as_str()) {
-        return Err(format!("message sets the reserved header `{name}`"));
+        return Err(MessagePartError::ReservedHeader(name));
     }
     if HeaderValue::from_bytes(&value).is_err() {
-        return Err(format!("message header `{name}` has an invalid value"));
+        return Err(MessagePartError::InvalidHeaderValue(name));
     }
     Ok(Header { name: name.as_str().to_owned(), value })
 }
@@ -60,8 +98,8 @@ pub fn check_header(name: &str, value: Bytes) -> Result<Header, String> {
 ///
 /// # Errors
 ///
-/// A message for the sender, if the key is empty or too long.
-pub fn check_ordering_key(key: String) -> Result<String, String> {
+/// Fails if the key is empty or too long.
+pub fn check_ordering_key(key: String) -> Result<String, MessagePartError> {
     check_key("ordering", key)
 }
 
@@ -69,18 +107,18 @@ pub fn check_ordering_key(key: String) -> Result<String, String> {
 ///
 /// # Errors
 ///
-/// A message for the sender, if the key is empty, too long or has any other character.
-pub fn check_idempotency_key(key: String) -> Result<String, String> {
+/// Fails if the key is empty, too long or has any other character.
+pub fn check_idempotency_key(key: String) -> Result<String, MessagePartError> {
     if !key.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return Err("idempotency key must contain only visible ASCII characters".to_owned());
+        return Err(MessagePartError::InvalidIdempotencyKey);
     }
     check_key("idempotency", key)
 }
 
-fn check_key(kind: &str, key: String) -> Result<String, String> {
+fn check_key(kind: &'static str, key: String) -> Result<String, MessagePartError> {
     if (1..=KEY_BYTES_MAX).contains(&key.len()) {
         Ok(key)
     } else {
-        Err(format!("{kind} key is {} bytes long (expected 1 to {KEY_BYTES_MAX})", key.len()))
+        Err(MessagePartError::KeyLength { kind, bytes: key.len() })
     }
 }

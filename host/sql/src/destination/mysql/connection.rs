@@ -1,7 +1,8 @@
-//! Requests and replies on a connection to the MySQL family.
+//! A minimal client for the MySQL protocol, for SQL destinations: text queries, prepared statements and their replies.
 //!
-//! The store uses sqlx, but a destination cannot. sqlx reads a message of up to 1 GiB before it returns any of it, and
-//! has no place for a limit above TLS. It also drops the types of parameters and the number of warnings.
+//! The store uses sqlx, but a destination's server is not trusted. sqlx reads a message of up to 1 GiB before it
+//! returns any of it, and offers no way to limit the decrypted stream. It also discards the types of parameters and the
+//! number of warnings, which we need to notice silent conversions.
 //!
 //! A request fails if the previous reply has not been read to its end. Only [`Connection::close`] works then.
 
@@ -40,6 +41,7 @@ pub(super) struct Connection {
     request_bytes_max: usize,
     /// Whether a packet marks the end of each list of columns, as on older servers.
     marks_end_of_columns: bool,
+    /// Whether a request has been sent whose reply has not been read to its end.
     is_in_reply: bool,
     /// Whether the server reports [`Self::has_unsafe_write`].
     pub(super) tracks_transactions: bool,
@@ -62,6 +64,7 @@ pub(super) type Values = Vec<Option<Bytes>>;
 pub(super) struct Reply<'a> {
     connection: &'a mut Connection,
     is_binary: bool,
+    /// Whether the column descriptions of a result have been read, so that rows or its end come next.
     is_in_rows: bool,
     /// Describes the latest row.
     pub(super) columns: Vec<Column>,
@@ -173,9 +176,10 @@ impl Connection {
             let message = format!("`max_allowed_packet` is {} bytes", self.request_bytes_max);
             return Err(Error::Server { number: PACKET_TOO_LARGE, state: "08S01".to_owned(), message });
         }
-        if std::mem::replace(&mut self.is_in_reply, true) {
+        if self.is_in_reply {
             return Err(Error::connection("an earlier reply is unfinished"));
         }
+        self.is_in_reply = true;
         self.packets.send_command(&[&[command][..], arguments].concat()).await
     }
 
@@ -209,7 +213,7 @@ impl<'a> Reply<'a> {
         while self.connection.is_in_reply {
             let mut payload = self.connection.receive().await?;
             match (self.is_in_rows, payload[0]) {
-                // A row of text starts with this byte only if it has 16 MiB, which the meter does not allow.
+                // A row of text could also start with `EOF`, but only if it has 16 MiB, which the meter does not allow.
                 (true, EOF) | (false, OK) => self.end_result(payload)?,
                 (true, _) if self.is_binary => return self.parse_binary_row(payload).map(Some),
                 (true, _) => return self.parse_text_row(payload).map(Some),
@@ -258,6 +262,7 @@ impl<'a> Reply<'a> {
             if status & STATE_CHANGED != 0
                 && let Ok(Some(state)) = transaction_state(payload)
             {
+                // The letter `w` stands for a write to a table without transactions.
                 self.connection.has_unsafe_write = state.contains(&b'w');
             }
             status

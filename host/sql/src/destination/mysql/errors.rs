@@ -1,5 +1,9 @@
-//! Classifies the errors of the MySQL family
-//! (<https://dev.mysql.com/doc/mysql-errors/8.4/en/server-error-reference.html>).
+//! Converts the errors and warnings of a SQL destination on the MySQL family to a [`CallError`], which decides whether
+//! the call is retried, fails in the flow, or waits for an operator.
+//!
+//! A refusal is described with the texts that `refusal` has for PostgreSQL's SQLSTATEs, and never with the server's own
+//! message, which can quote a value. The error numbers are listed at
+//! <https://dev.mysql.com/doc/mysql-errors/8.4/en/server-error-reference.html>.
 
 use super::packets::Error;
 use crate::SqlError;
@@ -91,7 +95,7 @@ impl From<Error> for CallError {
     }
 }
 
-/// Returns the problem for an error whose SQLSTATE is `code`, which tells fewer cases apart than its number.
+/// Describes an error. Its `number` is tried first, because MySQL's SQLSTATE `code` tells fewer cases apart.
 fn problem_of(number: u16, code: &str) -> &'static str {
     match number {
         1048 => problem("23502"),

@@ -1,10 +1,12 @@
-//! Asks the server which parameters it would convert from a string to something else (DST-7).
+//! Asks a destination's MySQL or MariaDB server which string parameters of a statement it would convert to another type
+//! (DST-7). This runs once for each statement and connection.
 //!
-//! The conversion is silent, and takes `7-up`, `07` and `7e0` for 7. So such a parameter may only have the values of the
-//! type that the server converts to, whatever the operator has declared.
+//! The conversion is silent, and takes `7-up`, `07` and `7e0` all for 7. With `:tenant`, that would let one tenant
+//! match another's rows. Such a parameter may therefore only have values of the type that the server converts to,
+//! whatever type the operator has declared.
 //!
-//! MySQL reports the types when it prepares a statement. MariaDB does not, but it refuses a geometry wherever it would
-//! convert a string, and its error names the other type.
+//! MySQL reports the types when it prepares a statement. MariaDB does not, so we *probe* it: we replace a placeholder
+//! with a geometry, which MariaDB refuses wherever it would convert a string, with an error that names the other type.
 
 use forebay_core::model::sql::ValueType;
 
@@ -104,7 +106,8 @@ async fn probe(
         Err(Error::Server { number, state, message }) => (number, state, message),
         Err(error) => return Err(error.into()),
     };
-    // A lock or a read-only transaction has kept the server from looking, so its silence must not be remembered.
+    // After a lock timeout or in a read-only transaction, the server has not examined the types. That must be an error,
+    // or the caller would cache that there is no conversion.
     match CallError::from(Error::Server { number, state, message: message.clone() }) {
         error @ (CallError::Conflict(_) | CallError::Disconnected(_)) => Err(error),
         _ => Ok(Some((number, message))),

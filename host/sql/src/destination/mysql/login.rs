@@ -1,4 +1,8 @@
-//! Logging in to a server of the MySQL family, with the same methods of authentication as the store's driver.
+//! Logs in to a SQL destination on the MySQL family: reads the server's greeting, starts TLS if the URL allows it, and
+//! authenticates.
+//!
+//! The methods are those of sqlx, which the store uses: `mysql_native_password`, `caching_sha2_password` and
+//! `sha256_password`.
 
 use std::net::SocketAddr;
 
@@ -124,6 +128,7 @@ impl Login {
             let mut payload = packets.receive().await?;
             let response = match (payload.get_u8(), &payload[..]) {
                 (OK, _) => return Ok(()),
+                // The server asks to switch to another method.
                 (EOF, _) => {
                     let method = take_terminated(&mut payload);
                     challenge = Challenge { method, nonce: payload[..payload.len().min(NONCE_BYTES)].to_vec() };

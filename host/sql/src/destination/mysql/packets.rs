@@ -1,4 +1,8 @@
-//! The packets of MySQL's protocol (<https://dev.mysql.com/doc/dev/mysql-server/latest/PAGE_PROTOCOL.html>).
+//! The packet layer of our own MySQL client for SQL destinations, and the protocol's encodings of integers and strings.
+//!
+//! A packet has a length of three bytes, a sequence number and a payload. Each length is charged to a [`Meter`] before
+//! the payload is read, which bounds what a server can make the host allocate. See
+//! <https://dev.mysql.com/doc/dev/mysql-server/latest/PAGE_PROTOCOL.html>.
 
 use std::io;
 
@@ -17,7 +21,8 @@ const ERR: u8 = 0xff;
 
 /// A payload of this length continues in the next packet.
 const PAYLOAD_BYTES_MAX: usize = 0xff_ffff;
-/// The least that a packet is charged, because each takes an allocation. No row's JSON is less than half as long.
+/// The least that a packet is charged, because each takes an allocation. Legitimate results still fit, because the JSON
+/// of a row is at least half this long.
 const PACKET_BYTES_MIN: usize = 14;
 
 /// Why a request has failed.
@@ -90,9 +95,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Packets<S> {
     }
 
     pub(super) async fn send(&mut self, payload: &[u8]) -> Result<(), Error> {
-        if std::mem::replace(&mut self.is_broken, true) {
+        if self.is_broken {
             return Err(Error::connection("the connection is closed"));
         }
+        // The flag stays set if the write fails or is cancelled, which may leave half a packet on the wire.
+        self.is_broken = true;
         let mut bytes = Vec::with_capacity(payload.len() + 4);
         // The last packet is never full, even if that leaves it empty.
         for start in (0..=payload.len()).step_by(PAYLOAD_BYTES_MAX) {

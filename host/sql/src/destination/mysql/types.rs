@@ -1,4 +1,7 @@
-//! Converts between JSON and the binary forms of MySQL's types.
+//! The values of MySQL's binary protocol, for SQL destinations: encodes a statement's parameters, and converts the
+//! columns of its result to the JSON that the flow receives.
+//!
+//! The constants are the protocol's type codes, `MYSQL_TYPE_*`.
 
 use bytes::{Buf as _, Bytes};
 use data_encoding::BASE64;

@@ -1,9 +1,9 @@
-//! Prepares a statement, and leaves nothing else prepared on the server (DST-11).
+//! Prepares a statement on a destination's PostgreSQL server, and leaves nothing else prepared there (DST-11).
 //!
-//! tokio-postgres looks up an enum, a domain or any other type that it does not know with statements of its own. It
-//! prepares those once, under a name, and never closes them. Behind a transaction pooler, they would stay on one of the
-//! server's connections, and be missing on the next. So they are deallocated before the transaction goes on, and
-//! prepared again under the same names whenever the client may need them.
+//! tokio-postgres resolves an enum, a domain or any other type that it does not know with statements of its own, which
+//! we call *lookups*. It prepares each once, under a name, and never closes it. Behind a transaction pooler, a lookup
+//! would stay on one of the server's connections, and be missing on the next. So we deallocate the lookups before the
+//! transaction goes on, and prepare them again under the same names whenever the client may need them.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -42,6 +42,8 @@ impl Postgres {
     pub(super) async fn prepare_alone(&mut self, sql: &str) -> Result<Statement, CallError> {
         self.types.has_residue = true;
         let is_new = !self.types.statements.contains(sql);
+        // A new statement may have unknown types, so the client's lookups must exist. The savepoint lets us clean up
+        // even if the statement is invalid.
         if is_new {
             let mut script = "SAVEPOINT forebay_prepare;".to_owned();
             for (name, text) in &self.types.lookups {
@@ -52,7 +54,8 @@ impl Postgres {
 
         self.meter.replace_replies(ROUND_TRIPS_MAX);
         let prepared = self.connection.run_until(self.client.prepare(sql)).await;
-        let lookups = (ROUND_TRIPS_MAX - self.meter.replace_replies(usize::MAX)).saturating_sub(1);
+        // One round trip prepares the statement itself. Any others have looked up types.
+        let lookup_trips = (ROUND_TRIPS_MAX - self.meter.replace_replies(usize::MAX)).saturating_sub(1);
         let prepared = match prepared {
             // A migration has changed what the statement refers to. Without a savepoint, only closing the connection
             // cleans up, and the call starts again on another.
@@ -62,31 +65,19 @@ impl Postgres {
             prepared => prepared,
         };
 
-        if is_new || lookups > 0 {
+        if is_new || lookup_trips > 0 {
             let end = match &prepared {
                 Err(_) => "ROLLBACK TO forebay_prepare; RELEASE forebay_prepare;",
                 Ok(_) if is_new => "RELEASE forebay_prepare;",
                 Ok(_) => "",
             };
-            let mut script = String::new();
-            for message in self.tidy(&format!("{end} {PREPARED}")).await? {
-                let SimpleQueryMessage::Row(row) = message else { continue };
-                let (Some(name), Some(text)) = (row.try_get(0)?, row.try_get(1)?) else { continue };
-                if text != sql && self.types.lookups.len() < LOOKUPS_MAX {
-                    self.types.lookups.entry(name.to_owned()).or_insert_with(|| text.to_owned());
-                }
-                if text != sql || prepared.is_err() {
-                    script.extend(["DEALLOCATE ", name, ";"]);
-                }
-            }
-            if !script.is_empty() {
-                self.tidy(&script).await?;
-            }
+            self.deallocate_lookups(end, sql, prepared.is_ok()).await?;
         }
         self.types.has_residue = false;
 
-        // A new type can refer to a cached one, so their nesting would grow from call to call.
-        self.types.round_trips += lookups;
+        // A new type can refer to a cached one, so a server could deepen their nesting from call to call. Clearing the
+        // cache bounds that.
+        self.types.round_trips += lookup_trips;
         if self.types.round_trips > ROUND_TRIPS_MAX {
             self.client.clear_type_cache();
             self.types.statements.clear();
@@ -95,6 +86,28 @@ impl Postgres {
             self.types.statements.insert(sql.to_owned());
         }
         Ok(prepared?)
+    }
+
+    /// Executes `end_savepoint`, and then deallocates the lookups on the server and remembers their text.
+    ///
+    /// The caller's statement `sql` stays on the server only if `is_prepared`.
+    async fn deallocate_lookups(&mut self, end_savepoint: &str, sql: &str, is_prepared: bool) -> Result<(), CallError> {
+        let mut script = String::new();
+        for message in self.tidy(&format!("{end_savepoint} {PREPARED}")).await? {
+            let SimpleQueryMessage::Row(row) = message else { continue };
+            let (Some(name), Some(text)) = (row.try_get(0)?, row.try_get(1)?) else { continue };
+            let is_lookup = text != sql;
+            if is_lookup && self.types.lookups.len() < LOOKUPS_MAX {
+                self.types.lookups.entry(name.to_owned()).or_insert_with(|| text.to_owned());
+            }
+            if is_lookup || !is_prepared {
+                script.extend(["DEALLOCATE ", name, ";"]);
+            }
+        }
+        if !script.is_empty() {
+            self.tidy(&script).await?;
+        }
+        Ok(())
     }
 
     /// Executes statements after whose failure the connection must be closed.

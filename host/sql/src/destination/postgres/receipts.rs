@@ -1,4 +1,10 @@
-//! The table of receipts on PostgreSQL. Nothing here depends on the `search_path`, which the application may set.
+//! The SQL for the table of receipts in a destination's PostgreSQL database.
+//!
+//! A *receipt* records that a write has been applied, so that a retry does not repeat it. It belongs either to a whole
+//! call or, if it has a `key_count`, to the business key of one row, such as an order number. The table also has a
+//! permanent *mark* for each destination, whose absence shows that the table has been emptied.
+//!
+//! Nothing here depends on the `search_path`, which the application may set.
 
 use super::super::receipts::{NAMES_LISTED_MAX, PURGED_RECEIPTS_MAX};
 
@@ -31,6 +37,8 @@ pub(super) const CREATE: &str = "
         END LOOP;
     END $$";
 
+/// Inserts or locks the receipts with the IDs `$1`, and returns them together with the mark `$3`. The update changes
+/// nothing, but makes the statement lock and return an existing row.
 pub(super) const LOCK: &str = "
     WITH locked AS (
         INSERT INTO forebay_receipts.receipt AS receipt (id, expire_at) SELECT pg_catalog.unnest($1), $2
@@ -38,6 +46,7 @@ pub(super) const LOCK: &str = "
     SELECT id, key_count, result FROM locked
     UNION ALL SELECT id, NULL, NULL FROM forebay_receipts.receipt WHERE id OPERATOR(pg_catalog.=) $3";
 
+/// Fills in the results of the locked receipts, just before the commit.
 pub(super) const SET_RESULTS: &str = "
     INSERT INTO forebay_receipts.receipt (id, key_count, result)
     SELECT pg_catalog.unnest($1), pg_catalog.unnest($2), pg_catalog.unnest($3)

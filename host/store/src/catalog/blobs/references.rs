@@ -1,7 +1,9 @@
 //! Keeps the blobs that one run passes to another, for as long as the receiver is retained (BLB-5).
 //!
-//! A successor or a timer begins a new group of blobs, so that an endless chain does not keep all of them. Only the pack
-//! knows what its JSON means, so a blob counts as passed on if its ID appears there.
+//! A blob is normally deleted with the group of runs that has created it. A *successor* (the execution in which a flow
+//! continues with an empty journal) and a timer each begin a new group, so that a flow which continues forever does not
+//! keep all its blobs. The transaction that creates one calls [`add`] with its input. Only the pack knows what that
+//! JSON means, so a blob counts as passed on if its ID appears anywhere in it.
 
 use forebay_core::model::blob::mentioned_blobs;
 use forebay_core::model::ids::BlobId;

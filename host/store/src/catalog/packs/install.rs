@@ -1,9 +1,12 @@
-//! Write path for tenants, component chunks, generations and activation.
+//! Installs and activates generations (numbered versions of a pack), for the supervisor's rollouts.
+//!
+//! A generation's WebAssembly component can exceed a server's packet limit, so it is stored first, in chunks that are
+//! addressed by its digest. This module also creates the rows of the configured tenants at startup.
 //!
 //! Invariants:
 //! - A generation is only inserted once its whole component is stored, which the inserting transaction verifies.
-//! - Activations of one pack are serialized by its row. Materialization does not lock that row, so a webhook can still
-//!   commit on the previous generation. See MAT-2.
+//! - Activations of one pack are serialized by its row. Storing a webhook does not lock that row, so a webhook can
+//!   still commit on the previous generation (MAT-2).
 
 use std::time::Duration;
 
@@ -257,7 +260,7 @@ async fn activate(
     else {
         return Ok(ActivateOutcome::NotFound);
     };
-    let active = Some(active).filter(|active| *active != NONE_ACTIVE);
+    let active = if active == NONE_ACTIVE { None } else { Some(active) };
     if let Some(number) = number
         && !tx.connection.query_one::<bool, _>(query!(EXISTS, pack = &pack, number)).await?
     {
@@ -266,7 +269,7 @@ async fn activate(
     if expected.is_some() && expected != active {
         return Ok(ActivateOutcome::Conflict { active });
     }
-    // Activating the active generation again still changes this.
+    // This comes before the check below, because activating the active generation again may change `moves_runs`.
     tx.connection.buffer(query!(
         SET_MOVES_RUNS,
         pack = &pack,
@@ -288,7 +291,8 @@ fn set_active(tx: &mut Transaction<'_>, pack: &PackName, number: Option<Generati
     }
 }
 
-/// Opens a generation of a locked pack, restarts its retention period and calls off the removal of the pack.
+/// Protects a generation from retention: reopens it if it was closed for deletion, restarts its retention period and
+/// calls off the removal of its pack. The pack's row must be locked.
 pub(crate) fn keep(tx: &mut Transaction<'_>, pack: &PackName, number: GenerationNumber, now: Timestamp) {
     tx.connection.buffer([query!(KEEP_PACK, pack), query!(KEEP_GENERATION, pack, number, now)]);
     tx.authority.forget_generations();

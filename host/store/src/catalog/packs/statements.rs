@@ -1,6 +1,9 @@
-//! The SQL statements of generations, and their approvals (DST-1).
+//! Stores the SQL statements that each generation of a pack declares for database destinations, and which of them an
+//! admin has approved (DST-1).
 //!
-//! They are stored apart from the manifest, so that the publisher needs no parser for that. Only the approvals change.
+//! The supervisor writes the approvals during a rollout, and the publisher reads them before it runs a statement. They
+//! are stored as JSON apart from the manifest, so that the publisher needs no manifest parser. Only the approvals ever
+//! change.
 
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::PackName;

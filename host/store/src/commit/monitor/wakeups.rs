@@ -150,7 +150,11 @@ impl Peers {
     /// Removes the queued wakeups, and returns them as the payload of a notification.
     pub(super) fn take(&self) -> Option<String> {
         let words: Vec<_> = std::mem::take(&mut *self.unsent.lock()).iter().map(Wakeup::to_string).collect();
-        (!words.is_empty()).then(|| words.join(" ")).inspect(|_| counter!(SENT).increment(1))
+        if words.is_empty() {
+            return None;
+        }
+        counter!(SENT).increment(1);
+        Some(words.join(" "))
     }
 }
 

@@ -1,6 +1,11 @@
 //! The record of rewinds and of the hold, and the interval that a rewind may have lost (REW-6 to REW-8).
 //!
-//! The record is one resource, so every host follows it without a poll of its own.
+//! A *rewind* is the loss of the database's latest commits. A host notices it by its *witness*, the numbers of its own
+//! latest commits. The record tells operators in which interval events may have been lost, so that they can have them
+//! resent, and whether all work is on *hold* until an operator releases it.
+//!
+//! The record is one row of `resource`, the table of runtime configuration that every host already follows, so it needs
+//! no poll of its own.
 //!
 //! Invariants:
 //! - An interval starts before a commit that is known to have survived. A row that was written after the rewind proves
@@ -97,12 +102,12 @@ impl Record {
 
     /// Returns `true` if the rewind that lost the commits of `witness` has been recorded.
     pub(super) fn covers(&self, tx: &Transaction<'_>, witness: &Witness) -> bool {
+        let mut later = self.rewinds.items.iter().filter(|rewind| rewind.number > witness.rewinds);
+        if !tx.connection.engine().is_server() {
+            return later.next().is_some();
+        }
         // With several hosts, the next number may have gone to a rewind that lost other commits.
-        let is_within = |rewind: &Rewind| {
-            !tx.connection.engine().is_server()
-                || (rewind.since..=rewind.noticed_at + CLOCK_TOLERANCE / 2).contains(&witness.seen_at)
-        };
-        self.rewinds.items.iter().any(|rewind| rewind.number > witness.rewinds && is_within(rewind))
+        later.any(|rewind| (rewind.since..=rewind.noticed_at + CLOCK_TOLERANCE / 2).contains(&witness.seen_at))
     }
 
     /// Records a rewind that has kept all commits up to `complete_at`. `witness` is from before the rewind.
@@ -120,7 +125,9 @@ impl Record {
         if let Some(witness) = witness {
             let is_known = |rewind: &Rewind| rewind.since == witness.lost_since;
             let has_lost_record = witness.rewinds > self.count || !self.rewinds.items.iter().any(is_known);
-            since = if has_lost_record { since.min(witness.lost_since) } else { since };
+            if has_lost_record {
+                since = since.min(witness.lost_since);
+            }
             noticed_at = noticed_at.max(witness.seen_at);
             self.count = self.count.max(witness.rewinds);
             if witness.is_held && !self.rewinds.held {
@@ -131,7 +138,10 @@ impl Record {
         }
         if self.rewinds.items.len() >= LISTED_MAX {
             let oldest = self.rewinds.items.remove(0);
-            since = if oldest.acknowledged { since } else { since.min(oldest.since) };
+            if !oldest.acknowledged {
+                // The new interval absorbs the one that is dropped, which the operator has yet to deal with.
+                since = since.min(oldest.since);
+            }
         }
         self.count += 1;
         let number = self.count;
@@ -256,8 +266,9 @@ pub(super) async fn complete_at(
     if let Some((_, seen_at)) = writers.iter().find(|(id, _)| *id == lost.writer) {
         return Ok(*seen_at);
     }
-    // It started after the last commit that survived. A row from just before its time could be from after the rewind,
-    // on a server with another clock, unless there is no older one.
+    // The writer of `lost` has no row, so it started after the last commit that survived. A row from just before its
+    // time could be from after the rewind, on a server with another clock. Such a row is used only if there is no older
+    // one.
     let earlier = || writers.iter().map(|(_, seen_at)| *seen_at).filter(|seen_at| *seen_at <= lost.seen_at);
     let certain = earlier().filter(|seen_at| *seen_at < lost.seen_at - CLOCK_TOLERANCE).max();
     Ok(certain.or_else(|| earlier().min()).unwrap_or_default())
@@ -267,6 +278,8 @@ pub(super) async fn complete_at(
 async fn count_runs(connection: &mut Connection<'_>, since: Timestamp) -> Result<u64, SqlError> {
     let since = since.as_millis();
     let mut counts: Vec<i64> = connection.query_all(query!(UNFINISHED_RUNS)).await?;
+    // `retention_key` is the time at which a run ended, with a sign that depends on how it ended, so there are two
+    // ranges to count.
     for (low, high) in [(since - 1, i64::MAX), (-i64::MAX, (1 - since).min(0))] {
         counts.push(connection.query_one(query!(FINISHED_RUNS, low, high, limit = Rewind::RUNS_MAX)).await?);
     }

@@ -1,4 +1,8 @@
-//! Records the rewind of a restore before any host opens the database, so that none has to notice it (REW-7).
+//! Records that a database has been restored from a backup. The CLI calls this before any host opens the database
+//! (REW-7).
+//!
+//! A restore is a *rewind*: the commits after the backup are lost. Recording it here means that no host has to notice
+//! it, and lets the operator hold all work before any of it is repeated.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,4 +1,8 @@
-//! Checks that a webhook's tenant and generation exist (its authority rows).
+//! Checks that the tenant and the pack generation of a new row still exist.
+//!
+//! A request is validated against a host's cached configuration, which may be out of date by the time it commits.
+//! Writes such as `queue::materialize` therefore check again inside their transaction, against the `tenant` and
+//! `generation` rows, which are the *authority*.
 
 use std::collections::{HashMap, HashSet};
 
@@ -26,10 +30,14 @@ type GenerationKey = (PackName, GenerationNumber);
 /// unfinished work, whenever that work commits.
 #[derive(Default)]
 pub(crate) struct Authority {
-    /// With the times of their creation, and their accounts.
-    tenants: HashMap<TenantName, (Timestamp, Accounts)>,
-    /// With whether they are open to new work.
+    tenants: HashMap<TenantName, KnownTenant>,
+    /// The value is `true` if the generation is open to new work.
     generations: HashMap<GenerationKey, bool>,
+}
+
+struct KnownTenant {
+    created_at: Timestamp,
+    accounts: Accounts,
 }
 
 impl Authority {
@@ -83,7 +91,7 @@ impl Authority {
 
     pub(crate) fn receive(&mut self, results: &ReadResults, handle: ReadHandle) -> Result<(), SqlError> {
         for (name, created_at, accounts) in results.read_with(handle, columns!(name, created_at, current_accounts))? {
-            self.tenants.insert(name, (created_at, accounts));
+            self.tenants.insert(name, KnownTenant { created_at, accounts });
         }
         Ok(())
     }
@@ -95,12 +103,12 @@ impl Authority {
 
     /// Returns when a tenant that has passed [`Self::check_tenant`] was created.
     pub(crate) fn created_at(&self, tenant: &TenantName) -> Timestamp {
-        self.tenants[tenant].0
+        self.tenants[tenant].created_at
     }
 
     /// Returns the accounts of a tenant that has passed [`Self::check_tenant`].
     pub(crate) fn accounts(&self, tenant: &TenantName) -> &Accounts {
-        &self.tenants[tenant].1
+        &self.tenants[tenant].accounts
     }
 
     pub(crate) fn check_tenant(&self, tenant: &TenantName) -> Result<(), StoreError> {

@@ -1,4 +1,6 @@
-//! Counter stripes. A counter's value is the sum of its rows, one per stripe.
+//! Merges the stripes of counters. The counts of WorkItems, messages and stored bytes are each kept in several rows,
+//! called *stripes*, whose sum is the value. To *fold* a counter is to move its counts into stripe 0 and delete the
+//! emptied rows.
 //!
 //! Every write connection has a stripe of its own, so no transaction waits for another's counter row. Stripes are not
 //! reused after a restart. To bound their number, a host that starts folds all of them into stripe 0.
@@ -11,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::storage::Usage;
 use forebay_platform::env::Env;
-use forebay_sql::{Connection, SqlError, columns, query};
+use forebay_sql::{Connection, SqlError, columns, query, row_struct};
 
 use super::{COUNT_MESSAGES, COUNT_WORK_ITEMS, Transaction, usage};
 use crate::StoreError;
@@ -76,16 +78,28 @@ enum Generations {
     Inactive,
 }
 
+row_struct! {
+    /// One stripe of a WorkItem counter. The codes stay integers, because newer hosts may use some that this one does
+    /// not know.
+    struct WorkItemStripe {
+        pack: PackName,
+        work_type: i64,
+        generation: i64,
+        state: i64,
+        conclusion: i64,
+        stripe: i64,
+        count: i64,
+    }
+}
+
 /// Folds a page of WorkItem counters. Returns `true` if the page was full.
 async fn fold_work_items(connection: &mut Connection<'_>, generations: Generations) -> Result<bool, SqlError> {
     let only_inactive = generations == Generations::Inactive;
-    let rows = connection.query(query!(WORK_ITEMS, only_inactive, limit = FOLDED_ROWS_MAX)).await?;
-    // The codes stay integers, because newer hosts may use some that this one does not know.
-    let rows: Vec<(PackName, i64, i64, i64, i64, i64, i64)> =
-        rows.all(columns!(pack, work_type, generation, state, conclusion, stripe, count))?;
+    let rows: Vec<WorkItemStripe> =
+        connection.query_all(query!(WORK_ITEMS, only_inactive, limit = FOLDED_ROWS_MAX)).await?;
     let is_full = rows.len() == FOLDED_ROWS_MAX as usize;
     let mut counters: BTreeMap<_, BTreeMap<i64, i64>> = BTreeMap::new();
-    for (pack, work_type, generation, state, conclusion, stripe, count) in rows {
+    for WorkItemStripe { pack, work_type, generation, state, conclusion, stripe, count } in rows {
         let changes = counters.entry((pack, work_type, generation, state, conclusion)).or_default();
         *changes.entry(0).or_default() += count;
         *changes.entry(stripe).or_default() -= count;
@@ -99,7 +113,8 @@ async fn fold_work_items(connection: &mut Connection<'_>, generations: Generatio
     Ok(is_full)
 }
 
-/// Removes the counters of those `notifiers` whose last message this transaction deletes. No erasure would remove them.
+/// Removes the usage counters of those `notifiers` whose last message this transaction deletes. A *notifier* is the
+/// reserved tenant that owns the notifications about a real one. It is never erased, so nothing else would remove them.
 pub(crate) async fn remove_emptied(tx: &mut Transaction<'_>, notifiers: BTreeSet<TenantName>) -> Result<(), SqlError> {
     if notifiers.is_empty() {
         return Ok(());

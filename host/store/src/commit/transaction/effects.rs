@@ -1,4 +1,8 @@
-//! What a transaction has yet to do for runs that affect each other. `runs` does it, after the transaction's own requests.
+//! The work that a transaction has yet to do for runs that affect each other, such as delivering a signal, starting a
+//! child or telling a parent that its child has ended.
+//!
+//! Requests only record such *effects* here. `flows::runs` carries them out afterwards, for the whole group at once.
+//! One kind is a *wind-down*: ending the steps that are still outstanding when their run ends or is cancelled.
 
 use std::collections::HashMap;
 
@@ -29,9 +33,9 @@ pub(crate) struct Effects {
     pub(crate) ended: Vec<(WorkItemId, Ending)>,
     /// Runs whose outstanding steps must be ended.
     pub(crate) wind_downs: Vec<WindDown>,
-    /// The number of steps that it has copied for new replays.
+    /// The number of steps that the transaction has copied into the journals of an operator's new replays.
     pub(crate) copied_steps: u32,
-    /// Their size.
+    /// The size of those steps.
     pub(crate) copied_bytes: u64,
     /// The latest time of the requests that added to this. `None` if there is nothing to do.
     now: Option<Timestamp>,
@@ -56,7 +60,7 @@ pub(crate) enum Ending {
     Finished,
     /// An operator has marked it dead, or it will fail because its journal is full. Its requests are cancelled.
     DeadLettered,
-    /// It is being cancelled, and goes on with its shielded steps.
+    /// It is being cancelled, and goes on with its *shielded* steps, which are exempt so that it can compensate.
     Cancelled,
     /// It was cancelled by force.
     Forced,
@@ -87,10 +91,12 @@ impl WindDown {
     pub(crate) async fn begin(tx: &mut Transaction<'_>, runs: Vec<(WorkItemId, Ending)>) -> Result<(), SqlError> {
         let rows = tx.connection.query(runs.iter().map(|&(id, _)| query!(LAST_STEPS, id))).await?;
         let last_steps = HashMap::<Option<WorkItemId>, Option<u32>>::from_iter(rows.all(columns!(id, last_step))?);
-        tx.effects.wind_downs.extend(runs.into_iter().filter_map(|(run, cause)| {
-            let end_step = last_steps.get(&Some(run)).copied()?? + 1;
-            Some(WindDown { run, cause, next_step: 0, end_step, has_skipped: false })
-        }));
+        for (run, cause) in runs {
+            // A run without steps has nothing to wind down.
+            let Some(&Some(last_step)) = last_steps.get(&Some(run)) else { continue };
+            let end_step = last_step + 1;
+            tx.effects.wind_downs.push(WindDown { run, cause, next_step: 0, end_step, has_skipped: false });
+        }
         Ok(())
     }
 }

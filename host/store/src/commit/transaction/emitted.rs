@@ -1,4 +1,7 @@
 //! New messages that a transaction has accepted but not stored yet.
+//!
+//! Finishes, direct attempts and the send API produce [`EmittedMessage`]s. `delivery::messages::outbox` inserts them in
+//! batches, before the same transaction commits.
 
 use forebay_core::lanes::ShardEpoch;
 use forebay_core::model::account::AccountStamp;
@@ -21,7 +24,8 @@ pub(crate) struct EmittedMessage {
     /// Queue class of the emitting WorkItem, which actions inherit.
     pub(crate) queue_class: QueueClass,
     pub(crate) message: NewMessage,
-    /// If the message takes over the direct attempt of a step, the epoch that has admitted that.
+    /// Set if the message stands for a step's request that is already being sent without one (a *direct attempt*). It
+    /// is the epoch of the shard lease under which that attempt began.
     pub(crate) admitted_in: Option<ShardEpoch>,
     pub(crate) now: Timestamp,
 }

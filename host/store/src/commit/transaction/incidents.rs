@@ -1,4 +1,8 @@
-//! Counts incidents in the transaction that causes them. The crate's `incidents` module reports them.
+//! Counts incidents in the transaction that causes them.
+//!
+//! An *incident* is a problem that the operator should hear of, such as the failed messages of one destination. Its row
+//! in `incident` accumulates occurrences until `operations::incidents` reports them in an operational event and
+//! subtracts them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Display;

@@ -1,4 +1,8 @@
-//! The points in a run's life that a caller can wait for. `flows::runs::waiters` does the waiting.
+//! The points in a run's life that a caller can wait for, such as an HTTP request that is answered with the run's
+//! response.
+//!
+//! A transaction lists the milestones that it reaches. Once it is durable, the writer passes them to
+//! `flows::runs::waiters`, which wakes the callers.
 
 /// Something that a run has done. An end also concerns those who wait for a response, since none will follow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

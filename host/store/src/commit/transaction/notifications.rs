@@ -1,4 +1,6 @@
-//! The changes of which a transaction has yet to notify the application. `delivery::messages::notifications` stores them.
+//! Collects the *notifications* of a transaction: the messages in which Forebay tells the user's application that a run
+//! has ended or a connection has changed. `delivery::messages::notifications` stores them before the same transaction
+//! commits.
 //!
 //! Invariant: without a destination nothing is collected, so the transaction executes no further statement.
 

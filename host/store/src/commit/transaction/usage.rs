@@ -1,4 +1,5 @@
-//! Counts what each tenant stores (QUO-1).
+//! Counts the rows and bytes that each tenant stores, which its quota limits (QUO-1). A tenant's counter is the sum of
+//! several rows, called *stripes*, so that concurrent transactions do not wait for the same row.
 //!
 //! Invariant: whatever inserts, resizes or deletes a counted row records the change in `Transaction::usage`, which is
 //! written with the commit. `operations::maintenance::counters` has the definition in SQL, and checks the counters

@@ -1,4 +1,7 @@
 //! Write classes, which keep one kind of request from delaying another (WRK-1, WRK-2).
+//!
+//! Every request to the group-commit writer has a class, which selects its queue. A flood of webhooks therefore cannot
+//! delay the renewal of a lease, for example.
 
 use strum::{IntoStaticStr, VariantArray};
 
@@ -8,13 +11,16 @@ use strum::{IntoStaticStr, VariantArray};
 pub(crate) enum WriteClass {
     /// Leases, heartbeats and gates: what a host needs to keep its work or to stop it.
     Lease,
-    /// Publish Outcomes and expiries.
+    /// The outcomes of attempts to send messages, and the expiry of messages.
     Outcome,
-    /// Sequencing of the outbox, and the reads that a witness must cover.
+    /// Moving new messages to their shards, and the reads that must run in a write transaction
+    /// (`Store::read_witnessed`).
     Feed,
-    /// Publish Admission.
+    /// Publish Admission: the record that an attempt to send a message is starting.
     Admission,
+    /// The results of executions.
     Finish,
+    /// Claims of WorkItems.
     Claim,
     /// Retention, repairs and operator commands.
     Maintenance,
@@ -33,7 +39,8 @@ impl WriteClass {
         if matches!(self, Self::Intake | Self::Finish) { writers.max(1) } else { 1 }
     }
 
-    /// Returns `true` if the class may insert rows that need ordinals.
+    /// Returns `true` if the class may insert rows that need *ordinals*, the integer keys that the host allocates
+    /// itself.
     pub(super) fn needs_ordinals(self) -> bool {
         !matches!(self, Self::Lease | Self::Feed | Self::Admission)
     }

@@ -1,4 +1,5 @@
-//! Commits a group of requests, retrying on conflicts and isolating requests that fail.
+//! Commits a *group*, the requests that a writer task has collected for one transaction. It retries on conflicts, and
+//! isolates requests that fail so that the others still succeed.
 //!
 //! - **Conflict:** one retry resolves an ordinary race. If it conflicts too, the group is split until the conflicting
 //!   requests are alone. They are retried after the others, up to an attempt limit and a deadline.
@@ -10,7 +11,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use forebay_core::clock::StepHistory;
+use forebay_core::clock::JumpHistory;
 use forebay_core::model::retry::exponential_delay;
 use forebay_platform::env::{self, Env};
 use forebay_sql::SqlError;
@@ -25,7 +26,7 @@ use super::faults::CommitFault;
 use super::requests::{Group, RetryMode};
 use super::task::{Task, TaskDeps};
 use crate::LeaseClock;
-use crate::commit::clock_steps;
+use crate::commit::clock_jumps;
 use crate::commit::transaction::{Transaction, TxClock, TxContext};
 use crate::delivery::messages::notifications;
 use crate::error::StoreError;
@@ -66,8 +67,8 @@ struct PendingGroup {
     conflicts: u32,
 }
 
-/// Result of trying to commit a [`PendingGroup`].
-enum Step {
+/// What to do after trying to commit a [`PendingGroup`].
+enum Next {
     Done(Result<Changes, StoreError>),
     /// A request failed. Commit the halves separately.
     Bisect,
@@ -98,18 +99,20 @@ impl Task {
         while let Some(mut pending) = queue.pop_front() {
             let may_split = splits < SPLITS_MAX && retry == RetryMode::Retryable;
             self.begin();
-            let step = self.step(&mut pending, retry, may_split, deadline).await;
+            let next = self.try_commit(&mut pending, retry, may_split, deadline).await;
             let PendingGroup { group, conflicts } = pending;
             let part = |group| PendingGroup { group, conflicts };
-            match step {
-                Step::Done(outcome) => {
+            match next {
+                Next::Done(outcome) => {
                     self.complete(group, outcome).await;
                 }
-                Step::Bisect => {
+                Next::Bisect => {
                     splits += 1;
-                    group.split(2).into_iter().rev().for_each(|half| queue.push_front(part(half)));
+                    for half in group.split(2).into_iter().rev() {
+                        queue.push_front(part(half));
+                    }
                 }
-                Step::Retry { parts } => queue.extend(group.split(parts).into_iter().map(part)),
+                Next::Retry { parts } => queue.extend(group.split(parts).into_iter().map(part)),
             }
         }
     }
@@ -126,20 +129,26 @@ impl Task {
     }
 
     /// Tries to commit `pending` and decides how to continue.
-    async fn step(&mut self, pending: &mut PendingGroup, retry: RetryMode, may_split: bool, deadline: Instant) -> Step {
+    async fn try_commit(
+        &mut self,
+        pending: &mut PendingGroup,
+        retry: RetryMode,
+        may_split: bool,
+        deadline: Instant,
+    ) -> Next {
         let may_be_stale = self.conn.is_some() && matches!(self.deps.connector, Connector::Server(..));
         match self.attempt_with_timeout(pending, retry, deadline).await {
-            Ok(changes) => Step::Done(Ok(changes)),
-            Err(AttemptError::Request(_)) if pending.group.len() > 1 && may_split => Step::Bisect,
-            Err(AttemptError::Request(error)) => Step::Done(Err(self.request_error(&pending.group, error))),
+            Ok(changes) => Next::Done(Ok(changes)),
+            Err(AttemptError::Request(_)) if pending.group.len() > 1 && may_split => Next::Bisect,
+            Err(AttemptError::Request(error)) => Next::Done(Err(self.request_error(&pending.group, error))),
             Err(AttemptError::Store(StoreError::Unavailable(_))) if may_be_stale => {
                 self.disconnect();
-                Step::Retry { parts: 1 }
+                Next::Retry { parts: 1 }
             }
             Err(AttemptError::Store(error) | AttemptError::TimedOut(error)) => {
                 // The connection may be broken, so reconnect for the next transaction.
                 self.disconnect();
-                Step::Done(Err(error))
+                Next::Done(Err(error))
             }
             Err(AttemptError::Conflict(error)) => {
                 counter!(CONFLICTS).increment(1);
@@ -149,10 +158,10 @@ impl Task {
                 pending.conflicts += 1;
                 if pending.conflicts == ATTEMPTS_MAX || env::has_passed(deadline) {
                     let message = format!("transaction failed after {} conflicts: {error}", pending.conflicts);
-                    return Step::Done(Err(StoreError::Unavailable(message)));
+                    return Next::Done(Err(StoreError::Unavailable(message)));
                 }
                 env::sleep(self.backoff(pending.conflicts)).await;
-                Step::Retry { parts: if pending.conflicts == 1 { 1 } else { CONFLICT_PARTS } }
+                Next::Retry { parts: if pending.conflicts == 1 { 1 } else { CONFLICT_PARTS } }
             }
         }
     }
@@ -194,6 +203,8 @@ impl Task {
         }
     }
 
+    /// Runs one transaction from `BEGIN` to `COMMIT`. Sets `committing` just before the commit is sent, so that a
+    /// timeout can tell whether the outcome is unknown.
     async fn attempt(
         &mut self,
         pending: &mut PendingGroup,
@@ -220,6 +231,7 @@ impl Task {
         let conn = self.connect().await?;
         let _ordinals = conn.reserve_ordinals(pending.group.rows, &witness).await?;
         let sequences = conn.sequences.clone();
+        // The cache of tenants and generations is put back only after the commit, so a rollback discards it.
         let authority = std::mem::take(&mut conn.authority);
         let mut connection = conn.connection();
         #[cfg(test)]
@@ -243,6 +255,7 @@ impl Task {
             Ok(accepted) => accepted,
             Err(error) => return Err(rollback(connection, error).await),
         };
+        // The witness is the number by which this host later notices if the database loses this commit.
         if needs_witness {
             match witness.seal(&mut connection).await {
                 Ok(commit) => changes.commit = Some(commit),
@@ -272,7 +285,7 @@ impl Task {
         CommitFault::trigger(fault, CommitFault::AfterCommit)?;
         conn.authority = authority;
         if let Some(history) = accepted {
-            clock_steps::follow(&env, history);
+            clock_jumps::follow(&env, history);
         }
         Ok(changes)
     }
@@ -300,16 +313,16 @@ fn choose_clock(connection: &Connection<'_>, lease_clock: LeaseClock, env: &Env)
     TxClock::Host { step_ms: env.time().step_ms() }
 }
 
-/// Applies the requests of `group`. Returns the new history if the transaction also accepts a step of the clock.
+/// Applies the requests of `group`. Returns the new history of clock jumps if the transaction also accepts one.
 async fn apply(
     group: &mut Group,
     tx: &mut Transaction<'_>,
     retry: RetryMode,
     env: &Env,
-) -> Result<Option<StepHistory>, SqlError> {
-    let role = clock_steps::begin(tx, env).await?;
+) -> Result<Option<JumpHistory>, SqlError> {
+    let role = clock_jumps::begin(tx, env).await?;
     group.apply(tx, retry).await?;
-    clock_steps::end(tx, role, env).await
+    clock_jumps::end(tx, role, env).await
 }
 
 /// Rolls back after `error`. If that fails too, the connection is dropped, which aborts the transaction.

@@ -124,10 +124,13 @@ impl Notifiers {
             // Rows have been delayed or moved, which no claim of this host would show.
             self.peers.wake(Wakeup::Work);
         }
-        let wakeups = [(changes.gates, Wakeup::Gates), (changes.resources, Wakeup::Resources)];
-        for (_, wakeup) in wakeups.into_iter().filter(|(changed, _)| *changed) {
-            self.wake(wakeup);
-            self.peers.wake(wakeup);
+        if changes.gates {
+            self.wake(Wakeup::Gates);
+            self.peers.wake(Wakeup::Gates);
+        }
+        if changes.resources {
+            self.wake(Wakeup::Resources);
+            self.peers.wake(Wakeup::Resources);
         }
     }
 }

@@ -1,4 +1,8 @@
 //! Writes that carry their own code, and so need no request type of their own.
+//!
+//! Frequent writes have a variant of `Request`, so that the writer can batch their statements. A rare one passes a
+//! closure to `Store::write` or `Store::command`, which wrap it in an [`Operation`] or a [`Command`]. The result is
+//! boxed as `Any` on its way through the writer, and the caller downcasts it.
 
 use std::any::Any;
 use std::sync::Arc;

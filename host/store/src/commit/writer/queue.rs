@@ -1,7 +1,8 @@
 //! The writer's bounded queues, one per [`WriteClass`], and how their requests form groups.
 //!
-//! A group is normally whatever has arrived during the previous commit. It waits for more only if all of its requests
-//! allow that, as those of runs do while the cores have a backlog (see `executor::finish`).
+//! A *group* is the requests that share one transaction, normally whatever has arrived during the previous commit. It
+//! waits for more only if all of its requests allow that. The finishes of runs do so while guests are queueing for the
+//! CPU (see `executor::finish`).
 
 use std::future::poll_fn;
 use std::task::{Context, Poll};
@@ -38,6 +39,16 @@ pub(super) struct Inbox {
     group: Group,
     /// The earliest time at which one of them is due, if there are any.
     due_at: Option<Instant>,
+}
+
+impl Queued {
+    /// Adds the request to `group`, and brings the group's `due_at` forward if the request cannot wait until then.
+    fn join(self, group: &mut Group, due_at: &mut Option<Instant>) {
+        // The sender has another runtime, whose clock a test may have advanced.
+        let latest = self.due_at.min(env::deadline(self.request.delay_max()));
+        *due_at = Some(due_at.map_or(latest, |earliest| earliest.min(latest)));
+        group.push(self.request);
+    }
 }
 
 impl Queue {
@@ -88,7 +99,9 @@ impl Inbox {
                 }
             };
             if !has_received {
-                return self.due_at.take().map(|_| std::mem::take(&mut self.group));
+                // Without a due time the group is empty, which means that the queues are closed.
+                self.due_at.take()?;
+                return Some(std::mem::take(&mut self.group));
             }
         }
     }
@@ -98,18 +111,12 @@ impl Inbox {
     /// Returns `false` if all queues are closed and empty.
     fn poll_requests(&mut self, context: &mut Context<'_>) -> Poll<bool> {
         let Self { receivers, group, due_at } = self;
-        let mut add = |group: &mut Group, queued: Queued| {
-            // The sender has another runtime, whose clock a test may have advanced.
-            let latest = queued.due_at.min(env::deadline(queued.request.delay_max()));
-            *due_at = Some(due_at.map_or(latest, |earliest| earliest.min(latest)));
-            group.push(queued.request);
-        };
         let mut has_received = false;
         let mut is_open = false;
         for receiver in receivers.iter_mut() {
             match receiver.poll_recv(context) {
                 Poll::Ready(Some(queued)) => {
-                    add(group, queued);
+                    queued.join(group, due_at);
                     has_received = true;
                 }
                 Poll::Ready(None) => {}
@@ -123,7 +130,7 @@ impl Inbox {
             while !group.is_full()
                 && let Ok(queued) = receiver.try_recv()
             {
-                add(group, queued);
+                queued.join(group, due_at);
             }
         }
         Poll::Ready(true)

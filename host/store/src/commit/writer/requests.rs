@@ -1,4 +1,8 @@
 //! The writer's request types, the group of requests that share one commit, and the order in which it applies them.
+//!
+//! The `requests!` table below lists each type with its response. A [`Group`] keeps the requests of each type in a
+//! batch, and [`Group::apply`] passes each batch to the module that has its SQL, so that many requests share a few
+//! statements.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -288,7 +292,7 @@ impl Group {
         let mut shards = ShardSet::default();
         let (finish_results, emitted) = finalize::finish(tx, &mut shards, self.finishes.requests(retry)).await?;
         self.finishes.results = finish_results;
-        self.renewals.results = finalize::renew(tx, self.renewals.requests(retry)).await?;
+        self.renewals.results = finalize::renewal::renew(tx, self.renewals.requests(retry)).await?;
         outbox::emit(tx, &mut shards, emitted).await?;
         // These precede the messages, which they may make obsolete.
         self.operations.results = operation::apply(tx, self.operations.requests(retry)).await?;

@@ -52,7 +52,7 @@ pub(crate) struct TaskDeps {
     /// Keeps the data directory locked while the task runs.
     pub(crate) _dir: Arc<DataDir>,
     pub(crate) connector: Connector,
-    /// The row that only this task advances.
+    /// This task's row of `commit_witness`, in which it numbers its commits so that their loss can be noticed.
     pub(crate) witness: WitnessSlot,
     pub(crate) lease_clock: LeaseClock,
     pub(crate) timeouts: TransactionTimeouts,
@@ -116,7 +116,7 @@ impl Task {
             let mut inbox = inbox.lock().await;
             let Some(group) = collect(&mut inbox, &mut closing).await else { break };
             if let (Some(checkpointer), Some(truncator)) = (&mut checkpointer, &truncator) {
-                let _turn = truncator.write_turn().await;
+                let _write_guard = truncator.lock_writes().await;
                 let rows = group.rows;
                 let body_bytes = group.body_bytes;
                 if checkpointer.take_restart() {
@@ -126,6 +126,8 @@ impl Task {
                 checkpointer.record_write(rows, body_bytes);
                 continue;
             }
+            // The inbox stays locked for the start of the commit, which keeps the class's other tasks from taking the
+            // next requests one by one.
             let mut commit = std::pin::pin!(self.commit(group));
             if tokio::time::timeout_at(env::deadline(OVERLAP_AFTER), &mut commit).await.is_err() {
                 drop(inbox);
@@ -155,9 +157,11 @@ impl Task {
 
     /// Registers the start of a transaction, unless it takes the place of one that was rolled back.
     pub(crate) fn begin(&mut self) {
-        if !std::mem::replace(&mut self.in_flight, true)
-            && let Some(durability) = &self.durability
-        {
+        if self.in_flight {
+            return;
+        }
+        self.in_flight = true;
+        if let Some(durability) = &self.durability {
             durability.begin();
         }
     }

@@ -1,4 +1,8 @@
-//! Actions: messages addressed to a pack's own flow. A due action is handed off and becomes a WorkItem.
+//! Actions: the messages that carry a flow's timers. They are addressed to the pack itself instead of a destination.
+//!
+//! An action waits in a shard like any other message. When it is due, it is *handed off*: `transitions` marks it as
+//! terminal and calls [`hand_off`], which creates the WorkItem that runs the timer's flow. The executor then loads the
+//! action as that run's input.
 //!
 //! Invariants:
 //! - The message becomes terminal in the same transaction that creates its WorkItem. A handoff is therefore never
@@ -6,7 +10,7 @@
 //! - An action is handed off as exactly one WorkItem. The compare-and-swap on the message ensures this, backed by a
 //!   unique index.
 //! - An action has the generation that emitted it, until an activation or a drain moves it (GEN-1).
-//! - Its WorkItem joins the lane of its Event's source, where no later event can supersede it.
+//! - Its WorkItem joins the ordering lane of its Event's source, where no later event can supersede it.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -108,7 +112,7 @@ impl Messages<'_> {
 }
 
 /// Creates the WorkItems for actions that have just been handed off, given the time of each handoff by ordinal. They
-/// join their lanes in due order.
+/// join their ordering lanes in due order.
 pub(crate) async fn hand_off(
     tx: &mut Transaction<'_>,
     handoff_times: BTreeMap<i64, Timestamp>,
@@ -127,7 +131,8 @@ pub(crate) async fn hand_off(
         runs.push(action.into_run(at));
     }
     create_runs(tx, Lanes::default(), runs).await?;
-    // A run that replaces a timer also locks its lane first.
+    // The timers are written after the ordering lanes are locked, which is the lock order of a run that replaces a
+    // timer.
     tx.connection.buffer(fired);
     Ok(())
 }

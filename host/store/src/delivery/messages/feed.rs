@@ -1,7 +1,12 @@
-//! A shard's feed: its messages in the order of `seq`.
+//! Reads a shard's *feed*: its message rows in the order of their sequence number, `seq`.
 //!
-//! `seq` is allocated from the shard's row in the transaction that stores it (see `sequencer`), so sequence order equals
-//! commit order. A command such as a cancel gives the message a new `seq`, so that it appears in the feed again.
+//! The host that owns the shard follows the feed with a cursor, to keep its local index of pending messages up to date.
+//! `seq` is allocated from the shard's row in the transaction that stores it, so sequence order equals commit order. On
+//! a server, a new message first waits in the table `message_outbox`, until the owner's next read numbers it (see
+//! `sequencer`).
+//!
+//! A command such as a cancel gives the message a new `seq`, so that it appears in the feed again. Retention *trims*
+//! the feed by deleting finished messages, and records the highest `seq` that it has deleted.
 
 use forebay_core::model::message::MessageEntry;
 use forebay_sql::{Engine, ReadBatch, columns, query};
@@ -64,6 +69,7 @@ impl Messages<'_> {
         nonterminal_only: bool,
         rows_max: u32,
     ) -> Result<FeedPage, StoreError> {
+        // If the messages that were just sequenced directly follow the cursor, they are the page, and need not be read.
         if self.store.is_shared()
             && let Some(segment) = self.sequence(shard, rows_max).await?
             && segment.after == after

@@ -1,12 +1,14 @@
-//! Notifications: messages that tell the application about changes to runs and connections.
+//! Stores notifications: the messages that tell the application about changes to runs and connections.
 //!
-//! A notification about a tenant is an ordinary message of that tenant's [notifier](TenantName::notifier). It therefore
-//! has a lane and a usage counter of its own, and ignores the tenant's tokens, state, quota and erasure.
+//! A transaction collects its notifications while it applies its requests, and the writer calls [`store`] just before
+//! the commit. A notification about a tenant is an ordinary message of that tenant's [notifier](TenantName::notifier),
+//! a reserved owner such as `_acme`. It therefore has a Destination Lane and a usage counter of its own, and is
+//! unaffected by the tenant's tokens, state, quota and erasure.
 //!
 //! Invariants:
 //! - A notification is stored by the transaction that commits its change, and its ID derives from that change (NTF-1).
-//! - Nothing here refuses a change. If the tenant's share is full, the notification is dropped, and a later one says
-//!   so (NTF-4).
+//! - Nothing here refuses a change. If the tenant has too many undelivered notifications, the new one is dropped, and
+//!   a later one says so (NTF-4).
 //! - Only runs and connections cause notifications, so one never causes another.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,8 +46,8 @@ const DROP_PERIOD_MS: i64 = 60_000;
 /// Time for which that report waits. It exceeds the period by more than a transaction can last.
 const DROP_REPORT_DELAY: Duration = Duration::from_secs(120);
 
-/// The first WorkItem of a chain is kept for as long as any other (RET-6). It may be the replay of a finished run, and the
-/// runs of timers share their Event, so the origin is that of its Event's original WorkItem.
+/// Selects a [`Subject`]. `started_by` comes from the first WorkItem of the run, which retention keeps for as long as
+/// any other (RET-6). That one may be a replay, so the origin is read from the original WorkItem of its Event.
 const SUBJECTS: &str = "
     SELECT work_item.id, coalesce(work_item.chain_id, work_item.id) AS run_id, work_item.tenant, work_item.pack,
         coalesce(event.chain_route, event.route) AS flow, {run_status} AS status, work_item.failure_class,
@@ -163,7 +165,8 @@ pub(crate) async fn store(tx: &mut Transaction<'_>, shards: &mut ShardSet) -> Re
 
 /// Returns the reports that these tenants still need. Each is given with the ID and time of a dropped notification.
 ///
-/// The application lists a tenant again when it gets the report, so no attempt to send that may precede a drop.
+/// When the application gets a report, it lists the tenant's runs and connections again. A drop can therefore only be
+/// covered by a report that has had no attempt yet, and needs a new one otherwise.
 async fn report_drops(
     tx: &mut Transaction<'_>,
     dropped: BTreeMap<TenantName, (MessageId, Timestamp)>,

@@ -1,4 +1,8 @@
-//! The transactional outbox: stores emitted messages in the transaction that finishes their WorkItem.
+//! The transactional outbox: stores new messages in the transaction that causes them, such as the finish of a WorkItem.
+//!
+//! The writer calls [`emit`] with the messages that the transaction has collected. Each is assigned to a shard, and
+//! appended to that shard's *feed*, the numbered sequence that its owner follows. On SQLite it gets its number at once.
+//! On a server that is deferred (see `sequencer`).
 //!
 //! Message ids are derived from the event, so a re-execution emits the same ids and duplicates are skipped.
 
@@ -43,7 +47,8 @@ pub(crate) async fn emit(
     }
     let is_deferred = tx.connection.engine().is_server();
     let mut existing_ids = HashSet::new();
-    // Duplicates are rare. On a server they fail the first attempt, which saves all other finishes a round trip.
+    // Duplicates are rare, so a server's first attempt does not look for them, which saves a round trip. A duplicate
+    // then violates the unique index, and the retry of the transaction skips it.
     if !is_deferred || tx.attempt > 0 {
         // A step is stored only by the commit that adds it to its journal.
         let repeatable = emitted.iter().filter(|emitted| emitted.message.step.is_none());
@@ -73,7 +78,8 @@ pub(crate) async fn emit(
             }
             emitted.message.due_at = time.now + delay;
             if emitted.admitted_in.is_some() {
-                // The run's turn has gone on during the direct attempt (STP-16).
+                // The step has already had a direct attempt, made without a message. Its run keeps the seniority that
+                // it has gained meanwhile (STP-16).
                 emitted.message.head_start += emitted.message.due_at.since(emitted.now);
             }
             // The delay of a request is the backoff of its retry, which the watchdog may shorten. A sleep is the flow's own
@@ -100,7 +106,9 @@ pub(crate) async fn emit(
             }
             seq.cast_signed()
         };
-        keys.extend(emitted.key.map(|key| (key, ordinal)));
+        if let Some((key, number)) = emitted.key {
+            keys.push(send::NewKey { key, number, ordinal });
+        }
         messages.push(insert_message(&emitted, ordinal, shard, seq, bytes, queued_at));
         payloads.push(insert_payload(&mut tx.connection, emitted, ordinal));
     }
@@ -181,7 +189,8 @@ fn insert_message(
     )
 }
 
-/// Neither a tenant's name nor a message ID contains a colon, so no tenant can produce another's `webhook-id`.
+/// Prefixes an idempotency key with its tenant. Neither a tenant's name nor a message ID contains a colon, so no tenant
+/// can produce another's `webhook-id`.
 pub(crate) fn scoped_key(tenant: &TenantName, key: impl std::fmt::Display) -> String {
     format!("{tenant}:{key}")
 }

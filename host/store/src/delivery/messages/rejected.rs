@@ -1,4 +1,9 @@
-//! The messages that wait for a retry after a rejection, by the fingerprint of their credential (CRD-23).
+//! Finds the messages that wait for a retry because a destination rejected their credential, and makes them due
+//! (CRD-23).
+//!
+//! Such a message stores the *fingerprint* (a hash) of the rejected credential. The owner of its shard compares that
+//! with the credential's current fingerprint. If the credential has been replaced, it retries the message at once
+//! instead of waiting for the backoff.
 
 use forebay_core::model::message::MessageEntry;
 use forebay_core::model::time::Timestamp;

@@ -1,4 +1,7 @@
-//! Messages that no flow emitted: those of the send API, and the host's own.
+//! Accepts the messages that no flow has emitted: those of the send API, and the host's own operational events.
+//!
+//! The writer calls [`apply`] with all requests of a group commit. It checks their idempotency keys and the tenants'
+//! quotas, and adds the accepted messages to the transaction, from which `outbox` stores them.
 //!
 //! Invariants:
 //! - A request is stored completely or not at all, and its messages keep their order (SND-1).
@@ -17,6 +20,7 @@ use forebay_core::model::storage::StorageQuota;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{ReadBatch, SqlError, query, row_struct};
 
+use crate::StoreError;
 use crate::commit::transaction::emitted::{EmittedMessage, SendKey};
 use crate::commit::transaction::usage::UsageByTenant;
 use crate::commit::transaction::{Results, Transaction};
@@ -114,24 +118,26 @@ pub(crate) async fn apply(
         return Ok(Vec::new());
     }
     let mut state = SendState::load(tx, &requests).await?;
-    let decide = |request: SendRequest| {
-        tx.authority.check_tenant(&request.tenant)?;
-        let quota = (sender == Sender::Tenant).then(|| tx.tenants.quota(&request.tenant));
-        let accounts = tx.authority.accounts(&request.tenant).stamp(None);
-        Ok(state.decide(request, quota, &accounts, &mut tx.sent_messages))
-    };
-    Ok(requests.into_iter().map(decide).collect())
+    Ok(requests.into_iter().map(|request| state.apply(tx, request, sender)).collect())
 }
 
-/// Records keys, each with its position and its message's ordinal.
-pub(super) fn insert_keys(tx: &mut Transaction<'_>, mut keys: Vec<((SendKey, u32), i64)>) {
+/// A row to add to `message_key`.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct NewKey {
+    pub(super) key: SendKey,
+    /// The position of the message among those of its key.
+    pub(super) number: u32,
+    /// The ordinal of the message.
+    pub(super) ordinal: i64,
+}
+
+/// Records the idempotency keys of new messages.
+pub(super) fn insert_keys(tx: &mut Transaction<'_>, mut keys: Vec<NewKey>) {
     // A consistent order avoids deadlocks between overlapping batches.
     keys.sort_unstable();
-    tx.connection.buffer(
-        keys.into_iter().map(|((SendKey { id, fingerprint }, number), ordinal)| {
-            query!(INSERT_KEY, ordinal, id, number, fingerprint)
-        }),
-    );
+    tx.connection.buffer(keys.into_iter().map(|NewKey { key: SendKey { id, fingerprint }, number, ordinal }| {
+        query!(INSERT_KEY, ordinal, id, number, fingerprint)
+    }));
 }
 
 impl SendState {
@@ -157,6 +163,23 @@ impl SendState {
         Ok(Self { keys, usage: UsageByTenant::receive(&results, usage)? })
     }
 
+    /// Decides one request, and adds its new messages to `tx`. Fails if the tenant does not exist.
+    fn apply(
+        &mut self,
+        tx: &mut Transaction<'_>,
+        request: SendRequest,
+        sender: Sender,
+    ) -> Result<SendOutcome, StoreError> {
+        tx.authority.check_tenant(&request.tenant)?;
+        let quota = match sender {
+            Sender::Tenant => Some(tx.tenants.quota(&request.tenant)),
+            Sender::Host => None,
+        };
+        let accounts = tx.authority.accounts(&request.tenant).stamp(None);
+        Ok(self.decide(request, quota, &accounts, &mut tx.sent_messages))
+    }
+
+    /// Accepts all of a request or none of it. The state and `emitted` change only if it is accepted.
     fn decide(
         &mut self,
         request: SendRequest,

@@ -1,4 +1,5 @@
-//! Gives messages their place in a shard's feed.
+//! Gives messages their sequence number in a shard's *feed*, the ordered list of changes that the shard's owner
+//! follows.
 //!
 //! Sequence order must equal commit order, so transactions that allocate from one shard run one at a time. That costs
 //! SQLite's single writer nothing, and it numbers messages as it stores them. On a server, it would serialize all
@@ -40,8 +41,9 @@ pub(super) struct Pending {
 
 const INSERT: &str = "INSERT INTO message_outbox (shard, ordinal, generation) VALUES {batch}";
 
-/// With `shard = :shard`, the primary key would yield the same order. PostgreSQL would read all of it for an empty shard
-/// if its statistics show only one.
+/// Selects the oldest outbox rows of a shard. It uses `BETWEEN` because, with `shard = :shard`, the primary key would
+/// yield the same order. PostgreSQL would then read the whole table for an empty shard, if its statistics show only one
+/// shard.
 pub(crate) const OLDEST: &str = "
     SELECT pending.id AS outbox_id, pending.generation AS outbox_generation, message.ordinal, {message_entry}
     FROM (
@@ -55,7 +57,8 @@ const ASSIGN: &str = "
 
 const DELETE: &str = "DELETE FROM message_outbox WHERE id IN {batch}";
 
-/// Raises a shard's trim mark. An index behind the mark may have missed a terminal state.
+/// Raises a shard's trim mark, the highest `seq` whose message has been deleted. An index behind the mark may have
+/// missed a terminal state.
 pub(crate) const TRIM: &str = "
     INSERT INTO shard_trim (shard, seq) VALUES {batch}
     ON CONFLICT (shard) DO UPDATE SET seq = greatest(shard_trim.seq, excluded.seq)";
@@ -95,11 +98,13 @@ pub(crate) async fn apply(
     let (fetched, handles) = shards
         .load_with(tx, |reads| {
             let mut seen = BTreeSet::new();
-            let read = |&Sequence { shard, rows_max }: &Sequence| {
+            let mut handles = Vec::with_capacity(requests.len());
+            for &Sequence { shard, rows_max } in &requests {
                 // A second request for a shard would read the same rows.
-                reads.add(query!(OLDEST, shard, limit = if seen.insert(shard) { rows_max } else { 0 }))
-            };
-            requests.iter().map(read).collect::<Vec<_>>()
+                let limit = if seen.insert(shard) { rows_max } else { 0 };
+                handles.push(reads.add(query!(OLDEST, shard, limit)));
+            }
+            handles
         })
         .await?;
     let mut results = Vec::new();
@@ -112,12 +117,16 @@ pub(crate) async fn apply(
             continue;
         };
         let rows: Vec<OutboxRow> = fetched.read(handle)?;
+        // The outbox may have more rows, so the owner must read again.
         if rows.len() >= rows_max as usize {
             tx.feeds.mark_changed(shard);
         }
         let end = after + rows.len() as u64;
         let has_gap = rows.iter().any(|row| row.message.is_none());
-        trims.extend(has_gap.then(|| query!(TRIM, shard, seq = end)));
+        if has_gap {
+            // Retention has deleted a message before its last change reached the feed, so an index may have missed it.
+            trims.push(query!(TRIM, shard, seq = end));
+        }
         deletes.extend(rows.iter().map(|row| query!(DELETE, id = row.id)));
         let numbered = number(rows, || shards.next_seq(shard));
         assignments.extend(numbered.iter().map(|(&ordinal, entry)| {
@@ -143,7 +152,8 @@ fn number(mut rows: Vec<OutboxRow>, mut next_seq: impl FnMut() -> u64) -> BTreeM
         // A newer generation has a row of its own.
         if let Some((ordinal, entry)) = row.message.filter(|(_, entry)| entry.generation == row.generation) {
             let entry = entries.entry(ordinal).or_insert(entry);
-            (entry.seq, entry.position) = (seq, entry.position.min(seq));
+            entry.seq = seq;
+            entry.position = entry.position.min(seq);
         }
     }
     entries

@@ -1,7 +1,12 @@
-//! State transitions of stored messages.
+//! State transitions of stored messages, for the publisher's attempts and for operators' commands.
 //!
-//! A transaction loads all affected rows once, applies each request to them in memory, and writes the changes back with
-//! a compare-and-swap on the values that it loaded.
+//! A transaction loads all affected rows once into a [`MessageSet`], applies each request to them in memory, and writes
+//! the changes back with a compare-and-swap on the values that it loaded.
+//!
+//! *Admission* is the durable record that an attempt is starting. It needs the lease on the message's shard, whose
+//! *epoch* is the fencing token. A message's *generation* increases when it is scheduled anew, which makes earlier
+//! claims stale. A message may carry a run's *step*, or be an *action*: a flow's timer, which starts a run. A command
+//! *resequences* a message: it appears again in the feed of changes that its shard's owner follows.
 //!
 //! | from | to | trigger |
 //! |---|---|---|
@@ -42,7 +47,7 @@ use super::{
     actions,
 };
 use crate::StoreTime;
-use crate::commit::clock_steps::LatestStep;
+use crate::commit::clock_jumps::LatestJump;
 use crate::commit::transaction::incidents::IncidentKind;
 use crate::commit::transaction::{Transaction, TxClock};
 use crate::delivery::sharding::{Partitions, ShardId};
@@ -137,15 +142,33 @@ struct Entry {
     step: Option<(StepTag, WorkItemId)>,
     /// Whether it is a step that its flow has aborted.
     is_aborted: bool,
-    /// For a step, the response that this transaction records, with the start and the end of its attempt.
-    step_outcome: Option<(StepOutcome, Timestamp, Timestamp)>,
+    /// For a step, the response that this transaction records.
+    step_outcome: Option<StepEnd>,
     /// Whether the outcome has been taken for the journal.
     is_journaled: bool,
     tenant: TenantName,
     destination: DestinationName,
-    /// Whether the message was sent directly.
+    /// Whether the message has no Event, as those of the send API. Only these count towards the tenant's backlog.
     is_sent: bool,
     change: Change,
+}
+
+/// How a step has ended, and when its last attempt began and ended.
+struct StepEnd {
+    outcome: StepOutcome,
+    sent_at: Timestamp,
+    at: Timestamp,
+}
+
+/// The times by which a batch of admissions is decided.
+#[derive(Clone, Copy)]
+struct AdmissionTimes {
+    /// The caller's time, which is recorded as the start of the attempts.
+    now: Timestamp,
+    /// The time that has certainly been reached. `None` if the host's own check of the due time can be relied on.
+    reached: Option<Timestamp>,
+    /// The store's time without any pending clock jump.
+    trusted: Timestamp,
 }
 
 /// How an [`Entry`] must be written back.
@@ -168,20 +191,30 @@ impl Entry {
 
     /// If this transaction made a step terminal, returns the outcome for its flow.
     fn finish_step(&mut self, message: MessageId) -> Option<FinishedStep> {
-        let ((tag, work_item), at) = self.step.zip(self.lifecycle.finished_at)?;
-        if std::mem::replace(&mut self.is_journaled, true) {
+        let (tag, work_item) = self.step?;
+        let finished_at = self.lifecycle.finished_at?;
+        if self.is_journaled {
             return None;
         }
-        let (outcome, sent_at, at) = match self.step_outcome.take() {
+        self.is_journaled = true;
+        let StepEnd { outcome, sent_at, at } = match self.step_outcome.take() {
             Some(response) => response,
-            None if self.is_aborted => (Err(StepError::aborted(self.lifecycle.uncertain_attempts)), at, at),
-            None => (Err(step_error(&self.lifecycle, self.error.as_deref())), at, at),
+            None => StepEnd { outcome: Err(self.error_for_flow()), sent_at: finished_at, at: finished_at },
         };
         let sent_at = (!tag.is_timer).then_some(sent_at);
+        // The flow now decides what happens next, so an operator must not be able to redrive the message.
         if self.lifecycle.state == MessageState::Dead {
             self.lifecycle.state = MessageState::HandedOff;
         }
         Some(FinishedStep { work_item, number: tag.number, message, outcome, sent_at, at })
+    }
+
+    /// Returns the error of a step that has ended without a response.
+    fn error_for_flow(&self) -> StepError {
+        if self.is_aborted {
+            return StepError::aborted(self.lifecycle.uncertain_attempts);
+        }
+        step_error(&self.lifecycle, self.error.as_deref())
     }
 
     /// Returns the incident, if an attempt in this transaction left the message to an operator.
@@ -203,7 +236,7 @@ impl Entry {
     }
 
     /// Returns `true` if a first attempt would come before the due time. A delay goes by the `trusted` time, whereas a
-    /// named time must have been `reached` even if a pending step is right.
+    /// named time must have been `reached` even if a pending clock jump turns out to be right.
     fn is_early(&self, reached: Timestamp, trusted: Timestamp) -> bool {
         let now = if self.delayed_at.is_some() { trusted } else { reached };
         self.lifecycle.state == MessageState::Scheduled && now < self.lifecycle.due_at
@@ -281,7 +314,7 @@ impl FromRow<Self> for Entry {
 macro_rules! update {
     ($sql:ident, $entry:ident $(, $name:ident = $value:expr)*) => {{
         let (duration_ms, response) = $entry.success.map(|trace| (trace.duration_ms, trace.response)).unzip();
-        // The indexes on these two must hold only unfinished messages.
+        // The indexes on `failing_since` and `uncertain_since` must contain only unfinished messages.
         let is_finished = $entry.lifecycle.state.is_terminal();
         let is_held = $entry.lifecycle.state == MessageState::Uncertain;
         let failing_since = if is_finished || is_held { None } else { $entry.failing_since };
@@ -327,9 +360,9 @@ pub(crate) struct MessageSet<'s> {
     shards: &'s mut ShardSet,
     /// The database's time, if leases use its clock.
     database_time: Option<StoreTime>,
-    /// The pending step of the host's clock, if the store uses that clock.
+    /// The pending jump of the host's clock, if the store uses that clock.
     host_step_ms: i64,
-    latest_step: Option<LatestStep>,
+    latest_jump: Option<LatestJump>,
     /// Whether other hosts may own shards.
     is_shared: bool,
 }
@@ -377,7 +410,7 @@ impl<'s> MessageSet<'s> {
             shards,
             database_time: tx.database_time(),
             host_step_ms: if let TxClock::Host { step_ms } = tx.context.clock { step_ms } else { 0 },
-            latest_step: tx.latest_step,
+            latest_jump: tx.latest_jump,
             is_shared,
         }
     }
@@ -387,9 +420,9 @@ impl<'s> MessageSet<'s> {
         self.database_time.map_or(self.corrected(now), |time| time.now)
     }
 
-    /// Converts a caller's time, which may have been read before a step of the clock was accepted.
+    /// Converts a caller's time, which may have been read before a clock jump was accepted.
     fn corrected(&self, now: Timestamp) -> Timestamp {
-        now.shifted(LatestStep::correction(self.latest_step, now))
+        now.shifted(LatestJump::correction(self.latest_jump, now))
     }
 
     /// Returns the message if it belongs to the lease's shard and the lease has not been lost.
@@ -430,49 +463,66 @@ impl<'s> MessageSet<'s> {
         self.entries.get_mut(&id)?.finish_step(id)
     }
 
+    /// Decides Publish Admission for each item, in order.
     pub(crate) fn admit(&mut self, request: OwnerRequest<AdmissionRequest>) -> Vec<Admission> {
         let OwnerRequest { lease, items, now } = request;
         let can_admit = self.fence_admission(&lease, now);
         let refusal = if self.shards.fence(&lease).is_some() { Admission::LeaseExpired } else { Admission::Fenced };
+        if !can_admit {
+            return vec![refusal; items.len()];
+        }
         let database_now = self.database_time.map(|time| time.earliest);
         let partitions = self.partitions.clone();
-        let shard_count = self.shard_count;
         let now = self.corrected(now);
-        // The host's own clock can only contradict the claim if it has stepped.
-        let has_stepped = self.host_step_ms < 0 || self.latest_step.is_some();
-        let reached = database_now.or(has_stepped.then_some(now.shifted(self.host_step_ms.min(0))));
-        let trusted = self.time(now);
-        let admit = |item: AdmissionRequest| {
-            if !can_admit {
-                return refusal;
-            }
-            let Some(entry) = self.get_owned(item.id, &lease) else { return Admission::Stale };
-            // The transaction that aborted the step could not cancel a message that was locked or in flight.
-            if entry.is_aborted {
-                self.abandon(item.id, now);
-                return Admission::Stale;
-            }
-            let is_current = entry.lifecycle.state.is_pending() && entry.lifecycle.generation == item.generation;
-            if is_current && reached.is_some_and(|reached| entry.is_early(reached, trusted)) {
-                return Admission::NotDue;
-            }
-            // The destination has been given a limit since the step was queued, and each shard would use all of it (STP-17).
-            if is_current
-                && entry.step.is_some()
-                && let Some(home) =
-                    partitions.home_if_misplaced(&entry.tenant, &entry.destination, entry.shard, shard_count)
-            {
-                entry.move_to(home);
-                return Admission::Stale;
-            }
-            let Some(attempt) = entry.lifecycle.admit(item.generation, now) else { return Admission::Stale };
-            entry.admitted_epoch = lease.epoch;
-            entry.mark_updated();
-            Admission::Admitted { attempt }
+        // The host has checked the due time when it claimed the message. Its own clock can only contradict that if it
+        // has jumped since.
+        let has_jumped = self.host_step_ms < 0 || self.latest_jump.is_some();
+        let reached = match database_now {
+            Some(time) => Some(time),
+            None if has_jumped => Some(now.shifted(self.host_step_ms.min(0))),
+            None => None,
         };
-        items.into_iter().map(admit).collect()
+        let times = AdmissionTimes { now, reached, trusted: self.time(now) };
+        items.into_iter().map(|item| self.admit_one(item, &lease, &partitions, times)).collect()
     }
 
+    /// Decides one admission under a `lease` that allows it.
+    fn admit_one(
+        &mut self,
+        item: AdmissionRequest,
+        lease: &ShardLease,
+        partitions: &Partitions,
+        times: AdmissionTimes,
+    ) -> Admission {
+        let AdmissionTimes { now, reached, trusted } = times;
+        let shard_count = self.shard_count;
+        let Some(entry) = self.get_owned(item.id, lease) else { return Admission::Stale };
+        // The transaction that aborted the step could not cancel a message that was locked or in flight.
+        if entry.is_aborted {
+            self.abandon(item.id, now);
+            return Admission::Stale;
+        }
+        let is_current = entry.lifecycle.state.is_pending() && entry.lifecycle.generation == item.generation;
+        if is_current && reached.is_some_and(|reached| entry.is_early(reached, trusted)) {
+            return Admission::NotDue;
+        }
+        // If the destination has been given a limit since the step was queued, each shard would use all of that limit.
+        // So the step moves to the one shard that enforces it (STP-17).
+        if is_current
+            && entry.step.is_some()
+            && let Some(home) =
+                partitions.home_if_misplaced(&entry.tenant, &entry.destination, entry.shard, shard_count)
+        {
+            entry.move_to(home);
+            return Admission::Stale;
+        }
+        let Some(attempt) = entry.lifecycle.admit(item.generation, now) else { return Admission::Stale };
+        entry.admitted_epoch = lease.epoch;
+        entry.mark_updated();
+        Admission::Admitted { attempt }
+    }
+
+    /// Records the outcomes of attempts. Returns for each whether it was applied.
     pub(crate) fn record(&mut self, request: OwnerRequest<OutcomeRecord>) -> Vec<bool> {
         let OwnerRequest { lease, items, now } = request;
         let tenants = self.tenants.clone();
@@ -494,8 +544,8 @@ impl<'s> MessageSet<'s> {
         tenants: &TenantDirectory,
         now: Timestamp,
     ) -> bool {
-        let latest_step = self.latest_step;
-        let outcome = in_present_time(outcome, latest_step);
+        let latest_jump = self.latest_jump;
+        let outcome = in_present_time(outcome, latest_jump);
         let now = self.corrected(now);
         let Some(entry) = self.get_admitted(outcome.id, lease) else { return false };
         let sent_at = outcome.sent_at();
@@ -511,17 +561,19 @@ impl<'s> MessageSet<'s> {
         entry.error = error.clone();
         if matches!(entry.lifecycle.state, MessageState::Published | MessageState::HandedOff) {
             entry.success = trace;
-            entry.step_outcome = outcome.step_outcome.map(|step| (step, sent_at, outcome.ended_at));
+            entry.step_outcome =
+                outcome.step_outcome.map(|step| StepEnd { outcome: step, sent_at, at: outcome.ended_at });
         } else {
             entry.failed_attempts += 1;
             entry.unfinished_writes += u32::from(trace.as_ref().is_some_and(|trace| trace.is_unfinished_write));
             let started_at = entry.lifecycle.admitted_at.unwrap_or(now);
-            let started_at = started_at.shifted(LatestStep::correction(latest_step, started_at));
+            let started_at = started_at.shifted(LatestJump::correction(latest_jump, started_at));
             entry.failing_since.get_or_insert(started_at);
             if uncertain || entry.lifecycle.state == MessageState::Uncertain {
                 entry.uncertain_since.get_or_insert(started_at);
             }
-            // The log can be a hundred times as large as its message (QUO-4).
+            // The log can be a hundred times as large as its message, so a tenant that is far over its quota gets only
+            // its first entry (QUO-4).
             if entry.logged_attempts > 0 && tenants.level(&entry.tenant) >= QuotaLevel::Overrun {
                 return true;
             }
@@ -534,18 +586,20 @@ impl<'s> MessageSet<'s> {
         true
     }
 
+    /// Ends pending messages as expired. Returns for each item whether it was applied.
     pub(crate) fn expire(&mut self, request: OwnerRequest<AdmissionRequest>) -> Vec<bool> {
         let OwnerRequest { lease, items, now } = request;
         let now = self.corrected(now);
-        let expire = |item: AdmissionRequest| {
-            let Some(entry) = self.get_owned(item.id, &lease) else { return false };
-            if !entry.lifecycle.expire(item.generation, now) {
-                return false;
-            }
-            entry.mark_updated();
-            true
-        };
-        items.into_iter().map(expire).collect()
+        items.into_iter().map(|item| self.expire_one(item, &lease, now)).collect()
+    }
+
+    fn expire_one(&mut self, item: AdmissionRequest, lease: &ShardLease, now: Timestamp) -> bool {
+        let Some(entry) = self.get_owned(item.id, lease) else { return false };
+        if !entry.lifecycle.expire(item.generation, now) {
+            return false;
+        }
+        entry.mark_updated();
+        true
     }
 
     /// Returns `true` for the timer of a sleep, a wait or a call. No operator may make it end early (SLP-1).
@@ -635,24 +689,25 @@ impl<'s> MessageSet<'s> {
 
     pub(crate) fn redrive(&mut self, ids: &[MessageId], now: Timestamp) -> Vec<RedriveOutcome> {
         let now = self.time(now);
-        let redrive = |id: MessageId| {
-            let Some(entry) = self.entries.get_mut(&id) else { return RedriveOutcome::NotFound };
-            if entry.step.is_some() && entry.lifecycle.state == MessageState::Dead {
-                // The step failed earlier in this transaction.
-                return RedriveOutcome::NotDead(MessageState::HandedOff);
-            }
-            match entry.lifecycle.redrive(now) {
-                Ok(generation) => {
-                    if entry.lifecycle.due_at == now {
-                        entry.delayed_at = Some(now);
-                    }
-                    RedriveOutcome::Redriven { generation: entry.mark_new_generation(generation, Some(now)) }
+        ids.iter().map(|&id| self.redrive_one(id, now)).collect()
+    }
+
+    fn redrive_one(&mut self, id: MessageId, now: Timestamp) -> RedriveOutcome {
+        let Some(entry) = self.entries.get_mut(&id) else { return RedriveOutcome::NotFound };
+        if entry.step.is_some() && entry.lifecycle.state == MessageState::Dead {
+            // The step failed earlier in this transaction, and will be stored as handed off.
+            return RedriveOutcome::NotDead(MessageState::HandedOff);
+        }
+        match entry.lifecycle.redrive(now) {
+            Ok(generation) => {
+                if entry.lifecycle.due_at == now {
+                    entry.delayed_at = Some(now);
                 }
-                Err(RedriveRejection::Expired(expire_at)) => RedriveOutcome::Expired(expire_at),
-                Err(RedriveRejection::NotDead(state)) => RedriveOutcome::NotDead(state),
+                RedriveOutcome::Redriven { generation: entry.mark_new_generation(generation, Some(now)) }
             }
-        };
-        ids.iter().copied().map(redrive).collect()
+            Err(RedriveRejection::Expired(expire_at)) => RedriveOutcome::Expired(expire_at),
+            Err(RedriveRejection::NotDead(state)) => RedriveOutcome::NotDead(state),
+        }
     }
 
     pub(crate) fn resolve(&mut self, id: MessageId, resolution: Resolution, now: Timestamp) -> ResolveOutcome {
@@ -678,9 +733,10 @@ impl<'s> MessageSet<'s> {
     ) -> u64 {
         let mut rows = 0;
         for id in ids {
-            let is_pending =
-                |entry: &&mut Entry| entry.lifecycle.state.is_pending() && entry.effective_generation() == Some(from);
-            let Some(entry) = self.entries.get_mut(id).filter(is_pending) else { continue };
+            let Some(entry) = self.entries.get_mut(id) else { continue };
+            if !entry.lifecycle.state.is_pending() || entry.effective_generation() != Some(from) {
+                continue;
+            }
             rows += 1;
             match to {
                 Some(to) => entry.drained_to = Some(to),
@@ -704,6 +760,7 @@ impl<'s> MessageSet<'s> {
         let mut steps = Vec::new();
         let mut timers = Vec::new();
         for (id, mut entry) in self.entries {
+            // This is read first, because `finish_step` also marks a failed step as handed off.
             let has_fired = entry.lifecycle.state == MessageState::HandedOff;
             match entry.finish_step(id) {
                 Some(step) if entry.step.is_some_and(|(tag, _)| tag.is_timer) => {
@@ -740,9 +797,9 @@ impl<'s> MessageSet<'s> {
     }
 }
 
-/// Converts the times of an attempt that began before a step of the clock was accepted (TL-15).
-fn in_present_time(mut outcome: OutcomeRecord, latest_step: Option<LatestStep>) -> OutcomeRecord {
-    let correction = LatestStep::correction(latest_step, outcome.ended_at);
+/// Converts the times of an attempt that began before a clock jump was accepted (TL-15).
+fn in_present_time(mut outcome: OutcomeRecord, latest_jump: Option<LatestJump>) -> OutcomeRecord {
+    let correction = LatestJump::correction(latest_jump, outcome.ended_at);
     outcome.ended_at = outcome.ended_at.shifted(correction);
     if let AfterAttempt::RetryAt(at) = &mut outcome.after {
         *at = at.shifted(correction);
@@ -755,7 +812,8 @@ async fn write_resequenced(
     shards: &mut ShardSet,
     mut entries: Vec<Entry>,
 ) -> Result<(), SqlError> {
-    // Messages that move to the end of a lane together keep their relative order.
+    // Messages that move to the end of a lane together keep their relative order. Those that are not sequenced yet have
+    // their negated ordinal as a position, and come last.
     entries.sort_unstable_by_key(|entry| (entry.lane_seq < 0, entry.lane_seq.abs()));
     let mut updates = Vec::with_capacity(entries.len());
     let mut pending = Vec::new();

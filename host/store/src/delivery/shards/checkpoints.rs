@@ -1,4 +1,5 @@
-//! Catalog of valid shard index checkpoints.
+//! The catalog of valid checkpoints. A checkpoint is a copy of the local index that a shard's owner keeps of its
+//! pending messages, from which the next owner can start instead of reading them all.
 //!
 //! The checkpoint data lives in an object store, which former owners of a shard may still be writing to. A checkpoint
 //! is only valid once the current owner has recorded it here under its lease. The recorded digest covers all its data.
@@ -92,7 +93,7 @@ const DELETE: &str = "DELETE FROM shard_checkpoint WHERE shard = :shard AND epoc
 
 from_row!(CheckpointRow { shard, epoch, number, applied, bytes, digest, created_at });
 
-/// Applies requests in order.
+/// Applies requests in order. Returns for each the checkpoints that remain, or `None` if its lease has been lost.
 pub(crate) async fn apply(
     tx: &mut Transaction<'_>,
     shards: &mut ShardSet,

@@ -1,4 +1,8 @@
-//! Destinations managed at run time, which are stored as resources. Removing one does not delete its messages.
+//! Stores the destinations (APIs and receivers that packs send to) that are managed through the admin API instead of
+//! the configuration.
+//!
+//! Each is a versioned document in `catalog::resources`, and is either shared or owned by one tenant. Removing one does
+//! not delete its messages, so [`Destinations::count_pending`] lets the caller check for those first.
 
 use forebay_api::PendingMessages;
 use forebay_core::model::destination::{API_DESTINATIONS_MAX, OWNED_DESTINATIONS_MAX};
@@ -14,7 +18,7 @@ use crate::{ResourceChange, ResourceKey, ResourceOp, ResourceOutcome, StoreError
 /// Resource kind of destinations.
 pub const DESTINATION_KIND: &str = "destination";
 
-/// Count at which [`Destinations::count_pending`](crate::handles::Destinations::count_pending) stops scanning.
+/// Count at which [`Destinations::count_pending`] stops scanning.
 pub const PENDING_COUNT_MAX: u64 = 100_000;
 
 const SCAN_PAGE_ROWS: u32 = 10_000;
@@ -75,7 +79,7 @@ impl Destinations<'_> {
         self.store.read_durable("destinations", async |connection| Ok(load_all(connection, owner).await?)).await
     }
 
-    /// Like [`Destinations::list`](crate::handles::Destinations::list) for the shared ones, but witnessed.
+    /// Like [`Destinations::list`] for the shared ones, but witnessed.
     ///
     /// # Errors
     ///

@@ -1,6 +1,10 @@
-//! What stops a Destination Lane in every shard: its gate, and a backoff that its destination has asked for.
+//! Stores what stops a Destination Lane, the queue of one tenant's messages to one destination, on all hosts at once.
 //!
-//! Only paused and closed gates and recent backoffs have rows. Every host reads all of them when their version changes.
+//! A *gate* says whether the lane is open, paused or closed. An operator or the owning tenant sets it, or the host does
+//! when the destination responds that it is gone. A *backoff* is a temporary pause that the destination has asked for.
+//!
+//! Only paused and closed gates and recent backoffs have rows. Every change increments one version number, which each
+//! host polls. It reads all rows again when that has changed.
 
 use std::time::Duration;
 
@@ -96,7 +100,7 @@ impl Destinations<'_> {
             .await
     }
 
-    /// Like [`Destinations::gates`](crate::handles::Destinations::gates), but witnessed, and with a version that is not newer than the gates.
+    /// Like [`Destinations::gates`], but witnessed, and with a version that is not newer than the gates.
     ///
     /// # Errors
     ///
@@ -211,6 +215,7 @@ pub(crate) fn begin_change(tx: &mut Transaction<'_>) {
 }
 
 async fn set(tx: &mut Transaction<'_>, change: GateChange) -> Result<(), SqlError> {
+    // A response can arrive after its tenant was deleted, and must not leave a row behind then.
     if let (GateOrigin::Destination, Some(tenant)) = (change.origin, &change.tenant)
         && !tenant.is_reserved()
     {
@@ -223,6 +228,7 @@ async fn set(tx: &mut Transaction<'_>, change: GateChange) -> Result<(), SqlErro
     begin_change(tx);
     let GateChange { ref destination, tenant, gate, reason, origin, now } = change;
     let tenant = tenant.as_ref().map_or("", TenantName::as_str);
+    // `INSERT` leaves an existing row alone, so each origin first deletes the rows that it may override.
     match (origin, gate, tenant) {
         (GateOrigin::Destination, _, _) => {}
         (GateOrigin::Tenant, _, _) => tx.connection.buffer(query!(OPEN_AS_TENANT, destination, tenant)),

@@ -1,8 +1,12 @@
-//! Heartbeats: the one periodic write of a host.
+//! Heartbeats: the one periodic write of a host, from which the timeline learns how to divide the shards.
 //!
-//! A heartbeat renews the host's shard leases, keeps it in the list of live hosts and returns that list. On a server it
-//! is also the store's beat (see `rewind` and `activity`). It tells the other hosts what only this one knows: whether it
-//! trusts the database's clock, in which epochs it has attempts, and why its lanes wait.
+//! A heartbeat renews the host's shard leases, keeps it in the list of live hosts and returns that list as a
+//! [`Membership`]. On a server it is also the store's *beat*, the regular write by which a host notices lost commits
+//! and other hosts' activity (see `commit::rewind` and `commit::activity`).
+//!
+//! It also tells the other hosts what only this one knows: whether it has seen the database's clock jump, why its lanes
+//! wait, and its *live epochs*. Those are the shard leases, past or present, under which it may still have attempts in
+//! flight. A shard's new owner leaves such attempts to this host instead of recovering them.
 //!
 //! Membership is not a lease. At worst, a host with an outdated view tries to acquire an owned shard and is rejected.
 
@@ -10,7 +14,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forebay_core::clock::{ClockName, Reading, WallTime, step_before_start};
+use forebay_core::clock::{ClockName, Reading, WallTime, jump_before_start};
 use forebay_core::lanes::{BlockReason, Liveness, ShardEpoch};
 use forebay_core::model::ids::HostId;
 use forebay_core::model::names::{DestinationName, TenantName};
@@ -40,8 +44,8 @@ pub struct Membership {
     pub confirmed_epochs: BTreeSet<ShardEpoch>,
     /// Time until the first of the other hosts' heartbeats expires.
     pub next_expiry: Option<Duration>,
-    /// Whether a step of the database's clock is pending.
-    pub has_clock_step: bool,
+    /// Whether a jump of the database's clock is pending.
+    pub has_clock_jump: bool,
     /// Shards that a host has withdrawn from.
     pub withdrawn: Vec<(ShardId, HostId)>,
     /// For each of [`Heartbeat::leases`], the extended lease, or `None` if it has been lost.
@@ -151,8 +155,8 @@ impl Shards<'_> {
     }
 }
 
-/// Makes a starting host doubt the database's clock if the latest heartbeats show that it has just stepped (TL-14).
-pub(crate) async fn inherit_clock_step(
+/// Makes a starting host doubt the database's clock if the latest heartbeats show that it has just jumped (TL-14).
+pub(crate) async fn inherit_clock_jump(
     connection: &mut Connection<'_>,
     lease_clock: LeaseClock,
     env: &Env,
@@ -163,7 +167,7 @@ pub(crate) async fn inherit_clock_step(
     let own = env.now();
     let hosts: Vec<HostRow> = connection.query_all(query!(SELECT_ALL, limit = HOSTS_MAX)).await?;
     let heartbeats = Vec::from_iter(hosts.iter().map(|host| (host.live_until, host.clock_step_ms)));
-    let step_ms = step_before_start(own, shown, &heartbeats);
+    let step_ms = jump_before_start(own, shown, &heartbeats);
     env.guard.update(|steps| steps.inherit(ClockName::Database, reading, step_ms));
     Ok(())
 }
@@ -222,16 +226,20 @@ async fn list(
         clock_step_ms,
         blocked_lanes
     );
+    // A heartbeat that changes no membership is only upkeep, which does not make other hosts resume their polls.
     tx.connection.buffer(if is_serving == was_serving { upsert.upkeep() } else { upsert });
     membership.live.extend(is_serving.then_some(id));
-    membership.has_clock_step = clock_step_ms != 0;
+    membership.has_clock_jump = clock_step_ms != 0;
+    // Live hosts that have seen no jump are evidence of whether this host's view of the clock is right.
     if let TxClock::Database { env, .. } = &tx.context.clock
-        && membership.has_clock_step
+        && membership.has_clock_jump
     {
         let peers = hosts.iter().filter(|host| host.id != id && host.clock_step_ms == 0 && host.live_until > now);
         let heartbeats = peers.map(|host| (host.id, host.live_until)).collect();
         env.guard.update(|steps| steps.compare_with_peers(heartbeats, live_until, env.clock.monotonic()));
     }
+    // An expired heartbeat does not prove that its host is dead, because the database may have been down. It does if
+    // some host was writing heartbeats steadily at a time when that one had expired.
     let all = hosts.iter().map(HostRow::liveness).chain([own]);
     let vouched_until = all.filter_map(|host| host.vouches_until(lease)).filter(|until| *until <= now).max();
     for host in hosts.iter().filter(|host| host.id != id) {

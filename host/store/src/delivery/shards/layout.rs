@@ -1,6 +1,8 @@
-//! The number of shards, which all hosts must agree on. `operations::maintenance::resize` changes it.
+//! The single row of `shard_layout`, which has the number of shards that all hosts must agree on.
 //!
-//! Its row also keeps hosts away from a database that `operations::maintenance::transfer` is filling.
+//! A store reads it when it opens, and its transactions [`verify`] that it has not changed. Two offline commands use
+//! the row to keep hosts out. `operations::maintenance::resize` sets `resizing` while it changes the number. A *move*,
+//! in which `operations::maintenance::transfer` copies a SQLite store to this database, sets `mover`.
 
 use forebay_core::health::Finding;
 use forebay_sql::migrations::{self, MOVE_MARKER};
@@ -20,7 +22,7 @@ pub(crate) const MOVE_FINISHED: i64 = 0;
 
 const SELECT: &str = "SELECT shards, resizing, mover FROM shard_layout";
 
-/// From then on, no move may overwrite the database.
+/// Marks a finished copy as used by a host. From then on, no move may overwrite the database.
 const ADOPT: &str = "UPDATE shard_layout SET mover = NULL WHERE mover = :mover";
 
 /// Matches no row, and so locks none, while the layout is the expected one.

@@ -1,4 +1,9 @@
-//! Durable evidence of how long ready lanes waited for service (DRR-3).
+//! Stores service windows: measurements of how long Destination Lanes with due messages had to wait to be served
+//! (DRR-3).
+//!
+//! The owner of a shard records, for each period, the longest waits and the host's load. Operators read the worst
+//! windows. A *breach* is a window in which a wait exceeded its bound in the [`Envelope`], which states the waits that
+//! the host promises under a given load.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;

@@ -1,7 +1,12 @@
 //! Undoes what a connect flow has done to existing records, if its grant is not kept (APP-26).
 //!
-//! Such a flow must be able to replace the present account's records, because only its result may tell whose grant it
-//! has. So the first change of each record leaves a copy of the kind [`RecordKind::Displaced`].
+//! A *connect flow* runs when a tenant has given a new *grant* (tokens or a key) for a provider, and the grant may
+//! still be refused afterwards. Each record has the *stamp* of its writer, which names the grants that the run began
+//! under. The [`Standing`] of a stamp says whether they are kept, undecided or refused. To *settle* a copy is to
+//! restore or drop it accordingly.
+//!
+//! A connect flow must be able to replace the present account's records, because only its result may tell whose grant
+//! it has. So the first change of each record leaves a copy of the kind [`RecordKind::Displaced`].
 //!
 //! A copy does not name the grant. Its fate follows from the stamp of the record or tombstone that has its key, so
 //! whatever the present account has written since then prevails. The transaction that decides on the grant settles one

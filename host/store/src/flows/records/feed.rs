@@ -1,4 +1,5 @@
-//! The feed of changes to the records of a tenant and pack (REC-2).
+//! The feed of changes to the records of a tenant and pack, which together are their *owner* (REC-2). An application
+//! follows it through the admin API, with a [`FeedCursor`], to keep its own copy of the records.
 //!
 //! There is no log. Each record has the number of its last change, and a deleted one leaves a tombstone that has one. A
 //! reader therefore gets each key's latest value, and can start from nothing at any time.
@@ -207,7 +208,7 @@ impl Records<'_> {
         }
         // A row that changes meanwhile leaves the range for a later one, and none enters it.
         let rows: Vec<Change> = connection.query_all(query!(CHANGES, tenant, pack, after, last, limit)).await?;
-        // The exception is a tombstone that has just been pruned.
+        // A tombstone may have been pruned meanwhile, though, so the cursor is checked again.
         let extent = Extent::read(connection, prefix).await?;
         if !extent.continues(cursor) {
             return Ok(None);

@@ -1,7 +1,10 @@
-//! Cancels runs (CAN-1, CAN-2).
+//! Cancels individual runs (CAN-1, CAN-2). `runs` calls this for an operator's request, and `descendants` for the
+//! children.
 //!
-//! A run that has started steps is made ready under a new epoch. That fences whatever it is executing, so everything that it
-//! commits from now on comes from an execution that knows of the cancellation. Any other run ends here.
+//! A run that has started steps gets the chance to *compensate*, that is, to undo them. It is made ready, and its epoch
+//! is incremented, so that the store refuses the result of its current execution. Everything that it commits from now
+//! on therefore comes from an execution that knows of the cancellation. Any other run ends here, and so does one that
+//! is cancelled by force.
 
 use std::collections::HashMap;
 
@@ -111,18 +114,23 @@ pub(super) async fn apply(
     let mut ended = Vec::new();
     for run in runs {
         let can_compensate = mode == CancelMode::Compensate && run.journal_bytes > 0 && suspended.contains(&run.id);
-        let (outcome, list) = match run.cancellation {
-            Cancellation::Completed => (CancelRunOutcome::Cancelled, None),
-            _ if run.state.is_terminal() => (CancelRunOutcome::TooLate, None),
-            _ if !verdicts.grants(run.ordinal) => (CancelRunOutcome::Fenced, None),
-            _ if !can_compensate => (CancelRunOutcome::Cancelled, Some(&mut ended)),
-            Cancellation::None => (CancelRunOutcome::Cancelling, Some(&mut requested)),
-            Cancellation::Requested => (CancelRunOutcome::Cancelling, None),
+        let id = run.id;
+        let outcome = if run.cancellation == Cancellation::Completed {
+            CancelRunOutcome::Cancelled
+        } else if run.state.is_terminal() {
+            CancelRunOutcome::TooLate
+        } else if !verdicts.grants(run.ordinal) {
+            CancelRunOutcome::Fenced
+        } else if can_compensate {
+            if run.cancellation == Cancellation::None {
+                requested.push(run);
+            }
+            CancelRunOutcome::Cancelling
+        } else {
+            ended.push(run);
+            CancelRunOutcome::Cancelled
         };
-        outcomes.insert(run.id, outcome);
-        if let Some(list) = list {
-            list.push(run);
-        }
+        outcomes.insert(id, outcome);
     }
     request(tx, requested, now).await?;
     end(tx, ended, mode, now).await?;

@@ -1,7 +1,8 @@
-//! Remembers that a chain was cancelled, so that no replay or redrive brings its work back unasked (CAN-5).
+//! Remembers that a chain was cancelled, so that replaying a failed run or resending a failed message does not bring
+//! its work back by accident (CAN-5). A *chain* is a run with the successors that it has continued as.
 //!
-//! A cancellation changes only unfinished runs, so one that had failed before shows nothing of it. The mark is therefore on
-//! the chain's first run, which is kept as long as any later run or failed descendant (RET-6).
+//! A cancellation changes only unfinished runs, so a run that had failed before shows no trace of it. The mark is
+//! therefore on the chain's first run, which is kept as long as any later run or failed descendant (RET-6).
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -49,10 +50,12 @@ impl Place {
     fn chains(&self) -> Vec<(WorkItemId, u32)> {
         let mut chains = Vec::new();
         for (depth, &ancestor) in self.ancestry.iter().flat_map(Ancestry::chains).enumerate() {
-            // A compensation must still be completed.
+            // For its first `shielded_depth` ancestors, the run is part of a compensation, which only a forced
+            // cancellation stops.
             chains.push((ancestor, if depth < self.shielded_depth as usize { FORCED } else { CANCELLED }));
         }
-        // Whoever selects a run that shows as cancelled knows that it was.
+        // A run that itself shows as cancelled is exempt from its own chain's mark, because an operator who selects it
+        // knows that.
         if self.cancellation != Cancellation::Completed {
             chains.push((self.chain, CANCELLED));
         }

@@ -1,5 +1,9 @@
 //! Starts child runs, and reports their ends to their parents (CHD-1).
 //!
+//! `runs` calls this in the transaction that stores the parent's step. It also starts *successors*, in which a flow
+//! continues with an empty journal. A *chain* is a run with its successors, and a *family* is a chain with all its
+//! descendants, whose number is limited here.
+//!
 //! A child is an ordinary Event with its WorkItem, whose IDs derive from its step. The replay of a failed parent therefore
 //! finds the child that the parent had started, and continues with it instead of repeating its work.
 
@@ -98,6 +102,14 @@ row_struct! {
     }
 }
 
+row_struct! {
+    /// How a run is ordered among others, which its successor takes over.
+    struct ChainOrdering {
+        is_timer: bool,
+        ordering: EventOrdering,
+    }
+}
+
 /// The latest run of a child that was started before its parent was replayed.
 struct EarlierChild {
     id: WorkItemId,
@@ -105,8 +117,8 @@ struct EarlierChild {
     outcome: Option<StepOutcome>,
 }
 
-/// Starts children and successors. Returns the runs by which existing families have grown below their roots, together
-/// with the runs that have started them.
+/// Starts children and successors. Returns the new runs that have joined a family below its root, and the runs that
+/// have started them, so that a cancellation of that family which is under way can catch up with them.
 pub(super) async fn start(
     tx: &mut Transaction<'_>,
     steps: Vec<NewChild<'_>>,
@@ -209,15 +221,13 @@ async fn start_successors(
     now: Timestamp,
 ) -> Result<(), SqlError> {
     let lookups = Vec::from_iter(successors.iter().map(|new| query!(ORDERINGS, id = new.source.run.id)));
-    let rows: Vec<(WorkItemId, bool, EventOrdering)> =
-        tx.connection.query(lookups).await?.all(columns!(id, is_timer, ordering))?;
-    let orderings =
-        HashMap::<_, _>::from_iter(rows.into_iter().map(|(id, is_timer, ordering)| (id, (is_timer, ordering))));
+    let rows = tx.connection.query(lookups).await?;
+    let orderings = HashMap::<WorkItemId, ChainOrdering>::from_iter(rows.all(columns!(id, chain))?);
     let mut events = Vec::new();
     for new in successors {
         let predecessor = Box::new(new.source.run.clone());
         // The Event is missing only while its tenant is being erased.
-        let Some((is_timer, ordering)) = orderings.get(&predecessor.id) else { continue };
+        let Some(ChainOrdering { is_timer, ordering }) = orderings.get(&predecessor.id) else { continue };
         // The new Event records the chain's ordering, for its own timers and replays.
         let mut event = new.event(Origin::Successor { predecessor }, now);
         event.chain_route = Some(ordering.route.clone());

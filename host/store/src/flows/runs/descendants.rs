@@ -1,7 +1,9 @@
-//! Counts and cancels the unfinished descendants of a chain (CHD-2, CAN-3).
+//! Counts and cancels the unfinished descendants of a *chain*, which is a run with the successors that it has continued
+//! as (CHD-2, CAN-3). A run's *ancestry* lists the chains above it, from the root down. Its `shielded_depth` is the
+//! number of those for which it is part of a compensation, and which can therefore cancel it only by force.
 //!
-//! They are one range of the index `work_item_descendants`, in which a parent precedes its children. Nothing here depends
-//! on the finished runs in between, which retention may have deleted.
+//! The descendants are one range of the index `work_item_descendants`, which is sorted by ancestry, so that a parent
+//! precedes its children. Nothing here depends on the finished runs in between, which retention may have deleted.
 //!
 //! A cancellation works in pages, and is a row of `wind_down` until the range has nothing left for it. Meanwhile the range
 //! cannot grow: a descendant that starts another is cancelled, together with that one, in the same transaction.
@@ -90,7 +92,8 @@ pub(super) async fn count(tx: &mut Transaction<'_>, family: WorkItemId) -> Resul
 
 /// Begins to cancel the descendants of the chains of these locked runs. Returns those of the runs that have any.
 ///
-/// Timers alone count only for the `cancelled` chains, so that a search does not take them from runs that have succeeded.
+/// A chain whose only descendants are pending timers counts only if it is among the `cancelled` ones. Otherwise,
+/// cancelling the results of a search would remove the timers of runs that have succeeded.
 pub(super) async fn begin(
     tx: &mut Transaction<'_>,
     runs: Vec<&Relative>,
@@ -152,7 +155,8 @@ pub(super) async fn advance(
         // One of them may have started another before it was locked.
         let rest: Remaining = tx.connection.query_one(reach.remaining()).await?;
         if rest.has_runs || rest.has_timers {
-            // A wind-down that has come to its end is visited again after a pause.
+            // Without progress, `next_step` is set to the end. Such a wind-down is visited again after a pause, instead
+            // of at once.
             tx.effects.wind_downs.push(WindDown { next_step: u32::from(!has_progressed), ..pending(chain, mode) });
         }
     }

@@ -1,4 +1,8 @@
 //! Finds the run that a request refers to: by its Event, by the ID of its chain, or by a callback URL.
+//!
+//! Users know a run by the ID of its first WorkItem. Its *chain* also has the successors that it has continued as, and
+//! an operator's replays of those that have failed. A *callback URL* is one that a flow has created, so that an outside
+//! service can send it a signal.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -66,7 +70,7 @@ row_struct! {
 
 /// Why the replay of a chain concerns a WorkItem other than its first. The last variant takes precedence.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Claim {
+enum TargetReason {
     /// The chain has not ended, so the replay is refused.
     Unfinished,
     /// A request that is repeated must find the replay that it has created, and not start the chain over.
@@ -75,13 +79,13 @@ enum Claim {
 }
 
 impl ChainEnd {
-    fn claim(&self) -> Option<Claim> {
+    fn reason(&self) -> Option<TargetReason> {
         match self.state {
-            WorkState::Dead if self.is_replayed => Some(Claim::Replayed),
-            WorkState::Dead => Some(Claim::Failed),
+            WorkState::Dead if self.is_replayed => Some(TargetReason::Replayed),
+            WorkState::Dead => Some(TargetReason::Failed),
             WorkState::Done => None,
             // If the first has failed, it has been replayed itself.
-            _ => (self.first_state != WorkState::Dead).then_some(Claim::Unfinished),
+            _ => (self.first_state != WorkState::Dead).then_some(TargetReason::Unfinished),
         }
     }
 }
@@ -96,7 +100,8 @@ impl Runs<'_> {
         self.store.query_optional(query!(ORIGINAL_RUN, event)).await
     }
 
-    /// Returns the WorkItem that a request to replay each of `ids` means (RUN-5). That of a later WorkItem means itself.
+    /// Returns the WorkItem that a request to replay each of `ids` refers to (RUN-5). The ID of a chain stands for the
+    /// part of it that has failed. The ID of a later WorkItem stands for that item itself.
     ///
     /// # Errors
     ///
@@ -104,8 +109,8 @@ impl Runs<'_> {
     pub async fn replay_targets(self, ids: &[WorkItemId]) -> Result<HashMap<WorkItemId, WorkItemId>, StoreError> {
         let lookups = Vec::from_iter(BTreeSet::from_iter(ids).into_iter().map(|&id| query!(ENDS_OF_CHAIN, id)));
         let mut ends: Vec<ChainEnd> = self.store.query_all(lookups).await?;
-        ends.retain(|end| end.claim().is_some());
-        ends.sort_unstable_by_key(|end| (end.claim(), end.id));
+        ends.retain(|end| end.reason().is_some());
+        ends.sort_unstable_by_key(|end| (end.reason(), end.id));
         let mut targets = HashMap::<WorkItemId, WorkItemId>::from_iter(ids.iter().map(|&id| (id, id)));
         targets.extend(ends.into_iter().map(|end| (end.run, end.id)));
         Ok(targets)
@@ -136,9 +141,10 @@ impl Runs<'_> {
         }
         if run != token.run {
             self.store.journals().complete_inheritance(run).await?;
-        }
-        if run != token.run && !self.store.query_one::<bool, _>(query!(HAS_URL, run, number = token.step, url)).await? {
-            callback.state = WorkState::Done;
+            let has_url: bool = self.store.query_one(query!(HAS_URL, run, number = token.step, url)).await?;
+            if !has_url {
+                callback.state = WorkState::Done;
+            }
         }
         Ok(Some(callback))
     }

@@ -1,5 +1,9 @@
 //! Gives signals to the steps that wait for them (SIG-1).
 //!
+//! A *signal* ends one *wait*, a step that has the same *address*: tenant, pack, name and key. Either may come first.
+//! `runs` adds the new ones of a transaction to a [`Rendezvous`], which pairs them in order of arrival. On a server,
+//! each address hashes to a row of `signal_lock`, its *stripe*, which serializes that.
+//!
 //! A signal is an Event whose WorkItem is done from the start, so it is deduplicated, counted, retained and erased like any
 //! other, and never waits in a lane. `signal_event` queues the signals of each address, and `signal_wait` its waits.
 //!

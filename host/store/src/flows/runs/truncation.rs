@@ -1,5 +1,9 @@
 //! Removes the end of an unfinished run's journal, so that other code can go on from there (GEN-4).
 //!
+//! `queue::moves` calls this when a drain moves a run to a generation whose code matches only a prefix of the journal.
+//! The rest is the *tail*. Unless the operator allows repeats, it is removed only if it has no write that may have
+//! taken effect, and no race with a timer that could end differently the second time.
+//!
 //! The run stays the same WorkItem, so it keeps its ID, its lanes, its family and its keys. The start times of the removed
 //! sleeps and waits are recorded, and apply if the new code starts them again.
 

@@ -1,5 +1,8 @@
 //! Lets callers wait for the response or the end of a run (ANS-2, RUN-2).
 //!
+//! Intake waits here if a route answers with its flow's response, and the admin API if a client asks for a run's
+//! result. What a waiter waits for is its [`Milestone`].
+//!
 //! One task reads for all waiters, in batches and on one connection. A waiter is read when it arrives, when a commit of this
 //! host concerns its run, and on a schedule that finds the commits of other hosts.
 //!
@@ -129,9 +132,10 @@ impl Runs<'_> {
         loop {
             self.wait_for(run, Milestone::Ended).await?;
             let last = self.latest_execution(run).await?;
-            if std::mem::replace(&mut run, last) == last {
+            if last == run {
                 return Ok(());
             }
+            run = last;
         }
     }
 
@@ -155,7 +159,8 @@ impl Runs<'_> {
         let waiter = Waiter { milestone, since, read_at: None, found: Some(found_tx), committed: Some(committed_tx) };
         let _registration = waiters.register(run, waiter);
         let response = found.await.expect("the sender lives as long as the registration");
-        // The barrier would also wait for transactions that began after the one that matters.
+        // Either shows that the result is durable. The first is usually sooner, because `wait_durable` also waits for
+        // transactions that began after the one that matters.
         tokio::select! {
             biased;
             Ok(()) = committed => {}
@@ -288,9 +293,10 @@ fn next_poll(since: Duration, now: Duration, poll_ms_min: u64) -> Duration {
 
 impl Waiter {
     fn reschedule(&mut self, key: Key, schedule: &mut BTreeSet<(Duration, Key)>, read_at: Option<Duration>) {
-        if let Some(earlier) = std::mem::replace(&mut self.read_at, read_at) {
+        if let Some(earlier) = self.read_at {
             schedule.remove(&(earlier, key));
         }
+        self.read_at = read_at;
         schedule.extend(read_at.map(|read_at| (read_at, key)));
     }
 }

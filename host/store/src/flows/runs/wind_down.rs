@@ -1,4 +1,6 @@
-//! Ends the outstanding steps of runs that have ended or are being cancelled.
+//! Ends the outstanding steps of runs that have ended or are being cancelled, which is called their *wind-down*. What
+//! happens to a step depends on the cause. A *call* is a child that the run waits for, and a step is *withdrawn* if it
+//! ends without an outcome for the flow.
 //!
 //! | step | [`Ending::Finished`] | `DeadLettered` | `Cancelled` | `Forced` |
 //! |---|---|---|---|---|
@@ -6,13 +8,13 @@
 //! | sleep, wait | withdrawn | withdrawn | fails as cancelled | withdrawn |
 //! | call | withdrawn | withdrawn | ends with its child | withdrawn |
 //!
-//! `Cancelled` spares shielded steps. `Aborted` cancels a single request. It and `Forced` also make the publisher drop
-//! the attempts in flight. Children go on, unless `descendants` cancels them.
+//! `Cancelled` spares *shielded* steps, with which a run compensates. `Aborted` cancels a single request. It and
+//! `Forced` also make the publisher drop the attempts in flight. Children go on, unless `descendants` cancels them.
 //!
-//! A run can have 100,000 steps, so this works in pages. The transaction that ends a run does the
-//! first, which is usually all. The rest is recorded in the table `wind_down`, from which any host continues. So is a request
-//! that is in flight: its outcome is awaited, and it is cancelled only if it would be retried. A message that
-//! another transaction has locked is also left for later.
+//! A run can have 100,000 steps, so this works in pages. The transaction that ends a run does the first page, which is
+//! usually all. The rest is recorded in the table `wind_down`, from which `supervisor::wind_down` on any host
+//! continues. Two kinds of step are also left for later: a request in flight, which is cancelled only if its outcome
+//! would cause a retry, and a step whose message another transaction has locked.
 //!
 //! A run that is done also gives back the signals that it has not received (SIG-3). A dead one keeps them for its replay.
 
@@ -177,7 +179,8 @@ pub(super) async fn advance(
     for wind_down in &mut wind_downs {
         let start = wind_down.next_step;
         let count = budget.max(share).min(wind_down.end_step - wind_down.next_step);
-        (wind_down.next_step, budget) = (start + count, budget.saturating_sub(count));
+        wind_down.next_step = start + count;
+        budget = budget.saturating_sub(count);
         ranges.push((*wind_down, start..start + count));
     }
     let steps = reads.add(
@@ -204,10 +207,14 @@ pub(super) async fn advance(
 /// Stores the wind-downs that the transaction has not finished.
 pub(super) fn postpone(tx: &mut Transaction<'_>, now: Timestamp) {
     tx.connection.buffer(take(&mut tx.effects.wind_downs).into_iter().map(|wind_down| {
-        let WindDown { run: work_item_id, cause, next_step, end_step, has_skipped } = wind_down;
-        let first_step = if cause == Ending::Aborted { end_step - 1 } else { 0 };
-        let (next_step, has_skipped, due_at) =
-            if next_step < end_step { (next_step, has_skipped, now) } else { (first_step, false, now + REVISIT_AFTER) };
+        let WindDown { run: work_item_id, cause, mut next_step, end_step, mut has_skipped } = wind_down;
+        let mut due_at = now;
+        if next_step >= end_step {
+            // Every step has been visited, but some could not be ended. Another pass begins after a pause.
+            next_step = if cause == Ending::Aborted { end_step - 1 } else { 0 };
+            has_skipped = false;
+            due_at = now + REVISIT_AFTER;
+        }
         query!(INSERT, work_item_id, cause, next_step, end_step, has_skipped, due_at)
     }));
 }

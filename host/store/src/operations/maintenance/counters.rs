@@ -1,6 +1,8 @@
-//! Verifies and repairs the counters of states and of usage.
+//! Verifies and repairs the counters of WorkItems and messages by state, and of each tenant's storage. `forebay doctor`
+//! reports mismatches, and `forebay migrate` corrects them.
 //!
-//! Every transaction updates the counters along with the rows, so a mismatch indicates a bug or a manual edit.
+//! Every transaction updates the counters along with the rows, so a mismatch indicates a bug or a manual edit. A
+//! counter is the sum of several rows, its *stripes*, so that concurrent transactions do not all update one row.
 
 use std::time::Duration;
 
@@ -176,27 +178,47 @@ async fn sample(connection: &mut Connection<'_>) -> Result<Vec<CounterMismatch>,
     Ok(compare(connection).await?.into_iter().map(|(_, mismatch)| mismatch).collect())
 }
 
+/// Returns each counter that differs from the rows that it counts.
 async fn compare(connection: &mut Connection<'_>) -> Result<Vec<(Counter, CounterMismatch)>, SqlError> {
-    let mut counters = connection
-        .query(query!(MISMATCHES))
-        .await?
-        .all(|row| Ok((Counter::decode(row)?, row.get("counted")?, row.get("actual")?)))?;
-    let usage = connection.query(query!(USAGE, exact = EXACT)).await?.all(|row| {
+    let mut comparisons = connection.query(query!(MISMATCHES)).await?.all(Comparison::of_states)?;
+    let usage = connection.query(query!(USAGE, exact = EXACT)).await?.all(Comparison::of_usage)?;
+    comparisons.extend(usage.into_iter().flatten().filter(|comparison| comparison.value != comparison.rows));
+    let mut mismatches = Vec::new();
+    for Comparison { counter, value, rows } in comparisons {
+        let name = counter.name();
+        mismatches.push((counter, CounterMismatch { name, value, rows }));
+    }
+    Ok(mismatches)
+}
+
+/// A counter with its value, and the value that it should have.
+struct Comparison {
+    counter: Counter,
+    value: i64,
+    rows: i64,
+}
+
+impl Comparison {
+    /// Decodes a row of [`MISMATCHES`].
+    fn of_states(row: &Row) -> Result<Self, SqlError> {
+        Ok(Self { counter: Counter::decode(row)?, value: row.get("counted")?, rows: row.get("actual")? })
+    }
+
+    /// Decodes a row of [`USAGE`], which has the four counters of one tenant.
+    fn of_usage(row: &Row) -> Result<[Self; 4], SqlError> {
         let tenant: TenantName = row.get("tenant")?;
         let actual: Usage = row.read()?;
         Ok([
-            (Counter::Rows(tenant.clone()), row.get("counted_rows")?, actual.rows),
-            (Counter::Bytes(tenant.clone()), row.get("counted_bytes")?, actual.bytes),
-            (Counter::BlobBytes(tenant.clone()), row.get("counted_blob_bytes")?, actual.blob_bytes),
-            (Counter::Backlog(tenant), row.get("counted_backlog")?, actual.backlog),
+            Self { counter: Counter::Rows(tenant.clone()), value: row.get("counted_rows")?, rows: actual.rows },
+            Self { counter: Counter::Bytes(tenant.clone()), value: row.get("counted_bytes")?, rows: actual.bytes },
+            Self {
+                counter: Counter::BlobBytes(tenant.clone()),
+                value: row.get("counted_blob_bytes")?,
+                rows: actual.blob_bytes,
+            },
+            Self { counter: Counter::Backlog(tenant), value: row.get("counted_backlog")?, rows: actual.backlog },
         ])
-    })?;
-    counters.extend(usage.into_iter().flatten().filter(|(_, value, rows)| value != rows));
-    let describe = |(counter, value, rows): (Counter, i64, i64)| {
-        let name = counter.name();
-        (counter, CounterMismatch { name, value, rows })
-    };
-    Ok(counters.into_iter().map(describe).collect())
+    }
 }
 
 /// Identifies a counter across all its stripes.

@@ -1,8 +1,10 @@
-//! Detects and repairs coverage gaps: Events that have no WorkItem, for example because they predate WorkItems. Such
-//! Events are invisible to claims.
+//! Detects and repairs *coverage gaps*: Events that have no WorkItem (their row in the queue), and so would never be
+//! processed.
 //!
-//! A repair locks the same tenant, generation and Event rows as materialization and acts on their latest versions,
-//! so it is safe to run while hosts are using the database.
+//! `forebay doctor` and `forebay migrate` scan all Events in windows of *ordinals*, their integer primary keys. Running
+//! hosts use the same queries incrementally, in `readiness`. A repair locks the same tenant, generation and Event rows
+//! as the transaction that stores a webhook, and acts on their latest versions, so it is safe to run while hosts are
+//! using the database.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -161,8 +163,8 @@ pub(crate) async fn repair(
 /// Returns the first ordinal of each scan window.
 async fn windows(connection: &mut Connection<'_>) -> Result<impl Iterator<Item = i64> + use<>, StoreError> {
     let (first, last) = bounds(connection).await?.unwrap_or((0, -1));
-    let step = usize::try_from(WINDOW_ORDINALS).unwrap_or(usize::MAX);
-    Ok((first..=last).step_by(step))
+    let size = usize::try_from(WINDOW_ORDINALS).unwrap_or(usize::MAX);
+    Ok((first..=last).step_by(size))
 }
 
 /// Returns the lowest and highest Event ordinal, or `None` if there are no Events.
@@ -211,12 +213,12 @@ async fn repair_batch(
     current.retain(|event| authority.check(&event.tenant, &event.scope.pack, event.scope.generation).is_ok());
     let repaired = current.len();
     let now = database_now(&mut tx.connection, crate::LeaseClock::Database).await?.unwrap_or(env.now());
-    let to_work_item = |event: UncoveredEvent| {
-        let rules = rules.get(&event);
+    let mut items = Vec::with_capacity(repaired);
+    for event in current {
+        let route_rules = rules.get(&event);
         let accounts = authority.accounts(&event.tenant).stamp(None);
-        event.into_work_item(now, env, rules, accounts)
-    };
-    let items = current.into_iter().map(to_work_item).collect();
+        items.push(event.into_work_item(now, env, route_rules, accounts));
+    }
     create_runs(tx, Lanes::default(), items).await?;
     tx.write_counters();
     Ok(CoverageRepair { repaired: repaired as u64, skipped: (total - repaired) as u64 })

@@ -1,4 +1,9 @@
-//! Online checks that the database can serve claims.
+//! The checks that a running host makes before it claims a pack's runs. The supervisor repeats them on every tick.
+//!
+//! One checks the schema and the host's privileges. The other scans for *coverage gaps*, Events that have no WorkItem
+//! and so would never be processed. Each call scans one window of Event *ordinals*, which are their integer primary
+//! keys. A stored *watermark* says below which ordinal all Events have been checked, so that a restart does not scan
+//! them all again.
 //!
 //! A check has three distinct outcomes: it passes, it confirms a problem (a critical [`Finding`]), or it fails to run. The
 //! last is an error and says nothing about the state of the database.
@@ -16,13 +21,13 @@ use super::doctor::check_schema;
 use crate::StoreError;
 use crate::handles::HealthChecks;
 
-/// Maximum number of Event ordinals per scan step. Startup repeats steps until the scan is complete.
-const STEP_ORDINALS_MAX: i64 = 20_000;
+/// Maximum number of Event ordinals per call. Startup repeats the call until the scan is complete.
+const WINDOW_ORDINALS_MAX: i64 = 20_000;
 
-/// Lower bound on the step size when the database is slow.
-const STEP_ORDINALS_MIN: i64 = 500;
+/// Lower bound on the window size when the database is slow.
+const WINDOW_ORDINALS_MIN: i64 = 500;
 
-/// Number of verified ordinals rechecked per step, so that a WorkItem lost later is eventually detected.
+/// Number of verified ordinals rechecked per call, so that a WorkItem lost later is eventually detected.
 const RECHECKED_ORDINALS: i64 = 256;
 
 /// Maximum number of uncovered Events tracked per pack.
@@ -36,9 +41,9 @@ const SCHEMA_REMEDY: &str = "run `forebay migrate`, or restore a matching backup
 /// Progress and findings of the incremental scan for Events without a WorkItem.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CoverageScan {
-    /// Number of ordinals to scan in the next step.
-    step_size: i64,
-    /// Exclusive upper bound of the scanned ordinals, or `None` before the first step.
+    /// Number of ordinals to scan in the next call.
+    window_size: i64,
+    /// Exclusive upper bound of the scanned ordinals, or `None` before the first call.
     scanned_to: Option<i64>,
     complete: bool,
     /// Ordinal at which the next recheck starts.
@@ -60,7 +65,7 @@ struct PackGap {
 impl Default for CoverageScan {
     fn default() -> Self {
         Self {
-            step_size: STEP_ORDINALS_MAX,
+            window_size: WINDOW_ORDINALS_MAX,
             scanned_to: None,
             complete: false,
             recheck_from: 0,
@@ -71,9 +76,9 @@ impl Default for CoverageScan {
 }
 
 impl CoverageScan {
-    /// Halves the step size. Call this after a step has timed out.
-    pub fn reduce_step(&mut self) {
-        self.step_size = (self.step_size / 2).max(STEP_ORDINALS_MIN);
+    /// Halves the window size. Call this after a scan has timed out.
+    pub fn reduce_window(&mut self) {
+        self.window_size = (self.window_size / 2).max(WINDOW_ORDINALS_MIN);
     }
 
     /// Returns `true` once every Event has been scanned.
@@ -109,7 +114,7 @@ impl CoverageScan {
         }
     }
 
-    /// Drops tracked Events that have been repaired. Rewinds the scan if a repaired gap also had untracked Events.
+    /// Drops tracked Events that have been repaired. Moves the scan back if a repaired gap also had untracked Events.
     fn retain_uncovered(&mut self, uncovered: &[UncoveredEvent]) {
         let mut rescan_from = None;
         self.gaps.retain(|_, gap| {
@@ -189,7 +194,7 @@ impl HealthChecks<'_> {
         connection.query(checks).await.map_or_else(classify_error, |_| Ok(None))
     }
 
-    /// Runs one bounded step of the coverage scan and rechecks known gaps. Returns the updated scan state.
+    /// Scans the next window for coverage gaps, and rechecks known gaps. Returns the updated scan state.
     ///
     /// # Errors
     ///
@@ -223,7 +228,7 @@ impl HealthChecks<'_> {
             }
         };
         if from <= last {
-            let until = from.saturating_add(scan.step_size).min(last + 1);
+            let until = from.saturating_add(scan.window_size).min(last + 1);
             let missing = coverage::missing(&mut connection, from, until).await?;
             scan.record_uncovered(coverage::load_uncovered(&mut connection, missing).await?);
             from = until;
@@ -236,9 +241,11 @@ impl HealthChecks<'_> {
         scan.record_uncovered(coverage::load_uncovered(&mut connection, missing).await?);
         scan.recheck_from = if until > last { first } else { until };
         // Persist progress even during the scan, so that a restart resumes from here.
-        let watermark = (scan.gaps.is_empty() && from - scan.watermark >= MARK_ORDINALS).then_some(from);
-        scan.watermark = watermark.unwrap_or(scan.watermark);
-        Ok((scan, watermark))
+        if scan.gaps.is_empty() && from - scan.watermark >= MARK_ORDINALS {
+            scan.watermark = from;
+            return Ok((scan, Some(from)));
+        }
+        Ok((scan, None))
     }
 }
 

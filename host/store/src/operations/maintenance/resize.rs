@@ -1,11 +1,13 @@
-//! Changes the number of shards while no host is running.
+//! Changes the number of shards (the partitions of the pending messages) while no host is running, for `forebay shard
+//! resize`.
 //!
 //! The first transaction marks the layout as resizing, which keeps hosts out until the last one clears the mark. Every
-//! step in between is idempotent, so an interrupted resize can be repeated, even with another count.
+//! one in between is idempotent, so an interrupted resize can be repeated, even with another count.
 //!
-//! A moved message keeps its position in its lane. All feeds are first advanced past every existing position, so later
-//! messages still sort after it. A step that was admitted as it was stored is in no feed. It moves without joining one,
-//! and its new owner recovers it.
+//! Each message that can still be sent is appended to the *feed* of its new shard, the numbered sequence that the
+//! shard's owner reads. It keeps its position in its Destination Lane. All feeds are first advanced past every existing
+//! position, so later messages still sort after it. A run's request whose attempt began as it was stored has a negative
+//! `seq` and is in no feed. It moves without joining one, and its new owner recovers it.
 
 use std::path::Path;
 
@@ -95,21 +97,21 @@ async fn resize(
     }
     connection.modify(query!(BEGIN, shards, finished = layout::MOVE_FINISHED)).await?;
     progress(0);
-    while step(connection, shards, drain_outbox).await? {}
-    let sources = step(connection, shards, async |tx| prepare_shards(tx, shards).await).await?;
+    while guarded_transaction(connection, shards, drain_outbox).await? {}
+    let sources = guarded_transaction(connection, shards, async |tx| prepare_shards(tx, shards).await).await?;
     let mut moved = 0;
     for source in sources {
         let mut after = -i64::MAX;
         progress(moved);
         while let Some((last, count)) =
-            step(connection, shards, async |tx| move_page(tx, source, after, shards).await).await?
+            guarded_transaction(connection, shards, async |tx| move_page(tx, source, after, shards).await).await?
         {
             after = last;
             moved += count;
             progress(moved);
         }
     }
-    step(connection, shards, async |tx| {
+    guarded_transaction(connection, shards, async |tx| {
         finish(tx, shards);
         Ok(())
     })
@@ -118,7 +120,7 @@ async fn resize(
 }
 
 /// Runs `body` in a transaction, unless a move has begun, or another resize has finished or chosen another count.
-async fn step<T>(
+async fn guarded_transaction<T>(
     connection: &mut Connection<'_>,
     shards: u16,
     body: impl AsyncFn(&mut Transaction<'_>) -> Result<T, SqlError>,
@@ -185,7 +187,8 @@ fn finish(tx: &mut Transaction<'_>, shards: u16) {
     tx.connection.buffer([
         query!("DELETE FROM shard WHERE id >= :shards", shards),
         query!("UPDATE shard SET last_seq = last_seq + 1"),
-        // Its owner turns them into messages, each of which goes to its own shard.
+        // These steps have a direct attempt and no message. The owner of shard 0 turns them into messages, each of
+        // which goes to its own shard.
         query!("UPDATE step SET shard = 0 WHERE shard > 0"),
         query!("DELETE FROM shard_trim"),
         query!("INSERT INTO shard_trim (shard, seq) SELECT id, last_seq FROM shard"),

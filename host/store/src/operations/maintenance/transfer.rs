@@ -1,11 +1,12 @@
-//! Moves a stopped deployment from SQLite to a database server (MOV-1 to MOV-4).
+//! Moves a stopped deployment from SQLite to a database server, for `forebay migrate --to` (MOV-1 to MOV-4).
 //!
 //! The row in `shard_layout` decides who may use the target. It is the first row that a host creates, so either a host
 //! or a move gets an empty database. A move puts its own number there, which keeps hosts out and fences earlier moves,
 //! and then copies everything afresh. Its last transaction lets hosts in, and the first of them shuts moves out.
 //! While that table is still being created, [`migrations::MOVE_MARKER`] keeps hosts out instead.
 //!
-//! The witnesses are copied like any other rows, so a host that keeps its data directory sees no rewind.
+//! The witnesses, by which hosts notice lost commits, are copied like any other rows. A host that keeps its data
+//! directory therefore does not mistake the copy for a database that has gone back in time.
 
 use std::path::Path;
 
@@ -65,11 +66,11 @@ pub struct Moved {
 ///
 /// Fails if the source is in use, or if the target holds anything but an unused copy of the same deployment. After any
 /// other error, call it again.
-pub async fn move_store(
+pub async fn move_store<E: std::fmt::Display>(
     data: &Path,
     url: &DatabaseUrl,
     env: &Env,
-    copy_blobs: impl AsyncFnOnce(&StoredBlobs) -> Result<usize, String>,
+    copy_blobs: impl AsyncFnOnce(&StoredBlobs) -> Result<usize, E>,
     progress: MoveProgress<'_>,
 ) -> Result<Moved, StoreError> {
     let mut source = Source::open(data).await?;
@@ -83,6 +84,7 @@ pub async fn move_store(
     require_version(server::migrate(url).await?.to, "the target")?;
     let mut session = Server::for_repair(url).await?.connect(Isolation::ReadCommitted).await?;
     let mut target = session.connection();
+    // A random positive number. It is odd, so that it cannot be `MOVE_FINISHED`.
     let [mover @ .., _, _] = env.id_entropy();
     let mover = i64::from_be_bytes(mover) & i64::MAX | 1;
     claim(&mut target, &origin, mover, shards).await?;

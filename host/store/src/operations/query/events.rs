@@ -1,4 +1,8 @@
-//! Searches for Events. An Event's ID begins with its time, and is its position.
+//! Searches for Events, newest first, for the admin API and for selecting runs to erase.
+//!
+//! This adapts an [`EventFilter`] to the search in `scan`. Each filter becomes a [`Source`], an index that lists the
+//! Events which may match it, and the loaded rows are then checked against all filters. An Event's ID begins with its
+//! time, so the ID serves as both the sort key and the cursor.
 
 use std::cmp::Reverse;
 use std::collections::btree_map::Entry;
@@ -167,10 +171,12 @@ pub(super) fn failing_requests() -> Range {
     Range { table: "message {indexed_by:message_failing_event}", prefix: None, key: "failing_event" }
 }
 
+/// Returns the source of the Events that have `key` as their source key, dedup key or idempotency key.
 async fn key_source(connection: &mut Connection<'_>, key: &str) -> Result<Source, SqlError> {
     let packs: Vec<PackName> = connection.query_all(query!("SELECT name FROM pack")).await?;
     let keys = packs.iter().flat_map(|pack| api_keys(pack, key)).chain([key.to_owned()]);
     let stem = reused_key_stem(key);
+    // `$` follows `#` in ASCII, so this range has all keys that begin with the stem and `#`.
     let start = format!("{stem}#");
     let end = format!("{stem}$");
     let reused = query!(BY_REUSED_KEY, start, end, limit = LOOKUP_ROWS_MAX);
@@ -241,6 +247,7 @@ impl Listing for EventFilter {
         rows.sort_by_key(|row| row.summary.run_ids.first().copied());
         let mut events = BTreeMap::new();
         for mut row in rows {
+            // Several runs of an Event can match. The Event is listed once, with the IDs of all of them.
             match events.entry(row.summary.id) {
                 Entry::Vacant(entry) => _ = entry.insert(row),
                 Entry::Occupied(mut entry) => entry.get_mut().summary.run_ids.append(&mut row.summary.run_ids),

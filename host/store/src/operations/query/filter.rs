@@ -1,4 +1,5 @@
-//! Search filters. A row must match every field that is set.
+//! The filters with which the admin API searches for Events, runs and messages. A row must match every field that is
+//! set.
 
 use std::str::FromStr;
 use std::sync::Arc;

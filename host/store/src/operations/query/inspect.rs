@@ -1,4 +1,8 @@
-//! Operator views of events, WorkItems and messages. The paginated queries are in `events` and `messages`.
+//! Looks up one Event, WorkItem or message in full detail for the admin API, and decodes rows into the API's types.
+//!
+//! A WorkItem is shown as an [`Execution`]. An Event has one *original* WorkItem, and gets others when an operator
+//! replays it or one of its timers (*actions*) fires. The searches are in `events`, `runs` and `messages`, and share
+//! the [`Page`] type and the decoders of this module.
 
 use std::collections::HashMap;
 
@@ -26,13 +30,13 @@ use crate::body::PART_BYTES;
 use crate::delivery::messages::{attempts, bodies, feed_position};
 use crate::flows::summary;
 use crate::handles::Queries;
-use crate::queue::holds::is_held;
+use crate::queue::postponements::is_postponed;
 use crate::queue::{duplicates, events};
 
 /// Maximum page size.
 pub const PAGE_ROWS_MAX: u32 = 1_000;
 
-/// Maximum number of messages in an [`EventDetail`]. Use [`Queries::list_messages`](crate::handles::Queries::list_messages) to get all of them.
+/// Maximum number of messages in an [`EventDetail`]. Use [`Queries::list_messages`] to get all of them.
 const EVENT_MESSAGES_MAX: u32 = PAGE_ROWS_MAX;
 
 /// Maximum number of replays in an [`EventDetail`].
@@ -316,7 +320,7 @@ pub(super) fn queue_reason(row: &Row) -> Result<Option<QueueReason>, SqlError> {
     Ok(match row.get("state")? {
         WorkState::Ready => Some(QueueReason::Executor),
         WorkState::Blocked => Some(QueueReason::EarlierRun),
-        WorkState::Delayed if is_held(row.get("sort_key")?) => Some(QueueReason::Hold),
+        WorkState::Delayed if is_postponed(row.get("sort_key")?) => Some(QueueReason::Hold),
         _ => None,
     })
 }

@@ -1,8 +1,12 @@
-//! Live statistics. Claimability follows the same rules as a claim: due time, lease expiry, lane heads and projection
-//! activation. Exact statistics scan the tables. Cheap ones read the counters and a bounded part of the claim index.
+//! Statistics for operators that also say how many WorkItems could be claimed right now, which the counters in `stats`
+//! cannot.
 //!
-//! An Event is covered only by its original WorkItem, and uncovered Events are counted separately. Each replay counts
-//! as a separate WorkItem.
+//! They follow the rules of a claim. A WorkItem must be due, must not have an unexpired lease, and must be first in its
+//! ordering lanes. If its source's events are coalesced (a *projection*), it must also be the active one. Exact
+//! statistics scan the tables. Cheap ones read the counters and a bounded part of the claim index.
+//!
+//! An Event without its original WorkItem is counted separately, as *uncovered*. Each replay counts as a separate
+//! WorkItem.
 
 use forebay_api::{self as api};
 use forebay_core::model::names::PackName;
@@ -92,7 +96,7 @@ impl Queries<'_> {
         self.live_stats(pack, Precision::Exact, now).await
     }
 
-    /// Like [`Queries::exact_stats`](crate::handles::Queries::exact_stats), but from the counters. The counts of due, stale and held WorkItems stop at 10,000.
+    /// Like [`Queries::exact_stats`], but from the counters. The counts of due, stale and held WorkItems stop at 10,000.
     ///
     /// # Errors
     ///
@@ -124,19 +128,21 @@ pub(crate) async fn read(
     let query = match precision {
         Precision::Exact => query!(EXACT, pack, due_by, lease),
         Precision::Cheap => {
-            let count = |label: Query, condition: Query| {
-                label.then(query!(CHEAP_RANGE, pack)).then(condition).then(query!("LIMIT 10000) AS capped"))
-            };
             let due = query!("AND scope.state = {delayed} AND work_item.sort_key <= :due_by", due_by);
             let stale = query!("AND scope.state = {processing} AND work_item.sort_key < :lease", lease);
             let held = query!("AND scope.state = {delayed} AND work_item.sort_key >= {held_from}");
             query!(CHEAP, pack)
-                .then(count(query!("UNION ALL SELECT 'claimable', {delayed},"), due))
-                .then(count(query!("UNION ALL SELECT 'claimable', {processing},"), stale))
-                .then(count(query!("UNION ALL SELECT 'held', {delayed},"), held))
+                .then(capped_count(pack, query!("UNION ALL SELECT 'claimable', {delayed},"), due))
+                .then(capped_count(pack, query!("UNION ALL SELECT 'claimable', {processing},"), stale))
+                .then(capped_count(pack, query!("UNION ALL SELECT 'held', {delayed},"), held))
         }
     };
     compat::stats::read(connection, query, pack, precision, lease).await
+}
+
+/// Appends to `label` the count of the rows that meet `condition`, which stops at 10,000.
+fn capped_count(pack: Option<&PackName>, label: Query, condition: Query) -> Query {
+    label.then(query!(CHEAP_RANGE, pack)).then(condition).then(query!("LIMIT 10000) AS capped"))
 }
 
 impl From<ExactStats> for api::Stats {

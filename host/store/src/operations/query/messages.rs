@@ -1,4 +1,9 @@
-//! Searches for messages. A message's ID has the time of its Event, so its position is its creation time and ordinal.
+//! Searches for messages, newest first, for the admin API.
+//!
+//! This adapts a [`MessageFilter`] to the search in `scan`. Each filter becomes a [`Source`], an index that lists the
+//! messages which may match it, and the loaded rows are then checked against all filters. A message's ID has the time
+//! of its Event and not its own, so messages are sorted by their creation time and their *ordinal*, which is their
+//! integer primary key.
 
 use forebay_api::MessageSummary;
 use forebay_core::model::event::KeyKind;
@@ -70,7 +75,7 @@ impl Position {
 /// Returns `true` if a list of messages can have returned `cursor`. Any other value would stand for an arbitrary position.
 pub fn is_message_cursor(cursor: MessageId) -> bool {
     let position = Position::from_cursor(cursor);
-    // Ordinals are exact as JSON numbers.
+    // Ordinals stay below 2^53, so that they are exact as JSON numbers.
     position.to_cursor() == cursor && (0..1 << f64::MANTISSA_DIGITS).contains(&position.ordinal)
 }
 

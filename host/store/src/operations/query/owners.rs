@@ -1,4 +1,5 @@
-//! Looks up the tenants and packs of rows, for authorization.
+//! Looks up the tenant and the pack that an Event, WorkItem or message belongs to, so that the admin API can decide
+//! whether a caller may access it.
 
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
 use forebay_core::model::names::{PackName, TenantName};

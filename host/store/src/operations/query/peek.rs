@@ -1,6 +1,11 @@
-//! Previews the next WorkItems in claim order, without claiming or locking them.
+//! Shows an operator the next WorkItems of a pack in the order in which they would be claimed, without claiming or
+//! locking them.
+//!
+//! The claim index has a separate range for each work type, generation, state and queue class. [`Queries::peek`] reads
+//! the start of each range, and merges them in memory.
 
 use forebay_api::{Queue, QueuedRun, RunStatus};
+use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::queue::QueueClass;
@@ -10,13 +15,13 @@ use forebay_sql::{Row, SqlError, Sum, columns, query};
 
 use crate::handles::Queries;
 use crate::queue::claim::lease_expired;
-use crate::queue::holds::is_held;
+use crate::queue::postponements::is_postponed;
 use crate::{StoreError, StoreTime};
 
 /// Maximum number of rows returned by a peek.
 pub const PEEK_ROWS_MAX: u32 = 1_000;
 
-/// Parameters of [`Queries::peek`](crate::handles::Queries::peek).
+/// Parameters of [`Queries::peek`].
 #[derive(Debug, Clone)]
 pub struct PeekRequest {
     /// Pack whose queue is read.
@@ -97,29 +102,52 @@ enum Tier {
     Held,
 }
 
-/// Decodes an item, and a key that sorts it into claim order.
-fn decode(row: &Row, loaded: &[GenerationNumber], time: StoreTime) -> Result<(impl Ord + use<>, QueuedRun), SqlError> {
-    let generation = row.get("generation")?;
-    let claimable = |reason: &str| {
-        if loaded.contains(&generation) {
-            format!("{reason}; waiting for a free executor")
-        } else {
-            format!("{reason}, but this host has not loaded generation {generation}: another host must claim it")
-        }
-    };
+/// An item's place in the queue. Places are compared in the order of these fields.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Place {
+    tier: Tier,
+    /// Set only in [`Tier::Due`], whose items are grouped by tenant.
+    tenant: Option<TenantName>,
+    /// The position in the ordering lane for [`Tier::Due`], and otherwise the end of the delay or lease.
+    key: i64,
+}
+
+/// Sorts items into claim order. The fields after `place` break ties.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ClaimOrder {
+    place: Place,
+    run_after: Timestamp,
+    created_at: Timestamp,
+    id: WorkItemId,
+}
+
+/// Explains what an item waits for that is claimable for this `reason`.
+fn explain_claimable(reason: &str, generation: GenerationNumber, loaded: &[GenerationNumber]) -> String {
+    if loaded.contains(&generation) {
+        format!("{reason}; waiting for a free executor")
+    } else {
+        format!("{reason}, but this host has not loaded generation {generation}: another host must claim it")
+    }
+}
+
+/// Decodes an item, and the key that sorts it into claim order.
+fn decode(row: &Row, loaded: &[GenerationNumber], time: StoreTime) -> Result<(ClaimOrder, QueuedRun), SqlError> {
+    let generation: GenerationNumber = row.get("generation")?;
+    let claimable = |reason: &str| explain_claimable(reason, generation, loaded);
     // Only delayed and processing rows have a timestamp in `sort_key`.
     let at: Timestamp = row.get("sort_key")?;
-    let by_time = |tier: Tier| (tier, None, at.as_millis());
+    let by_time = |tier: Tier| Place { tier, tenant: None, key: at.as_millis() };
     // A due row sorts by lane ordinal, as if it had never been delayed.
-    let by_lane = (Tier::Due, Some(row.get::<TenantName>("tenant")?), row.get("lane_ordinal")?);
-    let (status, position, at, explanation) = match row.get("state")? {
+    let by_lane =
+        Place { tier: Tier::Due, tenant: Some(row.get::<TenantName>("tenant")?), key: row.get("lane_ordinal")? };
+    let (status, place, at, explanation) = match row.get("state")? {
         WorkState::Processing if lease_expired(at.as_millis(), time.lease.as_millis()) => {
             (RunStatus::Running, by_time(Tier::Stale), Some(at), claimable("lease expired"))
         }
         WorkState::Processing => {
             (RunStatus::Running, by_time(Tier::Leased), Some(at), "claimed and leased by a host".to_owned())
         }
-        WorkState::Delayed if is_held(at.as_millis()) => {
+        WorkState::Delayed if is_postponed(at.as_millis()) => {
             let reason = "all work is on hold, or the tenant is disabled or far over its quota";
             (RunStatus::Queued, by_time(Tier::Held), None, reason.to_owned())
         }
@@ -143,10 +171,10 @@ fn decode(row: &Row, loaded: &[GenerationNumber], time: StoreTime) -> Result<(im
         attempt: row.get("attempt")?,
         failures: row.get("failures")?,
         status,
-        is_claimable: position.0 <= Tier::Due,
+        is_claimable: place.tier <= Tier::Due,
         at,
         explanation,
     };
-    let times: [Timestamp; 2] = [row.get("run_after")?, row.get("created_at")?];
-    Ok(((position, times, item.id), item))
+    let order = ClaimOrder { place, run_after: row.get("run_after")?, created_at: row.get("created_at")?, id: item.id };
+    Ok((order, item))
 }

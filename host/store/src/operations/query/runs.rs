@@ -1,7 +1,11 @@
-//! Reads and searches runs (RUN-5). A run has no row of its own, and is shown as the latest WorkItem of its chain.
+//! Reads and searches runs for the admin API (RUN-5).
 //!
-//! A search uses the indexes of Events, so a run's position is the Event of that WorkItem. Several runs can share an Event,
-//! and are then ordered by the IDs of their WorkItems.
+//! A run has no row of its own. It is a *chain* of WorkItems, which grows when the flow continues in a successor or an
+//! operator replays it, and it is shown as the latest of them.
+//!
+//! A search uses `scan`, for which each filter becomes a [`Source`]: an index of the Events that may match it. A run's
+//! position in the list is therefore the Event of its latest WorkItem. Several runs can share an Event, and are then
+//! ordered by the IDs of their WorkItems.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
@@ -31,7 +35,7 @@ use crate::StoreError;
 use crate::flows::summary;
 use crate::handles::Queries;
 use crate::operations::watchdog::runs::{STUCK_AFTER, STUCK_AFTER_TIMEOUTS};
-use crate::queue::holds::is_held;
+use crate::queue::postponements::is_postponed;
 
 /// Selects the run of the WorkItem `:id`. It is one statement, so that a run which continues meanwhile is never seen to have
 /// ended. The chain's first WorkItem is missing only during an erasure.
@@ -115,11 +119,11 @@ impl RunCursor {
 /// A run, with what a caller needs to authorize and to diagnose it.
 #[derive(Debug, Clone)]
 pub struct StoredRun {
-    /// The run. If it waits for a request, the reason is [`WaitReason::Request`], whatever holds that back.
+    /// The run. If it waits for a request, the reason is [`WaitReason::Request`], whatever delays that request.
     pub listed: ListedRun,
     /// How it began.
     pub start: RunStart,
-    /// The origin of its latest WorkItem, on which holds depend.
+    /// The origin of its latest WorkItem, which decides whether a quota postpones it.
     pub origin: RunOrigin,
     /// The request that it waits for, if that has become a message.
     pub request: Option<PendingRequest>,
@@ -176,7 +180,7 @@ row_struct! {
 }
 
 impl PendingRequest {
-    /// The error of an attempt that got a response may quote it, and so is left out.
+    /// Describes the last attempt. If that got a response, its error may quote the provider, and so is left out.
     fn describe_failure(&self) -> String {
         let destination = &self.entry.destination;
         match self.status {
@@ -209,7 +213,7 @@ row_struct! {
 /// One page of a search.
 struct Search<'a> {
     filter: &'a RunFilter,
-    /// It can be among the runs of one Event.
+    /// The exclusive end of the page. It can lie between two runs of one Event, which the indexes cannot express.
     end: RunCursor,
 }
 
@@ -320,6 +324,7 @@ fn flow_source(flows: BTreeSet<&RouteName>) -> Source {
     Source { ranges, lookups: Vec::new() }
 }
 
+/// Returns the flows and schedules that applications may start.
 fn offered_flows(manifests: &[Arc<Manifest>]) -> BTreeSet<&RouteName> {
     let mut flows = BTreeSet::new();
     for manifest in manifests {
@@ -476,7 +481,7 @@ fn waiting_in_queue(row: &Row) -> Result<Option<Waiting>, SqlError> {
     let (reason, until) = match row.get("state")? {
         WorkState::Ready => (WaitReason::Queued, None),
         WorkState::Blocked => (WaitReason::EarlierRun, None),
-        WorkState::Delayed if is_held(row.get("sort_key")?) => (WaitReason::Hold, None),
+        WorkState::Delayed if is_postponed(row.get("sort_key")?) => (WaitReason::Hold, None),
         WorkState::Delayed => (WaitReason::Retry, Some(row.get("run_after")?)),
         WorkState::Waiting | WorkState::Processing | WorkState::Done | WorkState::Dead => return Ok(None),
     };
@@ -487,7 +492,7 @@ fn waiting_in_queue(row: &Row) -> Result<Option<Waiting>, SqlError> {
 fn error(row: &Row) -> Result<Option<Failure>, SqlError> {
     match row.get("state")? {
         WorkState::Dead => failure(row),
-        WorkState::Delayed if !is_held(row.get("sort_key")?) => failure(row),
+        WorkState::Delayed if !is_postponed(row.get("sort_key")?) => failure(row),
         _ => Ok(None),
     }
 }

@@ -1,4 +1,5 @@
-//! Searches with any combination of filters, newest first (FND-1).
+//! The search behind the lists of Events, runs, messages and audit entries: any combination of filters, newest first
+//! (FND-1).
 //!
 //! Each filter has a [`Source`]: an index that lists the rows which may match it. A search reads the next few entries of
 //! every source, and loads the rows of the one that reaches furthest back, which is the most selective there. All filters
@@ -20,7 +21,7 @@ pub(crate) const LOOKUP_ROWS_MAX: usize = 5_000;
 /// Rows with their positions.
 type Matches<L> = Vec<(<L as Listing>::Position, <L as Listing>::Item)>;
 
-/// What is being listed.
+/// A kind of row that [`search`] can list, together with the filters that the rows must match.
 pub(crate) trait Listing {
     /// A row's place in the order of time.
     type Position: Ord + Copy + Send + Sync;
@@ -125,6 +126,7 @@ pub(crate) async fn search<L: Listing>(
     let mut count = limit;
     while !bounds.is_empty() {
         let candidates = next_candidates::<L>(connection, &sources, &bounds, count).await?;
+        // `None` if the source has ended, in which case these are the last candidates.
         let last = candidates.get(count - 1).copied();
         let mut matches = listing.load(connection, candidates).await?;
         matches.sort_by_key(|(position, _)| std::cmp::Reverse(*position));
@@ -184,6 +186,7 @@ async fn next_candidates<L: Listing>(
         list.truncate(count);
         lists.push(list);
     }
+    // A list that has ended is the shortest. Among full ones, that which reaches furthest back is the most selective.
     Ok(lists.into_iter().min_by_key(|list| (list.len(), list.last().copied())).unwrap_or_default())
 }
 

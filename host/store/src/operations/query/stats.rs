@@ -1,7 +1,8 @@
-//! Statistics from incremental counters, whose cost is independent of the backlog.
+//! The numbers of WorkItems and messages in each state, for metrics and the admin API. They come from counters that
+//! every transaction updates, so their cost is independent of the backlog.
 //!
-//! Like claims, they ignore unknown work types, and `ready` only includes lane heads and active projection items. See
-//! `live` for statistics that account for due times, lease expiry and legacy workers.
+//! Like claims, they ignore unknown work types. `ready` includes only the WorkItems that no earlier run of their
+//! ordering lanes blocks. See `live` for statistics that also account for due times, lease expiry and legacy workers.
 
 use std::collections::BTreeMap;
 
@@ -106,20 +107,16 @@ impl Stats {
     pub(super) fn report(&self, held: u64, claimable: ClaimableCounts) -> api::Stats {
         let held = held.min(self.work_items[&WorkState::Delayed]);
         let mut runs = BTreeMap::from_iter(RunStatus::COUNTED.map(|status| (status, 0_u64)));
-        let mut add = |status: Option<RunStatus>, delta: i64| {
-            if let Some(count) = status.and_then(|status| runs.get_mut(&status)) {
-                *count = count.saturating_add_signed(delta);
-            }
-        };
         for (&state, count) in &self.work_items {
-            add(RunStatus::counted(state, Conclusion::Returned), count.cast_signed());
+            add_runs(&mut runs, RunStatus::counted(state, Conclusion::Returned), count.cast_signed());
         }
+        // The loop above has counted every done WorkItem as succeeded. Those that ended otherwise move to their status.
         for (&conclusion, count) in &self.conclusions {
-            add(Some(RunStatus::Succeeded), -count.cast_signed());
-            add(RunStatus::counted(WorkState::Done, conclusion), count.cast_signed());
+            add_runs(&mut runs, Some(RunStatus::Succeeded), -count.cast_signed());
+            add_runs(&mut runs, RunStatus::counted(WorkState::Done, conclusion), count.cast_signed());
         }
-        add(Some(RunStatus::Retrying), -held.cast_signed());
-        add(Some(RunStatus::Queued), held.cast_signed());
+        add_runs(&mut runs, Some(RunStatus::Retrying), -held.cast_signed());
+        add_runs(&mut runs, Some(RunStatus::Queued), held.cast_signed());
 
         let steps = |kind, state| self.steps.get(&(kind, state)).copied().unwrap_or(0);
         let messages = self.messages.iter().map(|(&state, count)| {
@@ -135,6 +132,13 @@ impl Stats {
             claimable,
             exact: None,
         }
+    }
+}
+
+/// Adds `delta` to the number of runs with `status`, if that is one of the reported ones.
+fn add_runs(runs: &mut BTreeMap<RunStatus, u64>, status: Option<RunStatus>, delta: i64) {
+    if let Some(count) = status.and_then(|status| runs.get_mut(&status)) {
+        *count = count.saturating_add_signed(delta);
     }
 }
 

@@ -4,8 +4,8 @@
 //! source of new rows for the later ones:
 //!
 //! 1. Events and their WorkItems. A running flow loses its lease, and so emits nothing.
-//! 2. Messages. Live ones are first cancelled, so that the feed removes them from the shard indexes.
-//! 3. The steps of long journals, parked events, lanes, source state and blobs. Blobs are only discarded here, and the
+//! 2. Messages. Live ones are first cancelled, so that the owners of their shards drop them from their indexes.
+//! 3. The steps of long journals, parked events, ordering lanes, records and blobs. Blobs are only discarded here, and the
 //!    last stage waits until their objects have been deleted.
 //! 4. The small tables, the resources and the tenant itself, atomically. On SQLite, the tenant stays until the rest has
 //!    left the database's files too (ERA-6).
@@ -40,9 +40,9 @@ use crate::queue::parked;
 
 /// Maximum number of Events, messages, lanes, states or tenants per transaction.
 const PAGE_ROWS: usize = 128;
-/// Number of rows that [`Retention::erase_small`](crate::handles::Retention::erase_small) erases of one tenant.
+/// Number of rows that [`Retention::erase_small`] erases of one tenant.
 const SMALL_ROWS_MAX: usize = 8 * PAGE_ROWS;
-/// Messages per page of the scan.
+/// Number of messages per page of the scan, which its tenants share.
 const SCAN_ROWS: usize = 4_096;
 /// Time that shard owners get to read a message's last change. One that takes longer has to rebuild its index.
 const FEED_DELAY: Duration = Duration::from_secs(3);
@@ -55,7 +55,7 @@ const RECORD_PROGRESS: &str = "
     UPDATE tenant SET erased_events = erased_events + :events, erased_messages = erased_messages + :messages
     FROM {batch} WHERE name = :name AND deleted_at = :deleted_at";
 
-/// Given an equality, PostgreSQL might filter the index of all IDs.
+/// The tenant is given as a range. With an equality, PostgreSQL might scan the index of all IDs and filter it.
 const EVENTS: &str = "
     SELECT tenant, ordinal FROM event {indexed_by:event_by_tenant} WHERE tenant >= :tenant AND tenant <= :tenant
     ORDER BY tenant DESC, id DESC LIMIT :limit {union_all}";
@@ -79,8 +79,18 @@ from_row!(|row| Erasure {
 /// Tenants and the times of their deletion.
 type Deletions = BTreeMap<TenantName, Timestamp>;
 
-/// A tenant, and the creation time and ordinal below which the scan of its messages goes on.
-type MessageScan = (TenantName, (i64, i64));
+/// The scan of one tenant's messages, newest first. It continues below this creation time and ordinal.
+struct MessageScan {
+    tenant: TenantName,
+    created_at: i64,
+    ordinal: i64,
+}
+
+impl MessageScan {
+    fn new(tenant: &TenantName) -> Self {
+        Self { tenant: tenant.clone(), created_at: i64::MAX, ordinal: i64::MAX }
+    }
+}
 
 /// Limits the rows that one pass erases of each tenant.
 struct Allowance {
@@ -109,7 +119,9 @@ impl Allowance {
 /// Rows that have an index by tenant.
 #[derive(Clone, Copy)]
 enum Stage {
+    /// Stage 1: Events and their WorkItems.
     Events,
+    /// Stage 3: parked events, ordering lanes, records, blobs and the tombstones of erased runs.
     Sources,
 }
 
@@ -173,6 +185,7 @@ impl Retention<'_> {
         }
         let unfinished = self.erase_messages(&deletions, allowance, env).await?;
         deletions.retain(|name, _| !unfinished.contains(name) && !allowance.large.contains(name));
+        // Deleting a run with a long journal leaves its steps for later. They must be gone before the tenant is.
         while !deletions.is_empty() && paced(env, self.store.journals().purge(1)).await? {}
         let mut emptied = Vec::new();
         for mut batch in batches(&deletions) {
@@ -187,6 +200,8 @@ impl Retention<'_> {
                 paced(env, self.store.write("empty_tenants", move |tx| Box::pin(empty(tx, batch)))).await?;
             }
         }
+        // On SQLite, deleted rows stay in the WAL until it is emptied. If that is not possible yet, a later pass
+        // retries.
         if emptied.is_empty() || !self.store.writer.overwrite_deleted().await? {
             return Ok(Vec::new());
         }
@@ -225,11 +240,11 @@ impl Retention<'_> {
         env: &Env,
     ) -> Result<BTreeSet<TenantName>, StoreError> {
         let mut unfinished = BTreeSet::new();
-        let mut scans = Vec::from_iter(deletions.keys().map(|tenant| (tenant.clone(), (i64::MAX, i64::MAX))));
+        let mut scans = Vec::from_iter(deletions.keys().map(MessageScan::new));
         while !scans.is_empty() {
             let (mut rows, now) = paced(env, self.scan_messages(&mut scans, env.now())).await?;
             rows.retain(|row| allowance.spend(&row.tenant, 1));
-            scans.retain(|(tenant, _)| !allowance.large.contains(tenant));
+            scans.retain(|scan| !allowance.large.contains(&scan.tenant));
             let (settled, mut live): (Vec<_>, Vec<_>) = rows.into_iter().partition(|row| row.is_settled(now));
             unfinished.extend(live.iter().map(|row| row.tenant.clone()));
             live.retain(|row| !row.state.is_terminal());
@@ -257,15 +272,21 @@ impl Retention<'_> {
     ) -> Result<(Vec<MessageRow>, Timestamp), StoreError> {
         let batch = scans.split_off(scans.len().saturating_sub(PAGE_ROWS));
         let limit = SCAN_ROWS / batch.len();
-        let pages = batch
-            .into_iter()
-            .map(|(tenant, (created_at, ordinal))| query!(MESSAGES, tenant = &tenant, created_at, ordinal, limit));
+        let pages = batch.into_iter().map(|MessageScan { tenant, created_at, ordinal }| {
+            query!(MESSAGES, tenant = &tenant, created_at, ordinal, limit)
+        });
         let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
         let mut rows: Vec<MessageRow> = connection.query_all(pages).await?;
         rows.sort_unstable_by_key(|row| (row.tenant.clone(), row.created_at, row.ordinal));
+        // A tenant whose page is full may have more messages.
         for page in rows.chunk_by(|left, right| left.tenant == right.tenant).filter(|page| page.len() == limit) {
-            scans.push((page[0].tenant.clone(), (page[0].created_at, page[0].ordinal)));
+            let oldest = &page[0];
+            scans.push(MessageScan {
+                tenant: oldest.tenant.clone(),
+                created_at: oldest.created_at,
+                ordinal: oldest.ordinal,
+            });
         }
         Ok((rows, self.store.time(&mut connection, now).await?.now))
     }

@@ -1,4 +1,12 @@
 //! Deletes expired Events together with their duplicates, WorkItems, replays and recorded reads.
+//!
+//! Retention calls [`find_candidates`] without locks, and then [`remove`] in a transaction. Erasures call [`erase`],
+//! which skips the checks. An Event stays while it has messages, or while other runs need one of its WorkItems (see
+//! `items`).
+//!
+//! Rows are identified by their *ordinal*, or integer primary key, and that of an original WorkItem derives from its
+//! Event's. A *receipt* is the record of the webhook that one or more Events came from. A *variant* is a stored
+//! duplicate whose body differs from the Event's.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -40,7 +48,8 @@ pub(super) const HAVE_MESSAGES: &str =
 /// Locking variant of [`HAVE_MESSAGES`]. Rarely returns rows, because the candidates were just checked.
 const LOCK_MESSAGES: &str = "SELECT event_id FROM {batch} {join} message ON event_id = :id FOR SHARE OF message";
 
-/// A request can still be in flight when its run has been ended by force. The index has only the attempts in flight.
+/// Selects the runs with a direct attempt: a request in flight that has no message. One can outlast a run that was
+/// ended by force. The index contains only those attempts, so the scan is short.
 pub(super) const WITH_DIRECT_ATTEMPTS: &str = "SELECT work_item_id FROM step {index:step_attempt} WHERE shard >= 0";
 
 /// Selects the receipts that still have an Event.

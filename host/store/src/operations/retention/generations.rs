@@ -1,12 +1,14 @@
-//! Deletes the generations that nothing needs any more, and the packs that have been removed (RET-9).
+//! Deletes the generations (installed versions of packs) that nothing needs any more, and the packs that have been
+//! removed (RET-9). The supervisor's retention task calls this once per pass.
 //!
 //! ```text
 //!   staged or retired ──(unused for the period, or its pack is removed)──> closed ──(wait)──> deleted
 //! ```
 //!
-//! Intake does not lock a generation (see `commit::transaction::authority`). So it is closed first, and deleted only if
-//! nothing names it after all transactions have ended that may have seen it open. Every change here locks the pack's
-//! row, as installations and activations do, which open a generation again.
+//! Intake does not lock a generation (see `commit::transaction::authority`), so a transaction may be adding work to one
+//! at any time. A generation is therefore *closed* first, after which it takes no new work. It is deleted only if
+//! nothing refers to it after a grace period that outlasts every transaction. Every change here locks the pack's row,
+//! as do installations and activations, which reopen a generation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -59,7 +61,8 @@ const RECORDS: &str = "
     FROM tenant {join} pack_record ON pack_record.tenant = tenant.name AND pack = :pack LIMIT :limit";
 
 row_struct! {
-    /// A generation, with the time of its closing if it is closed. Closing it again makes another.
+    /// A generation, with the time of its closing if it is closed. If it is reopened and closed again, the value
+    /// differs, so its grace period starts again.
     #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
     struct Closing {
         pack: PackName,
@@ -86,6 +89,7 @@ enum Action {
 }
 
 impl Candidate {
+    /// Decides what to do with the generation. `settled` has those whose grace period is over.
     fn action(&self, settled: &BTreeSet<Closing>) -> Option<Action> {
         match (self.closing.closed_at, self.is_named) {
             (None, false) => Some(Action::Close),
@@ -97,7 +101,7 @@ impl Candidate {
 }
 
 /// When a host first saw each closed generation that nothing names. The wait is measured on its monotonic clock, which
-/// no step shortens.
+/// no clock jump shortens.
 #[derive(Debug, Clone, Default)]
 pub struct ClosedGenerations(BTreeMap<Closing, Duration>);
 

@@ -1,4 +1,10 @@
-//! Retention eligibility and deletion of WorkItems.
+//! Decides whether finished WorkItems may be deleted, and deletes them. `events` and `messages` call this for the
+//! WorkItems that go with an Event or a fired timer.
+//!
+//! A WorkItem can be past its retention period and still be needed. It may be part of a *chain*, the WorkItems of one
+//! run, whose first has the run's ID and whose latest has its status. Or it may be part of a family, in which a parent
+//! and its children refer to each other. A WorkItem's *ancestry* is the path of the chains above it, so a run's
+//! descendants are one range of an index. [`needed`] builds the queries for these cases.
 
 use std::ops::Range;
 

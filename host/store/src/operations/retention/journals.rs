@@ -1,8 +1,9 @@
 //! Prunes the journals of successful runs, long before the runs themselves are deleted (RET-7).
 //!
-//! The steps, the recorded input and reads, and the log go. The result and the progress stay for whoever asks about the
-//! run, and the response for duplicates of its webhook. `work_item.journal_pruned` tells the run from one that never
-//! had steps.
+//! A journal is what a run has recorded so that its flow can be resumed. Pruning deletes the steps, the recorded input
+//! and reads, and the log. The result and the progress stay, because callers can still ask for the run. So does the
+//! step that has its response to the webhook, which duplicates of that webhook get too. `work_item.journal_pruned`
+//! distinguishes a pruned run from one that never had steps.
 
 use forebay_api::DeletedRows;
 use forebay_core::model::ids::WorkItemId;
@@ -14,7 +15,8 @@ use super::sorted_unique;
 use crate::commit::transaction::Transaction;
 use crate::flows::disposal::{self, Disposal};
 
-/// A request that the flow has aborted can outlast it, and its outcome needs its step.
+/// Skips the runs that have a row in `wind_down`. An aborted request can outlast its run, and its outcome needs its
+/// step.
 const RUNS: &str = "
     SELECT ordinal, id, tenant, response_step, journal_bytes + input_bytes AS bytes,
         coalesce(length(result), 0) + coalesce(length(progress), 0) AS kept_bytes,

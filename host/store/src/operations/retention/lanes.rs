@@ -1,8 +1,9 @@
-//! Deletes the lanes that have no work (RET-8).
+//! Deletes the ordering lanes that have no work (RET-8). An ordering lane is the queue of runs that must execute one
+//! after another, such as those of one source, and its *head* is the run that may execute now.
 //!
-//! A finish does not delete the lane that it empties, because a busy source would then create it again for each event. The
-//! table is scanned instead, which is cheap as it holds little but the lanes in use. A transaction that has looked up a
-//! lane and then finds it gone is retried.
+//! A finish does not delete the ordering lane that it empties, because a busy source would then create it again for
+//! each event. Retention scans the table instead, which is cheap because it has few rows besides those in use. A
+//! transaction that has looked up an ordering lane and then finds it gone is retried.
 
 use std::time::Duration;
 

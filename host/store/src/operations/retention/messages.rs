@@ -1,7 +1,11 @@
-//! Deletes expired messages with their payloads, their attempt logs and, for actions, the WorkItems that applied them.
+//! Deletes expired messages with their payloads and attempt logs. An *action*, the message of a flow's timer, is
+//! deleted together with the WorkItem that it started when it was handed off, and with that one's replays.
 //!
-//! A shard's feed consists of its message rows, so `shard_trim` records the highest deleted sequence number. An index
-//! behind that watermark may have missed a terminal state and must be rebuilt.
+//! Retention calls [`find_candidates`] without locks, and then [`remove`] in a transaction. Erasures call [`erase`].
+//!
+//! The owner of a shard keeps a local index by reading the shard's message rows in sequence order, so `shard_trim`
+//! records the highest deleted sequence number. An index behind that watermark may have missed a terminal state and
+//! must be rebuilt.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -129,6 +133,8 @@ async fn delete(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) -> Result<
         let seq = watermarks.entry(message.shard).or_default();
         *seq = message.seq.max(*seq);
     }
+    // Notifications belong to reserved owners, which no erasure deletes. Their usage counters go with their last
+    // message.
     let notifiers = BTreeSet::from_iter(
         candidates.iter().map(|message| &message.tenant).filter(|name| name.is_reserved()).cloned(),
     );

@@ -1,12 +1,13 @@
-//! Erases chosen runs with everything that derives from them (ERA-1).
+//! Erases chosen runs with everything that derives from them, when a caller asks for their data to be deleted (ERA-1).
 //!
-//! The unit is a chain with its descendants. A request only cancels the selected chains and lists them in `erasure`. Any
-//! host then visits a page of their Events again and again, and takes each as far as it can:
+//! The unit is a *chain* (all WorkItems of one run) with its descendants. A request only cancels the selected chains
+//! and lists them in the table `erasure`. A background task on every host then repeatedly visits a page of their
+//! Events, and takes each Event through as many of these stages as it can:
 //!
 //! 1. Its unfinished runs are cancelled by force, and whatever else derives from it is listed too.
 //! 2. Its pending messages are cancelled. An attempt that is in flight is waited for.
 //! 3. Its blobs are discarded, and its messages deleted once their shards have dropped them.
-//! 4. It is replaced with a tombstone (see `queue::erased`), and its lanes are deleted if they are empty.
+//! 4. It is replaced with a tombstone (see `queue::erased`), and its empty ordering lanes are deleted.
 //! 5. On SQLite, the WAL is emptied, which is the last place where its rows are (ERA-6).
 //!
 //! Invariants:
@@ -170,7 +171,7 @@ impl Retention<'_> {
         }
     }
 
-    /// Returns `true` if anything has changed.
+    /// Advances the erasure of `chains` by one page of their Events. Returns `true` if anything has changed.
     async fn visit(self, mut chains: Vec<Chain>) -> Result<bool, StoreError> {
         let secret = self.erasure_key()?;
         let mut pooled = self.store.read_connection().await?;
@@ -246,18 +247,22 @@ async fn delete(
     let mut settled = settled_messages(tx, &ids, now).await?;
     // The lock on an Event keeps replays out.
     let mut members = Members::load(&mut tx.connection, ids, Lock::Update).await?;
-    let mut busy =
+    // Each of the following checks drops the Events that cannot be deleted yet. First, those with an unfinished run or
+    // a request in flight.
+    let in_flight =
         BTreeSet::<WorkItemId>::from_iter(tx.connection.query_all(query!(events::WITH_DIRECT_ATTEMPTS)).await?);
-    members.events.retain(|event| event.runs.iter().all(|run| run.state.is_terminal() && !busy.contains(&run.id)));
+    members.events.retain(|event| event.runs.iter().all(|run| run.state.is_terminal() && !in_flight.contains(&run.id)));
     let with_steps = Vec::from_iter(members.runs().filter(|run| run.has_steps).map(|run| run.id));
     let limit = DEPENDENT_ROWS.div_ceil(with_steps.len().max(1));
-    // Those that had blobs may have more.
-    busy = BTreeSet::from_iter(blobs::erase_of_runs(tx, with_steps, limit).await?);
-    members.events.retain(|event| !event.runs.iter().any(|run| busy.contains(&run.id)));
+    // A run that had blobs may have more, so its Event stays until a later visit.
+    let had_blobs = BTreeSet::from_iter(blobs::erase_of_runs(tx, with_steps, limit).await?);
+    members.events.retain(|event| !event.runs.iter().any(|run| had_blobs.contains(&run.id)));
     tx.connection.buffer(members.derived_chains().iter().map(Chain::list));
+    // A failed run may still block its ordering lanes, and must release them before it is deleted.
     let dead_heads = members.runs().filter(|run| run.state == WorkState::Dead && !run.lanes.is_empty());
     dead_heads::leave_lanes(tx, dead_heads.map(|run| (run.ordinal, run.lanes)).collect()).await?;
 
+    // Only as many messages as fit into one transaction are deleted. An Event that has any left stays.
     let sizes = members.events.iter().flat_map(|event| settled.remove(&event.identity.id)).flatten().collect();
     let ordinals = split(sizes, std::convert::identity).into_iter().next().unwrap_or_default();
     let deleted = messages::erase(tx, ordinals).await?;
@@ -266,7 +271,7 @@ async fn delete(
     let with_messages = BTreeSet::<EventId>::from_iter(tx.connection.query_all(lookups).await?);
     members.events.retain(|event| !with_messages.contains(&event.identity.id));
     bury(tx, &members.events, &secret, now).await?;
-    Ok(!busy.is_empty() || deleted.messages > 0 || !members.events.is_empty())
+    Ok(!had_blobs.is_empty() || deleted.messages > 0 || !members.events.is_empty())
 }
 
 /// Returns the ordinals and sizes of some messages of each Event that are no longer in a shard's index.

@@ -1,4 +1,9 @@
-//! The watchdog's view of shards and their unfinished messages.
+//! Reads shards and their unfinished messages for the watchdog.
+//!
+//! The owner of a shard sends messages from a local index, which it fills from the shard's *feed* of message rows. The
+//! watchdog reads the rows themselves, to find what is overdue or missing from that index, and can append such messages
+//! to the feed again. Two kinds of work are in no feed, and are reported separately: the *outbox* rows that await their
+//! sequence number, and *direct attempts*, which are requests of runs that were sent without a message.
 
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::MessageEntry;

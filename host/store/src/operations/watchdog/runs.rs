@@ -1,4 +1,9 @@
-//! The watchdog's view of runs and schedules.
+//! Reads the queue of runs and the ticks of schedules for the watchdog, and makes its repairs to runs.
+//!
+//! The queue has one index range for each *scope* (pack, work type and generation), queue class and state. The watchdog
+//! reads only the *ends* of each range. The first run shows whether the queue is moving, and the last shows a delay or
+//! lease that was written while a clock was ahead. For those two states, `sort_key` is the time at which the wait ends.
+//! The watchdog also cycles through the waiting runs, to find any whose steps have all finished.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -116,7 +121,7 @@ row_struct! {
         /// Ready, delayed or processing.
         pub state: WorkState,
         sort_key: i64,
-        /// Whether a legacy worker may hold its Event.
+        /// Whether a legacy worker can also claim its Event, and may have done so.
         pub is_mirror: bool,
     }
 }
@@ -149,7 +154,7 @@ pub struct StuckRuns {
     pub destination: DestinationName,
     /// At least one.
     pub runs: BTreeSet<WorkItemId>,
-    /// What the last attempt of the oldest got. It has no text of the destination's (A13).
+    /// The result of the last attempt of one of their requests. It quotes nothing from the response (A13).
     pub last_error: String,
 }
 
@@ -188,11 +193,11 @@ pub struct QueueProgress {
     pub stuck: Vec<WorkItemId>,
 }
 
-/// Where [`Watchdog::queue_progress`](crate::handles::Watchdog::queue_progress) continues its cycle through the waiting runs.
+/// Where [`Watchdog::queue_progress`] continues its cycle through the waiting runs.
 #[derive(Debug, Default)]
 pub struct WaitingCursor {
     positions: BTreeMap<(Scope, QueueClass), i64>,
-    /// Counts the calls, and selects the dormant generations whose turn it is.
+    /// Counts the calls, and selects the dormant generations to check next.
     round: usize,
 }
 
@@ -294,7 +299,10 @@ impl Watchdog<'_> {
         for range in waiting {
             let page: Vec<WaitingRun> = reads.take()?;
             cursor.positions.remove(&range);
-            cursor.positions.extend(page.get(WAITING_ROWS_MAX - 1).map(|last| (range, last.sort_key)));
+            // After a page that is not full, the next call starts at the beginning of the range.
+            if let Some(last) = page.get(WAITING_ROWS_MAX - 1) {
+                cursor.positions.insert(range, last.sort_key);
+            }
             progress.stuck.extend(page.iter().filter(|run| run.is_stuck).map(|run| run.id));
         }
         Ok(progress)
@@ -309,7 +317,8 @@ impl Watchdog<'_> {
         let mut requests: Vec<FailingRequest> =
             self.store.query_all(query!(FAILING_REQUESTS, limit = FAILING_REQUESTS_MAX)).await?;
         requests.retain(|request| now.since(request.failing_since) >= STUCK_AFTER || request.keeps_timing_out());
-        // The first request describes its group, and these have a remedy.
+        // The first request describes its group. Those that keep timing out go first, because their description has a
+        // remedy.
         requests.sort_by_key(|request| !request.keeps_timing_out());
         let mut groups = BTreeMap::new();
         for request in requests {

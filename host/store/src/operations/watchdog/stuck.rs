@@ -1,6 +1,8 @@
-//! Finds the runs that are stuck on a request, and notifies the application of each (NTF-2).
+//! Finds the runs that are *stuck*, because a request of theirs has long been failing or blocked, and notifies the
+//! application of each (NTF-2).
 //!
-//! Being stuck is a matter of time, so no transaction causes it. Hosts cycle through the requests in pages instead.
+//! A run becomes stuck by the passing of time, so no transaction could report it. The supervisor's `stuck_runs` task
+//! cycles through the requests in pages instead.
 //!
 //! Invariant: the transaction that stores the notification also sets `work_item.stuck_steps`, under the lock on that row.
 //! Only a step that the run starts afterwards can cause another, however many requests are stuck and hosts see them.
@@ -76,7 +78,8 @@ struct StuckRequest {
 }
 
 impl StuckRequest {
-    /// Returns `true` if its run is among `stuck_steps`, and has started it since its last notification.
+    /// Returns `true` if the run is unfinished, and has started this request since its last notification. `stuck_steps`
+    /// has the number of steps that each unfinished run had at that notification.
     fn is_unreported(&self, stuck_steps: &HashMap<WorkItemId, u32>) -> bool {
         stuck_steps.get(&self.run).is_some_and(|steps| self.number >= *steps)
     }

@@ -1,4 +1,9 @@
-//! Creates the mirrors of Events that were received in `legacy` mode.
+//! Creates the missing WorkItems of Events that were received while only legacy workers processed their pack (`legacy`
+//! mode).
+//!
+//! A *legacy worker* is an external program that claims rows of `legacy_event`, and the WorkItem of such an Event is
+//! its *mirror*. `cutover` calls this in batches before the pack starts to run. The supervisor also calls it for the
+//! Events that legacy workers have completed.
 
 use forebay_core::compat::LegacyStatus;
 use forebay_core::model::account::Accounts;
@@ -79,7 +84,8 @@ pub(super) async fn oldest(tx: &mut Transaction<'_>, pack: &PackName) -> Result<
     tx.connection.query_all(query!(OLDEST, pack, limit = BATCH_EVENTS)).await
 }
 
-/// Creates the missing mirrors of the given Events, in arrival order. Those of finished Events are converged at once.
+/// Creates the missing mirrors of the given Events, in arrival order. If a legacy worker has finished the Event, its
+/// mirror ends at once with the same outcome.
 pub(super) async fn create(
     tx: &mut Transaction<'_>,
     pack: PackName,

@@ -1,4 +1,9 @@
-//! The steps of a cutover, and its status.
+//! Moves a pack through the modes of a cutover, and reports its status. The admin API calls this for `forebay cutover`.
+//!
+//! A *cutover* hands a pack's events from *legacy workers*, external programs that claim rows of `legacy_event`, to the
+//! pack. The modes are `legacy` (only they run), `mixed` (either side may claim an Event), `draining` (new Events are
+//! no longer offered to them) and `native`. An offered Event's WorkItem is its *mirror*. The column `mirror` is `none`
+//! until that exists, `open` while either side may run the Event, and then `closed`.
 
 use std::time::Duration;
 

@@ -1,5 +1,9 @@
 //! The predicates that keep a guarded legacy worker off Events that it must not run (OWN-6, OWN-7).
 //!
+//! A *legacy worker* is an external program that claims Events instead of WorkItems while its pack is being cut over.
+//! It is *guarded* if it claims through `worker`, which applies these predicates: it then takes no Event that has a
+//! WorkItem, and none that an earlier Event of the same ordering lane must precede.
+//!
 //! They apply to a row of `legacy_event` aliased as `event`, and are always evaluated by the database. They are appended
 //! to a statement's condition, because they depend on which tables exist.
 

@@ -1,4 +1,7 @@
-//! Offers new Events to legacy workers, according to their pack's mode.
+//! Offers new Events to legacy workers, the external programs that still process a pack's events during its cutover.
+//!
+//! `materialize` calls this for every group of webhooks. If the pack's mode says so, an Event is copied into
+//! `legacy_event`, the table that those workers poll. Packs that are not in a cutover get no such rows.
 
 use std::collections::{BTreeMap, BTreeSet};
 

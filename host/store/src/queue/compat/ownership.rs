@@ -1,4 +1,10 @@
-//! Applies [`LegacyExecution::arbitrate`] in the transactions that claim or end a mirror.
+//! Decides whether the pack or a legacy worker runs an Event that both can claim.
+//!
+//! A *legacy worker* is an external program that claims rows of `legacy_event` during a cutover, and the WorkItem of
+//! such an Event is its *mirror*. Every transaction that claims or ends a mirror first locks the Event here, and gets a
+//! [`Verdict`] from [`LegacyExecution::arbitrate`]. It then *transfers* the Event to the pack, which fences legacy
+//! workers off it, or waits for the worker, or *converges*: ends the mirror with the outcome that the worker has
+//! recorded.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -75,19 +81,21 @@ impl Verdicts {
             HashMap::from_iter(results.read_with(locked, columns!(ordinal, execution))?);
         let leases: HashMap<i64, u64> = HashMap::from_iter(results.read_with(leases, columns!(ordinal, lease_ms))?);
         let now = tx.time(now).lease;
-        let decide = |(item, epoch): (i64, u32)| {
+        let mut verdicts = BTreeMap::new();
+        for (item, epoch) in mirrors {
             let event = locked.get(&event_of(item)).copied();
             let verdict = match (event, leases.get(&event_of(item))) {
                 (Some(event), Some(lease_ms)) => event.arbitrate(epoch, now, Duration::from_millis(*lease_ms)),
+                // Only one of the reads has found the Event, usually because another transaction has locked it.
                 (None, Some(_)) | (Some(_), None) => Verdict::Wait,
                 // Somebody deleted the row. A mirror that was claimed before belongs to the pack. Any other is marked
                 // dead, because only an operator can tell whether a legacy worker ran it.
                 (None, None) if epoch > 0 => Verdict::Owned,
                 (None, None) => Verdict::Converge(LegacyStatus::Dead),
             };
-            (item, (verdict, event.unwrap_or_default()))
-        };
-        Ok(Self(mirrors.into_iter().map(decide).collect()))
+            verdicts.insert(item, (verdict, event.unwrap_or_default()));
+        }
+        Ok(Self(verdicts))
     }
 
     fn get(&self, item: i64) -> Verdict {

@@ -1,6 +1,8 @@
-//! One lease per pack, for claimers that expect to be the only one (OWN-9).
+//! One lease per pack, for older schedulers that expect to be the only one claiming its work (OWN-9). Their claims are
+//! called *unmarked*, and succeed only while the lease is live. `executor::compat` makes them.
 //!
-//! [`Leases::claim`](crate::handles::Leases::claim) is *distributed*: the row's compare-and-swap decides, and this lease is never read.
+//! An ordinary [`Leases::claim`](crate::handles::Leases::claim) is *distributed*: the row's compare-and-swap decides,
+//! and this lease is never read.
 
 use std::time::Duration;
 

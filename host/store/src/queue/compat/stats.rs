@@ -1,4 +1,8 @@
-//! Counts an Event by its legacy status until its WorkItem takes over (STA-2).
+//! Corrects the queue's statistics for Events that legacy workers may still run (STA-2).
+//!
+//! During a cutover, external *legacy workers* claim rows of `legacy_event`. The WorkItem of such an Event, its
+//! *mirror*, may be missing or may not show what they have done. Until the WorkItem takes over, the Event is therefore
+//! counted by its legacy status instead.
 //!
 //! Legacy workers keep no counters, so this reads every Event whose ownership is still open. Outside a cutover there
 //! are none.

@@ -1,4 +1,5 @@
-//! The operations of a guarded legacy worker, which claims Events instead of WorkItems (OWN-6).
+//! The operations that the admin API offers to a *legacy worker*: an external program that lists, claims and completes
+//! Events instead of WorkItems while its pack is being cut over (OWN-6).
 //!
 //! Listing and claiming apply the predicates in [`guard`], which exclude Events that have a WorkItem. A worker keeps an
 //! Event that it has already claimed even if a backfill then gives it a WorkItem. Operations on a claimed Event therefore

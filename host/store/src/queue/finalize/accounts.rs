@@ -1,4 +1,9 @@
-//! Keeps runs from changing the state and timers of another account's source (APP-26).
+//! Keeps runs from changing the state and timers of another account's source (APP-26). `finalize` calls this before it
+//! applies a finish.
+//!
+//! A *source* is the object that an event is about. A tenant connects its *account* at a provider with a *grant*
+//! (tokens or a key), and can later connect another. Each run records the accounts that it began under. A *connect
+//! flow* runs for a new grant, and its result decides whether that grant is kept.
 //!
 //! A source has one state, and one timer of each name, whichever account has written them. A run of a replaced account
 //! therefore fails instead of changing them. A run whose grant may yet be refused is postponed, and executed again.

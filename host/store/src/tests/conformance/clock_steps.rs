@@ -33,7 +33,7 @@ fn step_clock(fixture: &Fixture, step_ms: i64) {
 
 async fn accept(fixture: &Fixture) {
     fixture.env.guard.update(|steps| steps.accept(ClockName::Host, "a test", fixture.env.clock.monotonic()));
-    fixture.store.settle_clock_step().await.unwrap();
+    fixture.store.settle_clock_jump().await.unwrap();
     assert_eq!(fixture.env.time().step_ms(), 0);
 }
 
@@ -120,8 +120,8 @@ async fn acceptance_moves_lifetimes_timeouts_and_pauses_but_no_hold() {
             assert_eq!(raw.count(select).await, expected.as_millis(), "{select}");
         }
         raw.close().await;
-        let held = fixture.store.work().holds().await.unwrap().remove(0);
-        fixture.store.work().release_held(held).await.unwrap();
+        let held = fixture.store.work().postponed_runs().await.unwrap().remove(0);
+        fixture.store.work().resume_postponed(held).await.unwrap();
         assert_eq!(fixture.claim(1).await.len(), 1, "the held run is lost");
     }
 }

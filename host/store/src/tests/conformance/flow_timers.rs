@@ -1,6 +1,6 @@
 //! The timers with which flows wait for their steps. See `direct` for their cost.
 
-use forebay_core::model::journal::{HELD, Reception};
+use forebay_core::model::journal::{NOT_IN_FLIGHT, Reception};
 use forebay_core::model::message::AfterAttempt;
 use forebay_core::model::step::Operation;
 use forebay_platform::env::wakeups::Sleeper;
@@ -80,12 +80,15 @@ async fn request_counts_as_sent_only_during_an_attempt_of_this_process() {
     let [first, second] = messages[..] else { panic!("expected two steps") };
     let sent_at = async |numbers: &[u32]| fixture.store.journals().sent_at(id, numbers).await.unwrap();
     admit(&fixture, lease, first, 1).await;
-    assert_eq!([sent_at(&[0]).await, sent_at(&[1]).await, sent_at(&[1, 0]).await], [START, HELD, HELD]);
+    assert_eq!(
+        [sent_at(&[0]).await, sent_at(&[1]).await, sent_at(&[1, 0]).await],
+        [START, NOT_IN_FLIGHT, NOT_IN_FLIGHT]
+    );
     fixture.advance(SECOND);
     admit(&fixture, lease, second, 1).await;
     assert_eq!(sent_at(&[1, 0]).await, START + SECOND);
     record(&fixture, lease, first, 1, AfterAttempt::RetryAt(START)).await;
-    assert_eq!(sent_at(&[1, 0]).await, HELD);
+    assert_eq!(sent_at(&[1, 0]).await, NOT_IN_FLIGHT);
     fixture.advance(SECOND);
     admit(&fixture, lease, first, 1).await;
     assert_eq!(sent_at(&[1, 0]).await, START + 2 * SECOND);
@@ -95,7 +98,7 @@ async fn request_counts_as_sent_only_during_an_attempt_of_this_process() {
     let response = OutcomeRecord { trace, ended_at: fixture.now(), ..answer(second) };
     fixture.store.messages().record_outcomes(lease, vec![response], fixture.now()).await.unwrap();
     assert_eq!(steps(&fixture, id).await[1].sent_at, Some(START + SECOND));
-    assert_eq!(fixture.into_reopened().await.store.journals().sent_at(id, &[0]).await.unwrap(), HELD);
+    assert_eq!(fixture.into_reopened().await.store.journals().sent_at(id, &[0]).await.unwrap(), NOT_IN_FLIGHT);
 }
 
 // SLP-2
@@ -177,7 +180,9 @@ async fn older_request_counts_as_sent_while_its_host_is_seen_alive() {
     let fixture = fixture.into_reopened().await;
     let [sender, joined] = [(); 2].map(|()| fixture.host_id());
     // The first of these heartbeats could be the last one of a process that has crashed.
-    for (epochs, expected) in [(vec![lease.shard_epoch()], HELD), (vec![lease.shard_epoch()], START), (vec![], HELD)] {
+    for (epochs, expected) in
+        [(vec![lease.shard_epoch()], NOT_IN_FLIGHT), (vec![lease.shard_epoch()], START), (vec![], NOT_IN_FLIGHT)]
+    {
         let heartbeat = Heartbeat { epochs, ..crate::testing::heartbeat(sender, Presence::Leaving, fixture.now()) };
         fixture.store.shards().heartbeat(heartbeat).await.unwrap();
         fixture.store.list_host(joined, LEASE, fixture.now()).await.unwrap();

@@ -20,7 +20,7 @@ async fn history_is_summed_per_interval_and_pruned() {
             .copied()
             .collect()
     };
-    let (first, minute) = (Week.align(START), Hour.step());
+    let (first, minute) = (Week.align(START), Hour.interval());
     add(first, 1).await;
     add(first + minute / 2, 2).await;
     add(first + minute * 59, 4).await;

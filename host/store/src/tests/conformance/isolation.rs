@@ -191,7 +191,7 @@ async fn release_neither_frees_nor_forgets_the_held_runs_of_others() {
     for Owner { tenant, pack } in owners {
         let request = ClaimRequest { pack: pack.clone(), ..fixture.claim_request(9) };
         assert_eq!(fixture.store.leases().claim(request.clone()).await.unwrap(), []);
-        fixture.store.work().release_held(HeldRuns { tenant, pack, origin: RunOrigin::Route }).await.unwrap();
+        fixture.store.work().resume_postponed(PostponedRuns { tenant, pack, origin: RunOrigin::Route }).await.unwrap();
         assert_eq!(fixture.store.leases().claim(request).await.unwrap().len(), 1);
     }
 }

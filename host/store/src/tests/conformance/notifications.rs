@@ -422,9 +422,9 @@ async fn state_and_quota_of_the_tenant_do_not_apply_but_the_hold_of_all_does() {
     remove_connection(&fixture, &tenant(), 1).await;
     assert_eq!(usage_of(&fixture, &tenant()).await, before);
     assert_eq!(usage_of(&fixture, &tenant().notifier()).await.backlog, 2);
-    assert!(tenants.is_held(&tenant()) && !tenants.is_held(&tenant().notifier()));
+    assert!(tenants.postpones_messages(&tenant()) && !tenants.postpones_messages(&tenant().notifier()));
     tenants.set_hold(true);
-    assert!(tenants.is_held(&tenant().notifier()));
+    assert!(tenants.postpones_messages(&tenant().notifier()));
 
     let items = vec![SendItem { key: None, messages: vec![fixture.message("app", START)] }];
     let forged = fixture.store.messages().send(SendRequest { tenant: tenant().notifier(), items, now: START }).await;
@@ -564,7 +564,15 @@ async fn notifications_move_with_their_database() {
     Execution::begin(&fixture, None).await.fail().await;
     let notifications = fixture.notifications().await;
     fixture.store.close().await;
-    move_store(&fixture.options.data, &url, &Env::system(), async |_| Ok(0), &|_, _, _| {}).await.unwrap();
+    move_store(
+        &fixture.options.data,
+        &url,
+        &Env::system(),
+        async |_| Ok::<_, std::convert::Infallible>(0),
+        &|_, _, _| {},
+    )
+    .await
+    .unwrap();
     fixture.options.database_url = Some(url);
     fixture.reopen().await;
     assert_eq!((notifications.len(), fixture.notifications().await), (1, notifications));

@@ -250,13 +250,13 @@ async fn runs_of_a_disabled_tenant_leave_the_queue_until_they_are_released() {
     assert_eq!(fixture.finish(&lost, done(vec![])).await, FinishOutcome::NotRecorded);
     let queue = fixture.store.queries().peek(&PeekRequest { rows_max: 999, ..fixture.peek_request() }).await.unwrap();
     assert_eq!(queue.items.iter().filter(|item| item.status == RunStatus::Queued && !item.is_claimable).count(), 301);
-    let hold = || crate::HeldRuns { tenant: tenant(), pack: crate::testing::pack(), origin: RunOrigin::Route };
-    assert_eq!(fixture.store.work().holds().await.unwrap(), [hold()]);
+    let hold = || crate::PostponedRuns { tenant: tenant(), pack: crate::testing::pack(), origin: RunOrigin::Route };
+    assert_eq!(fixture.store.work().postponed_runs().await.unwrap(), [hold()]);
 
     set_tenant(&fixture, TenantState::Active, StorageQuota::NONE);
-    let release = async || fixture.store.work().release_held(hold()).await.unwrap();
+    let release = async || fixture.store.work().resume_postponed(hold()).await.unwrap();
     assert_eq!([release().await, release().await, release().await], [true, false, false]);
-    assert_eq!(fixture.store.work().holds().await.unwrap(), []);
+    assert_eq!(fixture.store.work().postponed_runs().await.unwrap(), []);
     assert_eq!(fixture.finish_next(done(vec![])).await.id, abandoned);
     let claimed = [fixture.claim(128).await, fixture.claim(128).await, fixture.claim(128).await].concat();
     assert_eq!(ids(&claimed), [vec![successor], backlog].concat());
@@ -291,5 +291,5 @@ async fn timers_and_attempt_logs_stop_growing_before_runs_do() {
     assert_eq!(usage(&fixture).await, before + Usage::rows(1), "only the first attempt is logged");
     tenants.set_level(&tenant(), QuotaLevel::Runaway);
     assert_eq!(claim(9).await, []);
-    assert_eq!(fixture.store.work().holds().await.unwrap().len(), 2);
+    assert_eq!(fixture.store.work().postponed_runs().await.unwrap().len(), 2);
 }

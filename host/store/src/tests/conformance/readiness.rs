@@ -126,7 +126,7 @@ async fn coverage_scan_step_shrinks_to_minimum() {
     fixture.enqueue(events).await;
     let mut progress = CoverageScan::default();
     for _ in 0..20 {
-        progress.reduce_step();
+        progress.reduce_window();
     }
     let mut scans = Vec::new();
     while !progress.is_complete() {

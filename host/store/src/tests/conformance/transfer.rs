@@ -28,7 +28,14 @@ fn file_url(fixture: &Fixture) -> String {
 }
 
 async fn move_with(data: &Path, url: &str, progress: MoveProgress<'_>) -> Result<Moved, String> {
-    let moved = move_store(data, &url.parse().unwrap(), &Env::system(), async |_| Ok(0), progress).await;
+    let moved = move_store(
+        data,
+        &url.parse().unwrap(),
+        &Env::system(),
+        async |_| Ok::<_, std::convert::Infallible>(0),
+        progress,
+    )
+    .await;
     moved.map_err(|error| error.to_string())
 }
 

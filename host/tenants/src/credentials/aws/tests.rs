@@ -44,7 +44,7 @@ fn header_map<T: AsRef<str>>(pairs: &[(T, T)]) -> HeaderMap {
 fn sign(url: &str, headers: &[(&str, &str)], body: SignedBody<'_>) -> Result<HeaderMap, String> {
     let (signer, mut hop) = prepare(json!({}), Method::PUT, url);
     let mut headers = header_map(headers);
-    signer.sign(&mut hop, &mut headers, body).map(|()| headers)
+    signer.sign(&mut hop, &mut headers, body).map(|()| headers).map_err(|error| error.to_string())
 }
 
 // CRD-16
@@ -100,7 +100,7 @@ fn what_cannot_be_signed_is_an_error() {
     assert!(sign(&format!("{S3}?{}", "%FF".repeat(5_400)), &[], SignedBody::Streamed).is_ok());
     let (signer, mut hop) = prepare(json!({}), Method::GET, S3);
     let mut headers = HeaderMap::from_iter([(header::ACCEPT, HeaderValue::from_bytes(b"\xff").unwrap())]);
-    assert!(signer.sign(&mut hop, &mut headers, SignedBody::Streamed).unwrap_err().contains("`accept`"));
+    assert!(signer.sign(&mut hop, &mut headers, SignedBody::Streamed).unwrap_err().to_string().contains("`accept`"));
     let specs = [
         json!({"access_key_id": ""}),
         json!({"secret_access_key": "pasted with a space "}),

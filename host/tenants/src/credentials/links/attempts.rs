@@ -1,7 +1,8 @@
-//! Limits the keys that a tenant can try at the provider of a form, which would otherwise blame the host's address.
+//! Limits how many keys a tenant can try at the provider of a form (an app whose customers connect by entering a key).
+//! The host tries each key from its own address, so the provider would hold the host responsible for guessing.
 //!
 //! An attempt is counted in the store before the provider is asked, so neither concurrent requests nor several hosts
-//! exceed the limit. One that connects the tenant is given back.
+//! exceed the limit. An attempt that connects the tenant is given back.
 
 use std::time::Duration;
 
@@ -61,26 +62,29 @@ impl Credentials {
             Channel::Api => ATTEMPTS_MAX,
             Channel::Link => LINK_ATTEMPTS_MAX,
         };
-        let take = |entry: Option<&Entry>| {
-            let mut attempts = self.current_attempts(entry);
-            if *attempts.count(channel) >= count_max {
-                return Err(LinkError::Form(FormError::TooManyAttempts));
-            }
-            *attempts.count(channel) += 1;
-            Ok(Some(attempts.save()))
-        };
-        self.resources.try_update(&key(id), take).await
+        self.resources
+            .try_update(&key(id), |entry| {
+                let mut attempts = self.current_attempts(entry);
+                if *attempts.count(channel) >= count_max {
+                    return Err(LinkError::Form(FormError::TooManyAttempts));
+                }
+                *attempts.count(channel) += 1;
+                Ok(Some(attempts.save()))
+            })
+            .await
     }
 
     /// Gives back an attempt. If the store fails, it stays counted until its period ends.
     pub(super) async fn return_attempt(&self, id: &CredentialId, channel: Channel) {
-        let give_back = |entry: Option<&Entry>| {
-            let mut attempts = self.current_attempts(entry);
-            let count = attempts.count(channel);
-            *count = count.saturating_sub(1);
-            Ok(if attempts.api + attempts.link == 0 { entry.map(|_| ResourceOp::Purge) } else { Some(attempts.save()) })
-        };
-        _ = self.resources.update(&key(id), give_back).await;
+        _ = self.resources.update(&key(id), |entry| Ok(self.without_attempt(entry, channel))).await;
+    }
+
+    /// Returns the operation that subtracts one attempt from the stored counts. Counts of zero are not stored.
+    fn without_attempt(&self, entry: Option<&Entry>, channel: Channel) -> Option<ResourceOp> {
+        let mut attempts = self.current_attempts(entry);
+        let count = attempts.count(channel);
+        *count = count.saturating_sub(1);
+        if attempts.api + attempts.link == 0 { entry.map(|_| ResourceOp::Purge) } else { Some(attempts.save()) }
     }
 
     fn current_attempts(&self, entry: Option<&Entry>) -> Attempts {

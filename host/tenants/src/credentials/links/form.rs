@@ -1,4 +1,8 @@
-//! The two ways in which the fields of a form arrive: from the host's own page, and from the application.
+//! Receives the fields of a form, with which a customer connects a tenant to a provider by entering a key.
+//!
+//! They arrive in two ways. [`Credentials::serve_form`] shows the host's own page to a browser that has opened a link,
+//! and accepts what it posts. [`Credentials::connect`] takes fields that the application has collected and sent to the
+//! admin API. Both try the key at the provider, and then store it as the connection's *grant*.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -39,8 +43,9 @@ impl Credentials {
         else {
             return Err(TenantError::Invalid("`fields` cannot be combined with other keys".to_owned()));
         };
-        let (Some(tenant), true) = (&id.tenant, variables.is_empty()) else {
-            return Err(TenantError::Invalid("`fields` need a tenant, and no `variables`".to_owned()));
+        let tenant = match &id.tenant {
+            Some(tenant) if variables.is_empty() => tenant,
+            _ => return Err(TenantError::Invalid("`fields` need a tenant, and no `variables`".to_owned())),
         };
         self.connectable_tenant(tenant)?;
         let target = self.target(id, self.resources.get(&id.key()).as_deref())?;
@@ -62,6 +67,7 @@ impl Credentials {
         })
     }
 
+    /// Counts an attempt, tries the fields at the provider, and stores them if it accepts them.
     async fn submit_fields(
         &self,
         id: &CredentialId,
@@ -76,7 +82,8 @@ impl Credentials {
             Ok(Err(refusal)) => Err(LinkError::Refused(refusal)),
             Err(error) => Err(error.into()),
         };
-        // An invalid field has not reached the provider. Flows that are still running may yet refuse the key.
+        // Invalid fields never reached the provider, so they do not count. A pending connection does count, because its
+        // flows may yet refuse the key.
         if matches!(result, Ok(Progress::Connected) | Err(LinkError::Form(FormError::InvalidField(_)))) {
             self.return_attempt(id, channel).await;
         }

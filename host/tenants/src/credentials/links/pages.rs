@@ -1,4 +1,8 @@
-//! The public pages of links: `/connect/NAME/TOKEN` and `/connect/NAME/callback`.
+//! The public pages of links, at which a customer's browser connects a tenant to a provider. Intake passes their
+//! requests to [`Credentials::serve_link`].
+//!
+//! `/connect/NAME/TOKEN` opens a link: it sets a cookie, and sends the browser to the provider's consent page.
+//! `/connect/NAME/callback` receives the provider's redirect, or shows the form of an app that asks for a key.
 //!
 //! Their URLs hold secrets, so no response may be cached, framed or sent on as a referrer. They redirect only to URLs
 //! that an operator has chosen.
@@ -66,6 +70,7 @@ impl Credentials {
     pub async fn serve_link(self: &Arc<Self>, page: LinkPage<'_>) -> Response<Bytes> {
         let LinkPage { request, segment, last, body } = page;
         let result = if request.method == Method::HEAD {
+            // A `HEAD` request must not use up the link.
             Ok(finish(start(), String::new()))
         } else if !is_navigation(&request.headers) {
             Err(LinkError::NotNavigation)
@@ -94,7 +99,8 @@ impl Credentials {
         let visit = Visit { segment, state, cookies: cookies(&request.headers) };
         self.resources.sync().await.map_err(TenantError::from)?;
         let links = self.unexpired_links(self.resources.get(&links_key(&id)).as_deref());
-        let link = &links[visit.find(&links)?.0];
+        let (index, _) = visit.find(&links)?;
+        let link = &links[index];
         if link.provider.authorize_url.is_none() {
             return Box::pin(self.serve_form(&id, link, &visit, &request.method, body)).await;
         }
@@ -137,6 +143,7 @@ pub(super) fn conclude(
     }
 }
 
+/// Counts and logs how an attempt to connect has ended.
 pub(super) fn report(id: &CredentialId, result: &Result<Progress, LinkError>) {
     let app = id.name.as_str();
     let tenant = id.tenant.as_ref().map(TenantName::as_str);
@@ -197,6 +204,7 @@ fn send_to_provider(consent: &Consent) -> Response<Bytes> {
     html(response, "Connect an account", &body)
 }
 
+/// Appends the parameters that tell the application how a link has ended to its `return_url`.
 pub(super) fn with_result(return_url: &str, id: &CredentialId, result: &Result<Progress, LinkError>) -> String {
     let separator = if return_url.contains('?') { '&' } else { '?' };
     let status = match result {
@@ -222,6 +230,7 @@ fn error_page(response: Builder, error: &LinkError) -> Response<Bytes> {
     html(response.status(status).header("forebay-error", error.code()), "Not connected", &body)
 }
 
+/// Starts a response with the protective headers that all pages have.
 pub(super) fn start() -> Builder {
     Response::builder()
         .header(header::CACHE_CONTROL, "no-store")

@@ -1,4 +1,5 @@
-//! Tokens for an installation of an app, which the provider issues to the bearer of the app's JWT.
+//! Tokens for an *installation*: a customer's copy of an app at a provider such as GitHub. There is no refresh token.
+//! Instead, the provider issues each access token in exchange for a JWT that is signed with the app's private key.
 //!
 //! The app's key can get a token for any installation. The ID in a callback comes from the browser, so it is used only
 //! if the provider lists it among the installations of the user who gave consent.

@@ -1,4 +1,5 @@
-//! Signs JWTs (RFC 7515). rustls parses the keys, and `ring` signs with them.
+//! Signs the JWTs (RFC 7515) with which an OAuth2 client that has a `private_key` authenticates its token requests.
+//! rustls parses the keys, and `ring` signs with them.
 
 use std::collections::BTreeMap;
 
@@ -25,6 +26,23 @@ const ALGORITHMS: [(&str, SignatureScheme); 9] = [
     ("EdDSA", SignatureScheme::ED25519),
 ];
 
+/// Reason why a client's `private_key` cannot sign. No message quotes the key.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum KeyError {
+    #[error("`private_key` is not a JSON key file with a `private_key` field")]
+    InvalidKeyFile,
+    #[error("`private_key` is encrypted: decrypt it with `openssl pkey -in FILE`")]
+    Encrypted,
+    #[error("`private_key` must be an unencrypted private key in PEM format, or a JSON key file")]
+    NotPem,
+    #[error("`private_key` must be an RSA key of 2048 to 4096 bits, or a P-256, P-384 or Ed25519 key")]
+    UnsupportedType,
+    #[error("with this `private_key`, `jwt_header.alg` must be one of {supported}")]
+    UnsupportedAlgorithm { supported: String },
+    #[error("failed to sign a JWT")]
+    SigningFailed,
+}
+
 /// The JSON key file of a service account.
 #[derive(Default, Deserialize)]
 pub(super) struct KeyFile {
@@ -43,47 +61,46 @@ pub(super) struct PrivateKey {
 }
 
 impl PrivateKey {
-    /// Parses the credential's key, if it has one. Errors do not quote it.
-    pub(super) fn of(spec: &OAuth2Spec) -> Result<Option<Self>, String> {
+    /// Parses the credential's key, if it has one.
+    pub(super) fn of(spec: &OAuth2Spec) -> Result<Option<Self>, KeyError> {
         let Some(text) = &spec.private_key else { return Ok(None) };
         let text = text.trim_start_matches('\u{feff}').trim();
         let file = if text.starts_with('{') {
-            serde_json::from_str(text).map_err(|_| "`private_key` is not a JSON key file with a `private_key` field")?
+            serde_json::from_str(text).map_err(|_| KeyError::InvalidKeyFile)?
         } else {
             // A key that was copied out of JSON or an environment variable has its line breaks escaped.
             KeyFile { private_key: text.replace("\\n", "\n"), ..KeyFile::default() }
         };
         if file.private_key.contains("ENCRYPTED-----") || file.private_key.contains("ENCRYPTED PRIVATE KEY") {
-            return Err("`private_key` is encrypted: decrypt it with `openssl pkey -in FILE`".to_owned());
+            return Err(KeyError::Encrypted);
         }
-        let der = PrivateKeyDer::from_pem_slice(file.private_key.as_bytes())
-            .map_err(|_| "`private_key` must be an unencrypted private key in PEM format, or a JSON key file")?;
-        let key = any_supported_type(&der)
-            .map_err(|_| "`private_key` must be an RSA key of 2048 to 4096 bits, or a P-256, P-384 or Ed25519 key")?;
+        let der = PrivateKeyDer::from_pem_slice(file.private_key.as_bytes()).map_err(|_| KeyError::NotPem)?;
+        let key = any_supported_type(&der).map_err(|_| KeyError::UnsupportedType)?;
         let supported = ALGORITHMS.iter().filter_map(|(name, scheme)| Some((*name, key.choose_scheme(&[*scheme])?)));
         let wanted = spec.jwt_header.get("alg");
         match supported.clone().find(|(name, _)| wanted.is_none_or(|wanted| wanted == name)) {
             Some((algorithm, signer)) => Ok(Some(Self { algorithm, signer, file })),
             None => {
                 let names = Vec::from_iter(supported.map(|(name, _)| name)).join(", ");
-                Err(format!("with this `private_key`, `jwt_header.alg` must be one of {names}"))
+                Err(KeyError::UnsupportedAlgorithm { supported: names })
             }
         }
     }
 
     /// Returns a JWT. Header fields and claims that are empty or null are left out.
-    pub(super) fn sign(&self, fields: &BTreeMap<String, String>, claims: Value) -> Result<String, String> {
+    pub(super) fn sign(&self, fields: &BTreeMap<String, String>, claims: Value) -> Result<String, KeyError> {
         let mut header = json!({"alg": self.algorithm, "typ": "JWT", "kid": self.file.private_key_id});
         for (name, value) in fields {
             header[name] = value.as_str().into();
         }
         let message = format!("{}.{}", encode(header), encode(claims));
-        let signature = self.signer.sign(message.as_bytes()).ok().and_then(|signature| match self.algorithm {
-            "ES256" => fixed_width(&signature, 32),
-            "ES384" => fixed_width(&signature, 48),
-            _ => Some(signature),
-        });
-        Ok(format!("{message}.{}", BASE64URL_NOPAD.encode(&signature.ok_or("failed to sign a JWT")?)))
+        let signature = self.signer.sign(message.as_bytes()).map_err(|_| KeyError::SigningFailed)?;
+        let signature = match self.algorithm {
+            "ES256" => fixed_width(&signature, 32).ok_or(KeyError::SigningFailed)?,
+            "ES384" => fixed_width(&signature, 48).ok_or(KeyError::SigningFailed)?,
+            _ => signature,
+        };
+        Ok(format!("{message}.{}", BASE64URL_NOPAD.encode(&signature)))
     }
 }
 
@@ -111,7 +128,9 @@ fn fixed_width(der: &[u8], width: usize) -> Option<Vec<u8>> {
 
 /// Returns the `exp` claim if `token` is a JWT. The signature is not checked, because the issuer has just sent it.
 pub(super) fn expiry(token: &str) -> Option<f64> {
-    let token = Some(token).filter(|token| token.len() <= super::TOKEN_BYTES_MAX)?;
+    if token.len() > super::TOKEN_BYTES_MAX {
+        return None;
+    }
     let payload = BASE64URL_NOPAD.decode(token.split('.').nth(1)?.trim_end_matches('=').as_bytes()).ok()?;
     serde_json::from_slice::<Value>(&payload).ok()?["exp"].as_f64()
 }

@@ -1,7 +1,8 @@
 //! Decides whether a provider's error says that a grant has ended.
 //!
-//! Many providers do not use `invalid_grant`, so this looks for phrases in all strings of the body. Either mistake
-//! corrects itself: a grant that seems revoked is still probed, and one that is always refused counts as revoked.
+//! Many providers do not use `invalid_grant`, so this looks for phrases in all strings of the body. A wrong guess
+//! corrects itself either way: `refresh` still retries a grant that seems revoked now and then, and it treats a grant
+//! as revoked once the provider has refused it several times without a known reason.
 
 use forebay_core::http::retry_after;
 use forebay_core::model::time::Timestamp;
@@ -37,11 +38,7 @@ pub(crate) enum Cause {
 
 /// Describes a response without a token. `body` is its decoded body.
 pub(super) fn error(response: &Response, body: &Value, now: Timestamp) -> TokenError {
-    let is_code = |code: &&str| {
-        (1..=CODE_BYTES_MAX).contains(&code.len())
-            && code.bytes().all(|byte| byte.is_ascii_alphabetic() || byte == b'_')
-    };
-    let code = CODE_POINTERS.iter().find_map(|pointer| body.pointer(pointer)?.as_str().filter(is_code));
+    let code = CODE_POINTERS.iter().find_map(|pointer| body.pointer(pointer)?.as_str().filter(|text| is_code(text)));
     let detail = match code {
         Some(code) => code,
         None if response.status.is_success() && body.is_object() => "no access token: check `access_token_pointer`",
@@ -53,6 +50,11 @@ pub(super) fn error(response: &Response, body: &Value, now: Timestamp) -> TokenE
         blames_client: matches!(response.status.as_u16(), 400 | 401) && Words::of(body).include(BAD_CLIENT),
         retry_after: retry_after(&response.headers, now),
     }
+}
+
+/// Returns `true` if `text` looks like an error code, and so is safe to quote. Other text could contain a secret.
+fn is_code(text: &str) -> bool {
+    (1..=CODE_BYTES_MAX).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_alphabetic() || byte == b'_')
 }
 
 fn cause(status: StatusCode, body: &Value) -> Cause {
@@ -94,7 +96,7 @@ impl Words {
                 Value::Null | Value::Bool(_) | Value::Number(_) => {}
             }
         }
-        // These say nothing about the token that a description may go on to mention.
+        // These generic phrases are removed, so that their `invalid` or `bad` is not taken to describe a refresh token.
         Self(words.to_ascii_lowercase().replace(" invalid request ", " . ").replace(" bad request ", " . "))
     }
 

@@ -1,4 +1,8 @@
-//! Builds the requests to a provider from the defaults of the protocol and the credential's options.
+//! Builds the HTTP requests to an OAuth2 provider's token and revocation endpoints.
+//!
+//! The caller fills [`Parameters`] with the defaults of the protocol. [`Provider::request`] adds the client's
+//! authentication, and then applies the credential's options, such as `token_params`, which can replace or remove any
+//! parameter. The values of those options are templates, whose `{name}` is taken from [`Placeholders`].
 
 use std::collections::BTreeMap;
 
@@ -14,6 +18,7 @@ use http::{HeaderName, HeaderValue, Method, Request};
 use serde_json::{Value, json};
 
 use super::jwt::PrivateKey;
+use super::validation::OptionError;
 use super::{TokenError, failed};
 use crate::random_token;
 
@@ -32,18 +37,18 @@ const EXPANDED_BYTES_MAX: usize = 64 * 1_024;
 pub(super) struct Placeholders(BTreeMap<String, String>);
 
 impl Placeholders {
-    /// Returns those that are no secret.
-    pub(super) fn public(spec: &OAuth2Spec) -> Result<Self, String> {
+    /// Returns the placeholders that are not secret: `client_id` and `scope`.
+    pub(super) fn public(spec: &OAuth2Spec) -> Result<Self, OptionError> {
         let separator = spec.scope_separator.as_deref().unwrap_or(" ");
         if spec.scopes.iter().map(|scope| scope.len() + separator.len()).sum::<usize>() > SCOPE_BYTES_MAX {
-            return Err(format!("`scopes` must not exceed {SCOPE_BYTES_MAX} bytes, each with its `scope_separator`"));
+            return Err(OptionError::ScopesTooLong { bytes_max: SCOPE_BYTES_MAX });
         }
         let scope = spec.scopes.join(separator);
         Ok(Self(BTreeMap::from([("client_id".to_owned(), spec.client_id.clone()), ("scope".to_owned(), scope)])))
     }
 
     /// Adds the secrets that the credential states.
-    pub(super) fn add_secrets(&mut self, spec: &OAuth2Spec) -> Result<(), String> {
+    pub(super) fn add_secrets(&mut self, spec: &OAuth2Spec) -> Result<(), OptionError> {
         check_entries("secret_params", &spec.secret_params)?;
         self.set("client_secret", spec.client_secret.as_deref().unwrap_or_default());
         spec.secret_params.iter().for_each(|(name, value)| self.set(name, value));
@@ -60,18 +65,17 @@ impl Placeholders {
     }
 
     /// Fills in the map of options that is called `key`. Fails before the result grows beyond its limit.
-    pub(super) fn expand(&self, key: &str, templates: &Options) -> Result<Options, String> {
+    pub(super) fn expand(&self, key: &str, templates: &Options) -> Result<Options, OptionError> {
         check_entries(key, templates)?;
         let mut bytes = templates.values().map(String::len).sum::<usize>();
+        // Beyond the limit, values are only counted, so that an oversized result is never allocated.
         let mut value = |name: &str| {
             bytes += self.get(name).len();
             if bytes <= EXPANDED_BYTES_MAX { self.get(name) } else { "" }
         };
         let expanded = templates.iter().map(|(name, template)| (name.clone(), expand(template, &mut value))).collect();
         if bytes > EXPANDED_BYTES_MAX {
-            return Err(format!(
-                "`{key}` can exceed {EXPANDED_BYTES_MAX} bytes once filled in: use fewer placeholders"
-            ));
+            return Err(OptionError::ExpansionTooLarge { key: key.to_owned(), bytes_max: EXPANDED_BYTES_MAX });
         }
         Ok(expanded)
     }
@@ -80,12 +84,11 @@ impl Placeholders {
 /// Parameters, headers or claims by name.
 pub(super) type Options = BTreeMap<String, String>;
 
-fn check_entries(key: &str, options: &Options) -> Result<(), String> {
+fn check_entries(key: &str, options: &Options) -> Result<(), OptionError> {
     if options.len() > ENTRIES_MAX {
-        Err(format!("`{key}` must not have more than {ENTRIES_MAX} entries"))
-    } else {
-        Ok(())
+        return Err(OptionError::TooManyEntries { key: key.to_owned(), entries_max: ENTRIES_MAX });
     }
+    Ok(())
 }
 
 /// Returns the `jwt_claims` that are strings, and so can have placeholders.
@@ -170,7 +173,7 @@ pub(in crate::credentials) struct Provider<'a> {
 }
 
 impl<'a> Provider<'a> {
-    pub(in crate::credentials) fn new(spec: &'a OAuth2Spec, env: &'a Env) -> Result<Self, String> {
+    pub(in crate::credentials) fn new(spec: &'a OAuth2Spec, env: &'a Env) -> Result<Self, OptionError> {
         Ok(Self { spec, key: PrivateKey::of(spec)?, env })
     }
 
@@ -187,7 +190,7 @@ impl<'a> Provider<'a> {
     }
 
     /// Returns the placeholders that all token requests have. Each call signs a new JWT.
-    pub(super) fn placeholders(&self) -> Result<Placeholders, String> {
+    pub(super) fn placeholders(&self) -> Result<Placeholders, OptionError> {
         let mut placeholders = Placeholders::public(self.spec)?;
         if let Some(key) = &self.key {
             let jwt = self.jwt(key, &placeholders)?;
@@ -197,7 +200,7 @@ impl<'a> Provider<'a> {
         Ok(placeholders)
     }
 
-    fn jwt(&self, key: &PrivateKey, placeholders: &Placeholders) -> Result<String, String> {
+    fn jwt(&self, key: &PrivateKey, placeholders: &Placeholders) -> Result<String, OptionError> {
         let spec = self.spec;
         let now = self.env.now().as_millis() / 1_000;
         let mut claims = json!({
@@ -224,7 +227,7 @@ impl<'a> Provider<'a> {
                 value => value.clone(),
             };
         }
-        key.sign(&spec.jwt_header, claims)
+        Ok(key.sign(&spec.jwt_header, claims)?)
     }
 
     /// Authenticates the client, applies the `options` that are called `key` to the parameters, and encodes them.
@@ -237,14 +240,11 @@ impl<'a> Provider<'a> {
     ) -> Result<Request<Bytes>, TokenError> {
         let authorization = self.authenticate(&mut parameters, placeholders);
         parameters.apply(&placeholders.expand(key, options).map_err(failed)?);
-        let post = |content_type: &'static str, body: String| {
-            let mut request = new_request(Method::POST, &parameters.url_with(""), body)?;
-            request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
-            Ok::<_, TokenError>(request)
-        };
         let mut request = match self.spec.request_format {
-            RequestFormat::Form => post("application/x-www-form-urlencoded", parameters.form())?,
-            RequestFormat::Json => post("application/json", Value::from_iter(parameters.values.clone()).to_string())?,
+            RequestFormat::Form => new_post(&parameters, "application/x-www-form-urlencoded", parameters.form())?,
+            RequestFormat::Json => {
+                new_post(&parameters, "application/json", Value::from_iter(parameters.values.clone()).to_string())?
+            }
             RequestFormat::Query => new_request(Method::GET, &parameters.url_with_all(), String::new())?,
         };
         set_header(&mut request, AUTHORIZATION, &authorization.unwrap_or_default())?;
@@ -299,6 +299,17 @@ pub(super) fn new_request(method: Method, url: &str, body: String) -> Result<Req
     *request.uri_mut() = url::parse(url).map_err(|error| failed(format!("the endpoint {error}")))?;
     request.headers_mut().insert(ACCEPT, HeaderValue::from_static("application/json"));
     request.headers_mut().insert(USER_AGENT, outbound::USER_AGENT);
+    Ok(request)
+}
+
+/// Returns a `POST` to the endpoint of `parameters`, whose URL keeps only the query that was configured.
+fn new_post(
+    parameters: &Parameters<'_>,
+    content_type: &'static str,
+    body: String,
+) -> Result<Request<Bytes>, TokenError> {
+    let mut request = new_request(Method::POST, &parameters.url_with(""), body)?;
+    request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     Ok(request)
 }
 

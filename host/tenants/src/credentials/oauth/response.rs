@@ -1,4 +1,7 @@
-//! Finds the tokens and their lifetime in a provider's response.
+//! Finds the tokens and their lifetime in the response of an OAuth2 token endpoint.
+//!
+//! Providers deviate from RFC 6749 in field names, nesting and units of time. This module tries the JSON pointers that
+//! the credential configures, and then the usual spellings.
 
 use std::time::Duration;
 
@@ -46,10 +49,7 @@ pub(in crate::credentials) fn tokens(
 ) -> Result<Tokens, TokenError> {
     let body = decode(response);
     let pointer = spec.access_token_pointer.as_deref();
-    let nested = pointer.and_then(|pointer| {
-        let (parent, _) = pointer.rsplit_once('/')?;
-        Some((body.pointer(parent)?, token(body.pointer(pointer)?)?))
-    });
+    let nested = pointer.and_then(|pointer| token_at(&body, pointer));
     // A provider may nest a user's token at first, and return it at the top when it is refreshed. In the first
     // response, a token at the top is someone else's.
     let may_be_at_top = pointer.is_none() || matches!(grant, Grant::RefreshToken(_));
@@ -67,35 +67,47 @@ pub(in crate::credentials) fn tokens(
         Some(bare) if adds_scheme => bare.to_owned(),
         _ => access,
     };
-    // Returns the values at a configured pointer, and then those with the usual names next to the access token.
-    let candidates = |pointer: &Option<String>, names: &'static [&'static str]| {
-        let configured = pointer.as_deref().and_then(|pointer| body.pointer(pointer));
-        configured.into_iter().chain(names.iter().map(move |name| &parent[name]))
-    };
-    let refresh = candidates(&spec.refresh_token_pointer, &REFRESH_TOKEN_NAMES)
+    let refresh = candidates(&body, spec.refresh_token_pointer.as_deref(), parent, &REFRESH_TOKEN_NAMES)
         .find_map(|value| value.as_str().filter(|token| !token.is_empty()).map(str::to_owned));
     let now = server_time(&response.headers, now);
     // With an empty pointer, the operator says to ignore the expiry that the provider states.
     let stated = if spec.expiry_pointer.as_deref() == Some("") {
         None
     } else {
-        candidates(&spec.expiry_pointer, &EXPIRY_NAMES)
+        candidates(&body, spec.expiry_pointer.as_deref(), parent, &EXPIRY_NAMES)
             .find_map(|value| lifetime(value, spec.expiry_unit, now))
             .or_else(|| Some(duration(jwt::expiry(&access)? - unix_seconds(now))))
     };
-    // A new authorization cannot consist of nothing but a dead token, so here the provider means "never".
+    // No provider answers a consent with nothing but an expired token, so a lifetime of zero means "never" here.
     let is_only_token = matches!(grant, Grant::Code { .. }) && refresh.is_none();
     let stated = stated.filter(|lifetime| !(is_only_token && lifetime.is_zero()));
     let lifetime = stated.or(spec.token_lifetime_s.map(|seconds| Duration::from_secs(seconds.into())));
-    let is_missed = match spec.expiry_pointer.as_deref() {
+    let expects_expiry = match spec.expiry_pointer.as_deref() {
         Some(pointer) => !pointer.is_empty(),
         None => EXPIRY_NAMES.iter().any(|name| !parent[name].is_null()),
     };
-    if is_missed && lifetime.is_none() && !is_only_token {
+    if expects_expiry && lifetime.is_none() && !is_only_token {
         let client_id = &spec.client_id;
         tracing::warn!(client_id, "cannot read when a token expires: set `expiry_pointer` or `token_lifetime_s`");
     }
     Ok(Tokens { access, refresh, lifetime, response: body, account: None })
+}
+
+/// Returns the object that has a token at `pointer`, and that token.
+fn token_at<'a>(body: &'a Value, pointer: &str) -> Option<(&'a Value, String)> {
+    let (parent, _) = pointer.rsplit_once('/')?;
+    Some((body.pointer(parent)?, token(body.pointer(pointer)?)?))
+}
+
+/// Returns the value at a configured `pointer`, and then the members of `parent` that have one of the usual `names`.
+fn candidates<'a>(
+    body: &'a Value,
+    pointer: Option<&str>,
+    parent: &'a Value,
+    names: &'static [&'static str],
+) -> impl Iterator<Item = &'a Value> {
+    let configured = pointer.and_then(|pointer| body.pointer(pointer));
+    configured.into_iter().chain(names.iter().map(move |name| &parent[name]))
 }
 
 /// Returns `value` if it is a token that can be sent in a header.
@@ -113,6 +125,7 @@ pub(super) fn lifetime(value: &Value, unit: ExpiryUnit, now: Timestamp) -> Optio
         return Some(duration(parse_time(text?)?.since(now).as_secs_f64()));
     };
     let now = unix_seconds(now);
+    // The magnitude tells a Unix time, in nanoseconds down to seconds, from a lifetime in `unit`.
     let earliest = (now - EXPIRED_AGE_MAX_S).max(1e9);
     Some(duration(match unit {
         _ if number >= earliest * 1e9 => number / 1e9 - now,

@@ -100,7 +100,7 @@ async fn stored_options_are_bounded_when_they_are_used() {
         ),
     ] {
         let spec = spec(options);
-        assert!(validate(&spec).unwrap_err().contains(key), "{key}");
+        assert!(validate(&spec).unwrap_err().to_string().contains(key), "{key}");
         let error = exchange(endpoint.caller(), &spec, grant).await.err().unwrap().to_string();
         assert!(error.contains(key), "{error}");
     }
@@ -427,7 +427,7 @@ fn mistakes_are_reported_when_a_credential_is_set() {
         (app("installation_id", "1".into()), "set either"),
         (app("installation_token_url", "http://{installation_id}.example/".into()), "the path of"),
     ] {
-        let message = validate(&spec(options)).unwrap_err();
+        let message = validate(&spec(options)).unwrap_err().to_string();
         assert!(message.contains(expected) && !message.contains("hunter2"), "{message}");
     }
 }

@@ -2,11 +2,11 @@
 
 use forebay_api::{ClientAuth, OAuth2Spec};
 use forebay_core::model::message::is_privileged_header;
-use forebay_core::model::url;
+use forebay_core::model::url::{self, UrlError};
 use http::header::USER_AGENT;
 use http::{HeaderName, HeaderValue};
 
-use super::jwt::{KeyFile, PrivateKey};
+use super::jwt::{KeyError, KeyFile, PrivateKey};
 use super::request::{Options, Placeholders, expand, text_claims};
 use super::{TOKEN_BYTES_MAX, installation};
 
@@ -18,8 +18,62 @@ const PROTECTED: [&str; 3] = ["state", "code_challenge", "code_challenge_method"
 /// The length that is assumed for an authorization code, a verifier and a redirect URI.
 const CODE_BYTES: usize = 4_096;
 
-/// Returns a message that names the first invalid option. It quotes no secret.
-pub(crate) fn validate(spec: &OAuth2Spec) -> Result<(), String> {
+/// Reason why the options of an OAuth2 client yield no request. No message quotes a secret.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum OptionError {
+    #[error(transparent)]
+    Key(#[from] KeyError),
+    #[error(transparent)]
+    Grant(#[from] GrantError),
+    #[error("`token_url` is required")]
+    NoTokenUrl,
+    #[error("`{key}` {source}")]
+    Url { key: &'static str, source: UrlError },
+    #[error("`{key}` must be a JSON pointer, such as `/data/token`")]
+    NotPointer { key: &'static str },
+    #[error("`{key}` must be at least 1")]
+    ZeroLifetime { key: &'static str },
+    #[error("`query_param` must be a name, and cannot be combined with `header` or `prefix`")]
+    QueryParam,
+    #[error("`authorize_params` cannot set `{0}`; to turn PKCE off, set `pkce` to false")]
+    ProtectedParameter(&'static str),
+    #[error("`token_headers` has a name that is invalid or reserved, or an invalid value")]
+    TokenHeader,
+    #[error("`{key}.{name}` may use only the placeholders {allowed}")]
+    UnknownPlaceholder { key: String, name: String, allowed: String },
+    #[error("`scopes` must not exceed {bytes_max} bytes, each with its `scope_separator`")]
+    ScopesTooLong { bytes_max: usize },
+    #[error("`{key}` must not have more than {entries_max} entries")]
+    TooManyEntries { key: String, entries_max: usize },
+    #[error("`{key}` can exceed {bytes_max} bytes once filled in: use fewer placeholders")]
+    ExpansionTooLarge { key: String, bytes_max: usize },
+}
+
+/// Reason why the options do not describe exactly one way to obtain tokens.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum GrantError {
+    #[error("`client_id` must not be empty")]
+    EmptyClientId,
+    #[error("set `private_key`, with which JWTs are signed")]
+    NoPrivateKey,
+    #[error("set `client_secret` for the client credentials grant, or else `authorize_url` or `private_key`")]
+    NoClientSecret,
+    #[error("the path of `installation_token_url` must contain `{{installation_id}}`")]
+    NoInstallationPlaceholder,
+    #[error("`installation_id` and `installations_url` need `installation_token_url`")]
+    NoInstallationTokenUrl,
+    #[error("set either `installation_id` for a fixed installation, or `authorize_url` to let users choose one")]
+    AmbiguousInstallation,
+    #[error("set `installations_url`, against which a user's choice of installation is verified")]
+    NoInstallationsUrl,
+    #[error("`installation_id` must consist of letters, digits, `-` and `_`")]
+    InvalidInstallationId,
+    #[error("an installation has no `refresh_token`")]
+    InstallationWithRefreshToken,
+}
+
+/// Checks all options, and returns the error of the first that is invalid.
+pub(crate) fn validate(spec: &OAuth2Spec) -> Result<(), OptionError> {
     let file = PrivateKey::of(spec)?.map(|key| key.file).unwrap_or_default();
     validate_urls(spec, &file)?;
     validate_grant(spec, &file)?;
@@ -30,24 +84,24 @@ pub(crate) fn validate(spec: &OAuth2Spec) -> Result<(), String> {
         ("expiry_pointer", spec.expiry_pointer.as_ref().filter(|pointer| !pointer.is_empty())),
     ] {
         if pointer.is_some_and(|pointer| !pointer.starts_with('/')) {
-            return Err(format!("`{key}` must be a JSON pointer, such as `/data/token`"));
+            return Err(OptionError::NotPointer { key });
         }
     }
     for (key, seconds) in [("token_lifetime_s", spec.token_lifetime_s), ("jwt_lifetime_s", spec.jwt_lifetime_s)] {
         if seconds == Some(0) {
-            return Err(format!("`{key}` must be at least 1"));
+            return Err(OptionError::ZeroLifetime { key });
         }
     }
     if spec.query_param.as_ref().is_some_and(|name| name.is_empty() || spec.header.is_some() || spec.prefix.is_some()) {
-        return Err("`query_param` must be a name, and cannot be combined with `header` or `prefix`".to_owned());
+        return Err(OptionError::QueryParam);
     }
     Ok(())
 }
 
-fn validate_urls(spec: &OAuth2Spec, file: &KeyFile) -> Result<(), String> {
-    let token_url = Some(&spec.token_url).filter(|url| !url.is_empty()).or(file.token_uri.as_ref());
+fn validate_urls(spec: &OAuth2Spec, file: &KeyFile) -> Result<(), OptionError> {
+    let token_url = if spec.token_url.is_empty() { file.token_uri.as_ref() } else { Some(&spec.token_url) };
     if token_url.is_none() && spec.installation_id.is_none() {
-        return Err("`token_url` is required".to_owned());
+        return Err(OptionError::NoTokenUrl);
     }
     let installation_url = spec.installation_token_url.as_ref().map(|url| url.replace(installation::PLACEHOLDER, "1"));
     for (key, text) in [
@@ -58,50 +112,58 @@ fn validate_urls(spec: &OAuth2Spec, file: &KeyFile) -> Result<(), String> {
         ("installation_token_url", installation_url.as_ref()),
         ("installations_url", spec.installations_url.as_ref()),
     ] {
-        text.map(|text| url::parse_base(text)).transpose().map_err(|error| format!("`{key}` {error}"))?;
+        if let Some(text) = text {
+            url::parse_base(text).map_err(|source| OptionError::Url { key, source })?;
+        }
     }
     Ok(())
 }
 
-fn validate_grant(spec: &OAuth2Spec, file: &KeyFile) -> Result<(), String> {
+fn validate_grant(spec: &OAuth2Spec, file: &KeyFile) -> Result<(), GrantError> {
     let has_key = spec.private_key.is_some();
     let is_installed = spec.installation_token_url.is_some();
     let has_secret = spec.client_secret.is_some() || has_key || !spec.secret_params.is_empty();
     let signs = is_installed || spec.client_auth == ClientAuth::PrivateKeyJwt;
     let names_installation = |url: &String| url::split_origin(url).1.contains(installation::PLACEHOLDER);
-    let problem = if spec.client_id.is_empty() && file.client_email.is_none() {
-        "`client_id` must not be empty"
-    } else if !has_key && (signs || !spec.jwt_claims.is_empty() || !spec.jwt_header.is_empty()) {
-        "set `private_key`, with which JWTs are signed"
-    } else if !spec.needs_grant() && !has_secret {
-        "set `client_secret` for the client credentials grant, or else `authorize_url` or `private_key`"
-    } else if spec.installation_token_url.as_ref().is_some_and(|url| !names_installation(url)) {
-        "the path of `installation_token_url` must contain `{installation_id}`"
-    } else if !is_installed && (spec.installation_id.is_some() || spec.installations_url.is_some()) {
-        "`installation_id` and `installations_url` need `installation_token_url`"
-    } else if is_installed && spec.installation_id.is_some() == spec.authorize_url.is_some() {
-        "set either `installation_id` for a fixed installation, or `authorize_url` to let users choose one"
-    } else if is_installed && spec.authorize_url.is_some() && spec.installations_url.is_none() {
-        "set `installations_url`, against which a user's choice of installation is verified"
-    } else if spec.installation_id.as_ref().is_some_and(|id| !installation::is_valid_id(id)) {
-        "`installation_id` must consist of letters, digits, `-` and `_`"
-    } else if is_installed && spec.refresh_token.is_some() {
-        "an installation has no `refresh_token`"
-    } else {
-        return Ok(());
-    };
-    Err(problem.to_owned())
+    if spec.client_id.is_empty() && file.client_email.is_none() {
+        return Err(GrantError::EmptyClientId);
+    }
+    if !has_key && (signs || !spec.jwt_claims.is_empty() || !spec.jwt_header.is_empty()) {
+        return Err(GrantError::NoPrivateKey);
+    }
+    if !spec.needs_grant() && !has_secret {
+        return Err(GrantError::NoClientSecret);
+    }
+    if spec.installation_token_url.as_ref().is_some_and(|url| !names_installation(url)) {
+        return Err(GrantError::NoInstallationPlaceholder);
+    }
+    if !is_installed && (spec.installation_id.is_some() || spec.installations_url.is_some()) {
+        return Err(GrantError::NoInstallationTokenUrl);
+    }
+    if is_installed && spec.installation_id.is_some() == spec.authorize_url.is_some() {
+        return Err(GrantError::AmbiguousInstallation);
+    }
+    if is_installed && spec.authorize_url.is_some() && spec.installations_url.is_none() {
+        return Err(GrantError::NoInstallationsUrl);
+    }
+    if spec.installation_id.as_ref().is_some_and(|id| !installation::is_valid_id(id)) {
+        return Err(GrantError::InvalidInstallationId);
+    }
+    if is_installed && spec.refresh_token.is_some() {
+        return Err(GrantError::InstallationWithRefreshToken);
+    }
+    Ok(())
 }
 
-fn validate_templates(spec: &OAuth2Spec) -> Result<(), String> {
-    if let Some(name) = PROTECTED.iter().find(|name| spec.authorize_params.contains_key(**name)) {
-        return Err(format!("`authorize_params` cannot set `{name}`; to turn PKCE off, set `pkce` to false"));
+fn validate_templates(spec: &OAuth2Spec) -> Result<(), OptionError> {
+    if let Some(name) = PROTECTED.into_iter().find(|name| spec.authorize_params.contains_key(*name)) {
+        return Err(OptionError::ProtectedParameter(name));
     }
     for (name, value) in &spec.token_headers {
         let is_allowed =
             name.parse::<HeaderName>().is_ok_and(|name| !is_privileged_header(name.as_str()) || name == USER_AGENT);
         if !is_allowed || HeaderValue::from_str(value).is_err() {
-            return Err("`token_headers` has a name that is invalid or reserved, or an invalid value".to_owned());
+            return Err(OptionError::TokenHeader);
         }
     }
     let values = longest_values(spec)?;
@@ -121,17 +183,28 @@ fn validate_templates(spec: &OAuth2Spec) -> Result<(), String> {
 }
 
 /// Returns the placeholders, with a long value for each that is only known when a request is made.
-fn longest_values(spec: &OAuth2Spec) -> Result<Placeholders, String> {
+fn longest_values(spec: &OAuth2Spec) -> Result<Placeholders, OptionError> {
     let mut values = Placeholders::public(spec)?;
     let claim_bytes: usize = values.expand("jwt_claims", &text_claims(spec))?.values().map(String::len).sum();
     values.set("jwt", &"0".repeat(TOKEN_BYTES_MAX.max(2 * claim_bytes)));
-    ["refresh_token", "access_token"].iter().for_each(|name| values.set(name, &"0".repeat(TOKEN_BYTES_MAX)));
-    ["code", "code_verifier", "redirect_uri"].iter().for_each(|name| values.set(name, &"0".repeat(CODE_BYTES)));
+    for name in ["refresh_token", "access_token"] {
+        values.set(name, &"0".repeat(TOKEN_BYTES_MAX));
+    }
+    for name in ["code", "code_verifier", "redirect_uri"] {
+        values.set(name, &"0".repeat(CODE_BYTES));
+    }
     values.add_secrets(spec)?;
     Ok(values)
 }
 
-fn check_placeholders(key: &str, templates: &Options, known: &[&str], values: &Placeholders) -> Result<(), String> {
+/// Checks that the `templates` of the option `key` use only `known` placeholders, and stay within their size limit when
+/// they are filled in with `values`.
+fn check_placeholders(
+    key: &str,
+    templates: &Options,
+    known: &[&str],
+    values: &Placeholders,
+) -> Result<(), OptionError> {
     values.expand(key, templates)?;
     for (name, template) in templates {
         let mut is_valid = true;
@@ -140,7 +213,8 @@ fn check_placeholders(key: &str, templates: &Options, known: &[&str], values: &P
             ""
         });
         if !is_valid {
-            return Err(format!("`{key}.{name}` may use only the placeholders {{{}}}", known.join("}, {")));
+            let allowed = format!("{{{}}}", known.join("}, {"));
+            return Err(OptionError::UnknownPlaceholder { key: key.to_owned(), name: name.clone(), allowed });
         }
     }
     Ok(())

@@ -15,7 +15,7 @@ const REFERENCE: &str = include_str!("../../../../../docs/reference/api-presets.
 
 fn expand(document: Value) -> Result<Map<String, Value>, String> {
     let mut document = serde_json::from_value(document).unwrap();
-    ApiPreset::expand_credential(&mut document).map(|()| document)
+    ApiPreset::expand_credential(&mut document).map(|()| document).map_err(|error| error.to_string())
 }
 
 /// Returns the credential that the preset gives with the keys of its example.

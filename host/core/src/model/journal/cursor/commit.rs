@@ -1,7 +1,12 @@
 //! What a [`Cursor`] has to store when its run suspends or ends.
 //!
-//! Building an update does not change the cursor. [`Cursor::confirm`] does, once the update is stored. New steps that do
-//! not fit in one transaction follow in later ones.
+//! An update contains the *unsent* steps, which the guest has started since the last commit, and the *receptions* (the
+//! order and times) of the outcomes that it has received. A reception is stored only once it is *settled*, which means
+//! that something stored may depend on it. The first commit of an operator's replay also discards the steps that the
+//! replay has *inherited* from the original run and not reused.
+//!
+//! Building an update does not change the cursor. [`Cursor::confirm`] does, once the update is stored. New steps that
+//! do not fit in one transaction follow in later ones.
 
 use std::collections::VecDeque;
 
@@ -14,23 +19,25 @@ use crate::model::step::StepKind;
 impl Cursor {
     /// Returns what to store when the run suspends, and the messages to send. Call [`Self::confirm`] once it is stored.
     pub fn suspension(&self, context: StepContext<'_>) -> (JournalUpdate, Vec<NewMessage>) {
-        // A successor is stored only with the completion.
+        // A successor, in which the flow continues with an empty journal, is stored only when this execution ends.
         let has_successor = self.unsent.back().is_some_and(|last| last.operation.kind() == StepKind::Continue);
         let storable = self.unsent.len() - usize::from(has_successor);
         let count = self.commit_len().min(storable);
         let is_partial = count < storable;
-        let deferred = self.unsent.range(count..).take_while(|unsent| unsent.replaces_row);
         let ends_inheritance = self.origin != Origin::Own;
         let settled = if is_partial && ends_inheritance {
             // Steps that are reused can follow those that do not fit.
             self.settled
         } else if is_partial {
+            // The stored steps can depend only on what the guest had received when it started the last of them.
             self.unsent[count - 1].started_after
         } else {
             self.withdrawn.values().map(|withdrawal| withdrawal.received).fold(self.settled, u32::max)
         };
         let (mut update, messages) = self.update(context, count, settled);
         if ends_inheritance {
+            // The rows of these inherited steps stay until a later commit replaces them.
+            let deferred = self.unsent.range(count..).take_while(|unsent| unsent.replaces_row);
             update.deferred.0.extend(deferred.map(|unsent| (unsent.number, unsent.key.choice())));
         }
         if !is_partial {
@@ -38,10 +45,13 @@ impl Cursor {
         }
         let is_available = |(step, unsent): (&Step, &Unsent)| step.finished.is_some() && !unsent.is_closed();
         update.can_continue = is_partial || update.steps.iter().zip(&self.unsent).any(is_available);
-        // A signal that was kept back for new waits can follow as soon as they are stored.
+        // A signal is not delivered while a new wait could find an earlier one. It can follow once those waits are
+        // stored.
         update.can_continue |= count > 0 && self.open.first_available().is_some_and(|first| first.signal.is_some());
-        // A guest that has ended to ask for a retry must be replayed at once, so that its timer sees the new attempt.
+        // A guest that has ended to ask for a retry needs a journal replay at once, so that its timer sees the new
+        // attempt.
         update.can_continue |= self.reversal.is_some() && self.has_timers;
+        // A timer that outlasts the flow's maximum age needs no wakeup.
         let wake_after = self.timer.map(|timer| timer.wake_after(context.now));
         update.wake_after = wake_after.filter(|delay| *delay < context.expire_at.since(context.now));
         (update, messages)
@@ -54,8 +64,10 @@ impl Cursor {
     pub fn completion(&self, context: StepContext<'_>) -> Option<(JournalUpdate, Vec<NewMessage>)> {
         let has_requests =
             self.unsent.iter().any(Unsent::will_be_sent) || self.outstanding().any(|kind| kind == StepKind::Request);
-        let can_complete = !has_requests && self.commit_len() == self.unsent.len();
-        can_complete.then(|| self.update(context, self.unsent.len(), self.received))
+        if has_requests || self.commit_len() < self.unsent.len() {
+            return None;
+        }
+        Some(self.update(context, self.unsent.len(), self.received))
     }
 
     /// Returns what to store when a cancelled run ends with an error. Its unsent steps are dropped.

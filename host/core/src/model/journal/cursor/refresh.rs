@@ -1,4 +1,8 @@
-//! Brings the [`Cursor`] of a run that stayed in memory up to date with the store. If the two conflict, it is replayed.
+//! Brings the [`Cursor`] of a run whose guest has stayed in memory up to date with the store.
+//!
+//! While the run was suspended, its steps may have finished, and another host may even have executed it further. The
+//! caller reads the steps that can have changed, and passes them in before the guest resumes. If the guest has seen
+//! anything that contradicts the store, the caller must drop it, and rebuild it by a journal replay.
 
 use std::collections::BTreeMap;
 
@@ -26,6 +30,7 @@ impl Cursor {
     ///
     /// Returns `false` if the guest has seen something that contradicts it. The cursor is then unusable.
     pub fn refresh(&mut self, unsettled: Vec<StepEntry>, page: Vec<StepEntry>) -> bool {
+        // A missing step has been deleted from the journal.
         unsettled.len() == self.recent.len() + self.open.entries().len() && self.refresh_changed(unsettled, page)
     }
 
@@ -36,6 +41,7 @@ impl Cursor {
             return false;
         }
         let mut entries: BTreeMap<u32, StepEntry> = changed.into_iter().map(|entry| (entry.number, entry)).collect();
+        // What the guest has received must match the store, both in its outcome and in its order and times.
         for received in &mut self.recent {
             let Some(entry) = entries.remove(&received.number) else { continue };
             let is_same_outcome = arrival(&entry) == Some(received.arrival);
@@ -44,6 +50,7 @@ impl Cursor {
             }
             received.stored = entry.reception;
         }
+        // The remaining steps must be open, and must not have a position that this guest has given to another step.
         for (number, entry) in entries {
             if self.open.remove(number).is_none() || entry.position().is_some_and(|position| position < self.received) {
                 return false;
@@ -63,6 +70,7 @@ impl Cursor {
             self.forget_reversible(entry.number, entry.kind);
             self.insert(entry);
         }
+        // Unsent steps beyond this page cannot be compared with the store.
         self.unsent.is_empty() || !self.has_more
     }
 }

@@ -1,4 +1,9 @@
-//! Retries that a flow requests: the journal goes back to before the response, and the step is sent again with its key.
+//! Retries that a flow requests, because it has found an error in a response that the host took for an answer.
+//!
+//! The guest ends with that request. The journal goes back to the point before the guest received the response, and the
+//! step is sent again with the same idempotency key. A journal replay later brings a new guest to that point. This is
+//! possible only while the response is [`Reversible`]: nothing with an effect has been stored since the guest received
+//! it.
 
 use std::time::Duration;
 
@@ -16,9 +21,8 @@ impl Cursor {
         response.is_some_and(|response| self.open.entries().range(response.started..).next().is_none())
     }
 
-    /// Sends a step that it [can retry](Self::can_retry) again, because the flow found its response retryable. A `delay`
-    /// throttles the whole lane. If the retries are exhausted, the step fails instead. Whatever followed the response is
-    /// undone.
+    /// Sends a step again, because the flow found its response retryable. A `delay` throttles the whole Destination
+    /// Lane. If the retries are exhausted, the step fails instead. Whatever followed the response is undone.
     ///
     /// The guest has ended, so the cursor can only [suspend](Self::suspension) afterwards.
     ///
@@ -61,8 +65,10 @@ impl Cursor {
 
     /// Goes back to the point before the guest received the step `number`.
     fn reverse(&mut self, number: u32) {
+        // `undone` yields the response itself, and then every completion that followed it.
         let mut undone = std::mem::take(&mut self.reversible).into_iter().skip_while(|later| later.number != number);
         let Reversible { position, started, started_bytes, .. } = undone.next().expect("the step can be retried");
+        // The steps that the guest started after the response are dropped. Only the stored ones have added to the size.
         let unsent = self.unsent.split_off(self.unsent.partition_point(|unsent| unsent.number < started));
         let unsent_bytes: u64 = unsent.iter().map(|unsent| operation_bytes(&unsent.operation)).sum();
         self.size_change -= (self.started_bytes - started_bytes - unsent_bytes).cast_signed();

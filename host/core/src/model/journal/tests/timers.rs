@@ -1,7 +1,7 @@
 //! The guest's clock and its timer.
 
 use super::*;
-use crate::clock::{AcceptedStep, StepHistory};
+use crate::clock::{AcceptedJump, JumpHistory};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -53,8 +53,11 @@ fn wake_after(cursor: &Cursor, now: u32) -> Option<Duration> {
 #[test]
 fn timer_runs_from_the_latest_attempt_and_stands_still_while_a_request_is_held() {
     let (mut cursor, _) = waiting(1);
-    assert_eq!((wait(&mut cursor, 80, 0, HELD), wake_after(&cursor, 0)), (Next::Suspend, Some(80 * SECOND)));
-    assert_eq!((wait(&mut cursor, 80, 3_600, HELD), wake_after(&cursor, 3_600)), (Next::Suspend, Some(900 * SECOND)));
+    assert_eq!((wait(&mut cursor, 80, 0, NOT_IN_FLIGHT), wake_after(&cursor, 0)), (Next::Suspend, Some(80 * SECOND)));
+    assert_eq!(
+        (wait(&mut cursor, 80, 3_600, NOT_IN_FLIGHT), wake_after(&cursor, 3_600)),
+        (Next::Suspend, Some(900 * SECOND))
+    );
     assert_eq!(wait(&mut cursor, 80, 4_000, at(3_990)), Next::Suspend);
     assert_eq!(wake_after(&cursor, 4_000), Some(70 * SECOND));
     assert_eq!(wait(&mut cursor, 80, 4_075, at(3_990)), fired(1, 4_075, 80));
@@ -66,7 +69,7 @@ fn only_the_last_attempt_counts_however_late_the_run_resumes() {
     for (attempt, expected) in [((3_600, 3_604), completion(0, 9_000, 4)), ((3_600, 3_606), fired(1, 9_000, 5))] {
         let (mut cursor, mut steps) = waiting(1);
         respond(&mut cursor, &mut steps, 0, attempt);
-        assert_eq!(wait(&mut cursor, 5, 9_000, HELD), expected);
+        assert_eq!(wait(&mut cursor, 5, 9_000, NOT_IN_FLIGHT), expected);
     }
 }
 
@@ -75,11 +78,11 @@ fn only_the_last_attempt_counts_however_late_the_run_resumes() {
 fn held_request_stops_the_timer_for_the_others() {
     let (mut cursor, mut steps) = waiting(2);
     respond(&mut cursor, &mut steps, 0, (0, 10));
-    assert_eq!(wait(&mut cursor.clone(), 5, 10, HELD), completion(0, 10, 0));
+    assert_eq!(wait(&mut cursor.clone(), 5, 10, NOT_IN_FLIGHT), completion(0, 10, 0));
     assert_eq!(wait(&mut cursor.clone(), 5, 10, at(7)), completion(0, 10, 3));
     assert!(cursor.withdraw(1), "an aborted request holds nothing");
     suspend(&mut cursor, &mut steps);
-    assert_eq!(wait(&mut cursor, 5, 10, HELD), fired(2, 10, 5));
+    assert_eq!(wait(&mut cursor, 5, 10, NOT_IN_FLIGHT), fired(2, 10, 5));
 }
 
 // SLP-2, GST-5
@@ -98,8 +101,8 @@ fn only_a_timer_that_fires_is_stored_and_a_replay_sees_the_same_clocks() {
 
     let mut replay = open(Origin::Own, &steps);
     start(&mut replay, 2);
-    assert_eq!([wait(&mut replay, 5, 500, HELD), wait(&mut replay.clone(), 3, 500, HELD)], seen[..]);
-    assert_eq!(wait(&mut replay, 4, 500, HELD), Next::Diverged(2));
+    assert_eq!([wait(&mut replay, 5, 500, NOT_IN_FLIGHT), wait(&mut replay.clone(), 3, 500, NOT_IN_FLIGHT)], seen[..]);
+    assert_eq!(wait(&mut replay, 4, 500, NOT_IN_FLIGHT), Next::Diverged(2));
 }
 
 // STP-7
@@ -115,7 +118,7 @@ fn replay_of_a_dead_run_keeps_a_timeout_only_if_the_flow_has_handled_it() {
         }
         let mut replay = open(inheritance(&steps), &steps);
         start(&mut replay, 1);
-        assert_eq!(wait(&mut replay, 5, 500, HELD), if is_handled { fired(1, 5, 5) } else { Next::Suspend });
+        assert_eq!(wait(&mut replay, 5, 500, NOT_IN_FLIGHT), if is_handled { fired(1, 5, 5) } else { Next::Suspend });
     }
 }
 
@@ -155,7 +158,7 @@ fn slow_check_of_the_attempts_causes_no_timeout() {
     assert_eq!(wake_after(&cursor, 9), Some(Duration::ZERO));
     assert_eq!(wait(&mut cursor.clone(), 5, 9, at(0)), fired(1, 9, 5));
     respond(&mut cursor, &mut steps, 0, (0, 2));
-    assert_eq!(wait(&mut cursor, 5, 9, HELD), completion(0, 9, 2));
+    assert_eq!(wait(&mut cursor, 5, 9, NOT_IN_FLIGHT), completion(0, 9, 2));
 }
 
 // TL-15
@@ -165,8 +168,8 @@ fn timer_keeps_its_length_across_an_accepted_clock_step() {
         let (mut cursor, mut steps) = waiting(2);
         respond(&mut cursor, &mut steps, 0, (0, 5_000));
         assert!(matches!(cursor.next(&LIMITS, None, at(5_000)), Next::Completion(_)));
-        let step = AcceptedStep { number: 1, step_ms, accepted_at: at(5_002), moves_from: NOW, includes_host: true };
-        cursor.set_clock_steps(StepHistory(vec![step]));
+        let step = AcceptedJump { number: 1, step_ms, accepted_at: at(5_002), moves_from: NOW, includes_host: true };
+        cursor.set_clock_jumps(JumpHistory(vec![step]));
         assert_eq!(wait(&mut cursor, 10, new_start + 9, at(0)), Next::Suspend);
         // The guest's clock never goes back.
         assert_eq!(wait(&mut cursor, 10, new_start + 10, at(0)), fired(2, (new_start + 10).max(5_000), 10));

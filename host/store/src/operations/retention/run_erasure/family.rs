@@ -1,4 +1,9 @@
-//! Finds what an erasure covers: the Events of a chain and its descendants, and the chains that derive from an Event.
+//! Finds what the erasure of a run covers. Both the erasure and its report use this.
+//!
+//! A [`Chain`] is all WorkItems of one run. [`events_of`] finds the Events of a chain and of its descendants, using the
+//! *ancestry* that each WorkItem stores: the path of the chains above it. [`Members`] loads those Events with their
+//! runs, and finds the further chains that must be erased with them, such as the signals that they have sent or
+//! received.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
@@ -19,7 +24,7 @@ use crate::queue::ordinal::{WORK_TYPE, item_ordinal};
 
 const LIST: &str = "INSERT INTO erasure (chain_id, tenant, ancestry) VALUES {batch} ON CONFLICT (chain_id) DO NOTHING";
 
-/// This finds them even if retention has deleted the runs in between.
+/// Selects the Events of a chain's descendants, even if retention has deleted the runs in between.
 const DESCENDANTS: &str = "
     SELECT :chain AS chain, event_id FROM work_item {indexed_by:work_item_ancestry}
     WHERE ancestry >= :start AND ancestry < :end ORDER BY ancestry LIMIT :limit {union_all}";
@@ -83,7 +88,7 @@ row_struct! {
         pub(super) parent_id: Option<WorkItemId>,
         chain: Chain,
         journal_bytes: u64,
-        /// Also if they have been pruned.
+        /// Whether it has steps, or had some before its journal was pruned.
         pub(super) has_steps: bool,
         pub(super) is_signal: bool,
         /// Whether its chain has other runs, or it has children.
@@ -174,6 +179,7 @@ impl Members {
 
     /// Returns a chain for each Event that has a run: that of its original, which is deleted last.
     pub(super) fn own_chains(&self) -> Vec<Chain> {
+        // Replays and the runs of timers have negative ordinals.
         self.runs().filter(|run| run.ordinal > 0).map(|run| run.chain.clone()).collect()
     }
 

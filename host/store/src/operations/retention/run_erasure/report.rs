@@ -1,4 +1,8 @@
-//! Tells what an erasure would delete, and what it would leave (ERA-4). It follows the same links as the erasure itself.
+//! Tells a caller what an erasure of runs would delete and what it would leave, without changing anything (ERA-4).
+//!
+//! It follows the same links as the erasure itself (see `family`). A *remnant* is data that the erasure leaves although
+//! it may concern the same subject, such as the journal of a parent run or a pack's records. Every search is bounded,
+//! and the report says so if one was truncated.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +20,7 @@ use crate::{EventFilter, MessageFilter, PageRequest, StoreError};
 
 /// Number of Events after which a report is truncated.
 const EVENTS_MAX: usize = 10_000;
-/// Number of remnants of one kind after which it is.
+/// Number of remnants of one kind after which a report is truncated.
 const REMNANTS_MAX: usize = 100;
 /// Number of sources whose other Events are searched.
 const SOURCES_MAX: usize = 32;
@@ -104,7 +108,7 @@ impl Retention<'_> {
         Ok(())
     }
 
-    /// Adds what a tag cannot select, because no flow has come to the point where it would add one.
+    /// Adds the runs that an erasure by tag may miss, because their flows have not got far enough to add the tag.
     async fn find_untagged(
         self,
         report: &mut Report,
@@ -258,6 +262,8 @@ impl Report {
         let states: Vec<(PackName, String)> = results.read_with(states, columns!(pack, record_key))?;
         self.add(RemnantKind::State, states.into_iter().map(|(pack, key)| format!("{pack}/{key}")));
         let erased = BTreeSet::from_iter(members.iter().map(|event| event.identity.id));
+        // A webhook with several Events keeps its receipt while any of them remains. One of those is named for each
+        // receipt.
         let mut siblings: Vec<(i64, EventId)> = results.read_with(siblings, columns!(receipt, id))?;
         siblings.retain(|(_, id)| !erased.contains(id));
         siblings.sort_unstable();

@@ -4,7 +4,7 @@ use forebay_core::model::ids::WorkItemId;
 
 use super::*;
 use crate::credentials::{Document, refresh};
-use crate::{HoldReason, PendingPhase, PhaseKind, Removal};
+use crate::{PendingPhase, PhaseKind, PostponementReason, Removal};
 
 impl World {
     /// Like [`World::new`], but the app reveals nothing by itself, can revoke, and has flows.
@@ -91,12 +91,12 @@ async fn refused_result_restores_the_previous_grant() {
     }
     let fail = async |phase: PendingPhase| {
         assert!(phase.input.reconnected && phase.input.account.as_deref() == Some("1"));
-        assert_eq!(world.request("ada").await, HoldReason::Refresh.to_string());
+        assert_eq!(world.request("ada").await, PostponementReason::Refresh.to_string());
         let (host, [own, other]) = (&world.hosts[1], [1, 2].map(|byte| WorkItemId::from_bytes([byte; 16])));
         host.credentials.record_runs(&id("ada"), &phase.id, &[own]).await.unwrap();
-        assert_eq!(world.request("ada").await, HoldReason::Connecting.to_string());
+        assert_eq!(world.request("ada").await, PostponementReason::Connecting.to_string());
         let read = |run| host.try_access(Some(run), &"ada".parse().unwrap(), &world.destination, Traffic::Reads);
-        assert_eq!(read(other).err().map(|hold| hold.reason), Some(HoldReason::Connecting));
+        assert_eq!(read(other).err().map(|hold| hold.reason), Some(PostponementReason::Connecting));
         let mut headers = HeaderMap::new();
         read(own).unwrap().authenticate(&mut headers);
         assert_eq!(headers["authorization"], "Bearer a3");

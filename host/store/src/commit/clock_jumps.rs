@@ -1,15 +1,20 @@
-//! Accepts a step of the store's clock, by moving the end of every running delay by as much (TL-15).
+//! Accepts a jump of the store's wall clock, by moving the end of every running delay by as much (TL-15).
+//!
+//! When the wall clock jumps, the host goes on using the time from before, and the jump is *pending*. Once
+//! `core::clock` has approved the jump, it is *accepted* here: retries, sleeps and timeouts are shifted, so that they
+//! keep their remaining length. The writer calls [`begin`] and [`end`] around the requests of every transaction. The
+//! schema calls a jump a `clock_step`, and its size `step_ms`.
 //!
 //! Invariants:
-//! - One transaction moves the delays and records the step. A host trusts the new time only once it has seen that record,
+//! - One transaction moves the delays and records the jump. A host trusts the new time only once it has seen that record,
 //!   so the delays move once, and a crash leaves nothing to repair.
-//! - While a step is pending, every transaction shares a lock that the acceptance takes exclusively. Its delays are thus
+//! - While a jump is pending, every transaction shares a lock that the acceptance takes exclusively. Its delays are thus
 //!   either moved, or computed from the new time.
 //! - A time that a sender has named is never moved.
 
 use std::time::Duration;
 
-use forebay_core::clock::{AcceptedStep, ClockName, StepHistory};
+use forebay_core::clock::{AcceptedJump, ClockName, JumpHistory};
 use forebay_core::model::retention::SIGNAL_LIFETIME;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
@@ -22,7 +27,7 @@ use crate::delivery::messages::sequencer::TRIM;
 use crate::delivery::shards::gates;
 use crate::{ShardId, Store, StoreError};
 
-/// Number of accepted steps that are kept.
+/// Number of accepted jumps that are kept.
 const HISTORY_MAX: u64 = 64;
 
 const SHARE: &str = "SELECT value FROM mark WHERE name = 'clock_steps' FOR SHARE";
@@ -34,8 +39,8 @@ const HISTORY: &str = "
 const INSERT: &str = "INSERT INTO clock_step (number, step_ms, accepted_at, moves_from, includes_host) VALUES {batch}";
 const PRUNE: &str = "DELETE FROM clock_step WHERE number <= :number";
 
-/// MySQL's assignments see the ones before them, so no expression reads a column that has already been assigned. Only the
-/// expiry of a step is relative.
+/// MySQL's assignments see the ones before them, so no expression reads a column that has already been assigned.
+/// `expire_at` moves only for the message of a run's step, because no other expiry is relative.
 const MOVE_MESSAGES: &str = "
     UPDATE message
     SET due_at = CASE WHEN delayed_at IS NULL THEN due_at ELSE due_at + :step_ms END,
@@ -68,7 +73,9 @@ const MOVE_RECORDS: &str = "
 
 const SCOPES: &str = "SELECT DISTINCT pack, work_type, generation FROM work_item_counter WHERE state = :state";
 
-/// The key of a held run is no time: its release finds it by that exact value. A legacy worker names a mirror's time.
+/// Leaves out two kinds of rows. The `sort_key` of a run that is postponed until further notice is not a time, and must
+/// keep its exact value to be found again. A delayed *mirror*, whose Event a legacy worker can also claim, has its time
+/// from that worker.
 const MOVE_RUNS: &str = "
     UPDATE work_item {index:work_item_claim}
     SET sort_key = sort_key + :step_ms,
@@ -83,7 +90,7 @@ const MOVE_WIND_DOWNS: &str = "UPDATE wind_down SET due_at = due_at + :step_ms W
 const SKIP_SEQUENCE: &str = "UPDATE shard SET last_seq = last_seq + 1 WHERE id >= 0";
 const FEED_ENDS: &str = "SELECT id AS shard, last_seq FROM shard ORDER BY id";
 
-from_row!(AcceptedStep { number, step_ms, accepted_at, moves_from, includes_host });
+from_row!(AcceptedJump { number, step_ms, accepted_at, moves_from, includes_host });
 
 struct FeedEnd {
     shard: ShardId,
@@ -92,40 +99,40 @@ struct FeedEnd {
 
 from_row!(FeedEnd { shard, last_seq });
 
-/// What a transaction has to do with a step of the clock.
+/// What a transaction has to do with a jump of the clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum StepRole {
-    /// None was known when it began.
+pub(crate) enum JumpRole {
+    /// No jump was pending when the transaction began.
     Unaware,
-    /// It keeps others from accepting one.
+    /// The transaction has a shared lock, which keeps others from accepting the pending jump.
     Sharing,
-    /// It accepts the pending one.
+    /// The transaction accepts the pending jump.
     Accepting,
 }
 
 /// Converts the times of requests that were made before the latest acceptance, and are committed after it.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct LatestStep {
-    pub(crate) step: AcceptedStep,
+pub(crate) struct LatestJump {
+    pub(crate) jump: AcceptedJump,
     /// The store's time.
     pub(crate) now: Timestamp,
 }
 
-impl LatestStep {
-    /// See [`AcceptedStep::correction`].
+impl LatestJump {
+    /// See [`AcceptedJump::correction`].
     pub(crate) fn correction(latest: Option<Self>, recent: Timestamp) -> i64 {
-        latest.map_or(0, |Self { step, now }| step.correction(recent, now))
+        latest.map_or(0, |Self { jump, now }| jump.correction(recent, now))
     }
 }
 
 impl Store {
-    /// Accepts the pending step of the store's clock if its time has come, or learns that another host has done so. Every
+    /// Accepts the pending jump of the store's clock if its time has come, or learns that another host has done so. Every
     /// write does that too.
     ///
     /// # Errors
     ///
     /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
-    pub async fn settle_clock_step(&self) -> Result<(), StoreError> {
+    pub async fn settle_clock_jump(&self) -> Result<(), StoreError> {
         if !needs_lock(&self.env) {
             return Ok(());
         }
@@ -138,51 +145,53 @@ impl Store {
 
     /// Returns the time since a stored moment that no acceptance moves, such as the start of an attempt.
     pub fn age_of(&self, past: Timestamp, now: Timestamp) -> Duration {
-        now.since(self.env.guard.update(|steps| steps.history().convert(past, now)).unwrap_or(past))
+        now.since(self.env.guard.update(|jumps| jumps.history().convert(past, now)).unwrap_or(past))
     }
 }
 
-/// Makes the host leave the acceptance of the steps of `clock` to the store that it is opening.
+/// Makes the host leave the acceptance of the jumps of `clock` to the store that it is opening.
 pub(crate) async fn attach(connection: &mut Connection<'_>, clock: ClockName, env: &Env) -> Result<(), SqlError> {
     let history = read_history(connection).await?;
-    env.guard.update(|steps| steps.attach_store(clock, history));
+    env.guard.update(|jumps| jumps.attach_store(clock, history));
     Ok(())
 }
 
-/// Settles by which time a transaction goes. It must precede all requests, and sends nothing while the clock is steady.
-pub(crate) async fn begin(tx: &mut Transaction<'_>, env: &Env) -> Result<StepRole, SqlError> {
-    let mut role = StepRole::Unaware;
+/// Decides which time the transaction uses, and whether it accepts a jump. It must precede all requests, and sends no
+/// statement while the clock is steady.
+pub(crate) async fn begin(tx: &mut Transaction<'_>, env: &Env) -> Result<JumpRole, SqlError> {
+    let mut role = JumpRole::Unaware;
     if needs_lock(env) {
-        let is_due = env.guard.update(|steps| steps.try_acceptance(env.clock.monotonic())) == Some(true);
-        role = if is_due { StepRole::Accepting } else { StepRole::Sharing };
+        let is_due = env.guard.update(|jumps| jumps.try_acceptance(env.clock.monotonic())) == Some(true);
+        role = if is_due { JumpRole::Accepting } else { JumpRole::Sharing };
         lock(tx, role, env).await?;
         if let TxClock::Host { step_ms } = &mut tx.context.clock {
             *step_ms = env.time().step_ms();
         }
     }
-    let latest = env.guard.update(|steps| steps.latest_accepted(env.clock.monotonic())).flatten();
-    tx.latest_step = latest.map(|(step, now)| LatestStep { step, now });
+    let latest = env.guard.update(|jumps| jumps.latest_accepted(env.clock.monotonic())).flatten();
+    tx.latest_jump = latest.map(|(jump, now)| LatestJump { jump, now });
     Ok(role)
 }
 
-/// Follows all requests. If it accepts a step, it returns the history that the host must follow after the commit.
-pub(crate) async fn end(tx: &mut Transaction<'_>, role: StepRole, env: &Env) -> Result<Option<StepHistory>, SqlError> {
-    if role == StepRole::Unaware && tx.connection.engine().is_server() {
-        // The transaction's own reading of the clock may have revealed a step that another host has already accepted.
+/// Must be called after all requests. If the transaction accepts a jump, this moves the delays and returns the new
+/// history, which the caller passes to [`follow`] after the commit.
+pub(crate) async fn end(tx: &mut Transaction<'_>, role: JumpRole, env: &Env) -> Result<Option<JumpHistory>, SqlError> {
+    if role == JumpRole::Unaware && tx.connection.engine().is_server() {
+        // The transaction's own reading of the clock may have revealed a jump that another host has already accepted.
         if needs_lock(env) {
-            lock(tx, StepRole::Sharing, env).await?;
+            lock(tx, JumpRole::Sharing, env).await?;
         }
-        if last_number(env) != tx.latest_step.map_or(0, |latest| latest.step.number) {
+        if last_number(env) != tx.latest_jump.map_or(0, |latest| latest.jump.number) {
             return Err(SqlError::new(Class::Conflict, "a step of the clock was accepted meanwhile".to_owned()));
         }
     }
-    if role != StepRole::Accepting {
+    if role != JumpRole::Accepting {
         return Ok(None);
     }
-    let Some(step) = env.guard.update(|steps| steps.approved(env.clock.monotonic())).flatten() else { return Ok(None) };
-    let AcceptedStep { number, step_ms, accepted_at, moves_from, includes_host } = step;
+    let Some(jump) = env.guard.update(|jumps| jumps.approved(env.clock.monotonic())).flatten() else { return Ok(None) };
+    let AcceptedJump { number, step_ms, accepted_at, moves_from, includes_host } = jump;
     tracing::info!(step_ms, "moving delays to the clock's new time");
-    move_delays(tx, step);
+    move_delays(tx, jump);
     move_runs(tx, WorkState::Delayed, step_ms).await?;
     if matches!(tx.context.clock, TxClock::Host { .. }) {
         // Only the leases of a host that uses its own clock go by the trusted time.
@@ -195,36 +204,36 @@ pub(crate) async fn end(tx: &mut Transaction<'_>, role: StepRole, env: &Env) -> 
     read_history(&mut tx.connection).await.map(Some)
 }
 
-/// Tells the host which steps are committed.
-pub(crate) fn follow(env: &Env, history: StepHistory) {
-    env.guard.update(|steps| steps.follow_store(history, env.clock.monotonic()));
+/// Tells the host which jumps are committed.
+pub(crate) fn follow(env: &Env, history: JumpHistory) {
+    env.guard.update(|jumps| jumps.follow_store(history, env.clock.monotonic()));
 }
 
 fn needs_lock(env: &Env) -> bool {
-    env.guard.update(|steps| steps.is_unsettled()) == Some(true)
+    env.guard.update(|jumps| jumps.is_unsettled()) == Some(true)
 }
 
 fn last_number(env: &Env) -> u64 {
-    env.guard.update(|steps| steps.history().last_number()).unwrap_or(0)
+    env.guard.update(|jumps| jumps.history().last_number()).unwrap_or(0)
 }
 
-/// Takes the lock, and follows what has been accepted before.
-async fn lock(tx: &mut Transaction<'_>, role: StepRole, env: &Env) -> Result<(), SqlError> {
-    let select = if role == StepRole::Accepting { query!(LOCK) } else { query!(SHARE) };
+/// Takes the lock for `role`, and tells the host about the jumps that others have accepted so far.
+async fn lock(tx: &mut Transaction<'_>, role: JumpRole, env: &Env) -> Result<(), SqlError> {
+    let select = if role == JumpRole::Accepting { query!(LOCK) } else { query!(SHARE) };
     let number: u64 = tx.connection.query_one(select).await?;
     let history =
-        if number > last_number(env) { read_history(&mut tx.connection).await? } else { StepHistory::default() };
+        if number > last_number(env) { read_history(&mut tx.connection).await? } else { JumpHistory::default() };
     follow(env, history);
     Ok(())
 }
 
-async fn read_history(connection: &mut Connection<'_>) -> Result<StepHistory, SqlError> {
-    let steps: Vec<AcceptedStep> = connection.query_all(query!(HISTORY, limit = HISTORY_MAX)).await?;
-    Ok(StepHistory(steps))
+async fn read_history(connection: &mut Connection<'_>) -> Result<JumpHistory, SqlError> {
+    let jumps: Vec<AcceptedJump> = connection.query_all(query!(HISTORY, limit = HISTORY_MAX)).await?;
+    Ok(JumpHistory(jumps))
 }
 
-fn move_delays(tx: &mut Transaction<'_>, step: AcceptedStep) {
-    let AcceptedStep { step_ms, accepted_at, moves_from, includes_host, .. } = step;
+fn move_delays(tx: &mut Transaction<'_>, jump: AcceptedJump) {
+    let AcceptedJump { step_ms, accepted_at, moves_from, includes_host, .. } = jump;
     // A delay that begins in the old time's future was not computed from it, as after a boot with an old date.
     let until = accepted_at + CLOCK_TOLERANCE;
     gates::begin_change(tx);
@@ -257,7 +266,8 @@ async fn move_runs(tx: &mut Transaction<'_>, state: WorkState, step_ms: i64) -> 
     Ok(())
 }
 
-/// Leaves a gap in every feed, so that no index or checkpoint with the old times is used again.
+/// Skips a number in every shard's *feed*, the numbered sequence of its message changes. The gap makes the shard's
+/// owner rebuild its index, so that no index or checkpoint with the old times is used again.
 async fn outdate_indexes(tx: &mut Transaction<'_>) -> Result<(), SqlError> {
     tx.uses_shards = true;
     tx.connection.buffer(query!(SKIP_SEQUENCE));

@@ -1,12 +1,14 @@
-//! Holds the WorkItems of a tenant that is disabled, far over its quota or on hold, or has lost their pack
-//! (TEN-10, QUO-4, REW-8, ACC-10).
+//! Postpones the WorkItems of a tenant that is disabled, far over its quota or no longer has their pack, and those of
+//! all tenants during an operator's hold (TEN-10, QUO-4, ACC-10, REW-8). `claiming` calls this for its candidates, and
+//! `tenants::quotas` resumes the items when the cause is gone. The schema calls such items *held*, whatever the cause.
 //!
 //! Skipping them would slow down every claim for as long as they wait. Instead, the claim that finds one delays it to a
-//! time that never comes. It keeps its place in its lanes and its attempts, and costs nothing more until it is released.
-//! That time is derived from the tenant's name and the origin, so that the claim index finds the items of each hold.
+//! time that never comes. It keeps its place in its ordering lanes and its attempts, and costs nothing more until it is
+//! resumed. That time is derived from the tenant's name and the run's origin, so that the claim index finds the items
+//! that are resumed together.
 //!
-//! Invariant: if a tenant has held items of a pack and origin, `work_hold` has a row for them. Hosts poll that table, so items
-//! are released even if a host that had not yet seen the end of the hold delayed them afterwards.
+//! Invariant: if a tenant has postponed items of a pack and origin, `work_hold` has a row for them. Hosts poll that
+//! table, so items are resumed even if a host with outdated knowledge has postponed them after the cause was gone.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,14 +17,14 @@ use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::origin::RunOrigin;
 use forebay_core::model::work_item::WorkState;
 use forebay_sql::codes::HELD_FROM;
-use forebay_sql::{SqlError, columns, query, row_struct};
+use forebay_sql::{SqlError, query, row_struct};
 
-use super::candidate::{Candidate, Range, make_ready};
+use super::candidate::{Candidate, DelayedRow, Range, make_ready};
 use crate::StoreError;
-use crate::commit::transaction::{Scope, Transaction};
+use crate::commit::transaction::Transaction;
 use crate::handles::Work;
 
-/// Number of a tenant's items that one transaction holds in each range of the claim index, or releases.
+/// Number of a tenant's items that one transaction postpones in each range of the claim index, or resumes.
 const PAGE_ROWS: usize = 256;
 
 const HOLD: &str = "
@@ -50,9 +52,9 @@ const HELD: &str = "
     LIMIT :limit";
 
 row_struct! {
-    /// Runs that are held and released together.
+    /// Runs that are postponed and resumed together.
     #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-    pub struct HeldRuns {
+    pub struct PostponedRuns {
         /// Their tenant.
         pub tenant: TenantName,
         /// Their pack.
@@ -63,27 +65,27 @@ row_struct! {
 }
 
 impl Work<'_> {
-    /// Returns the kinds of runs of which some may be held.
+    /// Returns the kinds of runs of which some may be postponed.
     ///
     /// # Errors
     ///
     /// A [read error](StoreError#reads).
-    pub async fn holds(self) -> Result<Vec<HeldRuns>, StoreError> {
+    pub async fn postponed_runs(self) -> Result<Vec<PostponedRuns>, StoreError> {
         self.store.query_all(query!("SELECT tenant, pack, origin FROM work_hold")).await
     }
 
-    /// Makes a page of held WorkItems ready. Returns `true` if more may remain.
+    /// Makes a page of postponed WorkItems ready. Returns `true` if more may remain.
     ///
     /// # Errors
     ///
     /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
-    pub async fn release_held(self, runs: HeldRuns) -> Result<bool, StoreError> {
+    pub async fn resume_postponed(self, runs: PostponedRuns) -> Result<bool, StoreError> {
         self.store.write("release_held", move |tx| Box::pin(release(tx, runs))).await
     }
 }
 
-/// Returns `true` if a delayed item with this `sort_key` is held.
-pub(crate) const fn is_held(sort_key: i64) -> bool {
+/// Returns `true` if a delayed item with this `sort_key` was postponed here, and so has no due time.
+pub(crate) const fn is_postponed(sort_key: i64) -> bool {
     sort_key >= HELD_FROM
 }
 
@@ -91,18 +93,19 @@ fn held_key(tenant: &TenantName, origin: RunOrigin) -> i64 {
     HELD_FROM + (fnv1a(tenant.as_str().bytes().chain(origin.as_str().bytes())) >> 32).cast_signed()
 }
 
-/// Holds those of a claim's locked candidates that must wait, and returns the others.
+/// Postpones those of a claim's locked candidates that must wait, and returns the others.
 pub(super) async fn apply(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) -> Result<Vec<Candidate>, SqlError> {
     let (mut held, claimable): (Vec<_>, Vec<_>) = candidates.into_iter().partition(|row| must_wait(tx, row));
     if held.is_empty() {
         return Ok(claimable);
     }
-    // A busy host claims few rows at a time, and would need as many claims to get past a backlog.
+    // A page of the tenant's other ready rows is postponed too. A busy host claims few rows at a time, and would
+    // otherwise need many claims to get past a backlog.
     let ranges: BTreeSet<_> = held.iter().map(|row| (row.tenant.clone(), row.scope.clone(), row.class)).collect();
     let pages =
         ranges.into_iter().map(|(tenant, scope, class)| Range { scope, class }.lock_ready_of(&tenant, PAGE_ROWS));
     let mut ready: Vec<Candidate> = tx.connection.query_all(pages).await?;
-    // The hold may have changed since the candidates were divided.
+    // The tenant's state may have changed since the candidates were divided.
     ready.retain(|row| must_wait(tx, row) && claimable.iter().all(|other| other.ordinal != row.ordinal));
     held.extend(ready);
     let held: BTreeMap<i64, Candidate> = held.into_iter().map(|row| (row.ordinal, row)).collect();
@@ -127,17 +130,16 @@ pub(super) async fn apply(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) 
 }
 
 fn must_wait(tx: &Transaction<'_>, row: &Candidate) -> bool {
-    tx.tenants.holds_runs(&row.tenant, &row.scope.pack, row.origin)
+    tx.tenants.postpones_runs(&row.tenant, &row.scope.pack, row.origin)
 }
 
-async fn release(tx: &mut Transaction<'_>, runs: HeldRuns) -> Result<bool, SqlError> {
-    let HeldRuns { ref tenant, ref pack, origin } = runs;
+async fn release(tx: &mut Transaction<'_>, runs: PostponedRuns) -> Result<bool, SqlError> {
+    let PostponedRuns { ref tenant, ref pack, origin } = runs;
     if tx.connection.query_optional::<i64, _>(query!(LOCK, tenant, pack, origin)).await?.is_none() {
         return Ok(false);
     }
-    let rows =
-        tx.connection.query(query!(HELD, tenant, pack, origin, held_key = held_key(tenant, origin), limit = PAGE_ROWS));
-    let rows: Vec<(i64, u32, Scope)> = rows.await?.all(columns!(ordinal, epoch, scope))?;
+    let select = query!(HELD, tenant, pack, origin, held_key = held_key(tenant, origin), limit = PAGE_ROWS);
+    let rows: Vec<DelayedRow> = tx.connection.query_all(select).await?;
     let has_more = rows.len() == PAGE_ROWS;
     tx.work_changed |= !rows.is_empty();
     make_ready(tx, rows);

@@ -1,4 +1,4 @@
-//! The head start that a run's turn gives its requests.
+//! The head start that a run's seniority gives its requests.
 
 use super::*;
 use crate::model::time::Due;
@@ -28,7 +28,7 @@ fn head_starts(operations: &[Operation]) -> (Vec<u64>, Vec<Step>) {
 
 // STP-16
 #[test]
-fn turns_grow_with_the_run() {
+fn seniority_lasts_longer_as_the_run_grows() {
     let (head_starts, _) = head_starts(&Vec::from_iter((0..200).map(request)));
     let first_steps = Vec::from_iter((0..200).filter(|number| head_starts[*number] == 0));
     assert_eq!(first_steps, [0, 16, 32, 48, 64, 80, 100, 125, 156, 195]);
@@ -37,7 +37,7 @@ fn turns_grow_with_the_run() {
 
 // STP-16
 #[test]
-fn sleep_ends_a_turn() {
+fn sleep_resets_the_seniority() {
     let (head_starts, _) =
         head_starts(&[request(0), request(1), Operation::Sleep(Due::After(SECOND)), request(3), request(4)]);
     assert_eq!(head_starts, [0, 1, 0, 0, 1]);
@@ -45,7 +45,7 @@ fn sleep_ends_a_turn() {
 
 // STP-11, STP-16
 #[test]
-fn replay_finds_the_same_turn() {
+fn replay_finds_the_same_seniority() {
     let operations = Vec::from_iter((0..21).map(request));
     let (head_starts, steps) = head_starts(&operations);
     let now = NOW + 20 * SECOND;
