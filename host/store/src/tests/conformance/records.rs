@@ -449,6 +449,29 @@ async fn state_and_timers_change_only_once_the_grant_is_kept() {
 // APP-26
 #[apply(all_engines)]
 #[tokio::test]
+async fn removal_of_a_connection_refuses_its_undecided_grant() {
+    let fixture = start().await;
+    let mut crm = Connected::new(&fixture).await;
+    crm.as_account(set("hook", "1")).await;
+    crm.begin_grant(Succession::Fresh).await;
+    crm.as_connect_flow(set("hook", "2")).await;
+    let early = crm.enqueue_for_grant(WebhookKind::Provider, Some("s")).await;
+    assert_eq!(crm.end(early, vec![], set_state("new")).await, FinishOutcome::Postponed(0));
+
+    let key = ResourceKey::new(CREDENTIAL_KIND, Some(&tenant()), "crm");
+    let change = ResourceChange { key, op: ResourceOp::Purge, expected: None, count_max: None, now: fixture.now() };
+    let outcome = fixture.store.resources().change(change).await.unwrap();
+    assert!(matches!(outcome, ResourceOutcome::Applied(_)), "{outcome:?}");
+
+    assert_eq!(crm.end(early, vec![], set_state("new")).await, FinishOutcome::AccountChanged(0));
+    assert_eq!(crm.state().await, None);
+    assert_eq!(crm.copies().await, 0);
+    assert_eq!(crm.as_account(get(&["hook"])).await["records"][0]["value"], 1);
+}
+
+// APP-26
+#[apply(all_engines)]
+#[tokio::test]
 async fn connect_flow_never_waits_for_the_decision_on_its_grant() {
     let fixture = start().await;
     let mut crm = Connected::new(&fixture).await;
