@@ -399,3 +399,55 @@ async fn skip_races_replay_on_dead_head() {
         first.assert_counters_match().await;
     }
 }
+
+// CRD-6
+#[apply(local_servers)]
+#[tokio::test]
+async fn purge_keeps_a_rate_bucket_that_is_used_meanwhile() {
+    let (first, second) = two_hosts().await;
+    let reserve = async |now: Timestamp| {
+        let destination = "api".parse().unwrap();
+        let reservation =
+            RateReservation { destination, tenant: None, limit: "1/d".parse().unwrap(), requests: 1, now };
+        first.store.rate_limits().reserve(vec![reservation]).await.unwrap()[0]
+    };
+    reserve(START).await;
+    let now = START + Duration::from_secs(8 * 86_400);
+    let purge = second.store.rate_limits().purge(64, now);
+    let (wait, purged) = run_in_order(&first, "SELECT id FROM rate_bucket", reserve(now), purge).await;
+    purged.unwrap();
+    assert_eq!(wait, Duration::ZERO);
+    assert_eq!(RawConnection::open(&first).await.count("SELECT count(*) FROM rate_bucket WHERE debt > 0").await, 1);
+}
+
+// TL-7
+#[apply(local_servers)]
+#[tokio::test]
+async fn heartbeat_keeps_a_silent_host_that_returns_meanwhile() {
+    let (first, second) = two_hosts().await;
+    let returning = first.host_id();
+    first.store.list_host(returning, LEASE, START).await.unwrap();
+    let now = START + LEASE * 100;
+    let comeback = first.store.list_host(returning, LEASE, now);
+    let prune = second.store.list_host(second.host_id(), LEASE, now);
+    let (returned, pruned) = run_in_order(&first, "SELECT id FROM host", comeback, prune).await;
+    returned.unwrap();
+    pruned.unwrap();
+    assert_eq!(RawConnection::open(&first).await.count("SELECT count(*) FROM host").await, 2);
+}
+
+// TL-7
+#[apply(local_servers)]
+#[tokio::test]
+async fn heartbeat_keeps_an_expired_withdrawal_that_is_renewed_meanwhile() {
+    let (first, second) = two_hosts().await;
+    let host = first.host_id();
+    first.store.shards().withdraw(ShardId(0), host, LEASE, String::new(), START).await.unwrap();
+    let now = START + LEASE * 2;
+    let renew = first.store.shards().withdraw(ShardId(0), host, LEASE, String::new(), now);
+    let prune = second.store.list_host(second.host_id(), LEASE, now);
+    let (renewed, pruned) = run_in_order(&first, "SELECT shard FROM shard_withdrawal", renew, prune).await;
+    renewed.unwrap();
+    pruned.unwrap();
+    assert_eq!(first.store.shards().withdrawals().await.unwrap().len(), 1);
+}
