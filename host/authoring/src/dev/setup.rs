@@ -100,4 +100,23 @@ mod tests {
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
         assert_eq!(std::fs::read(dir.path().join("one")).unwrap(), secret);
     }
+
+    #[test]
+    fn secret_that_could_not_be_generated_is_generated_at_the_next_start() {
+        let text = "name = \"p\"\nversion = \"1\"\n[[routes]]\npath = \"a\"\nverify = \"discord\"\nsecret = \"one\"\n";
+        let manifest = parse_manifest(text).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let secrets = dir.path().join("secrets");
+        create_private_dir(&secrets).unwrap();
+        let env = Env::system();
+        // A file is in the place of the directory for private keys.
+        let obstacle = dir.path().join("signing-keys");
+        std::fs::write(&obstacle, "").unwrap();
+        generate_secrets(&manifest, &secrets, &env).unwrap_err();
+        assert_eq!(std::fs::read_dir(&secrets).unwrap().count(), 0);
+
+        std::fs::remove_file(&obstacle).unwrap();
+        generate_secrets(&manifest, &secrets, &env).unwrap();
+        assert!(!std::fs::read(secrets.join("one")).unwrap().is_empty());
+    }
 }
