@@ -18,6 +18,7 @@ mod migrations;
 mod multi_host;
 mod plans;
 mod postgres;
+mod privileges;
 mod protocol;
 mod rewind;
 mod rollout;
