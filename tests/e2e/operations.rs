@@ -12,6 +12,8 @@ mod psql;
 mod recovery;
 mod releases;
 mod retention;
+#[cfg(target_os = "linux")]
+mod setup;
 mod shutdown;
 pub(crate) mod startup;
 mod statements;

@@ -552,6 +552,13 @@ fn validates_shard_weights() {
     }
 }
 
+/// The lower of the two deadlines applies.
+#[test]
+fn host_and_manifest_give_a_flow_ten_seconds_by_default() {
+    let of_manifest = forebay_core::model::pack::GuestLimits::DEFAULT.deadline;
+    assert_eq!([load("", &[]).unwrap().flow.deadline, of_manifest], [Duration::from_secs(10); 2]);
+}
+
 // TL-10, CLM-13
 #[test]
 fn default_leases_leave_time_to_take_over_within_ten_seconds() {

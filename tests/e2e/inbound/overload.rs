@@ -1,4 +1,4 @@
-//! Slow clients, tested over real sockets.
+//! Slow clients and bursts, tested over real sockets.
 
 use http::StatusCode;
 
@@ -21,6 +21,67 @@ async fn byte_limit_evicts_the_oldest_stalled_upload() -> anyhow::Result<()> {
     let response = stalled[0].read_response().await?;
     assert!(response.starts_with("HTTP/1.1 503") && response.contains("retry-after"), "{response}");
     Ok(())
+}
+
+#[cfg(target_os = "linux")]
+mod slow_disk {
+    use std::collections::BTreeSet;
+
+    use forebay_testkit::disk::Disk;
+    use futures_util::StreamExt;
+    use futures_util::stream::FuturesUnordered;
+
+    use super::*;
+    use crate::support::wait;
+
+    /// The default of `intake.requests_max`.
+    const REQUESTS_MAX: usize = 256;
+    const BURST: usize = 300;
+
+    /// Sends more webhooks than may wait for a sync that hangs. Returns the bodies of those that are acknowledged.
+    async fn send_burst(harness: &Harness, disk: &Disk) -> anyhow::Result<BTreeSet<Vec<u8>>> {
+        disk.hang_syncs()?;
+        let mut burst = FuturesUnordered::from_iter((0..BURST).map(|number| async move {
+            let webhook = signed(number.to_string(), "push", format!(r#"{{"number":{number}}}"#));
+            (harness.deliver(&webhook).await, webhook.body.to_vec())
+        }));
+        let mut acknowledged = BTreeSet::new();
+        let mut refused = 0;
+        while let Some((response, body)) = burst.next().await {
+            let response = response?;
+            if response.status == StatusCode::ACCEPTED {
+                assert!(refused >= BURST - REQUESTS_MAX, "a webhook was acknowledged before it was on disk");
+                acknowledged.insert(body);
+                continue;
+            }
+            assert!(response.status == 503 && response.headers.contains_key("retry-after"), "{response:?}");
+            refused += 1;
+            if refused == BURST - REQUESTS_MAX {
+                disk.resume_syncs()?;
+            }
+        }
+        Ok(acknowledged)
+    }
+
+    // ADM-2, ADM-3
+    #[tokio::test(flavor = "multi_thread")]
+    async fn burst_gets_503_and_loses_nothing_that_was_acknowledged() -> anyhow::Result<()> {
+        let settings = "[intake]\ndeadline_ms = 300_000\n[forward.github]\nverify = 'github'\nto = ['sink']\n";
+        let mut harness = Harness::prepare(&[], settings).await?;
+        let disk = Disk::new(&harness.deployment.host.data)?;
+        harness.deployment.host.env.extend(disk.env());
+        harness.restart().await?;
+        let acknowledged = send_burst(&harness, &disk).await?;
+        assert!(!acknowledged.is_empty());
+
+        harness.kill().await?;
+        harness.restart().await?;
+        let missing = async || {
+            let arrived = BTreeSet::from_iter(harness.sink.received().iter().map(|request| request.body.to_vec()));
+            Ok(acknowledged.difference(&arrived).count())
+        };
+        wait::until("every acknowledged webhook is forwarded", missing, |count| *count == 0).await.map(drop)
+    }
 }
 
 mod smoke {

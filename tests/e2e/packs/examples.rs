@@ -3,6 +3,7 @@
 mod heavy;
 mod kills;
 mod paged_sync;
+mod refund_bot;
 mod sync;
 
 use std::sync::Arc;

@@ -106,6 +106,15 @@ mod tests {
 
     // APP-18
     #[test]
+    fn unknown_account_loses_events_once_ten_thousand_wait() {
+        for (events, room) in [(9_999, Room::Available), (10_000, Room::Drop)] {
+            let amount = Amount { events, bytes: 0 };
+            assert_eq!(Room::of(None, amount, amount), room);
+        }
+    }
+
+    // APP-18
+    #[test]
     fn one_account_leaves_room_for_the_others() {
         for (tenant, when_full) in [(None, Room::Drop), ("acme".parse().ok(), Room::Refuse)] {
             let mut amount = Amount::default();

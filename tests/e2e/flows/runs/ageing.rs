@@ -148,6 +148,29 @@ async fn run_whose_request_keeps_failing_is_listed_and_reported() -> anyhow::Res
     host.env.await_sum("forebay_stuck_runs", "", 0).await
 }
 
+// SLP-1, SIG-1
+#[tokio::test(flavor = "multi_thread")]
+async fn runs_wait_for_forty_days_through_retention_and_a_kill() -> anyhow::Result<()> {
+    let mut ageing = AgeingHost::start("", "").await?;
+    let sleeping = ageing.host.begin(json!([call("/before"), sleep(40 * DAY_MS), call("/woke")])).await?;
+    let waiting = ageing.host.begin(json!([call("/before"), wait("late")])).await?;
+    ageing.host.waiting(&sleeping, "sleep").await?;
+    ageing.host.waiting(&waiting, "wait").await?;
+    ageing.go_to_day(39).await?;
+    assert_eq!(ageing.host.run(json!([sleep(1), call("/other")])).await?, ["slept", "200 other"]);
+    assert_eq!(ageing.host.env.count("/woke"), (0, 0));
+
+    ageing.host.env.harness.kill().await?;
+    ageing.clock.set_offset(41 * 86_400)?;
+    ageing.host.env.harness.restart().await?;
+    let host = &ageing.host;
+    host.signal("late", 1).await?;
+    assert_eq!(host.results(&sleeping).await?, ["200 before", "slept", "200 woke"]);
+    assert_eq!(host.results(&waiting).await?, ["200 before".to_owned(), signals::received("late", 1)]);
+    assert_eq!(host.env.count("/before"), (2, 2));
+    Ok(())
+}
+
 // RET-7
 #[tokio::test(flavor = "multi_thread")]
 async fn pruned_run_keeps_its_answer_and_is_not_taken_for_one_without_steps() -> anyhow::Result<()> {
