@@ -118,3 +118,17 @@ test("a cycle throws before its copies fill the memory", () => {
   cycle.text = "";
   assert.throws(() => JSON.stringify(cycle), /circular/);
 });
+
+// GST-8
+test("a large integer under a repeated key is exact", async () => {
+  const exact = 2n ** 53n + 1n;
+  // QuickJS looks up the keys of a small object and of a large one in different ways.
+  for (const others of ["", [..."bcdefghij"].map((key) => `"${key}":0,`).join("")]) {
+    // The second of these rounds to the same number as the integer that replaces it.
+    for (const first of ["1", "9007199254740992", "9007199254740992.0", "[]"]) {
+      assert.equal((await new Response(`{"a":${first},${others}"a":${exact}}`).json()).a, exact);
+      assert.equal((await new Response(`{"a":[${first}],${others}"a":[${exact}]}`).json()).a[0], exact);
+    }
+    assert.equal((await new Response(`{"a":${exact},${others}"a":9007199254740992.0}`).json()).a, 2 ** 53);
+  }
+});
