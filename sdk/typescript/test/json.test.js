@@ -132,3 +132,36 @@ test("a large integer under a repeated key is exact", async () => {
     assert.equal((await new Response(`{"a":${exact},${others}"a":9007199254740992.0}`).json()).a, 2 ** 53);
   }
 });
+
+function nestArrays(depth) {
+  let value = [];
+  while (--depth > 0) value = [value];
+  return value;
+}
+
+const keep = (_, value) => value;
+
+/** Each of these makes QuickJS recurse in C, once for each level. */
+const RECURSIONS = [
+  (depth) => JSON.parse(nest(depth)),
+  (depth) => JSON.parse(`${'{"a":'.repeat(depth)}0${"}".repeat(depth)}`, keep),
+  (depth) => JSON.stringify(nestArrays(depth)),
+  (depth) => JSON.stringify(nestArrays(depth), keep),
+  (depth) => nestArrays(depth).flat(Infinity),
+];
+
+// GST-9
+test("data may be nested 1,000 levels deep, and much deeper data throws", async () => {
+  for (const recurse of RECURSIONS) {
+    recurse(1_000);
+    for (const depth of [2_000, 20_000]) assert.throws(() => recurse(depth), RangeError);
+  }
+  assert.throws(() => structuredClone(nestArrays(20_000)), RangeError);
+  await assert.rejects(new Response(nest(20_000)).json(), RangeError);
+});
+
+// GST-9
+test("the levels of JSON that is written within other JSON add up", () => {
+  const endless = () => JSON.stringify(nestArrays(900), (_, value) => (value.length === 0 ? endless() : value));
+  assert.throws(endless, RangeError);
+});

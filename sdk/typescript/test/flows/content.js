@@ -35,6 +35,20 @@ test("large integers are exact wherever the SDK handles JSON", async () => {
   assert.equal(stringifyJson(["integer:1", { "integer:2": 3n }]), '["integer:1",{"integer:2":3}]');
 });
 
+// GST-9
+test("a flow can catch the error of a body that is nested too deeply", async () => {
+  const body = "[".repeat(20_000) + "]".repeat(20_000);
+  const host = new TestHost({
+    async run(ctx) {
+      for (const content of [ctx.event, await ctx.destination("api").get("")]) {
+        assert.throws(() => content.json(), RangeError);
+      }
+      return "caught";
+    },
+  });
+  assert.equal((await host.respond("api", 200, { body }).flow(event({ body }))).result, "caught");
+});
+
 // GST-8
 test("fields are nested with brackets, and nothing becomes [object Object]", async () => {
   const form = { metadata: { order: 7, no: null }, items: [{ at: new Date(0) }], id: [1, 2], a: { b: [true] } };
