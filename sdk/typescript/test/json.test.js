@@ -165,3 +165,20 @@ test("the levels of JSON that is written within other JSON add up", () => {
   const endless = () => JSON.stringify(nestArrays(900), (_, value) => (value.length === 0 ? endless() : value));
   assert.throws(endless, RangeError);
 });
+
+test("long JSON takes little more memory than its string", () => {
+  // This leaves 80 MiB of the pack's memory. The string takes 50 MiB, and its UTF-8 would take another 25.
+  const ballast = new ArrayBuffer(176 * 1024 * 1024);
+  const item = `${"x".repeat(996)}\u65e5`;
+  const json = JSON.stringify(new Array(26_000).fill(item));
+  assert.equal(json.length, 26_000_001);
+  assert.ok(json.endsWith(`,"${item}"]`) && ballast.byteLength > 0);
+});
+
+test("long JSON has the same characters as short JSON", () => {
+  for (const last of ["x", "\xe9", "\u{1f600}\ud800"]) {
+    // Only the last part decides how the string is represented.
+    const items = [...new Array(5_000).fill("\n".padEnd(1_000, "x")), last];
+    assert.ok(JSON.stringify(items) === `[${items.map((item) => JSON.stringify(item))}]`);
+  }
+});
