@@ -1,8 +1,9 @@
 //! Steps that read and write records.
 
 use bytes::Bytes;
-use forebay_core::model::account::{Account, AppLink, Succession};
+use forebay_core::model::account::{Account, Accounts, AppLink, Succession};
 use forebay_core::model::flow::{FlowChanges, TimerKey};
+use forebay_core::model::journal::RecordedInput;
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::record::{Record, RecordCall, RecordId, RecordKind, RecordRange, RecordWrite};
 use forebay_core::model::step::Operation;
@@ -376,6 +377,22 @@ impl<'f> Connected<'f> {
         self.fixture.store.records().get(&state_id(), START).await.unwrap().map(|state| state.value)
     }
 
+    /// Returns the state that a new run of the present account finds.
+    async fn visible_state(&self) -> Option<Bytes> {
+        let accounts = Accounts([("crm".parse().unwrap(), self.account.clone())].into());
+        let stamp = accounts.stamp(Some(&AppLink::Current("crm".parse().unwrap())));
+        let query = FlowQuery { sources: vec![state_id()], ..FlowQuery::default() };
+        let flows = self.fixture.store.journals().load_flows(query, START).await.unwrap();
+        flows.states.get(&state_id())?.value_for(&stamp)
+    }
+
+    /// Ends a connect flow of the latest grant, which stores `state`.
+    async fn connect_with_state(&self, state: Option<Record>) {
+        let flow = self.enqueue_for_grant(WebhookKind::Connection, Some("s")).await;
+        let changes = FlowChanges { state: Some((state_id(), state)), ..FlowChanges::default() };
+        assert_eq!(self.end(flow, vec![], changes).await, FinishOutcome::Applied);
+    }
+
     async fn copies(&self) -> i64 {
         self.fixture.assert_counters_match().await;
         let mut connection = RawConnection::open(self.fixture).await;
@@ -497,6 +514,101 @@ async fn connect_flow_never_waits_for_the_decision_on_its_grant() {
     // The decision waits for the connect flow itself.
     let flow = crm.enqueue_for_grant(WebhookKind::Connection, Some("connection:crm")).await;
     assert_eq!(crm.end(flow, vec![], set_timer(None)).await, FinishOutcome::Applied);
+}
+
+// APP-26
+#[apply(all_engines)]
+#[tokio::test]
+async fn state_that_a_connect_flow_changes_comes_back_unless_its_grant_is_kept() {
+    let fixture = start().await;
+    let mut crm = Connected::new(&fixture).await;
+    let day = Duration::from_secs(86_400);
+    let expire_at = Some(START + day * 9);
+    let state = |value: &'static str| Some(Record { value: value.into(), version: 0, updated_at: START, expire_at });
+    crm.connect_with_state(state("old")).await;
+
+    for (succession, writes) in [
+        (Succession::Fresh, vec![state("refused")]),
+        (Succession::Renewal, vec![state("refused"), state("refused again")]),
+        (Succession::Renewal, vec![None]),
+        (Succession::Fresh, vec![None, state("refused")]),
+    ] {
+        crm.begin_grant(succession).await;
+        for written in writes {
+            crm.connect_with_state(written).await;
+        }
+        fixture.store.records().purge_states(9, START + day).await.unwrap();
+        crm.account.refuse_grant();
+        crm.save().await;
+        assert_eq!(crm.visible_state().await, Some("old".into()), "{succession:?}");
+        let restored = fixture.store.records().get(&state_id(), START).await.unwrap().unwrap();
+        assert_eq!((restored.version, restored.expire_at), (0, expire_at));
+        fixture.assert_counters_match().await;
+    }
+
+    for (identity, written) in [("a", state("same account")), ("b", state("other account")), ("b", None)] {
+        crm.begin_grant(Succession::Fresh).await;
+        crm.connect_with_state(written.clone()).await;
+        crm.account.keep_grant(Some(identity.to_owned()));
+        crm.save().await;
+        let rows = RawConnection::open(&fixture).await.count("SELECT count(*) FROM pack_record").await;
+        assert_eq!(rows, i64::from(written.is_some()), "no copy is left");
+        assert_eq!(crm.visible_state().await, written.map(|state| state.value));
+    }
+    fixture.assert_counters_match().await;
+}
+
+// APP-25, APP-26
+#[apply(all_engines)]
+#[tokio::test]
+async fn early_run_changes_a_state_only_if_it_began_with_that_of_its_account() {
+    let fixture = start().await;
+    let mut crm = Connected::new(&fixture).await;
+    let first = crm.enqueue_for_grant(WebhookKind::Provider, Some("s")).await;
+    assert_eq!(crm.end(first, vec![], set_state("1")).await, FinishOutcome::Applied);
+
+    // Until the decision, a renewal sees the present account's state, and a fresh grant sees none.
+    for (succession, seen, identity, written, outcome, expected) in [
+        (Succession::Fresh, None, "a", "blind", FinishOutcome::AccountChanged(0), Some("1")),
+        (Succession::Renewal, Some("1"), "a", "2", FinishOutcome::Applied, Some("2")),
+        (Succession::Renewal, Some("2"), "b", "3", FinishOutcome::AccountChanged(0), None),
+        (Succession::Fresh, None, "c", "1", FinishOutcome::Applied, Some("1")),
+    ] {
+        crm.begin_grant(succession).await;
+        let early = crm.enqueue_for_grant(WebhookKind::Provider, Some("s")).await;
+        let mut suspension = Execution::claim(&fixture, early).await.start([get(&["k"])]).suspension();
+        let recorded = RecordedInput { started_at: START, state: seen.map(Bytes::from), settings: None };
+        suspension.disposition.changes_mut().unwrap().input = Some(recorded);
+        assert_eq!(fixture.store.leases().finish(suspension).await.unwrap(), FinishOutcome::Applied);
+        crm.account.keep_grant(Some(identity.to_owned()));
+        crm.save().await;
+        assert_eq!(crm.end(early, vec![], set_state(written)).await, outcome, "{succession:?} as {identity}");
+        assert_eq!(crm.visible_state().await, expected.map(Bytes::from));
+    }
+    fixture.assert_counters_match().await;
+}
+
+// APP-25
+#[apply(all_engines)]
+#[tokio::test]
+async fn early_run_without_steps_is_executed_again_if_the_decision_reveals_a_state() {
+    let fixture = start().await;
+    let mut crm = Connected::new(&fixture).await;
+    let first = crm.enqueue_for_grant(WebhookKind::Provider, Some("s")).await;
+    assert_eq!(crm.end(first, vec![], set_state("1")).await, FinishOutcome::Applied);
+
+    crm.begin_grant(Succession::Fresh).await;
+    let early = crm.enqueue_for_grant(WebhookKind::Provider, Some("s")).await;
+    let item = Execution::claim(&fixture, early).await.item;
+    crm.account.keep_grant(Some("a".to_owned()));
+    crm.save().await;
+    assert_eq!(fixture.finish(&item, done_with(vec![], set_state("blind"))).await, FinishOutcome::Postponed(0));
+    assert_eq!(crm.state().await.unwrap(), "1");
+
+    let seen = RecordedInput { started_at: START, state: Some("1".into()), settings: None };
+    let changes = FlowChanges { input: Some(seen), ..set_state("2") };
+    assert_eq!(crm.end(early, vec![], changes).await, FinishOutcome::Applied);
+    assert_eq!(crm.visible_state().await.unwrap(), "2");
 }
 
 // APP-26
