@@ -183,7 +183,7 @@ async fn blobs_of_a_data_directory_are_imported_into_a_bucket() {
     let bucket = ObjectLocation::S3(fake_s3::location(format!("http://{}", fake_s3::start().await)));
     // The second time, only the bucket has the blob.
     for data in [directory.path(), &directory.path().join("empty")] {
-        assert_eq!(import(&stored, data, &bucket, &|_, _, _| {}).await, Ok(1));
+        assert_eq!(import(&stored, data, &bucket, &|_, _, _| {}).await.unwrap(), 1);
     }
     let options = BlobOptions { location: bucket.join("blobs"), disk_reserve_bytes: 0 };
     let blobs = Blobs::open(options, store.clone(), env.clone()).await.unwrap();

@@ -8,7 +8,8 @@ use super::*;
 
 /// Logs in, and returns whether the server reports the connection as encrypted.
 async fn is_encrypted(url: &str) -> Result<bool, String> {
-    let mut session = server::session(&url.parse()?).await.map_err(|error| error.to_string())?;
+    let url = url.parse::<forebay_sql::DatabaseUrl>().map_err(|error| error.to_string())?;
+    let mut session = server::session(&url).await.map_err(|error| error.to_string())?;
     let sql = session.engine().unless_mysql(
         "SELECT '', coalesce(cipher, '') FROM pg_stat_ssl WHERE pid = pg_backend_pid()",
         "SHOW SESSION STATUS LIKE 'Ssl_cipher'",

@@ -35,8 +35,9 @@ async fn infeasible_work_plan_is_rejected() {
         },
     };
     assert!(work_plan(&options(1_024, 64 << 20), 64).is_ok(), "defaults should support the maximum shard count");
-    let plan_error =
-        |claimed_max, memory_bytes, shards| work_plan(&options(claimed_max, memory_bytes), shards).unwrap_err().0;
+    let plan_error = |claimed_max, memory_bytes, shards| {
+        work_plan(&options(claimed_max, memory_bytes), shards).unwrap_err().to_string()
+    };
     assert_eq!(
         plan_error(0, 64 << 20, 1),
         "invalid timeline limits: work class outcome_and_control: queue must be greater than 0; lower \
