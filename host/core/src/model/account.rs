@@ -117,7 +117,7 @@ impl Account {
     /// Numbers a new grant and begins its trial. `identity` is the account that the grant itself names, if any. Nothing
     /// changes for other work until the grant is [kept](Self::keep_grant).
     pub fn begin_grant(&mut self, identity: Option<&str>, succession: Succession) {
-        // The previous trial is still undecided if its connection was removed by force.
+        // Only the latest grant can be on trial.
         self.refuse_grant();
         self.last += 1;
         let seems_same = self.is_same(identity, succession);

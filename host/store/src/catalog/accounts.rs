@@ -68,3 +68,21 @@ pub(super) async fn save(
     }
     Ok(true)
 }
+
+/// Refuses the undecided grant, if any, of the credential `key`, which is being deleted at `version`. Nothing else
+/// would decide on that grant, and the runs that wait for the decision would never end (APP-26).
+pub(super) async fn refuse_undecided(
+    tx: &mut Transaction<'_>,
+    key: &ResourceKey,
+    version: u64,
+    now: Timestamp,
+) -> Result<(), SqlError> {
+    let Some(tenant) = &key.tenant else { return Ok(()) };
+    for (app, mut account) in load(tx, tenant).await?.0 {
+        if app.as_str() == key.name && account.is_undecided() {
+            account.refuse_grant();
+            save(tx, key, version, &account, now).await?;
+        }
+    }
+    Ok(())
+}

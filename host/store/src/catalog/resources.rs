@@ -380,6 +380,9 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>, change: ResourceChange) -> R
     {
         return Ok(ResourceOutcome::Stale(current));
     }
+    if op == ResourceOp::Purge && kind == CREDENTIAL_KIND && current > 0 {
+        accounts::refuse_undecided(tx, &key, current, now).await?;
+    }
     let version = head + 1;
     if tx.notifications.is_enabled() && (is_set || row.is_some()) {
         connections::notify(tx, &key, &op, version, now).await?;

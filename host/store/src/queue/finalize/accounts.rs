@@ -23,8 +23,8 @@ use super::LockedItem;
 use crate::commit::transaction::Transaction;
 use crate::queue::finish::{Disposition, Finish};
 
-/// A run is postponed by this fraction of its age. Most grants are decided within seconds, but a forced removal leaves
-/// one undecided until the tenant connects again.
+/// A run is postponed by this fraction of its age. Most grants are decided within seconds, but that of a suspended
+/// tenant stays undecided until the tenant is active again.
 const DELAY_DIVISOR: u32 = 8;
 const DELAY_MIN: Duration = Duration::from_millis(250);
 const DELAY_MAX: Duration = Duration::from_secs(60);
