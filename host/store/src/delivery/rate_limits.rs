@@ -54,7 +54,8 @@ const SAVE: &str = "
 
 const UNUSED: &str = "SELECT id FROM rate_bucket WHERE updated_at < :before ORDER BY id LIMIT :limit";
 
-const DELETE: &str = "DELETE FROM rate_bucket WHERE id IN {batch}";
+/// Repeats the condition, because a bucket that has been used since it was selected must keep its debt.
+const DELETE: &str = "DELETE FROM rate_bucket WHERE id = :id AND updated_at < :before";
 
 from_row!(Bucket { debt, updated_at });
 
@@ -62,15 +63,16 @@ from_row!(Bucket { debt, updated_at });
 const UNUSED_MAX: Duration = Duration::from_secs(7 * 86_400);
 
 impl RateLimits<'_> {
-    /// Deletes up to `limit` buckets that have not been used for a week, and returns their number.
+    /// Deletes up to `limit` buckets that have not been used for a week, and returns how many it has found.
     ///
     /// # Errors
     ///
     /// A [read](StoreError#reads) or [write error](StoreError#writes). After [`StoreError::Unknown`], the change may
     /// have been committed.
     pub async fn purge(self, limit: u32, now: Timestamp) -> Result<usize, StoreError> {
-        let ids: Vec<String> = self.store.query_all(query!(UNUSED, before = now - UNUSED_MAX, limit)).await?;
-        let deletes = ids.iter().map(|id| query!(DELETE, id = id.as_str())).collect();
+        let before = now - UNUSED_MAX;
+        let ids: Vec<String> = self.store.query_all(query!(UNUSED, before, limit)).await?;
+        let deletes = ids.iter().map(|id| query!(DELETE, id = id.as_str(), before)).collect();
         self.store.write_queries("purge_rate_buckets", deletes).await?;
         Ok(ids.len())
     }

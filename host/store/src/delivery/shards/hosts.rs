@@ -137,7 +137,8 @@ const SELECT_ALL: &str = "
 
 const BLOCKED_LANES: &str = "SELECT blocked_lanes FROM host WHERE id = :id AND blocked_lanes IS NOT NULL";
 
-const DELETE: &str = "DELETE FROM host WHERE id = :id";
+/// Spares a host that has written a heartbeat since its row was read.
+const DELETE: &str = "DELETE FROM host WHERE id = :id AND live_until = :live_until";
 
 /// Number of heartbeat durations after which a dead host's row is deleted.
 const PRUNE_AFTER_PERIODS: u32 = 10;
@@ -257,7 +258,7 @@ async fn list(
             }
             membership.epochs.extend(listed);
         } else if host.live_until + lease * PRUNE_AFTER_PERIODS < now {
-            tx.connection.buffer(query!(DELETE, id = host.id).upkeep());
+            tx.connection.buffer(query!(DELETE, id = host.id, live_until = host.live_until).upkeep());
         }
     }
     membership.live.sort_unstable();

@@ -59,7 +59,8 @@ const UPSERT: &str = "
 const SELECT_ALL: &str = "
     SELECT shard, host, until_time, reason FROM shard_withdrawal ORDER BY shard, host LIMIT :limit";
 
-const DELETE: &str = "DELETE FROM shard_withdrawal WHERE shard = :shard AND host = :host";
+/// Spares a withdrawal that has been renewed since it was read.
+const DELETE: &str = "DELETE FROM shard_withdrawal WHERE shard = :shard AND host = :host AND until_time <= :now";
 
 from_row!(|row| Withdrawal { shard, host, until: row.get("until_time")?, reason });
 
@@ -71,7 +72,7 @@ pub(crate) async fn current(tx: &mut Transaction<'_>, now: Timestamp) -> Result<
         if until > now {
             current.push((shard, host));
         } else {
-            tx.connection.buffer(query!(DELETE, shard, host));
+            tx.connection.buffer(query!(DELETE, shard, host, now));
         }
     }
     Ok(current)
