@@ -1,14 +1,15 @@
 //! Creates the data directory and the secrets for a dev host.
 
-use std::fs::{DirBuilder, OpenOptions};
+use std::fs::DirBuilder;
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use data_encoding::BASE64;
 use forebay_core::model::pack::Manifest;
 use forebay_core::model::verification::{Algorithm, Verification};
 use forebay_platform::env::Env;
+use tempfile::NamedTempFile;
 
 use super::keypair;
 
@@ -41,7 +42,7 @@ pub fn create_private_dir(dir: &Path) -> io::Result<()> {
 ///
 /// # Errors
 ///
-/// Fails if a secret cannot be generated or written. The files created until then remain.
+/// Fails if a secret cannot be generated or written. The secrets created until then remain, and none is incomplete.
 pub fn generate_secrets(manifest: &Manifest, dir: &Path, env: &Env) -> io::Result<()> {
     for route in &manifest.routes {
         if let Some(name) = route.verification.secret() {
@@ -57,13 +58,18 @@ pub fn generate_secrets(manifest: &Manifest, dir: &Path, env: &Env) -> io::Resul
 /// Creates the secret `name`, unless the tenant has its own file or a shared one exists. The token of a provider's
 /// handshake has no `verification`.
 fn generate_if_missing(verification: Option<&Verification>, dir: &Path, name: &str, env: &Env) -> io::Result<()> {
-    if dir.join(TENANT).join(name).exists() {
+    let path = dir.join(name);
+    if path.exists() || dir.join(TENANT).join(name).exists() {
         return Ok(());
     }
-    match OpenOptions::new().write(true).create_new(true).mode(0o600).open(dir.join(name)) {
-        Ok(mut file) => writeln!(file, "{}", new_secret(verification, dir, name, env)?),
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-        Err(error) => Err(error),
+    // An incomplete secret would be neither usable nor generated again, so the file gets its name last. Only its owner
+    // can read a temporary file.
+    let mut file = NamedTempFile::new_in(dir)?;
+    writeln!(file, "{}", new_secret(verification, dir, name, env)?)?;
+    file.as_file().sync_all()?;
+    match file.persist_noclobber(path) {
+        Err(failure) if failure.error.kind() != io::ErrorKind::AlreadyExists => Err(failure.error),
+        _ => Ok(()),
     }
 }
 
