@@ -275,6 +275,15 @@ impl Connection<'_> {
         }
     }
 
+    /// Sends a statement that was built at run time to a server, untranslated and ahead of any buffered writes. Does
+    /// nothing on SQLite.
+    pub(crate) async fn execute_on_server(&mut self, sql: String) -> Result<(), SqlError> {
+        match &mut self.target {
+            Target::Sqlite(..) => Ok(()),
+            Target::Server(session) => session.execute_raw(sql).await,
+        }
+    }
+
     /// On a cluster, renews the lease of the writer node, for callers that manage transactions by themselves.
     pub(crate) async fn claim_writer_node(&mut self) -> Result<(), SqlError> {
         match &mut self.target {

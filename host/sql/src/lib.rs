@@ -99,6 +99,7 @@ mod meter;
 mod node;
 pub mod postgres;
 pub mod primary;
+mod privileges;
 mod probe;
 pub mod replication;
 pub mod server;

@@ -14,6 +14,7 @@ use sha2::{Digest, Sha256};
 use crate::connection::Connection;
 use crate::dialect::Engine;
 use crate::error::{Class, SqlError};
+use crate::privileges;
 use crate::query;
 use crate::row_struct;
 use crate::session::Session;
@@ -120,6 +121,9 @@ pub enum MigrationError {
          from before that table was changed"
     )]
     Unrecorded,
+    /// The user lacks a privilege or a schema. The message names the statement that provides it.
+    #[error("{0}")]
+    Forbidden(String),
     #[error(transparent)]
     Database(#[from] SqlError),
 }
@@ -215,16 +219,38 @@ pub async fn tables(connection: &mut Connection<'_>) -> Result<Vec<String>, SqlE
     connection.query_all(list).await
 }
 
+/// Returns the names of the history table and of the tables that `migrations` create.
+fn own_tables(migrations: &[Migration], engine: Engine) -> Vec<&'static str> {
+    let mut tables = vec!["schema_migration"];
+    for migration in migrations {
+        let definitions = migration.script(engine).lines().filter_map(|line| line.strip_prefix("CREATE TABLE "));
+        tables.extend(definitions.filter_map(|definition| definition.split_whitespace().next()));
+    }
+    tables
+}
+
 /// Reports what [`run`] would do.
 ///
 /// # Errors
 ///
-/// [`MigrationError::Foreign`] if the tables are another program's, and [`MigrationError::Unrecorded`] if the history
-/// does not account for them. Otherwise fails as [`compare`] does, except that an empty database is accepted.
+/// [`MigrationError::Forbidden`] if the user cannot use the tables, or cannot create any although a migration is
+/// pending. [`MigrationError::Foreign`] if the tables are another program's, and [`MigrationError::Unrecorded`] if the
+/// history does not account for them. Otherwise fails as [`compare`] does, except that an empty database is accepted.
 pub async fn pending(
     connection: &mut Connection<'_>,
     migrations: &[Migration],
 ) -> Result<MigrationReport, MigrationError> {
+    let own_tables = own_tables(migrations, connection.engine());
+    privileges::require_access(connection, &own_tables).await?;
+    let report = inspect(connection, migrations).await?;
+    if !report.applied.is_empty() {
+        privileges::require_create(connection).await?;
+    }
+    Ok(report)
+}
+
+/// Like [`compare`], but first checks that the database is empty or Forebay's.
+async fn inspect(connection: &mut Connection<'_>, migrations: &[Migration]) -> Result<MigrationReport, MigrationError> {
     let mut tables = tables(connection).await?;
     tables.retain(|name| name != MOVE_MARKER);
     if tables.iter().any(|name| name == "schema_migration") {

@@ -31,6 +31,7 @@ use crate::cluster::{Claim, WRITER_LEASE};
 use crate::driver::{Driver, Request};
 use crate::error::{Class, SqlError};
 use crate::node::Node;
+use crate::privileges::MYSQL_PRIVILEGES;
 use crate::query::Query;
 use crate::request::Response;
 use crate::url::{Address, DatabaseUrl};
@@ -469,8 +470,17 @@ impl From<SqlError> for Failure {
             // The server is starting, recovering or shutting down, or a Galera node is not ready.
             Some("57P03" | "1047") => "; try again when it is ready",
             Some("53300" | "1040" | "1203" | "1226") => "; raise the server's connection limit",
-            Some("1142") => "; run `forebay migrate` as a user that can create tables",
-            Some("28000" | "28P01" | "3D000" | "1044" | "1045" | "1049" | "1698" | "3159") => {
+            // The user has no privilege on the database, or lacks one on a cluster's table `cluster_writer`.
+            Some("1044" | "1142") => {
+                return Self::Unreachable(format!(
+                    "{message}; check the user and database name in the URL, or as an administrator run GRANT \
+                     {MYSQL_PRIVILEGES} ON <database>.* TO <user>"
+                ));
+            }
+            Some("42501") if message.contains("for database") => {
+                "; as an administrator, run GRANT CONNECT ON DATABASE <database> TO <user>"
+            }
+            Some("28000" | "28P01" | "3D000" | "1045" | "1049" | "1698" | "3159") => {
                 "; check the user, password, database name and sslmode in the URL"
             }
             // A login also applies settings, which the server may refuse.
