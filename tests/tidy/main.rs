@@ -11,6 +11,7 @@ mod metrics;
 mod patches;
 mod probes;
 mod providers;
+mod readme;
 mod releases;
 mod source;
 mod statements;

@@ -36,7 +36,13 @@ impl<'a> EngineSets<'a> {
     }
 }
 
-impl TestFunction<'_> {
+impl<'a> TestFunction<'a> {
+    /// Returns the name of the function, without its module.
+    pub(super) fn name(&self) -> &'a str {
+        let rest = self.signature.split_once("fn ").map_or("", |(_, rest)| rest);
+        rest.split('(').next().unwrap_or_default()
+    }
+
     /// Returns `true` if CI runs the test on any engine. This follows the profiles of `.config/nextest.toml`.
     pub(super) fn runs_in_ci(&self, sets: &EngineSets<'_>) -> bool {
         let inline = self.enclosing.iter().filter_map(|line| line.split_once("mod ")?.1.strip_suffix(" {"));
@@ -52,7 +58,7 @@ impl TestFunction<'_> {
     }
 
     /// Returns the list of the test's engines, or `None` for a plain test.
-    fn engines<'a>(&'a self, sets: &EngineSets<'a>) -> Option<&'a str> {
+    fn engines<'b>(&'b self, sets: &EngineSets<'b>) -> Option<&'b str> {
         self.header.iter().find_map(|line| {
             let Some(path) = line.trim().strip_prefix("#[apply(") else { return engine_list(line) };
             let name = path.trim_end_matches(")]").rsplit("::").next()?;
