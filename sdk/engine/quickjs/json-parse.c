@@ -6,7 +6,8 @@
 // records of a list share a shape without any lookup.
 //
 // It runs no JavaScript and reports no errors. It declines invalid text, duplicate keys and deep nesting, and also when
-// the stack or the memory is exhausted. QuickJS's own parser then starts again from the beginning.
+// the stack is exhausted. QuickJS's own parser then starts again from the beginning. In a pack, an allocation never
+// fails: exhausting the memory ends the call (see src/memory.rs).
 //
 // A function that reads takes the position in the text, and returns the position after what it has read, or NULL to
 // decline. The text ends with a NUL, which no rule accepts, so reading single bytes needs no other bounds check.

@@ -5,8 +5,13 @@
 // every string. This writer walks the shapes instead, and writes UTF-8 into one buffer.
 //
 // It runs no JavaScript and reports no errors. It accepts only plain data: strings, finite numbers, booleans, `null`,
-// and arrays and object literals of those or `undefined`. It declines everything else, and also when the stack or the
-// memory is exhausted. QuickJS's own code then starts again from the beginning.
+// and arrays and object literals of those or `undefined`. It declines everything else, and also when the stack is
+// exhausted. QuickJS's own code then starts again from the beginning. In a pack, an allocation never fails: exhausting
+// the memory ends the call (see src/memory.rs).
+//
+// A long string must therefore not be in memory together with all of its UTF-8. It is written twice, in parts: first to
+// measure it, and then to fill it. Shrinking the buffer or declining would not help, because the allocator can rarely
+// use the freed space for a larger block.
 //
 // The SDK's `encodeJson` relies on this definition: what is accepted here is not checked for values that JSON loses,
 // such as `NaN`, functions and instances of classes.
@@ -19,14 +24,24 @@
 #define WRITER_DEPTH_MAX 64
 // The initial capacity of the buffer.
 #define WRITER_BYTES_MIN 480
+// A full buffer of at least this size is emptied instead of enlarged, if the result is a string.
+#define WRITER_PART_BYTES (4 * 1024 * 1024)
 // The length of `\u001f`, which is the most that a character takes.
 #define CHARACTER_BYTES_MAX 6
 // A bound on the length of a number, such as `-0.0000012345678901234567`, and the NUL after it.
 #define NUMBER_BYTES_MAX 32
 
+typedef enum { JSON_AS_STRING, JSON_AS_BYTES } JSONOutput;
+
 typedef struct {
     JSContext *ctx;
+    JSONOutput output;
     DynBuf out;
+    // The length of the parts that have left `out`, and whether they have a character beyond Latin-1.
+    size_t flushed_length;
+    bool is_wide;
+    // Receives the parts, or is NULL while they are only measured.
+    JSString *string;
     JSObject *object_prototype, *array_prototype;
     // The arrays and objects that are still open.
     JSObject *ancestors[WRITER_DEPTH_MAX];
@@ -35,10 +50,35 @@ typedef struct {
 
 static bool write_json_value(JSONWriter *w, JSValueConst value);
 
+// Empties the buffer, which ends with a whole character. Declines if the string has become too long.
+static bool writer_flush(JSONWriter *w)
+{
+    const char *part = (const char *)w->out.buf;
+    size_t size = w->out.size;
+    size_t start = w->flushed_length;
+    size_t length;
+    if (!w->string)
+        w->is_wide |= (utf8_scan(part, size, &length) & UTF8_HAS_16BIT) != 0;
+    else if (w->is_wide)
+        length = utf8_decode_buf16(str16(w->string) + start, w->string->len - start, part, size);
+    else // This also appends the NUL.
+        length = utf8_decode_buf8(str8(w->string) + start, w->string->len - start + 1, part, size);
+    w->flushed_length += length;
+    w->out.size = 0;
+    return w->flushed_length <= JS_STRING_LEN_MAX;
+}
+
+static no_inline bool writer_make_room(JSONWriter *w, size_t length)
+{
+    if (w->output == JSON_AS_STRING && w->out.size >= WRITER_PART_BYTES && !writer_flush(w))
+        return false;
+    return dbuf_claim(&w->out, length) == 0;
+}
+
 // Makes room for `length` more bytes, and returns their address, or NULL. `writer_commit` appends them.
 static inline uint8_t *writer_reserve(JSONWriter *w, size_t length)
 {
-    if (unlikely(w->out.allocated_size - w->out.size < length) && dbuf_claim(&w->out, length))
+    if (unlikely(w->out.allocated_size - w->out.size < length) && !writer_make_room(w, length))
         return NULL;
     return w->out.buf + w->out.size;
 }
@@ -50,12 +90,20 @@ static inline void writer_commit(JSONWriter *w, const uint8_t *end)
 
 static inline bool write_json_byte(JSONWriter *w, char byte)
 {
-    return dbuf_putc(&w->out, byte) == 0;
+    if (unlikely(w->out.size == w->out.allocated_size) && !writer_make_room(w, 1))
+        return false;
+    w->out.buf[w->out.size++] = byte;
+    return true;
 }
 
 static inline bool write_json_literal(JSONWriter *w, const char *name)
 {
-    return dbuf_put(&w->out, name, strlen(name)) == 0;
+    size_t length = strlen(name);
+    if (unlikely(w->out.allocated_size - w->out.size < length) && !writer_make_room(w, length))
+        return false;
+    memcpy(w->out.buf + w->out.size, name, length);
+    w->out.size += length;
+    return true;
 }
 
 // Encodes a character that is not verbatim, and returns the address after it. Compare `JS_ToQuotedString`.
@@ -258,11 +306,42 @@ static bool is_to_json_inherited(JSONWriter *w)
            w->array_prototype->shape->proto != w->object_prototype;
 }
 
-// Writes `value`, and returns what `convert` makes of the UTF-8. Returns `undefined` to decline, and never throws.
-static no_inline JSValue write_plain_json(JSContext *ctx, JSValueConst value, JSValue convert(JSContext *, DynBuf *))
+// Writes `value` a second time, into a string of the length that the first time has measured. No JavaScript runs in
+// between, so the text is the same.
+static no_inline JSValue write_long_json(JSONWriter *w, JSValueConst value)
+{
+    if (!writer_flush(w))
+        return JS_EXCEPTION;
+    w->string = js_alloc_string(w->ctx, w->flushed_length, w->is_wide);
+    if (!w->string)
+        return JS_EXCEPTION;
+    JSValue result = JS_MKPTR(JS_TAG_STRING, w->string);
+    w->flushed_length = 0;
+    if (write_json_value(w, value) && writer_flush(w))
+        return result;
+    JS_FreeValue(w->ctx, result);
+    return JS_EXCEPTION;
+}
+
+// Returns the result after `value` has been written, or JS_EXCEPTION to decline.
+static JSValue writer_finish(JSONWriter *w, JSValueConst value)
+{
+    if (w->output == JSON_AS_BYTES)
+        return JS_NewUint8ArrayCopy(w->ctx, w->out.buf, w->out.size);
+    if (w->flushed_length > 0)
+        return write_long_json(w, value);
+    return JS_NewStringLen(w->ctx, (const char *)w->out.buf, w->out.size);
+}
+
+// Returns the JSON of `value`, or `undefined` to decline. It never throws.
+static no_inline JSValue write_plain_json(JSContext *ctx, JSValueConst value, JSONOutput output)
 {
     JSONWriter writer;
     writer.ctx = ctx;
+    writer.output = output;
+    writer.flushed_length = 0;
+    writer.is_wide = false;
+    writer.string = NULL;
     js_dbuf_init(ctx, &writer.out);
     writer.object_prototype = JS_VALUE_GET_OBJ(ctx->class_proto[JS_CLASS_OBJECT]);
     writer.array_prototype = JS_VALUE_GET_OBJ(ctx->class_proto[JS_CLASS_ARRAY]);
@@ -270,7 +349,7 @@ static no_inline JSValue write_plain_json(JSContext *ctx, JSValueConst value, JS
 
     JSValue result = JS_EXCEPTION;
     if (!is_to_json_inherited(&writer) && writer_reserve(&writer, WRITER_BYTES_MIN) && write_json_value(&writer, value))
-        result = convert(ctx, &writer.out);
+        result = writer_finish(&writer, value);
     dbuf_free(&writer.out);
     if (!JS_IsException(result))
         return result;
@@ -278,24 +357,14 @@ static no_inline JSValue write_plain_json(JSContext *ctx, JSValueConst value, JS
     return JS_UNDEFINED;
 }
 
-static JSValue utf8_to_string(JSContext *ctx, DynBuf *utf8)
-{
-    return JS_NewStringLen(ctx, (const char *)utf8->buf, utf8->size);
-}
-
-static JSValue utf8_to_bytes(JSContext *ctx, DynBuf *utf8)
-{
-    return JS_NewUint8ArrayCopy(ctx, utf8->buf, utf8->size);
-}
-
 // Returns the JSON of plain data as a string, or else `undefined`.
 static JSValue js_stringify_plain_json(JSContext *ctx, JSValueConst value)
 {
-    return write_plain_json(ctx, value, utf8_to_string);
+    return write_plain_json(ctx, value, JSON_AS_STRING);
 }
 
 // Returns the JSON of plain data as a `Uint8Array`, or else `undefined`. src/json.rs calls this.
 JSValue JS_EncodePlainJSON(JSContext *ctx, JSValueConst value)
 {
-    return write_plain_json(ctx, value, utf8_to_bytes);
+    return write_plain_json(ctx, value, JSON_AS_BYTES);
 }
