@@ -108,6 +108,7 @@ codes! {
         State, "record_state" = 1;
         Deleted, "record_deleted" = 2;
         Displaced, "record_displaced" = 3;
+        DisplacedState, "record_displaced_state" = 4;
     }
     StepKind, "step kind" {
         Request, "step_request" = 0;

@@ -24,7 +24,7 @@ pub(crate) mod timers;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use forebay_core::model::account::AccountStamp;
+use forebay_core::model::account::{AccountStamp, Accounts};
 use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::journal::JournalHead;
@@ -99,6 +99,8 @@ impl Journals<'_> {
 pub(crate) struct RunChanges {
     pub(crate) work_item: WorkItemId,
     pub(crate) accounts: AccountStamp,
+    /// The tenant's accounts, if the refusal of the run's grant would have to undo its changes.
+    pub(crate) on_trial: Option<Accounts>,
     pub(crate) changes: Box<FlowChanges>,
     pub(crate) now: Timestamp,
 }
@@ -117,7 +119,10 @@ pub(crate) async fn write(
     let mut journals = Vec::new();
     let mut states = BTreeMap::new();
     let mut timers = BTreeMap::new();
-    for RunChanges { work_item, accounts, changes, .. } in runs {
+    for RunChanges { work_item, accounts, on_trial, changes, .. } in runs {
+        if let (Some(current), Some((source, _))) = (&on_trial, &changes.state) {
+            records::displaced::preserve_state(tx, current, source, &accounts, now).await?;
+        }
         if !changes.pack_apps.is_empty() {
             tx.effects.pack_apps.insert(work_item, changes.pack_apps);
         }

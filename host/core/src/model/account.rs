@@ -221,6 +221,11 @@ impl AccountStamp {
         self.grants.get(app).copied().unwrap_or(0)
     }
 
+    /// Returns `true` if its grant at its own app is later than that of `other`.
+    pub fn has_later_grant(&self, other: &Self) -> bool {
+        self.app.as_ref().is_some_and(|app| self.grant(app) > other.grant(app))
+    }
+
     /// Returns the stamp if it has to be stored.
     pub fn unless_default(&self) -> Option<&Self> {
         (*self != Self::default()).then_some(self)

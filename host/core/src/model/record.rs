@@ -41,6 +41,8 @@ pub enum RecordKind {
     /// It is the earlier value of the shared record with its key, which comes back if the grant of the connect flow
     /// that has replaced it is not kept.
     Displaced,
+    /// Like `Displaced`, for the state of the source whose key it has.
+    DisplacedState,
 }
 
 /// Identifies a record.

@@ -213,7 +213,7 @@ impl Records<'_> {
         let mut expired = Vec::new();
         let mut copies: BTreeMap<TenantName, Vec<RecordId>> = BTreeMap::new();
         for id in due {
-            if id.kind == RecordKind::Displaced {
+            if matches!(id.kind, RecordKind::Displaced | RecordKind::DisplacedState) {
                 copies.entry(id.tenant.clone()).or_default().push(id);
             } else {
                 expired.push(id);
@@ -283,6 +283,12 @@ impl LockedRecords {
 
     pub(crate) fn receive(results: &ReadResults, handle: ReadHandle) -> Result<Self, SqlError> {
         Ok(Self(results.read_with(handle, columns!(id, summary))?.into_iter().collect()))
+    }
+
+    /// Returns the stamp of the run that has last written `id`, unless there is no such record at `now`.
+    pub(crate) fn writer_of(&self, id: &RecordId, now: Timestamp) -> Option<&AccountStamp> {
+        let row = self.0.get(id)?;
+        row.expire_at.is_none_or(|expire_at| now < expire_at).then_some(&row.accounts)
     }
 
     async fn load(tx: &mut Transaction<'_>, ids: Vec<RecordId>) -> Result<Self, SqlError> {
@@ -426,7 +432,7 @@ async fn delete(
         match id.kind {
             _ if !condition(record) => {}
             RecordKind::Shared => shared.entry(owner).or_default().push((id.clone(), None)),
-            RecordKind::State | RecordKind::Displaced => locked.remove(tx, id),
+            RecordKind::State | RecordKind::Displaced | RecordKind::DisplacedState => locked.remove(tx, id),
             RecordKind::Deleted => {
                 let highest = pruned.entry(owner).or_insert(0);
                 *highest = record.change_number.unwrap_or(0).max(*highest);

@@ -26,7 +26,7 @@ pub(crate) mod renewal;
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
-use forebay_core::model::account::{AccountStamp, Accounts};
+use forebay_core::model::account::{AccountStamp, Accounts, Standing};
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::ids::{EventId, LeaseToken, MessageId, WorkItemId};
@@ -187,7 +187,7 @@ pub(crate) async fn finish(
     let items: Vec<LockedItem> = locked.read(handles.items)?;
     let rows: HashMap<_, _> = items.into_iter().map(|row| (row.id, row)).collect();
     for attempt in &mut attempts {
-        accounts::fence(tx, &mut attempt.request, &rows).await?;
+        accounts::fence(tx, &mut attempt.request, &rows, &states).await?;
     }
     let finishes = || attempts.iter().map(|attempt| &attempt.request);
 
@@ -529,7 +529,9 @@ impl LockedItem {
     }
 
     fn run_changes(&self, changes: Box<FlowChanges>, now: Timestamp) -> RunChanges {
-        RunChanges { work_item: self.id, accounts: self.accounts.clone(), changes, now }
+        let is_provisional = self.current_accounts.standing(&self.accounts) == Standing::Provisional;
+        let on_trial = is_provisional.then(|| self.current_accounts.clone());
+        RunChanges { work_item: self.id, accounts: self.accounts.clone(), on_trial, changes, now }
     }
 
     fn is_held_by(&self, lease: LeaseToken, epoch: u32) -> bool {

@@ -1,4 +1,4 @@
-//! Undoes what a connect flow has done to existing records, if its grant is not kept (APP-26).
+//! Undoes what a connect flow has done to existing records and to its source's state, if its grant is not kept (APP-26).
 //!
 //! A *connect flow* runs when a tenant has given a new *grant* (tokens or a key) for a provider, and the grant may
 //! still be refused afterwards. Each record has the *stamp* of its writer, which names the grants that the run began
@@ -11,11 +11,15 @@
 //! A copy does not name the grant. Its fate follows from the stamp of the record or tombstone that has its key, so
 //! whatever the present account has written since then prevails. The transaction that decides on the grant settles one
 //! page of copies. Retention settles the others when they expire, including any whose write has raced with that.
+//!
+//! The copy of a state has the kind [`RecordKind::DisplacedState`]. A deleted state leaves no tombstone, so this copy
+//! has the stamp of the connect flow, from which its fate follows. Its `expire_at` is the time of its next review, so
+//! the state's own expiry is kept in its `version`, which a state does not use.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use forebay_core::model::account::{AccountStamp, Accounts, Standing};
+use forebay_core::model::account::{AccountStamp, Accounts, AppLink, Standing};
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::record::{CALL_RECORDS_MAX, Record, RecordId, RecordKind};
 use forebay_core::model::time::Timestamp;
@@ -29,11 +33,11 @@ use crate::commit::transaction::Transaction;
 /// Time after which retention looks at a copy, and at which it looks again if the grant is still undecided.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Every pack that has had a shared record has a feed.
+/// Every pack that has had a shared record, or a copy of a state, has a feed.
 const OF_TENANT: &str = "
     SELECT pack_record.tenant AS tenant, pack_record.pack AS pack, kind, record_key
     FROM record_feed {join} pack_record
-        ON pack_record.tenant = record_feed.tenant AND pack_record.pack = record_feed.pack AND kind = {record_displaced}
+        ON pack_record.tenant = record_feed.tenant AND pack_record.pack = record_feed.pack AND kind = :kind
     WHERE record_feed.tenant = :tenant LIMIT :limit";
 
 const POSTPONE: &str = "
@@ -71,6 +75,39 @@ pub(super) async fn preserve(
     Ok(())
 }
 
+/// Copies the state `id`, which a connect flow with the provisional stamp `writer` is about to change.
+pub(crate) async fn preserve_state(
+    tx: &mut Transaction<'_>,
+    current: &Accounts,
+    id: &RecordId,
+    writer: &AccountStamp,
+    now: Timestamp,
+) -> Result<(), SqlError> {
+    lock(tx, std::iter::once((&id.tenant, &id.pack)));
+    let copy = RecordId { kind: RecordKind::DisplacedState, ..id.clone() };
+    let (feed, locked) = Feed::load_with(tx, &id.tenant, &id.pack, vec![id.clone(), copy.clone()], now).await?;
+    let firm_state = locked.0.get(id).filter(|state| current.standing(&state.accounts) == Standing::Firm);
+    let has_original = match firm_state {
+        // The state of an account that has been replaced is never shown again.
+        Some(state) => current.shows_state(&state.accounts, &present_stamp(current, writer)),
+        // If an undecided or refused grant has changed it, an existing copy still has the value to go back to.
+        None => locked.0.get(&copy).is_some_and(|row| current.standing(&row.accounts) != Standing::Firm),
+    };
+    if !has_original {
+        locked.remove(tx, &copy);
+        return Ok(());
+    }
+    let mut original: Record = tx.connection.query_one(select(if firm_state.is_some() { id } else { &copy })).await?;
+    if firm_state.is_some() {
+        original.version = original.expire_at.map_or(0, |expire_at| expire_at.as_millis().cast_unsigned());
+    }
+    let content = Record { updated_at: now, expire_at: Some(now + REVIEW_INTERVAL), ..original };
+    let upsert = locked.upsert(tx, &copy, content, writer, Tracking::default());
+    tx.connection.buffer(upsert);
+    feed.save(tx);
+    Ok(())
+}
+
 /// Settles a page of the copies of a tenant, whose accounts this transaction changes to `current`.
 pub(crate) async fn settle_for_decision(
     tx: &mut Transaction<'_>,
@@ -79,7 +116,11 @@ pub(crate) async fn settle_for_decision(
     now: Timestamp,
 ) -> Result<(), SqlError> {
     let limit = CALL_RECORDS_MAX as u32;
-    let copies: Vec<RecordId> = tx.connection.query_all(query!(OF_TENANT, tenant, limit)).await?;
+    let mut copies: Vec<RecordId> = Vec::new();
+    for kind in [RecordKind::Displaced, RecordKind::DisplacedState] {
+        let page: Vec<RecordId> = tx.connection.query_all(query!(OF_TENANT, tenant, kind, limit)).await?;
+        copies.extend(page);
+    }
     lock(tx, copies.iter().map(|id| (&id.tenant, &id.pack)));
     settle(tx, tenant, current, copies, now).await
 }
@@ -104,17 +145,17 @@ async fn settle(
     copies: Vec<RecordId>,
     now: Timestamp,
 ) -> Result<(), SqlError> {
+    let (states, copies): (Vec<_>, Vec<_>) = copies.into_iter().partition(|id| id.kind == RecordKind::DisplacedState);
+    for copy in &states {
+        settle_state(tx, current, copy, now).await?;
+    }
     let locked = LockedRecords::load(tx, copies.iter().flat_map(rows_of).collect()).await?;
     let mut to_restore = Vec::new();
     for copy in copies.iter().filter(|copy| locked.0.contains_key(*copy)) {
         match standing(&locked, current, &record_of(copy)) {
             Standing::Firm => locked.remove(tx, copy),
             Standing::Void => to_restore.push(copy),
-            Standing::Provisional => {
-                let RecordId { tenant, pack, kind, key } = copy;
-                let expire_at = now + REVIEW_INTERVAL;
-                tx.connection.buffer(query!(POSTPONE, tenant, pack, kind = *kind, key = key.as_str(), expire_at));
-            }
+            Standing::Provisional => postpone(tx, copy, now),
         }
     }
     // Those that do not fit stay for retention.
@@ -133,6 +174,45 @@ async fn settle(
         locked.change(tx, &mut feed, records, &writer, now);
     }
     Ok(())
+}
+
+/// Restores, drops or postpones the copy of a state.
+async fn settle_state(
+    tx: &mut Transaction<'_>,
+    current: &Accounts,
+    copy: &RecordId,
+    now: Timestamp,
+) -> Result<(), SqlError> {
+    let id = RecordId { kind: RecordKind::State, ..copy.clone() };
+    let locked = LockedRecords::load(tx, vec![id.clone(), copy.clone()]).await?;
+    let Some(row) = locked.0.get(copy) else { return Ok(()) };
+    // Whatever the present account has written since then prevails.
+    let is_rewritten = locked.0.get(&id).is_some_and(|state| current.standing(&state.accounts) == Standing::Firm);
+    match current.standing(&row.accounts) {
+        Standing::Provisional => postpone(tx, copy, now),
+        Standing::Void if !is_rewritten => {
+            let Record { value, version, .. }: Record = tx.connection.query_one(select(copy)).await?;
+            let expire_at = (version > 0).then(|| Timestamp::from_millis(version.cast_signed()));
+            let state = Record { value, version: 0, updated_at: now, expire_at };
+            let upsert = locked.upsert(tx, &id, state, &present_stamp(current, &row.accounts), Tracking::default());
+            tx.connection.buffer(upsert);
+            locked.remove(tx, copy);
+        }
+        Standing::Void | Standing::Firm => locked.remove(tx, copy),
+    }
+    Ok(())
+}
+
+/// Has retention look at `copy` again later.
+fn postpone(tx: &mut Transaction<'_>, copy: &RecordId, now: Timestamp) {
+    let RecordId { tenant, pack, kind, key } = copy;
+    let expire_at = now + REVIEW_INTERVAL;
+    tx.connection.buffer(query!(POSTPONE, tenant, pack, kind = *kind, key = key.as_str(), expire_at));
+}
+
+/// Returns the stamp of the present account's runs at the app of `connect_flow`.
+fn present_stamp(current: &Accounts, connect_flow: &AccountStamp) -> AccountStamp {
+    current.stamp(connect_flow.app.clone().map(AppLink::Current).as_ref())
 }
 
 /// Returns the standing of whoever has last written or deleted the shared record `id`.

@@ -7,9 +7,13 @@
 //!
 //! A source has one state, and one timer of each name, whichever account has written them. A run of a replaced account
 //! therefore fails instead of changing them. A run whose grant may yet be refused is postponed, and executed again.
-//! A connect flow itself is exempt, because the decision waits for it.
+//! A connect flow itself is exempt, because the decision waits for it. The state that it replaces is copied instead
+//! (see `records::displaced`).
+//!
+//! A run that began before the decision was shown the state, or not, on a guess about its account. If the guess was
+//! wrong, it may not change that state.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use forebay_core::model::account::{ACCOUNT_CHANGED, Standing};
@@ -17,10 +21,12 @@ use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::origin::RunOrigin;
+use forebay_core::model::time::Timestamp;
 use forebay_sql::{SqlError, query, row_struct};
 
 use super::LockedItem;
 use crate::commit::transaction::Transaction;
+use crate::flows::records::LockedRecords;
 use crate::queue::finish::{Disposition, Finish};
 
 /// A run is postponed by this fraction of its age. Most grants are decided within seconds, but that of a suspended
@@ -31,6 +37,11 @@ const DELAY_MAX: Duration = Duration::from_secs(60);
 
 const AWAITED_BY_CONNECT_FLOW: &str = "a run that a connect flow waits for cannot change the state or timers of its \
     source, because they may be another account's. Start it without waiting for it, or use records";
+
+const BEGAN_WITH_WRONG_STATE: &str = "this run began before a connect flow had named its account, and did not see \
+    that account's state of its source. Replay it, or start it again";
+
+const RECORDED_STATE: &str = "SELECT length(document) AS bytes FROM flow_input WHERE work_item_id = :id";
 
 const SOURCE_KEY: &str = "SELECT source_key FROM event WHERE id = :id";
 
@@ -48,12 +59,16 @@ row_struct! {
     }
 }
 
-/// Changes the results of those items of `finish` whose account has been replaced, or whose grant is undecided.
+/// Changes the results of those items of `finish` whose account has been replaced, whose grant is undecided, or
+/// that have not seen their account's state. `states` must include every state that they change.
 pub(super) async fn fence(
     tx: &mut Transaction<'_>,
     finish: &mut Finish,
     rows: &HashMap<WorkItemId, LockedItem>,
+    states: &LockedRecords,
 ) -> Result<(), SqlError> {
+    // A follower sees the state that an earlier item has set, and not the stored one, so each is checked only once.
+    let mut checked = BTreeSet::new();
     let mut items = vec![(finish.work_item_id, &mut finish.disposition)];
     items.extend(finish.followers.iter_mut().map(|(id, disposition)| (*id, disposition)));
     for (id, disposition) in items {
@@ -76,6 +91,15 @@ pub(super) async fn fence(
                             *disposition = Disposition::Postpone { run_after: finish.now + delay };
                         }
                     }
+                } else if let Some((source, _)) = &changes.state
+                    && let Some(writer) = states.writer_of(source, finish.now)
+                    && row.accounts.has_later_grant(writer)
+                    && checked.insert(source.clone())
+                {
+                    let is_shown = row.current_accounts.shows_state(writer, &row.accounts);
+                    if let Some(instead) = check_seen_state(tx, id, changes, is_shown, finish.now).await? {
+                        *disposition = instead;
+                    }
                 }
             }
             // No replay could succeed, so it must not hold up the new account's events.
@@ -84,6 +108,25 @@ pub(super) async fn fence(
         }
     }
     Ok(())
+}
+
+/// Returns what becomes of `run` if it began with a state although the stored one is now hidden from it, or without
+/// one although that is now shown.
+async fn check_seen_state(
+    tx: &mut Transaction<'_>,
+    run: WorkItemId,
+    changes: &mut FlowChanges,
+    is_shown: bool,
+    now: Timestamp,
+) -> Result<Option<Disposition>, SqlError> {
+    let recorded: Option<Option<u64>> = tx.connection.query_optional(query!(RECORDED_STATE, id = run)).await?;
+    if let Some(state_bytes) = recorded {
+        // Its steps have been carried out with that input, so it cannot simply begin again.
+        return Ok((state_bytes.is_some() != is_shown).then(|| refuse(changes, BEGAN_WITH_WRONG_STATE)));
+    }
+    // It has committed nothing, so its next execution loads the state anew.
+    let has_seen_state = changes.input.as_ref().is_some_and(|input| input.state.is_some());
+    Ok((has_seen_state != is_shown).then(|| Disposition::Postpone { run_after: now + DELAY_MIN }))
 }
 
 /// Returns a failure that keeps only the diagnostics of `changes`.
