@@ -1,4 +1,7 @@
 //! Large bodies, which stay in the host's object store.
+//!
+//! A *blob* is a response body that the host has stored instead of passing it to the flow. The flow gets a [`Blob`], a
+//! reference that it can slice, send on, or read piece by piece with a [`BlobReader`].
 
 use std::io::{self, BufRead, Cursor, Read, Seek, SeekFrom};
 use std::ops::{Bound, RangeBounds};

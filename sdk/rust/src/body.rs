@@ -1,4 +1,7 @@
 //! The bodies of requests and responses.
+//!
+//! A [`Body`] may refer to *blobs*, which are bodies in the host's object store. The host inserts their bytes when it
+//! sends the request, so they never have to fit in the flow's memory.
 
 use std::borrow::Cow;
 use std::convert::Infallible;
@@ -82,6 +85,7 @@ impl http_body::Body for Body {
         if self.size() == 0 {
             return Poll::Ready(None);
         }
+        // The frame is the whole body, unless that is a single blob. Then the rest of the blob stays for the next call.
         let mut part = std::mem::take(&mut *self);
         if let Some(blob) = part.blob() {
             *self = blob.range(FRAME_BYTES..).into();

@@ -1,4 +1,7 @@
 //! Child runs, and the flows that they run.
+//!
+//! A *run* is one job, and a *flow* is the function of the pack that carries it out. A flow can start another run as
+//! its *child*, or hand its own run over to another flow with [`Context::continue_as`].
 
 use std::marker::PhantomData;
 use std::pin::Pin;
@@ -40,8 +43,9 @@ impl Context {
 
     /// Has one of the `flows` in `pack.toml` take over when this flow returns: `return ctx.continue_as("sync", &page)`.
     ///
-    /// The run goes on in a new execution with an empty journal, and keeps its ID, source and place in the lane. Its
-    /// result is that of the last execution, so this one must set none. A cancelled run does not continue.
+    /// The run goes on in a new execution, which starts without recorded steps. It keeps its ID, its source and its
+    /// place in the queue of that source's runs. Its result is that of the last execution, so this one must set none. A
+    /// cancelled run does not continue.
     pub fn continue_as(&self, flow: &str, input: &impl Serialize) -> Result<(), Failure> {
         self.output_mut().successor = Some(Successor { flow: flow.to_owned(), input: write_json(input)?.into() });
         Ok(())
@@ -152,6 +156,7 @@ impl<T: DeserializeOwned> FusedFuture for Call<'_, T> {
     }
 }
 
+/// Returns the step for a child, and the label by which a failure names that step.
 fn labelled(step: fn(Child) -> Step, child: Child) -> (Step, String) {
     let label = format!("child `{}`", child.flow);
     (step(child), label)

@@ -1,4 +1,7 @@
-//! The transport for API clients, which want one that is owned and `Send`.
+//! Adapts [`Context::fetch`] to the client crates of APIs.
+//!
+//! Those crates need an HTTP transport that they can own and that is `Send`, whereas a [`Request`] borrows the context.
+//! [`Client`] is such a transport. Each of its requests is a *step*: the host sends it and records its outcome.
 
 use std::error::Error;
 use std::fmt;
@@ -69,7 +72,7 @@ where
     }
 
     fn call(&mut self, request: http::Request<B>) -> ResponseFuture {
-        // See the safety comment of `ResponseFuture`.
+        // This panics outside a pack, which `unsafe impl Send for ResponseFuture` relies on.
         Context::current();
         let client = self.clone();
         ResponseFuture(Box::pin(async move {
@@ -107,7 +110,8 @@ impl Future for ResponseFuture {
 #[derive(Debug, Clone)]
 pub struct ClientError(Cause);
 
-/// Holds the failure one level down, because wrappers such as `io::Error` skip their content in the chain of sources.
+/// Holds the failure as the source of a [`ClientError`]. A wrapper such as `io::Error` leaves the error that it wraps
+/// out of the chain of sources, but includes that error's source.
 #[derive(Debug, Clone)]
 pub(crate) struct Cause(pub(crate) Failure);
 

@@ -1,4 +1,7 @@
 //! Ways to await several steps, where those of `futures` do not fit.
+//!
+//! A *step* is an operation that the host carries out for the flow, such as a request or a sleep. Dropping its future
+//! gives it up, so it matters when a combinator drops its futures.
 
 use std::collections::BTreeMap;
 use std::pin::pin;

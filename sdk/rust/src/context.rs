@@ -1,4 +1,8 @@
-//! A flow's view of its event, its source and its destinations.
+//! [`Context`], through which a flow reads its event and produces its output.
+//!
+//! A *flow* is the pack's function that handles an event. The event's *source* is the object that it is about, such as
+//! an order, and state and timers belong to that source. `export.rs` creates one context for each call by the host. The
+//! methods that start steps, such as requests and sleeps, are in the files of those steps.
 
 use std::cell::{Cell, RefCell, RefMut};
 
@@ -41,7 +45,8 @@ impl Context {
         }
     }
 
-    /// Nothing is leaked, because an instance runs one flow and is then discarded.
+    /// Makes this the [current](Self::current) context. Leaking it costs nothing, because a Wasm instance runs one flow
+    /// and is then discarded.
     pub(crate) fn make_current(self) -> &'static Self {
         let ctx = &*Box::leak(Box::new(self));
         CURRENT.set(Some(ctx));
@@ -58,6 +63,7 @@ impl Context {
         CURRENT.get().expect("steps and tasks are available only within `Connector::run`")
     }
 
+    /// Borrows the output, and notes the change for `step/linger.rs`, which must know whether a task had any effect.
     pub(crate) fn output_mut(&self) -> RefMut<'_, Output> {
         self.steps.has_new_output.set(true);
         self.output.borrow_mut()

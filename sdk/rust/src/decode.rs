@@ -1,4 +1,5 @@
-//! Decoding of untrusted text and JSON. Nothing is replaced silently, and errors never quote the input.
+//! Decodes the text and JSON of events, responses and records. Nothing is replaced silently, and errors never quote the
+//! input, which is untrusted and may be confidential.
 //!
 //! Valid UTF-8 is UTF-8 whatever its label, because servers often declare a default charset that they do not use.
 //! Otherwise a byte order mark applies, or else the declared charset.
@@ -62,6 +63,7 @@ pub(crate) fn read_json_body<'a, T: DeserializeOwned>(
 ) -> Result<T, Failure> {
     read_json(label, bytes.strip_prefix(UTF8_BOM).unwrap_or(bytes)).or_else(|failure| {
         match read_text(label, content_type().and_then(charset), bytes)? {
+            // The body was UTF-8 after all, so the first error stands.
             Cow::Borrowed(_) => Err(failure),
             Cow::Owned(text) => read_json(label, text.as_bytes()),
         }
@@ -71,6 +73,7 @@ pub(crate) fn read_json_body<'a, T: DeserializeOwned>(
 /// Describes a JSON error without the input values that serde would quote.
 fn invalid_json(label: &str, json: &[u8], error: &serde_json::Error) -> Failure {
     let mut text = error.to_string();
+    // That message quotes only a field of the Rust type, so it can stay.
     if !text.starts_with("missing field") {
         let kind = match error.classify() {
             _ if text.contains(" hex escape") => "half of a surrogate pair",
@@ -93,7 +96,7 @@ fn invalid_json(label: &str, json: &[u8], error: &serde_json::Error) -> Failure 
     Failure::InvalidInput(format!("invalid JSON in {place}{label}: {text}"))
 }
 
-/// Returns the path of the value at which the start of a JSON document ends, such as `.items[2].id`.
+/// Takes a JSON document that is cut off at an error, and returns the path of the value there, such as `.items[2].id`.
 ///
 /// Tracking it while deserializing would slow every call down, and add code for each type.
 fn path_after(json: &[u8]) -> String {
@@ -143,6 +146,7 @@ fn path_after(json: &[u8]) -> String {
 
 /// Recognizes short names in snake, kebab or camel case, which IDs and tokens rarely are.
 fn is_field_name(key: &[u8]) -> bool {
+    // One final digit is allowed, as in `address2`.
     let ([name @ .., b'0'..=b'9'] | name) = key;
     let is_snake_case = name.iter().all(|byte| matches!(byte, b'a'..=b'z' | b'_' | b'-'));
     let is_camel_case = name.iter().all(u8::is_ascii_alphabetic)

@@ -1,4 +1,6 @@
-//! Encoding of JSON. A value is either written as it is, or refused (GST-8).
+//! Encodes the JSON that leaves a flow, such as bodies, state and results.
+//!
+//! A value is either written as it is, or refused (GST-8). `serde_json` alone would silently turn NaN into `null`.
 
 use serde::ser::{self, Error as _, Serialize, Serializer};
 use serde_json::Error;
@@ -24,6 +26,7 @@ struct FiniteCheck;
 
 type Checked<T = ()> = Result<T, Error>;
 
+// Defines methods that ignore their arguments and return `Ok($result)`.
 macro_rules! accept {
     ($result:expr => $output:ty: $($method:ident($($argument:ty),*)),+) => {$(
         fn $method(self, $(_: $argument),*) -> Checked<$output> {
@@ -32,6 +35,7 @@ macro_rules! accept {
     )+};
 }
 
+// Defines methods that check the nested value which is their last argument.
 macro_rules! descend {
     ($receiver:ty: $($method:ident($($argument:ty),*)),+) => {$(
         fn $method<T: Serialize + ?Sized>(self: $receiver, $(_: $argument,)* value: &T) -> Checked {
@@ -73,6 +77,7 @@ impl Serializer for FiniteCheck {
     descend!(Self: serialize_some(), serialize_newtype_struct(&str), serialize_newtype_variant(&str, u32, &str));
 }
 
+// Implements serde's traits for sequences, maps and structs by checking each element.
 macro_rules! compounds {
     ($($name:ident { $($methods:tt)+ })+) => {$(
         impl ser::$name for FiniteCheck {

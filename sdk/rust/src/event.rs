@@ -1,4 +1,6 @@
-//! Incoming events.
+//! The [`Event`] that a flow handles: a webhook, a timer, a tick of a schedule, or a request to start the flow.
+//!
+//! A flow gets it from [`Context::event`](crate::Context::event).
 
 use std::borrow::Cow;
 

@@ -1,4 +1,7 @@
 //! Conversions between the generated bindings and the SDK's types. An implementation detail of [`crate::export!`].
+//!
+//! The host calls the functions of [`Exported`], which call the pack's [`Connector`]. `wire` names the types that are
+//! generated from `wit/`.
 
 use std::marker::PhantomData;
 

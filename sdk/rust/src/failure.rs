@@ -1,4 +1,6 @@
-//! The connector error type.
+//! [`Failure`], the error that a flow returns. Its variant tells the host whether to retry the run.
+//!
+//! `?` converts any other error into it, and `export.rs` passes it to the host.
 
 use std::error::Error;
 use std::fmt;
@@ -133,6 +135,7 @@ impl<E: Into<Box<dyn Error>>> From<E> for Failure {
 fn from_error(error: &(dyn Error + 'static), location: &Location<'_>) -> Failure {
     let mut reason = error.to_string();
     for cause in std::iter::successors(Some(error), |&error| error.source()) {
+        // A client crate has wrapped the failure of a step. It must keep its kind, which may be a cancellation.
         if let Some(Cause(failure)) = cause.downcast_ref() {
             return failure.clone();
         }

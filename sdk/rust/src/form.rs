@@ -1,4 +1,6 @@
 //! URL-encoded forms and queries.
+//!
+//! [`Form`] parses those of events and signals. `encode` writes those of requests.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
@@ -65,10 +67,7 @@ impl Form {
                 "{label} is multipart, not URL-encoded; parse its bytes instead"
             )));
         }
-        let unescape = |text: &[u8]| {
-            let spaced: Vec<u8> = text.iter().map(|&byte| if byte == b'+' { b' ' } else { byte }).collect();
-            percent_decode(&spaced).collect::<Vec<u8>>()
-        };
+        // The fields stay bytes at first, because one of them may name the charset of all.
         let mut fields = Vec::new();
         for field in bytes.split(|&byte| byte == b'&').filter(|field| !field.is_empty()) {
             let mut halves = field.splitn(2, |&byte| byte == b'=').map(unescape);
@@ -81,6 +80,12 @@ impl Form {
         let decode = |bytes| read_text(label, charset, bytes).map(String::from);
         fields.iter().map(|(name, value)| Ok((decode(name)?, decode(value)?))).collect::<Result<_, _>>().map(Self)
     }
+}
+
+/// Decodes the percent escapes of a name or a value, in which `+` stands for a space.
+fn unescape(text: &[u8]) -> Vec<u8> {
+    let spaced: Vec<u8> = text.iter().map(|&byte| if byte == b'+' { b' ' } else { byte }).collect();
+    percent_decode(&spaced).collect()
 }
 
 impl Serialize for Form {
@@ -120,6 +125,7 @@ fn encode_json(json: &str) -> Result<String, Failure> {
     Ok(pairs.join("&"))
 }
 
+/// Appends a `name=value` pair for each scalar in `json`, whose first byte tells its type.
 fn flatten(name: &str, json: &str, pairs: &mut Vec<String>) -> serde_json::Result<()> {
     match json.as_bytes().first() {
         Some(b'{') => {
@@ -133,6 +139,7 @@ fn flatten(name: &str, json: &str, pairs: &mut Vec<String>) -> serde_json::Resul
             }
         }
         Some(b'"') => pairs.push(format!("{}={}", escape(name), escape(serde_json::from_str::<String>(json)?))),
+        // A `null` is omitted.
         Some(b'n') => {}
         _ => pairs.push(format!("{}={}", escape(name), escape(json))),
     }

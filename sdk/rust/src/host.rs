@@ -1,4 +1,7 @@
-//! Host functions. Flows run only in a pack, but a native test may call a function that logs or reads a setting.
+//! Wrappers for the host's log, settings, clock and random numbers.
+//!
+//! The host's functions exist only in a *pack*, the connector as it is built for Wasm. A native unit test may still
+//! call code that logs or reads a setting, so the public functions here have fallbacks.
 
 use crate::bindings::forebay::connector as wire;
 pub(crate) use wire::steps::{progress, state_limit, tag};
@@ -82,6 +85,7 @@ pub mod clock {
     #[allow(clippy::disallowed_methods, reason = "only a native test reads the real clock")]
     pub fn now() -> Timestamp {
         if super::IS_PACK {
+            // After the flow has returned, its clock can be ahead of the host's. See `step/linger.rs`.
             Timestamp::from_millis(super::wire::clock::now()).max(crate::runtime::SKIPPED_TO.get())
         } else {
             std::time::SystemTime::now().into()

@@ -1,4 +1,7 @@
-//! Multipart bodies (RFC 7578).
+//! Builds multipart bodies (RFC 7578) for [`Request::multipart`](crate::Request::multipart).
+//!
+//! The host may run a flow again from the start, which is a *replay*, and the flow must then build the same request. So
+//! the boundary is a hash of the parts, and not random.
 
 use crate::Body;
 
@@ -83,6 +86,7 @@ impl Multipart {
     ///
     /// Blobs are not searched for it. It depends on their IDs, which whoever supplied their content did not know.
     fn boundary(&self) -> String {
+        // The offset basis of FNV-1a.
         let mut hash = 0xcbf2_9ce4_8422_2325;
         for part in &self.parts {
             hash = part.blobs.iter().fold(fnv1a(hash, &part.bytes), |hash, (_, blob)| fnv1a(hash, blob.id.as_bytes()));

@@ -1,4 +1,7 @@
-//! The effects of a flow.
+//! The effects of a flow: its result, messages, timers and state.
+//!
+//! The methods of [`Context`](crate::Context) collect them in an [`Output`], which the host stores in one transaction
+//! when the flow returns `Ok`. Timers and state belong to the event's *source*, the object that it is about.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

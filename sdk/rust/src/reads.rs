@@ -1,4 +1,4 @@
-//! Batch reads.
+//! Batch reads, which fetch the data for many events with one request before their flows run.
 //!
 //! `prepare` requests keys from readers declared in `pack.toml`. The host merges the keys of many events, builds one
 //! request with [`Connector::encode_read`](crate::Connector::encode_read), sends it, and parses the response with

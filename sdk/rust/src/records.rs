@@ -1,4 +1,7 @@
-//! The key-value store of a tenant and pack (REC-1).
+//! *Records*: the key-value store that all runs of one tenant and pack share (REC-1).
+//!
+//! A flow gets a client from [`Context::records`]. Each call is a *step*, which the host carries out once and records.
+//! The host answers with JSON in the body of the step's response, and with the status 409 for a version conflict.
 
 use std::future::poll_fn;
 use std::marker::PhantomData;
@@ -84,6 +87,7 @@ impl<'a> Records<'a> {
 
     /// Creates or replaces a record, and returns its new version.
     pub fn put(self, key: impl Into<String>, value: &impl Serialize) -> WriteRecords<'a> {
+        // A deletion is a write without a value, so adding the value makes it a put.
         let mut write = self.delete(key);
         write.0.draft()[0].value = Some(write.0.serialize(value));
         write
@@ -107,6 +111,7 @@ impl<'a> Records<'a> {
     pub fn write(self, batch: impl IntoIterator<Item = WriteRecords<'a>>) -> WriteRecords<'a> {
         let mut step = StepFuture::new(self.0, Vec::new());
         for mut part in batch {
+            // The parts never become steps of their own. If one could not be serialized, the whole batch fails.
             let writes = step.or_fail(part.0.take_draft());
             step.draft().extend(writes);
         }

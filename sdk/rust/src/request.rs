@@ -1,4 +1,7 @@
-//! HTTP requests to destinations.
+//! HTTP requests to *destinations*, the APIs that the operator has configured and `pack.toml` names.
+//!
+//! A [`Request`] is both a builder and a future. Awaiting it starts a *step*: the host adds the credential, sends and
+//! retries the request, and records the response. Until then, the builder's methods change the step's *draft*.
 
 use std::marker::PhantomData;
 use std::pin::Pin;
@@ -100,8 +103,10 @@ impl<'a> Destination<'a> {
 #[must_use = "a request is not sent unless it is awaited"]
 pub struct Request<'a, R = Response> {
     step: StepFuture<'a, steps::Request>,
+    /// The statuses outside 2xx that are returned as a response, and not as a failure.
     allowed: Vec<u16>,
-    /// Whether it calls a statement. No other response has a reason that is fit for a failure.
+    /// Whether it calls a SQL statement. Only then does a failure quote the reason in the response, because any other
+    /// response may contain a payload.
     is_statement: bool,
     output: PhantomData<fn() -> R>,
 }
@@ -262,6 +267,7 @@ impl<'a, R> Request<'a, R> {
 
     fn with_body(mut self, Body { bytes, blobs }: Body) -> Self {
         self.step.draft().request.body = bytes;
+        // Existing options may have the attachments of an earlier body, which must be replaced.
         if !blobs.is_empty() || self.step.draft().options.is_some() {
             let attachments = blobs.into_iter().filter(|(_, blob)| blob.size > 0).map(|(position, blob)| {
                 steps::Attachment { position: position as u64, blob: blob.id, offset: blob.offset, length: blob.size }
@@ -284,6 +290,7 @@ impl<'a, R> Request<'a, R> {
     }
 }
 
+/// Returns the step for a request, and the label by which a failure names that step.
 fn build(draft: steps::Request) -> (Step, String) {
     let label = match &draft.destination {
         Some(destination) => format!("{} to `{destination}`", draft.request.method),

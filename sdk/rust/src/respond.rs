@@ -1,4 +1,6 @@
-//! The answer to the request that caused a run.
+//! [`Context::respond`], with which a flow answers the HTTP request that caused its run.
+//!
+//! The response is a *detached* step: it is queued at once, and the host carries it out even if its future is dropped.
 
 use std::pin::Pin;
 use std::task::{self, Poll};

@@ -1,4 +1,7 @@
-//! The responses of HTTP steps.
+//! The [`Response`] that awaiting a [`Request`](crate::Request) returns.
+//!
+//! The host records it, and gives the flow the same one if it has to run the flow again. A large body is a *blob*,
+//! which stays in the host's object store until the flow reads it.
 
 use std::borrow::Cow;
 use std::fmt;

@@ -1,4 +1,7 @@
 //! Connects the standard library and `log` to the host, at the start of each call.
+//!
+//! `export.rs` wraps each of the component's exports in [`enter`]. A pack is a Wasm component without files, sockets or
+//! threads, so this file also adds advice to the errors of libraries that expect those.
 #![allow(unexpected_cfgs, reason = "`forebay pack build` sets `forebay_system_libc`")]
 
 use std::cell::Cell;
@@ -55,8 +58,11 @@ pub(crate) fn enter<T>(export: impl FnOnce() -> T) -> T {
 
 /// Makes the standard library take its one seed for all maps now, without drawing from the run's random values.
 ///
-/// Otherwise adding a `HashMap` to a flow would change the IDs and keys that its waiting runs have generated, and a batch
-/// read, which has no secret, could not have one. Fuel bounds what colliding keys can cost.
+/// The host gives a run the same sequence of random values each time that it executes the flow. If the seed came from
+/// that sequence, adding a `HashMap` to a flow would shift it, and change the IDs and keys of the runs that are
+/// waiting. A batch read has no such sequence, and so could not use a `HashMap` at all.
+///
+/// A fixed seed lets an attacker choose keys that collide, but the limit on fuel (computation) bounds the cost.
 #[cfg(target_os = "wasi")]
 fn seed_hash_maps() {
     #[link(wasm_import_module = "wasi_snapshot_preview1")]
@@ -69,7 +75,7 @@ fn seed_hash_maps() {
 }
 
 thread_local! {
-    /// The time to which the flow has skipped ahead. No clock shows an earlier one.
+    /// The time to which `step/linger.rs` has moved the flow's clocks. No clock shows an earlier one.
     pub(crate) static SKIPPED_TO: Cell<Timestamp> = const { Cell::new(Timestamp::from_millis(i64::MIN)) };
 }
 

@@ -1,4 +1,7 @@
 //! Timeouts and compensation, which apply to all steps within a future.
+//!
+//! A *step* is an operation that the host carries out for the flow, such as a request. Once a run is cancelled, its
+//! steps fail unless they are *shielded*. A *compensation* is the clean-up that a flow does with shielded steps.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -22,9 +25,10 @@ impl From<Elapsed> for Failure {
 impl Context {
     /// Awaits `future`, and drops it if it has not finished after `duration`, which aborts its requests.
     ///
-    /// The timer sees a request as one attempt. It stands still while the host holds any of the run's requests, so it
-    /// ends a slow call, but not an outage. It becomes a step only if it fires. For a deadline that never stands still,
-    /// [`race`](crate::race) a [sleep](Self::sleep).
+    /// The timer counts only one attempt of a request, and not those that the host retries. It stands still while the
+    /// host postpones any of the run's requests, as for a rate limit. So it ends a slow call, but not an outage. It
+    /// becomes a step only if it fires. For a deadline that never stands still, [`race`](crate::race) a
+    /// [sleep](Self::sleep).
     ///
     /// ```
     /// # use std::time::Duration;
@@ -80,6 +84,7 @@ impl Context {
     pub(crate) async fn shield<F: Future>(&self, future: F) -> F::Output {
         let mut future = pin!(future);
         poll_fn(|cx| {
+            // The flag is set only during this poll, so that the flow's other futures are not shielded.
             let outer = self.steps.is_shielded.replace(true);
             let poll = future.as_mut().poll(cx);
             self.steps.is_shielded.set(outer);

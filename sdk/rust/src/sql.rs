@@ -1,4 +1,7 @@
-//! The statements of SQL destinations.
+//! Calls of SQL statements, for a destination that is a database.
+//!
+//! `pack.toml` defines each statement by name. A call is an ordinary [`Request`] to the path `/NAME`, with the values
+//! as JSON. The host commits a write together with a *receipt*, a row by which it recognizes a repeated call.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -12,8 +15,8 @@ pub struct Rows<T> {
     pub rows: Vec<T>,
     /// The number of rows that it has changed, or else returned.
     pub count: u64,
-    /// The indexes of the rows of values whose business key another call had spent. They were not applied, and their
-    /// part of the result comes from that key's receipt.
+    /// The indexes of the rows of values whose business key (the statement's `key` in pack.toml) an earlier row has
+    /// already used. They were not applied, and their part of the result is that of the earlier row.
     #[serde(default)]
     pub duplicates: Vec<usize>,
 }
@@ -23,7 +26,7 @@ pub struct Rows<T> {
 pub struct Refusal {
     /// The SQLSTATE. It is `07001` if the values do not have the statement's parameters.
     pub code: String,
-    /// The index of a row of values that is to blame, if that is known. It is not for a deferred constraint.
+    /// The index of a row of values that is to blame. It is unknown for a deferred constraint, for example.
     pub row: Option<usize>,
     /// Names the statement, the row and the parameter or constraint, but no value.
     pub reason: String,

@@ -1,11 +1,18 @@
 //! Steps, and the executor that drives a flow through them.
 //!
+//! A *flow* is the connector's `async fn`, which `export.rs` passes to [`drive`]. A *step* is an operation that the
+//! host carries out and records for it, such as a request or a sleep. Every step's future wraps a [`StepFuture`]. In a
+//! *replay*, the host runs the flow again from the start, and answers its steps from the record.
+//!
 //! The flow is polled until it is idle. The steps that it is then waiting for are started, those that it has dropped are
 //! withdrawn, and it is polled again after each completion. The host repeats the completions in the same order on a replay,
 //! so the flow takes the same path. A completion wakes only its own future, so its cost does not depend on the others.
 //!
 //! All timeouts share the host's one timer. The executor adds up how long that has run, and sets it to the next
 //! deadline.
+//!
+//! The host identifies a step by its *handle*, a number. To *withdraw* a step is to give it up before it completes. A
+//! *shielded* step is carried out even if the run is cancelled.
 
 mod linger;
 
@@ -87,28 +94,29 @@ impl Step {
 pub(crate) struct StepQueue {
     /// The steps that were first polled since the flow last waited. Those that it has dropped again are not started.
     starts: RefCell<Vec<(Step, Rc<Slot>)>>,
+    /// The handle and class of each step whose future was dropped after the host had started it.
     withdrawals: RefCell<Vec<(u32, Class)>>,
     /// Set while a [compensation](Context::compensate) is polled.
     pub(crate) is_shielded: Cell<bool>,
     /// The compensations that have begun and not ended.
     pub(crate) compensations: Cell<usize>,
-    /// Whether the flow has changed any of its output since it last skipped ahead.
+    /// Whether the flow has changed any of its output since [`linger`] last moved its clocks ahead.
     pub(crate) has_new_output: Cell<bool>,
     /// Whether the flow has learned that its run has been cancelled.
     is_cancelled: Cell<bool>,
     /// Whether the flow has since changed its messages, timers or state, outside a compensation.
     has_late_output: Cell<bool>,
-    /// The waits that have received a signal and not returned it, in the order of their completion.
+    /// The handles of the waits that have received a signal and not returned it, in the order of their completion.
     unread: RefCell<Vec<u32>>,
     /// The milliseconds for which the host's timer has run in total.
     timer_clock: Cell<u64>,
-    /// The timeouts that wait, by their time on that clock and their number.
-    deadlines: RefCell<BTreeMap<(u64, u64), Waker>>,
+    /// The timeouts that have not elapsed, earliest first.
+    deadlines: RefCell<BTreeMap<DeadlineKey, Waker>>,
     deadline_count: Cell<u64>,
 }
 
 impl StepQueue {
-    /// Records that the flow changes its messages, timers or state.
+    /// Notes a change of the flow's messages, timers or state. After a cancellation, only a compensation may make one.
     pub(crate) fn add_output(&self) {
         if self.is_cancelled.get() && !self.is_shielded.get() {
             self.has_late_output.set(true);
@@ -116,20 +124,29 @@ impl StepQueue {
     }
 }
 
+/// Orders the timeouts by when they elapse, and then by when they were created.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct DeadlineKey {
+    /// The value of [`StepQueue::timer_clock`] at which the timeout elapses.
+    due_ms: u64,
+    number: u64,
+}
+
 /// The end of a timeout.
 pub(crate) struct Deadline<'a> {
     queue: &'a StepQueue,
-    key: (u64, u64),
+    key: DeadlineKey,
 }
 
 impl<'a> Deadline<'a> {
     pub(crate) fn new(queue: &'a StepQueue, delay: Duration) -> Self {
         let number = queue.deadline_count.replace(queue.deadline_count.get() + 1);
-        Self { queue, key: (queue.timer_clock.get().saturating_add(millis(delay)), number) }
+        let due_ms = queue.timer_clock.get().saturating_add(millis(delay));
+        Self { queue, key: DeadlineKey { due_ms, number } }
     }
 
     pub(crate) fn poll(&self, cx: &task::Context<'_>) -> Poll<()> {
-        if self.key.0 <= self.queue.timer_clock.get() {
+        if self.key.due_ms <= self.queue.timer_clock.get() {
             return Poll::Ready(());
         }
         self.queue.deadlines.borrow_mut().insert(self.key, cx.waker().clone());
@@ -143,7 +160,7 @@ impl Drop for Deadline<'_> {
     }
 }
 
-/// The state of one step.
+/// The state of one step, which its future shares with the executor.
 struct Slot {
     class: Class,
     is_shielded: bool,
@@ -176,6 +193,7 @@ impl Slot {
     }
 }
 
+/// How far a step has come. The numbers are its handle.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
     Queued,
@@ -185,7 +203,9 @@ enum State {
     Completed(u32),
 }
 
-/// The common part of the futures of all steps. `D` is the step's draft, which can change until the first poll.
+/// The common part of the futures of all steps.
+///
+/// `D` is the step's *draft*: its parameters, which builder methods can change until the first poll.
 pub(crate) struct StepFuture<'a, D> {
     queue: &'a StepQueue,
     draft: Option<D>,
@@ -322,6 +342,7 @@ impl<D> Drop for StepFuture<'_, D> {
     }
 }
 
+/// The flow's waker. It only sets a flag, which tells [`drive`] to poll again before it waits for the host.
 #[derive(Default)]
 struct Woken(AtomicBool);
 
@@ -337,18 +358,21 @@ impl Wake for Woken {
     }
 }
 
+/// Passes a flow's steps to the host, and their completions back to their futures.
 struct Executor<'a> {
     queue: &'a StepQueue,
     /// The steps that the host will complete, by handle.
     outstanding: BTreeMap<u32, Rc<Slot>>,
-    /// As the host has it.
+    /// The value that was last passed to `steps::shield`.
     is_shielded: bool,
     skips: Skips,
 }
 
 impl Executor<'_> {
+    /// Tells the host whether the next steps are shielded, if that has changed.
     fn shield(&mut self, is_shielded: bool) {
-        if std::mem::replace(&mut self.is_shielded, is_shielded) != is_shielded {
+        if self.is_shielded != is_shielded {
+            self.is_shielded = is_shielded;
             steps::shield(is_shielded);
         }
     }
@@ -372,7 +396,7 @@ impl Executor<'_> {
                 self.outstanding.insert(handle, slot);
             }
         }
-        // The host would also apply it to the run's successor.
+        // Otherwise the host would also shield the execution that takes over after `continue_as`.
         self.shield(false);
     }
 
@@ -398,7 +422,7 @@ impl Executor<'_> {
 
     /// Returns the milliseconds until the next deadline.
     fn next_timeout(&self) -> Option<u64> {
-        self.queue.deadlines.borrow().first_key_value().map(|((time, _), _)| time - self.queue.timer_clock.get())
+        self.queue.deadlines.borrow().first_key_value().map(|(key, _)| key.due_ms - self.queue.timer_clock.get())
     }
 
     /// Advances the clock of the timeouts, and wakes those that have elapsed.
@@ -406,7 +430,7 @@ impl Executor<'_> {
         let queue = self.queue;
         queue.timer_clock.set(queue.timer_clock.get().saturating_add(elapsed));
         let mut deadlines = queue.deadlines.borrow_mut();
-        while let Some(due) = deadlines.first_entry().filter(|first| first.key().0 <= queue.timer_clock.get()) {
+        while let Some(due) = deadlines.first_entry().filter(|first| first.key().due_ms <= queue.timer_clock.get()) {
             due.remove().wake();
         }
     }
@@ -435,12 +459,14 @@ impl Executor<'_> {
         self.outstanding.values().any(|slot| slot.is_work())
     }
 
-    /// Passes on what a flow has left behind when it ended.
+    /// Passes the last starts and withdrawals to the host, once the flow has ended.
     fn finish(&mut self, result: &Result<(), Failure>) {
-        // The host withdraws the others when the run ends, and a run that is retried may still want them.
+        // Only requests need to be withdrawn. The host withdraws the other steps when the run ends, and a run that is
+        // retried may still want them.
         self.queue.withdrawals.borrow_mut().retain(|(_, class)| *class == Class::Request);
         self.flush();
-        // The host does not store the latest starts of a flow that fails.
+        // The host stores new steps only when the flow waits or succeeds. So a flow that has failed must wait for those
+        // with an effect, such as a detached request, or they would be lost.
         if result.is_err() && self.has_work() {
             for (handle, _) in self.outstanding.extract_if(.., |_, slot| !slot.is_work()) {
                 steps::withdraw(handle);
@@ -460,19 +486,22 @@ pub(crate) fn drive<C: Connector>(ctx: &Context) -> Result<Output, Failure> {
     let mut flow = pin!(C::run(ctx));
     let mut executor =
         Executor { queue: &ctx.steps, outstanding: BTreeMap::new(), is_shielded: false, skips: Skips::default() };
+    // The loop goes on after the flow has returned, for as long as its spawned tasks have work to do.
     let mut returned = None;
     let mut result = loop {
         if returned.is_none()
             && let Poll::Ready(result) = flow.as_mut().poll(cx)
         {
-            // The flow will be replayed, and then needs the steps that it has dropped on its way out.
+            // Return without withdrawing anything. The flow will be replayed, and then needs the steps that it has
+            // dropped while it returned this failure.
             if let Err(failure @ Failure::RetryStep { .. }) = result {
                 return Err(failure);
             }
             returned = Some(result);
         }
         let has_tasks = ctx.tasks.poll(cx);
-        // This cannot wait for the flow's end, because no step may follow the response.
+        // A task's request for a retry cannot wait for the flow's end, because the host can send a request again only
+        // if no step has followed its response.
         if let Some(failure @ Failure::RetryStep { .. }) = &*ctx.tasks.failure.borrow() {
             return Err(failure.clone());
         }

@@ -1,4 +1,10 @@
-//! The helper for paged syncs (SYN-1). The TypeScript SDK has the same, and docs/design/sync.md has the argument.
+//! The helper for paged syncs, which keeps a table of the application equal to a provider's data (SYN-1).
+//!
+//! Changes come from webhooks and from *rounds*. A round lists all of the provider's pages, saves their records, and
+//! deletes the rows that the provider no longer has. This file has the public API, `sync/round.rs` the rounds, and
+//! `sync/table.rs` the decision which of two changes is newer.
+//!
+//! The TypeScript SDK has the same helper, and docs/design/sync.md explains why the table converges.
 
 mod round;
 mod table;
@@ -144,7 +150,8 @@ pub struct SyncProgress {
 }
 
 impl Context {
-    /// Keeps a table equal to a provider's records, despite untidy pages and webhooks that overtake a round.
+    /// Keeps a table equal to a provider's records, even if pages repeat or miss records, or webhooks arrive during a
+    /// round.
     pub fn sync<'a, S: PagedSync>(&'a self, definition: &'a S) -> Syncer<'a, S> {
         Syncer { ctx: self, definition }
     }

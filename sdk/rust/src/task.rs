@@ -1,4 +1,7 @@
 //! Tasks that run beside a flow, on its one thread.
+//!
+//! [`spawn`] adds a task to the context's [`Tasks`], which `drive` in `step.rs` polls after each poll of the flow.
+//! `step/linger.rs` decides how long tasks may go on after the flow has returned.
 
 use std::cell::{Cell, RefCell};
 use std::pin::Pin;
@@ -35,6 +38,8 @@ use crate::{Context, Failure};
 #[track_caller]
 pub fn spawn<F: Future<Output: TaskOutput> + 'static>(future: F) -> JoinHandle<F::Output> {
     let ctx = Context::current();
+    // A task that is spawned within `Context::compensate` goes on after a cancellation too, although it is polled
+    // outside of that scope.
     let is_shielded = ctx.steps.is_shielded.get();
     let shared = Rc::new(Shared { output: Cell::new(None), waker: Cell::new(None) });
     let handle = JoinHandle(Rc::clone(&shared));
@@ -76,6 +81,7 @@ struct Shared<T: TaskOutput> {
 
 impl<T: TaskOutput> Drop for Shared<T> {
     fn drop(&mut self) {
+        // An output that is still here was never awaited, so its error must fail the run.
         if let Some(failure) = self.output.take().and_then(T::into_failure) {
             Context::current().tasks.failure.borrow_mut().get_or_insert(failure);
         }

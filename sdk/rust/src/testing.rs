@@ -401,6 +401,7 @@ impl Drop for TestHost {
     }
 }
 
+/// Returns the command that delivers an event, a signal or a callback request without a delay.
 fn play(entry: Value) -> Value {
     json!({ "after": [0, { "play": entry }] })
 }

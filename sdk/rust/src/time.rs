@@ -1,4 +1,4 @@
-//! Timestamps.
+//! [`Timestamp`], and the conversion of durations to the milliseconds that the host takes.
 
 use std::ops::Add;
 use std::time::{Duration, SystemTime};

@@ -1,4 +1,8 @@
 //! Sleeps, signals and callback URLs.
+//!
+//! A *signal* is an event that starts no flow, but ends one wait with the same name and key. A *callback URL* accepts
+//! one request, which a flow waits for in the same way. Each wait is a *step*, which the host records, so it survives a
+//! restart. Dropping its future *withdraws* it: the host then no longer delivers anything to it.
 
 use std::borrow::Cow;
 use std::cell::RefCell;
@@ -159,18 +163,39 @@ enum Origin {
     Callback { url: String },
 }
 
+impl Origin {
+    /// Returns the step that waits for this, and the label by which a failure names that step.
+    fn to_step(&self, timeout: Option<Due>) -> (Step, String) {
+        match self.clone() {
+            Self::Signal { name, key } => {
+                let label = format!("wait for `{name}`");
+                (Step::Wait((Address { name, key }, timeout.map(Into::into))), label)
+            }
+            Self::Callback { url } => {
+                (Step::WaitCallback((url, timeout.map(Into::into))), "wait for a callback".to_owned())
+            }
+        }
+    }
+}
+
 /// Signals that the host has delivered to waits which were dropped before they returned them.
 ///
 /// This happens if the flow holds a wait while it awaits something else. It is then too late to withdraw the wait.
 #[derive(Default)]
-pub(crate) struct UnreadSignals(RefCell<Vec<(Origin, UnreadWait)>>);
+pub(crate) struct UnreadSignals(RefCell<Vec<UnreadSignal>>);
+
+struct UnreadSignal {
+    origin: Origin,
+    wait: UnreadWait,
+}
 
 impl UnreadSignals {
+    /// Removes and returns the earliest wait that has a signal from `origin`.
     fn take(&self, origin: &Origin) -> Option<UnreadWait> {
-        let mut waits = self.0.borrow_mut();
-        let matching = waits.iter().enumerate().filter(|(_, (other, _))| other == origin);
-        let (index, _) = matching.min_by_key(|(_, (_, wait))| wait.handle)?;
-        Some(waits.swap_remove(index).1)
+        let mut signals = self.0.borrow_mut();
+        let matching = signals.iter().enumerate().filter(|(_, signal)| signal.origin == *origin);
+        let (index, _) = matching.min_by_key(|(_, signal)| signal.wait.handle)?;
+        Some(signals.swap_remove(index).wait)
     }
 }
 
@@ -209,14 +234,18 @@ impl Future for Wait<'_> {
 
     fn poll(self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Self::Output> {
         let Self { unread, origin, step, rank, yields } = self.get_mut();
+        // An earlier wait of this run may have received the signal and been dropped. The host will not deliver it
+        // again.
         if step.is_draft()
             && let Some(wait) = unread.take(origin)
         {
             step.adopt(wait);
         }
-        // Among waits that already have their signals, the earliest wins a race because it yields least often (SIG-1).
+        // If several waits in a race already have their signals, the earliest signal must win, whichever wait is polled
+        // first (SIG-1). So a wait yields once for each earlier signal that is still unread.
         if let Some((_, earlier)) = step.unread_rank() {
-            if std::mem::replace(rank, earlier) != earlier {
+            if *rank != earlier {
+                *rank = earlier;
                 *yields = 0;
             }
             if *yields < earlier.min(YIELDS_MAX) {
@@ -225,16 +254,7 @@ impl Future for Wait<'_> {
                 return Poll::Pending;
             }
         }
-        let build = |timeout: Option<Due>| match origin.clone() {
-            Origin::Signal { name, key } => {
-                let label = format!("wait for `{name}`");
-                (Step::Wait((Address { name, key }, timeout.map(Into::into))), label)
-            }
-            Origin::Callback { url } => {
-                (Step::WaitCallback((url, timeout.map(Into::into))), "wait for a callback".to_owned())
-            }
-        };
-        step.poll(cx, build).map_ok(Signal::from_step)
+        step.poll(cx, |timeout| origin.to_step(timeout)).map_ok(Signal::from_step)
     }
 }
 
@@ -247,7 +267,7 @@ impl FusedFuture for Wait<'_> {
 impl Drop for Wait<'_> {
     fn drop(&mut self) {
         if let Some(wait) = self.step.take_unread() {
-            self.unread.0.borrow_mut().push((self.origin.clone(), wait));
+            self.unread.0.borrow_mut().push(UnreadSignal { origin: self.origin.clone(), wait });
         }
     }
 }

@@ -1,8 +1,11 @@
-//! What the tasks of a flow may still do after it has returned (STP-12). The rules are those of the TypeScript SDK.
+//! What the spawned tasks of a flow may still do after it has returned (STP-12). `drive` in `step.rs` calls this. The
+//! rules are those of the TypeScript SDK.
 //!
-//! The run stays open for requests, calls and compensations. Nothing tells whether a sleep or timeout that remains leads
-//! to anything, so the executor *skips ahead* to it, and moves the flow's clocks along. If that has no effect, the run
-//! ends at no cost. Otherwise the new steps are held back until the skipped time has really passed.
+//! The run stays open for requests, calls of child runs, and compensations (clean-ups after a cancellation). A task
+//! that sleeps is harder to judge: it may be about to retry a request, or may never do anything again. To find out, the
+//! executor *skips ahead*: it moves the flow's clocks to the end of the sleep or timeout, and polls the task. If that
+//! has no effect, the run ends without waiting. Otherwise it *catches up*: the new steps are held back until the
+//! skipped time has really passed.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -53,12 +56,13 @@ impl Executor<'_> {
         let mut is_shielded = false;
         for (step, slot) in self.queue.starts.borrow_mut().iter_mut() {
             is_shielded |= slot.is_shielded && slot.is_pending();
-            // Part of its delay has already been skipped.
+            // A sleep that was held back must end at its original time, because part of its delay has been skipped.
             if let Class::Sleep { ends_at } = slot.class {
                 *step = Step::Sleep(Due::At(ends_at.as_millis()));
             }
         }
 
+        // The flow's clock shows the time that it has skipped to, so a real sleep until then lets the host catch up.
         let ends_at = clock::now();
         let alarm = Slot::new(Class::Sleep { ends_at }, is_shielded);
         self.shield(is_shielded);
@@ -86,6 +90,7 @@ impl Executor<'_> {
         let now = clock::now();
         let sleep = self.first_sleep();
         let sleep_ms = sleep.as_ref().map(|(ends_at, _)| ends_at.max(&now).as_millis().abs_diff(now.as_millis()));
+        // Skip to the first sleep or the first timeout, whichever is earlier.
         let Some(delay) = sleep_ms.into_iter().chain(self.next_timeout()).min() else { return false };
         if delay > LINGER_MS - self.skips.total_ms || self.skips.count == SKIPS_MAX {
             return false;

@@ -1,4 +1,12 @@
-//! The rounds of a sync. Each execution deals with one page, and passes its position to the next.
+//! The rounds of a sync. A *round* saves everything that a provider lists, and deletes the rows of everything else.
+//!
+//! `Syncer::round` calls [`run`]. Each execution of the flow deals with one page, and passes its [`Position`] to the
+//! next with `continue_as`. A *pass* is one listing of all pages.
+//!
+//! Deletions are found by mark and sweep. Saving a key writes its `seen` *entry*, a record in the host's key-value
+//! store (see `table.rs`). After the first pass, the entries that have not been written are swept, and a row without
+//! one is *missing*. Pages can shift while they are read, so missing rows are deleted only once another pass has found
+//! none of them.
 
 use std::collections::BTreeSet;
 
@@ -17,12 +25,13 @@ const PASSES_MAX: u32 = 4;
 const REPEATED_PAGES_MAX: u32 = 10;
 /// A provider that filters after paging can have many empty pages in a row.
 const EMPTY_PAGES_MAX: u32 = 1_000;
-/// How long a deletion keeps out the late webhooks of its key.
+/// How long a deletion is remembered, so that a late webhook cannot bring its row back.
 const DELETION_LIFETIME_MS: i64 = 7 * 86_400_000;
 const REPORTED_RECORDS_MAX: usize = 100;
-/// If this many records are skipped and none is saved, the fault is hardly in the data.
+/// If this many records are skipped and none is saved, the round fails, because the pack is probably at fault.
 const SUSPECT_SKIPS_MIN: u64 = 10;
 
+/// The input of the flow, to which a round adds its position.
 #[derive(Serialize, Deserialize)]
 struct Input<C> {
     sync: Option<Position<C>>,
@@ -31,10 +40,11 @@ struct Input<C> {
     rest: Map<String, Value>,
 }
 
-/// Where a round goes on.
+/// The state of a round, which each execution passes to the next.
 #[derive(Serialize, Deserialize)]
 struct Position<C> {
     round: Round,
+    /// When the round began, in milliseconds since the Unix epoch. All of its changes get this time.
     at: i64,
     phase: Phase,
     cursor: Option<C>,
@@ -42,7 +52,7 @@ struct Position<C> {
     after: Option<String>,
     pass: Pass,
     passes: u32,
-    /// How many rows were missing after the previous pass, if that was whole.
+    /// How many rows were missing after the previous pass, if that pass listed as many records as it should.
     missing: Option<u64>,
     report: SyncReport,
 }
@@ -67,15 +77,18 @@ struct Pass {
     pages: u64,
     /// The number of records, with duplicates.
     listed: u64,
+    /// Whether any record had a usable key.
     has_keys: bool,
     total: Option<u64>,
-    /// The fingerprint of the previous page's keys, and how many pages in a row have made no progress.
+    /// The fingerprint of the previous page's keys.
     keys: Option<String>,
+    /// How many pages in a row have repeated the cursor or the keys of the one before.
     stalled: u32,
-    /// The fingerprint of an earlier cursor, to which a cycle returns.
+    /// The fingerprint of an earlier cursor. If that cursor comes up again, the pages form a cycle.
     landmark: Option<String>,
-    /// How many of the stored rows the round has and has not seen.
+    /// How many of the stored rows have a `seen` entry.
     found: u64,
+    /// How many have none.
     missing: u64,
 }
 
@@ -182,7 +195,8 @@ impl<C: Serialize> Position<C> {
         let Pass { listed, has_keys, total, found, missing, .. } = self.pass;
         let is_whole = listed >= total.unwrap_or(0) && (has_keys || listed == 0);
         let is_last = self.passes >= PASSES_MAX;
-        // Duplicates may stand in for missed records, or the total may count them.
+        // A duplicate can take the place of a missed record, so the distinct rows must reach the total too. The last
+        // pass does without that, because the provider's total may count the duplicates.
         let is_confirmed = is_whole && self.missing == Some(missing) && (found >= total.unwrap_or(0) || is_last);
         if is_confirmed {
             self.report.complete = true;
@@ -194,6 +208,7 @@ impl<C: Serialize> Position<C> {
             }
             self.phase = Phase::Delete;
         } else {
+            // Begin another pass. It saves every row again, so the report starts afresh.
             self.missing = is_whole.then_some(missing);
             self.pass = Pass::default();
             self.passes += 1;
@@ -219,7 +234,8 @@ impl<C: Serialize> Position<C> {
         let prefix_bytes = table.gone.len();
         let expired_before = self.at - DELETION_LIFETIME_MS;
         let mut due: Vec<Record<Entry>> = self.next_records(ctx, &table.gone).await?;
-        // An expired one is deleted once more, in case a run has saved its row and was cancelled before it could notice.
+        // The row of an expired entry is deleted once more, in case a run has saved it and was cancelled before it
+        // could notice the deletion.
         due.retain(|record| !record.value.done || record.value.at < expired_before);
         let targets = due.iter().map(|record| Target { key: record.key[prefix_bytes..].to_owned(), row: None });
         let accepted = table.write(targets.collect()).await?;
@@ -257,6 +273,7 @@ impl<C: Serialize> Position<C> {
         Ok((entries.len() as u64, keys.into_iter().map(str::to_owned).collect()))
     }
 
+    /// Returns the next page of records under `prefix`. After the last page, `self.after` is `None`.
     async fn next_records<T: DeserializeOwned>(
         &mut self,
         ctx: &Context,
@@ -283,7 +300,7 @@ impl Pass {
                 self.pages
             )));
         }
-        // Moving the landmark at each power of two finds a cycle of any length.
+        // Moving the landmark at each power of two finds a cycle of any length (Brent's algorithm).
         if self.pages.is_power_of_two() {
             self.landmark = landmark;
         }

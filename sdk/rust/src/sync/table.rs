@@ -1,4 +1,14 @@
 //! Applies the changes of a sync to its records, and then to the application's table.
+//!
+//! Webhooks and *rounds* (full listings of the provider's data) change the same keys concurrently. The host's key-value
+//! *records* have conditional writes, so they decide which change is the newest, and the table then follows. Each key
+//! has up to three records, of which the last two are its *entries*:
+//!
+//! - `NAME/KEY` has the row.
+//! - `sync:NAME/seen/KEY` has the version, time and digest of a row that exists.
+//! - `sync:NAME/gone/KEY` has the version and time of a deletion.
+//!
+//! `sync.rs` calls this for webhooks, and `round.rs` for rounds. See docs/design/sync.md.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +23,7 @@ use crate::decode::read_json;
 use crate::encode::write_json;
 use crate::{Context, Failure, Record, StepErrorKind, WriteRecords, log};
 
-/// A change writes three records, and a step up to 1,000.
+/// A change writes three records, and one step can write at most 1,000.
 pub(super) const BATCH_KEYS_MAX: usize = 250;
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The host's limits for a record.
@@ -52,6 +62,7 @@ pub(super) enum Kind {
     Deleted,
 }
 
+/// What a webhook or a round has learned about one key.
 pub(super) struct Change<T> {
     pub(super) key: String,
     pub(super) kind: Kind,
@@ -73,6 +84,7 @@ pub(super) struct Target<T> {
     pub(super) row: Option<Row<T>>,
 }
 
+/// Applies changes for one run, and collects the records that it has had to skip.
 pub(super) struct Table<'a, S> {
     pub(super) ctx: &'a Context,
     pub(super) definition: &'a S,
@@ -133,13 +145,14 @@ impl<'a, S: PagedSync> Table<'a, S> {
     /// Stores those of the changes that are not out of date in the records, and returns them.
     pub(super) async fn record(&self, changes: Vec<Change<S::Row>>) -> Result<Vec<Target<S::Row>>, Failure> {
         let mut targets = Vec::new();
+        // A stack of the batches that are left, each with the number of its next attempt.
         let mut pending = vec![(changes, 1)];
         while let Some((mut changes, attempt)) = pending.pop() {
             if let Some(winners) = self.try_record(&changes).await? {
                 let won = changes.into_iter().filter(|change| winners.contains(&change.key));
                 targets.extend(won.map(|change| Target { key: change.key, row: change.row }));
             } else if changes.len() > 1 {
-                // A key that changes all the time must not hold up the others.
+                // Split the batch, so that a key that changes all the time does not hold up the others.
                 let second = changes.split_off(changes.len() / 2);
                 pending.extend([(second, 1), (changes, 1)]);
             } else if attempt < ATTEMPTS_MAX {
@@ -167,7 +180,7 @@ impl<'a, S: PagedSync> Table<'a, S> {
             let gone = entries.get(&gone_key).map(|it| &it.value);
             if !change.wins(seen, gone) {
                 if change.kind == Kind::Listed && gone.is_none() {
-                    // The provider still has it, so the sweep must spare it.
+                    // The provider still has the key. Write its entry again, or the round would take it for missing.
                     writes.push(records.put(seen_key, &seen.cloned().unwrap_or_default()).if_version(seen_version));
                     writes.push(records.delete(gone_key).if_version(0));
                 }
@@ -308,17 +321,21 @@ impl<'a, S: PagedSync> Table<'a, S> {
 impl<T> Change<T> {
     /// Decides whether this is newer than what is known about its key.
     fn wins(&self, seen: Option<&Entry>, gone: Option<&Entry>) -> bool {
+        // A listed record whose row is unusable must not replace the stored row.
         if self.kind == Kind::Listed && self.row.is_none() {
             return false;
         }
         let Some(known) = seen.or(gone) else { return true };
         let order = compare(self.version, known.version);
         match self.kind {
+            // The key has gained an entry since the round found it missing, so another run knows better.
             Kind::Missing => false,
             Kind::Deleted => order.is_ge(),
+            // At equal versions, a deletion stands, and otherwise the later change wins.
             Kind::Edited => order.is_gt() || (order.is_eq() && gone.is_none() && self.at >= known.at),
             Kind::Listed if order.is_gt() => true,
             Kind::Listed if order.is_eq() || gone.is_some() => self.at >= known.at,
+            // The listing has a lower version. It is probably stale, unless the stored change is old.
             Kind::Listed => self.at - LISTING_LAG_MS_MAX >= known.at,
         }
     }
@@ -327,14 +344,20 @@ impl<T> Change<T> {
     fn entry(&self, seen: Option<&Entry>, gone: Option<&Entry>) -> Entry {
         let digest = self.row.as_ref().map(|row| row.digest.clone());
         let mut entry = Entry { version: self.version, at: self.at, digest, done: false };
-        if let Some(gone) = gone.filter(|_| self.row.is_none()) {
-            // A repeated deletion must not let in what the first one keeps out.
+        if self.row.is_none()
+            && let Some(gone) = gone
+        {
+            // A repeated deletion must not weaken the first. One without a version blocks every later webhook, so it
+            // stays without one.
             entry.version = gone.version.and(self.version);
             entry.at = entry.at.max(gone.at);
         }
-        let unchanged = seen.filter(|seen| seen.digest == entry.digest && seen.version == entry.version);
-        if let Some(seen) = unchanged.filter(|_| self.kind == Kind::Listed) {
-            // A round that finds nothing new writes the same bytes, and so adds nothing to the feed.
+        if self.kind == Kind::Listed
+            && let Some(seen) = seen
+            && seen.digest == entry.digest
+            && seen.version == entry.version
+        {
+            // A round that finds nothing new writes the same bytes, and so adds nothing to the records' change feed.
             entry.at = seen.at;
         }
         entry
@@ -346,6 +369,7 @@ fn compare(left: Option<i64>, right: Option<i64>) -> Ordering {
     left.zip(right).map_or(Ordering::Equal, |(left, right)| left.cmp(&right))
 }
 
+/// Adds the digest and the size of its JSON to a row, or fails if the row is too large for a record.
 fn measure<T: Serialize>(value: T) -> Result<Row<T>, Failure> {
     let json = write_json(&value)?;
     if json.len() > VALUE_BYTES_MAX {
@@ -391,6 +415,7 @@ fn into_batches<T>(changes: Vec<Change<T>>) -> Vec<Vec<Change<T>>> {
     batches
 }
 
+/// Returns whether the destination has refused a call because of one of its rows.
 fn is_refusal(failure: &Failure) -> bool {
     // The destination may be an API, whose errors need not be JSON.
     let body = failure.response().and_then(|response| response.json::<Value>().ok()).unwrap_or_default();

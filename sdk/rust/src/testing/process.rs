@@ -1,4 +1,7 @@
 //! The `forebay` process that builds the pack and runs its flows. All tests of a binary share it.
+//!
+//! `TestHost` sends it one line of JSON with commands, and gets one line with a report. Errors are plain text, because
+//! `TestHost` only panics with them.
 
 use std::env;
 use std::io::{BufRead, BufReader, Read, Write};

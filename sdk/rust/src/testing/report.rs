@@ -1,4 +1,6 @@
-//! What flows have done, as the host reports it in JSON.
+//! What flows have done in a test, as `forebay pack test --serve` reports it in JSON.
+//!
+//! `TestHost` uses these functions to turn that report into the public types here. Bytes are in base64.
 
 use std::fmt;
 use std::time::Duration;
@@ -98,9 +100,7 @@ pub(super) fn outcome(run: &Value) -> Result<Output, RunFailure> {
         return Err(RunFailure { class: text(&failure["class"]), message: text(&failure["message"]) });
     }
     let output = &run["output"];
-    let timers = output["timers"].as_object().into_iter().flatten().map(|(name, timer)| {
-        (name.clone(), timer.is_object().then(|| Timer { due: due(&timer["due"]), body: bytes(&timer["body"]) }))
-    });
+    let timers = output["timers"].as_object().into_iter().flatten().map(|(name, value)| (name.clone(), timer(value)));
     Ok(Output {
         note: optional_text(&output["note"]),
         value: output["result"].is_string().then(|| bytes(&output["result"])),
@@ -114,6 +114,11 @@ pub(super) fn outcome(run: &Value) -> Result<Output, RunFailure> {
         ignored: output["ignored"] == true,
         successor: None,
     })
+}
+
+/// Returns `None` for a timer that the flow has cancelled.
+fn timer(timer: &Value) -> Option<Timer> {
+    timer.is_object().then(|| Timer { due: due(&timer["due"]), body: bytes(&timer["body"]) })
 }
 
 fn message(message: &Value) -> Message {
