@@ -1,3 +1,5 @@
+// The errors that the application's client throws. `index.ts` exports them.
+
 import type { ErrorCode } from "./api.js";
 
 /** The base of the client's errors. An aborted call rejects with its signal's reason instead, as `fetch` does. */

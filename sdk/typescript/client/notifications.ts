@@ -1,4 +1,8 @@
-// Verifies the signatures of Standard Webhooks (https://www.standardwebhooks.com).
+// Verifies *notifications*, the webhooks with which a host tells the application that a run or a connection has
+// changed.
+//
+// They are signed as in Standard Webhooks (https://www.standardwebhooks.com). The application calls
+// `forebay.notifications.verify` in its own request handler.
 
 import type { components } from "./api.js";
 import { VerificationError } from "./errors.js";

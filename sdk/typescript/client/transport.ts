@@ -1,4 +1,4 @@
-// Sends the API's requests, and retries them.
+// Sends the API's requests for the classes in `index.ts`, and retries them.
 //
 // Any request may be sent several times, so every operation in `ROUTES` must be idempotent or carry an idempotency key.
 

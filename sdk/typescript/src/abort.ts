@@ -1,10 +1,14 @@
-// `AbortController` and `AbortSignal`. Unlike in libraries, a timeout that nothing listens to costs no step.
+// `AbortController` and `AbortSignal`, which sdk/runtime/features/abort.js installs as globals.
+//
+// A timer that wakes a waiting run costs a *step*, an operation that the host records. So, unlike in a polyfill, a
+// signal tracks its listeners, and an `AbortSignal.timeout` that nothing listens to wakes nothing.
 
 import { type Timer, timerFunctions } from "./timers.js";
 
 /** Keeps other modules from constructing a signal. */
 const INTERNAL = Symbol("internal");
 
+/** Aborts a signal and its dependents. The class's static block defines it, because it needs the private fields. */
 let abort: (signal: FlowAbortSignal, reason: unknown) => void;
 
 const toReason = (reason: unknown) =>

@@ -1,3 +1,9 @@
+// Connects the SDK's modules to the running flow, and to the optional parts of the runtime.
+//
+// The build includes a global such as `Blob` or `URL` only if the pack's code mentions it (see
+// sdk/runtime/features.js). Importing its module would put it in every pack, so the SDK reaches it through this file
+// instead.
+
 import type { Part } from "./parts.js";
 import type { Records } from "./records.js";
 import type { Steps } from "./steps.js";

@@ -1,4 +1,7 @@
-// `Blob` and `File`. Unlike those of libraries, their bytes can stay in the host's object store.
+// `Blob` and `File`, which sdk/runtime/features/blob.js installs as globals.
+//
+// Their content is a list of *parts*, each of which is in memory or in the host's object store (see parts.ts). Unlike
+// with a polyfill, a flow can thus slice and send a large body without reading it.
 
 import { BodySource } from "./body-source.js";
 import { Failure } from "./failure.js";
@@ -14,7 +17,7 @@ export interface BlobJson {
   lastModified?: number;
 }
 
-/** Parts to use as they are. */
+/** Lets this module pass parts to the public constructor, which would otherwise convert and copy them. */
 class Verbatim {
   constructor(readonly parts: Part[]) {}
 }

@@ -1,4 +1,7 @@
-// The body of a `Request` or `Response`. It becomes a stream only if the flow asks for one.
+// The body of a `Request` or `Response`, and whether it has been read.
+//
+// A body is normally a list of *parts*, each of which is in memory or in the host's object store (see parts.ts). It
+// becomes a stream only if the flow asks for one, because streams cost much *fuel*, the host's measure of computation.
 
 import { ambient, optionalGlobal } from "./ambient.js";
 import { toHostDue } from "./duration.js";
@@ -9,7 +12,10 @@ import { responseOf } from "./steps.js";
 import { encode } from "./text.js";
 
 const CHUNK_BYTES = 1024 * 1024;
-/** Clients parse events byte by byte. At about 7,000 units of fuel each, this takes a fraction of a second. */
+/**
+ * The chunk size for streams of events, which clients parse byte by byte. At about 7,000 units of fuel per byte, a
+ * chunk takes a fraction of a second.
+ */
 const EVENT_CHUNK_BYTES = 32 * 1024;
 const EVENT_TYPES = /event-stream|ndjson|jsonl|json-seq/i;
 
@@ -26,7 +32,7 @@ type Stream = Partial<Pick<ReadableStream, "locked" | "getReader" | "tee"> & Asy
 
 /** @internal */
 export class BodySource {
-  /** This comes first because `keepShapes` cannot go past a private field. */
+  /** This must be the first field, because `keepShapes` in shapes.ts cannot recreate a shape with a private field. */
   isUsed = false;
   /** `undefined` if the bytes come from a stream of the flow. */
   readonly #parts: Part[] | undefined;
@@ -52,6 +58,7 @@ export class BodySource {
     if (!this.#stream) {
       const stream = createStream(this, chunksOf(this.#parts!, this.#hostHeaders));
       this.#stream = Object.defineProperty(stream, SOURCE, { value: this });
+      // The stream of a body that has been consumed must be locked.
       if (this.isUsed) this.#stream.getReader?.();
     }
     return this.#stream;

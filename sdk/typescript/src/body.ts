@@ -1,4 +1,6 @@
-// What `Request` and `Response` have in common.
+// The base class of `Request` and `Response`, with the methods that read a body, such as `json` and `text`.
+//
+// The bytes are in a `BodySource`, as *parts* that are in memory or in the host's object store.
 
 import { createBlob, isForeignBlob } from "./blob.js";
 import { BodySource } from "./body-source.js";

@@ -1,3 +1,7 @@
+// `config`, through which a flow reads the pack's settings.
+//
+// Top-level code runs at build time, when there is no host to ask. The runtime calls `provideSettings` afterwards.
+
 import { Failure } from "./failure.js";
 
 let lookUp = (_name: string): string | undefined => {

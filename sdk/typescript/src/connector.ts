@@ -1,3 +1,7 @@
+// The type of a pack's default export, and the choice of the function that handles an event.
+//
+// Such a function is a *flow*. sdk/runtime/exports.js calls `dispatch` once for each execution of a flow.
+
 import type { Context } from "./context.js";
 import { Failure } from "./failure.js";
 import type { RequestOptions } from "./http.js";

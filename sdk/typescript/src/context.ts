@@ -1,3 +1,9 @@
+// `ctx`, the argument of every flow (a function of the pack that handles an event). sdk/runtime/exports.js creates it.
+//
+// Some methods, such as `sleep` and `call`, start a *step*, which the host carries out and records. Others, such as
+// `send` and `setState`, add to the *output*, which the host stores when the flow returns. State and timers belong to
+// the event's *source*, the object that it is about.
+
 import { ambient } from "./ambient.js";
 import type { Child, Outcome } from "./contract.js";
 import { Destination } from "./destination.js";
@@ -133,6 +139,7 @@ export class Context<State = unknown> {
 
   /** Waits for a number of milliseconds or until a time. The run survives restarts, and holds no memory for long. */
   sleep(due: Due): Promise<void> {
+    // For `wait`, `undefined` means no deadline. NaN makes a sleep without a duration throw instead.
     return this.#steps.wait(due ?? NaN, (due) => ({ tag: "sleep", val: due! }), readNothing, "sleep");
   }
 
@@ -187,8 +194,9 @@ export class Context<State = unknown> {
   }
 
   /**
-   * Continues the run in a new execution of one of the pack's `flows`, with an empty journal. Return the result of this
-   * call. The run keeps its ID, its source and its turn, and its result is that of the last execution.
+   * Continues the run in a new execution of one of the pack's `flows`, which starts without recorded steps. Return the
+   * result of this call. The run keeps its ID, its source and its place in the queue of that source's runs. Its result
+   * is that of the last execution.
    */
   continueAs(flow: string, input?: unknown): undefined {
     this.#changeOutput("continueAs").successor = { flow: toText(flow), input: encodeJson(input, "input") };

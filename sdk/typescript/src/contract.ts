@@ -1,4 +1,7 @@
-// The types of the contract's `steps` interface, as the engine represents them. The package does not export them.
+// The types of the `steps` interface in wit/, as the JavaScript engine represents them.
+//
+// A *step* is an operation that the host carries out and records for a flow, and its *handle* is the number that
+// `start` returns. A WIT variant is `{ tag, val }`, and an absent option is `null`. The package does not export these.
 
 import type { HttpRequest, HttpResponse } from "./payload.js";
 
@@ -90,7 +93,7 @@ export interface Completion {
   elapsed: bigint;
 }
 
-/** The contract's `steps` interface, without `next`, which whoever drives the flow calls. */
+/** The host's `steps` interface, without `next`, which whoever drives the flow calls. */
 export interface StepHost {
   start(step: Step): number;
   withdraw(handle: number): void;

@@ -1,3 +1,9 @@
+// The client that `ctx.destination(name)` returns, for HTTP requests and SQL statements.
+//
+// A *destination* is an API or a database that the operator has configured. Each call is a *step*: the host adds the
+// credential, sends and retries the request, and records the response. A statement is a request to the path `/NAME`.
+// The host commits a write together with a *receipt*, a row by which it recognizes a repeated call.
+
 import { ambient } from "./ambient.js";
 import type { HostResponse, Outcome } from "./contract.js";
 import { Failure, STEP, StepError, latestRequest } from "./failure.js";
@@ -26,8 +32,8 @@ export interface Rows<T = Record<string, unknown>> {
   /** The number of rows that it has changed, or else returned. */
   count: number;
   /**
-   * The indexes of the rows of values whose business key another call had spent. They were not applied, and their part
-   * of the result comes from that key's receipt.
+   * The indexes of the rows of values whose business key (the statement's `key` in pack.toml) an earlier row has
+   * already used. They were not applied, and their part of the result is that of the earlier row.
    */
   duplicates: number[];
 }
@@ -36,7 +42,7 @@ export interface Rows<T = Record<string, unknown>> {
 export interface Refusal {
   /** The SQLSTATE. It is `07001` if the values do not have the statement's parameters. */
   code: string;
-  /** The index of a row of values that is to blame, if that is known. It is not for a deferred constraint. */
+  /** The index of a row of values that is to blame. It is unknown for a deferred constraint, for example. */
   row: number | null;
   /** Names the statement, the row and the parameter or constraint, but no value. */
   reason: string;
@@ -184,7 +190,7 @@ function readResponse(outcome: Outcome, handle: number, sent: Sent): Response {
   throw new StepError(status, describe(handle, sent, `status ${status}; see \`run show\` for the response`), response);
 }
 
-/** Like `readResponse` for a statement, whose refusal has a reason that is fit for a failure. */
+/** Like `readResponse`, for a statement. The error quotes the refusal's `reason`, which never contains a value. */
 function readResult(outcome: Outcome, handle: number, sent: Sent): Response {
   const response = readResponse(outcome, handle, { ...sent, allow: [409, 422] });
   const { status } = response;

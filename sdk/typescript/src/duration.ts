@@ -1,3 +1,5 @@
+// Delays and due times: the helpers for a pack's code, such as `minutes(5)`, and their conversion for the host.
+
 import type { HostDue } from "./contract.js";
 
 /** A time, or a delay in milliseconds. */

@@ -1,3 +1,8 @@
+// The errors with which a flow tells the host how its run has failed, and whether to retry it.
+//
+// A `StepError` comes from a *step*, an operation such as a request that the host carries out. The host identifies a
+// step by its *handle*, a number. Libraries often wrap these errors in their own, so this file also unwraps them.
+
 import type { HostErrorKind } from "./contract.js";
 import type { Response } from "./payload.js";
 
@@ -118,6 +123,7 @@ const WRAPPED_ERRORS_MAX = 1_000;
 /** Returns the failures within `error`. Libraries keep the original error in `cause`, or in a property of their own. */
 function findFailures(error: unknown): Failure[] {
   const failures = [];
+  // The loop also visits the errors that it adds, and the set keeps it from following a cycle.
   const errors = new Set([error]);
   for (const next of errors) {
     if (next instanceof Failure) failures.push(next);
@@ -134,7 +140,7 @@ export function findCancellation(error: unknown): Failure | undefined {
 }
 
 /**
- * Holds the error in which each unwrapped failure has passed through the flow's `await`s.
+ * Maps each unwrapped failure to the error that wrapped it, whose stack shows the flow's `await`s.
  *
  * @internal
  */

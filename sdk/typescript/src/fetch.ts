@@ -1,4 +1,7 @@
-// The durable `fetch`. Each call is one step, whose URL the host maps to a destination.
+// The global `fetch` of a pack, which sdk/runtime/features/fetch.js installs.
+//
+// Each call is one *step*: the host maps its URL to a configured destination, sends the request and records the
+// response. *Fuel* is the host's measure of a pack's computation, and a *blob* is a body in its object store.
 //
 // Existing implementations cannot be used: they are built on sockets or `XMLHttpRequest`, parse every URL, and pass
 // every body through a stream, which costs many times the fuel of the step and would read blobs into memory.
@@ -52,6 +55,7 @@ export function durableFetch(input: unknown, init?: RequestInit | null): Promise
   }
 }
 
+/** Handles any arguments of `fetch`. */
 function fetchAny(input: unknown, init: RequestInit): Promise<FetchResponse> {
   const state = toRequestState(input, init);
   if (state.signal?.aborted) throw state.signal.reason;
@@ -73,6 +77,7 @@ function send(sent: RequestState, parts: Part[] | undefined): Promise<FetchRespo
   return ambient.steps.start({ tag: "request", val }, read, request, sent.signal);
 }
 
+/** Sends a request once its stream has been read to the end, because a step needs the whole body. */
 function sendWhenBuffered(state: RequestState, parts: Promise<Part[]>): Promise<FetchResponse> {
   const { signal } = state;
   return new Promise((resolve, reject) => {

@@ -1,4 +1,4 @@
-// Queries and URL-encoded forms.
+// Encodes and decodes queries and URL-encoded forms, for the `query` and `form` of requests and events.
 
 import { Failure } from "./failure.js";
 import { toScalar, toText } from "./text.js";

@@ -1,4 +1,7 @@
 // `FormData`, and its `multipart/form-data` encoding (RFC 7578).
+//
+// sdk/runtime/features/blob.js installs it as a global. The encoded form is a list of *parts* (see parts.ts), so a file
+// that is in the host's object store is sent without being read.
 
 import { PartsBlob, PartsFile, isForeignBlob } from "./blob.js";
 import { urlDecode } from "./fields.js";
@@ -85,8 +88,9 @@ export class PartsFormData {
   }
 
   /**
-   * The boundary is a digest of the content. It is thus the same in every replay and retry, and the content cannot
-   * contain it. A stored part counts with its ID, which was chosen after its bytes had been requested.
+   * Encodes the form. The boundary is a digest of the content, so it is the same each time that the flow runs, and the
+   * content cannot contain it. For a part in the object store, the digest covers only its ID, which whoever supplied
+   * the bytes could not know.
    */
   [EXTRACT](): Extracted {
     const sections = this.#entries.map(toSection);
@@ -151,6 +155,7 @@ function* sectionsOf(bytes: Uint8Array, boundary: string): Generator<Uint8Array>
 }
 
 function appendSection(form: PartsFormData, section: Uint8Array): void {
+  // 13 is a carriage return. Two of them, two bytes apart, end the headers.
   const isBlankLine = (byte: number, index: number) => byte === 13 && section[index - 2] === 13;
   const end = section.findIndex(isBlankLine);
   const head = codec.decode(section.subarray(0, Math.max(end, 0)));

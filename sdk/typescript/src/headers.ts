@@ -1,4 +1,7 @@
-// `Headers`. Those of a response are decoded only if the flow looks at them.
+// The global `Headers`, and the conversion of headers to and from the host's list of names and bytes.
+//
+// Those of a response are decoded only if the flow looks at them. The shortcuts here save *fuel*, the host's measure of
+// a pack's computation, on every `fetch`.
 
 import type { Header } from "./payload.js";
 import { codec, decodeLatin1, encodeLatin1 } from "./text.js";

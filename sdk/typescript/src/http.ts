@@ -1,3 +1,8 @@
+// Converts between a flow's options, such as `json` and `timeout`, and the requests and bodies that the host takes.
+//
+// Destinations, `fetch`, messages and the test host share it. `Payload` is the class of everything that has headers and
+// a body: events, signals, requests and responses.
+
 import type { Attachment, HostOptions } from "./contract.js";
 import { Failure } from "./failure.js";
 import { type Fields, entriesOf, urlDecode, urlEncode } from "./fields.js";
@@ -56,12 +61,14 @@ export class Payload implements api.Payload {
   }
 }
 
+/** Decodes a name or a value of a form. Escapes that are not UTF-8 are read in the charset that `source` declares. */
 function decodeComponent(component: string, source: Payload, label = "body"): string {
   try {
     return decodeURIComponent(component);
   } catch (error) {
     if (!(error instanceof URIError)) throw error;
   }
+  // This is `true` if the component has a malformed escape, or an unescaped character outside ASCII.
   const text = /%(?![\da-f]{2})|[^\0-\x7f]/i.test(component) || decodeBody(encodeLatin1(unescape(component)), source);
   if (text === true || text.includes("\ufffd")) throw Failure.invalidInput(`the ${label} is not URL-encoded`);
   return text;
@@ -132,7 +139,8 @@ const JSON_TYPE = contentType("application/json");
 const FORM_TYPE = contentType("application/x-www-form-urlencoded");
 
 /**
- * The stored parts of a blob are added to `attachments`. Without those, they are read.
+ * Encodes headers and a body. The parts of a `Blob` that are in the host's object store are added to `attachments`, for
+ * the host to insert. If that argument is missing, they are read into memory.
  *
  * @internal
  */
@@ -178,6 +186,7 @@ export function toRequest(method: string, path: string | URL, options: RequestOp
   const query = options.query && urlEncode(options.query);
   const request = toPayload(options, attachments) as Writable<HttpRequest>;
   request.method = method === "POST" || method === "GET" ? method : method.toUpperCase();
+  // The query replaces any fragment, which is never sent and would hide what follows it.
   request.path = query ? path.replace(/#.*|$/s, () => (/^[^#]*\?/.test(path) ? "&" : "?") + query) : path;
   return request as HttpRequest;
 }

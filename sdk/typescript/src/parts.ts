@@ -1,4 +1,7 @@
 // A body as a list of parts, each of which is in memory or in the host's object store.
+//
+// The host keeps a large response in that store as a *blob*, and gives the flow only its ID. `Blob`, `FormData`,
+// `Request` and `Response` all hold parts, so they can pass such a body on without reading it.
 
 import type { Attachment, HostResponse } from "./contract.js";
 import { encode } from "./text.js";

@@ -1,5 +1,7 @@
-// What a flow receives, as types. A failure can carry a response, and reading a payload can throw a failure, so both
-// depend on these interfaces. `http.ts` implements them.
+// The types of what a flow receives: a *payload* is the headers and body of an event, a signal or a response.
+//
+// `http.ts` implements them. They are separate to avoid an import cycle: a `Failure` can carry a response, and reading
+// a payload can throw a `Failure`.
 
 /** An HTTP header. The name is lowercase, and the value is not necessarily UTF-8. */
 export interface Header {

@@ -1,8 +1,12 @@
-// Finds out whether anything depends on a sleep, wait, call or response.
+// Finds out whether any code still depends on the promise of a sleep, a wait, a child's result or `ctx.respond`.
 //
-// A wait that has lost a race must be withdrawn, or it would consume a signal that is meant for a later wait, and no
-// loser may keep the run open. That is sound only if no code depends on it, so its promise counts its listeners.
-// Nothing tells what an `async` function is waiting for, so an `await` is a listener that never leaves.
+// Promises cannot be cancelled, but a wait that has lost a `Promise.race` must be *withdrawn* from the host. Otherwise
+// it would consume a signal that is meant for a later wait. Nor may a loser keep the run open. That is sound only if no
+// code depends on it, so steps.ts returns these promises as `Watched`, which counts its listeners.
+//
+// The runtime replaces the *combinators* (`Promise.race`, `any`, `all` and `allSettled`) with versions that stop
+// listening to their arguments, the *entrants*, once they have settled. There is no way to tell what an `async`
+// function is waiting for, so an `await` is a listener that never leaves.
 
 /**
  * A promise that depends on such a step, and reports when its last listener leaves and when another one arrives.
@@ -90,6 +94,7 @@ function settlingWith(resolve: Settle, reject: Settle): PromiseConstructor {
   return Object.assign(execute.bind(null, resolve, reject), { resolve: (promise: unknown) => promise }) as any;
 }
 
+/** Wraps a combinator. `hasLosers` is set for `race` and `any`, whose other entrants are unwanted once one has won. */
 function watching(combine: Combinator, { hasLosers }: { hasLosers: boolean }): Combinator {
   return function (values) {
     let entrants: unknown[];
@@ -109,7 +114,7 @@ function watching(combine: Combinator, { hasLosers }: { hasLosers: boolean }): C
     };
     listen(true);
     const leave = () => {
-      // If one branch of a join fails, the code of the others goes on.
+      // If one entrant of `all` fails, the callbacks of the others must still run, so those stay wanted.
       if (!hasLosers) watched = watched.filter((entrant) => !entrant.hasCallback);
       listen(false);
       watched = [];

@@ -1,4 +1,7 @@
-// The key-value store of a tenant and pack. A pack has this code only if it mentions `records`.
+// `ctx.records`, the key-value store that all runs of one tenant and pack share.
+//
+// Each call is a *step*, which the host carries out once and records. It answers with JSON in the body of the step's
+// response. The build includes this code only if the pack mentions `records`.
 
 import type { HostRange, HostWrite, Step } from "./contract.js";
 import { Failure, StepError } from "./failure.js";

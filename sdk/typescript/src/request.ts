@@ -1,4 +1,6 @@
-// `Request`, and the arguments of `fetch`, which does not create one.
+// The global `Request`, and the parsing of the arguments that it shares with `fetch`.
+//
+// Both turn them into a `RequestState`, so that `fetch` does not have to create a `Request`.
 
 import { optionalGlobal } from "./ambient.js";
 import type { BodySource } from "./body-source.js";

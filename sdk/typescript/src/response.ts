@@ -1,4 +1,4 @@
-// `Response`.
+// The global `Response`. `fetch` creates one from the host's recorded response with `fromHost`.
 
 import { ambient } from "./ambient.js";
 import { BodySource } from "./body-source.js";
@@ -166,7 +166,7 @@ export class FetchResponse extends Body {
   }
 }
 
-// These are a response before and after it has got its body, and a body.
+// Make responses and bodies cheaper to create (see shapes.ts). The first sample has no body yet, and the second has.
 keepShapes(FetchResponse.error());
 keepShapes(new FetchResponse());
 keepShapes(new BodySource([]));

@@ -1,4 +1,7 @@
-// Keeps the shapes of common objects in a pack's snapshot. This affects only the cost of creating such objects.
+// Makes common objects cheaper to create, and has no other effect.
+//
+// A *shape* is the engine's description of an object's properties, which V8 calls a hidden class. The objects that are
+// kept here become part of the *snapshot*, the memory from which every call of a pack starts.
 //
 // An object moves to another shape with each property that it gains, and the engine frees a shape with its last object.
 // Every short-lived object would therefore build all of its shapes again, instead of finding them.

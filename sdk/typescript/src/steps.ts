@@ -1,13 +1,20 @@
-// Connects a flow's promises to the contract's `steps` interface, and decides when the flow has ended.
+// The event loop of a flow: connects its promises to the host's `steps` interface, and decides when it has ended.
 //
-// A flow advances in *turns*: one completion, timer or task, followed by all promise callbacks that it causes. A turn
-// is shielded from a cancellation if the turn was that started its step or timer, and a scope is still open. Outside
-// code that awaits a promise of the scope cannot be told apart, and must not stay shielded for the rest of the run.
+// A *step* is an operation that the host carries out and records, and its *handle* is the host's number for it. A
+// *short* step is one that the run always waits for, such as a request. To *withdraw* a step is to give it up.
+// sdk/runtime/exports.js calls `follow`, then `mustWait` and `complete` in a loop, and then `finish`.
 //
-// A flow whose function has settled goes on while a short step is in flight, or a call or response that something
-// listens to. Nothing tells whether a timer or sleep that remains is a backoff or has lost a race, so the flow *skips
-// ahead* to it. If that has no effect, the run ends at no cost. Otherwise its new steps are held back until the skipped
-// time has really passed.
+// A flow advances in *turns*: one completion, timer or task, followed by all promise callbacks that it causes. Once a
+// run is cancelled, its steps fail unless they are *shielded*. `ctx.compensate` opens a *scope* and runs its function
+// in a shielded turn. A later turn is shielded if its step or timer was started in a shielded turn, and a scope is
+// still open. The second condition is needed because outside code that awaits a promise of the scope runs in the same
+// turn, and must not stay shielded for the rest of the run.
+//
+// After the flow's function has settled, the run goes on while a short step is in flight, or a call or response that
+// something listens to (see race.ts). A timer or sleep that remains may be the backoff of a retry, or may have lost a
+// race. To find out, the flow *skips ahead*: its clocks move to that time, and the timer fires. If that has no effect,
+// the run ends without waiting. Otherwise its new steps are held back until the skipped time has really passed, which
+// is measured by an *alarm*: a sleep step that the flow's own code did not start.
 
 import type { Completion, HostDue, HostErrorKind, HostResponse, Outcome, Step, StepHost } from "./contract.js";
 import { type Due, checkDue, minutes, toHostDue } from "./duration.js";
@@ -60,12 +67,15 @@ const UNLISTEN = Symbol("unlisten");
 type StepPromise<T = unknown> = Promise<T> & {
   /** Set once the host has the step. */
   [HANDLE]?: number;
-  /** Absent for a short step, because a further property would make each request more expensive. */
+  /**
+   * `pause` is a sleep, wait or alarm. A call or the response is `awaited` while something listens to it, and otherwise
+   * `detached`. A short step has no role, because a further property would make each request more expensive.
+   */
   [ROLE]?: "pause" | "detached" | "awaited";
   [SHIELDED]?: true;
   [READER]: Reader<T, any>;
   [CONTEXT]: unknown;
-  /** Until the promise has settled. They refer to it, and only a garbage collection could free such a cycle. */
+  /** Set until the promise has settled. They refer to it, and only a garbage collection could free such a cycle. */
   [RESOLVERS]?: PromiseWithResolvers<any>;
   /** Removes the listener from the request's signal. */
   [UNLISTEN]?: Task;
@@ -85,7 +95,9 @@ interface Wait {
 /** The state of a flow that has skipped ahead. */
 interface Skip {
   count: number;
+  /** The steps that start once the skipped time has really passed. */
   held: Map<StepPromise, Step>;
+  /** Whether the flow has since started a step other than a sleep or wait, opened a scope or changed its output. */
   hasEffect: boolean;
   /** Whether the alarm for the skipped time has started. */
   isCatchingUp: boolean;
@@ -158,23 +170,24 @@ export class Steps {
 
   /** Whether the current turn is shielded. */
   isShielded = false;
-  /** What the host was last told. */
+  /** Whether the host was last told to shield new steps. */
   #hostShield?: true;
+  /** The calls of `compensate` that have not ended. */
   openScopes = 0;
   /** Whether the flow knows that its run has been cancelled. */
   isCancelled = false;
   /** Whether a step ended with `cancelled` before the flow's function had settled. */
   #wasCancelledInTime = false;
-  /** The cancellation, while it has ended only an alarm, which cannot tell the flow's code. */
+  /** The cancellation, if so far it has only ended an alarm. A timer cannot throw, so the flow has not seen it. */
   #unreported?: StepError;
 
   timers?: TimerQueue;
-  /** The clock of timers, which stands still while the host holds a request. */
+  /** The clock of timers, in milliseconds. It stands still while the host postpones one of the run's requests. */
   time = 0;
   #tasks?: Task[];
   /** If `mustWait` has set this, the caller must call it instead of waiting for a completion. */
   task?: Task;
-  /** Otherwise, this is the argument for `next`. */
+  /** If there is no `task`, this is the timeout for the host's `next`, which waits for a completion. */
   timer: bigint | null = null;
 
   constructor(host: StepHost) {
@@ -478,6 +491,7 @@ export class Steps {
       this.#skip.hasEffect ||= !this.#waits?.has(promise);
       return;
     }
+    // The host applies its setting to all later steps, so it is told only of changes.
     if (promise[SHIELDED] !== this.#hostShield) this.host.shield(!!(this.#hostShield = promise[SHIELDED]));
     this.#inFlight[(promise[HANDLE] = this.host.start(step))] = promise;
     this.inFlightCount++;

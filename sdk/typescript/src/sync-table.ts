@@ -1,4 +1,13 @@
-// Applies the changes of a sync to its records, and then to the application's table. See docs/design/sync.md.
+// Applies the changes of a sync to its records, and then to the application's table.
+//
+// Webhooks and *rounds* (full listings of the provider's data) change the same keys concurrently. The host's key-value
+// *records* have conditional writes, so they decide which change is the newest, and the table then follows. Each key
+// has up to three records, of which the last two are its *entries*:
+// - `NAME/KEY` has the row.
+// - `sync:NAME/seen/KEY` has the version, time and digest of a row that exists.
+// - `sync:NAME/gone/KEY` has the version and time of a deletion.
+//
+// sync.ts calls this. See docs/design/sync.md.
 
 import type { Context } from "./context.js";
 import { Failure, StepError, unwrapFailure } from "./failure.js";
@@ -7,7 +16,7 @@ import type { SkippedRecord, SyncDefinition, SyncVersion } from "./sync.js";
 import { codec, encodeJson, toKey } from "./text.js";
 
 /**
- * A change writes three records, and a step up to 1,000.
+ * A change writes three records, and one step can write at most 1,000.
  *
  * @internal
  */
@@ -118,14 +127,14 @@ export class Table<T, Row extends object> {
           winners.push(change);
           writes.push(...this.#writesOf(change, seen, gone));
         } else if (change.kind === "listed" && !gone) {
-          // The provider still has it, so the sweep must spare it.
+          // The provider still has the key. Write its entry again, or the round would take it for missing.
           writes.push({ key: this.seen + change.key, value: seen?.value ?? { at: 0 }, version: seen?.version ?? 0 });
           writes.push({ key: this.gone + change.key, delete: true, version: 0 });
         }
       }
       if (await this.tryWrite(writes)) return winners;
       if (changes.length > 1) {
-        // A key that changes all the time must not hold up the others.
+        // Split the batch, so that a key that changes all the time does not hold up the others.
         const [first, second] = halve(changes);
         return [...(await this.record(first)), ...(await this.record(second))];
       }
@@ -169,13 +178,14 @@ export class Table<T, Row extends object> {
     const seenWrite = { key: this.seen + key, version: seen?.version ?? 0 };
     const goneWrite = { key: this.gone + key, version: gone?.version ?? 0 };
     if (!row) {
-      // A repeated deletion must not let in what the first one keeps out.
+      // A repeated deletion must not weaken the first. One without a version blocks every later webhook, so it stays
+      // without one.
       if (gone && gone.value.version === undefined) version = undefined;
       at = Math.max(at, gone?.value.at ?? at);
       const value = { version, at };
       return [{ key: this.rows + key, delete: true }, { ...seenWrite, delete: true }, { ...goneWrite, value }];
     }
-    // A round that finds nothing new writes the same bytes, and so adds nothing to the feed.
+    // A round that finds nothing new writes the same bytes, and so adds nothing to the records' change feed.
     if (kind === "listed" && seen && seen.value.digest === digest && seen.value.version === version) at = seen.value.at;
     const value = { version, at, digest };
     return [{ key: this.rows + key, value: row }, { ...seenWrite, value }, { ...goneWrite, delete: true }];
@@ -229,6 +239,7 @@ export class Table<T, Row extends object> {
 
 /** Decides whether a change is newer than what is known about its key. */
 function wins({ kind, row, version, at }: Change<unknown>, seen?: Entry, gone?: Entry): boolean {
+  // A listed record whose row is unusable must not replace the stored row.
   if (kind === "listed" && !row) return false;
   const known = seen ?? gone;
   if (!known) return true;
@@ -239,9 +250,11 @@ function wins({ kind, row, version, at }: Change<unknown>, seen?: Entry, gone?: 
     case "deleted":
       return order >= 0;
     case "edited":
+      // At equal versions, a deletion stands, and otherwise the later change wins.
       return order > 0 || (order === 0 && !gone && at >= known.at);
     case "listed":
       if (order > 0) return true;
+      // A listing with a lower version is probably stale, unless the stored change is old.
       return order === 0 || gone ? at >= known.at : at - LISTING_LAG_MS_MAX >= known.at;
   }
 }
@@ -253,7 +266,8 @@ function compare(left: Entry["version"], right: Entry["version"]): number {
 }
 
 /**
- * Text is never compared as such, because "10" precedes "9", and times can have different offsets.
+ * Converts a version to a number. Text cannot be compared, because "10" precedes "9", and times can have different
+ * offsets.
  *
  * @internal
  */

@@ -1,4 +1,14 @@
-// The helper for paged syncs, and its rounds. sdk/rust/src/sync.rs does the same. See docs/design/sync.md.
+// The helper for paged syncs, which keeps a table of the application equal to a provider's data.
+//
+// Changes come from webhooks and from *rounds*. A round saves everything that the provider lists, and deletes the rows
+// of everything else. Each execution of its flow deals with one page, and passes its `Position` to the next.
+//
+// Deletions are found by mark and sweep. Saving a key writes its `seen` *entry*, a record in the host's key-value store
+// (see sync-table.ts). After the first *pass* over all pages, the entries that have not been written are swept, and a
+// row without one is *missing*. Pages can shift while they are read, so missing rows are deleted only once another pass
+// has found none of them.
+//
+// sdk/rust/src/sync.rs does the same. See docs/design/sync.md.
 
 import { ambient } from "./ambient.js";
 import type { Context } from "./context.js";
@@ -13,10 +23,10 @@ const PASSES_MAX = 4;
 const REPEATED_PAGES_MAX = 10;
 /** A provider that filters after paging can have many empty pages in a row. */
 const EMPTY_PAGES_MAX = 1_000;
-/** How long a deletion keeps out the late webhooks of its key. */
+/** How long a deletion is remembered, so that a late webhook cannot bring its row back. */
 const DELETION_LIFETIME_MS = 7 * 86_400_000;
 const REPORTED_RECORDS_MAX = 100;
-/** If this many records are skipped and none is saved, the fault is hardly in the data. */
+/** If this many records are skipped and none is saved, the round fails, because the pack is probably at fault. */
 const SUSPECT_SKIPS_MIN = 10;
 
 /** A number that grows with each edit, or a time. Text must be a number or ISO 8601, or else it is unknown. */
@@ -112,17 +122,18 @@ interface Pass {
   listed: number;
   hasKeys: boolean;
   total?: number;
-  /** The fingerprint of the previous page's keys, and how many pages in a row have made no progress. */
+  /** The fingerprint of the previous page's keys. */
   keys?: string;
+  /** How many pages in a row have repeated the cursor or the keys of the one before. */
   stalled: number;
-  /** The fingerprint of an earlier cursor, to which a cycle returns. */
+  /** The fingerprint of an earlier cursor. If that cursor comes up again, the pages form a cycle. */
   landmark?: string;
   /** How many of the stored rows the round has and has not seen. */
   found: number;
   missing: number;
 }
 
-/** Where a round goes on. */
+/** The state of a round, which each execution passes to the next. */
 interface Position {
   round: number;
   at: number;
@@ -132,12 +143,12 @@ interface Position {
   after?: string;
   pass: Pass;
   passes: number;
-  /** How many rows were missing after the previous pass, if that was whole. */
+  /** How many rows were missing after the previous pass, if that pass listed as many records as it should. */
   missing?: number;
   report: SyncReport;
 }
 
-/** Defines a paged sync. It handles rounds, untidy pages, webhooks that overtake a round, and deletions. */
+/** Defines a paged sync. It copes with pages that repeat or miss records, and with webhooks during a round. */
 export function sync<T, Row extends object = object, Cursor = unknown>(
   definition: SyncDefinition<T, Row, Cursor>,
 ): Sync<T> {
@@ -261,7 +272,8 @@ class Round<T, Row extends object> {
     // Pages shift, so one pass can miss a record that exists. Another pass must find none of the missing ones.
     const isWhole = pass.listed >= (pass.total ?? 0) && (pass.hasKeys || pass.listed === 0);
     const isLast = position.passes >= PASSES_MAX;
-    // Duplicates may stand in for missed records, or the total may count them.
+    // A duplicate can take the place of a missed record, so the distinct rows must reach the total too. The last pass
+    // does without that, because the provider's total may count the duplicates.
     const isConfirmed = isWhole && pass.missing === position.missing && (pass.found >= (pass.total ?? 0) || isLast);
     if (isConfirmed) {
       position.phase = "mark";
@@ -289,7 +301,8 @@ class Round<T, Row extends object> {
     const position = this.#position;
     const { gone } = this.#table;
     const isExpired = ({ at }: Entry) => at + DELETION_LIFETIME_MS < position.at;
-    // An expired one is deleted once more, in case a run has saved its row and was cancelled before it could notice.
+    // The row of an expired entry is deleted once more, in case a run has saved it and was cancelled before it could
+    // notice the deletion.
     const due = (await this.#nextRecords<Entry>(gone)).filter(({ value }) => !value.done || isExpired(value));
     const accepted = await this.#table.write(due.map(({ key }) => ({ key: key.slice(gone.length) })));
     const writes: RecordWrite[] = [];
@@ -330,7 +343,7 @@ function turnPage(pass: Pass, next: unknown, pageKeys: string[]): void {
   if (pass.stalled >= stalledMax || (!isSameCursor && cursor === pass.landmark)) {
     throw Failure.reject(`the listing repeats itself after ${pass.pages} pages: check the \`next\` of its pages`);
   }
-  // Moving the landmark at each power of two finds a cycle of any length.
+  // Moving the landmark at each power of two finds a cycle of any length (Brent's algorithm).
   if ((pass.pages & (pass.pages - 1)) === 0) pass.landmark = cursor;
   pass.cursor = next;
   pass.keys = keys;

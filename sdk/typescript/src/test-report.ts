@@ -1,4 +1,6 @@
 // What flows have done, as the host reports it. `test_host/report.rs` in the host defines the format.
+//
+// `TestHost` in testing.ts gets such a report for each batch of commands, and converts it with these functions.
 
 import type { Output } from "./context.js";
 import type { Due } from "./duration.js";

@@ -1,10 +1,13 @@
-// Converts between bytes, text and JSON.
+// Converts between bytes, text and JSON, for everything that a flow exchanges with the host.
+//
+// No value may change silently: large integers become a `BigInt`, and a value that JSON cannot hold is refused. The
+// shortcuts save *fuel*, the host's measure of a pack's computation.
 
 import { Failure } from "./failure.js";
 
 const JSON_TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
 const INTEGER_KEY = "\0integer";
-/** A pack replaces the global one. */
+/** The standard function. The runtime replaces the global one with a version that calls this module. */
 const { stringify } = JSON;
 const { getPrototypeOf, prototype: PLAIN } = Object;
 const { isArray } = Array;
@@ -118,6 +121,7 @@ export function stringifyJson(value: unknown, space?: string | number): string |
 /** Writes integers as marked strings, and then unquotes them. The mark grows until no other string has it. */
 function stringifyWithBigInts(value: unknown, space?: string | number): string {
   for (let mark = "integer:"; ; mark += mark) {
+    // The strings that were unquoted, less the integers that were marked. Any surplus was a real string.
     let surplus = 0;
     const quote = (_: string, value: unknown) => (typeof value === "bigint" ? (surplus--, mark + value) : value);
     const unquote = (_: string, digits: string) => (surplus++, digits);

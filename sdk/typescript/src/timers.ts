@@ -1,8 +1,12 @@
-// `setTimeout` and its relatives.
+// `setTimeout` and its relatives, which sdk/runtime/features/timers.js installs as globals.
 //
-// Timers are entries in a queue, and run on the host's timer, which sees a request as one attempt and stores nothing
-// unless it fires. That needs a step in flight. Without one, a sleep serves as the *alarm*. Every decision depends only
-// on the journal, and is therefore the same in a replay.
+// Timers are entries in a queue, which the event loop in steps.ts polls. While a *step* (an operation of the host, such
+// as a request) is in flight, the first timer becomes the timeout of the wait for that step. The host stores nothing
+// for such a timeout unless it fires, and does not count attempts that it retries. With no step in flight, a sleep step
+// serves as the *alarm*.
+//
+// Every decision depends only on what the host has recorded, and is therefore the same if it runs the flow again. A
+// *shielded* timer was set within `ctx.compensate`, and keeps working after the run is cancelled.
 
 import { ambient } from "./ambient.js";
 import { days } from "./duration.js";
@@ -33,6 +37,7 @@ export class Timer {
   isReferenced = true;
   /** If this returns `false`, the timer runs none of the flow's code, and is not worth a step. */
   isObserved?: () => boolean;
+  /** Whether it has been moved out of the main queue, because nothing observes it. */
   isParked = false;
   readonly isShielded = ambient.steps.isShielded;
   isClosed = false;
@@ -100,7 +105,7 @@ class Timers implements TimerQueue {
   #sequence = 0;
   #burst = 0;
   #idleAlarms = 0;
-  /** How many more timers that are not shielded may fire. It is set when the first one does after a cancellation. */
+  /** How many more unshielded timers may fire. It is set when the first one fires after a cancellation. */
   #allowance?: number;
 
   constructor(steps: Steps) {
@@ -182,6 +187,7 @@ class Timers implements TimerQueue {
   #mayFire(timer: Timer): boolean {
     if (this.#allowance === 0 && !this.#isShielded(timer)) return false;
     const { horizon } = this.#steps;
+    // The horizon is finite once the flow's function has settled. Intervals then stop, and so do distant timers.
     return horizon === Infinity || (timer.kind !== "interval" && (timer.due <= horizon || !!timer.isObserved));
   }
 
@@ -237,6 +243,7 @@ class Timers implements TimerQueue {
 
 const compare = (left: Timer, right: Timer) => left.due - right.due || left.sequence - right.sequence;
 
+/** Returns the index at which `timer` is, or belongs, in a sorted list. */
 function positionOf(timer: Timer, list: Timer[]): number {
   let low = 0;
   for (let high = list.length; low < high; ) {

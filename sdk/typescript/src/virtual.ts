@@ -1,4 +1,7 @@
 // Deterministic replacements for `Date` and `Math.random`.
+//
+// The host may run a flow again from the start, and the flow must then see the same values. sdk/runtime/globals.js
+// installs these.
 
 /** Replaces `Date.now`, and returns a `Date` constructor that also reads the current time from `now`. */
 export function virtualDate(now: () => number): DateConstructor {
