@@ -1,5 +1,8 @@
 // Bundles a TypeScript or JavaScript module with the SDK, and takes a snapshot of the engine that has evaluated it.
 //
+// `forebay pack build` runs this in Node.js. The *engine* is QuickJS, compiled to Wasm. The *snapshot* is its memory
+// after the module's top-level code has run, from which every call of the pack then starts.
+//
 // Usage, in the pack's directory: node build.js ENTRY IMPORT...
 // Reads `sdk/` and `manifest.json` next to this file, and writes the core module `pack.wasm` there. If the manifest
 // lists `tests`, the module runs those files instead of the pack's flows. See testing/exports.js.
@@ -45,6 +48,7 @@ const MESSAGES_MAX = 10;
 /** A mistake of the author's, which is reported without a stack. */
 class BuildError extends Error {}
 
+/** The esbuild plugin that provides `forebay-sdk`, and the host's interfaces as `host:NAME`. */
 const modules = {
   name: "forebay",
   setup({ onResolve, onLoad }) {
@@ -281,6 +285,7 @@ async function build() {
 
   isDeferred = false;
   let result = await snapshot();
+  // Top-level code that needs the host throws this marker. The pack is then built again, to run that code later.
   const need = /forebay:needs-host\((.*?)\)/.exec(result.message)?.[1];
   if (need && !isTest) {
     console.error(

@@ -1,4 +1,5 @@
-// Evaluates a bundle in the engine, whose source is in sdk/engine, and takes a snapshot of the result.
+// Evaluates a bundle in the engine (QuickJS, built from sdk/engine) for `build.js`, and takes a snapshot of the result:
+// a Wasm module that starts with the memory which the evaluation has left.
 //
 // Node.js runs the engine, because it compiles lazily and so starts at once. The engine's memory then replaces the
 // module's initial data. Nothing else has changed: the table is constant, and the stack pointer is back at its start.

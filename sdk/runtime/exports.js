@@ -1,4 +1,7 @@
-// The component's entry point: converts between the contract's types and the SDK's.
+// The entry point of a pack's Wasm component. The engine calls the functions of `forebayEngine.flow` for the host.
+//
+// They convert the types of wit/ to those of the SDK, call the pack's connector, and *lower* its result, which means
+// converting it back. `build.js` provides the modules `host:*` (the host's interfaces) and `pack:*` (generated code).
 
 import { finishBuilding, steps } from "./globals.js";
 
@@ -42,6 +45,7 @@ forebayEngine.flow = {
   run: guarded((event, state, readings) => {
     const ctx = createContext(event, state, readings);
     steps.follow(run, ctx, (value) => ctx.encodeResult(value));
+    // The event loop: run all promise callbacks, and then either a task or the next completion from the host.
     for (runJobs(); steps.mustWait(); runJobs()) {
       if (steps.task) steps.task();
       else steps.complete(stepHost.next(steps.timer));

@@ -1,4 +1,8 @@
 // Installs the globals that a pack sees. This module is evaluated before the author's code.
+//
+// The time and random numbers come from the host, which repeats them if it runs a flow again. While `building` is set,
+// top-level code is running at build time, where there is no host (see load-time.js). Globals that only some packs need
+// are in `features/`.
 
 import clock from "host:clock";
 import codecs from "host:codecs";
@@ -77,6 +81,7 @@ function now() {
     return 0;
   }
   const time = Number(clock.now());
+  // After a flow has returned, its clock can be ahead of the host's. See sdk/steps.ts.
   return time > ambient.steps.skippedTo ? time : ambient.steps.skippedTo;
 }
 

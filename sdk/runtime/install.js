@@ -1,4 +1,4 @@
-// Defines the globals of features. See features.js.
+// Defines the globals of *features*, the optional parts of the runtime that features.js lists.
 
 /** Defines properties that are writable but not enumerable, as built-in ones are. */
 export function install(values, target = globalThis) {

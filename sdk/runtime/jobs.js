@@ -1,4 +1,6 @@
 // Runs the engine's queue of promise callbacks, and remembers the rejections that nobody has handled.
+//
+// A *job* is one such callback. The event loop in exports.js calls `runJobs` each time before it waits for the host.
 
 import { stopWatching, watchNextThrow } from "./stack.js";
 

@@ -1,4 +1,7 @@
-// Top-level code runs at build time, where the host's imports do not exist and every result is frozen in the snapshot.
+// Detects top-level code that needs the host.
+//
+// Top-level code runs at build time, where the host's imports do not exist. Its results are frozen in the *snapshot*,
+// the memory from which every call of the pack starts.
 //
 // A time or a random seed from there would be the same in every run. If top-level code needs the host, `build.js`
 // therefore builds the pack again, so that its modules are evaluated at the start of each call.

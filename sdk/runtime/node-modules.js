@@ -1,4 +1,4 @@
-// Resolves Node's built-in modules to the files in `node/`.
+// The esbuild plugin with which `build.js` resolves Node's built-in modules to the files in `node/`.
 //
 // The pack's own code cannot import the others. Its packages can, because many import more than they use. They get a
 // module that has the real constants, and throws when anything else is used.

@@ -1,4 +1,4 @@
-// Exceptions to the rule that a package is bundled as for a browser.
+// The esbuild plugin with the exceptions to the rule that `build.js` bundles an npm package as for a browser.
 
 import { createHash } from "node:crypto";
 import { readFileSync } from "node:fs";

@@ -1,4 +1,7 @@
-// Finds the features that a pack needs. See features.js.
+// Finds the *features* that a pack needs: the optional parts of the runtime, such as `URL`, which features.js lists.
+//
+// `build.js` calls this before each build. It bundles the pack's code without the runtime, and looks for the names of
+// features in it. A feature can mention further ones, so this repeats until none is added.
 
 import { readdirSync } from "node:fs";
 import { dirname, resolve, sep } from "node:path";
@@ -32,6 +35,7 @@ const withoutCore = {
 async function findWords(code) {
   // Defining a method is not a use of it. `Buffer` has its own `toLocaleString`, for example.
   const uses = code.replace(/(?<=\.prototype\.)\w+(?= = )/g, "_");
+  // esbuild serves as the parser. `define` marks each use of a global, and `mangleCache` lists the properties.
   const { code: marked, mangleCache: properties } = await transform(uses, {
     define: Object.fromEntries(WORDS.map((word) => [word, `forebayGlobal$${word}`])),
     mangleProps: new RegExp(`^(${WORDS.join("|").replaceAll("$", "\\$")})$`),

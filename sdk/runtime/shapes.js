@@ -1,4 +1,7 @@
-// Keeps the shapes of the objects that nearly every run creates.
+// Makes the objects that nearly every run creates cheaper, and has no other effect.
+//
+// A *shape* is the engine's description of an object's properties, which V8 calls a hidden class. The engine frees a
+// shape with its last object, so this keeps one sample of each alive. See sdk/shapes.ts.
 
 import { keepShapes } from "./sdk/shapes.js";
 

@@ -1,4 +1,7 @@
 // Replaces the initial memory of a WebAssembly module.
+//
+// engine.js uses this to store the engine's memory after a pack's top-level code has run. The binary format is that of
+// https://webassembly.github.io/spec/core/binary/modules.html.
 
 const HEADER_BYTES = 8;
 const SECTION = { memory: 5, data: 11, dataCount: 12 };
@@ -46,8 +49,9 @@ export function withMemory(module, memory) {
 function dataSection(memory) {
   const words = new Int32Array(memory.buffer);
   const isEmpty = (block) => {
-    // The host frees the pages from the first data onwards when a pool slot passes to another pack. The stack comes
-    // first, and would otherwise stay resident in every slot that the pack has ever used.
+    // The first block is stored even if it is empty. The host keeps a pool of memories, and when one passes to another
+    // pack, it frees only the pages from the first data onwards. The stack comes before all other data, and would
+    // otherwise stay resident in every memory that the pack has ever used.
     if (block === 0) return false;
     for (let index = block / 4; index < (block + BLOCK_BYTES) / 4; index++) if (words[index] !== 0) return false;
     return true;

@@ -1,4 +1,6 @@
 // Public and private keys, and their signatures. The engine computes them: see sdk/engine/src/keys.rs.
+//
+// `crypto.subtle` and `node:crypto` both wrap the `AsymmetricKey` of this file.
 
 import { randomBytes } from "./primitives.js";
 

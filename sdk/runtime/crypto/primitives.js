@@ -1,4 +1,7 @@
 // What the host provides for cryptography: digests, HMAC and random bytes.
+//
+// `crypto.subtle` and `node:crypto` are built on these. While `building` is set, top-level code is running at build
+// time, where there is no host. `needHost` then makes the build defer that code to each call (see ../load-time.js).
 
 import codecs from "host:codecs";
 import random from "host:random";

@@ -1,3 +1,5 @@
+// Installs `Blob`, `File` and `FormData`, if the pack mentions them. See ../features.js.
+
 import { install } from "../install.js";
 import { ambient } from "../sdk/ambient.js";
 import { PartsBlob, PartsFile, createBlob } from "../sdk/blob.js";

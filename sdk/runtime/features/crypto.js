@@ -1,4 +1,4 @@
-// Web Crypto.
+// Installs Web Crypto, if the pack mentions it. Its random values come from the host. See ../features.js.
 
 import { RANDOM_BYTES_MAX, randomBytes } from "../crypto/primitives.js";
 import { CryptoKey, SubtleCrypto } from "../crypto/subtle.js";
@@ -21,6 +21,7 @@ class Crypto {
 
   randomUUID() {
     const bytes = randomBytes(16);
+    // Set the version (4) and the variant of RFC 9562.
     bytes[6] = (bytes[6] & 0x0f) | 0x40;
     bytes[8] = (bytes[8] & 0x3f) | 0x80;
     const hex = bytes.toHex();

@@ -49,6 +49,7 @@ function parseLegacy(text, date) {
   const tokens = text.match(TOKEN) ?? [];
   const skip = (token) => tokens[0] === token && tokens.shift();
   const time = [];
+  // Whether a number can be the next field of the time: its minutes, seconds or milliseconds.
   const continuesTime = (number) => number < [0, 60, 60, 1000][time.length];
   const finishTime = (number) => time.push(number, ...Array(3 - time.length).fill(0));
   let hasNumber = date.length > 0;

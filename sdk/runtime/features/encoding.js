@@ -98,12 +98,14 @@ class TextDecoder {
     if (this.#encoding === "utf-8") {
       let start = length - 1;
       while (start > earliest && isContinuation(bytes[start])) start--;
+      // The number of leading ones in the first byte is the length of a UTF-8 sequence.
       const sequenceLength = Math.clz32(~bytes[start] << 24);
       return sequenceLength > length - start && sequenceLength > 1 ? start : length;
     }
     if (this.#encoding.startsWith("utf-16")) {
       const end = length - (length % 2);
       const highByte = bytes[end - (this.#encoding === "utf-16le" ? 1 : 2)];
+      // A high surrogate has to wait for the other half of its pair.
       return (highByte & 0xfc) === 0xd8 ? end - 2 : end;
     }
     // Its escape sequences apply to the rest of the stream.

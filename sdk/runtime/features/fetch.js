@@ -1,3 +1,5 @@
+// Installs `fetch`, `Headers` and `Response`, if the pack mentions them. See ../features.js.
+
 import { install } from "../install.js";
 import manifest from "../manifest.json";
 import { ambient } from "../sdk/ambient.js";

@@ -1,3 +1,5 @@
+// Installs `Intl.Locale`, if the pack mentions it. See ../features.js.
+
 import { install } from "../install.js";
 import { Locale } from "../intl/locale.js";
 

@@ -1,3 +1,5 @@
+// Installs `Intl.supportedValuesOf`, if the pack mentions it. See ../features.js.
+
 import { store } from "intl:values";
 
 import { install } from "../install.js";

@@ -1,3 +1,5 @@
+// Installs `String.prototype.localeCompare`, if the pack mentions it. See ../features.js.
+
 import { install } from "../install.js";
 import { Collator } from "../intl/collator.js";
 import { reusing } from "../intl/options.js";

@@ -1,4 +1,4 @@
-// The extent of the table of time zones.
+// The years that the table of time zone transitions covers. extract/zones.js writes it, and time-zone.js reads it.
 
 export const DAY_MS = 86_400_000;
 

@@ -1,4 +1,7 @@
 // `Intl.Collator`.
+//
+// The module `intl:collation` has the data, which extract/collation.js takes from Node.js when the pack is built.
+// store.js describes its format.
 
 import { store } from "intl:collation";
 

@@ -1,4 +1,7 @@
 // `Intl.DateTimeFormat`, for the Gregorian calendar. extract/dates.js describes the patterns.
+//
+// The module `intl:dates` has the data, which extract/dates.js takes from Node.js when the pack is built. store.js
+// describes its format.
 
 import { store } from "intl:dates";
 
@@ -175,6 +178,7 @@ export class DateTimeFormat {
     const fields = Object.assign({}, ...this.#patterns.filter(Array.isArray).map(([first]) => store.get(first)));
     const hourCycle = this.#fields.hour || timeStyle ? this.#hourCycle : undefined;
     const resolved = { locale: this.#locale, calendar, numberingSystem, timeZone: this.#zone.id, hourCycle };
+    // "h11" and "h12" sort before "h2", and "h23" and "h24" after it.
     resolved.hour12 = hourCycle && hourCycle < "h2";
     for (const name in CHOICES) if (name !== "timeZoneName") resolved[name] = fields[name];
     return withoutUndefined({ ...resolved, fractionalSecondDigits, timeZoneName, dateStyle, timeStyle });

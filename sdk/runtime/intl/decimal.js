@@ -60,6 +60,7 @@ export function readDigitOptions(options, minDefault, maxDefault, notation) {
   return digits;
 }
 
+/** Returns whether keeping only `kept` digits rounds away from zero. */
 function roundsAway({ negative, digits }, kept, mode) {
   if (mode.startsWith("half")) {
     const rest = kept < 0 ? "0" : digits.slice(kept);

@@ -1,4 +1,7 @@
-// The options by which the stores' trees are indexed. The build and the runtime must agree on them.
+// The options of `Intl` by which its data is indexed, each with its possible values.
+//
+// The build (extract/) stores one result for each combination, as a tree with one level for each option, or
+// *dimension*. The formatters walk that tree in the pack (see store.js), so both must agree on these lists.
 
 export const WIDTHS = ["long", "short", "narrow"];
 

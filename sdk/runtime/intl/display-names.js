@@ -1,4 +1,7 @@
 // `Intl.DisplayNames`.
+//
+// The module `intl:display-names` has the data, which extract/locales.js takes from Node.js when the pack is built.
+// store.js describes its format.
 
 import { store } from "intl:display-names";
 

@@ -1,4 +1,7 @@
 // `Intl.ListFormat`.
+//
+// The module `intl:lists` has the data, which extract/phrases.js takes from Node.js when the pack is built. store.js
+// describes its format.
 
 import { store } from "intl:lists";
 

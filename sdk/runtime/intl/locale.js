@@ -1,4 +1,7 @@
 // `Intl.Locale`.
+//
+// The module `intl:locales` has the data, which extract/locales.js takes from Node.js when the pack is built. store.js
+// describes its format.
 
 import { store } from "intl:locales";
 

@@ -1,4 +1,7 @@
 // Chooses among the locales of a pack. A locale that Node.js knows but the pack lacks is an error, never a fallback.
+//
+// The module `intl:tags` has the data, which extract/locales.js takes from Node.js when the pack is built. store.js
+// describes its format.
 
 import { store } from "intl:tags";
 

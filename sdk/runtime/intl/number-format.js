@@ -1,4 +1,7 @@
 // `Intl.NumberFormat`. extract/numbers.js describes the layouts.
+//
+// The module `intl:numbers` has the data, which extract/numbers.js takes from Node.js when the pack is built. store.js
+// describes its format.
 
 import { store } from "intl:numbers";
 

@@ -1,4 +1,4 @@
-// Reads options, and reports what a pack cannot do.
+// Reads and validates options for the classes of `Intl`, and creates the errors for what a pack cannot do.
 
 /** This is not a `RangeError`, which callers catch to learn that their input is invalid. */
 export const unsupported = (what, remedy) => new Error(`${what} is not supported in a pack: ${remedy}`);

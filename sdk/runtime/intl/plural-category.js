@@ -1,4 +1,4 @@
-// Applies CLDR's plural rules.
+// Applies the plural rules of CLDR, the Unicode locale data. extract/phrases.js generates `intl:plurals` for the pack.
 
 import { rules } from "intl:plurals";
 

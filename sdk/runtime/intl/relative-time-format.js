@@ -1,4 +1,7 @@
 // `Intl.RelativeTimeFormat`.
+//
+// The module `intl:relative-times` has the data, which extract/phrases.js takes from Node.js when the pack is built.
+// store.js describes its format.
 
 import { store } from "intl:relative-times";
 

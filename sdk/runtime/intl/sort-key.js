@@ -1,4 +1,7 @@
 // Computes sort keys as the Unicode Collation Algorithm does. extract/collation.js describes the table.
+//
+// `Intl.Collator` compares these keys. A character's *primary* weight tells letters apart, its *secondary* one accents,
+// and its *tertiary* one case. A *contraction* is a sequence that sorts as one letter, such as "ch" in Czech.
 
 import { unsupported } from "./options.js";
 

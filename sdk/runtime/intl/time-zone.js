@@ -1,4 +1,4 @@
-// Offsets and names of time zones.
+// Offsets and names of time zones, for `Intl.DateTimeFormat`. extract/zones.js generates `intl:zones` for the pack.
 
 import { store } from "intl:zones";
 
@@ -44,6 +44,7 @@ class TimeZone {
     this.#offsets = offsets;
     let start = 0;
     for (let position = 0; position < sequence.length; position++) {
+      // Each character is an index into `steps`, plus 35. A step has the seconds since the last one, and the new kind.
       const step = steps[sequence.charCodeAt(position) - 35];
       this.#starts.push((start += step[0] * 1000));
       this.#kinds.push(step[1]);
@@ -87,6 +88,7 @@ class TimeZone {
     const size = Math.abs(offset);
     const fields = { h: Math.floor(size / 3600), m: Math.floor(size / 60) % 60, s: size % 60 };
     const precision = fields.s ? 3 : fields.m ? 2 : 1;
+    // The seven formats go from -h:m:s to +h:m:s, with that of a zero offset at index 3.
     return offsetFormats[width][3 + Math.sign(offset) * precision].replace(/\{(.)(\d)\}/g, (_, field, length) =>
       localizeDigits(String(fields[field]).padStart(length, "0"), digits),
     );

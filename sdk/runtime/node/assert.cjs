@@ -1,4 +1,4 @@
-// Node's assertions, with shorter default messages.
+// `node:assert` for packs, with shorter default messages than Node's.
 
 const isDeepStrictEqual = require("./deep-equal.cjs");
 

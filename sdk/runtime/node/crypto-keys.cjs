@@ -1,4 +1,4 @@
-// The keys of node:crypto.
+// The keys of `node:crypto` for packs: `KeyObject`, and the reading and generating of keys. crypto.cjs exports them.
 
 const { AsymmetricKey, CURVES, toBase64Url } = require("../crypto/keys.js");
 const { viewBytes } = require("../utf8.js");

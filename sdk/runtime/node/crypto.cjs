@@ -1,4 +1,4 @@
-// Hashes, HMAC, signatures and random values.
+// `node:crypto` for packs: hashes, HMAC, signatures and random values. Its other functions throw.
 
 const { DIGEST_PART_BYTES, OpenDigest, RANDOM_BYTES_MAX, digest, isSameSecret } = require("../crypto/primitives.js");
 const { crypto: webcrypto } = require("../features/crypto.js");

@@ -1,4 +1,4 @@
-// The `events` package, and the functions that Node.js has gained since it was written.
+// `node:events` for packs: the `events` package, and the functions that Node.js has gained since it was written.
 
 const EventEmitter = require("events/");
 

@@ -1,1 +1,3 @@
+// `node:http` for packs, which can only make requests.
+
 module.exports = require("./http-client.cjs")("http");

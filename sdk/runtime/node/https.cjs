@@ -1,1 +1,3 @@
+// `node:https` for packs, which can only make requests.
+
 module.exports = require("./http-client.cjs")("https");

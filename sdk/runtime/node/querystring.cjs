@@ -1,1 +1,3 @@
+// `node:querystring` for packs, from unenv.
+
 module.exports = require("unenv/node/querystring").default;

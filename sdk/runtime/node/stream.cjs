@@ -1,4 +1,5 @@
-// Node's own streams, from readable-stream, which leaves out the conversions to and from web streams.
+// `node:stream` for packs. It is Node's own code, from readable-stream, which lacks the conversions to and from web
+// streams.
 
 const Stream = require("readable-stream/lib/stream.js");
 

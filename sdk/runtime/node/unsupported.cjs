@@ -1,4 +1,6 @@
 // Stands in for the parts of Node.js that a pack does not have. Importing them succeeds, and using them throws.
+//
+// The other files here wrap their exports with it. ../node-modules.js also uses it for the modules that have no file.
 
 /** Properties that bundlers, promises and serializers probe for. */
 const PROBED = ["__esModule", "default", "then", "toJSON"];

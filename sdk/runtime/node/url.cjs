@@ -1,4 +1,4 @@
-// The legacy functions are Node's own code, from unenv.
+// `node:url` for packs. The legacy functions are Node's own code, from unenv.
 
 const { toUnicode } = require("punycode/");
 const url = require("unenv/node/url").default;

@@ -1,4 +1,4 @@
-// `inspect` and `format` are Node's own code, from node-inspect-extracted.
+// `node:util` for packs. `inspect` and `format` are Node's own code, from node-inspect-extracted.
 
 // The package copies the methods of this global while it loads.
 globalThis.Atomics = {};

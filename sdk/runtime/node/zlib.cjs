@@ -1,4 +1,4 @@
-// The functions that convert a whole buffer, from pako, a port of zlib.
+// `node:zlib` for packs: only the functions that convert a whole buffer. They use pako, a port of zlib.
 
 const { Deflate, Inflate, constants } = require("pako");
 

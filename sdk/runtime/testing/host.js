@@ -1,4 +1,7 @@
 // Stands in for the host's `log` in unit tests, and connects their `TestHost`s to the host that runs the pack.
+//
+// The tests run as a flow in the sandbox, so a `TestHost` sends its commands as a request to the reserved destination
+// `test-host`.
 
 import steps from "host:steps";
 

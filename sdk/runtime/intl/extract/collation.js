@@ -4,6 +4,10 @@
 // One that sorts between `x` and `x` followed by the last character is an expansion that starts with `x`, as "æ" is.
 // Its lower weights follow from comparing it with its spelling in plain letters. The table is then tested against
 // Node.js, and a locale whose rules do not fit this model gets none.
+//
+// A *collation element* has three weights: the primary one tells letters apart, the secondary one accents, and the
+// tertiary one case. A *contraction* is a sequence that sorts as one letter, such as "ch" in Czech, and an *expansion*
+// is a character that sorts as several.
 
 import { COMMON, Collation, PAGE_SIZE } from "../sort-key.js";
 import { Store } from "../store.js";

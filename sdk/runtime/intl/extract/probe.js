@@ -1,4 +1,6 @@
-// Helpers that several extractors share.
+// Helpers for the extractors, which learn the formats of a locale at build time by probing the `Intl` of Node.js.
+//
+// See index.js for why.
 
 const NUMBER_PARTS = ["integer", "group", "decimal", "fraction"];
 

@@ -1,1 +1,3 @@
+// `node:assert/strict` for packs.
+
 module.exports = require("../assert.cjs").strict;

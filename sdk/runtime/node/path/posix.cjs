@@ -1,1 +1,3 @@
+// `node:path/posix` for packs, which is the same as `node:path`.
+
 module.exports = require("../path.cjs");

@@ -1,1 +1,3 @@
+// `node:stream/promises` for packs.
+
 module.exports = require("../stream.cjs").promises;

@@ -1,1 +1,3 @@
+// `node:stream/web` for packs, which are the global web streams.
+
 module.exports = { ...require("../../features/streams.js"), TextDecoderStream, TextEncoderStream };

@@ -1,3 +1,5 @@
+// `node:timers/promises` for packs, on top of the global timers.
+
 const abortError = require("../abort-error.cjs");
 
 /** Returns a promise of `value` for a timer that `start` sets and `clear` cancels. */

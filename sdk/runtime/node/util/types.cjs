@@ -1,3 +1,5 @@
+// `node:util/types` for packs. Most checks go by the value's string tag.
+
 const tagOf = (value) => Object.prototype.toString.call(value).slice("[object ".length, -1);
 
 const BOXED = ["BigInt", "Boolean", "Number", "String", "Symbol"];
