@@ -1,4 +1,6 @@
-// UI components shared by the views.
+// UI components shared by the views. Each is a function that returns DOM nodes, which `h` in dom.js creates.
+//
+// A *tone*, such as `good` or `warn`, selects a colour (see states.js).
 
 import { withQuery } from "./api.js";
 import { h } from "./dom.js";

@@ -1,4 +1,5 @@
-// Auto-refresh. Refreshes never overlap, and stop while the page is hidden.
+// The timer with which main.js renders the current view again. Refreshes never overlap, and stop while the page is
+// hidden.
 
 import { ApiError } from "./api.js";
 

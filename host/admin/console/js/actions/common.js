@@ -1,4 +1,4 @@
-// Helpers shared by all actions.
+// Helpers shared by all *actions*: the buttons that open a dialog, which then sends a change to the admin API.
 
 import { badge, button } from "../components.js";
 import { confirm } from "../dialog.js";

@@ -79,6 +79,7 @@ const FIELDS_BY_TYPE = {
 /** @type {Fields<"PUT", "/api/v1/credentials/{name}">} */
 const SPEC_FIELDS = [
   { name: "preset", label: "Preset", placeholder: "hubspot", hint: "Supplies the keys that you leave empty." },
+  // Types share some fields, and each must appear once. Reversing twice keeps its last occurrence.
   ...[...new Set(Object.values(FIELDS_BY_TYPE).flat().reverse())].reverse().map((field) => ({
     ...field,
     when: (values) => FIELDS_BY_TYPE[values.type].includes(field),

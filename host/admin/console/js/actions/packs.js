@@ -175,6 +175,7 @@ export function drainGeneration(generation, otherGenerations) {
       const request = { generation: generation.generation, to, fail, same_writes: changed === "same" };
       let pass = await drainPass(generation.pack, request);
       let drained = pass.drained;
+      // `held` counts the runs that cannot be moved. The others that remain were busy, so another pass may get them.
       for (let count = 1; pass.remaining > pass.held && count < DRAIN_PASSES_MAX; count++) {
         await new Promise((resolve) => setTimeout(resolve, DRAIN_PASS_INTERVAL_MS));
         pass = await drainPass(generation.pack, request);

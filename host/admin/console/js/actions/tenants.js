@@ -1,4 +1,5 @@
-// Actions on tenants, their secrets, and their settings, schedules and records of packs.
+// Buttons that create, change and delete a tenant (one customer), and its secrets, pack settings, schedules and
+// records.
 
 import { get, send } from "../api.js";
 import { button, idLink } from "../components.js";

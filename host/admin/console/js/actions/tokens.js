@@ -1,4 +1,4 @@
-// API token actions.
+// Buttons that create and revoke API tokens, for views/access.js.
 
 import { post, send } from "../api.js";
 import { copyable } from "../components.js";

@@ -1,4 +1,7 @@
-// Destination list and detail views.
+// The list of destinations, and the page of one.
+//
+// A *destination* is an API or receiver that packs may send to. A *binding* is one tenant's overrides for a shared
+// destination, and a *gate* is the setting that pauses or closes delivery to it.
 
 import { REDRIVE, applyToAll } from "../actions/bulk.js";
 import {

@@ -1,4 +1,7 @@
 // Event detail view: the original request, the executions that it has caused, and their messages.
+//
+// An *event* is the stored record of a webhook or another input. A *signal* is an event that starts no run, but ends a
+// wait of one. A *variant* is a later request with the same deduplication key and another body.
 
 import { runEvent, verifyEvent } from "../actions/work.js";
 import {

@@ -1,4 +1,6 @@
 // The flows and schedules of the active packs, each with a form that starts it.
+//
+// A *pack* is an installed connector, and a *flow* is one of its functions that handles an event.
 
 import { startRun } from "../actions/work.js";
 import { heading, link, rowActions, table } from "../components.js";

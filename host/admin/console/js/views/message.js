@@ -1,4 +1,4 @@
-// Message detail view: status, history, headers and body.
+// The page of a message, an outgoing request that the host queues and delivers: its status, history, headers and body.
 
 import { cancelMessage, redriveMessage, rescheduleMessage, resolveMessage } from "../actions/messages.js";
 import {

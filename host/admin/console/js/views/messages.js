@@ -1,4 +1,4 @@
-// Message list view.
+// The list of messages, the outgoing requests that the host queues and delivers. Other views reuse its table.
 
 import { CANCEL, REDRIVE, applyToAll, applyToRows } from "../actions/bulk.js";
 import { aside, badge, clip, heading, idLink, table, time } from "../components.js";

@@ -1,4 +1,7 @@
-// The page for operators: lanes, the queue, parked events and shards.
+// The page that shows where work waits inside the host.
+//
+// It only combines four panels: lanes (queues of outgoing messages), the queue of runs, parked events (webhooks that no
+// tenant can take yet) and shards (partitions of the pending messages).
 
 import { heading } from "../components.js";
 import { can } from "../session.js";

@@ -27,6 +27,7 @@ const cache = new Map();
 
 /** @param {View} view */
 export async function overview({ get, query, ready }) {
+  // `part` has what differs between a token that may see the whole host and one that is limited to a tenant.
   const [part, lanes, latest, failures, rejections, credentials, connections, readiness] = await Promise.all([
     can("stats") ? hostPart(get, query.get("range") ?? "") : tenantPart(get),
     get("/api/v1/lanes", { degraded: true }),

@@ -1,4 +1,7 @@
-// The panel with the items at the head of a pack's queue.
+// The panel with the runs at the head of a pack's queue, on the operations page.
+//
+// Runs about the same object execute one after another, in an *ordering lane*. Only the first of each lane is listed.
+// To *claim* a run is to take it from the queue in order to execute it.
 
 import { withQuery } from "../api.js";
 import { badge, emptyState, hint, idLink, link, panel, section, table, time } from "../components.js";

@@ -1,4 +1,4 @@
-// Rejections view: requests that intake recently rejected, and their likely cause.
+// The list of webhook requests that this host has recently rejected, each with its likely cause.
 
 import { badge, heading, table, time, withCode } from "../components.js";
 import { h } from "../dom.js";

@@ -1,4 +1,6 @@
 // The list of runs, with one row for each, however many executions it has had.
+//
+// A *run* is one whole job. It gets another *execution* when its flow continues afresh, or an operator replays it.
 
 import { CANCEL_RUNS, REPLAY, applyToAll, applyToRows } from "../actions/bulk.js";
 import { aside, badge, heading, idLink, table, tenantLink, time } from "../components.js";

@@ -1,4 +1,4 @@
-// The list of tenants.
+// The list of tenants, which are the operator's customers. A token that is limited to one tenant gets that one's page.
 
 import { createTenant, toggleSuspension } from "../actions/tenants.js";
 import { badge, clip, emptyState, heading, rowActions, table, tenantLink } from "../components.js";

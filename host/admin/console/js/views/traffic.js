@@ -1,4 +1,4 @@
-// Totals and charts of the stored traffic history.
+// The overview's totals and charts, from the traffic history of `/api/v1/stats`.
 
 import { withQuery } from "../api.js";
 import { timeChart } from "../charts.js";
@@ -52,6 +52,7 @@ export function traffic({ items: allItems, step_seconds }, isFitted) {
     entries.map(([name, key, tone]) => ({ name, tone, values: items.map((item) => valueOf(item[key], item)) }));
   /** @param {number} value @param {Schema<"Traffic">} item */
   const perMinute = (value, item) => {
+    // The current interval is incomplete, so its rate counts only the time up to the hosts' latest report.
     const reported = Math.min(step, now() - (now() % REPORT_MS) - Date.parse(item.started_at));
     return reported > 0 ? (value * 60_000) / reported : null;
   };
