@@ -1,6 +1,9 @@
-//! Durable flows end to end: steps, replay, state, timers and schedules.
+//! Durable flows end to end: steps, replay, state, timers and schedules. This file also has `TestEnv`, the setup that
+//! the modules below share.
 //!
-//! The `scripted` pack performs the operations listed in each event, and notes their results.
+//! The `scripted` pack (`tests/packs/scripted`) performs the operations (`ops`) that each event lists, and returns
+//! their results as the run's note. Its requests go to a fake API, which records them and answers as the last segment
+//! of the path says: `/a/503,ok` gets a 503 first, and `ok` after that.
 
 mod aborts;
 mod accounts;

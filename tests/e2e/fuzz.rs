@@ -1,5 +1,5 @@
-//! Runs the fuzz targets on their seeds and on a fixed sequence of mutations. `make campaign NAME=fuzz` searches much
-//! further.
+//! Runs the fuzz targets on their *seeds*, which are sample inputs, and on a fixed sequence of mutations of those.
+//! `make campaign NAME=fuzz` searches much further.
 
 use std::panic::catch_unwind;
 

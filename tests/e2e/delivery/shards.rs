@@ -1,4 +1,5 @@
-//! A host with default settings on a database server: its round trips, and changing its shard count.
+//! Counts the database round trips that a delivery takes on a host with default settings, and checks that delivery
+//! resumes after the number of shards has changed.
 
 use std::process::{Command, Output};
 use std::sync::Arc;

@@ -1,7 +1,8 @@
-//! Long calls that are in flight while hosts join, stop or fail, and while the database is away.
+//! Long requests to an API that are in flight while hosts join, stop or fail, and while the database is unreachable. A
+//! *handover* is the move of a shard from one host to another.
 //!
-//! The API holds each call until the test answers it, so the tests assert order and counts instead of times. All of
-//! them use the same [`workload`].
+//! The fake API leaves each request unanswered until the test answers it, so the tests assert order and counts instead
+//! of times. All of them use the same [`workload`].
 
 mod api;
 mod cluster;

@@ -19,7 +19,7 @@ fn settings(url: &str) -> String {
     format!("[database]\nurl = \"{url}\"\n[store]\nshards = 2\n")
 }
 
-/// Delivers a push, retrying as a provider would. All pushes share one lane, and each emits one message.
+/// Delivers a push, retrying as a provider would. All share one ordering lane, and each emits one message.
 async fn push(host: &Harness, key: &str) -> anyhow::Result<()> {
     let delivery = signed(key, "push", push_body()?);
     wait::until(key, async || Ok(host.deliver(&delivery).await?.status), |status| status.is_success()).await?;

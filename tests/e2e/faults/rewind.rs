@@ -1,8 +1,11 @@
-//! Hosts whose database goes back in time.
+//! Hosts whose database loses its latest commits (a *rewind*), as when a backup is restored or a lagging replica is
+//! promoted. They must notice it, report the lost interval and go on delivering.
 //!
 //! All messages have one ordering key and a number as their body. Message 0 is stored while its destination is paused.
 //! The commits that are lost resume the destination and deliver it, so afterwards it is pending in SQL, but finished
 //! in the old index.
+//!
+//! The *sink* is the test's HTTP server, which records the messages that the host delivers.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -103,7 +106,7 @@ async fn store_survivor(host: &Harness) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Makes the commits that are then lost.
+/// Makes the commits that the rewind will lose.
 async fn deliver_doomed(host: &Harness) -> anyhow::Result<()> {
     set_gate(host, "open").await?;
     send_to(host, "ordered", LOST).await?;

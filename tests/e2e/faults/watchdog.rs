@@ -1,4 +1,5 @@
-//! Work that stalls without an error, and takeovers. The tests edit the database of a running host.
+//! The host's watchdog must report work that stalls without an error, and a restarted host must take over its own
+//! leases. The tests cause the stalls by editing the database of a running host.
 
 use forebay_testkit::database::{self, Backend};
 use forebay_testkit::deployment::destination;

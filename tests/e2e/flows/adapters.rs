@@ -1,7 +1,11 @@
-//! The conformance suite of the adapters: the rules of isolation, each of which is tested on every adapter (ISO-1).
+//! Checks that each adapter obeys the same rules of isolation (ISO-1). An *adapter* is a way in which the host reaches
+//! a destination, such as a version of HTTP or a database's protocol.
 //!
 //! A rule is one function, which sees only the host's API and what reaches a [`Server`]. It never asks which adapter it
 //! runs on. A *cell* is one rule on one adapter.
+//!
+//! `TestEnv` (in `flows.rs`) is a host with the `scripted` pack, and a fake API that records that pack's requests. The
+//! pack performs the operations (`ops`) that each event lists.
 
 mod api;
 mod database;

@@ -1,4 +1,8 @@
-//! Large bodies by reference: storing, reading and attaching blobs, and deleting them again.
+//! Blobs, which are response bodies that the host keeps in its object store: storing, reading, attaching them to
+//! requests, and deleting them again.
+//!
+//! `TestEnv` (in `flows.rs`) is a host with the `scripted` pack, and a fake API that records that pack's requests. The
+//! pack performs the operations (`ops`) that each event lists.
 
 mod file_api;
 mod hosts;

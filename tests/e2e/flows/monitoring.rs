@@ -1,6 +1,10 @@
-//! The values of the signals that the specifications name, in scenarios whose answers are known.
+//! Checks the values of the metrics and status reports that the specifications name, in scenarios for which the right
+//! values are known.
 //!
 //! A duration is compared only with bounds that the scenario guarantees on a machine of any speed.
+//!
+//! `TestEnv` (in `flows.rs`) is a host with the `scripted` pack, and a fake API that records that pack's requests. The
+//! pack performs the operations (`ops`) that each event lists.
 
 use forebay_platform::env::{self, Env};
 use forebay_testkit::local_servers;

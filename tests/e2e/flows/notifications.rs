@@ -1,4 +1,8 @@
-//! Notifications, sent to the harness's destination `notifications`.
+//! Notifications, in which the host tells the application about changes to runs and connections. They go to the
+//! destination `notifications`, which is the *sink*: the test's server that records messages.
+//!
+//! `TestEnv` (in `flows.rs`) is a host with the `scripted` pack, and a fake API that records that pack's requests. The
+//! pack performs the operations (`ops`) that each event lists.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,4 +1,7 @@
-//! An API preset against a server that behaves as the API does.
+//! An API preset (the built-in defaults for a provider's API) against a fake server that behaves as that API does.
+//!
+//! `TestEnv` (in `flows.rs`) is a host with the `scripted` pack, and a fake API that records that pack's requests. The
+//! pack performs the operations (`ops`) that each event lists.
 
 use forebay_testkit::http::Connection;
 

@@ -1,6 +1,11 @@
-//! Every segment runs in a slot and on its tenant's share of the cores, however it began.
+//! The limits on how many guests compute at once, and on each tenant's share of the cores. They apply to every
+//! *segment*, which is what a guest executes between two awaits, whether it follows a claim, a response or a journal
+//! replay. A *slot* is a place for one computing guest.
 //!
 //! A guest logs when it begins and ends its computation, so the host's log tells how many computed at once.
+//!
+//! `TestEnv` (in `flows.rs`) is a host with the `scripted` pack, and a fake API that records that pack's requests. The
+//! pack performs the operations (`ops`) that each event lists.
 
 use std::path::PathBuf;
 
@@ -19,9 +24,9 @@ use crate::support::{paths, wait};
 
 const BEGINS: &str = "computation begins";
 const ENDS: &str = "computation ends";
-/// Rounds that take several turns, but a small part of a second.
+/// Rounds of the operation `compute` that take several time slices, but a small part of a second.
 const BRIEF: u64 = 30_000_000;
-/// Rounds that take about a millisecond.
+/// Rounds of the operation `compute` that take about a millisecond.
 const PIECE: u64 = 3_000_000;
 const ENDLESS: u64 = u64::MAX;
 const BUDGET: &str = "FOREBAY_INBOUND_MAX_PROCESSING_ROWS";

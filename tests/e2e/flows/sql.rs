@@ -1,4 +1,8 @@
-//! SQL destinations on real servers.
+//! SQL destinations, at which a flow's steps execute statements, against real database servers. A *receipt* is a row in
+//! the destination's database that records a write, so that the write is not applied twice.
+//!
+//! `TestEnv` (in `flows.rs`) is a host with the `scripted` pack, and a fake API that records that pack's requests. The
+//! pack performs the operations (`ops`) that each event lists.
 
 mod isolation;
 mod mysql;
@@ -16,7 +20,7 @@ use super::*;
 
 const ADD: &str = "UPDATE counter SET n = n + :n WHERE tenant = :tenant";
 
-/// A host whose destination `db` reaches a database through a proxy. That has a counter for each tenant.
+/// A host whose destination `db` reaches a database through a proxy. The table `counter` there has a row per tenant.
 struct Host {
     env: TestEnv,
     url: String,

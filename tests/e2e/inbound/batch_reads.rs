@@ -1,4 +1,5 @@
-//! End-to-end batch reads against a mock HubSpot.
+//! Batch reads, in which the host fetches the objects that several events are about with one request. The tests run the
+//! `hubspot` pack against a mock of HubSpot's API.
 
 use std::collections::BTreeSet;
 use std::fs::File;

@@ -1,4 +1,5 @@
-//! The current binary with the packs, databases and commands of each release in `tests/data/releases`.
+//! Compatibility: the current binary must work with the packs, databases and commands that were recorded for each
+//! release in `tests/data/releases`.
 
 mod commands;
 mod record;

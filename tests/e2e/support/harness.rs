@@ -1,4 +1,5 @@
-//! A host process under test, together with the sink that receives its messages.
+//! `Harness`, with which most end-to-end tests start, kill and restart a real host process. The host's destinations
+//! `sink` and `notifications` both lead to the *sink*, an HTTP server that records the messages that it receives.
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::{DirBuilderExt, symlink};

@@ -1,4 +1,5 @@
-//! One app for many customers: the example application in a browser, and attacks on links and accounts.
+//! Shared setup for the tests of apps, through which many tenants connect to one provider: a host with a public URL,
+//! and the example application. The tests are in the modules below.
 
 mod attacks;
 mod example;

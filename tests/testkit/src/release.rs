@@ -1,4 +1,5 @@
-//! The frozen material of each release, in `tests/data/releases`.
+//! Reads and writes what is recorded of each release in `tests/data/releases`, such as its interface descriptions and
+//! the checksums of its migrations. Compatibility tests compare the current code with those recordings.
 
 use std::collections::BTreeMap;
 use std::io::Read;

@@ -1,4 +1,5 @@
-//! Whether hosts keep waiting runs in memory. Flows must behave the same either way (STP-11).
+//! Selects whether the hosts under test keep waiting runs in memory, or rebuild them by journal replay. Flows must
+//! behave the same either way (STP-11).
 
 use anyhow::bail;
 

@@ -1,4 +1,4 @@
-//! A receiver that records requests for later assertions.
+//! The *sink*: an HTTP server that stands in for a destination, and records its requests for later assertions.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

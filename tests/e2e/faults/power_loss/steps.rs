@@ -1,6 +1,9 @@
-//! Cuts the power while runs of the `ledger` pack are between their steps.
+//! Simulates a power loss, which discards unsynced writes, while runs of the `ledger` pack are between their steps. A
+//! step must be durable before its request is sent.
 //!
 //! Each of their requests lists the responses that the run has seen, in order, and each response is unique.
+//!
+//! The `ledger` pack reports each flow that commits, so that a receiver can tell if one was skipped or repeated.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,4 +1,5 @@
-//! An HTTPS server with gates, which speaks only one version of HTTP.
+//! The HTTPS server for the tests of the HTTP adapters. It speaks only one version of HTTP, and makes each write wait
+//! at a `Gate` until the test lets it through.
 
 use std::convert::Infallible;
 use std::net::Ipv4Addr;

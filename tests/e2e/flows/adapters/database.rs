@@ -1,4 +1,5 @@
-//! A database on a real server. A gate is a lock that the test's own session holds.
+//! The real database for the tests of the SQL adapters. Each write waits at a `Gate` until the test lets it through.
+//! Here, that is a lock which the test's own session holds.
 
 use forebay_testkit::database::{Backend, Session};
 use serde_json::{Value, json};

@@ -1,4 +1,5 @@
-//! The rules for servers that try to exhaust the host's memory or keep its cores busy.
+//! Servers that try to exhaust the host's memory or keep its cores busy. On each adapter (a version of HTTP, or a
+//! database's protocol), the host must end the attack at a bounded cost, and serve another tenant meanwhile.
 
 mod flood;
 

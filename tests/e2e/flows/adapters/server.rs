@@ -1,4 +1,5 @@
-//! What the rules need of a healthy server: it holds each write at a gate, and counts them.
+//! One interface to the well-behaved servers of the adapter tests, whether an HTTPS API or a database. A server counts
+//! the writes that it gets, and makes each wait at a `Gate` until the test lets it through.
 
 use serde_json::Value;
 

@@ -1,4 +1,8 @@
-//! Who goes first when an API is the bottleneck, and how many requests it gets.
+//! When an API is the bottleneck: the order in which waiting runs and messages reach it, and how many requests the host
+//! sends to it at once.
+//!
+//! `TestEnv` (in `flows.rs`) is a host with the `scripted` pack, and a fake API that records that pack's requests. The
+//! pack performs the operations (`ops`) that each event lists.
 
 use std::time::Duration;
 

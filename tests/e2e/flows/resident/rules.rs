@@ -1,6 +1,10 @@
-//! The rules that hold for every step, however it is sent. Each test has one host on SQLite, and two on a server.
+//! Limits, quotas, gates and holds apply to every step, whether its run sends it at once (a *direct* step) or queues it
+//! as a message. Each test has one host on SQLite, and two on a database server.
 //!
-//! `backlogs` has the order of a lane, and `slots` the rules for executing.
+//! `backlogs` tests the order within a lane, and `slots` the limits on executing guests.
+//!
+//! `TestEnv` (in `flows.rs`) is a host with the `scripted` pack, and a fake API that records that pack's requests. The
+//! pack performs the operations (`ops`) that each event lists.
 
 use super::*;
 

@@ -1,4 +1,7 @@
-//! Cancelling runs, with and without compensation.
+//! Cancelling runs, with and without *compensation*: the steps with which a cancelled flow undoes its work.
+//!
+//! `Host` (in `flows/runs.rs`) runs the `scripted` pack against a fake API that records its requests. The pack performs
+//! a *script*: the operations (`ops`) that an event lists.
 
 use anyhow::ensure;
 use serde_json::{Value, json};

@@ -1,4 +1,8 @@
-//! Activations, rollbacks and drains reach the work that exists.
+//! What happens to queued and unfinished runs when a pack's generation is activated or rolled back, and when a *drain*
+//! moves them to another generation. A *chain* is a run that keeps continuing in a new execution.
+//!
+//! `Host` (in `flows/runs.rs`) runs the `scripted` pack against a fake API that records its requests. The pack performs
+//! a *script*: the operations (`ops`) that an event lists.
 
 use std::time::Duration;
 

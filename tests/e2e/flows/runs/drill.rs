@@ -1,4 +1,5 @@
-//! A drill: 30 deploys with drains and kills, while chains, sleeps and approvals are under way.
+//! Deploys the `ts-drill` pack 30 times, with drains and kills, while its runs loop, sleep and wait for approvals. No
+//! effect may be repeated, and no run left behind. A *drain* moves unfinished runs to another generation.
 //!
 //! The setting `release` of each generation is its number. One deploy is a rollback, and one updates `stripe`.
 

@@ -1,11 +1,13 @@
-//! Every kind of run obeys every rule: the product of origins and rules, on the running binary.
+//! Checks that every rule for runs holds however a run was started. An *origin* is what has caused the run, such as a
+//! webhook, a timer or a replay. A *rule* is, for example, that a disabled tenant runs nothing.
 //!
-//! Each cell of [`cell`] is a scenario, names the test that has one, or says why the rule does not apply. A new [`RunOrigin`] or [`Rule`]
-//! does not compile without its cells.
+//! The function [`cell`] is a table of origins and rules. Each cell is a scenario, names another test that covers it,
+//! or says why the rule does not apply. A new [`RunOrigin`] or [`Rule`] does not compile without its cells.
 //!
-//! Each scenario needs a host of its own, so CI runs only those that reach code of their own: see [`has_own_code`].
+//! Each scenario needs a host of its own, so CI runs only those that reach distinct code: see [`has_own_code`].
 //!
-//! A statement is a step and no origin, so its rules are those of lanes: see `flows::sql::rules_of_destinations_apply`.
+//! A SQL statement is a step and not an origin, so the rules of lanes apply to it instead: see
+//! `flows::sql::rules_of_destinations_apply`.
 
 mod scenarios;
 mod stage;
@@ -164,7 +166,8 @@ fn cell(origin: Origin, rule: Rule) -> Cell {
     }
 }
 
-/// Returns whether the host treats this origin differently under this rule, or it stands for those that are alike.
+/// Returns whether CI runs this cell: either the host has special code for this origin under this rule, or the origin
+/// represents all those that the host treats alike.
 fn has_own_code(origin: Origin, rule: Rule) -> bool {
     use Origin::{Drained, New};
     use RunOrigin::{App, Child, Replay, Route, Schedule, Successor, Timer};

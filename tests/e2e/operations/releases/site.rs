@@ -1,4 +1,5 @@
-//! A host with its database and its receiver, on a clock of their own.
+//! The setup in which a release's database is recorded and later opened again: a host, its database and a receiver for
+//! its requests, on a shifted clock.
 //!
 //! Runs, tokens and retained rows all expire, so the real date must not matter. Every database is recorded at
 //! [`RECORDED_AT`] and finished [`DOWNTIME_SECONDS`] later, on a server that has the same shifted clock as the host.

@@ -1,4 +1,5 @@
-//! The unfinished work of the scenario, moved from a killed host on SQLite to each database server.
+//! Moves a killed host's SQLite database to each database server, and checks that its unfinished work ends there.
+//! `scenario` creates that work and checks the results.
 
 use std::fs;
 

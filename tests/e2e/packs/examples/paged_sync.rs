@@ -1,4 +1,5 @@
-//! The SDKs' helper for paged syncs, between a fake Gitea and PostgreSQL. `issue-sync` and its twin in Rust take each test.
+//! The SDKs' helper for paged syncs, copying issues from a fake Gitea to PostgreSQL. The tests use the TypeScript
+//! example `issue-sync` and its Rust version. A *round* is one pass over all pages.
 
 mod provider;
 

@@ -1,4 +1,5 @@
-//! The README's example on a host with default settings. `extended::gitea` runs it against servers of others.
+//! Runs the README's example, `refund-bot`, on a host with default settings, which is killed during each request.
+//! `extended::gitea` runs it against third-party servers.
 
 use forebay_testkit::deployment::{LOOPBACK_ALLOWED, TENANT};
 use forebay_testkit::http::Connection;

@@ -1,4 +1,7 @@
-//! What a restore or a reused name must not bring back.
+//! Old access must not come back: tokens from a restored backup wait for a review, and a tenant that reuses a name
+//! inherits no bindings or gates.
+//!
+//! `start` (in `tenancy/access.rs`) returns a host and an API `Client` with the operator's admin token.
 
 use super::*;
 

@@ -1,4 +1,5 @@
-//! Parked events through the API and the CLI, and their hand-over across a crash.
+//! Parked events, which arrive at an app's route before a tenant can take them. The tests list and discard them through
+//! the API and the CLI, and check that a tenant gets each once, even across a crash.
 
 use anyhow::{Context, ensure};
 use forebay_testkit::github::Webhook;

@@ -1,4 +1,4 @@
-//! The requests of each attack.
+//! The requests with which a hostile tenant carries out each `Attack`, in order to take more than its share of a host.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;

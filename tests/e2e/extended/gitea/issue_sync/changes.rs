@@ -1,4 +1,5 @@
-//! What happens to a connector in ordinary life, each time in the middle of a round.
+//! The `issue-sync` example, which copies Gitea's issues to PostgreSQL, must survive a new column, a rollback, a new
+//! key and another account. Each change comes in the middle of a *round*, which is one pass over all issues.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

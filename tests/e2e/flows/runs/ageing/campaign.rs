@@ -1,4 +1,7 @@
-//! The measurements of `make campaign NAME=year` and `NAME=ageing`, which no tier of the tests runs.
+//! Measures a host that runs for a long time: nothing may keep growing over a simulated year, unused packs must cost
+//! little, and retention must keep up with intake.
+//!
+//! Only `make campaign NAME=year` and `NAME=ageing` run these.
 #![expect(clippy::print_stdout, reason = "the figures are a campaign's result")]
 
 use std::collections::{BTreeMap, BTreeSet};

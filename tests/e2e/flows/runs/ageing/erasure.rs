@@ -1,4 +1,6 @@
-//! The erasure of one person's runs.
+//! Erasing one person's runs must leave no trace of that person's data, even if the host is killed meanwhile.
+//!
+//! The `scripted` pack performs the operations (`ops`) that each event lists.
 
 use super::*;
 

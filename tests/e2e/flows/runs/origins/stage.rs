@@ -1,7 +1,9 @@
-//! Sets up a run of any origin, the *subject*, just before it executes its script.
+//! Sets up the run under test, the *subject*, and stops it just before it executes its script, which is a list of
+//! operations for the `scripted` pack. The subject can have any *origin*, such as a webhook, a timer or a replay.
 //!
-//! A subject that is new waits behind another run of its source. The predecessor of a successor, and a drained run, wait for
-//! a response instead. Both can be ended whatever holds their tenant.
+//! A new subject is stopped by queueing it behind another run of its source. A drained run, and the execution before a
+//! successor, wait for a response instead. The test can end both kinds of wait even if the tenant's work is postponed
+//! or held.
 
 use anyhow::{Context, ensure};
 use forebay_core::model::origin::RunOrigin;
@@ -18,7 +20,7 @@ pub(super) const RARELY: &str = "cron = '17 3 29 2 *'";
 
 const SECRET: &str = "the-webhook-secret-of-the-app";
 
-/// A host whose tenant `acme` has a subject.
+/// A host on which the run under test, of the tenant `acme`, waits for `release`.
 pub(super) struct Stage {
     pub(super) host: Host,
     origin: Origin,
@@ -155,7 +157,7 @@ impl Stage {
         id(&self.api("POST", "runs?tenant=acme", json!({"pack": "scripted", "flow": "poll"})).await?["id"])
     }
 
-    /// Queues a run that never ends in the subject's lane.
+    /// Queues a run that never ends in the subject's ordering lane.
     async fn block(&mut self) -> anyhow::Result<()> {
         let event = self.host.env.send_to("acme", json!({"key": self.key(), "ops": [wait("never")]})).await?;
         self.blocker = Some(id(&self.host.env.item(&event, 0, Value::is_object).await?["id"])?);

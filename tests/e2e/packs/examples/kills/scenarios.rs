@@ -1,4 +1,5 @@
-//! What happens to each example, and what must come of it whenever its host is killed.
+//! One scenario for each example pack: the requests that it gets, and the effects that it must have, no matter when the
+//! parent module kills its host.
 
 use anyhow::Context;
 use forebay_testkit::deployment::TENANT;

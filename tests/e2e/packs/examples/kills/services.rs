@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 use crate::support::wait;
 
-/// Two pages.
+/// Enough customers to fill two pages of a listing.
 pub(super) const CUSTOMERS: usize = 120;
 /// The CRM finds every customer invalid whose number is a multiple of this.
 pub(super) const INVALID_EVERY: usize = 40;

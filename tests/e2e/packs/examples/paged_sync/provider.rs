@@ -1,4 +1,5 @@
-//! A Gitea that lists its issues by page number, as untidily as a test asks for.
+//! A fake Gitea for the tests of paged syncs. It lists its issues by page number, and a test can make it change them or
+//! misbehave during a listing.
 
 use forebay_testkit::receiver::{Latch, ReceivedRequest, Reply};
 use http::{HeaderMap, StatusCode};

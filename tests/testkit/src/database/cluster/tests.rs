@@ -1,3 +1,5 @@
+//! Tests of the test clusters themselves: which commits survive when the primary moves or a snapshot is restored.
+
 use super::*;
 use crate::database::{execute, query};
 
