@@ -1,3 +1,5 @@
+//! Tests of the command-line definitions, and of which arguments they accept and reject.
+
 mod documentation;
 mod examples;
 mod reference;

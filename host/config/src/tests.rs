@@ -1,3 +1,5 @@
+//! Tests of loading and validating the configuration from a file, environment variables and flags.
+
 use std::io::Write;
 use std::path::Path;
 use std::time::Duration;

@@ -1,3 +1,5 @@
+//! Tests of starting and stopping a whole host, including startups that fail.
+
 use std::path::Path;
 use std::time::Duration;
 

@@ -1,3 +1,6 @@
+//! Tests of reading a request body into memory within its size limit and the memory budget. `MockBody` yields scripted
+//! frames.
+
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::task::{Context, Poll};

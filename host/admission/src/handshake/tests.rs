@@ -1,3 +1,5 @@
+//! Tests of the responses to handshakes, the requests with which providers verify a webhook URL.
+
 use super::*;
 
 fn secrets() -> Vec<Secret> {

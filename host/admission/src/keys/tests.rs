@@ -1,3 +1,7 @@
+//! Tests of extracting an event's keys from the headers and body of a webhook.
+//!
+//! The *dedup key* recognizes a provider's retry. The *source key* names the object that the event is about.
+
 use http::HeaderValue;
 
 use super::*;

@@ -1,3 +1,5 @@
+//! Tests of the HTTP responses to accepted and rejected webhooks.
+
 use std::collections::BTreeSet;
 
 use expect_test::expect;

@@ -1,3 +1,5 @@
+//! Tests of splitting a request body into events at its *event list*, the JSON array in which a provider batches them.
+
 use super::*;
 
 fn list(pointer: &str, events_max: u32) -> EventList {

@@ -1,4 +1,6 @@
-//! Tests of webhooks whose commit is unconfirmed.
+//! Tests of webhooks whose commit is *unconfirmed*: the host cannot tell whether the database has stored them.
+//!
+//! `Harness`, from `fixture`, is a running intake server with its store.
 
 use forebay_store::testing::CommitFault;
 use serde_json::json;

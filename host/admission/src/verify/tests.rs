@@ -1,3 +1,5 @@
+//! Tests of verifying a webhook's signature and timestamp against its route's secrets.
+
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;

@@ -1,3 +1,7 @@
+//! Tests of when a jump of the host's or the database's wall clock is accepted as the new time.
+//!
+//! The code calls a clock jump a *step*, which is unrelated to the steps of a run.
+
 use super::ClockName::{Database, Host};
 use super::*;
 

@@ -1,3 +1,5 @@
+//! Tests of evaluating JSON pointers (RFC 6901) in a single pass over a document.
+
 use proptest::prelude::*;
 
 use super::*;

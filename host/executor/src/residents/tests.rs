@@ -1,3 +1,7 @@
+//! Tests of which resident runs stay in the cache and which are evicted.
+//!
+//! A resident run is a waiting run whose guest is still in memory, so that it needs no journal replay.
+
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::ManualClock;
 

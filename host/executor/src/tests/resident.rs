@@ -1,4 +1,9 @@
-//! Tests of how a run resumes: with its response, from memory after a claim, or by replay.
+//! Tests of how a run resumes: with its response, from memory after a claim, or by journal replay.
+//!
+//! A waiting run is *resident* while its guest is still in memory. Otherwise a journal replay rebuilds its state by
+//! executing the flow from the start.
+//!
+//! `Harness`, from `crate::testing`, is a real store with its tenants and a manual clock.
 
 use forebay_core::model::failure::Failure;
 use forebay_core::model::ids::{HostId, WorkItemId};

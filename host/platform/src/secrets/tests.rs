@@ -1,3 +1,5 @@
+//! Tests of reading tenants' own and shared secrets from a directory, and of noticing changes to its files.
+
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::process::Command;

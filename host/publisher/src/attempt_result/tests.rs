@@ -1,3 +1,6 @@
+//! Tests of what follows from the result of an attempt to send a message: its outcome, the destination's health and the
+//! lane's delay.
+
 use std::io;
 
 use http::header::RETRY_AFTER;

@@ -1,3 +1,5 @@
+//! Tests of the registry that merges the destinations in a host's configuration with those stored in the database.
+
 mod presets;
 
 use std::sync::atomic::{self, AtomicU32};

@@ -1,3 +1,5 @@
+//! Tests of sending one payload over HTTP, and of how the response, or its absence, is classified.
+
 use std::net::TcpListener;
 use std::sync::Arc;
 

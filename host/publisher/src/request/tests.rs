@@ -1,3 +1,5 @@
+//! Tests of the headers of a message's request: those that its flow has set, and those that the host adds.
+
 use bytes::Bytes;
 use forebay_core::http::{Redirects, Scope};
 use forebay_core::model::ids::MessageId;

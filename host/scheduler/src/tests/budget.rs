@@ -1,4 +1,6 @@
-//! Tests of the drain budget shared by hosts on one database.
+//! Tests of the *drain budget*: the most queue rows that a pack may have in flight, across all hosts on one database.
+//!
+//! `Harness`, from `forebay_executor::testing`, is a real store with its tenants and a manual clock.
 
 use forebay_testkit::{apply, only_mariadb};
 

@@ -1,4 +1,9 @@
-//! Tests of streaks and handoffs, which continue a lane without another claim.
+//! Tests of streaks and handoffs, which continue an ordering lane without another claim.
+//!
+//! In a *streak*, an executor also executes the rows behind its own, the *followers*, and commits them together. In a
+//! *handoff*, a row's commit also claims the next row of the same source.
+//!
+//! `Harness`, from `forebay_executor::testing`, is a real store with its tenants and a manual clock.
 
 use forebay_core::model::event::Event;
 use forebay_core::model::pack::{Coalescing, FailedHeadPolicy};

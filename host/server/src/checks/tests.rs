@@ -1,3 +1,5 @@
+//! Tests of the health checks that need no running host.
+
 use std::path::Path;
 
 use super::*;

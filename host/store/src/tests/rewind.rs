@@ -1,4 +1,7 @@
-//! Lost commits. Their loss is simulated by moving a witness back, which is all that a store can see of it.
+//! Tests of rewinds, in which the database loses its latest commits.
+//!
+//! A host notices a rewind by its *witness*, the numbers of its own latest commits. The tests simulate the loss by
+//! moving a witness back, which is all that a store can see of it.
 
 use forebay_api::RewindsUpdate;
 use forebay_core::model::origin::RunOrigin;

@@ -1,4 +1,7 @@
-//! The store's wakeups, with no timer or poll to make up for a lost one (A11).
+//! Tests that commits and other changes in the store wake the tasks that wait for them.
+//!
+//! Services also poll in case a wakeup is lost (A11 in `ARCHITECTURE.md`), so these tests use no timer or poll that
+//! could hide the loss.
 
 use forebay_platform::env::wakeups::{Sleeper, without_timers};
 use forebay_sql::read_pool::ReadPool;

@@ -1,4 +1,4 @@
-//! Tests for verifying completed runs.
+//! Tests that completed runs give the same result when they are verified against the generation that ran them.
 
 use forebay_api::{RunComparison, Verification};
 use forebay_core::model::ids::EventId;

@@ -1,3 +1,5 @@
+//! Tests of the clock that reports an interval which contains the true time, and of how it reacts to clock jumps.
+
 use std::sync::Arc;
 
 use forebay_platform::env::wakeups::Sleeper;

@@ -1,3 +1,6 @@
+//! Tests of a shard's RocksDB index of queued messages: its order, its persistence, and the bounds on its writes and
+//! memory.
+
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;

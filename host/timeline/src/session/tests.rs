@@ -1,4 +1,7 @@
-//! The wakeups of a session, with no timer or poll to make up for a lost one (A11).
+//! Tests that a *session*, the event loop of a shard's owner, is woken directly.
+//!
+//! Services also poll in case a wakeup is lost (A11 in `ARCHITECTURE.md`), so these tests use no timer or poll that
+//! could hide the loss.
 
 use std::sync::Arc;
 

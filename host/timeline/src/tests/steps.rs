@@ -1,4 +1,8 @@
-//! Tests of direct attempts. The test plays the executor.
+//! Tests of *direct attempts*, which send a flow's request at once instead of queueing it as a message.
+//!
+//! No flow runs here. Each test makes the calls that an executor would make.
+//!
+//! The parent module's `Harness` has a real store and a loopback receiver, and starts the timeline under test.
 
 use std::sync::atomic::{self, AtomicU32};
 

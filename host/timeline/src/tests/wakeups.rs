@@ -1,4 +1,7 @@
-//! The wakeups of the timeline's watchers, with no timer or poll to make up for a lost one (A11).
+//! Tests that the timeline's background tasks are woken by what they watch, such as a changed gate or a new message.
+//!
+//! Services also poll in case a wakeup is lost (A11 in `ARCHITECTURE.md`), so these tests use no timer or poll that
+//! could hide the loss.
 
 use std::future::poll_fn;
 use std::sync::Arc;

@@ -1,3 +1,5 @@
+//! Tests of parsing and validating a pack's manifest, `pack.toml`.
+
 use expect_test::{Expect, expect, expect_file};
 use forebay_core::model::handshake::Handshake;
 use forebay_core::model::pack::*;

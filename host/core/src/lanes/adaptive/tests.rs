@@ -1,4 +1,4 @@
-//! Runs the limit against models of APIs, in simulated time.
+//! Runs the adaptive limit on the requests in flight to one API against models of APIs, in simulated time.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};

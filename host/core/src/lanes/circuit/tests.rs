@@ -1,3 +1,5 @@
+//! Tests of a destination's circuit breaker: opening after failures, probing, and ramping up again.
+
 use super::*;
 
 const POLICY: CircuitPolicy = CircuitPolicy {

@@ -1,4 +1,4 @@
-//! Fairness bounds and behaviour of single-level DRR.
+//! Tests of the fairness bounds and behaviour of deficit round robin (DRR) with a single level of keys.
 
 use rand::RngExt;
 use rand::rngs::StdRng;

@@ -1,3 +1,5 @@
+//! Tests of the circuit breaker and backoff of an endpoint, which is one destination as used by one tenant.
+
 use std::time::Duration;
 
 use super::*;

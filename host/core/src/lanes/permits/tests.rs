@@ -1,3 +1,8 @@
+//! Tests of how permits, the reservations of a host's in-flight capacity, are shared between shards, tenants and
+//! destinations.
+//!
+//! `Host` wraps a `PermitAllocator`. A *stream* is registered for one shard, tenant and destination.
+
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 

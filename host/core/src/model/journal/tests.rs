@@ -1,3 +1,6 @@
+//! Tests of the journal, the recorded steps of an execution: which outcomes are reused when a flow is executed again,
+//! which requests are sent again, and with which keys.
+
 mod interleavings;
 mod model;
 mod operations;

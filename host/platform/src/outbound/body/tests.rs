@@ -1,3 +1,5 @@
+//! Tests of decompressing response bodies, including truncated and hostile ones.
+
 use async_compression::tokio::bufread::{BrotliEncoder, DeflateEncoder, GzipEncoder, ZlibEncoder, ZstdEncoder};
 use tokio::io::AsyncReadExt;
 

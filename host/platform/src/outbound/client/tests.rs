@@ -1,3 +1,5 @@
+//! Tests of the HTTP client that buffers a whole response, up to a size limit.
+
 use std::time::Duration;
 
 use http_body_util::Full;

@@ -1,3 +1,5 @@
+//! Tests of opening outbound connections, directly or through the egress proxy, to allowed addresses only.
+
 use tokio::net::TcpListener;
 
 use super::*;

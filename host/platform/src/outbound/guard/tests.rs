@@ -1,3 +1,5 @@
+//! Tests of the address filter that prevents server-side request forgery (SSRF).
+
 use super::*;
 
 fn socket(text: &str) -> SocketAddr {

@@ -1,3 +1,6 @@
+//! Tests that one tenant cannot take the DNS lookup threads or the pooled connections of others. In this file, *host*
+//! means the remote server.
+
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, mpsc};

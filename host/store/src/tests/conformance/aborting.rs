@@ -1,4 +1,6 @@
-//! Requests that their flows abort. See `direct` for those that have no message.
+//! Tests of requests that their flows abort, for example after a sleep has won a race against them.
+//!
+//! These requests are queued as messages. `direct` covers those that are sent without a message.
 
 use forebay_core::model::message::AfterAttempt;
 use forebay_core::model::retention::DAY;

@@ -1,4 +1,9 @@
-//! Delays across the acceptance of a clock's step.
+//! Tests of which stored times move when the store accepts a clock jump as the new time. Delays move, and times that
+//! were given explicitly do not.
+//!
+//! The code calls a clock jump a *step*, which is unrelated to the steps of a run.
+//!
+//! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
 
 use forebay_core::clock::ClockName;
 use forebay_core::model::flow::FlowChanges;

@@ -1,4 +1,9 @@
-//! Direct attempts, and the finishes that record their outcomes and admit the next ones.
+//! Tests of direct attempts, and of the commits that record their outcomes and start the next ones.
+//!
+//! A *direct attempt* sends a flow's request at once, without queueing it as a message. The row of its step is its only
+//! record.
+//!
+//! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
 
 use std::collections::BTreeSet;
 

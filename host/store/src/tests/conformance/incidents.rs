@@ -1,4 +1,9 @@
-//! Incidents are reported once, at a bounded rate.
+//! Tests that incidents are reported once, at a bounded rate.
+//!
+//! An *incident* is a problem that the operator should hear of. It is either a failure, such as a failed message, or a
+//! lasting condition, whose report is repeated after a pause.
+//!
+//! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
 
 use forebay_core::model::message::AfterAttempt;
 

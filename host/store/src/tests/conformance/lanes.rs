@@ -1,4 +1,8 @@
-//! WorkItems that are in both a source lane and a route's route lane.
+//! Tests of WorkItems that are in two ordering lanes at once: that of their source and that of their route.
+//!
+//! A WorkItem is the queue row of an execution. It is blocked until it is the *head*, or first item, of both lanes.
+//!
+//! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
 
 use super::*;
 

@@ -1,4 +1,9 @@
-//! Source projections: each source has at most one active and one queued generation.
+//! Tests of projections, which coalesce a source's events into at most one active and one queued WorkItem.
+//!
+//! A WorkItem is the queue row of an execution. The test names call these items the projection's *generations*, which
+//! are unrelated to those of a pack.
+//!
+//! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
 
 use forebay_api::ProjectionStatus;
 use forebay_core::model::pack::Coalescing;

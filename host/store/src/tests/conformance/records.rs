@@ -1,4 +1,6 @@
-//! Steps that read and write records.
+//! Tests of the steps that read and write *records*, the key-value data that flows keep per tenant and pack.
+//!
+//! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
 
 use bytes::Bytes;
 use forebay_core::model::account::{Account, Accounts, AppLink, Succession};

@@ -1,4 +1,7 @@
-//! The random values that a replay draws anew.
+//! Tests of which random values an operator's replay draws anew.
+//!
+//! A replay draws new values for a rejected write that it sends again, so that a random idempotency key is new to the
+//! API.
 
 use forebay_core::model::step::StepResponse;
 

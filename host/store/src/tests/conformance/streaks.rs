@@ -1,4 +1,9 @@
-//! Streaks: a head and its followers finish in one commit.
+//! Tests of streaks, in which consecutive WorkItems of an ordering lane finish in one commit.
+//!
+//! A WorkItem is the queue row of an execution. Only the lane's first item, the *head*, is claimed. The items behind it
+//! are its *followers*.
+//!
+//! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
 
 use super::*;
 

@@ -1,4 +1,7 @@
-//! The watchdog's reads and corrections.
+//! Tests of the queries and corrections that the store provides to the *watchdog*, a background task that looks for
+//! overdue work and for times that were stored while a clock was ahead.
+//!
+//! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
 
 use super::flows::next_step;
 use super::*;

@@ -1,3 +1,5 @@
+//! Tests of signing requests with AWS Signature Version 4, including a comparison with the signatures of botocore.
+
 use forebay_core::http::{Redirects, Scope};
 use forebay_platform::env::ManualClock;
 use http::Method;

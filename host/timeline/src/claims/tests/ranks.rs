@@ -1,4 +1,9 @@
-//! The order within an unordered lane, and between the two unordered lanes of an endpoint.
+//! Tests of the order within an unordered lane, and between the two unordered lanes of an endpoint (one destination as
+//! used by one tenant).
+//!
+//! A lane is sorted by *rank*: a message's due time, less a *head start* that lets the steps of older runs go first.
+//!
+//! The parent module's `Harness` is a shard's index, schedule and claims, without a store or publisher.
 
 use forebay_core::model::step::StepTag;
 

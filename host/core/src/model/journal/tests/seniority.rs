@@ -1,4 +1,5 @@
-//! The head start that a run's seniority gives its requests.
+//! Tests of the head start that a run's *seniority* gives its requests, so that the requests of older runs are sent
+//! first.
 
 use super::*;
 use crate::model::time::Due;
