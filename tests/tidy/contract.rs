@@ -1,5 +1,5 @@
-//! Checks that every clause of `docs/contract.md` has a test, which CI runs unless the clause is marked, and that tests
-//! cite only clauses that exist.
+//! Checks that every clause (numbered guarantee) of `docs/contract.md` has a test, and that tests cite only clauses
+//! that exist. CI must run one of a clause's tests, unless the clause is marked with `‡`.
 //!
 //! A test cites clauses in a tag comment above it, such as `// CLM-5` or `// ADM-4, ADM-5`.
 

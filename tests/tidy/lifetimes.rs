@@ -1,4 +1,5 @@
-//! Checks that `docs/reference/retention.md` states an end of life for every table of the schema.
+//! Checks that `docs/reference/retention.md` says for every table of the schema when its rows are deleted, so that no
+//! table grows forever unnoticed.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -7,7 +8,7 @@ use super::source::{assert_no_findings, production_files, root};
 
 const DOCUMENT: &str = "docs/reference/retention.md";
 
-/// How the rule of a table begins that has a bounded number of rows, which nothing needs to delete.
+/// The first word of the rule for a table whose number of rows is bounded, so that nothing needs to delete them.
 const FIXED: &str = "Never";
 
 fn tables() -> BTreeSet<String> {

@@ -1,4 +1,7 @@
-//! Checks that the patches of the campaigns `bugs` and `upgrade` still match the source.
+//! Checks that the patches in `tests/chaos` still apply to the source.
+//!
+//! The campaign `bugs` uses them to plant bugs that the tests must find, and `upgrade` to build a mock next release.
+//! Those campaigns take long, so an outdated patch would otherwise be noticed late.
 
 use super::source::{Source, assert_no_findings, files, root};
 
@@ -29,7 +32,8 @@ fn patches_still_apply() {
     assert_no_findings(outdated.collect(), "update these patches, and run their campaigns (`bugs` or `upgrade`):");
 }
 
-/// All bugs are in one build, so a bug without its switch would be found in place of the others.
+/// All bugs are planted in one build, and switched on one at a time. A bug without its switch would always be active,
+/// and be found in place of the others.
 #[test]
 fn each_bug_has_its_own_switch() {
     let mut findings = Vec::new();

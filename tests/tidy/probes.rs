@@ -1,4 +1,7 @@
 //! Checks that the host can still log each line that the simulation looks for.
+//!
+//! `tests/chaos/src/simulation/probes.rs` lists these *probes* by their text, so rewording a log message would
+//! otherwise disable a check silently.
 
 use super::source::{assert_no_findings, production_files, root};
 

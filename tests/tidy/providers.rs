@@ -1,4 +1,5 @@
-//! Checks invariant A12: provider knowledge lives in presets, handshakes and packs.
+//! Checks that the host's code names providers, such as GitHub, only in presets (their built-in settings) and
+//! handshakes (their protocols for verifying a webhook URL). This is invariant A12 of `ARCHITECTURE.md`.
 
 use std::fs;
 

@@ -1,6 +1,8 @@
-//! Checks that the working tree keeps what each release in `tests/data/releases` has promised.
+//! Checks that the working tree is compatible with each release that is recorded in `tests/data/releases`: its
+//! migrations, guest interface, API, configuration, manifests and metrics.
 //!
-//! Every comparison has a second test, which plants breaks in a release's own files and expects them to be found.
+//! Every comparison has a second test, which makes breaking changes to a release's own files and expects them to be
+//! found.
 
 mod migrations;
 mod schema;

@@ -1,4 +1,5 @@
-//! Finds the test functions and their tiers, and checks that none of them skips itself.
+//! Finds the test functions in the source, and tells for each whether CI runs it, which the check of the contract
+//! needs. Also checks that no test skips itself by returning early, because it would then seem to have passed.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,7 @@
-//! `forebay-bench claim`: latency of queue operations under four backlog shapes.
+//! `forebay-bench claim`: how long the store takes to claim, renew and finish queued runs, beside a large backlog.
+//!
+//! The backlog has one of four shapes, such as a single long ordering lane. *Promotion* is finishing the first run of
+//! an ordering lane, which makes the next one claimable. No host or guest is involved.
 
 use std::time::Duration;
 

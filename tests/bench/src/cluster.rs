@@ -1,4 +1,5 @@
-//! Hosts that share a database and serve one of the `steps` packs.
+//! Starts and stops the hosts that the benchmarks `peers` and `scale-out` measure. They share a database, and serve one
+//! of the `steps` test packs, whose flows make a given number of HTTP requests.
 
 use std::path::PathBuf;
 
@@ -87,7 +88,7 @@ impl Cluster {
         stats["runs"]["succeeded"].as_u64().with_context(|| format!("unexpected stats: {stats}"))
     }
 
-    /// Returns how often the hosts have replayed a run.
+    /// Returns the number of journal replays on all hosts.
     pub(super) async fn replays(&self) -> anyhow::Result<u64> {
         let mut replays = 0;
         for host in self.commands() {

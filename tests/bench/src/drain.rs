@@ -1,4 +1,5 @@
-//! `forebay-bench drain`: queue throughput without a guest.
+//! `forebay-bench drain`: how quickly a host's executors empty a queue of runs whose flow does nothing. It is unrelated
+//! to draining a generation.
 //!
 //! Covers the scheduler, limiter, claims, event loading and finalization.
 

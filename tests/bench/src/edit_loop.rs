@@ -1,4 +1,5 @@
-//! The time from saving a TypeScript file until `forebay dev` answers a webhook with the new code.
+//! `forebay-bench edit-loop`: the time from saving a TypeScript file until `forebay dev` answers a webhook with the new
+//! code.
 //!
 //! Each project is what `forebay pack new` creates, with a route that answers. The first one also pays for installing
 //! the build tools, since they start in an empty directory.

@@ -1,4 +1,7 @@
-//! Runs `forebay certify` on SQLite and on PostgreSQL. Unlike the other benchmarks, it fails if a bound is exceeded.
+//! `forebay-bench envelope`: runs `forebay certify` on SQLite and on PostgreSQL.
+//!
+//! That command applies a fixed load, and checks the bounds on how long lanes wait under it. The load and the bounds
+//! are the *envelope*. Unlike the other benchmarks, this one fails if a bound is exceeded.
 
 use std::path::PathBuf;
 

@@ -155,7 +155,7 @@ pub(super) async fn run(args: Arguments, env: &Env) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// `rounds` is the computation of the quiet tenant's flow, which the first scenario determines.
+/// Measures one scenario. `rounds` is how much the quiet tenant's flow computes, which the first scenario determines.
 async fn measure(
     args: &Arguments,
     neighbours: Neighbours,

@@ -1,4 +1,5 @@
-//! `forebay-bench intake`: throughput and latency of durable webhook admission.
+//! `forebay-bench intake`: how many webhooks per second a host stores durably and acknowledges, and with what latency.
+//! No flow is executed.
 
 use std::net::SocketAddr;
 use std::process::Stdio;

@@ -1,4 +1,8 @@
-//! `forebay-bench neighbours`: lateness of quiet lanes, with and without noisy neighbours.
+//! `forebay-bench neighbours`: how long after their due time the messages of quiet lanes are sent, alone and beside
+//! three noisy lanes.
+//!
+//! The noisy ones are a *tarpit* that responds very slowly, a *storm* in which every attempt fails, and a *flood* of
+//! messages that are all due at once.
 
 use std::time::Duration;
 

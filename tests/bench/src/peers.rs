@@ -1,4 +1,5 @@
-//! `forebay-bench peers`: one fixed workload on Forebay, Restate and DBOS.
+//! `forebay-bench peers`: one fixed workload on Forebay and on its *peers*, the durable execution systems Restate and
+//! DBOS. A *row* is one variant of the workload, and a *push* is a request that starts a flow.
 //!
 //! A round measures each row on each of its systems in turn, and only one system runs at a time. The method is described
 //! in `docs/reference/performance.md`. The Node.js programs are in `tests/bench/peers`.

@@ -26,7 +26,7 @@ const API_DELAY_MS: u32 = 20;
 const MANY_TENANTS: u64 = 48;
 /// Far more than the flows in flight, so that it only decides where their steps are sent from.
 const CONFIGURED_LIMIT: u32 = 512;
-/// A row is void if the machine was idle for a smaller part of its time.
+/// A measurement is void (not comparable) if the machine was idle for less than this part of its time.
 const IDLE_SHARE_MIN: f64 = 0.1;
 /// Time allowed for a load beyond its duration.
 const GRACE: Duration = Duration::from_secs(180);

@@ -1,4 +1,6 @@
-//! A load balancer that follows `/readyz`, and uses all of its hosts while none is ready.
+//! The load balancer that tells the test's clients which hosts they may send to. It forwards no traffic itself.
+//!
+//! It probes each host's `/readyz`, and offers those that are ready. While none is ready, it offers all of them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,7 +1,8 @@
-//! The clients that the rules of progress are about, and their destinations.
+//! The canaries: test clients whose waits show whether healthy work is delayed by trouble elsewhere.
 //!
-//! Canaries belong to a tenant and use APIs that no fault is aimed at. Their neighbours make long calls, or
-//! use an API that has outages. Each client has one operation under way at a time.
+//! Canaries have their own tenant, and use APIs that no fault is aimed at. This module also has their neighbours, which
+//! make long calls or use an API that has outages, and the destinations of both. Each client has one operation (a
+//! webhook or a message) under way at a time, and `check::liveness` judges how long it takes.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -35,7 +36,7 @@ pub(crate) const TARGET_PREFIX: &str = "watched-";
 pub(crate) const FRAGILE: &str = "watched-fragile";
 const DIRECT: &str = "watched-direct";
 const QUEUED: &str = "watched-queued";
-/// It also gets the reports of all flows that have a target.
+/// The destination of ordered messages. It also gets the final message of each flow that has a target.
 const ORDERED: &str = "watched-ordered";
 const SQL: &str = "watched-sql";
 const LONG: &str = "watched-long";
@@ -43,7 +44,8 @@ const LONG: &str = "watched-long";
 const CALL_MS_MIN: i64 = 200;
 const SLEEP_MS: i64 = 1_000;
 
-/// Returns the configuration of the HTTP destinations. Canaries and long calls meet on all of the `shards`.
+/// Returns the configuration of the HTTP destinations. Those of the direct canary and the long calls are spread over
+/// all `shards`, so that each shard has both kinds of work.
 pub(crate) fn destinations(receiver: SocketAddr, shards: usize) -> String {
     [
         destination(DIRECT, receiver, &format!("partitions = {shards}\n{RETRIES}")),

@@ -1,4 +1,10 @@
-//! Checks a history against the contract. It shares no code with the host and never queries one.
+//! The checker, which gives the verdict on a chaos test or a simulation. It compares the history (the log of what the
+//! test's clients and its receiver observed) with `docs/contract.md`. It shares no code with the host and never queries
+//! one.
+//!
+//! An *operation* is a client's request, such as a webhook, and a *stream* is one client's sequence of them. An
+//! *effect* is a request that an operation makes a host send to the receiver: a message, a step, or the *report* that a
+//! test flow emits at its end.
 //!
 //! Delivery is at least once, so the checker acts like a receiver that deduplicates: an effect takes place when it is
 //! first accepted, and a repetition must be identical.
@@ -29,7 +35,7 @@ const EXAMPLES_MAX: usize = 5;
 /// Time for which work may be overdue while all hosts are ready and no fault is active.
 const SILENT_STALL_MS: i64 = 60_000;
 
-/// A run proves nothing about a feature that it did not exercise, so each of these counts must be positive.
+/// A test proves nothing about a feature that it did not exercise, so each of these counts must be positive.
 const REQUIRED_COUNTS: [&str; 23] = [
     "flows",
     "steps",
@@ -272,7 +278,8 @@ impl Requirements {
     }
 }
 
-/// The clock that decides when something is due. Hosts follow a small step, and one during which they start (TL-14).
+/// The clock that decides when something is due. Hosts follow a small change of it, and also a large one during which
+/// they start (TL-14).
 #[derive(Default)]
 struct TrustedClock {
     stepped_by: Option<FaultKind>,
@@ -710,7 +717,7 @@ impl Checker {
         }
     }
 
-    /// Lets the run of a coalesced operation stand for the earlier operations of its stream.
+    /// Stops expecting the earlier operations of a coalesced stream, because its route runs only the latest that waits.
     fn supersede(&mut self, id: &OperationId) {
         let previous = self.progress.streams.entry(id.stream.clone()).or_default().latest.replace(id.seq);
         if previous > Some(id.seq) {

@@ -1,4 +1,5 @@
-//! An HTTP client that behaves like a provider behind a load balancer: it retries on random hosts.
+//! The HTTP client with which the test sends webhooks and API requests to the hosts. It behaves like a provider behind
+//! a load balancer: it retries on random hosts.
 
 use std::time::Duration;
 
@@ -47,7 +48,8 @@ pub(crate) fn authorize(request: &mut Request<Full<Bytes>>) -> anyhow::Result<()
     Ok(())
 }
 
-/// A version conflict is caused by the client's own abandoned attempt.
+/// Returns whether the request should be repeated. That includes a version conflict, which only the client's own
+/// abandoned attempt can have caused.
 pub(crate) fn asks_for_retry(response: &HttpResponse) -> bool {
     [429, 503].contains(&response.status.as_u16())
         || response.json().is_ok_and(|body| body["error"]["code"] == "version_conflict")
@@ -82,7 +84,8 @@ impl Client<'_> {
                     timeout = ATTEMPT_TIMEOUT_MAX.min(timeout * 3 / 2);
                 }
                 match result.flatten() {
-                    // Nobody can tell which primary this response is about.
+                    // The database lost commits during this attempt, so the response may describe something that no
+                    // longer exists.
                     result if self.driver.rollbacks() != rollbacks => last = Some(result),
                     Ok(response) if expected.contains(&response.status.as_u16()) => {
                         return Ok(Outcome { response, was_retried: last.is_some() });

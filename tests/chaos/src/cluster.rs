@@ -1,4 +1,5 @@
-//! The system under test: one host on SQLite, or several that reach a database through proxies.
+//! Configures and starts the real processes that a chaos test runs against: one host on SQLite, or several on a
+//! database server. If the test injects faults, they reach that server through proxies, which a fault can interrupt.
 
 use std::fs::DirBuilder;
 use std::net::SocketAddr;
@@ -74,7 +75,7 @@ pub(crate) struct Database {
     url: String,
 }
 
-/// A fault locks the part that it manipulates.
+/// One host of the cluster. Faults run concurrently, so each locks the part that it manipulates.
 pub(crate) struct Host {
     pub(crate) process: Mutex<Process>,
     /// One for each address in the host's database URL. Without faults, there are none.

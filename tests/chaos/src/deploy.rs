@@ -1,7 +1,10 @@
-//! Planned changes, one at a time: a rolling restart, and scaling to one host and back. Then the database goes away.
+//! The `deploy` campaign, which checks that routine operations do not disturb clients.
 //!
-//! No other fault overlaps them, because it would excuse what they cost. A violation does not end the sequence, so
-//! that the summary has the longest wait of every change.
+//! It makes planned changes, one at a time: a rolling restart, and scaling to one host and back. Then the database goes
+//! away for a while. Meanwhile, *canaries* (clients with quick, healthy work) measure how long they have to wait.
+//!
+//! No other fault overlaps a change, because the checker would blame the waits on that fault. A violation does not end
+//! the sequence, so that the summary has the longest wait of every change.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -85,7 +88,7 @@ async fn record(
     let evidence = change.await.with_context(|| format!("{kind:?} ({host})"))?;
     let ended = Entry::FaultEnded { fault, evidence: Some(evidence.to_owned()) };
     if kind == FaultKind::DatabaseOutage {
-        // Unlike a planned change, it excuses waits, so it must not seem longer than it was.
+        // The checker allows waits while the database is away, so that must not seem to last longer than it did.
         run.driver.history.record(ended);
         env::sleep(2 * SETTLING).await;
     } else {

@@ -1,4 +1,5 @@
-//! The outside of the system under test: where its clients connect, its receiver, and what both have observed.
+//! The driver: the state that the clients and the faults of a test share. It has the hosts' addresses, the receiver
+//! that the hosts send to, the history of what was observed, and the checker that judges this history.
 //!
 //! It knows nothing about processes or databases, so real hosts and a simulated one are driven and judged alike.
 

@@ -1,4 +1,7 @@
-//! Faults of a replicated database.
+//! Injects the faults of a replicated database into a chaos test: switchovers, failovers and the loss of a node.
+//!
+//! An asynchronous failover loses commits on purpose. The test records which ones, so that its checker does not blame
+//! the hosts for them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -36,7 +39,7 @@ impl Replicas {
         Self { cluster: Arc::new(Mutex::new(cluster)), detached: Mutex::default() }
     }
 
-    /// Makes the cluster whole for the next fault.
+    /// Brings back the node that the previous fault has left out, so that the next one finds a complete cluster.
     ///
     /// This is not part of the previous fault, because restarting an old primary would rescue a host that still uses it.
     pub(crate) async fn prepare(&self, kind: FaultKind) -> anyhow::Result<()> {

@@ -1,4 +1,7 @@
-//! Chooses faults, injects them and collects evidence that they took effect.
+//! Chooses the faults of a chaos test on real processes, injects them and collects evidence that they took effect.
+//!
+//! Faults come in *rounds*, within which they overlap. A fault without evidence does not count, so that a test cannot
+//! pass because its faults missed. The faults of a replicated database are in `failover`.
 
 use std::os::unix::process::ExitStatusExt;
 use std::sync::Arc;
@@ -252,7 +255,7 @@ pub(crate) async fn install_again(driver: &Driver, pack: &[u8]) -> anyhow::Resul
     installed["activation"]["active"].as_u64().context("no active generation")
 }
 
-/// Changes the modification time of a pack file's first entry.
+/// Changes the modification time of a pack file's first entry, which gives the same code a new digest.
 fn with_new_digest(pack: &[u8], nonce: u64) -> anyhow::Result<Vec<u8>> {
     let archive = zstd::decode_all(pack)?;
     let (header, rest) = archive.split_at(size_of::<tar::Header>());

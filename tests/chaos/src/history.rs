@@ -1,7 +1,12 @@
-//! The history of a run: what clients and the receiver observed, and which faults were injected.
+//! The history of a chaos test or a simulation: what its clients and its receiver (the server that the hosts send to)
+//! observed, and which faults were injected. This module defines the records, and writes and reads them.
 //!
-//! It is stored as JSON Lines, and is the checker's only input. Times are Unix milliseconds on the driver's clock,
-//! which no fault affects.
+//! It is stored as JSON Lines, and is the only input of the checker, which gives the verdict. Times are Unix
+//! milliseconds on the clock of the driver (the test's own process), which no fault affects.
+//!
+//! An *operation* is a client's request, and an *effect* is a request that a host sends because of it. A *report* is
+//! the message that a test flow emits at its end. A *canary* is a client that no fault is aimed at, and the *rules of
+//! progress* limit how long it may wait.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -18,7 +23,7 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-/// The database of a run.
+/// The database that a test uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Engine {
@@ -33,7 +38,7 @@ pub(crate) enum Engine {
     GroupReplication,
 }
 
-/// What happens to the hosts during a run.
+/// What happens to the hosts during a test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Campaign {
@@ -66,7 +71,7 @@ pub(crate) struct Record {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Entry {
-    /// The run began.
+    /// The test began.
     Started {
         engine: Engine,
         seed: u64,
@@ -152,7 +157,8 @@ pub(crate) enum Entry {
     Settled {
         since: i64,
     },
-    /// The driver counted something that the run must exercise. If the sum for a name is zero, the run proves nothing.
+    /// The driver counted something that the test must exercise. If the sum for a name is zero, the test proves
+    /// nothing.
     Counted {
         name: String,
         count: usize,
@@ -163,7 +169,7 @@ pub(crate) enum Entry {
     Expired {
         before: i64,
     },
-    /// The run ended normally.
+    /// The test ended normally.
     Finished {},
 }
 
@@ -654,7 +660,7 @@ impl Engine {
         self.product().is_none_or(Product::is_installed) && self.topology().is_none_or(|it| it.is_installed())
     }
 
-    /// Returns the faults that a run must confirm.
+    /// Returns the faults that must each take effect at least once in a test.
     pub(crate) fn required_faults(self) -> Vec<FaultKind> {
         if self.topology().is_some() { self.replication_faults() } else { self.overlapping_faults() }
     }

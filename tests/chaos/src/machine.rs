@@ -1,5 +1,7 @@
-//! The simulated hardware under a host or database server: a disk that can fill up, a clock that can step, and a
-//! resolver that never answers a hostile tenant.
+//! Gives a real host or database process a disk that can fill up, a clock that can jump, and a DNS resolver that never
+//! answers a hostile tenant. The faults of a chaos test control them.
+//!
+//! They are shared libraries that are preloaded into the process. The simulation has its own `simulation::machine`.
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;

@@ -1,9 +1,9 @@
 //! Runs real hosts under a seeded mix of faults, through a [`deploy`], a [`soak`] or an [`upgrade`], and checks
 //! what their clients observed.
 //!
-//! The [`workload`], the [`receiver`] and the [`faults`] write a [`history`]. The verdict comes from [`check`], which
-//! reads only that file. The test binary runs the same parts against a simulated host: see `simulation`, and
-//! `docs/reference/reliability.md`.
+//! The [`workload`] (clients), the [`receiver`] (the server that the hosts send to) and the [`faults`] write a
+//! [`history`] of what they do and see. The verdict comes from [`check`], which reads only that file. The test binary
+//! runs the same parts against a simulated host: see `simulation`, and `docs/reference/reliability.md`.
 
 mod balancer;
 mod canaries;

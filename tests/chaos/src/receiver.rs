@@ -1,4 +1,7 @@
-//! The destination of all messages and steps. It records every request, and fails some at random.
+//! The receiver: the test's HTTP server, to which the hosts send their messages and steps.
+//!
+//! It records the requests in the history, from which the checker tells what was delivered. It fails some at random, so
+//! that retries are tested too.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,4 +1,7 @@
-//! One run on one engine: a continuous workload during rounds of overlapping faults, a deploy, a soak or an upgrade.
+//! One test from start to end, on one database engine. `Run` is such a test, and not a run of a flow.
+//!
+//! It starts the hosts, and keeps clients busy during one campaign: rounds of overlapping faults, planned restarts
+//! (`deploy`), a long steady load (`soak`) or a change of the binary (`upgrade`).
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Runs a whole host on one thread and in simulated time, so that one seed decides everything.
+//! The simulation's tests. They run a whole host on one thread and in simulated time, so that one random seed decides
+//! everything, and a failure can be repeated exactly.
 //!
 //! ```text
 //!  search ──seed──> script ──> scenario: settings, speeds, clients, kinds of faults

@@ -1,4 +1,5 @@
-//! A soak: hosts serve a steady load with all features for a long time, without faults or restarts.
+//! The `soak` campaign, which looks for leaks and gradual slowdowns: hosts serve a steady load with all features for a
+//! long time, without faults or restarts.
 //!
 //! The checker verifies the history as it does under faults. In addition, what [`measure`] records must stay within
 //! the limits of [`samples`]. The driver keeps only the last minutes of the history in memory.

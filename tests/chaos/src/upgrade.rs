@@ -1,4 +1,5 @@
-//! A rolling upgrade and its rollback: the hosts are replaced one at a time, while the workload continues.
+//! The `upgrade` campaign: the hosts are replaced by a newer binary one at a time, and then by the old one again, while
+//! the test's clients keep working.
 //!
 //! After each replacement, every host must accept webhooks, run flows and deliver messages before the next one begins.
 //! With several hosts, that shows both binaries at work in the same period. The first host of the next binary migrates

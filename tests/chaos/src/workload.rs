@@ -1,4 +1,8 @@
-//! Clients that keep using every feature while the hosts are put to the test.
+//! The clients of a chaos test or a simulation, which keep using every feature of the hosts.
+//!
+//! Each client uses one feature, and submits a *stream* of numbered *operations*, such as webhooks or messages. It
+//! records each in the history, so that the checker knows which *effects* (requests from a host) must reach the test's
+//! receiver. A *rollback* is a loss of the database's latest commits, which can undo an acknowledged operation.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -43,7 +47,7 @@ const RACE_MS: Range<i64> = -100..100;
 const BACKLOG_MAX: usize = 8;
 const MESSAGES_PER_TENANT: u64 = 4;
 
-/// The clients of a run.
+/// The clients of a test.
 pub(crate) struct Workload {
     pub(crate) clients: Vec<(Feature, Language)>,
     /// Number of operations after which a client begins a new stream, and so uses new keys.

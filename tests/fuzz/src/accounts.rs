@@ -1,4 +1,5 @@
-//! The division of a batch among accounts on the route of an app, against `serde_json`'s document tree.
+//! Fuzzes how a webhook with a batch of events, which arrives at the route that all tenants of an app share, is divided
+//! among the customers' accounts. The result is compared with `serde_json`'s document tree.
 //!
 //! The input is two lines with the JSON pointers of the event list and the account, and a body.
 //!

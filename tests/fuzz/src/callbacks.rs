@@ -1,4 +1,5 @@
-//! The tokens of callback URLs (SIG-4). The input is a URL.
+//! Fuzzes the tokens of callback URLs, which a run hands out so that another service can signal it once (SIG-4). The
+//! input is a URL.
 //!
 //! - A token has exactly one spelling, so a URL that has been used cannot be used again under another.
 //! - Changing a digit makes a token that does not match.

@@ -1,4 +1,5 @@
-//! The text decoding that the host does for guests. The input is a line with the label of an encoding, and bytes.
+//! Fuzzes the text decoding that the host does for the code of packs. The input is a line with the label of an
+//! encoding, and bytes.
 //!
 //! - Text is at most three times as large as its bytes, which bounds the host's memory.
 //! - UTF-8 is decoded as by the standard library, and a loss is both flagged and visible.

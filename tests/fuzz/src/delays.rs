@@ -1,4 +1,5 @@
-//! `Retry-After`, rate limit headers, and the verdict on a response that has them.
+//! Fuzzes the parsing of `Retry-After` and rate limit headers, and the host's decision whether and when to retry after
+//! a response that has them.
 //!
 //! The input is a line with a status and a line with headers.
 //!

@@ -1,4 +1,4 @@
-//! The variables in the URLs of an OAuth2 client, whose values a customer chooses.
+//! Fuzzes the substitution of variables in the URLs of an OAuth2 client. A customer chooses their values.
 //!
 //! The input is a line with a template and a line with a value.
 //!

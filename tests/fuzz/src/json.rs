@@ -1,4 +1,4 @@
-//! The check of the JSON that guests return, against `serde_json`'s document tree.
+//! Fuzzes the check of the JSON that the code of a pack returns, and compares it with `serde_json`'s document tree.
 //!
 //! - It accepts exactly what the tree accepts, and unpaired surrogates.
 //! - It allocates no more than the text takes, apart from an error.

@@ -1,4 +1,5 @@
-//! Batch splitting and key extraction, against `serde_json`'s document tree.
+//! Fuzzes how a webhook's body is split into events, and how each gets the keys that identify duplicates and the object
+//! that it is about. The result is compared with `serde_json`'s document tree.
 //!
 //! The input is three lines with the JSON pointers of the event list, dedup key and source key, and a body.
 //!

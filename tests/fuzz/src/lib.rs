@@ -1,10 +1,10 @@
 //! Fuzz targets for the parsers of untrusted input.
 //!
 //! Each module is a [`Subject`]: an ordinary function that panics if a property is violated. `make test` runs it on its
-//! seeds and on random mutations of them, which needs no instrumented build. `make campaign NAME=fuzz` drives the
-//! [`TARGETS`], which group related subjects, with libFuzzer.
+//! *seeds* (example inputs) and on random mutations of them, which needs no instrumented build.
+//! `make campaign NAME=fuzz` drives the [`TARGETS`], which group related subjects, with libFuzzer.
 //!
-//! Every subject also fails if a small input buys much work (SHR-8). See [`Subject::check`].
+//! Every subject also fails if a small input costs much memory or CPU time (SHR-8). See [`Subject::check`].
 //!
 //! After fixing a bug that a target has found, add the input to the subject's seeds, without its first byte.
 
@@ -44,7 +44,8 @@ const MEMORY_MIB_MAX: u64 = 8;
 /// The allocations that any input may cause, and those for each of its bytes. Most quadratic loops allocate.
 const ALLOCATIONS_MAX: u64 = 100_000;
 const ALLOCATIONS_PER_BYTE_MAX: u64 = 100;
-/// Catches the loops that do not. It is the thread's CPU time, which does not depend on the load of the machine.
+/// Catches expensive loops that do not allocate. It is the thread's CPU time, which does not depend on the load of the
+/// machine.
 const CPU_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// The targets. `FUZZ_TARGETS` in the Makefile lists their names.

@@ -1,4 +1,4 @@
-//! The parser of `pack.toml`, which is the input.
+//! Fuzzes the parser of a pack's manifest. The input is the text of a `pack.toml`.
 //!
 //! - An error names the file.
 //! - The result does not depend on the layout of the TOML.

@@ -1,4 +1,4 @@
-//! The parser of `.fpk` files.
+//! Fuzzes the parser of `.fpk` files, which are compressed archives with a pack's manifest and WebAssembly component.
 //!
 //! The input is tried as a file, as the archive inside a file, and as the component inside the archive.
 //!

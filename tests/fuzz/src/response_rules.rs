@@ -1,4 +1,5 @@
-//! A destination's response rules, against `serde_json`'s document tree.
+//! Fuzzes a destination's response rules, which decide from a response whether a request has succeeded, is retried or
+//! has failed. What they select in a body is compared with `serde_json`'s document tree.
 //!
 //! The input is a line with a rule as JSON, a line with headers, and a body.
 //!

@@ -1,4 +1,4 @@
-//! The responses of OAuth2 token endpoints, and the API URLs that they reveal.
+//! Fuzzes the parsing of the responses of OAuth2 token endpoints, including the API URLs that some providers put there.
 //!
 //! The input is three lines with a client as JSON, a status and headers, and a body.
 //!

@@ -1,4 +1,5 @@
-//! The absolute URLs of flows, from the guest's text to the URL that gets the credential.
+//! Fuzzes how an absolute URL that a flow requests is normalized and mapped to a destination, whose credential it then
+//! gets.
 //!
 //! The input is a line with a base URL and a line with the URL that a guest requests.
 //!

@@ -1,4 +1,4 @@
-//! Outbound URLs, against the WHATWG parser of the `url` crate.
+//! Fuzzes the parsing and joining of outbound URLs, and compares them with the WHATWG parser of the `url` crate.
 //!
 //! The input is a line with a destination's URL and a line with the path that a guest appends to it.
 //!

@@ -1,4 +1,4 @@
-//! Compares two versions of a JSON Schema or an OpenAPI description.
+//! Finds the changes between a released JSON Schema or OpenAPI description and the current one that would break users.
 //!
 //! Every field, type and enum value must remain. An input must not become required or narrower, and an output must not
 //! become optional or gain a type. Only the keywords that our generators produce are understood.

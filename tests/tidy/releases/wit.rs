@@ -1,4 +1,4 @@
-//! Compares two versions of the WIT package.
+//! Finds the changes to the WIT package, the interface between the host and packs, that would break a released pack.
 //!
 //! The component model treats any change to a type or a function as a different one, so each released item must keep
 //! its text. What a guest exports cannot grow either, because released packs would lack the addition.

@@ -1,4 +1,5 @@
-//! `forebay-bench drr --check`: fuzzes the fairness bounds of the three-level DRR scheduler.
+//! `forebay-bench drr --check`: fuzzes the fairness bounds of the deficit round robin (DRR) scheduler, which chooses
+//! the next message to send on three levels: tenant, destination and lane.
 //!
 //! Each configuration is derived from a seed, so `--seed` reproduces a violation. Some lanes go idle and become active
 //! at random. Bounds are only checked for lanes that are continuously backlogged.

@@ -1,4 +1,7 @@
-//! Measures one row on one running system. Every system goes through the same code.
+//! Measures one *row* (a variant of the workload) of `forebay-bench peers` on one running system: Forebay, Restate or
+//! DBOS. Every system goes through the same code.
+//!
+//! It warms the system up, sends the *pushes* that each start a flow, and verifies that all flows made their steps.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -34,7 +37,7 @@ pub(super) struct Sample {
     pub(super) repeated_steps: u64,
     /// Requests that the API refused.
     pub(super) refusals: u64,
-    /// Number of times that Forebay replayed a run. `None` for a peer.
+    /// Number of Forebay's journal replays. `None` for a peer.
     pub(super) replays: Option<u64>,
     /// `None` unless the row has a fixed number of flows.
     pub(super) flow_times: Option<FlowTimes>,

@@ -1,4 +1,5 @@
-//! The rows of the comparison: variants of the workload, and the systems that run each.
+//! The rows of the table that `forebay-bench peers` prints. Each is a variant of the workload, with the systems that
+//! run it: Forebay, and usually a *peer* (Restate or DBOS). A *push* is a request that starts one flow.
 
 use clap::ValueEnum;
 use serde::Serialize;

@@ -1,4 +1,5 @@
-//! Starts Forebay and its peers with empty data and default settings.
+//! Starts and stops the systems that `forebay-bench peers` compares: Forebay and its *peers*, Restate and DBOS. Each
+//! gets empty data and default settings. A *push* is a request that starts one flow.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -195,7 +196,7 @@ impl Running {
         }
     }
 
-    /// Returns how often Forebay's hosts have replayed a run, or `None` for a peer.
+    /// Returns the number of journal replays on Forebay's hosts, or `None` for a peer.
     pub(super) async fn replays(&self) -> anyhow::Result<Option<u64>> {
         let Kind::Forebay(cluster) = &self.kind else { return Ok(None) };
         cluster.replays().await.map(Some)

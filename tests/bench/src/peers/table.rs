@@ -1,4 +1,5 @@
-//! Summarizes the samples of all rounds.
+//! The report of `forebay-bench peers`. Each system is measured once per round on each *row* (a variant of the
+//! workload). This module summarizes the rounds, and compares Forebay with the row's *peer*, Restate or DBOS.
 
 use serde::Serialize;
 

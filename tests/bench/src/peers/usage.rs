@@ -1,4 +1,5 @@
-//! CPU time and memory of process trees, from `/proc`, and the work of a PostgreSQL server.
+//! Measures what a benchmarked system consumes: the CPU time and memory of its processes, from `/proc`, and the
+//! statements and commits of its PostgreSQL server.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! The fixed workload: the pushes that start flows, and the API that their steps call.
+//! The workload of `forebay-bench peers`, which `scale-out` and `waiting` use too: the *pushes* (requests that each
+//! start one flow), and the API that the flows' steps call. That API is the Node.js program `tests/bench/peers/api.js`.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -205,7 +206,7 @@ pub(crate) struct Intake {
 
 /// A series of pushes, each with its own ID.
 pub(crate) struct Pushes {
-    /// Starts the IDs and keys. If it is `slow`, the API takes 10 s to answer.
+    /// The prefix of the IDs and keys. If it is `slow`, the API takes 10 s to answer.
     name: &'static str,
     steps: u32,
     keys: u64,

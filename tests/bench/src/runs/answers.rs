@@ -1,4 +1,5 @@
-//! The latency of routes that answer, and of other webhooks while many callers wait.
+//! The part of `forebay-bench runs` that measures routes which *answer*: their caller waits for the flow's response,
+//! instead of getting a `202` at once. It times such requests, and other webhooks while many callers wait.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use crate::report::memory_mib;
 /// Lets the previous run finish, so that each request finds an idle host.
 const PAUSE: Duration = Duration::from_millis(10);
 const WARM_UP_SAMPLES: u32 = 20;
-/// Time between two callers. All at once would only measure the limit on admission.
+/// Time between two callers. If all came at once, that would only measure the limit on admission.
 const CALLER_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The latencies of a host that has nothing else to execute.

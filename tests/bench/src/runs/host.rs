@@ -1,4 +1,5 @@
-//! A host that serves a scripted pack, and its clients.
+//! The host that `forebay-bench runs` measures, and its clients. It serves the test pack `scripted` or `ts-scripted`,
+//! whose flow performs the list of operations (the *script*) that it gets as its input.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -100,7 +101,8 @@ impl Host {
         try_join_all((0..CONNECTIONS).map(send_share)).await.map(drop)
     }
 
-    /// Waits until exactly `count` runs have `status`, and none is about to execute. Fails if a run has.
+    /// Waits until exactly `count` runs have `status`, and none is about to execute. Returns an error if any run has
+    /// failed.
     pub(super) async fn wait_until_count(&self, status: &str, count: u32) -> anyhow::Result<()> {
         let deadline = env::deadline(TIMEOUT);
         loop {

@@ -1,4 +1,5 @@
-//! The memory of runs that wait for signals, and the cost of a signal among few and many of them.
+//! The part of `forebay-bench runs` that measures the memory of runs that wait for signals, and the cost of one signal
+//! while few and while many runs wait.
 
 use std::time::Duration;
 

@@ -1,9 +1,9 @@
-//! What a cancelled run owes.
+//! The checker's rules for compensation: a cancelled run must undo the steps that it has already made.
 //!
-//! A cancellable run makes step 0 and awaits a child, whose successor makes step 1 and sleeps for longer than any test.
-//! When they are cancelled, each undoes its own step. A step that has reached the receiver was durable, so its run
-//! cannot end without compensating (CAN-1, CAN-3). A step that has not may be undone too, because its run cannot know
-//! that.
+//! The test's cancellable run makes step 0 and awaits a child, whose successor makes step 1 and sleeps for longer than
+//! any test. When they are cancelled, each undoes its own step with a further request. A step that has reached the
+//! test's receiver was durable, so its run cannot end without compensating (CAN-1, CAN-3). A step that has not arrived
+//! may be undone too, because its run cannot know whether it did.
 
 use super::{Checker, Violation};
 use crate::history::{Cause, Effect, OperationId};

@@ -1,4 +1,7 @@
-//! What each kind of fault may cost work that is otherwise healthy.
+//! Tells the checker which delays and repeated requests an injected fault *excuses*, so that they are no violations.
+//!
+//! For example, work may have to wait when its host is killed, but not when another tenant's API is down. The rules in
+//! `liveness` subtract the excused time from each wait before they compare it with its bound.
 
 use crate::history::{Entry, Fault, FaultKind, Terms};
 
@@ -52,7 +55,7 @@ fn excuse(kind: FaultKind) -> (Waits, Repeats, i64) {
         Switchover | SynchronousFailover | AsynchronousFailover | WriterLoss | NodeLoss => {
             (Waits::Everybody, Repeats::All, 2 * TAKEOVER_MS)
         }
-        // Leases expire early. The end is a second step, which the hosts must first accept.
+        // Leases expire early. The fault ends with a second clock jump, which the hosts must first accept.
         ClockStep | DatabaseClockStep => (Waits::Everybody, Repeats::All, 2 * TAKEOVER_MS),
     }
 }

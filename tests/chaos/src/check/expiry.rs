@@ -1,7 +1,8 @@
-//! Forgets old operations, so that the checker's memory does not grow during a soak.
+//! Makes the checker forget old operations (the requests of the test's clients), so that its memory does not grow
+//! during a soak, which is a long test under steady load.
 //!
-//! This hides no violation. An effect that is outstanding stays so, and any later request about a forgotten operation
-//! is a phantom.
+//! This hides no violation. A request that the receiver still awaits stays expected, and any later request about a
+//! forgotten operation is reported as a phantom: one that no client asked for.
 
 use std::collections::HashSet;
 

@@ -1,7 +1,11 @@
-//! What the requests of the pack `chains` reveal about its families, and about the code that they run.
+//! The checker's rules for the test pack `chains`: its writes arrive in order, with one key each, from the right code.
 //!
-//! A round starts only after the write of the previous one has arrived. So a deploy that was over by then cannot explain
-//! the release of that round, or of its child.
+//! The pack's flow continues from successor to successor, and each of these *rounds* makes a write and starts a child.
+//! Every request names the *release* (the version of the pack's code) that made it. A *deploy* activates a release, or
+//! drains runs to it.
+//!
+//! A round starts only after the write of the previous one has arrived. So a release that had been replaced by then
+//! must not appear in that round. A child keeps its parent's release unless a drain moves it.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +21,7 @@ pub(super) type Writes = BTreeMap<(u64, u64, Role), Write>;
 
 #[derive(Clone)]
 pub(super) struct Write {
-    /// The line of its first attempt.
+    /// The line of the history at which its first attempt arrived.
     line: usize,
     key: String,
     release: u64,
@@ -92,7 +96,7 @@ impl Checker {
     }
 
     fn check_round(&mut self, request: &FamilyRequest, predecessor: u64, since: usize) {
-        // Nobody acknowledges a rewind, so chains may stay where they are (GEN-2).
+        // No operator acknowledges a rewind in this test, so after one, chains may stay on their old release (GEN-2).
         if self.rollbacks > 0 {
             return;
         }

@@ -1,4 +1,7 @@
-//! The two rules of progress, which apply from [`Entry::Watching`] on.
+//! The checker's two rules of progress, which limit how long work may wait. They apply from [`Entry::Watching`] on.
+//!
+//! A *canary* is a test client whose tenant and APIs no fault is aimed at. The *registered bounds* are the longest
+//! waits that `docs/reference/envelope.md` allows.
 //!
 //! - **Bystanders go on (PRG-1).** A canary never stands still for longer than the registered bounds, apart from the
 //!   time that a fault [excuses](super::excuses).
@@ -15,7 +18,8 @@ use crate::history::{
     Trouble,
 };
 
-/// The registered bounds on discovery and on the service gap, together. See `docs/reference/envelope.md`.
+/// The sum of the bounds on discovery (noticing due work) and on the service gap (a lane's wait for its turn). See
+/// `docs/reference/envelope.md`.
 pub(super) const BOUND_MS: i64 = 500 + 3_000;
 /// The longest outage that must fail no run.
 const OUTAGE_MS_MAX: i64 = 3_600_000;

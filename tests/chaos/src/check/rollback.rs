@@ -1,4 +1,7 @@
-//! What an asynchronous failover may lose.
+//! Makes the checker forget what the database lost in a failover to a replica that was behind.
+//!
+//! The test first cuts replication, and later kills the primary. It then records in the history which of the clients'
+//! operations and the hosts' messages the replica lacks. That record is the *rollback*.
 //!
 //! The checker has no lenient mode for the time around a failover. It goes back to the cut of replication, as the
 //! database does, and replays the records since then without those that depend on a lost commit. All rules then apply

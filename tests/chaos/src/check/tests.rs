@@ -1,3 +1,5 @@
+//! Tests of the checker itself. Each writes a short history by hand, and asserts what the checker finds in it.
+
 mod progress;
 
 use super::Violation::*;

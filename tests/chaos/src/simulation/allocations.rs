@@ -1,4 +1,5 @@
-//! Checks how many allocations a webhook and a step cost in the whole host, and their total size.
+//! Checks how many allocations a webhook and a step cost in the whole host, and their total size. The host runs in the
+//! simulation, on one thread and in simulated time.
 //!
 //! The workload is that of the benchmark's `no-steps` and `five-steps`. Nothing takes time on the simulated machine, so
 //! the same requests share a commit in every run of the test, whatever the load on the real one.

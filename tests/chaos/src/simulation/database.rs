@@ -1,4 +1,5 @@
-//! Reads the host's database. This is the only part of the simulation that knows the schema.
+//! Reads the simulated host's SQLite database, so that the checks can compare what is stored with what the host has
+//! acknowledged or sent. This is the only part of the simulation that knows the schema.
 //!
 //! Every read blocks the simulation's thread until sqlx's has answered. No task runs and no simulated time passes
 //! meanwhile, so reading does not change what a seed does.

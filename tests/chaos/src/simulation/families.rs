@@ -1,6 +1,9 @@
-//! The operator of the pack `chains`. It starts families, deploys, rolls back and drains under them, and cancels them.
+//! Acts as the operator of the test pack `chains` in a simulation. It starts families of runs, activates, rolls back
+//! and drains *releases* (versions of the pack's code) while they run, and cancels them.
 //!
-//! The checker judges their requests. Their sizes, failures and ends show in no request, and are checked here.
+//! The pack's flow continues from successor to successor. Each of these *rounds* makes a write and starts a child.
+//!
+//! `check::families` judges their requests. Their sizes, failures and ends show in no request, and are checked here.
 
 use std::time::Duration;
 

@@ -1,4 +1,7 @@
-//! Injects faults into the simulated host, its machine and its receiver.
+//! Injects faults into the simulated host, its machine and the receiver that it sends to.
+//!
+//! The seed's scenario has chosen the kinds of faults. This module chooses their timing, carries them out, and records
+//! each in the history with evidence that it took effect, so that the checker knows what the fault may explain.
 
 use std::ops::Range;
 use std::sync::atomic::Ordering;
@@ -52,7 +55,8 @@ pub(super) const KINDS: [FaultKind; 21] = {
     ]
 };
 
-/// The tasks after whose poll the host crashes or pauses, and that stall.
+/// The names of the host's tasks that faults aim at. The host crashes or pauses right after a poll of one, or that task
+/// is made slow.
 pub(super) const TARGETS: [&str; 10] = [
     WRITER,
     WRITER,
@@ -140,7 +144,7 @@ impl Simulation {
                 *machine.stalled.lock() = None;
             }
             FaultKind::ClockStep => {
-                // A host believes the clock with which it starts, so it is not restarted during a large step.
+                // A host trusts the clock with which it starts, so it is not restarted during a large clock jump.
                 let _host;
                 if fault.is_large_step() {
                     _host = self.host.lock().await;

@@ -1,4 +1,5 @@
-//! Keeps the order of the standard library's hash maps a function of the seed.
+//! Makes the iteration order of the standard library's hash maps depend only on the simulation's seed, so that the same
+//! seed always does the same.
 //!
 //! A thread draws random keys once, and increments them for each new map. How many maps a library creates may depend on
 //! its threads: RocksDB's decide how many files a checkpoint has, and the object store creates maps for each file. That

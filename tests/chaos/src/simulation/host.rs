@@ -1,4 +1,7 @@
 //! Starts the host on the simulated machine, and ends it in the ways that a process can end.
+//!
+//! A *process* here is a group of tasks inside the test. After a kill, the next one gets a new data directory with the
+//! files that would have survived, for example only part of the unsynced writes after a power loss.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::Write;

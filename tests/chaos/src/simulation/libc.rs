@@ -1,4 +1,5 @@
-//! Functions of the C library that this binary replaces, because the code that calls them is not ours.
+//! Replaces functions of the C library in the simulation's binary, so that random bytes come from the seed, and syncs
+//! go to the simulated disk. Their callers are libraries such as SQLite, which cannot be given a fake in another way.
 
 #![allow(unsafe_code, reason = "the linker prefers these symbols to those of the C library")]
 

@@ -1,4 +1,6 @@
-//! The limits of the contract, as functions of what is in use at one moment.
+//! Checks that the simulated host keeps the concurrency limits of `docs/contract.md`.
+//!
+//! The `monitor` calls `check` whenever the host begins to use a limited resource, with all that is in use then.
 
 use std::collections::BTreeSet;
 
@@ -36,7 +38,7 @@ pub(super) fn check<'a>(limits: &Limits, new: &Usage, all: impl Iterator<Item = 
                 _ => None,
             });
             let attempts: Vec<_> = attempts.collect();
-            // That an ordered lane sends one message at a time is for the history to show.
+            // Ordered lanes are left out, because the checker of the history notices if they send out of order.
             if DESTINATIONS.contains(&(destination, "none")) {
                 let count = attempts.iter().filter(|lane| **lane == (tenant, destination)).count();
                 let limit = limits.in_flight_per_lane.unwrap_or(limits.in_flight / 2);
@@ -55,7 +57,8 @@ fn check_guests(limits: &Limits, pack: &str, is_bulk: bool, guests: Vec<(&String
         at_most(&format!("runs of {pack} execute (SCH-6)"), guests.len(), slots)?;
     }
     shared(&format!("runs of {pack} execute (SCH-6)"), guests.iter().map(|(tenant, _)| tenant).collect(), slots)?;
-    // Only `ledger` has bulk work. A quarter of its slots is for the other class, if one then remains for both.
+    // Only the pack `ledger` has bulk work. A quarter of its slots is reserved for the other queue class, provided that
+    // enough slots remain.
     let is_reserved_for_others = pack == "ledger" && if is_bulk { slots >= 2 } else { reserves_bulk && slots >= 3 };
     let available = if is_reserved_for_others { slots - (slots / 4).max(1) } else { slots };
     let tenants = guests.iter().filter(|(_, other)| *other == is_bulk).map(|(tenant, _)| tenant);
@@ -64,7 +67,8 @@ fn check_guests(limits: &Limits, pack: &str, is_bulk: bool, guests: Vec<(&String
 
 /// Checks a resource of which each of `holders` has one unit.
 ///
-/// It may be overdrawn for the guarantees of newcomers (SHR-1). The nth gets half of an nth, and at least one unit.
+/// The capacity may be exceeded, because a holder that arrives late still gets its guaranteed share (SHR-1). The nth
+/// holder is guaranteed `capacity / (2 * n)` units, and at least one.
 fn shared<T: Ord>(what: &str, holders: Vec<T>, capacity: usize) -> Result<(), String> {
     let guarantees = (2..=BTreeSet::from_iter(&holders).len()).map(|nth| (capacity / (2 * nth)).max(1));
     at_most(what, holders.len(), capacity + guarantees.sum::<usize>())

@@ -1,4 +1,5 @@
-//! Checks the invariants after every poll of a task.
+//! Watches the simulated host, and checks after every poll of a task that it keeps its concurrency limits, and that it
+//! has acknowledged or sent nothing whose cause is not yet on the disk.
 //!
 //! It sees the host as a `tracing` subscriber and as a reader of its database. The host opens a span wherever it uses a
 //! limited resource, so no check relies on a limiter's own counters.

@@ -1,8 +1,11 @@
-//! One tenant's API or credential fails for up to an hour, on a host with default settings and no other fault.
+//! A special kind of simulation, in which one tenant's API or credential fails for up to an hour, on a host with
+//! default settings and no other fault. Meanwhile, *bystanders* (clients that do not use that API) keep working. Among
+//! them are the *canaries*, which must not be delayed.
 //!
-//! The other seeds have tiny limits, slow machines and quick retries, for which no time is promised. Here, the load is
-//! far below the certified one, so nothing excuses a failed run, a late retry or a bystander that waits. The host is
-//! never paused either. An hour is affordable because its schedule is, so that it is idle between the canaries.
+//! The other simulations have tiny limits, slow machines and quick retries, for which no time is promised. Here, the
+//! load is far below the certified one, so nothing excuses a failed run, a late retry or a bystander that waits. The
+//! host is never paused either. Instead, the pack's schedule is paused, so that the host is idle between the
+//! bystanders' requests, and an hour is cheap to simulate.
 //!
 //! This module only records what happens. The checker of the history applies the rules of progress.
 
@@ -41,7 +44,7 @@ const TROUBLED: &str = "troubled";
 /// The count of outages that have been judged.
 pub(super) const OUTAGES: &str = "outages under default settings";
 
-/// Lower seeds have no outage. The tests pick theirs from those, and name their outages.
+/// Seeds below this one have no outage. The ordinary tests use those seeds, and define their outages by hand.
 const FIRST_SEED: u64 = 1_000;
 const SEEDS_PER_OUTAGE: u64 = 5;
 

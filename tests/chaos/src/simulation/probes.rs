@@ -1,4 +1,7 @@
-//! The lines of the host's log that a simulation looks for. A probe is an ordinary `tracing` event, of any level.
+//! The lines of the host's log that a simulation looks for, which are called *probes*.
+//!
+//! Some show that the simulated seeds have reached a rare branch, and others must never appear. A probe is an ordinary
+//! `tracing` event, of any level. `tests/tidy/probes.rs` checks that the host still has each of them.
 
 /// The rare branches that a search must reach, by the start of their messages.
 pub(super) const RARE: [&str; 26] = [

@@ -1,4 +1,7 @@
-//! What the process of one seed reports, and the sum of many such reports.
+//! The result of simulating one seed, and the sum of many such results.
+//!
+//! Each seed runs in its own process, and reports its violations and what it has exercised. The sum shows which faults,
+//! features and rare branches no seed has reached.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,4 +1,5 @@
-//! What a seed chooses before the simulation begins: the host's settings, the machine's speed, the clients and the faults.
+//! The scenario of a simulation, which is drawn from its random seed before it begins: the host's settings, the
+//! machine's speed, the clients and the kinds of faults. `script` then carries it out.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -94,7 +95,8 @@ fn limit<T: Copy>(rng: &mut StdRng, default: T, tiny: &[T]) -> T {
     if rng.random() { default } else { one_of(rng, tiny) }
 }
 
-/// A seed leaves half of the kinds out, because one can keep the host from the state that another needs.
+/// Chooses the kinds of faults for each round. A seed leaves half of the kinds out, because one kind can keep the host
+/// from reaching the state that another needs.
 fn choose_rounds(rng: &mut StdRng) -> Vec<Vec<FaultKind>> {
     let kinds: Vec<_> = KINDS.into_iter().filter(|_| rng.random()).collect();
     let rounds = 0..rng.random_range(1..=ROUNDS_MAX);

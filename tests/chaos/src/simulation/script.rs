@@ -1,4 +1,5 @@
-//! The course of one simulation: rounds of faults under load, a recovery, and for some seeds a week more.
+//! Carries out the simulation of one seed: it starts the host and the clients, injects rounds of overlapping faults,
+//! waits for the recovery and writes a report. Some seeds go on for another simulated week.
 
 use std::collections::BTreeMap;
 use std::fs::File;

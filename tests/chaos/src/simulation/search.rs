@@ -1,4 +1,4 @@
-//! Simulates seeds on all cores, each in a process of its own.
+//! Searches for violations by simulating many random seeds on all cores, each in a process of its own.
 //!
 //! A process has statics, such as the counters that seed hash maps, so a seed repeats itself only in a fresh one.
 

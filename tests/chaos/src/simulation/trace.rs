@@ -1,4 +1,6 @@
 //! The trace of a simulation: every poll of a task, every line of the host's log and every record of the history.
+//!
+//! Its digest shows whether a seed did exactly the same twice, and its last events help to explain a failure.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -33,7 +35,8 @@ impl Trace {
 
     pub(super) fn record_poll(&self, at: Duration, task: &str) {
         let mut state = self.0.lock();
-        // A shift of the keys rarely changes what the host does, so it would otherwise go unnoticed for long.
+        // The trace includes the position of the hash maps' keys. A change of it rarely affects the host, so that
+        // source of nondeterminism would otherwise go unnoticed for long.
         let keys = hash_keys::position();
         (at, task, keys).hash(&mut state.digest);
         if let Some(file) = &mut state.file {

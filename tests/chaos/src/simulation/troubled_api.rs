@@ -1,4 +1,5 @@
-//! The API that has the [outages](super::outage), and its token endpoint. It records its requests as the receiver does.
+//! The fake API that fails during a simulated [outage](super::outage), and its OAuth2 token endpoint. It records its
+//! requests in the history, as the test's ordinary receiver does.
 //!
 //! It writes HTTP by hand, because a real server cannot be made to stop in the middle of a response.
 

@@ -1,4 +1,5 @@
-//! The operations that only a soak uses, and that need more than a single request.
+//! The client actions that only a soak (a long test under steady load) uses: awaiting a flow's response to a webhook,
+//! and taking a customer through connecting an account to an app, receiving its events and leaving.
 
 use anyhow::{Context, ensure};
 use forebay_platform::env;

@@ -1,4 +1,6 @@
-//! Takes the samples of a soak: from `/proc`, the hosts' metrics, the database and probes.
+//! Takes the samples of a soak (a long test under steady load), which `samples` then checks for growth.
+//!
+//! They come from `/proc`, the hosts' metrics, the database and *probes*, which are webhooks whose latency is timed.
 
 use std::fs::{self, File};
 use std::io::Write;

@@ -1,4 +1,6 @@
-//! Outages that are chosen by hand. Unlike a seed, each stays the same when the host changes.
+//! Simulates particular outages of a tenant's API or credential, and checks that no run fails and work soon continues.
+//!
+//! They are chosen by hand, because what a random seed exercises changes whenever the host does.
 
 use super::Outage;
 use crate::history::Trouble;
