@@ -85,7 +85,7 @@ function discard(app, account) {
         const result = await send("DELETE", "/api/v1/parked/events", { app, account });
         [total, more] = [total + result.discarded, result.more];
       }
-      return `Discarded ${plural(total, "event")}.`;
+      return `Discarded ${plural(total, "event", "events")}.`;
     },
   });
 }
