@@ -75,11 +75,11 @@ CREATE TABLE mark (
 
 INSERT INTO mark (name, value)
 VALUES ('coverage', 0), ('gates', 0), ('incident_report', 0), ('parked', 0), ('resources', 0), ('rewinds', 0),
-    ('request_ms', 30000), ('clock_steps', 0);
+    ('request_ms', 30000), ('clock_jumps', 0);
 
-CREATE TABLE clock_step (
+CREATE TABLE clock_jump (
     number        BIGINT NOT NULL PRIMARY KEY,
-    step_ms       BIGINT NOT NULL,
+    jump_ms       BIGINT NOT NULL,
     accepted_at   BIGINT NOT NULL,
     moves_from    BIGINT NOT NULL,
     includes_host BIGINT NOT NULL
@@ -804,7 +804,7 @@ CREATE TABLE host (
     steady_since  BIGINT NOT NULL DEFAULT 0,
     is_leaving    BIGINT NOT NULL DEFAULT 0,
     live_epochs   TEXT,
-    clock_step_ms BIGINT NOT NULL DEFAULT 0,
+    clock_jump_ms BIGINT NOT NULL DEFAULT 0,
     blocked_lanes TEXT
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 

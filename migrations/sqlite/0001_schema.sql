@@ -88,7 +88,7 @@ INSERT INTO sequence (name, last) VALUES ('receipt', 0), ('event', 0), ('lane', 
 -- - parked: the ordinal of the latest parked event. Every change to parked events locks it first.
 -- - request_ms: the longest time that any host has allowed a webhook, from its first byte to its response.
 -- - resources: the version of the latest change to a resource.
--- - clock_steps: counts the accepted steps of the clock.
+-- - clock_jumps: counts the accepted jumps of the clock.
 -- - rewinds: counts the times that the database is known to have gone back in time.
 CREATE TABLE mark (
     name  TEXT NOT NULL PRIMARY KEY,
@@ -97,12 +97,12 @@ CREATE TABLE mark (
 
 INSERT INTO mark (name, value)
 VALUES ('coverage', 0), ('gates', 0), ('incident_report', 0), ('parked', 0), ('resources', 0), ('rewinds', 0),
-    ('request_ms', 30000), ('clock_steps', 0);
+    ('request_ms', 30000), ('clock_jumps', 0);
 
--- The latest steps of the clock by which delays have been moved. See `AcceptedJump`.
-CREATE TABLE clock_step (
+-- The latest jumps of the clock by which delays have been moved. See `AcceptedJump`.
+CREATE TABLE clock_jump (
     number        INTEGER NOT NULL PRIMARY KEY,
-    step_ms       INTEGER NOT NULL,
+    jump_ms       INTEGER NOT NULL,
     accepted_at   INTEGER NOT NULL,
     moves_from    INTEGER NOT NULL,
     includes_host INTEGER NOT NULL
@@ -1090,8 +1090,8 @@ CREATE TABLE host (
     is_leaving    INTEGER NOT NULL DEFAULT 0,
     -- JSON: the epochs of shards in which the host may have attempts.
     live_epochs   TEXT,
-    -- The step of the database's clock that the host has not accepted, or 0.
-    clock_step_ms INTEGER NOT NULL DEFAULT 0,
+    -- The jump of the database's clock that the host has not accepted, or 0.
+    clock_jump_ms INTEGER NOT NULL DEFAULT 0,
     -- JSON: the host's lanes that have waited longest, and why.
     blocked_lanes TEXT
 ) STRICT, WITHOUT ROWID;

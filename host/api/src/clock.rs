@@ -1,7 +1,7 @@
 //! Response types for `GET /api/v1/clock`.
 //!
 //! When a wall clock suddenly jumps, the host keeps using the *trusted time*, which leaves the jump out, until the jump
-//! is accepted. The names of the API call a jump a `step`.
+//! is accepted.
 
 use forebay_core::clock::ClockName;
 use forebay_core::model::time::Timestamp;
@@ -13,16 +13,16 @@ pub struct Clock {
     /// The trusted time. On a database server, it comes from that server's clock.
     pub now: Timestamp,
     /// The jumps that were pending when the request arrived.
-    pub steps: Vec<ClockStep>,
+    pub jumps: Vec<ClockJump>,
 }
 
 /// A sudden change of a clock, which may be an error or a correction.
 #[apply(response!)]
-pub struct ClockStep {
+pub struct ClockJump {
     /// The clock that has jumped.
     pub clock: ClockName,
     /// The time that it shows minus the trusted time, in milliseconds.
-    pub step_ms: i64,
+    pub jump_ms: i64,
     /// Milliseconds until the host accepts the jump without any confirmation.
     pub accepted_in_ms: u64,
 }

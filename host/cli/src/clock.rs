@@ -1,6 +1,6 @@
 //! `forebay clock`: shows the time that a host trusts, and accepts a clock jump.
 //!
-//! A *jump* is a sudden change of the host's or the database's wall clock, which the API calls a step. The host keeps
+//! A *jump* is a sudden change of the host's or the database's wall clock. The host keeps
 //! to the old time until the jump has lasted for a while or an operator accepts it.
 
 use std::fmt::Write;
@@ -13,7 +13,7 @@ use super::exit::CliError;
 
 const HELP: &str = "\
 After a jump of its own clock or the database's, delays keep their length, and a named time must be reached by both \
-the old and the new time. The host accepts the new time by itself after `timeline.clock_step_seconds`. If that time \
+the old and the new time. The host accepts the new time by itself after `timeline.clock_jump_seconds`. If that time \
 is wrong, correct the clock before then, and do not restart the host.
 
 Examples:
@@ -35,15 +35,15 @@ pub(super) async fn run(Arguments { accept, host }: Arguments) -> Result<(), Cli
     let client = Client::new(&host)?;
     let response =
         if accept { client.post("/api/v1/clock/accept").await? } else { client.get("/api/v1/clock").await? };
-    response.print(&host, |api::Clock { now, steps }| {
+    response.print(&host, |api::Clock { now, jumps }| {
         let mut text = format!("the trusted time is {now}\n");
-        if steps.is_empty() {
-            text.push_str("no step of a clock is pending\n");
+        if jumps.is_empty() {
+            text.push_str("no jump of a clock is pending\n");
         }
-        for api::ClockStep { clock, step_ms, accepted_in_ms } in steps {
+        for api::ClockJump { clock, jump_ms, accepted_in_ms } in jumps {
             let when = if accept { "now".to_owned() } else { format!("in at most {} s", accepted_in_ms / 1_000) };
-            let seconds = step_ms as f64 / 1e3;
-            let _ = writeln!(text, "the {clock}'s clock has stepped by {seconds:+.0} s, which is accepted {when}");
+            let seconds = jump_ms as f64 / 1e3;
+            let _ = writeln!(text, "the {clock}'s clock has jumped by {seconds:+.0} s, which is accepted {when}");
         }
         text
     })

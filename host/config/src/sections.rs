@@ -161,7 +161,7 @@ section! {
         /// Time for which a jump of the host's or the database's clock must last before the new time is trusted.
         /// Until then, a named time must be reached by both times. Delays keep their length. With `0`, every jump is
         /// trusted at once, and counts as time that has passed.
-        #[serde(rename = "clock_step_seconds", with = "Seconds")]
+        #[serde(rename = "clock_jump_seconds", with = "Seconds")]
         #[schemars(range(min = 0, max = 86_400))]
         pub accept_jump_after: Duration = Duration::from_secs(300),
         /// Shard weights, as `shard=weight` entries (`0=4`). They divide each tenant's share while shards compete

@@ -1,7 +1,6 @@
 //! Decides whether to believe a wall clock that has jumped (TL-3, TL-14).
 //!
-//! A host passes every reading of its own clock and of the database's through [`ClockJumps::observe`]. The size of a
-//! jump is called `step_ms`, as it is in the API, the logs and the database.
+//! A host passes every reading of its own clock and of the database's through [`ClockJumps::observe`].
 //!
 //! A wall clock normally keeps a constant offset from the monotonic clock. A sudden change of that offset is a *jump*. It
 //! may be an error or a correction, so there are two times until the jump is undone or accepted:
@@ -86,7 +85,7 @@ pub struct PendingJump {
     /// The clock that has jumped.
     pub clock: ClockName,
     /// The shown time minus the trusted time, in milliseconds.
-    pub step_ms: i64,
+    pub jump_ms: i64,
     /// The time until the jump is accepted without any confirmation.
     pub accepted_in: Duration,
 }
@@ -108,7 +107,7 @@ pub struct JumpReport {
     /// The clock that has jumped.
     pub clock: ClockName,
     /// The size of the jump in milliseconds. A jump back is negative.
-    pub step_ms: i64,
+    pub jump_ms: i64,
     /// What has happened to the jump.
     pub event: JumpEvent,
 }
@@ -165,9 +164,9 @@ struct Offset {
 }
 
 impl WallTime {
-    /// Returns the time of a clock that is `step_ms` ahead of `trusted`.
-    pub fn jumped(trusted: Timestamp, step_ms: i64) -> Self {
-        Self { trusted, shown: trusted.shifted(step_ms) }
+    /// Returns the time of a clock that is `jump_ms` ahead of `trusted`.
+    pub fn jumped(trusted: Timestamp, jump_ms: i64) -> Self {
+        Self { trusted, shown: trusted.shifted(jump_ms) }
     }
 
     /// Returns the time that has certainly been reached.
@@ -181,7 +180,7 @@ impl WallTime {
     }
 
     /// Returns the size of the pending jump in milliseconds, or zero. A jump back is negative.
-    pub fn step_ms(self) -> i64 {
+    pub fn jump_ms(self) -> i64 {
         self.shown.as_millis().saturating_sub(self.trusted.as_millis())
     }
 }
@@ -195,10 +194,10 @@ impl From<Timestamp> for WallTime {
 impl PendingJump {
     /// Describes the jump for an operator.
     pub fn finding(&self) -> Finding {
-        let direction = if self.step_ms > 0 { "forward" } else { "back" };
-        let seconds = (self.step_ms.unsigned_abs() + 500) / 1_000;
+        let direction = if self.jump_ms > 0 { "forward" } else { "back" };
+        let seconds = (self.jump_ms.unsigned_abs() + 500) / 1_000;
         let detail = format!(
-            "the {}'s clock has stepped {direction} by {seconds} s, so a named time counts as reached only if both \
+            "the {}'s clock has jumped {direction} by {seconds} s, so a named time counts as reached only if both \
              the old and the new time say so. The new time is accepted in at most {} s",
             self.clock,
             self.accepted_in.as_secs()
@@ -227,11 +226,11 @@ impl ClockJumps {
         let clock = self.clocks[name as usize].get_or_insert_with(|| WatchedClock::new(seen, reading.after));
         // A slow query can return a reading from before the latest change, which must not reverse it.
         if reading.before >= clock.changed_at {
-            if let Some((step_ms, event)) = clock.follow(seen, reading.after) {
-                self.events.push(JumpReport { clock: name, step_ms, event });
+            if let Some((jump_ms, event)) = clock.follow(seen, reading.after) {
+                self.events.push(JumpReport { clock: name, jump_ms, event });
             }
             if self.store_clock == Some(name) {
-                self.unsettled_ms = clock.step_ms().or(self.unsettled_ms);
+                self.unsettled_ms = clock.jump_ms().or(self.unsettled_ms);
             }
             let age = reading.after.saturating_sub(clock.changed_at);
             if let Some((wait, reason)) = self.acceptance(name)
@@ -240,16 +239,16 @@ impl ClockJumps {
                 self.accept(name, reason, reading.after);
             }
         }
-        let step_ms = self.clocks[name as usize].as_ref().map_or(0, |clock| clock.jump_of(seen));
-        WallTime { trusted: reading.shown.shifted(-step_ms), shown: reading.shown }
+        let jump_ms = self.clocks[name as usize].as_ref().map_or(0, |clock| clock.jump_of(seen));
+        WallTime { trusted: reading.shown.shifted(-jump_ms), shown: reading.shown }
     }
 
-    /// Makes the first reading of a clock count as a jump of `step_ms`, which happened before this host started.
-    pub fn inherit(&mut self, name: ClockName, reading: Reading, step_ms: i64) {
+    /// Makes the first reading of a clock count as a jump of `jump_ms`, which happened before this host started.
+    pub fn inherit(&mut self, name: ClockName, reading: Reading, jump_ms: i64) {
         if self.clocks[name as usize].is_some() {
             return;
         }
-        let before_jump = Offset::of(Reading { shown: reading.shown.shifted(-step_ms), ..reading });
+        let before_jump = Offset::of(Reading { shown: reading.shown.shifted(-jump_ms), ..reading });
         self.clocks[name as usize] = Some(WatchedClock::new(before_jump, reading.after));
         self.observe(name, reading);
     }
@@ -285,8 +284,8 @@ impl ClockJumps {
         if let Some(clock) = &mut self.clocks[name as usize]
             && let Some(jump) = clock.jump.take()
         {
-            let step_ms = jump.shown.low - clock.trusted.low;
-            self.events.push(JumpReport { clock: name, step_ms, event: JumpEvent::Accepted(reason) });
+            let jump_ms = jump.shown.low - clock.trusted.low;
+            self.events.push(JumpReport { clock: name, jump_ms, event: JumpEvent::Accepted(reason) });
             clock.trusted = jump.shown;
             clock.changed_at = monotonic;
         }
@@ -295,10 +294,10 @@ impl ClockJumps {
     /// Returns the pending jump of a clock, as of its latest reading.
     pub fn pending(&self, name: ClockName) -> Option<PendingJump> {
         let clock = self.clocks[name as usize].as_ref()?;
-        let step_ms = clock.step_ms()?;
+        let jump_ms = clock.jump_ms()?;
         let (accepted_age, _reason) = self.acceptance(name)?;
         let accepted_in = (clock.changed_at + accepted_age).saturating_sub(clock.read_at);
-        Some(PendingJump { clock: name, step_ms, accepted_in })
+        Some(PendingJump { clock: name, jump_ms, accepted_in })
     }
 
     /// Returns what has happened since the last call, with the size of each jump in milliseconds.
@@ -310,7 +309,7 @@ impl ClockJumps {
     pub fn attach_store(&mut self, name: ClockName, history: JumpHistory) {
         self.store_clock = (!self.accept_after.is_zero()).then_some(name);
         self.history = history;
-        self.unsettled_ms = self.watched_store_clock().and_then(WatchedClock::step_ms);
+        self.unsettled_ms = self.watched_store_clock().and_then(WatchedClock::jump_ms);
     }
 
     /// Returns the jumps that the store has accepted.
@@ -346,18 +345,18 @@ impl ClockJumps {
     /// Returns what the store would record if it accepted the pending jump of its clock now.
     pub fn proposal(&self, monotonic: Duration) -> Option<AcceptedJump> {
         let clock = self.watched_store_clock()?;
-        let step_ms = clock.step_ms()?;
+        let jump_ms = clock.jump_ms()?;
         let accepted_at = clock.trusted_at(monotonic);
         // The host may have started with the error that a jump back corrects. A delay from before that start may then
         // have the right time, and moving it would shorten it. A delay is known to have the wrong time only if it began
         // after the host started, or at a time that the corrected clock has not reached yet.
-        let moves_from = if step_ms < 0 {
-            clock.trusted_at(clock.watched_from).min(accepted_at.shifted(step_ms))
+        let moves_from = if jump_ms < 0 {
+            clock.trusted_at(clock.watched_from).min(accepted_at.shifted(jump_ms))
         } else {
             Timestamp::default()
         };
         let includes_host = self.store_clock == Some(ClockName::Host) || self.is_joint_jump();
-        Some(AcceptedJump { number: self.history.last_number() + 1, step_ms, accepted_at, moves_from, includes_host })
+        Some(AcceptedJump { number: self.history.last_number() + 1, jump_ms, accepted_at, moves_from, includes_host })
     }
 
     /// Like [`Self::proposal`], if the jump has been approved.
@@ -370,20 +369,20 @@ impl ClockJumps {
     pub fn follow_store(&mut self, history: JumpHistory, monotonic: Duration) {
         let Some(name) = self.store_clock else { return };
         let Some(clock) = &mut self.clocks[name as usize] else { return };
-        if let Some(&AcceptedJump { number, step_ms, .. }) = history.0.last()
+        if let Some(&AcceptedJump { number, jump_ms, .. }) = history.0.last()
             && number > self.history.last_number()
         {
             self.history = history;
             // A host that has started after a jump has had the new time all along.
-            if self.unsettled_ms.is_some_and(|own| Duration::from_millis(own.abs_diff(step_ms)) <= JUMP_MIN) {
+            if self.unsettled_ms.is_some_and(|own| Duration::from_millis(own.abs_diff(jump_ms)) <= JUMP_MIN) {
                 let approval = clock.jump.take().and_then(|jump| jump.approval);
                 let reason = approval.map_or("another host trusts it", |approval| approval.reason);
-                self.events.push(JumpReport { clock: name, step_ms, event: JumpEvent::Accepted(reason) });
-                clock.trusted = Offset { low: clock.trusted.low + step_ms, high: clock.trusted.high + step_ms };
+                self.events.push(JumpReport { clock: name, jump_ms, event: JumpEvent::Accepted(reason) });
+                clock.trusted = Offset { low: clock.trusted.low + jump_ms, high: clock.trusted.high + jump_ms };
                 clock.changed_at = monotonic;
             }
         }
-        self.unsettled_ms = clock.step_ms();
+        self.unsettled_ms = clock.jump_ms();
     }
 
     fn watched_store_clock(&self) -> Option<&WatchedClock> {
@@ -421,10 +420,10 @@ impl ClockJumps {
 /// `own` and `shown` are the times of the host and the database. Each heartbeat is its expiry by the database's clock, and
 /// the jump that its host had pending. A heartbeat alone proves nothing, because its jump may have been undone since.
 pub fn jump_before_start(own: Timestamp, shown: Timestamp, heartbeats: &[(Timestamp, i64)]) -> i64 {
-    for &(_, step_ms) in heartbeats {
-        let skew = distance(own, shown.shifted(-step_ms));
+    for &(_, jump_ms) in heartbeats {
+        let skew = distance(own, shown.shifted(-jump_ms));
         if skew < distance(own, shown) && skew <= CLOCK_TOLERANCE {
-            return step_ms;
+            return jump_ms;
         }
     }
     // No host has recorded a jump. The database's clock has still made one if no heartbeat is near the time that it
@@ -432,7 +431,7 @@ pub fn jump_before_start(own: Timestamp, shown: Timestamp, heartbeats: &[(Timest
     let is_known = heartbeats.iter().any(|&(until, _)| distance(until, shown) <= CLOCK_TOLERANCE);
     let continues = heartbeats.iter().any(|&(until, _)| (until - CLOCK_TOLERANCE..=until + REBOOT_MAX).contains(&own));
     if continues && !is_known && distance(own, shown) > 2 * CLOCK_TOLERANCE {
-        return WallTime { trusted: own, shown }.step_ms();
+        return WallTime { trusted: own, shown }.jump_ms();
     }
     0
 }
@@ -450,7 +449,7 @@ impl WatchedClock {
         Timestamp::from_millis(self.trusted.low) + monotonic
     }
 
-    fn step_ms(&self) -> Option<i64> {
+    fn jump_ms(&self) -> Option<i64> {
         Some(self.jump.as_ref()?.shown.low - self.trusted.low)
     }
 

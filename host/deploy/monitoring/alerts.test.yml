@@ -398,16 +398,16 @@ tests:
 
   - interval: 1m
     input_series:
-      - series: forebay_clock_step_seconds{job="forebay", instance="a", clock="database"}
+      - series: forebay_clock_jump_seconds{job="forebay", instance="a", clock="database"}
         values: 0+0x30 -3600+0x4 0+0x30
     alert_rule_test:
-      - {alertname: ForebayClockStepped, eval_time: 30m}
-      - alertname: ForebayClockStepped
+      - {alertname: ForebayClockJumped, eval_time: 30m}
+      - alertname: ForebayClockJumped
         eval_time: 31m
         exp_alerts:
           - exp_labels: {severity: critical, job: forebay, instance: a, clock: database}
             exp_annotations:
-              summary: Host a has seen the database clock step, and will soon trust it
+              summary: Host a has seen the database clock jump, and will soon trust it
               description: Run `forebay clock`. Correct the clock now, or accept it with `--accept`.
 
   - interval: 1m

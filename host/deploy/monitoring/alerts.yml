@@ -201,11 +201,11 @@ groups:
           summary: Host {{ $labels.instance }} distrusts its clock and sends nothing
           description: Check time synchronization and the latency to the database.
 
-      - alert: ForebayClockStepped
-        expr: abs(forebay_clock_step_seconds) > 0
+      - alert: ForebayClockJumped
+        expr: abs(forebay_clock_jump_seconds) > 0
         labels: {severity: critical}
         annotations:
-          summary: Host {{ $labels.instance }} has seen the {{ $labels.clock }} clock step, and will soon trust it
+          summary: Host {{ $labels.instance }} has seen the {{ $labels.clock }} clock jump, and will soon trust it
           description: Run `forebay clock`. Correct the clock now, or accept it with `--accept`.
 
       - alert: ForebayServiceBoundBreached

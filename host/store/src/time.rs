@@ -99,14 +99,14 @@ impl Store {
 
     /// Adds the pending jump of the host's clock to its trusted time `now`.
     pub(crate) fn host_time(&self, now: Timestamp) -> WallTime {
-        WallTime::jumped(now, self.env.time().step_ms())
+        WallTime::jumped(now, self.env.time().jump_ms())
     }
 
     /// Returns the time by which a record that has just been read expires. Its expiry may have been moved by a jump back
     /// that the caller's `now` does not include yet (TL-15).
     pub(crate) fn expiry_time(&self, now: Timestamp) -> Timestamp {
         let time = self.env.time();
-        let has_jumped = time.step_ms() < 0 || self.env.guard.host_jumps().last_number() > 0;
+        let has_jumped = time.jump_ms() < 0 || self.env.guard.host_jumps().last_number() > 0;
         if has_jumped { now.min(time.earliest()) } else { now }
     }
 

@@ -637,7 +637,7 @@ impl Claims {
             }
             if may_have_expired {
                 schedule.charge(turn, cost);
-                if now.step_ms == 0 {
+                if now.jump_ms == 0 {
                     batch.mark_expiring(&head)?;
                     continue;
                 }

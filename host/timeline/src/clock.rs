@@ -58,14 +58,14 @@ pub(super) struct Interval {
     pub latest: Timestamp,
     /// Monotonic time at which the bounds hold.
     pub at: Duration,
-    /// The size of the pending clock jump in milliseconds, or zero. The API and the database call a jump a step.
-    pub step_ms: i64,
+    /// The size of the pending clock jump in milliseconds, or zero.
+    pub jump_ms: i64,
 }
 
 impl Interval {
     /// Returns the time that has been reached even if a pending jump is right. Messages expire by it.
     pub(super) fn certainly_reached(self) -> Timestamp {
-        WallTime::jumped(self.earliest, self.step_ms).earliest()
+        WallTime::jumped(self.earliest, self.jump_ms).earliest()
     }
 
     /// Returns the trusted time at which `time` will certainly have been reached.
@@ -75,16 +75,16 @@ impl Interval {
 
     /// Returns `true` if it may be too late to send a message.
     pub(super) fn may_have_expired(self, expire_at: Option<Timestamp>) -> bool {
-        expire_at.is_some_and(|expire_at| expire_at <= WallTime::jumped(self.latest, self.step_ms).latest())
+        expire_at.is_some_and(|expire_at| expire_at <= WallTime::jumped(self.latest, self.jump_ms).latest())
     }
 
     /// Returns `true` if a queued message would be eligible but for a pending jump.
     pub(super) fn holds_back(self, eligible_at: Timestamp, expire_at: Option<Timestamp>) -> bool {
-        if self.step_ms != 0 && self.may_have_expired(expire_at) {
+        if self.jump_ms != 0 && self.may_have_expired(expire_at) {
             return eligible_at <= self.earliest + EXPIRY_RECHECK;
         }
         // The index cannot tell a message that Publish Admission has postponed from one that is about to become due.
-        self.step_ms < 0 && self.earliest < eligible_at && eligible_at <= self.earliest + EXPIRY_RECHECK
+        self.jump_ms < 0 && self.earliest < eligible_at && eligible_at <= self.earliest + EXPIRY_RECHECK
     }
 }
 
@@ -122,7 +122,7 @@ pub(super) struct TrustedClock {
     /// The highest time that any sample has shown.
     peak: Timestamp,
     /// The pending jump as of the latest sample, even one that was too slow to become the anchor.
-    step_ms: i64,
+    jump_ms: i64,
 }
 
 /// Basis for extrapolating the current time.
@@ -165,7 +165,7 @@ pub(super) async fn watch_database(store: Store, samples: watch::Sender<Option<S
 impl TrustedClock {
     /// Creates a clock that is untrusted while its interval is wider than `width_max`.
     pub(super) fn new(local: Env, source: TimeSource, width_max: Duration) -> Self {
-        Self { local, source, width_max, anchor: None, last_trusted: None, peak: Timestamp::from_millis(0), step_ms: 0 }
+        Self { local, source, width_max, anchor: None, last_trusted: None, peak: Timestamp::from_millis(0), jump_ms: 0 }
     }
 
     pub(super) fn monotonic(&self) -> Duration {
@@ -207,7 +207,7 @@ impl TrustedClock {
     /// Like [`Self::estimate`], as an interval without any width but that of a pending jump.
     pub(super) fn estimate_interval(&mut self) -> Interval {
         let now = self.estimate();
-        Interval { earliest: now, latest: now, at: self.monotonic(), step_ms: self.step_ms }
+        Interval { earliest: now, latest: now, at: self.monotonic(), jump_ms: self.jump_ms }
     }
 
     /// Follows the database's clock for as long as it is polled, so that a shard that moves here need not wait for
@@ -241,7 +241,7 @@ impl TrustedClock {
         let Some(Anchor { sample, stable_from, .. }) = self.anchor else { return true };
         let is_unconfirmed = sample.0.at < stable_from && now >= stable_from;
         let wall = self.local.time();
-        let has_moved = wall.trusted < sample.extrapolate(now).earliest || wall.step_ms() != self.step_ms;
+        let has_moved = wall.trusted < sample.extrapolate(now).earliest || wall.jump_ms() != self.jump_ms;
         is_unconfirmed || has_moved || now.saturating_sub(sample.0.at) >= SAMPLE_INTERVAL
     }
 
@@ -261,7 +261,7 @@ impl TrustedClock {
     }
 
     fn observe(&mut self, sample: Sample) {
-        self.step_ms = sample.0.step_ms;
+        self.jump_ms = sample.0.jump_ms;
         self.peak = self.peak.max(sample.0.earliest);
         let new_anchor = Anchor { sample, references: [sample; 2], stable_from: sample.0.at + STABILIZATION };
         let anchor = match self.anchor {
@@ -302,7 +302,7 @@ impl TrustedClock {
         if anchor.sample.0.at < anchor.stable_from {
             return Err(ClockUntrusted::Stabilizing { until: now + SAMPLE_INTERVAL });
         }
-        Ok(Interval { step_ms: self.step_ms, ..interval })
+        Ok(Interval { jump_ms: self.jump_ms, ..interval })
     }
 }
 
@@ -318,7 +318,7 @@ impl Sample {
             earliest: wall.trusted,
             latest: wall.trusted + WALL_RESOLUTION + elapsed,
             at,
-            step_ms: wall.step_ms(),
+            jump_ms: wall.jump_ms(),
         })
     }
 
@@ -343,7 +343,7 @@ impl Sample {
             earliest: Timestamp::from_millis(self.0.earliest.as_millis().saturating_add(earliest)),
             latest: Timestamp::from_millis(self.0.latest.as_millis().saturating_add(latest)),
             at: now,
-            step_ms: self.0.step_ms,
+            jump_ms: self.0.jump_ms,
         }
     }
 }

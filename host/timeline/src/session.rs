@@ -511,7 +511,7 @@ impl<'s> Session<'s> {
 
     fn audit(&mut self, rows: &[MessageEntry], now: Interval) -> Result<Audit, IndexError> {
         // A pending clock jump is a reason to wait that neither the rows nor the lanes record.
-        let is_serving = matches!(self.blocked, None | Some(BlockReason::Capacity)) && now.step_ms == 0;
+        let is_serving = matches!(self.blocked, None | Some(BlockReason::Capacity)) && now.jump_ms == 0;
         let verdicts = rows.iter().map(|row| audit::verdict(&mut self.queues, row, self.blocked, now.earliest));
         let verdicts = if is_serving { Some(verdicts.collect::<Result<_, _>>()?) } else { None };
         Ok(Audit {

@@ -282,7 +282,7 @@ impl Requirements {
 /// they start (TL-14).
 #[derive(Default)]
 struct TrustedClock {
-    stepped_by: Option<FaultKind>,
+    jumped_by: Option<FaultKind>,
     /// Whether every host runs from before each large step until after it, so that those excuse nothing.
     is_guarded: bool,
     lead_ms: i64,
@@ -390,16 +390,16 @@ impl Checker {
     }
 
     fn apply(&mut self, Record { at, entry }: &Record) {
-        let is_ignored_step = self.clock.is_guarded
+        let is_ignored_jump = self.clock.is_guarded
             && matches!(entry, Entry::FaultStarted(fault) | Entry::FaultEnded { fault, .. } if fault.is_large_step());
-        if !is_ignored_step {
+        if !is_ignored_jump {
             self.fault_times.observe(entry, *at);
             self.check_liveness(entry, *at);
         }
         match entry {
             Entry::Started { engine, campaign, .. } => {
                 self.requirements = Some(Requirements::of(*campaign, *engine));
-                self.clock.stepped_by = Some(engine.trusted_clock_step());
+                self.clock.jumped_by = Some(engine.trusted_clock_jump());
                 self.clock.is_guarded = matches!(campaign, Campaign::Simulation);
             }
             Entry::Submitted(_)
@@ -432,8 +432,8 @@ impl Checker {
                 }
             }
             Entry::Probed { are_ready } => self.check_readiness(*are_ready, *at),
-            Entry::FaultStarted(fault) if Some(fault.kind) == self.clock.stepped_by && !is_ignored_step => {
-                self.clock.lead_ms = fault.step_ms.max(0);
+            Entry::FaultStarted(fault) if Some(fault.kind) == self.clock.jumped_by && !is_ignored_jump => {
+                self.clock.lead_ms = fault.jump_ms.max(0);
             }
             Entry::FaultStarted(_) | Entry::Read { .. } | Entry::TurnedAway(_) => {}
             Entry::Watching(_)
@@ -443,7 +443,7 @@ impl Checker {
             | Entry::OutageEnded(_) => {}
             Entry::FaultEnded { fault, evidence } => {
                 self.ready_since = None;
-                if Some(fault.kind) == self.clock.stepped_by {
+                if Some(fault.kind) == self.clock.jumped_by {
                     self.clock.lead_ms = 0;
                 }
                 match evidence {

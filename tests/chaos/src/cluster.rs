@@ -41,14 +41,14 @@ forward.forwarded = { verify = "github", secret = "github", to = ["ordered"], or
 "#;
 
 /// Leases are as short as the configuration allows, so that faults of a few seconds outlast them. A host that has
-/// started during a step of the clock must accept the correction before the next round.
+/// started during a jump of the clock must accept the correction before the next round.
 const SETTINGS_FOR_FAULTS: &str = "
 checkpoints.interval_seconds = 5
 flow.deadline_ms = 2_000
 inbound.retry_initial_ms = 50
 inbound.retry_max_ms = 200
 timeline.lease_seconds = 2
-timeline.clock_step_seconds = 5
+timeline.clock_jump_seconds = 5
 ";
 const SHARDS_FOR_FAULTS: usize = 2;
 pub(crate) const SHUTDOWN_SECONDS_FOR_FAULTS: i64 = 3;

@@ -83,7 +83,7 @@ async fn record(
     change: impl Future<Output = anyhow::Result<&'static str>>,
 ) -> anyhow::Result<()> {
     eprintln!("{:?}: {kind:?} ({host})", run.engine);
-    let fault = Fault { kind, host, delay_ms: 0, duration_ms: 0, step_ms: 0 };
+    let fault = Fault { kind, host, delay_ms: 0, duration_ms: 0, jump_ms: 0 };
     run.driver.history.record(Entry::FaultStarted(fault));
     let evidence = change.await.with_context(|| format!("{kind:?} ({host})"))?;
     let ended = Entry::FaultEnded { fault, evidence: Some(evidence.to_owned()) };

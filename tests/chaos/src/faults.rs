@@ -40,8 +40,8 @@ const FAULT_TIMEOUT: Duration = Duration::from_secs(300);
 pub(crate) const TRAFFIC_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for a rollout on real hosts. One that is cut off is repeated, which adds to the load that made it slow.
 const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(15);
-/// Duration of some pauses, partitions and steps of a clock. It exceeds the lease of a work item, and the hosts'
-/// `timeline.clock_step_seconds`.
+/// Duration of some pauses, partitions and jumps of a clock. It exceeds the lease of a work item, and the hosts'
+/// `timeline.clock_jump_seconds`.
 const LONG_FAULT_MS: u64 = 7_500;
 /// The faults that accompany a failover start within this time, which is roughly what it takes.
 const FAILOVER_MS: u64 = 6_000;
@@ -125,13 +125,13 @@ impl Plan {
         let is_long = match kind {
             FaultKind::Pause | FaultKind::Partition => rng.random_ratio(1, 6),
             // A host ignores a short step, so only a long one shows which clock it follows.
-            FaultKind::ClockStep | FaultKind::DatabaseClockStep => rng.random_ratio(2, 3),
+            FaultKind::ClockJump | FaultKind::DatabaseClockJump => rng.random_ratio(2, 3),
             _ => false,
         };
-        let step_seconds: &[i64] = match kind {
+        let jump_seconds: &[i64] = match kind {
             // Messages and leases take their times from this clock, so recovery can take as long as the step.
-            _ if kind == self.engine.trusted_clock_step() => &[-8, -3, -1, 1, 3, 8],
-            FaultKind::ClockStep => &[-86_400, -600, -5, 5, 600, 86_400],
+            _ if kind == self.engine.trusted_clock_jump() => &[-8, -3, -1, 1, 3, 8],
+            FaultKind::ClockJump => &[-86_400, -600, -5, 5, 600, 86_400],
             _ => &[],
         };
         let accompanies_failover = self.engine.topology().is_some() && !self.replication.kinds.contains(&kind);
@@ -140,7 +140,7 @@ impl Plan {
             host: rng.random_range(0..self.hosts),
             delay_ms: rng.random_range(0..if accompanies_failover { FAILOVER_MS } else { 1_000 }),
             duration_ms: if is_long { LONG_FAULT_MS } else { rng.random_range(200..3_000) },
-            step_ms: step_seconds.choose(rng).map_or(0, |seconds| seconds * 1_000),
+            jump_ms: jump_seconds.choose(rng).map_or(0, |seconds| seconds * 1_000),
         }
     }
 }
@@ -166,7 +166,7 @@ async fn apply(run: &Run, fault: Fault) -> anyhow::Result<Evidence> {
         FaultKind::Kill | FaultKind::IndexLoss | FaultKind::Restart => restart(host, fault.kind, duration).await,
         FaultKind::Pause => pause(host, duration).await,
         FaultKind::FullDisk => fill_disk(&host.machine, duration).await,
-        FaultKind::ClockStep => step_clock(&host.machine, fault.step_ms, duration).await,
+        FaultKind::ClockJump => jump_clock(&host.machine, fault.jump_ms, duration).await,
         FaultKind::Rollout => roll_out(&run.driver, ROLLOUT_TIMEOUT).await,
         FaultKind::ReceiverOutage => {
             let failing = disturb_receiver(&run.driver, Behaviour::FAILING, duration);
@@ -176,7 +176,7 @@ async fn apply(run: &Run, fault: Fault) -> anyhow::Result<Evidence> {
         FaultKind::UnconfirmedCommit => Ok(drop_commit_response(&host.proxies.lock().await).await),
         FaultKind::DatabaseCrash => crash_database(Arc::clone(&database()?.server).lock_owned().await).await,
         FaultKind::DatabaseFullDisk => fill_database_disk(database()?, duration).await,
-        FaultKind::DatabaseClockStep => step_clock(&database()?.machine, fault.step_ms, duration).await,
+        FaultKind::DatabaseClockJump => jump_clock(&database()?.machine, fault.jump_ms, duration).await,
         FaultKind::HostileTenant => tokio::select! {
             evidence = attack(run, host, duration) => evidence,
             // The host is started again only when the round has ended.
@@ -227,9 +227,9 @@ async fn fill_disk(machine: &Machine, duration: Duration) -> anyhow::Result<Evid
     Ok(counted(machine.disk.free()?, "writes failed"))
 }
 
-async fn step_clock(machine: &Machine, step_ms: i64, duration: Duration) -> anyhow::Result<Evidence> {
+async fn jump_clock(machine: &Machine, jump_ms: i64, duration: Duration) -> anyhow::Result<Evidence> {
     let before = machine.clock.shifted_reads()?;
-    machine.clock.set_offset(step_ms / 1_000)?;
+    machine.clock.set_offset(jump_ms / 1_000)?;
     env::sleep(duration).await;
     machine.clock.set_offset(0)?;
     Ok(counted(machine.clock.shifted_reads()? - before, "clock reads were shifted"))

@@ -572,14 +572,14 @@ pub(crate) struct Fault {
     pub(crate) delay_ms: u64,
     /// Duration, for the kinds that last.
     pub(crate) duration_ms: u64,
-    /// Size of a clock step.
-    pub(crate) step_ms: i64,
+    /// Size of a clock jump.
+    pub(crate) jump_ms: i64,
 }
 
 impl Fault {
-    /// Returns `true` for a step of a clock that a running host does not follow (TL-14).
+    /// Returns `true` for a jump of a clock that a running host does not follow (TL-14).
     pub(crate) fn is_large_step(&self) -> bool {
-        self.step_ms.abs() > 2_000
+        self.jump_ms.abs() > 2_000
     }
 }
 
@@ -592,14 +592,14 @@ pub(crate) enum FaultKind {
     Restart,
     Pause,
     FullDisk,
-    ClockStep,
+    ClockJump,
     Rollout,
     ReceiverOutage,
     Partition,
     UnconfirmedCommit,
     DatabaseCrash,
     DatabaseFullDisk,
-    DatabaseClockStep,
+    DatabaseClockJump,
     HostileTenant,
     Switchover,
     SynchronousFailover,
@@ -678,7 +678,7 @@ impl Engine {
     /// Returns the other faults that apply to this engine.
     pub(crate) fn overlapping_faults(self) -> Vec<FaultKind> {
         use FaultKind::*;
-        let mut kinds = vec![Kill, IndexLoss, Restart, Pause, FullDisk, ClockStep, Rollout, ReceiverOutage];
+        let mut kinds = vec![Kill, IndexLoss, Restart, Pause, FullDisk, ClockJump, Rollout, ReceiverOutage];
         if self != Self::Sqlite {
             kinds.extend([Partition, UnconfirmedCommit]);
         }
@@ -686,7 +686,7 @@ impl Engine {
             kinds.push(HostileTenant);
         }
         if matches!(self, Self::Postgres | Self::Mariadb | Self::Mysql | Self::Oceanbase) {
-            kinds.extend([DatabaseCrash, DatabaseClockStep]);
+            kinds.extend([DatabaseCrash, DatabaseClockJump]);
         }
         // InnoDB preallocates so much space that this workload rarely grows a file.
         if self == Self::Postgres {
@@ -696,8 +696,8 @@ impl Engine {
     }
 
     /// Returns the fault that steps the clock which decides when a message is due (TL-3).
-    pub(crate) fn trusted_clock_step(self) -> FaultKind {
-        if self == Self::Sqlite { FaultKind::ClockStep } else { FaultKind::DatabaseClockStep }
+    pub(crate) fn trusted_clock_jump(self) -> FaultKind {
+        if self == Self::Sqlite { FaultKind::ClockJump } else { FaultKind::DatabaseClockJump }
     }
 }
 

@@ -16,7 +16,7 @@ use crate::operations::doctor::await_finding;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 const DAY_SECONDS: i64 = 86_400;
-const STEP: &str = "forebay_clock_step_seconds";
+const JUMP: &str = "forebay_clock_jump_seconds";
 const MANIFEST: &str = "[[routes]]\npath = 'signed'\nverify = 'stripe'\nsecret = 'github'\nordering = 'source'\nsource_key = { pointer = '/id' }";
 
 macro_rules! each_clock {
@@ -94,16 +94,16 @@ impl ClockEnv {
     }
 
     /// Sets the clock, and waits until all hosts have noticed.
-    async fn step(&self, seconds: i64) -> anyhow::Result<()> {
+    async fn jump(&self, seconds: i64) -> anyhow::Result<()> {
         self.clock.set_offset(seconds)?;
         let expected = (seconds * self.env.hosts().count() as i64) as f64;
-        wait::until(STEP, async || self.env.sum(STEP, "").await, |sum| (sum - expected).abs() < 1.0).await.map(drop)
+        wait::until(JUMP, async || self.env.sum(JUMP, "").await, |sum| (sum - expected).abs() < 1.0).await.map(drop)
     }
 
     /// Accepts the step on one host, and waits until all have followed.
     async fn accept(&self) -> anyhow::Result<()> {
         self.env.forebay("clock --accept").await?;
-        wait::until(STEP, async || self.env.sum(STEP, "").await, |sum| sum.abs() < 1.0).await.map(drop)
+        wait::until(JUMP, async || self.env.sum(JUMP, "").await, |sum| sum.abs() < 1.0).await.map(drop)
     }
 
     async fn epochs(&self) -> anyhow::Result<Vec<Value>> {
@@ -121,7 +121,7 @@ async fn clock_that_is_ahead_for_a_while_fires_and_expires_nothing() -> anyhow::
     test.clock.set_offset(DAY_SECONDS)?;
     test.assert_untouched(&scheduled).await?;
     for host in test.env.hosts() {
-        await_finding(host, "clock", "has stepped forward by 86400 s").await?;
+        await_finding(host, "clock", "has jumped forward by 86400 s").await?;
     }
 
     // A message that has expired by the new time waits, and so does the one behind it.
@@ -135,7 +135,7 @@ async fn clock_that_is_ahead_for_a_while_fires_and_expires_nothing() -> anyhow::
     test.assert_untouched(&scheduled).await?;
     assert_eq!([test.state(&doubtful).await?, test.state(&next).await?], ["scheduled"; 2]);
 
-    test.step(0).await?;
+    test.jump(0).await?;
     test.await_state(&next, "published").await?;
     assert_eq!(test.state(&doubtful).await?, "published");
     test.assert_untouched(&scheduled).await?;
@@ -155,7 +155,7 @@ async fn delay_that_begins_while_the_clock_is_behind_keeps_its_length() -> anyho
     test.await_state(&test.send(json!({"destination": "sink"})).await?, "published").await?;
     assert_eq!(test.state(&dated).await?, "scheduled", "it is not due by the earlier time");
 
-    test.step(0).await?;
+    test.jump(0).await?;
     test.await_state(&dated, "published").await?;
     test.assert_untouched(&scheduled).await
 }
@@ -163,21 +163,21 @@ async fn delay_that_begins_while_the_clock_is_behind_keeps_its_length() -> anyho
 // TL-14
 #[apply(host_clock_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
-async fn step_is_accepted_by_an_operator_or_once_it_has_lasted() -> anyhow::Result<()> {
+async fn jump_is_accepted_by_an_operator_or_once_it_has_lasted() -> anyhow::Result<()> {
     for accept_after in ["3600", "2"] {
-        let test = ClockEnv::start(&[("FOREBAY_TIMELINE_CLOCK_STEP_SECONDS", accept_after)]).await?;
+        let test = ClockEnv::start(&[("FOREBAY_TIMELINE_CLOCK_JUMP_SECONDS", accept_after)]).await?;
         let [sleep, delayed, expiring] = test.schedule("before").await?;
         let dated = test.send(json!({"destination": "sink", "due_at": Env::system().now() + HOUR})).await?;
         if accept_after == "2" {
             test.clock.set_offset(DAY_SECONDS)?;
         } else {
-            test.step(DAY_SECONDS).await?;
+            test.jump(DAY_SECONDS).await?;
             assert!(test.env.forebay("clock").await?.contains("+86400 s, which is accepted in at most"));
             assert!(test.env.forebay("clock --accept").await?.contains("accepted now"));
         }
         test.await_state(&dated, "published").await?;
         test.await_state(&expiring, "expired").await?;
-        test.env.await_sum(STEP, "", 0).await?;
+        test.env.await_sum(JUMP, "", 0).await?;
         test.assert_waiting(&sleep, &[&delayed]).await?;
     }
     Ok(())
@@ -186,10 +186,10 @@ async fn step_is_accepted_by_an_operator_or_once_it_has_lasted() -> anyhow::Resu
 // TL-15
 #[apply(each_clock)]
 #[tokio::test(flavor = "multi_thread")]
-async fn accepted_step_forward_ends_no_delay() -> anyhow::Result<()> {
+async fn accepted_jump_forward_ends_no_delay() -> anyhow::Result<()> {
     let test = ClockEnv::start(&[]).await?;
     let before = test.schedule("before").await?;
-    test.step(5_400).await?;
+    test.jump(5_400).await?;
     let during = test.schedule("during").await?;
     test.accept().await?;
     test.assert_untouched(&before).await?;
@@ -199,10 +199,10 @@ async fn accepted_step_forward_ends_no_delay() -> anyhow::Result<()> {
 // TL-15
 #[apply(host_clock_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
-async fn short_delays_end_during_and_after_a_step_back() -> anyhow::Result<()> {
+async fn short_delays_end_during_and_after_a_jump_back() -> anyhow::Result<()> {
     let test = ClockEnv::start(&[]).await?;
     let scheduled = test.schedule("before").await?;
-    test.step(-DAY_SECONDS).await?;
+    test.jump(-DAY_SECONDS).await?;
     let dated = test.send(json!({"destination": "sink", "due_at": Env::system().now()})).await?;
     test.assert_untouched(&scheduled).await?;
 
@@ -218,7 +218,7 @@ async fn short_delays_end_during_and_after_a_step_back() -> anyhow::Result<()> {
 #[apply(host_clock_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
 async fn restarted_host_believes_its_clock_unless_heartbeats_contradict_it() -> anyhow::Result<()> {
-    let mut test = ClockEnv::start(&[("FOREBAY_TIMELINE_CLOCK_STEP_SECONDS", "3600")]).await?;
+    let mut test = ClockEnv::start(&[("FOREBAY_TIMELINE_CLOCK_JUMP_SECONDS", "3600")]).await?;
     let scheduled = test.schedule("before").await?;
     if let Some(peer) = &mut test.env.peer {
         peer.stop().await?;
@@ -234,16 +234,16 @@ async fn restarted_host_believes_its_clock_unless_heartbeats_contradict_it() -> 
 // TL-14
 #[apply(host_clock_in_ci)]
 #[tokio::test(flavor = "multi_thread")]
-async fn step_that_is_undone_during_a_restart_is_forgotten() -> anyhow::Result<()> {
+async fn jump_that_is_undone_during_a_restart_is_forgotten() -> anyhow::Result<()> {
     let mut test = ClockEnv::start(&[]).await?;
-    test.step(20).await?;
+    test.jump(20).await?;
     if let Some(mut peer) = test.env.peer.take() {
         peer.stop().await?;
     }
     test.env.harness.stop().await?;
     test.clock.set_offset(0)?;
     test.env.harness.restart().await?;
-    assert_eq!(test.env.harness.admin().get("/api/v1/clock").await?["steps"], json!([]));
+    assert_eq!(test.env.harness.admin().get("/api/v1/clock").await?["jumps"], json!([]));
     Ok(())
 }
 

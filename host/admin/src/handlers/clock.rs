@@ -2,7 +2,7 @@
 //!
 //! When the wall clock of the host or of the database suddenly changes, the host cannot tell an error from a
 //! correction. It keeps using the *trusted time*, which leaves the jump out, until the jump is accepted. An operator
-//! who knows that the new time is right can accept it here. The API calls a jump a `step`.
+//! who knows that the new time is right can accept it here.
 
 use axum::Json;
 use axum::extract::State;
@@ -35,12 +35,12 @@ async fn show(State(deps): Deps) -> Reply<api::Clock> {
 }
 
 async fn accept(State(deps): Deps) -> Reply<api::Clock> {
-    let jumps = read_clocks(&deps).await?.steps;
+    let jumps = read_clocks(&deps).await?.jumps;
     for jump in &jumps {
         deps.env.guard.update(|guard| guard.accept(jump.clock, "an operator has said so", deps.env.clock.monotonic()));
     }
     deps.store.settle_clock_jump().await?;
-    Ok(Json(api::Clock { steps: jumps, ..read_clocks(&deps).await? }))
+    Ok(Json(api::Clock { jumps: jumps, ..read_clocks(&deps).await? }))
 }
 
 /// Reads both clocks, because an idle host may not have noticed a jump yet, or that one was undone.
@@ -49,8 +49,8 @@ async fn read_clocks(deps: &AdminDeps) -> Result<api::Clock, ApiError> {
     if deps.store.uses_database_clock() {
         now = deps.store.database_time().await?.now.trusted;
     }
-    let jumps = deps.env.guard.pending().into_iter().map(|PendingJump { clock, step_ms, accepted_in }| {
-        api::ClockStep { clock, step_ms, accepted_in_ms: accepted_in.as_millis() as u64 }
+    let jumps = deps.env.guard.pending().into_iter().map(|PendingJump { clock, jump_ms, accepted_in }| {
+        api::ClockJump { clock, jump_ms, accepted_in_ms: accepted_in.as_millis() as u64 }
     });
-    Ok(api::Clock { now, steps: jumps.collect() })
+    Ok(api::Clock { now, jumps: jumps.collect() })
 }

@@ -33,7 +33,7 @@ const QUEUED_RUNS: &str = "forebay_queued_runs";
 const REQUESTS: &str = "forebay_requests";
 const OLDEST_UNCERTAIN: &str = "forebay_oldest_uncertain_seconds";
 const OLDEST_RETRY: &str = "forebay_oldest_retry_seconds";
-const CLOCK_STEP: &str = "forebay_clock_step_seconds";
+const CLOCK_JUMP: &str = "forebay_clock_jump_seconds";
 const REWIND_SINCE: &str = "forebay_rewind_since_timestamp_seconds";
 const REWIND_UNTIL: &str = "forebay_rewind_until_timestamp_seconds";
 const HELD: &str = "forebay_held";
@@ -51,7 +51,7 @@ pub(crate) fn describe() {
         "Age of the oldest attempt with an unknown outcome whose message has not ended, or 0"
     );
     describe_gauge!(OLDEST_RETRY, "Age of the oldest failed attempt whose message has not ended, or 0");
-    describe_gauge!(CLOCK_STEP, "The step of a clock that this host has not accepted, or 0");
+    describe_gauge!(CLOCK_JUMP, "The jump of a clock that this host has not accepted, or 0");
     describe_gauge!(REWIND_SINCE, "Start of what unacknowledged rewinds may have lost, or 0 if there are none");
     describe_gauge!(REWIND_UNTIL, "End of what unacknowledged rewinds may have lost, or 0 if there are none");
     describe_gauge!(HELD, "1 while delivery and flows are held on all hosts");
@@ -120,8 +120,8 @@ async fn metrics(State(deps): Deps) -> Response {
     }
     let jumps = deps.env.guard.pending();
     for clock in ClockName::ALL {
-        let step_ms = jumps.iter().find(|jump| jump.clock == clock).map_or(0, |jump| jump.step_ms);
-        gauge!(CLOCK_STEP, "clock" => clock.as_str()).set(step_ms as f64 / 1e3);
+        let jump_ms = jumps.iter().find(|jump| jump.clock == clock).map_or(0, |jump| jump.jump_ms);
+        gauge!(CLOCK_JUMP, "clock" => clock.as_str()).set(jump_ms as f64 / 1e3);
     }
     let mut text = deps.metrics.render();
     if let Ok(services) = deps.services() {

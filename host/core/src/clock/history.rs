@@ -20,7 +20,7 @@ pub struct AcceptedJump {
     /// Counts the store's jumps from one.
     pub number: u64,
     /// The new time minus the old one, in milliseconds.
-    pub step_ms: i64,
+    pub jump_ms: i64,
     /// The moment of the acceptance, in the old time.
     pub accepted_at: Timestamp,
     /// Delays that began earlier are not moved, because they may date from before the error that the jump corrects.
@@ -41,7 +41,7 @@ impl AcceptedJump {
             return 0;
         }
         let distance = |time: Timestamp| time.as_millis().abs_diff(now.as_millis());
-        if distance(recent.shifted(self.step_ms)) < distance(recent) { self.step_ms } else { 0 }
+        if distance(recent.shifted(self.jump_ms)) < distance(recent) { self.jump_ms } else { 0 }
     }
 }
 
@@ -54,7 +54,7 @@ impl JumpHistory {
         let mut first_later = self.0.len();
         let mut end = now + AGREEMENT;
         for jump in self.0.iter().rev() {
-            let start = jump.accepted_at.shifted(jump.step_ms) - AGREEMENT;
+            let start = jump.accepted_at.shifted(jump.jump_ms) - AGREEMENT;
             if (start..=end).contains(&past) {
                 break;
             }
@@ -68,7 +68,7 @@ impl JumpHistory {
         let mut converted = past;
         for jump in &self.0[first_later..] {
             if converted >= jump.moves_from {
-                converted = converted.shifted(jump.step_ms);
+                converted = converted.shifted(jump.jump_ms);
             }
         }
         converted

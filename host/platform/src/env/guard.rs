@@ -45,15 +45,15 @@ impl ClockGuard {
         let events = jumps.take_events();
         // Logging may block, and every reading of the time needs this lock.
         drop(jumps);
-        for JumpReport { clock, step_ms, event } in events {
+        for JumpReport { clock, jump_ms, event } in events {
             match event {
                 JumpEvent::Began => tracing::warn!(
-                    parent: None, %clock, step_ms,
-                    "clock has stepped; using both times until it is corrected or accepted (see `forebay clock`)"
+                    parent: None, %clock, jump_ms,
+                    "clock has jumped; using both times until it is corrected or accepted (see `forebay clock`)"
                 ),
-                JumpEvent::Undone => tracing::info!(parent: None, %clock, step_ms, "clock step undone"),
+                JumpEvent::Undone => tracing::info!(parent: None, %clock, jump_ms, "clock jump undone"),
                 JumpEvent::Accepted(reason) => {
-                    tracing::warn!(parent: None, %clock, step_ms, reason, "clock step accepted")
+                    tracing::warn!(parent: None, %clock, jump_ms, reason, "clock jump accepted")
                 }
             }
         }

@@ -2,8 +2,7 @@
 //!
 //! When the wall clock jumps, the host goes on using the time from before, and the jump is *pending*. Once
 //! `core::clock` has approved the jump, it is *accepted* here: retries, sleeps and timeouts are shifted, so that they
-//! keep their remaining length. The writer calls [`begin`] and [`end`] around the requests of every transaction. The
-//! schema calls a jump a `clock_step`, and its size `step_ms`.
+//! keep their remaining length. The writer calls [`begin`] and [`end`] around the requests of every transaction.
 //!
 //! Invariants:
 //! - One transaction moves the delays and records the jump. A host trusts the new time only once it has seen that record,
@@ -30,45 +29,45 @@ use crate::{ShardId, Store, StoreError};
 /// Number of accepted jumps that are kept.
 const HISTORY_MAX: u64 = 64;
 
-const SHARE: &str = "SELECT value FROM mark WHERE name = 'clock_steps' FOR SHARE";
-const LOCK: &str = "SELECT value FROM mark WHERE name = 'clock_steps' FOR UPDATE";
-const COUNT: &str = "UPDATE mark SET value = :number WHERE name = 'clock_steps'";
+const SHARE: &str = "SELECT value FROM mark WHERE name = 'clock_jumps' FOR SHARE";
+const LOCK: &str = "SELECT value FROM mark WHERE name = 'clock_jumps' FOR UPDATE";
+const COUNT: &str = "UPDATE mark SET value = :number WHERE name = 'clock_jumps'";
 
 const HISTORY: &str = "
-    SELECT number, step_ms, accepted_at, moves_from, includes_host FROM clock_step ORDER BY number LIMIT :limit";
-const INSERT: &str = "INSERT INTO clock_step (number, step_ms, accepted_at, moves_from, includes_host) VALUES {batch}";
-const PRUNE: &str = "DELETE FROM clock_step WHERE number <= :number";
+    SELECT number, jump_ms, accepted_at, moves_from, includes_host FROM clock_jump ORDER BY number LIMIT :limit";
+const INSERT: &str = "INSERT INTO clock_jump (number, jump_ms, accepted_at, moves_from, includes_host) VALUES {batch}";
+const PRUNE: &str = "DELETE FROM clock_jump WHERE number <= :number";
 
 /// MySQL's assignments see the ones before them, so no expression reads a column that has already been assigned.
 /// `expire_at` moves only for the message of a run's step, because no other expiry is relative.
 const MOVE_MESSAGES: &str = "
     UPDATE message
-    SET due_at = CASE WHEN delayed_at IS NULL THEN due_at ELSE due_at + :step_ms END,
-        expire_at = CASE WHEN step IS NULL THEN expire_at ELSE expire_at + :step_ms END,
-        eligible_at = eligible_at + :step_ms, delayed_at = delayed_at + :step_ms, queued_at = queued_at + :step_ms,
-        failing_since = failing_since + :step_ms, uncertain_since = uncertain_since + :step_ms
+    SET due_at = CASE WHEN delayed_at IS NULL THEN due_at ELSE due_at + :jump_ms END,
+        expire_at = CASE WHEN step IS NULL THEN expire_at ELSE expire_at + :jump_ms END,
+        eligible_at = eligible_at + :jump_ms, delayed_at = delayed_at + :jump_ms, queued_at = queued_at + :jump_ms,
+        failing_since = failing_since + :jump_ms, uncertain_since = uncertain_since + :jump_ms
     WHERE state < {message_published}
         AND coalesce(queued_at, delayed_at) >= :moves_from AND coalesce(queued_at, delayed_at) <= :until";
 
 const MOVE_BACKOFFS: &str = "
-    UPDATE lane_backoff SET started_at = started_at + :step_ms, ends_at = ends_at + :step_ms
+    UPDATE lane_backoff SET started_at = started_at + :jump_ms, ends_at = ends_at + :jump_ms
     WHERE started_at >= :moves_from AND started_at <= :until";
 
 const MOVE_WAITS: &str = "
     UPDATE signal_wait
-    SET started_at = started_at + :step_ms,
+    SET started_at = started_at + :jump_ms,
         due_at = CASE WHEN (
             SELECT own.delay_ms FROM step AS own
             WHERE own.work_item_id = signal_wait.work_item_id AND own.number = signal_wait.number) IS NULL
-        THEN due_at ELSE due_at + :step_ms END
+        THEN due_at ELSE due_at + :jump_ms END
     WHERE started_at >= :moves_from AND started_at <= :until";
 
 const MOVE_SIGNALS: &str = "
-    UPDATE signal_event SET expire_at = expire_at + :step_ms
+    UPDATE signal_event SET expire_at = expire_at + :jump_ms
     WHERE is_consumed = 0 AND expire_at >= :moves_from AND expire_at <= :until";
 
 const MOVE_RECORDS: &str = "
-    UPDATE pack_record SET expire_at = expire_at + :step_ms, updated_at = updated_at + :step_ms
+    UPDATE pack_record SET expire_at = expire_at + :jump_ms, updated_at = updated_at + :jump_ms
     WHERE expire_at > :accepted_at AND updated_at >= :moves_from AND updated_at <= :until";
 
 const SCOPES: &str = "SELECT DISTINCT pack, work_type, generation FROM work_item_counter WHERE state = :state";
@@ -78,19 +77,19 @@ const SCOPES: &str = "SELECT DISTINCT pack, work_type, generation FROM work_item
 /// from that worker.
 const MOVE_RUNS: &str = "
     UPDATE work_item {index:work_item_claim}
-    SET sort_key = sort_key + :step_ms,
-        run_after = CASE WHEN state = {delayed} THEN run_after + :step_ms ELSE run_after END
+    SET sort_key = sort_key + :jump_ms,
+        run_after = CASE WHEN state = {delayed} THEN run_after + :jump_ms ELSE run_after END
     WHERE pack = :pack AND work_type = :work_type AND generation = :generation
         AND state IN ({claimable}) AND state = :state AND sort_key < {held_from}
         AND (mirror = 0 OR state <> {delayed})";
 
-const MOVE_WAKES: &str = "UPDATE work_item SET wake_at = wake_at + :step_ms WHERE wake_at IS NOT NULL";
-const MOVE_WIND_DOWNS: &str = "UPDATE wind_down SET due_at = due_at + :step_ms WHERE due_at > :now";
+const MOVE_WAKES: &str = "UPDATE work_item SET wake_at = wake_at + :jump_ms WHERE wake_at IS NOT NULL";
+const MOVE_WIND_DOWNS: &str = "UPDATE wind_down SET due_at = due_at + :jump_ms WHERE due_at > :now";
 
 const SKIP_SEQUENCE: &str = "UPDATE shard SET last_seq = last_seq + 1 WHERE id >= 0";
 const FEED_ENDS: &str = "SELECT id AS shard, last_seq FROM shard ORDER BY id";
 
-from_row!(AcceptedJump { number, step_ms, accepted_at, moves_from, includes_host });
+from_row!(AcceptedJump { number, jump_ms, accepted_at, moves_from, includes_host });
 
 struct FeedEnd {
     shard: ShardId,
@@ -136,7 +135,7 @@ impl Store {
         if !needs_lock(&self.env) {
             return Ok(());
         }
-        self.write("clock_step", |tx| {
+        self.write("clock_jump", |tx| {
             tx.inspections += 1;
             Box::pin(async { Ok(()) })
         })
@@ -164,8 +163,8 @@ pub(crate) async fn begin(tx: &mut Transaction<'_>, env: &Env) -> Result<JumpRol
         let is_due = env.guard.update(|jumps| jumps.try_acceptance(env.clock.monotonic())) == Some(true);
         role = if is_due { JumpRole::Accepting } else { JumpRole::Sharing };
         lock(tx, role, env).await?;
-        if let TxClock::Host { step_ms } = &mut tx.context.clock {
-            *step_ms = env.time().step_ms();
+        if let TxClock::Host { jump_ms } = &mut tx.context.clock {
+            *jump_ms = env.time().jump_ms();
         }
     }
     let latest = env.guard.update(|jumps| jumps.latest_accepted(env.clock.monotonic())).flatten();
@@ -182,25 +181,25 @@ pub(crate) async fn end(tx: &mut Transaction<'_>, role: JumpRole, env: &Env) -> 
             lock(tx, JumpRole::Sharing, env).await?;
         }
         if last_number(env) != tx.latest_jump.map_or(0, |latest| latest.jump.number) {
-            return Err(SqlError::new(Class::Conflict, "a step of the clock was accepted meanwhile".to_owned()));
+            return Err(SqlError::new(Class::Conflict, "a jump of the clock was accepted meanwhile".to_owned()));
         }
     }
     if role != JumpRole::Accepting {
         return Ok(None);
     }
     let Some(jump) = env.guard.update(|jumps| jumps.approved(env.clock.monotonic())).flatten() else { return Ok(None) };
-    let AcceptedJump { number, step_ms, accepted_at, moves_from, includes_host } = jump;
-    tracing::info!(step_ms, "moving delays to the clock's new time");
+    let AcceptedJump { number, jump_ms, accepted_at, moves_from, includes_host } = jump;
+    tracing::info!(jump_ms, "moving delays to the clock's new time");
     move_delays(tx, jump);
-    move_runs(tx, WorkState::Delayed, step_ms).await?;
+    move_runs(tx, WorkState::Delayed, jump_ms).await?;
     if matches!(tx.context.clock, TxClock::Host { .. }) {
         // Only the leases of a host that uses its own clock go by the trusted time.
-        move_runs(tx, WorkState::Processing, step_ms).await?;
+        move_runs(tx, WorkState::Processing, jump_ms).await?;
     }
     outdate_indexes(tx).await?;
     tx.connection.buffer(query!(COUNT, number));
     tx.connection.buffer(query!(PRUNE, number = number.saturating_sub(HISTORY_MAX)));
-    tx.connection.buffer(query!(INSERT, number, step_ms, accepted_at, moves_from, includes_host));
+    tx.connection.buffer(query!(INSERT, number, jump_ms, accepted_at, moves_from, includes_host));
     read_history(&mut tx.connection).await.map(Some)
 }
 
@@ -233,34 +232,34 @@ async fn read_history(connection: &mut Connection<'_>) -> Result<JumpHistory, Sq
 }
 
 fn move_delays(tx: &mut Transaction<'_>, jump: AcceptedJump) {
-    let AcceptedJump { step_ms, accepted_at, moves_from, includes_host, .. } = jump;
+    let AcceptedJump { jump_ms, accepted_at, moves_from, includes_host, .. } = jump;
     // A delay that begins in the old time's future was not computed from it, as after a boot with an old date.
     let until = accepted_at + CLOCK_TOLERANCE;
     gates::begin_change(tx);
-    tx.connection.buffer(query!(MOVE_BACKOFFS, step_ms, moves_from, until));
-    tx.connection.buffer(query!(MOVE_MESSAGES, step_ms, moves_from, until));
-    tx.connection.buffer(query!(MOVE_WAITS, step_ms, moves_from, until));
+    tx.connection.buffer(query!(MOVE_BACKOFFS, jump_ms, moves_from, until));
+    tx.connection.buffer(query!(MOVE_MESSAGES, jump_ms, moves_from, until));
+    tx.connection.buffer(query!(MOVE_WAITS, jump_ms, moves_from, until));
     tx.connection.buffer(query!(
         MOVE_SIGNALS,
-        step_ms,
+        jump_ms,
         moves_from = moves_from + SIGNAL_LIFETIME,
         until = until + SIGNAL_LIFETIME
     ));
     // Records expire by the hosts' clocks.
     if includes_host {
-        tx.connection.buffer(query!(MOVE_RECORDS, step_ms, accepted_at, moves_from, until));
+        tx.connection.buffer(query!(MOVE_RECORDS, jump_ms, accepted_at, moves_from, until));
     }
     // These only say when to look again, which does no harm if it is early.
-    if step_ms < 0 {
-        tx.connection.buffer(query!(MOVE_WAKES, step_ms));
-        tx.connection.buffer(query!(MOVE_WIND_DOWNS, step_ms, now = accepted_at.shifted(step_ms)));
+    if jump_ms < 0 {
+        tx.connection.buffer(query!(MOVE_WAKES, jump_ms));
+        tx.connection.buffer(query!(MOVE_WIND_DOWNS, jump_ms, now = accepted_at.shifted(jump_ms)));
     }
 }
 
-async fn move_runs(tx: &mut Transaction<'_>, state: WorkState, step_ms: i64) -> Result<(), SqlError> {
+async fn move_runs(tx: &mut Transaction<'_>, state: WorkState, jump_ms: i64) -> Result<(), SqlError> {
     let scopes: Vec<Scope> = tx.connection.query_all(query!(SCOPES, state)).await?;
     for Scope { pack, work_type, generation } in scopes {
-        tx.connection.buffer(query!(MOVE_RUNS, step_ms, pack = &pack, work_type, generation, state));
+        tx.connection.buffer(query!(MOVE_RUNS, jump_ms, pack = &pack, work_type, generation, state));
     }
     tx.uncounted_work_changed = true;
     Ok(())

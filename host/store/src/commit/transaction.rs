@@ -58,8 +58,8 @@ pub(crate) struct TxContext {
 /// Where a transaction gets its time.
 #[derive(Clone)]
 pub(crate) enum TxClock {
-    /// From each request. While a clock jump is pending, the host's clock shows `step_ms` more than that.
-    Host { step_ms: i64 },
+    /// From each request. While a clock jump is pending, the host's clock shows `jump_ms` more than that.
+    Host { jump_ms: i64 },
     /// From the database, of which it has been requested at this monotonic time.
     Database { env: Env, sent_at: Duration },
 }
@@ -186,8 +186,8 @@ impl<'c> Transaction<'c> {
     /// The database's time arrives with the first query. Panics before that, unless [`Self::load_time`] was called.
     pub(crate) fn time(&self, now: Timestamp) -> StoreTime {
         match self.context.clock {
-            TxClock::Host { step_ms } => {
-                StoreTime::of_host(WallTime::jumped(now.shifted(self.correction(now)), step_ms))
+            TxClock::Host { jump_ms } => {
+                StoreTime::of_host(WallTime::jumped(now.shifted(self.correction(now)), jump_ms))
             }
             TxClock::Database { .. } => self.database_time().expect("the database's time is loaded"),
         }

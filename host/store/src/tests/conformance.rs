@@ -14,7 +14,7 @@ mod cancelling;
 mod checkpoints;
 mod claiming;
 mod classes;
-mod clock_steps;
+mod clock_jumps;
 mod coalescing;
 mod compat;
 mod connections;

@@ -40,7 +40,7 @@ async fn finish_locks_route_lanes_before_source_lanes() {
     let mut watcher = RawConnection::open(&fixture).await;
     let mut connection = finisher.connection();
     connection.begin();
-    let context = TxContext { shard_count: 2, stripe: 0, clock: TxClock::Host { step_ms: 0 } };
+    let context = TxContext { shard_count: 2, stripe: 0, clock: TxClock::Host { jump_ms: 0 } };
     let mut tx = Transaction::new(connection, Sequences::default(), context, 0);
     let finishes = items.iter().map(|item| Attempt::last(finish_with_successor(&fixture, item))).collect();
     let mut shards = ShardSet::default();

@@ -334,7 +334,7 @@ impl Fixture {
         }
         let mut connection = raw.connection();
         connection.begin();
-        let context = TxContext { shard_count: 1, stripe: 0, clock: TxClock::Host { step_ms: 0 } };
+        let context = TxContext { shard_count: 1, stripe: 0, clock: TxClock::Host { jump_ms: 0 } };
         let mut tx = Transaction::new(connection, Sequences::default(), context, 0);
         let mut meter = Meter::start(&mut tx, &steps).await;
         let sample = operations(&mut tx, &mut meter).await;

@@ -18,7 +18,7 @@ async fn begin(raw: &mut RawConnection) -> Transaction<'_> {
     Transaction::new(
         connection,
         sequences,
-        TxContext { shard_count: 2, stripe: 3, clock: TxClock::Host { step_ms: 0 } },
+        TxContext { shard_count: 2, stripe: 3, clock: TxClock::Host { jump_ms: 0 } },
         0,
     )
 }

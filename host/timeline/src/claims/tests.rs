@@ -162,7 +162,7 @@ impl Harness {
 
     fn pick(&mut self, at: Timestamp) -> Vec<ClaimedMessage> {
         let mut batch = self.index.begin();
-        let now = Interval { earliest: at, latest: at, at: Duration::ZERO, step_ms: 0 };
+        let now = Interval { earliest: at, latest: at, at: Duration::ZERO, jump_ms: 0 };
         let mut claim_turn = ClaimTurn::new(&mut batch, &mut self.schedule, &self.limiter, now);
         self.claims.pick(&mut claim_turn, || false).unwrap();
         let pending = claim_turn.pending;

@@ -58,7 +58,7 @@ impl Index {
         now: Interval,
         entries_max: usize,
     ) -> Result<usize, IndexError> {
-        let horizon = if now.step_ms == 0 { now.earliest } else { now.earliest + EXPIRY_RECHECK };
+        let horizon = if now.jump_ms == 0 { now.earliest } else { now.earliest + EXPIRY_RECHECK };
         let lane = self.lanes.get_mut(number);
         let is_ordered = lane.name.ordering.is_ordered();
         let is_overflow = lane.name.ordering == OrderingDomain::Overflow;
@@ -69,7 +69,7 @@ impl Index {
                 count.is_complete = true;
                 return Ok(0);
             }
-            if lane.eligibility.last <= now.earliest && now.step_ms == 0 {
+            if lane.eligibility.last <= now.earliest && now.jump_ms == 0 {
                 count.eligible = lane.pending();
                 count.retries = lane.retries();
                 count.oldest = self.head(number)?.map(|head| head.eligible_at);

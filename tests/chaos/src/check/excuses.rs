@@ -56,7 +56,7 @@ fn excuse(kind: FaultKind) -> (Waits, Repeats, i64) {
             (Waits::Everybody, Repeats::All, 2 * TAKEOVER_MS)
         }
         // Leases expire early. The fault ends with a second clock jump, which the hosts must first accept.
-        ClockStep | DatabaseClockStep => (Waits::Everybody, Repeats::All, 2 * TAKEOVER_MS),
+        ClockJump | DatabaseClockJump => (Waits::Everybody, Repeats::All, 2 * TAKEOVER_MS),
     }
 }
 

@@ -11,9 +11,9 @@ use crate::history::{Answer, Cause, Effect, Entry, FaultKind, HANG_MS, Operation
 
 /// The faults during which a host can lose a lease without noticing. An attempt that it has begun can then arrive after
 /// the repetition by another host.
-const LEASE_FAULTS: [FaultKind; 3] = [FaultKind::Pause, FaultKind::Stall, FaultKind::DatabaseClockStep];
+const LEASE_FAULTS: [FaultKind; 3] = [FaultKind::Pause, FaultKind::Stall, FaultKind::DatabaseClockJump];
 /// The faults that can make a timer early or late.
-const CLOCK_FAULTS: [FaultKind; 2] = [FaultKind::ClockStep, FaultKind::DatabaseClockStep];
+const CLOCK_FAULTS: [FaultKind; 2] = [FaultKind::ClockJump, FaultKind::DatabaseClockJump];
 /// The faults that prolong a single attempt. A timer must stand still during all others, except those of a clock.
 const SLOWING_FAULTS: [FaultKind; 5] = [
     FaultKind::Pause,

@@ -27,7 +27,7 @@ fn start() -> Script {
 }
 
 fn fault(kind: FaultKind) -> Fault {
-    Fault { kind, host: 0, delay_ms: 0, duration_ms: 0, step_ms: 50 }
+    Fault { kind, host: 0, delay_ms: 0, duration_ms: 0, jump_ms: 50 }
 }
 
 impl Script {
@@ -195,14 +195,14 @@ fn nothing_may_arrive_early() {
 #[test]
 fn only_the_trusted_clock_excuses_an_early_message() {
     let check = |engine, kind, due, expected: &[Violation]| {
-        let stepped = on(engine).delay(0, due).then(Entry::FaultStarted(fault(kind)));
-        let restored = stepped.at(10).then(Entry::FaultEnded { fault: fault(kind), evidence: None });
+        let jumped = on(engine).delay(0, due).then(Entry::FaultStarted(fault(kind)));
+        let restored = jumped.at(10).then(Entry::FaultEnded { fault: fault(kind), evidence: None });
         restored.at(20).receive(0, OK).assert(expected);
     };
-    check(Engine::Sqlite, FaultKind::ClockStep, 60, &[]);
-    check(Engine::Sqlite, FaultKind::ClockStep, 61, &[Early]);
-    check(Engine::Postgres, FaultKind::ClockStep, 60, &[Early]);
-    check(Engine::Postgres, FaultKind::DatabaseClockStep, 60, &[]);
+    check(Engine::Sqlite, FaultKind::ClockJump, 60, &[]);
+    check(Engine::Sqlite, FaultKind::ClockJump, 61, &[Early]);
+    check(Engine::Postgres, FaultKind::ClockJump, 60, &[Early]);
+    check(Engine::Postgres, FaultKind::DatabaseClockJump, 60, &[]);
 }
 
 #[test]
@@ -326,7 +326,7 @@ fn timeout_fires_only_if_one_attempt_is_slow() {
     let hanging = || start().stages(&[Timeout]).step(0, &[], 7);
     hanging().end(&timed_out).assert(&[]);
     hanging().heal(FaultKind::Pause).end(&[(0, 7)]).assert(&[WrongTimeout]);
-    hanging().heal(FaultKind::ClockStep).end(&[(0, 7)]).assert(&[]);
+    hanging().heal(FaultKind::ClockJump).end(&[(0, 7)]).assert(&[]);
     let ended_hangs = |at| Checker::default().update(&hanging().at(at).end(&timed_out).records).counts()[ENDED_HANGS];
     assert_eq!([ended_hangs(HANG_MS - 1), ended_hangs(HANG_MS)], [1, 0]);
 }

@@ -41,7 +41,7 @@ pub(super) const KINDS: [FaultKind; 21] = {
         FailedCommit,
         UnconfirmedCommit,
         Rewind,
-        ClockStep,
+        ClockJump,
         Pressure,
         Rollout,
         Drain,
@@ -90,11 +90,11 @@ pub(super) fn choose(kind: FaultKind, rng: &mut StdRng) -> Fault {
         host: 0,
         delay_ms: rng.random_range(0..500),
         duration_ms: if is_long { LONG_FAULT_MS } else { rng.random_range(50..1_500) },
-        step_ms: if kind == FaultKind::ClockStep { choose_step_ms(rng) } else { 0 },
+        jump_ms: if kind == FaultKind::ClockJump { choose_jump_ms(rng) } else { 0 },
     }
 }
 
-fn choose_step_ms(rng: &mut StdRng) -> i64 {
+fn choose_jump_ms(rng: &mut StdRng) -> i64 {
     let sizes = STEPS_MS.choose(rng).expect("there are sizes").clone();
     rng.random_range(sizes) * if rng.random() { 1 } else { -1 }
 }
@@ -143,16 +143,16 @@ impl Simulation {
                 env::sleep(duration).await;
                 *machine.stalled.lock() = None;
             }
-            FaultKind::ClockStep => {
+            FaultKind::ClockJump => {
                 // A host trusts the clock with which it starts, so it is not restarted during a large clock jump.
                 let _host;
                 if fault.is_large_step() {
                     _host = self.host.lock().await;
                     self.wait_until_started().await;
                 }
-                machine.clock_step_ms.store(fault.step_ms, Ordering::Relaxed);
+                machine.clock_jump_ms.store(fault.jump_ms, Ordering::Relaxed);
                 env::sleep(3 * duration).await;
-                machine.clock_step_ms.store(0, Ordering::Relaxed);
+                machine.clock_jump_ms.store(0, Ordering::Relaxed);
             }
             FaultKind::Pressure => {
                 // Small values must be common, or a short search never exhausts the disk.

@@ -67,7 +67,7 @@ pub(super) struct Machine {
     pub(super) network: Network,
     pub(super) trace: Trace,
     /// What the host's wall clock is ahead of the driver's.
-    pub(super) clock_step_ms: Arc<AtomicI64>,
+    pub(super) clock_jump_ms: Arc<AtomicI64>,
     pub(super) headroom: Mutex<Headroom>,
     /// The tasks whose names begin with this are slow.
     pub(super) stalled: Mutex<Option<&'static str>>,
@@ -109,7 +109,7 @@ impl Machine {
         let machine = MACHINE.get_or_init(|| Self {
             network: Network::new(scenario, StdRng::from_rng(rng)),
             trace,
-            clock_step_ms: Arc::default(),
+            clock_jump_ms: Arc::default(),
             headroom: Mutex::new(AMPLE),
             stalled: Mutex::default(),
             observer: OnceLock::new(),
@@ -178,8 +178,8 @@ impl Machine {
 
 impl Simulator for Machine {
     fn env(&self) -> Env {
-        let step_ms = if current_task().is_some() { Arc::clone(&self.clock_step_ms) } else { Arc::default() };
-        let clock = SimulatedClock { started_at: self.started_at, step_ms };
+        let jump_ms = if current_task().is_some() { Arc::clone(&self.clock_jump_ms) } else { Arc::default() };
+        let clock = SimulatedClock { started_at: self.started_at, jump_ms };
         Env::new(Arc::new(clock), Arc::clone(&self.entropy) as _)
     }
 
@@ -363,12 +363,12 @@ impl Drop for Task {
 
 struct SimulatedClock {
     started_at: Instant,
-    step_ms: Arc<AtomicI64>,
+    jump_ms: Arc<AtomicI64>,
 }
 
 impl Clock for SimulatedClock {
     fn now(&self) -> Timestamp {
-        Timestamp::from_millis(START.as_millis() + self.step_ms.load(Ordering::Relaxed)) + self.monotonic()
+        Timestamp::from_millis(START.as_millis() + self.jump_ms.load(Ordering::Relaxed)) + self.monotonic()
     }
 
     fn monotonic(&self) -> Duration {

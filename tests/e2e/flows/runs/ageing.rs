@@ -31,7 +31,7 @@ impl AgeingHost {
         let clock = ShiftedClock::new()?;
         let mut env = TestEnv::prepare(&[LIMITS, ROUTES, manifest].concat(), settings).await?;
         env.harness.deployment.host.env.extend(clock.env());
-        env.set_env(&[("FOREBAY_RETENTION_START_AFTER_SECONDS", "0"), ("FOREBAY_TIMELINE_CLOCK_STEP_SECONDS", "0")]);
+        env.set_env(&[("FOREBAY_RETENTION_START_AFTER_SECONDS", "0"), ("FOREBAY_TIMELINE_CLOCK_JUMP_SECONDS", "0")]);
         let mut server = None;
         if Backend::current() == Backend::Postgres {
             let arguments = vec!["--shared_preload_libraries=pg_stat_statements".to_owned()];

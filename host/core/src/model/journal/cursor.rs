@@ -811,7 +811,7 @@ impl Cursor {
     /// Gives a completion the next position, and advances the guest's clock to `at`.
     fn receive(&mut self, at: Timestamp, elapsed: Duration) -> Reception {
         self.clock = self.clock.max(at);
-        let was_set_back = self.clock_jumps.0.iter().any(|jump| jump.step_ms < 0);
+        let was_set_back = self.clock_jumps.0.iter().any(|jump| jump.jump_ms < 0);
         self.received_at = if was_set_back { at } else { self.clock };
         self.received += 1;
         Reception { position: self.received - 1, at: self.received_at, elapsed }

@@ -310,7 +310,7 @@ fn choose_clock(connection: &Connection<'_>, lease_clock: LeaseClock, env: &Env)
     if connection.engine().is_server() && lease_clock == LeaseClock::Database {
         return TxClock::Database { sent_at: env.clock.monotonic(), env: env.clone() };
     }
-    TxClock::Host { step_ms: env.time().step_ms() }
+    TxClock::Host { jump_ms: env.time().jump_ms() }
 }
 
 /// Applies the requests of `group`. Returns the new history of clock jumps if the transaction also accepts one.

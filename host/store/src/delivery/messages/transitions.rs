@@ -361,7 +361,7 @@ pub(crate) struct MessageSet<'s> {
     /// The database's time, if leases use its clock.
     database_time: Option<StoreTime>,
     /// The pending jump of the host's clock, if the store uses that clock.
-    host_step_ms: i64,
+    host_jump_ms: i64,
     latest_jump: Option<LatestJump>,
     /// Whether other hosts may own shards.
     is_shared: bool,
@@ -409,7 +409,7 @@ impl<'s> MessageSet<'s> {
             shard_count: tx.context.shard_count,
             shards,
             database_time: tx.database_time(),
-            host_step_ms: if let TxClock::Host { step_ms } = tx.context.clock { step_ms } else { 0 },
+            host_jump_ms: if let TxClock::Host { jump_ms } = tx.context.clock { jump_ms } else { 0 },
             latest_jump: tx.latest_jump,
             is_shared,
         }
@@ -476,10 +476,10 @@ impl<'s> MessageSet<'s> {
         let now = self.corrected(now);
         // The host has checked the due time when it claimed the message. Its own clock can only contradict that if it
         // has jumped since.
-        let has_jumped = self.host_step_ms < 0 || self.latest_jump.is_some();
+        let has_jumped = self.host_jump_ms < 0 || self.latest_jump.is_some();
         let reached = match database_now {
             Some(time) => Some(time),
-            None if has_jumped => Some(now.shifted(self.host_step_ms.min(0))),
+            None if has_jumped => Some(now.shifted(self.host_jump_ms.min(0))),
             None => None,
         };
         let times = AdmissionTimes { now, reached, trusted: self.time(now) };

@@ -105,7 +105,7 @@ row_struct! {
         steady_since: Timestamp,
         is_leaving: bool,
         live_epochs: Option<String>,
-        clock_step_ms: i64,
+        clock_jump_ms: i64,
     }
 }
 
@@ -125,15 +125,15 @@ impl HostRow {
 }
 
 const UPSERT: &str = "
-    INSERT INTO host (id, live_until, steady_since, is_leaving, live_epochs, clock_step_ms, blocked_lanes)
+    INSERT INTO host (id, live_until, steady_since, is_leaving, live_epochs, clock_jump_ms, blocked_lanes)
     VALUES {batch}
     ON CONFLICT (id) DO UPDATE
     SET live_until = excluded.live_until, steady_since = excluded.steady_since, is_leaving = excluded.is_leaving,
-        live_epochs = excluded.live_epochs, clock_step_ms = excluded.clock_step_ms,
+        live_epochs = excluded.live_epochs, clock_jump_ms = excluded.clock_jump_ms,
         blocked_lanes = excluded.blocked_lanes";
 
 const SELECT_ALL: &str = "
-    SELECT id, live_until, steady_since, is_leaving, live_epochs, clock_step_ms FROM host ORDER BY id LIMIT :limit";
+    SELECT id, live_until, steady_since, is_leaving, live_epochs, clock_jump_ms FROM host ORDER BY id LIMIT :limit";
 
 const BLOCKED_LANES: &str = "SELECT blocked_lanes FROM host WHERE id = :id AND blocked_lanes IS NOT NULL";
 
@@ -167,9 +167,9 @@ pub(crate) async fn inherit_clock_jump(
     let reading = Reading { shown, before, after: env.clock.monotonic() };
     let own = env.now();
     let hosts: Vec<HostRow> = connection.query_all(query!(SELECT_ALL, limit = HOSTS_MAX)).await?;
-    let heartbeats = Vec::from_iter(hosts.iter().map(|host| (host.live_until, host.clock_step_ms)));
-    let step_ms = jump_before_start(own, shown, &heartbeats);
-    env.guard.update(|steps| steps.inherit(ClockName::Database, reading, step_ms));
+    let heartbeats = Vec::from_iter(hosts.iter().map(|host| (host.live_until, host.clock_jump_ms)));
+    let jump_ms = jump_before_start(own, shown, &heartbeats);
+    env.guard.update(|jumps| jumps.inherit(ClockName::Database, reading, jump_ms));
     Ok(())
 }
 
@@ -208,7 +208,7 @@ async fn list(
     let Heartbeat { ref epochs, lease_duration: lease, ref blocked, now, .. } = *heartbeat;
     let hosts: Vec<HostRow> = tx.connection.query_all(query!(SELECT_ALL, limit = HOSTS_MAX)).await?;
     let StoreTime { now: trusted, lease: now, .. } = tx.time(now);
-    let clock_step_ms = WallTime { trusted, shown: now }.step_ms();
+    let clock_jump_ms = WallTime { trusted, shown: now }.jump_ms();
     let mut membership = Membership { withdrawn: withdrawals::current(tx, now).await?, ..Membership::default() };
     let previous = hosts.iter().find(|host| host.id == id);
     let own = Liveness::after_heartbeat(previous.map(HostRow::liveness), now, lease);
@@ -224,20 +224,20 @@ async fn list(
         steady_since = own.steady_since,
         is_leaving = !is_serving,
         live_epochs,
-        clock_step_ms,
+        clock_jump_ms,
         blocked_lanes
     );
     // A heartbeat that changes no membership is only upkeep, which does not make other hosts resume their polls.
     tx.connection.buffer(if is_serving == was_serving { upsert.upkeep() } else { upsert });
     membership.live.extend(is_serving.then_some(id));
-    membership.has_clock_jump = clock_step_ms != 0;
+    membership.has_clock_jump = clock_jump_ms != 0;
     // Live hosts that have seen no jump are evidence of whether this host's view of the clock is right.
     if let TxClock::Database { env, .. } = &tx.context.clock
         && membership.has_clock_jump
     {
-        let peers = hosts.iter().filter(|host| host.id != id && host.clock_step_ms == 0 && host.live_until > now);
+        let peers = hosts.iter().filter(|host| host.id != id && host.clock_jump_ms == 0 && host.live_until > now);
         let heartbeats = peers.map(|host| (host.id, host.live_until)).collect();
-        env.guard.update(|steps| steps.compare_with_peers(heartbeats, live_until, env.clock.monotonic()));
+        env.guard.update(|jumps| jumps.compare_with_peers(heartbeats, live_until, env.clock.monotonic()));
     }
     // An expired heartbeat does not prove that its host is dead, because the database may have been down. It does if
     // some host was writing heartbeats steadily at a time when that one had expired.

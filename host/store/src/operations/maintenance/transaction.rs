@@ -19,7 +19,7 @@ pub(crate) const ATTEMPTS_MAX: u32 = 10;
 const CONFLICT_BACKOFF: Duration = Duration::from_millis(20);
 
 /// Repairs emit no messages and can use any counter stripe.
-const CONTEXT: TxContext = TxContext { shard_count: 0, stripe: 0, clock: TxClock::Host { step_ms: 0 } };
+const CONTEXT: TxContext = TxContext { shard_count: 0, stripe: 0, clock: TxClock::Host { jump_ms: 0 } };
 
 /// Runs `body` in a transaction, retrying on conflicts.
 pub(crate) async fn in_transaction<T>(

@@ -118,7 +118,7 @@ async fn generation_is_closed_and_then_deleted_unless_something_names_it() {
     assert!(matches!(fixture.store.work().enqueue(stale).await, Err(StoreError::Rejected(_))));
     fixture.store.packs().keep(&pack(), GenerationNumber(4), fixture.now()).await.unwrap();
     fixture.clock.jump_to(fixture.now() + DAY);
-    assert_eq!(purge_generations(&fixture, closed).await, [1, 2, -3, 4, 5, 6], "a step of the clock is no wait");
+    assert_eq!(purge_generations(&fixture, closed).await, [1, 2, -3, 4, 5, 6], "a jump of the clock is no wait");
     fixture.advance(GRACE);
     assert_eq!(purge_generations(&fixture, closed).await, [1, 2, 4, 5, 6]);
 }

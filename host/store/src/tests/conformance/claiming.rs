@@ -283,7 +283,7 @@ async fn claim_statements_do_not_read_events() {
     let by_id = ClaimRequest { only: Some(backlog[7]), ..fixture.claim_request(1) };
 
     let mut raw = RawConnection::open_read_committed(&fixture).await;
-    let context = TxContext { shard_count: 1, stripe: 0, clock: TxClock::Host { step_ms: 0 } };
+    let context = TxContext { shard_count: 1, stripe: 0, clock: TxClock::Host { jump_ms: 0 } };
     let mut tx = Transaction::new(raw.connection(), Sequences::default(), context, 0);
     tx.connection.sent = Some(Vec::new());
     tx.connection.begin();

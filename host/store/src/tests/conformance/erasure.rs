@@ -20,7 +20,7 @@ use super::publishing::{admit, outcome};
 use super::*;
 
 /// Tables that outlive tenants. Every other table must gain rows in [`populate`], and lose them again.
-const HOST_TABLES: &str = "audit_entry claim_budget clock_step commit_witness component_chunk cutover deleted_journal \
+const HOST_TABLES: &str = "audit_entry claim_budget clock_jump commit_witness component_chunk cutover deleted_journal \
     generation host mark message_counter pack resource_purge scheduler_lease schema_migration sequence shard \
     shard_checkpoint shard_layout shard_trim shard_withdrawal signal_lock startup_file store_identity \
     traffic_history used_signature wind_down work_item_counter writer";

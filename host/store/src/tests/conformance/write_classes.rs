@@ -118,7 +118,7 @@ async fn frozen_owner_neither_blocks_a_takeover_nor_commits_after_it() {
     let fixture = start().await;
     let (_, lease) = schedule_message(&fixture).await;
     let mut frozen = RawConnection::open(&fixture).await;
-    let context = TxContext { shard_count: 2, stripe: 0, clock: TxClock::Host { step_ms: 0 } };
+    let context = TxContext { shard_count: 2, stripe: 0, clock: TxClock::Host { jump_ms: 0 } };
     let mut tx = Transaction::new(frozen.connection(), Default::default(), context, 0);
     tx.connection.begin();
     let mut shards = ShardSet::default();
@@ -144,7 +144,7 @@ async fn mixed_group_locks_no_shard_before_its_commit() {
     group.push(Request::Heartbeat((heartbeat, Arc::clone(&fixture.store.guard.witness)), Reply::channel(None).0));
     let mut frozen = RawConnection::open_read_committed(&fixture).await;
     let context =
-        TxContext { shard_count: fixture.store.shard_count(), stripe: 0, clock: TxClock::Host { step_ms: 0 } };
+        TxContext { shard_count: fixture.store.shard_count(), stripe: 0, clock: TxClock::Host { jump_ms: 0 } };
     let mut tx = Transaction::new(frozen.connection(), Default::default(), context, 0);
     tx.connection.begin();
     Box::pin(group.apply(&mut tx, RetryMode::Once)).await.unwrap();

@@ -32,7 +32,7 @@ impl Harness {
 
     /// Updates the lane gauges, in many small turns.
     fn report(&mut self, metrics: &ShardMetrics, blocked: Option<BlockReason>, now: Timestamp) {
-        let now = Interval { earliest: now, latest: now, at: Duration::ZERO, step_ms: 0 };
+        let now = Interval { earliest: now, latest: now, at: Duration::ZERO, jump_ms: 0 };
         let mut totals = LaneTotals::default();
         while !totals.is_complete(&self.index) {
             assert!(totals.advance(&mut self.index, &self.schedule, blocked, now, 2).unwrap() <= 2);

@@ -68,7 +68,7 @@ fn round_robin_gets_one_visit_after_timeout() {
     harness.apply(&[row_to("first", 1, SMALL), row_to("second", 2, SMALL)]);
     harness.schedule.discover(&harness.index, NOW);
     let mut batch = harness.index.begin();
-    let now = Interval { earliest: NOW, latest: NOW, at: Duration::ZERO, step_ms: 0 };
+    let now = Interval { earliest: NOW, latest: NOW, at: Duration::ZERO, jump_ms: 0 };
     let mut claim_turn = ClaimTurn::new(&mut batch, &mut harness.schedule, &harness.limiter, now);
     harness.claims.pick(&mut claim_turn, || true).unwrap();
     assert_eq!(claim_turn.pending.len(), 1, "one visit is allowed despite the timeout");

@@ -121,7 +121,7 @@ impl AgeingHost {
         scripts.extend((0..10).map(
             |order| json!([tag(&format!("order:{day}-{order}")), {"log": "paid"}, post("/pay"), {"emit": "sink"}]),
         ));
-        // A schedule makes up for the ticks that a step of the clock has skipped with one. These are the others.
+        // A schedule makes up for the ticks that a jump of the clock has skipped with one. These are the others.
         scripts.extend((1..24).map(|_| sync()));
         let sends = scripts
             .into_iter()

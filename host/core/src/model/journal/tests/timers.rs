@@ -163,12 +163,12 @@ fn slow_check_of_the_attempts_causes_no_timeout() {
 
 // TL-15
 #[test]
-fn timer_keeps_its_length_across_an_accepted_clock_step() {
-    for (step_ms, new_start) in [(3_600_000, 8_600), (-3_600_000, 1_400)] {
+fn timer_keeps_its_length_across_an_accepted_clock_jump() {
+    for (jump_ms, new_start) in [(3_600_000, 8_600), (-3_600_000, 1_400)] {
         let (mut cursor, mut steps) = waiting(2);
         respond(&mut cursor, &mut steps, 0, (0, 5_000));
         assert!(matches!(cursor.next(&LIMITS, None, at(5_000)), Next::Completion(_)));
-        let step = AcceptedJump { number: 1, step_ms, accepted_at: at(5_002), moves_from: NOW, includes_host: true };
+        let step = AcceptedJump { number: 1, jump_ms, accepted_at: at(5_002), moves_from: NOW, includes_host: true };
         cursor.set_clock_jumps(JumpHistory(vec![step]));
         assert_eq!(wait(&mut cursor, 10, new_start + 9, at(0)), Next::Suspend);
         // The guest's clock never goes back.

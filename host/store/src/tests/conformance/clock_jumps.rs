@@ -1,8 +1,6 @@
 //! Tests of which stored times move when the store accepts a clock jump as the new time. Delays move, and times that
 //! were given explicitly do not.
 //!
-//! The code calls a clock jump a *step*, which is unrelated to the steps of a run.
-//!
 //! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
 
 use forebay_core::clock::ClockName;
@@ -31,15 +29,15 @@ async fn restart(fixture: &mut Fixture, error_ms: i64) {
     fixture.store = Store::open(fixture.options.clone(), fixture.env.clone()).await.unwrap();
 }
 
-fn step_clock(fixture: &Fixture, step_ms: i64) {
-    fixture.clock.jump_to(fixture.now().shifted(step_ms));
-    assert_eq!(fixture.env.time().step_ms(), step_ms);
+fn jump_clock(fixture: &Fixture, jump_ms: i64) {
+    fixture.clock.jump_to(fixture.now().shifted(jump_ms));
+    assert_eq!(fixture.env.time().jump_ms(), jump_ms);
 }
 
 async fn accept(fixture: &Fixture) {
-    fixture.env.guard.update(|steps| steps.accept(ClockName::Host, "a test", fixture.env.clock.monotonic()));
+    fixture.env.guard.update(|jumps| jumps.accept(ClockName::Host, "a test", fixture.env.clock.monotonic()));
     fixture.store.settle_clock_jump().await.unwrap();
-    assert_eq!(fixture.env.time().step_ms(), 0);
+    assert_eq!(fixture.env.time().jump_ms(), 0);
 }
 
 async fn emit(fixture: &Fixture, due_after: Option<Duration>) -> MessageId {
@@ -54,17 +52,17 @@ async fn eligible_at(fixture: &Fixture, id: MessageId) -> Timestamp {
 #[apply(all_engines)]
 #[tokio::test]
 async fn acceptance_moves_delays_and_no_named_time() {
-    for step_ms in [HOUR_MS, -HOUR_MS] {
+    for jump_ms in [HOUR_MS, -HOUR_MS] {
         let mut fixture = start_with(|options| options.shards = Some(1)).await;
         restart(&mut fixture, 0).await;
         let lease = acquire(&fixture, 0).await;
         let before = emit(&fixture, Some(DELAY)).await;
         let dated = emit(&fixture, None).await;
         let in_flight = emit(&fixture, Some(Duration::ZERO)).await;
-        step_clock(&fixture, step_ms);
+        jump_clock(&fixture, jump_ms);
         let during = emit(&fixture, Some(DELAY)).await;
         assert_eq!(admit(&fixture, lease, in_flight, 1).await, Admission::Admitted { attempt: 1 });
-        if step_ms < 0 {
+        if jump_ms < 0 {
             assert_eq!(admit(&fixture, lease, dated, 1).await, Admission::NotDue);
         }
         fixture.deliver("postponed", None).await;
@@ -91,7 +89,7 @@ async fn acceptance_moves_delays_and_no_named_time() {
 #[apply(all_engines)]
 #[tokio::test]
 async fn acceptance_moves_lifetimes_timeouts_and_pauses_but_no_hold() {
-    for step_ms in [HOUR_MS, -HOUR_MS] {
+    for jump_ms in [HOUR_MS, -HOUR_MS] {
         let mut fixture = start().await;
         restart(&mut fixture, 0).await;
         let end = START + DELAY;
@@ -111,7 +109,7 @@ async fn acceptance_moves_lifetimes_timeouts_and_pauses_but_no_hold() {
         assert!(fixture.claim(1).await.is_empty());
         fixture.store.tenants().directory().set_hold(false);
 
-        step_clock(&fixture, step_ms);
+        jump_clock(&fixture, jump_ms);
         accept(&fixture).await;
         let mut raw = RawConnection::open(&fixture).await;
         for (select, expected) in [
@@ -140,7 +138,7 @@ async fn correction_of_a_wrong_boot_leaves_older_delays_alone() {
         fixture.advance(LEASE);
         restart(&mut fixture, error_ms).await;
         let newer = emit(&fixture, Some(DELAY)).await;
-        step_clock(&fixture, -error_ms);
+        jump_clock(&fixture, -error_ms);
         accept(&fixture).await;
         assert_eq!(eligible_at(&fixture, older).await, START + DELAY);
         assert_eq!(eligible_at(&fixture, newer).await, START + LEASE + DELAY);
@@ -153,7 +151,7 @@ async fn acceptance_wakes_the_readers_of_the_feeds() {
     let mut fixture = Fixture::starting_at(START).await;
     restart(&mut fixture, 0).await;
     emit(&fixture, Some(DELAY)).await;
-    step_clock(&fixture, HOUR_MS);
+    jump_clock(&fixture, HOUR_MS);
     let mut updates = fixture.store.subscribe_feed(ShardId(0));
     accept(&fixture).await;
     tokio::time::pause();
