@@ -40,10 +40,11 @@ pub(crate) const DENIED: &str = "forebay_admin_denied_total";
 pub(crate) struct AccessControl {
     admin_token: Option<Secret>,
     deps: AdminDeps,
+    /// Delays the responses to wrong tokens once there are too many, which slows down guessing.
     throttle: Throttle,
     admin_connections: Arc<Quota>,
-    /// Connections whose first authenticated request was of [`Class::Send`]. They have a quota of their own, so that a
-    /// busy application cannot lock out operators.
+    /// Connections whose first authenticated request was of [`Class::Send`], that is, an application's message, signal
+    /// or start of a flow. They have a quota of their own, so that a busy application cannot lock out operators.
     send_connections: Arc<Quota>,
 }
 
@@ -85,6 +86,7 @@ impl AccessControl {
                 resources.verify_token(presented).ok_or(ApiError::Unauthorized)?
             }
         };
+        // Restoring a backup brings back the tokens that were revoked after it was made (REW-9).
         if resources.are_tokens_suspended() {
             let reason = "API tokens are suspended after a restore: an operator must review them with `admin.token`, \
                           and run `forebay rewind --resume-tokens`";
@@ -106,6 +108,7 @@ fn check_usable(deps: &AdminDeps, caller: &Caller) -> Result<(), ApiError> {
 
 /// Verifies the token again once the body has arrived, since a client could withhold it until after a revocation.
 pub(crate) fn reauthenticate(deps: &AdminDeps, caller: &Caller, headers: &HeaderMap) -> Result<(), ApiError> {
+    // The admin token comes from the configuration, so it cannot have been revoked meanwhile.
     if caller.name != Caller::ADMIN_TOKEN
         && let Some(presented) = bearer(headers).and_then(PresentedToken::parse)
     {
@@ -140,6 +143,7 @@ pub(crate) async fn guard(
         Err(error) => return Err(denied(error)),
     }
     let response = next.run(request).await;
+    // An error of the store can name the database's address and user, which a tenant must not see.
     Ok(if is_tenant { ApiError::hide_store_details(response) } else { response })
 }
 

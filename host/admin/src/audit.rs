@@ -2,7 +2,8 @@
 //!
 //! `endpoint` creates an [`Audit`] for each such request. For a change, it calls [`Audit::begin`] before the handler
 //! and [`Audit::finish`] after it. For a read, it calls [`Audit::record_read`]. Entries count against the storage quota
-//! of the tenant whose token has made the request, which is why this module also refuses requests ([`check_quota`]).
+//! of the tenant whose token has made the request, which is why this module also refuses requests ([`check_quota`]). A
+//! tenant's usage is at the level `Overrun` from twice its quota, and at `Runaway` from twenty times.
 //!
 //! Invariants:
 //! - An entry is durable before the handler runs, so there is no change without one. Its status is added afterwards,
@@ -141,6 +142,7 @@ impl<'a> Audit<'a> {
         let AuditEntry { actor, address, at, .. } = &self.entry;
         let period = at.as_millis() / READ_PERIOD_MS;
         let digest: [u8; 32] = Sha256::digest(format!("{period} {actor} {address} {uri}")).into();
+        // `LOCAL` is a request without a token, on a host that requires none. Its entry would identify nobody.
         if is_routine && (actor == Caller::LOCAL || recent.0.lock().await.contains(&digest)) {
             return Ok(());
         }
@@ -224,10 +226,12 @@ fn is_audited(operation: &Operation, caller: &Caller) -> bool {
         return false;
     }
     if operation.method == Method::GET {
+        // Only the role `read` sees payloads, so other callers' reads need no entry.
         return caller.has_role(Role::Read);
     }
     // An application's sends and cancellations are ordinary traffic, and are not audited. The same request from an
-    // operator is an intervention, and is audited.
+    // operator is an intervention, and is audited. Both have the role `send`, but only an operator has `operate`.
+    // `Class::Send` is for new messages, signals and runs, and `Class::Application` for changes to existing ones.
     match operation.class {
         Class::Send if caller.has_role(Role::Send) => caller.has_role(Role::Operate),
         // The response shows a token with the role `read` the payload of what it has changed, so this is audited as a
@@ -237,9 +241,9 @@ fn is_audited(operation: &Operation, caller: &Caller) -> bool {
     }
 }
 
-/// Returns `true` for the dry run that clients send before a replay or redrive. It changes nothing, and its entry would
-/// look like a second replay. A request cannot also pass `dry_run=false`, because `endpoint` rejects repeated
-/// parameters.
+/// Returns `true` for the dry run that clients send before they run failed runs again (a replay) or resend failed
+/// messages (a redrive). It changes nothing, and its entry would look like a second replay. A request cannot also pass
+/// `dry_run=false`, because `endpoint` rejects repeated parameters.
 pub(crate) fn is_unaudited_dry_run(operation: &Operation, uri: &Uri) -> bool {
     matches!(operation.id, "replay_runs" | "redrive_messages")
         && uri.query().unwrap_or_default().split('&').any(|pair| pair == "dry_run=true")
@@ -248,7 +252,8 @@ pub(crate) fn is_unaudited_dry_run(operation: &Operation, uri: &Uri) -> bool {
 /// Refuses a request whose entry would add to the usage of a tenant that is far over its quota (QUO-4). A tenant that
 /// has only just reached its quota can still repair its destinations and rotate its secrets.
 pub(crate) fn check_quota(deps: &AdminDeps, operation: &Operation, caller: &Caller) -> Result<(), ApiError> {
-    // These operations find, stop or delete whatever is filling the quota, so they are always allowed.
+    // These operations find, stop or delete whatever is filling the quota, so they are always allowed. `set_gate`
+    // pauses or closes a tenant's queue of messages to a destination.
     let is_remedy = matches!(operation.method, Method::GET | Method::DELETE)
         || matches!(operation.id, "cancel_message" | "cancel_messages" | "cancel_run" | "cancel_runs" | "set_gate");
     if !is_remedy && is_audited(operation, caller) && has_reached(deps, caller, QuotaLevel::Overrun) {

@@ -1,4 +1,5 @@
-//! Parsing and reporting for batch operations, which cancel, replay or redrive a list of runs or messages.
+//! Parsing and reporting for batch operations, which cancel, replay or redrive a list of runs or messages. A *replay*
+//! executes a run again, and a *redrive* sends a failed message again.
 //!
 //! A handler narrows the request's IDs with [`Batch::confine`] and [`Batch::retain`], applies its operation to those
 //! that remain, and responds with [`Batch::summarize`]. An ID that is refused does not fail the request: it is reported
@@ -61,6 +62,7 @@ impl<Id: Display + Copy> Batch<Id> {
         if !(1..=BATCH_IDS_MAX).contains(&ids.len()) {
             return Err(ApiError::Invalid(format!("`ids` must contain 1 to {BATCH_IDS_MAX} IDs")));
         }
+        // An operator of all tenants may change any row, so the owners need not be read.
         if caller.is_operator() {
             return Ok(Self { ids, skipped: Vec::new() });
         }

@@ -20,7 +20,7 @@ const ENCODINGS_MAX: usize = 3;
 const SEPARATOR_BYTES_MAX: usize = 8;
 /// The digits of a token that name the run and the step.
 const PUBLIC_DIGITS: usize = 40;
-/// The leading digits of a token's step number, which are 0.
+/// The leading digits of a token's step number, which are 0 because a flow has at most a million steps.
 const ZERO_DIGITS: Range<usize> = 32..35;
 /// Length of a *probe*: a chunk of a word that is decoded to find out whether the whole word is worth decoding. An
 /// encoded token has at least 52 digits in whole groups, so it always covers a whole probe.
@@ -57,6 +57,8 @@ fn plain_tokens(text: &[u8]) -> Vec<Range<usize>> {
         let before = &text[start.saturating_sub(PATH_WORD.len() + SEPARATOR_BYTES_MAX)..start];
         // An escape such as `%2f` ends in digits that are not the token's.
         let token = end.saturating_sub(CallbackToken::LENGTH).clamp(start, start + SEPARATOR_BYTES_MAX)..end;
+        // Without the path, only its shape tells a token from other digits: it has the full length and the zeros, and
+        // is written in lowercase. Requiring a letter also spares long decimal numbers.
         let is_whole = token.len() == CallbackToken::LENGTH
             && text[token.clone()][ZERO_DIGITS].iter().all(|digit| *digit == b'0')
             && digits.iter().any(u8::is_ascii_lowercase);

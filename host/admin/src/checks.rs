@@ -15,7 +15,7 @@ use crate::deps::{AdminDeps, Services, Stage};
 
 /// How long the result of a store probe is reused.
 const PROBE_CACHE_TTL: Duration = Duration::from_secs(1);
-/// Timeout for reading the stored destinations, and the rewinds.
+/// Timeout for reading the stored destinations, and the recorded *rewinds*, in which the database has lost commits.
 const DESTINATIONS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How much of the result a caller may see.
@@ -64,7 +64,9 @@ impl Checks {
     async fn run(&self, deps: &AdminDeps, disclosure: Disclosure) -> Vec<Finding> {
         let mut findings = Vec::from_iter(self.probe_store(deps).await);
         findings.extend(deps.store.health().failing_operations());
+        // An old snapshot keeps the database from reclaiming space.
         findings.extend(deps.store.health().check_snapshots());
+        // These are sudden jumps of a wall clock that the host does not believe yet.
         findings.extend(deps.env.guard.pending().iter().map(PendingJump::finding));
         findings.extend(deps.retention.finding());
         let stage = deps.stage.borrow().clone();
@@ -78,8 +80,11 @@ impl Checks {
                 findings.extend(services.blobs.check());
                 findings.extend(services.repeated_checks.borrow().values().flatten().cloned());
                 findings.extend(destinations.check_polling());
+                // Receipts are the rows in a SQL destination that make a write apply exactly once.
                 findings.extend(services.publisher.check_receipts());
                 findings.extend(services.resources().check_quotas());
+                // These concern the webhooks that are stored until a tenant can take them, at the routes that all
+                // tenants share.
                 findings.extend(intake.apps.findings());
                 // These read the store and the secrets but are never critical, so a load balancer's probe skips them.
                 if disclosure == Disclosure::Findings {
@@ -124,6 +129,8 @@ fn check_timeline(timeline: &Timeline) -> Vec<Finding> {
         findings.push(Finding::critical(NAME, detail).with_remedy("report this bug with the log"));
     }
     findings.extend(timeline.service_findings());
+    // The timeline cannot tell what is due while it does not trust the clock. A shard is catching up while its new
+    // owner rebuilds its local index from the database.
     if timeline.is_stalled() {
         let (cause, remedy) = match timeline.is_clock_untrusted() {
             true => ("the clock is not trusted", "check time synchronization, and the latency of the database"),

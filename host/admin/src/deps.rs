@@ -62,7 +62,7 @@ pub struct Services {
     pub timeline: Timeline,
     /// Delivers messages to destinations.
     pub publisher: Publisher,
-    /// The blobs, for their health check.
+    /// The response bodies that are kept in the object store. Only their health check needs this.
     pub blobs: Arc<Blobs>,
     /// The latest findings of each check that runs in the background.
     pub repeated_checks: watch::Receiver<BTreeMap<&'static str, Vec<Finding>>>,
@@ -109,6 +109,7 @@ impl AdminDeps {
         let policy = self.retention.policy();
         let (resource, period, key) = match row {
             RowId::Event(id) => (format!("event {id}"), policy.events, "retention.events_days"),
+            // A run's rows are kept for as long as events are.
             RowId::WorkItem(id) => (format!("run {id}"), policy.events, "retention.events_days"),
             RowId::Message(id) => (format!("message {id}"), policy.messages, "retention.messages_days"),
         };
@@ -124,10 +125,12 @@ impl Services {
         self.destinations.tenants()
     }
 
+    /// Returns this host's cache of the configuration that is stored in the database.
     pub(crate) fn resources(&self) -> &ResourceCache {
         self.tenants().resources()
     }
 
+    /// Fails unless the tenant exists and is not being deleted.
     pub(crate) fn check_tenant(&self, tenant: &TenantName) -> Result<(), ApiError> {
         if self.supervisor.serves(tenant) { Ok(()) } else { Err(ApiError::NotFound(format!("tenant `{tenant}`"))) }
     }

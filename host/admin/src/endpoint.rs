@@ -3,7 +3,8 @@
 //! `access` has already authenticated the request. [`limit`] then receives its body, waits for the end of a run if it
 //! asks for that, and takes its permits. [`Endpoint::call`] authorizes it, records it in the audit log and runs the
 //! handler. Requests of [`Class::Send`] go through [`authorize_send`] instead of [`limit`], because their handlers
-//! apply intake's limits.
+//! apply intake's limits. Those requests are an application's messages, signals and starts of flows, and *intake* is
+//! the part of the host that admits webhooks. A *tenant's request* is one whose token is limited to a tenant.
 //!
 //! Invariants (ACC-8):
 //! - A request takes its permit only once its body has arrived and it has [waited](Operation::waits), so a slow client
@@ -97,6 +98,7 @@ pub(crate) fn router(
         store,
         recent_reads: RecentReads::default(),
     });
+    // The reserve is for callers without a tenant, so that tenants cannot lock out operators.
     let operators = Quota::with_reserve(REQUESTS_MAX);
     let applications = Quota::with_reserve(APPLICATION_REQUESTS_MAX);
     let mut router = Router::new();
@@ -140,8 +142,10 @@ async fn limit(
         let response = timeout_at(deadline, endpoint.call(&caller, parts, body, next)).await;
         response_permit.attach(response.map_err(|_| ApiError::Timeout)??).await
     };
+    // The remaining limits only keep tenants from crowding out others.
     let Some(tenant) = tenant else { return respond.await };
-    // A tenant's request gets a task of its own, so that a disconnect does not cancel it.
+    // A tenant's request gets a task of its own, so that a disconnect does not cancel it. The scope makes all of its
+    // store calls count against the tenant's share of the database.
     let respond = limits.store.scope(tenant.clone(), Box::pin(respond));
     let task = if is_large {
         let thread_slot =
@@ -208,6 +212,7 @@ impl Endpoint {
         next: Next,
     ) -> Result<Response, ApiError> {
         let Self { operation, deps, .. } = self;
+        // Audit entries count against a tenant's storage quota, so one that is far over it may not add more.
         check_quota(deps, operation, caller).map_err(denied)?;
         let is_read = parts.method.is_safe();
         let authorized = self.authorize(caller, &mut parts).await;
@@ -227,6 +232,7 @@ impl Endpoint {
             }
         };
         let ReceivedBody { body, json } = body?;
+        // The dry run of a replay or a redrive changes nothing, so it normally gets no audit entry.
         let is_dry_run = is_unaudited_dry_run(operation, &parts.uri);
         if !is_read
             && !is_dry_run
@@ -235,6 +241,7 @@ impl Endpoint {
             audit.begin(tenant.clone(), &json).await?;
         }
         let uri = parts.uri.clone();
+        // Whoever knows a callback URL can resume the run that waits for it, so those are masked for all but operators.
         let response = match self.check_arguments(caller, &parts, &json) {
             Ok(()) => redact::callback_urls(caller, next.run(Request::from_parts(parts, body)).await).await,
             Err(error) => error.into_response(),
@@ -245,7 +252,8 @@ impl Endpoint {
             if details.is_none() && response.status().is_success() {
                 return Ok(response);
             }
-            // The dry run needs an entry after all: it was refused, or its response quotes steps of a journal (ACC-18).
+            // The dry run needs an entry after all: it was refused, or its response quotes the recorded steps of a run,
+            // which counts as reading payloads (ACC-18).
             audit.begin(tenant.clone(), &json).await?;
         }
         if !is_read {
@@ -268,6 +276,7 @@ impl Endpoint {
     async fn authorize(&self, caller: &Caller, parts: &mut Parts) -> Result<Option<TenantName>, ApiError> {
         let Self { operation, deps, .. } = self;
         operation.check(caller).map_err(denied)?;
+        // A connection holds the tokens or key of a tenant's account at a provider.
         let changes_connection = operation.role == Some(Role::Connect);
         let needs_tenant = caller.tenant.is_some() || operation.audit.is_some() || changes_connection;
         let tenant = if needs_tenant {
@@ -275,6 +284,8 @@ impl Endpoint {
         } else {
             None
         };
+        // The tenants in the configuration file are the operator's own. One of an application's users could sign up
+        // under such a name, so changing their connections takes more than the application's usual token.
         if changes_connection && let Some(tenant) = &tenant {
             scope::check_connector(deps, caller, tenant).map_err(denied)?;
         }

@@ -67,10 +67,10 @@ pub(crate) enum ApiError {
     /// The tenant is disabled.
     #[error("the tenant is disabled: retry once an operator has run `forebay tenant set NAME --state active`")]
     TenantDisabled,
-    /// A send was not admitted.
+    /// An application's request to the send API was refused by the limits on incoming work.
     #[error(transparent)]
     Send(#[from] SendRejection),
-    /// A rollout, preview or verification failed.
+    /// Installing or activating a version of a pack failed, or trying one on past runs did.
     #[error(transparent)]
     Rollout(#[from] RolloutError),
     /// An operation on a credential, binding or setting failed.
@@ -188,8 +188,10 @@ impl IntoResponse for ApiError {
         let status = self.code().status_code();
         let body = ErrorBody { error: self.detail() };
         let mut response = (status, Json(body)).into_response();
+        // `hide_store_details` recognizes the error by this, without parsing the body.
         response.extensions_mut().insert(self.code());
         let headers = response.headers_mut();
+        // These last until space is freed or an operator acts, so a quick retry would be of no use.
         if matches!(self, ApiError::QuotaExceeded | ApiError::TenantDisabled) {
             headers.insert(header::RETRY_AFTER, HeaderValue::from_static("30"));
         } else if matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS) {

@@ -252,7 +252,8 @@ impl<Id: ToSchema> Page<Id> {
 }
 
 impl Page<String> {
-    /// Returns the range of resources to read, for cursors of the form `TENANT/NAME`.
+    /// Returns the range of resources to read, for cursors of the form `TENANT/NAME`. *Resources* are the stored
+    /// documents of the configuration, such as credentials. `TENANT` is empty for one that belongs to no tenant.
     pub(crate) fn listing(&self, tenant: Option<TenantName>) -> Listing {
         let after = self.after.as_ref().and_then(|after| after.split_once('/'));
         let after = after.map(|(tenant, name)| (tenant.parse().ok(), name.to_owned()));
@@ -321,6 +322,7 @@ impl PackUpload {
                 ApiError::invalid("the pack file upload was incomplete")
             }
         })?;
+        // An upload can take long, and the token may have been revoked meanwhile.
         let caller = Caller::from_request_parts(&mut parts, deps).await?;
         reauthenticate(deps, &caller, &parts.headers)?;
         Ok(file)

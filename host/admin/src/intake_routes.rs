@@ -19,7 +19,8 @@ pub struct IntakeRoutes {
     pub table: RouteTable,
     /// The secrets that verify requests.
     pub secrets: Secrets,
-    /// The apps that routes name, and their parked events.
+    /// The apps that routes name. An *app* defines how tenants connect to one provider, and receives the webhooks of
+    /// all of them. It *parks* the events that no tenant can take yet.
     pub apps: Apps,
     /// The value of `intake.public_url`.
     pub public_url: Option<String>,
@@ -62,6 +63,7 @@ impl IntakeRoutes {
             pack: entry.pack.clone(),
             generation: entry.generation,
             verification: verification.to_owned(),
+            // The route of an app is verified with the app's secret, so the tenant has none to set.
             secret: if app.is_none() { entry.route.verification.secret().cloned() } else { None },
             app,
             problem: self

@@ -65,7 +65,8 @@ use tokio_util::sync::CancellationToken;
 pub struct AdminOptions {
     /// Bearer token. May be `None` only if the listener is bound to loopback.
     pub token: Option<Secret>,
-    /// Maximum number of connections of each kind: anonymous, admin and send.
+    /// Maximum number of connections of each kind: anonymous, admin and send. The last are those on which applications
+    /// submit messages, flows and signals.
     pub connections_max: usize,
     /// Memory for the unread responses of all tenants, and again for those of operators.
     pub response_bytes_max: usize,
@@ -104,6 +105,7 @@ fn serve_options(connections_max: usize) -> ServeOptions {
 
 /// Returns the most file descriptors that [`serve`] uses with the given [`AdminOptions::connections_max`].
 pub fn descriptors(connections_max: usize) -> usize {
+    // The listener counts only anonymous connections. Admin and send connections each have a quota of the same size.
     forebay_platform::listener::descriptors(connections_max) + 2 * connections_max
 }
 

@@ -46,6 +46,8 @@ const TAGS: [(&str, &str); 11] = [
 /// Builds the OpenAPI document.
 pub(crate) fn document(operations: &[Arc<Operation>]) -> Value {
     let error = ErrorBody::content();
+    // A notification is a request that the host sends to the application. No operation refers to its type, so it is
+    // added here, and listed under `webhooks`.
     let notification = Notification::content();
     let contents = operations.iter().flat_map(|operation| operation.contents());
     let mut schemas = Schemas::new(contents.chain([&error, &notification]));
@@ -89,6 +91,7 @@ fn describe(operation: &Operation, schemas: &mut Schemas, error: &Value) -> Valu
     let mut spec = json!({"operationId": operation.id, "summary": operation.summary, "tags": [operation.tag]});
     let mut description = Vec::from_iter(operation.description.map(str::to_owned));
     description.push(describe_access(operation));
+    // These are the parameters and fields that need more rights than the operation itself.
     for option in &operation.options {
         description.push(format!("{}.", option.requirement()));
         spec["x-options"][option.name] = json!({"role": option.role, "scope": <&str>::from(option.scope)});
@@ -100,6 +103,8 @@ fn describe(operation: &Operation, schemas: &mut Schemas, error: &Value) -> Valu
     if operation.class == Class::Public {
         spec["security"] = json!([]);
     } else {
+        // `limited_role` is a second role that suffices too, possibly for only some rows. OpenAPI lists alternatives as
+        // separate entries.
         let roles = std::iter::once(operation.role).chain(operation.limited_role.map(Some));
         spec["security"] = roles.map(|role| json!({"token": role.map(Role::as_str).as_slice()})).collect();
         spec["x-scope"] = <&str>::from(operation.scope).into();

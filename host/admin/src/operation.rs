@@ -3,6 +3,9 @@
 //! The parameters, the request body and the response are read from the handler's signature (see [`Describe`]). The
 //! builder methods declare the rest. Write summaries in the third person ("Lists", "Returns", "Pauses"), and keep
 //! descriptions to one or two sentences.
+//!
+//! An *operator* administers the host. An *application* is the operator's own program, which uses the API for its
+//! customers, the *tenants*. A token has roles, and is valid either for all tenants or for one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,7 +54,7 @@ pub(crate) struct Operation {
     pub(crate) role: Option<Role>,
     pub(crate) scope: Scope,
     /// A second role that also suffices. `send` does so only for the runs that an application could have started, and
-    /// `connect` only for what belongs to a connection.
+    /// `connect` only for what belongs to a *connection*, which is a tenant's link to its account at a provider.
     pub(crate) limited_role: Option<Role>,
     /// The options that need more rights than the operation itself.
     pub(crate) options: Vec<RestrictedOption>,
@@ -92,8 +95,9 @@ pub(crate) enum Class {
     Operator,
     /// An application's change to one of its messages or runs. It is audited only if an operator makes it.
     Application,
-    /// A message, flow or signal from an application. Its handler reads the body under intake's admission rules, which
-    /// replace the API's limits (SND-3). It too is audited only if an operator makes it.
+    /// A message, flow or signal from an application. Its handler reads the body under the same limits on memory and
+    /// concurrency as a webhook, which replace the API's limits (SND-3). It too is audited only if an operator makes
+    /// it.
     Send,
 }
 
@@ -326,6 +330,7 @@ impl Operation {
     pub(crate) fn check(&self, caller: &Caller) -> Result<(), ApiError> {
         let has_limited_role = self.limited_role.is_some_and(|role| caller.has_role(role));
         let required_role = if has_limited_role { None } else { self.role };
+        // Whatever its declared scope, an operation that `tenant_rights` does not list needs a token for all tenants.
         caller.check(required_role, if self.admits_tenants() { self.scope } else { Scope::Host })
     }
 

@@ -36,7 +36,7 @@ const NEEDS_READ: &str = "(hidden from tokens without the role `read`)";
 pub(crate) const OPERATIONAL_TYPE_PREFIX: &str = "forebay.";
 
 /// For a tenant's token, replaces the sort key of a message with its time of creation. The real key is a sequence
-/// number of the shard, and would reveal how many messages the other tenants send (ACC-2).
+/// number that tenants share, and would reveal how many messages the other tenants send (ACC-2).
 pub(crate) fn position(caller: &Caller, message: &mut api::MessageSummary) {
     if caller.tenant.is_some() {
         message.position = message.created_at.as_millis().unsigned_abs();
@@ -58,6 +58,7 @@ pub(crate) fn event(deps: &AdminDeps, caller: &Caller, mut detail: api::EventDet
         detail.payload_sha256.clear();
         detail.dedup_key.clear();
         detail.source_key = None;
+        // A variant is a duplicate of the webhook that differs from it, and is stored with its own body.
         for variant in &mut detail.variants {
             variant.body.withhold();
         }
@@ -77,6 +78,9 @@ pub(crate) fn event_keys(caller: &Caller, event: &mut api::EventSummary) {
 }
 
 /// Removes the ordering key, or its fingerprint, from the name of a lane for a monitor.
+///
+/// A *lane* is a queue of messages, named `TENANT/DESTINATION`. If messages are ordered by a key, which can come from a
+/// payload, each key has its own lane, whose name goes on with `:` or `~`.
 pub(crate) fn lane_key(caller: &Caller, lane: &mut api::LaneView) {
     let prefix = format!("{}/{}", lane.tenant, lane.destination);
     if caller.only_monitors() && lane.lane.strip_prefix(&prefix).is_some_and(|rest| rest.starts_with([':', '~'])) {
@@ -172,6 +176,7 @@ pub(crate) fn run(deps: &AdminDeps, caller: &Caller, run: &mut api::Execution) {
     if run.progress.is_some() && progress_may_quote_shared(deps, caller, run) {
         run.progress = None;
     }
+    // Reads are data that the host has fetched for the flow before it began. They always count as shared.
     if let Some(reads) = &mut run.reads {
         reads.recorded = false;
         reads.records.clear();
@@ -257,6 +262,7 @@ pub(crate) fn run_detail(deps: &AdminDeps, caller: &Caller, detail: &mut api::Ex
     // The log is read after the run. Newer lines may quote a step that is not among those that are checked here.
     let finished_steps = detail.execution.step_count - detail.execution.pending_step_count;
     detail.logs.lines.retain(|line| line.completed_steps <= finished_steps);
+    // Only a run that has succeeded without any failure is sure to have recorded the reads that its log may quote.
     let lacks_reads = detail.execution.status != api::RunStatus::Succeeded || detail.execution.failure.is_some();
     if !detail.logs.lines.is_empty() && may_quote_shared(deps, caller, &detail.execution, lacks_reads) {
         detail.logs = api::Logs { lines: Vec::new(), truncated: false, withheld: true };
@@ -345,7 +351,8 @@ pub(crate) fn preview(caller: &Caller, mut preview: api::Preview) -> api::Previe
     preview
 }
 
-/// Masks the callback URLs in a response, unless the caller may send any signal anyway.
+/// Masks the callback URLs in a response, unless the caller may send any signal anyway. A *callback URL* is a secret
+/// URL that a flow creates, and a request to it ends the flow's wait, as a *signal*.
 ///
 /// A flow hands such a URL on, so it can be in any request, message, Event, state, result or log line.
 pub(crate) async fn callback_urls(caller: &Caller, response: Response) -> Response {
@@ -358,7 +365,8 @@ pub(crate) async fn callback_urls(caller: &Caller, response: Response) -> Respon
     Response::from_parts(parts, masked.map_or(Body::from(bytes), Body::from))
 }
 
-/// Fails if the fixture of a run needs responses that the caller may not see. Without them, it would test another run.
+/// Fails if the fixture of a run needs responses that the caller may not see. A *fixture* is an export of the run's
+/// inputs for `forebay pack test`, and would test another run if they were left out.
 pub(crate) fn check_fixture(caller: &Caller, recording: &Recording, fixture: &Scenario) -> Result<(), ApiError> {
     let mut responses = fixture.scenario.iter().flat_map(|entry| entry.responses.iter().flatten());
     if !caller.is_operator() && responses.clone().any(|(name, _)| name == "step:callback") {

@@ -71,6 +71,7 @@ impl ResponseBudget {
             // The caller's unread responses are the best guess at the size of the next.
             (true, _) => quota.held(tenant).min(self.cost_max / 4),
             (false, true) => 0,
+            // One byte is enough to refuse a change if the share is used up.
             (false, false) => 1,
         };
         // This only tests for room. The permit is dropped at once, and `attach` counts the real size.

@@ -3,6 +3,9 @@
 //! Each operation declares a [`Role`] and a [`Scope`], which [`Caller::check`] and [`confine`] enforce. To a token that
 //! is limited to a tenant, the rows of other tenants do not exist.
 //!
+//! An *operator* has the role `operate` for all tenants. An *application* is the operator's own program that uses the
+//! API for its customers, the tenants, and has lesser roles such as `send` and `connect`.
+//!
 //! To change a row, a caller also needs the rights to whatever contains it (ACC-10): a message that a flow has emitted
 //! is part of its run, and runs, state and settings are part of their pack. [`confine`] and `Batch::confine` apply this
 //! rule to every operation, through [`check_change_rights`] and [`check_pack`].
@@ -224,6 +227,8 @@ fn check_change_right(
 pub(crate) fn check_pack(deps: &AdminDeps, caller: &Caller, pack: &PackName) -> Result<(), ApiError> {
     let Some(tenant) = &caller.tenant else { return Ok(()) };
     let services = deps.services()?;
+    // A *forward* is a pack that copies webhooks to the operator's destinations. A tenant that was created through the
+    // API has one only if its list of packs names it.
     if services.resources().tenants().grants(tenant, pack, services.intake.table.is_forward(pack)) {
         return Ok(());
     }
@@ -234,7 +239,10 @@ pub(crate) fn check_pack(deps: &AdminDeps, caller: &Caller, pack: &PackName) -> 
 /// the operator's own, and one of the application's users could sign up under its name, such as `default` (ACC-20).
 ///
 /// To allow this, an operator limits the application's token to that tenant, or gives it the role `connect` explicitly.
+///
+/// A *connection* is a tenant's link to its account at a provider.
 pub(crate) fn check_connector(deps: &AdminDeps, caller: &Caller, tenant: &TenantName) -> Result<(), ApiError> {
+    // `has_role` would also accept `application`, which includes `connect`, so the list of roles is searched instead.
     let is_trusted = caller.tenant.is_some() || caller.roles.contains(&Role::Connect) || caller.has_role(Role::Admin);
     if is_trusted || !deps.services()?.resources().tenants().is_configured(tenant) {
         return Ok(());
@@ -248,8 +256,8 @@ pub(crate) fn check_connector(deps: &AdminDeps, caller: &Caller, tenant: &Tenant
 /// Returns `true` if the role `send` suffices for a request about the run `id` (ACC-15).
 ///
 /// That role may read every run that it could have started: the runs of the flows that the manifest offers in
-/// `api.flows`, and those of a connection's schedules. It may cancel only the former, because the run of a schedule
-/// belongs to the pack, even if an application has requested it.
+/// `api.flows`, and those of the schedules that work for a tenant's account at a provider. It may cancel only the
+/// former, because the run of a schedule belongs to the pack, even if an application has requested it.
 pub(crate) async fn admits_starter(deps: &AdminDeps, id: WorkItemId, method: &Method) -> Result<bool, ApiError> {
     let start = deps.store.queries().run_start(id).await?.ok_or_else(|| deps.not_found(RowId::WorkItem(id)))?;
     let Some(manifest) = deps.services()?.supervisor.active_manifest(&start.pack) else { return Ok(false) };

@@ -6,6 +6,7 @@
 //! the tenant's name.
 //!
 //! A tenant's *own* destination is one named `TENANT.NAME`. Any other is *shared*, and belongs to the operator.
+//! A pack *offers* a flow to tenants and applications by listing it in its manifest's `api.flows`.
 
 use forebay_api::{self as api, RunStatus};
 use forebay_core::model::ids::{MessageId, WorkItemId};
@@ -155,8 +156,8 @@ pub(crate) fn check_options(caller: &Caller, operation: &str, query: &str, json:
 /// Fails if a tenant's token changes a key of its destination that is not in [`DESTINATION_OPTIONS`], or a limit that
 /// an operator has set. `tenant_keys` are the keys of `old` that the tenant has set itself.
 ///
-/// [`check_options`] is not enough for this. A preset can add a key that the request does not name, and a replacement
-/// can remove a key by omitting it.
+/// [`check_options`] is not enough for this. A preset, which is a set of defaults for one provider, can add a key that
+/// the request does not name. A replacement can also remove a key by omitting it.
 pub(crate) fn check_destination_keys(
     caller: &Caller,
     old: &Map<String, Value>,
@@ -196,6 +197,8 @@ pub(crate) async fn check_cancel(deps: &AdminDeps, caller: &Caller, id: WorkItem
 }
 
 /// Allows a tenant's token to replay only a failed run that it could have caused, and that nobody has given up.
+///
+/// A *replay* executes a finished run again. That of a failed run takes over its completed steps.
 pub(crate) async fn check_replay(deps: &AdminDeps, caller: &Caller, id: WorkItemId) -> Result<(), ApiError> {
     if caller.tenant.is_none() {
         return Ok(());
@@ -233,6 +236,7 @@ pub(crate) async fn check_replay(deps: &AdminDeps, caller: &Caller, id: WorkItem
 
 /// Returns `true` for the run of a webhook, of an offered flow, or of a schedule that the tenant may run now.
 fn is_offered(deps: &AdminDeps, run: &api::Execution) -> Result<bool, ApiError> {
+    // A child run, or the run of a timer, was started by the pack's own code and not by the tenant.
     if run.parent_id.is_some() || run.work_type != WorkType::ConnectorEvent {
         return Ok(false);
     }
@@ -240,6 +244,7 @@ fn is_offered(deps: &AdminDeps, run: &api::Execution) -> Result<bool, ApiError> 
     let Some(manifest) = services.supervisor.active_manifest(&run.pack) else { return Ok(false) };
     if let Some(schedule) = manifest.schedule(&run.route) {
         let id = ScheduleId { tenant: run.tenant.clone(), pack: run.pack.clone(), name: run.route.clone() };
+        // A schedule with an `app` works with the tenant's account at a provider. Any other is the operator's.
         return Ok(schedule.app.is_some() && !services.resources().schedule_override(&id).is_paused_by_operator);
     }
     Ok(manifest.api.flows.contains(&run.route) || manifest.routes.iter().any(|route| route.path == run.route))
@@ -249,7 +254,9 @@ fn is_offered(deps: &AdminDeps, run: &api::Execution) -> Result<bool, ApiError> 
 #[derive(Clone, Copy)]
 pub(crate) enum MessageChange {
     Cancel,
+    /// Sends a failed message again.
     Redrive,
+    /// Declares the outcome of an attempt that the receiver may or may not have processed.
     Resolve,
 }
 

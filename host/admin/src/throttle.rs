@@ -1,8 +1,8 @@
 //! Logs and throttles requests with a wrong, revoked or expired token (ACC-13).
 //!
 //! `access` always checks a token first, and calls [`Throttle::refuse`] only if that fails. Nobody can therefore lock
-//! out a valid token, even from the same proxy address. This lets all clients share one token bucket, which needs no
-//! memory per address, and which an attacker cannot evade by changing addresses.
+//! out a valid token, even from the same proxy address. This lets all clients share one rate limit (a token bucket),
+//! which needs no memory per address, and which an attacker cannot evade by changing addresses.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -37,6 +37,7 @@ impl Waits {
     /// Lets waiting requests have three quarters of `connections_max`, so that they lock out no others.
     pub(crate) fn new(connections_max: usize, store: RequestShares) -> Self {
         Self {
+            // The reserve is for tokens of all tenants, so that tenants cannot keep an operator from waiting.
             callers: Quota::with_reserve(connections_max * 3 / 4),
             read_slots: FairSemaphore::strict(READ_SLOTS),
             store,
@@ -66,6 +67,7 @@ impl Waits {
         let task = env::spawn("run request", async move {
             let _slot = slot;
             match tenant {
+                // This counts the queries against the part of the store that the requests of all tenants share.
                 Some(tenant) => store.scope(tenant, read).await,
                 None => read.await,
             }

@@ -5,6 +5,13 @@
 //! store, and stores the webhook. Only then does it send the response that the route declares. Requests to a run's
 //! callback URL continue in `callback`, and those to a route that all tenants of an app share in `distribute`.
 //!
+//! An *app* is an operator's client at a provider, which sends the webhooks of all customers to one URL. Each event
+//! there names an *account*, such as a Slack workspace, which decides its tenant.
+//!
+//! When the listener runs out of connections, or of memory for bodies, it *evicts* an old connection or upload instead
+//! of refusing a new one. Slow clients therefore cannot lock others out, but a waiting request must give up when it is
+//! evicted.
+//!
 //! Invariants:
 //! - A budget permit is acquired after verification and held until the store responds, even if the client disconnects.
 //! - Once a body is verified, its enqueue runs to completion regardless of disconnects and deadlines. The client may
@@ -72,7 +79,8 @@ pub(super) struct Intake {
     parking: Arc<Semaphore>,
     /// Limits the events that are being parked for accounts that no tenant has connected.
     pub(super) parking_unknown: Arc<Semaphore>,
-    /// Limits the writes that tie signatures to accounts. It is separate, so that parking cannot delay them.
+    /// Limits the writes that record for which accounts a signature was first used, so that a captured request cannot
+    /// be sent again for another account. It is separate, so that parking cannot delay them.
     claiming: Semaphore,
     /// Unfinished requests and store writes. Closed at shutdown.
     unfinished: TaskTracker,
@@ -93,7 +101,7 @@ pub(super) struct Intake {
 enum Target {
     /// An active route.
     Route(Arc<RouteEntry>),
-    /// A callback URL, with its token if that is well-formed.
+    /// A single-use URL at which a run waits for a request, with its token if that is well-formed.
     Callback(Option<CallbackToken>),
     Unknown,
 }
@@ -137,8 +145,8 @@ impl Intake {
     /// Serves until `stop` is cancelled, then drains and returns.
     ///
     /// During the drain every request gets a response. Complete requests are processed normally. New requests, and
-    /// those still incomplete after `body_grace`, get a `503`. Callers that still wait for a flow then get the
-    /// fallback.
+    /// those still incomplete after `body_grace`, get a `503`. Callers that still wait for a flow to choose their
+    /// response then get the route's *fallback*, which is a constant response in the manifest.
     pub(super) async fn serve(self: Arc<Self>, listener: Listener, body_grace: Duration, stop: CancellationToken) {
         let drained = CancellationToken::new();
         let entropy = Arc::clone(&self.env.entropy);
@@ -202,7 +210,8 @@ impl Intake {
         }
     }
 
-    /// Responds to a browser's request for a link. It is no webhook, but shutdown waits for it too.
+    /// Responds to a browser's request for a *link*: a single-use page on which a customer connects an account at a
+    /// provider. It is no webhook, but shutdown waits for it too.
     async fn serve_link(
         &self,
         mut page: LinkPage<'_>,
@@ -282,6 +291,7 @@ impl Intake {
         match self.validate(submission, upload, deadline).await? {
             ValidatedRequest::Handshake(reply) => Ok(self.answer_handshake(reply)),
             ValidatedRequest::Webhook(webhook) => {
+                // Authenticated connections are ranked separately for eviction, so strangers cannot displace them all.
                 connection.authenticate(&webhook.tenant);
                 let span = self.start_span(parts, &webhook, started, received);
                 Ok(Outcome::Accepted(self.accept(webhook, body_bytes, span, deadline).await?, entry))
@@ -326,7 +336,8 @@ impl Intake {
         result
     }
 
-    /// Returns the response that the route of a durable webhook declares.
+    /// Returns the response that the route of a durable webhook declares: the IDs under which it was stored, a
+    /// constant, or whatever its flow responds in time.
     async fn acknowledge(
         &self,
         accepted: &Accepted,
@@ -446,6 +457,7 @@ impl Intake {
         let store = self.store.clone();
         let unfinished = self.unfinished.token();
         let task = env::spawn("intake enqueue", async move {
+            // The store's writer serves its queue in order, so tenants take turns at entering that queue.
             let queued = RequestPermit::wait_for_writer(permit.borrow(), webhook.events.len()).await;
             let _span = tracing::trace_span!("webhook", tenant = %webhook.tenant);
             let result = store.work().enqueue(webhook).await;
@@ -471,6 +483,7 @@ impl Intake {
         self.metrics.record_events(&counts);
         // For a duplicate, the store returns the ID of the earlier Event, and this request has created no run.
         let new_run = (events[0] == first_event).then_some(first_run);
+        // A variant has the dedup key of an earlier event, but another body. It is kept, but starts no run.
         let duplicates = (counts.duplicates + counts.variants) as usize;
         Ok(Accepted { receipt_id, events, duplicates, new_run, dedup })
     }

@@ -5,9 +5,11 @@
 //! none in time, the caller gets the route's *fallback*, which is a constant response in the manifest.
 //!
 //! Invariants:
-//! - The webhook is durable, and holds nothing of the admission budget any more. The caller keeps only its connection.
-//! - Waiting callers get half of the listener's connections. Unauthenticated clients cannot evict that many, and other
-//!   webhooks keep the rest.
+//! - The webhook is durable, so it no longer counts against the limits on requests that wait for the store. The caller
+//!   keeps only its connection.
+//! - Waiting callers get at most half of the listener's connections, so other webhooks keep the rest. At its limit, the
+//!   listener closes (*evicts*) old connections, but unauthenticated clients cannot push the authenticated ones below
+//!   half.
 //! - Whatever goes wrong, the caller gets the route's fallback and the run goes on.
 
 use std::sync::Arc;
@@ -38,7 +40,7 @@ pub(super) enum Fallback {
     Stopping,
     /// The response could not be read.
     StoreUnavailable,
-    /// The event is parked, so it has no run yet.
+    /// No tenant can take the event yet, so it was *parked*: stored without a run.
     Parked,
 }
 
@@ -75,6 +77,7 @@ impl Answers {
         let _caller = self.callers.acquire(tenant, 1).map_err(|_| Fallback::Full)?;
         let run = match accepted.new_run {
             Some(run) => run,
+            // The webhook is a duplicate, so the caller gets the response of the run that the first copy started.
             None => self.store.runs().original_run(accepted.events[0]).await?.ok_or(Fallback::Ended)?,
         };
         let (step, bytes) = match self.store.runs().wait_for_response(run).await?.ok_or(Fallback::Ended)? {
@@ -84,6 +87,7 @@ impl Answers {
         // A large response is loaded only once its memory is reserved. The permit lives until the body has been
         // written.
         let permit = self.bytes.acquire(tenant, bytes as usize).map_err(|_| Fallback::Full)?;
+        // The response is one of the run's recorded steps, which make up its journal.
         match self.store.journals().steps(run, step..step + 1).await?.pop().map(|step| step.operation) {
             Some(Operation::Respond(StepResponse { status, headers, body, .. })) => {
                 Ok(StepResponse::new(status, headers, Bytes::from_owner(Counted { body, _permit: permit })))

@@ -5,7 +5,7 @@
 //! tenant can take yet is *parked*: it is stored without a run, until [`Apps::hand_over`] admits it for a tenant.
 //!
 //! A parked event keeps the dedup key that it arrived with. In all other respects it is admitted when it is handed
-//! over, by the generation that is active then.
+//! over, under the route's rules in the version of the pack that is active then.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -48,7 +48,7 @@ use super::verify;
 /// Name of the header that tells when an event arrived, if it was parked then.
 const PARKED_AT_HEADER: &str = "forebay-parked-at";
 
-/// Time for which a dropped event is reported as a finding.
+/// Time for which a dropped event is reported as a *finding*, which is an entry in the host's health report.
 const DROP_REPORTED_FOR: Duration = Duration::from_secs(3_600);
 
 /// A host's view of the apps that its routes name. Clones share state.
@@ -74,8 +74,8 @@ struct Dropped {
     log: RateLimitedLog,
 }
 
-/// The routes that one pack has for one app. They share ordering lanes, so their parked events are handed over
-/// together.
+/// The routes that one pack has for one app. Runs from these routes can be ordered among each other, so their parked
+/// events are handed over together, in order of arrival.
 pub(super) struct PackRoutes {
     pub(super) app: CredentialName,
     pack: PackName,
@@ -202,7 +202,11 @@ impl Apps {
         self.tenants.credentials()
     }
 
-    /// Returns the secrets of a route of `app`. A handshake never signs with the client secret (ADM-9).
+    /// Returns the secrets of a route of `app`.
+    ///
+    /// In some *handshakes*, by which a provider verifies the URL, the host signs a value that the caller chooses. That
+    /// must never use the app's OAuth2 client secret, which signs other things too. Such a route therefore needs
+    /// separate webhook secrets (ADM-9).
     pub(super) fn secrets(&self, app: &CredentialName, route: &Route) -> Result<Arc<[Secret]>, TenantError> {
         if route.signing_handshake().is_some() {
             self.credentials().require_webhook_secrets(app)?;
@@ -238,7 +242,8 @@ impl Apps {
             return Err(ParkedReason::AccountMissing);
         }
         let tenant = self.owner(app, account).ok_or(ParkedReason::NotConnected)?;
-        // The connect flows may yet refuse the account, and then its events must not have reached this tenant.
+        // When a tenant connects an account, the packs' *connect flows* run and may still refuse it. The account is
+        // provisional until then, and its events must not reach a tenant that may lose it.
         if self.credentials().is_account_provisional(&CredentialId { tenant: Some(tenant.clone()), name: app.clone() })
         {
             return Err(ParkedReason::NotConnected);
@@ -255,8 +260,9 @@ impl Apps {
         }
     }
 
-    /// Ties events to the account that they name, in case its tenant connects another before they are stored. Returns
-    /// `None` if it already has.
+    /// Returns what ties events to the account that they name: the number of the *grant* (the tokens or key) with which
+    /// the tenant connected it. If the tenant connects another account before the events are stored, their runs
+    /// therefore cannot use the new one. Returns `None` if it already has.
     pub(super) fn link(&self, tenant: &TenantName, app: &CredentialName, account: &str) -> Option<AppLink> {
         Some(AppLink::Grant(app.clone(), self.credentials().grant_of(tenant, app, account)?))
     }
@@ -305,6 +311,7 @@ impl Apps {
             let webhook = readmit(entry, tenant.clone(), event, now, derive_entropy(&seed, position));
             webhooks.push((ordinal, Webhook { app: Some(link.clone()), ..webhook }));
         }
+        // Events are listed by ID, so the IDs must ascend in the order of arrival.
         order_ids(webhooks.iter_mut().flat_map(|(_, webhook)| &mut webhook.events).collect());
         let outcomes = self.store.parked().hand_over(webhooks).await?;
         let events = outcomes
@@ -332,6 +339,7 @@ pub(super) fn webhook_for(
     now: Timestamp,
     AccountEvents { content_type, mut headers, events, .. }: AccountEvents,
 ) -> Webhook {
+    // The last two are the host's own: the JSON around the events of a batch, and the request's query.
     let kept = || entry.route.keep_headers.iter().map(|name| name.as_str()).chain([COMPANION_HEADER, QUERY_HEADER]);
     headers.retain(|header| kept().any(|name| name == header.name));
     Webhook { content_type, headers, ..entry.webhook(tenant, receipt_id, now, events) }
@@ -339,13 +347,15 @@ pub(super) fn webhook_for(
 
 /// Applies the current rules of its route to a parked event.
 ///
-/// Its time is that of the hand-over, since the age of a run and the lifetime of a signal count from there.
+/// Its time is that of the hand-over, because time limits count from an event's time, and must not run out while it is
+/// parked. Those are the maximum age of its run or, if it is a signal to a waiting run, its lifetime.
 fn readmit(entry: &RouteEntry, tenant: TenantName, parked: ParkedEvent, now: Timestamp, entropy: IdEntropy) -> Webhook {
     let ParkedEvent { received_at, dedup_key, anomalies, content_type, headers, body, .. } = parked;
     let parse = |header: &Header| Some((header.name.parse().ok()?, HeaderValue::from_bytes(&header.value).ok()?));
     let map: HeaderMap = headers.iter().filter_map(parse).collect();
     let keys = keys::extract(&entry.route, &map, &body, Extent::Request);
-    // The source key is extracted again, so its anomaly is replaced. The others stay as they were at the arrival.
+    // The source key, which names the object that the event is about, is extracted again. The anomaly (a flag on the
+    // event) that says it is missing is therefore replaced. The others stay as they were at the arrival.
     let is_about_source = |anomaly: &Anomaly| *anomaly == Anomaly::SourceKeyMissing;
     let anomalies = anomalies.iter().filter(|anomaly| !is_about_source(anomaly));
     let event = NewEvent {

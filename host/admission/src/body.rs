@@ -53,7 +53,7 @@ where
         }
         buffer.extend_from_slice(&data);
     }
-    // The admission budget counts only the length.
+    // Spare capacity is freed, because once the request is authenticated, only the body's length is accounted for.
     Ok(buffer.into_boxed_slice().into())
 }
 

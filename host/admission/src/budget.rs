@@ -11,8 +11,9 @@
 //! - Events of unknown accounts have a budget of their own, so that a flood of them takes nothing from tenants
 //!   (APP-18).
 //! - A permit is released on drop, and lives as long as the body it accounts for.
-//! - Admitted requests wait by tenant for the cores that process large bodies, and for the writer's queue. That queue
-//!   is served in order, so it must stay short for a small request not to wait behind large ones (SHR-4).
+//! - Tenants take turns at the cores that process large bodies, and at entering the queue of the store's *writer*,
+//!   which commits the requests. That queue is served in order, so it must stay short for a small request not to wait
+//!   behind large ones (SHR-4).
 
 use std::sync::Arc;
 
@@ -93,7 +94,8 @@ impl Budget {
 
     /// Like [`Self::admit`], for the events of a connected account.
     ///
-    /// Its tenant can use up its own share through its other routes, which must not fail the URL of all accounts.
+    /// A tenant can use up its share of the budget through its other routes. A `503` would then fail a request that may
+    /// also have the events of other tenants, so these events fall back to the `spare` budget.
     pub(super) fn admit_connected(&self, tenant: &TenantName, bytes: usize) -> Result<RequestPermit, Rejection> {
         match self.admit(tenant, bytes) {
             Err(Rejection::TenantFull) => self.spare.admit(bytes).map_err(|_| Rejection::TenantFull),
@@ -106,7 +108,8 @@ impl Budget {
         self.unknown.admit(bytes)
     }
 
-    /// Returns a permit that holds nothing yet, for a request whose body is still arriving.
+    /// Returns a permit that holds nothing yet, for a request whose body is still arriving. The send API, through which
+    /// applications submit messages, needs this because it authenticates a request before it reads the body.
     pub(super) fn begin(&self, tenant: &TenantName) -> RequestPermit {
         RequestPermit {
             request: self.requests.empty_permit(Some(tenant)),

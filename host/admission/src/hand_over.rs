@@ -7,6 +7,10 @@
 //! Many changes can make that possible: a new connection, a tenant's state, packs or quota, and a pack's activation.
 //! Instead of following them all, every host polls the accounts that have parked events. If there are none, a pass is
 //! one empty read.
+//!
+//! Parked events are bounded for each account (`ACCOUNT_MAX`). Once an app has `UNKNOWN_MAX` of them, the events of
+//! *unknown* accounts, which no tenant has connected, are dropped. Each pass reports what is near or at a bound as a
+//! *finding*, which is an entry in the host's health report.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -43,6 +47,7 @@ pub(super) async fn run(apps: Apps, stop: CancellationToken) {
             {
                 tracing::warn!(%error, "failed to read the parked events; will retry");
             }
+            // This waits longer while the store is quiet.
             apps.store.pause(PASS_INTERVAL).await;
         }
     };
@@ -52,6 +57,7 @@ pub(super) async fn run(apps: Apps, stop: CancellationToken) {
 /// Hands over what it can, and updates the gauges and findings. `reported` holds the apps that have gauges.
 pub(super) async fn pass(apps: &Apps, reported: &mut BTreeSet<CredentialName>) -> Result<(), StoreError> {
     let totals = apps.store.parked().apps().await?;
+    // An app whose events are all gone is missing from `totals`, but its gauges must still return to zero.
     reported.extend(totals.keys().cloned());
     for app in &*reported {
         let Amount { events, bytes } = totals.get(app).copied().unwrap_or_default();
@@ -71,6 +77,7 @@ pub(super) async fn pass(apps: &Apps, reported: &mut BTreeSet<CredentialName>) -
 
 /// Hands over the events of each account that has a recipient, and returns the problems of the others.
 async fn visit_accounts(apps: &Apps) -> Result<Vec<Finding>, StoreError> {
+    // Another host may have connected an account, so the cached owners are refreshed first.
     apps.sync().await?;
     let mut crowded = BTreeMap::new();
     let mut failure = None;
@@ -113,6 +120,7 @@ fn crowded_accounts(app: &CredentialName, severity: Severity, count: usize) -> F
 
 /// Hands over the parked events of one account page by page, if its tenant can take them.
 async fn drain(apps: &Apps, parked: &ParkedAccount) -> Result<(), StoreError> {
+    // The account's events on all routes that the pack has for this app go together, to keep their order.
     let Some(routes) = apps.check_parked(parked).ok().and_then(|entry| apps.pack_routes(&entry)) else { return Ok(()) };
     for _ in 0..PAGES_PER_ACCOUNT_MAX {
         let page = apps.hand_over(&routes, &parked.account).await?;

@@ -4,7 +4,8 @@
 //! - A route responds only to the handshake that it declares.
 //! - Responses are never rendered as HTML.
 //! - A signed handshake gets a response only if its signature is valid.
-//! - The host is not a signing oracle: a token signed for an unauthenticated caller is never a valid webhook body.
+//! - The host is not a signing oracle: a token signed for an unauthenticated caller is never a valid webhook body. This
+//!   matters for X (Twitter), whose handshake has the host sign the caller's token with the webhook secret.
 
 use data_encoding::{BASE64, HEXLOWER};
 use forebay_core::model::handshake::Handshake;
@@ -77,7 +78,8 @@ pub(super) fn reply_to_body<'s>(
     let fields = match handshake {
         Handshake::Slack => ["/type", "/challenge"],
         Handshake::Zoom => ["/event", "/payload/plainToken"],
-        // Only interactions have a token, which distinguishes them from webhook events.
+        // Discord sends both interactions, such as commands, and webhook events, and numbers their types differently.
+        // Only interactions have a token.
         Handshake::Discord => ["/type", "/token"],
         Handshake::Dropbox | Handshake::Meta { .. } | Handshake::MicrosoftGraph | Handshake::Head | Handshake::X => {
             return Ok(None);
@@ -92,6 +94,7 @@ pub(super) fn reply_to_body<'s>(
             let encrypted = HEXLOWER.encode(&sign(&token, secret())?);
             Ok(Some(HandshakeReply::Json(json!({ "plainToken": token, "encryptedToken": encrypted }).to_string())))
         }
+        // For webhook events, the ping by which Discord checks the URL has type 0.
         (Handshake::Discord, Some("0"), None) => Ok(Some(HandshakeReply::Empty)),
         // Type 1 is a ping only for interactions. For webhook events it is a webhook.
         (Handshake::Discord, Some("1"), Some(_)) => Ok(Some(HandshakeReply::Json(json!({ "type": 1 }).to_string()))),
@@ -103,11 +106,14 @@ pub(super) fn reply_to_body<'s>(
 ///
 /// The X handshake signs any token with the webhook secret, so a token must never pass as a webhook.
 pub(super) fn may_deliver(handshake: &Handshake, body: &[u8]) -> bool {
-    // A scheme that signs more than the body would accept any part of a token, or a token inside a form.
+    // The signed message need not be just the body. If the route's scheme also signs headers, a caller could spread a
+    // token over those and the body, which may leave the body empty. If it signs a form's `payload`, the token could be
+    // that field.
     *handshake != Handshake::X || !(body.is_empty() || is_token(body) || body.starts_with(b"payload="))
 }
 
-/// Returns whether an unsigned `body` is Slack's certificate check.
+/// Returns whether `body` is the unsigned request with which Slack checks the URL's TLS certificate. It gets an empty
+/// `200`, and nothing is stored.
 pub(super) fn is_probe(handshake: Option<&Handshake>, body: &[u8]) -> bool {
     handshake == Some(&Handshake::Slack)
         && body.len() <= CHALLENGE_BYTES_MAX

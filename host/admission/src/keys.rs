@@ -4,6 +4,9 @@
 //! about, so that the runs for one object can execute in order. A rule reads a header, a form field or a JSON pointer.
 //! An [`Anomaly`] is a flag that is stored with the event, to show that something was unusual.
 //!
+//! The *queue class* is the priority of the event's run. A route with an *event list* receives batches: JSON arrays,
+//! each element of which becomes an event.
+//!
 //! The request is already authenticated, so extraction never fails (ADM-7):
 //! - A missing dedup key or source key is an [`Anomaly`].
 //! - A queue class rule that matches nothing yields its fallback class.
@@ -49,6 +52,8 @@ pub(super) enum Extent {
 
 /// Extracts the keys of one event. The body is parsed only if a rule needs it, and usually only once.
 pub(super) fn extract(route: &Route, headers: &HeaderMap, body: &[u8], extent: Extent) -> Keys {
+    // Three features read the source key. A signal route uses it to find the waiting run that the event wakes. Ordering
+    // runs one source's events in sequence, and a projection replaces a source's waiting event with a newer one.
     let needs_source =
         route.signal.is_some() || route.ordering != Ordering::None || route.coalescing == Coalescing::SourceProjection;
     let source_rule = if needs_source { route.source_key.as_ref() } else { None };
@@ -64,7 +69,8 @@ pub(super) fn extract(route: &Route, headers: &HeaderMap, body: &[u8], extent: E
     let fields = Fields { headers, body, json, pointers, values: pointer::find(json, pointers) };
 
     let webhook = webhook_rule.and_then(|rule| fields.dedup_key(rule, extent)).and_then(normalize);
-    // A sender must not be able to collide with the idempotency key of a request to the API.
+    // Runs that are started through the API have dedup keys with this prefix. A webhook's sender must not be able to
+    // choose one of those, or the two requests would count as duplicates of each other.
     let webhook = webhook.map(|key| if key.starts_with(API_KEY_PREFIX) { hash_key(key.as_bytes()) } else { key });
     let source = source_rule.and_then(|rule| fields.value(rule)).and_then(normalize);
     let lacks_webhook = webhook_rule.is_some() && webhook.is_none();
@@ -83,7 +89,8 @@ pub(super) fn extract(route: &Route, headers: &HeaderMap, body: &[u8], extent: E
     }
 }
 
-/// Extracts the account from an event or a request. A number and a string with the same digits are the same account.
+/// Extracts the customer's account at the provider, such as a Slack workspace, which decides the tenant on a route that
+/// all tenants share. A number and a string with the same digits are the same account.
 pub(super) fn account(rule: &KeyRule, headers: &HeaderMap, body: &[u8]) -> Option<String> {
     let payload = form::payload(body);
     let json = payload.as_deref().unwrap_or(body);
@@ -107,7 +114,7 @@ impl Fields<'_> {
     fn dedup_key(&self, rule: &KeyRule, extent: Extent) -> Option<String> {
         match (rule, extent) {
             (KeyRule::First(rules), _) => rules.iter().find_map(|rule| self.dedup_key(rule, extent)),
-            // All elements of a batch share its headers.
+            // All elements of a batch share its headers, so without the position they would be each other's duplicates.
             (KeyRule::Header(_), Extent::Element(position)) => Some(format!("{}#{position}", self.value(rule)?)),
             (KeyRule::Header(_) | KeyRule::Body, _) | (_, Extent::Request | Extent::Element(_)) => self.value(rule),
             // The rule describes an element. In any other document, its value may not identify an event.

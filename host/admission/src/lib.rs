@@ -1,6 +1,7 @@
 //! Webhook admission on a dedicated HTTP listener.
 //!
-//! No guest code runs on this path, so responses take milliseconds even while a pack is compiling.
+//! No *guest* code, which is a pack's sandboxed code, runs on this path. Responses therefore take milliseconds even
+//! while a pack is compiling.
 //!
 //! ```text
 //! router ──► admit ──► routes     look up the pack and generation, or 404
@@ -14,20 +15,24 @@
 //!          response ◄──┘
 //! ```
 //!
-//! A request to a callback URL has no route. `admit::callback` verifies its token, and it then takes the same path from
-//! `body` on.
-//! A browser's request for a link (`/connect/…`) is no webhook, and goes straight to `tenants`.
+//! A *callback URL* is a single-use URL at which a run waits for a request. It has no route: `admit::callback` verifies
+//! its token, and the request then takes the same path from `body` on.
 //!
-//! A request to the route of an app has no tenant. `validate` groups its events by account, and `admit::distribute`
-//! stores each group for the tenant that `apps` finds, or parks it. `hand_over` gives parked events to their tenants
-//! later.
+//! A *link* (`/connect/…`) is a page on which a customer connects an account at a provider. A browser's request for it
+//! is no webhook, and goes straight to `tenants`.
+//!
+//! An *app* is an operator's client at a provider, which sends the webhooks of all customers to one route. A request to
+//! it has no tenant, but each event names an *account* at the provider. `validate` groups the events by account, and
+//! `admit::distribute` stores each group for the tenant that `apps` finds. If no tenant can take a group yet, it is
+//! *parked*: stored without a run, until `hand_over` gives it to its tenant.
 //!
 //! Invariants:
 //! - Overload is detected before any durable work and gets an immediate `503` with `Retry-After`.
 //! - `202` is sent only after the commit.
 //! - Signatures are verified over the raw body or its form payload, and the same bytes are stored.
 //! - The content of an authenticated webhook is never a reason to reject it.
-//! - Whatever a client holds before it is authenticated can be taken back: see `uploads` and the listener.
+//! - A client that is not yet authenticated can lose its connection and its body's memory to newer clients, so it
+//!   cannot lock them out. See `uploads` and the listener.
 //! - A rejected request never writes to the store, except that the route of an app stores the accounts that it can.
 //!   Metrics and the [`RejectionLog`] have the exact reason, while the response reveals only as much as a legitimate
 //!   sender needs.
@@ -113,8 +118,8 @@ pub struct IntakeDeps {
     pub secrets: Secrets,
     /// The secrets and accounts of apps, and the pages of links.
     pub apps: Apps,
-    /// Parses the manifest of a stored generation. It is passed in, because the crate that has the parser runs guests
-    /// (A6).
+    /// Parses the manifest of a stored *generation* (an installed version of a pack). It is passed in, because the
+    /// crate that has the parser also runs guests, and intake must not depend on that crate (A6).
     pub parse_manifest: fn(&str) -> Option<Manifest>,
     /// Records rejected requests.
     pub rejections: RejectionLog,
@@ -125,8 +130,9 @@ pub struct IntakeDeps {
 /// Serves webhooks and hands over parked events until `stop` is cancelled, then shuts down gracefully.
 ///
 /// During shutdown, new requests get a `503`, as do requests whose body is still incomplete after one second. Callers
-/// that still wait for a flow by then get their route's fallback. Returns once every request has a response,
-/// which can take slightly longer than `options.deadline` if the store is slow.
+/// that still wait for a flow by then get their route's *fallback*, which is a constant response in the manifest.
+/// Returns once every request has a response, which can take slightly longer than `options.deadline` if the store is
+/// slow.
 ///
 /// The metrics recorder must already be installed, because metric handles are created once, here.
 pub async fn serve(listener: Listener, options: IntakeOptions, deps: IntakeDeps, stop: CancellationToken) {

@@ -1,4 +1,7 @@
 //! Intake metrics (OBS-1). Handles are cached because a lookup by label would dominate per-request bookkeeping.
+//!
+//! Some values are also recorded in `Count` and `Latency`. Unlike metrics, those can be read back, and the console's
+//! charts are drawn from them.
 
 use std::time::Duration;
 
@@ -31,6 +34,8 @@ const HANDSHAKES: &str = "forebay_intake_handshakes_total";
 const ANOMALIES: &str = "forebay_intake_anomalies_total";
 const DUPLICATES: &str = "forebay_intake_duplicates_total";
 const MALFORMED: &str = "forebay_intake_malformed_heads_total";
+// An event is parked (stored without a run) if it arrives on a route that all tenants of an app share, and no tenant
+// can take it yet. It is handed over to its tenant later.
 pub(super) const PARKING: &str = "forebay_parking_total";
 pub(super) const PARKED_EVENTS: &str = "forebay_parked_events";
 pub(super) const PARKED_BYTES: &str = "forebay_parked_bytes";
@@ -76,6 +81,7 @@ pub(super) struct IntakeMetrics {
     fallbacks: Vec<Counter>,
     anomalies: [Counter; Anomaly::ALL.len()],
     exact_duplicates: Counter,
+    /// Events that have the dedup key of an earlier one, but another body. They are kept, but start no run.
     variants: Counter,
     pub(super) handshakes: Counter,
 }
@@ -121,10 +127,12 @@ impl IntakeMetrics {
         }
     }
 
+    /// Counts a caller that got its route's constant response, because the flow did not supply one.
     pub(super) fn record_fallback(&self, reason: Fallback) {
         self.fallbacks[reason as usize].increment(1);
     }
 
+    /// Counts a webhook's duplicates and its *anomalies*, which are flags for oddities such as a missing dedup key.
     pub(super) fn record_events(&self, counts: &EnqueueCounts) {
         let duplicates = [(&self.exact_duplicates, counts.duplicates), (&self.variants, counts.variants)];
         for (counter, count) in self.anomalies.iter().zip(counts.anomalies).chain(duplicates) {

@@ -19,6 +19,7 @@ pub(super) fn of_webhook(query: &str, verification: &Verification, secrets: &[Se
     let names = match verification {
         Verification::Plain | Verification::Basic { .. } => Vec::new(),
         Verification::SharedToken { header, .. } => vec![header.as_str()],
+        // In Twilio's scheme, which signs form fields, this parameter has the hash by which any other body is verified.
         Verification::Signature { scheme, .. } if scheme.signed.contains(&SignedPart::Form) => {
             vec![scheme.header.as_str(), "bodySHA256"]
         }
@@ -32,7 +33,8 @@ pub(super) fn of_webhook(query: &str, verification: &Verification, secrets: &[Se
     })
 }
 
-/// Masks the parameters that repeat the callback's URL.
+/// Masks the parameters that contain `token`, which is the secret part of the URL at which a run waits for a request. A
+/// sender may repeat the whole URL in a parameter.
 pub(super) fn of_callback(query: &str, token: &CallbackToken) -> RetainedQuery {
     let token = token.to_string();
     retain(query, &[], |text| percent_decode_str(text).decode_utf8_lossy().contains(&token))

@@ -5,6 +5,9 @@
 //! queue. The *dedup key* makes a repeated submission harmless, and the *source key* orders the runs that share it.
 //! Unlike a provider, a caller of the API can act on an error, so a dedup key that it reuses with other content is
 //! refused instead of stored.
+//!
+//! A *signal* starts no flow, but ends a run's wait with the same name and key. A request to a *callback URL*, which is
+//! a single-use URL that a run has handed out, is stored as such a signal. A *tick* is one firing of a schedule.
 
 use bytes::Bytes;
 use forebay_core::model::anomaly::{Anomalies, Anomaly};
@@ -49,7 +52,7 @@ pub struct Recipient {
     pub tenant: TenantName,
     /// The pack's name.
     pub pack: PackName,
-    /// The generation whose manifest allowed the Event.
+    /// The installed version of the pack whose manifest allowed the Event.
     pub generation: GenerationNumber,
 }
 
@@ -68,16 +71,19 @@ impl Recipient {
         Webhook { ordering, ..self.webhook(WebhookKind::Start, flow, dedup_key, source_key, input, env) }
     }
 
-    /// Returns the Event that starts `flow` for the phase of a connection that has the ID `phase`.
+    /// Returns the Event that starts `flow` when a tenant connects or disconnects its account at a provider. `phase`
+    /// identifies that one occasion.
     ///
-    /// Every host may submit it, perhaps with another input. The first one creates the run.
+    /// Every host may submit it, perhaps with another input. The first one creates the run. One with another input is
+    /// kept as a *variant* of that Event, which is neither refused nor executed.
     pub fn connection(self, flow: RouteName, input: Bytes, source_key: String, phase: &str, env: &Env) -> Webhook {
         let dedup_key = format!("{CONNECTION_KEY_PREFIX}{}:{phase}", self.pack);
         let webhook = self.webhook(WebhookKind::Connection, flow, dedup_key, Some(source_key), input, env);
         Webhook { ordering: Ordering::Source, reused_key: ReusedKey::Variant, ..webhook }
     }
 
-    /// Returns the Event of a schedule's tick at the time `at`. Every host may submit it.
+    /// Returns the Event of a schedule's tick at the time `at`. Every host may submit it, and the dedup key makes those
+    /// one Event.
     pub fn tick(self, schedule: RouteName, at: Timestamp, env: &Env) -> Webhook {
         // Keys are unique per route, and two packs may use the same name for a schedule.
         let dedup_key = format!("{}@{}", self.pack, at.as_millis());
@@ -85,6 +91,8 @@ impl Recipient {
         let body = tick_body(&schedule, at);
         let mut webhook = self.webhook(WebhookKind::Tick, schedule, dedup_key, source_key, body, env);
         webhook.events[0].event_type = Some("tick".to_owned());
+        // The schedule is the source, so its runs never overlap. Of the ticks that pile up behind a slow run, only the
+        // latest runs.
         let coalescing = Coalescing::LatestBySource;
         Webhook { ordering: Ordering::Source, coalescing, reused_key: ReusedKey::NewEvent, ..webhook }
     }
@@ -94,7 +102,8 @@ impl Recipient {
         let dedup_key = self.dedup_key("run", idempotency_key, env);
         let mut webhook = self.tick(schedule, env.now(), env);
         webhook.events[0].dedup_key = dedup_key;
-        // The body has the time, which differs when the request is repeated.
+        // The digest decides whether a reused key has other content. It must not cover the body, because that has the
+        // time, which differs when the request is repeated.
         webhook.events[0].payload_digest = Sha256::digest(webhook.route.as_str()).into();
         Webhook { reused_key: ReusedKey::Refuse, ..webhook }
     }
@@ -185,6 +194,8 @@ impl Recipient {
 /// Returns the headers that a flow receives of a request to its callback URL.
 ///
 /// Any header that contains the secret token is left out, because a proxy may have copied the URL into one.
+/// So are those that look like credentials, and the `forebay-` headers, which a sender must not be able to forge. Names
+/// are compared with all punctuation folded to `-`, because some servers treat such spellings as equal.
 fn callback_headers(headers: &HeaderMap, token: &CallbackToken) -> Vec<Header> {
     let token = token.to_string();
     let retained = headers.iter().filter(|(name, value)| {

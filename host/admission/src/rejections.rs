@@ -43,11 +43,11 @@ pub struct RejectionLog {
 /// What the rejections of a group have in common.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct GroupKey {
-    /// `None` for the route of an app, and for an unknown path.
+    /// `None` for the route of an app, which all tenants share, and for an unknown path.
     tenant: Option<TenantName>,
     /// All unknown paths share `None`, so that a scanner cannot create groups.
     route: Option<RouteName>,
-    /// Tells the tenant from an erased one of the same name.
+    /// A tenant's name can be used again after it has been erased (deleted with all its data), but its ID cannot.
     tenant_id: Option<u64>,
     reason: &'static str,
 }
@@ -65,7 +65,7 @@ impl RejectionLog {
         entries.into_iter().take(limit).cloned().collect()
     }
 
-    /// Drops the entries of erased tenants, even if their names are in use again (TEN-6).
+    /// Drops the entries of erased tenants, so that a new tenant of the same name does not see them (TEN-6).
     pub fn forget_erased(&self, tenants: &TenantDirectory) {
         self.groups.lock().retain(|key, _| {
             let current = key.tenant.as_ref().and_then(|name| tenants.get(name));

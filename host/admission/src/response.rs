@@ -2,6 +2,11 @@
 //!
 //! A [`Rejection`] has a public status, code and message, and an internal reason for metrics. Several reasons share one
 //! message where the difference would help an attacker guess signatures, or would be of no use to the sender.
+//!
+//! A *handshake* is a provider's verification of a webhook URL, and a *callback URL* is a single-use URL at which a run
+//! waits for a request. All tenants share the route of an *app*, where each event names an *account* at the provider.
+//! An event is *parked* (stored without a run) while no tenant has connected its account, or that tenant cannot take
+//! it.
 
 use bytes::Bytes;
 use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
@@ -18,8 +23,8 @@ const RETRY_AFTER_SECONDS_MAX: u16 = 30;
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 
-/// Keep a browser from running, framing or embedding a response as part of the shared origin, and a cache from storing
-/// it.
+/// All tenants' routes, and the pages on which customers connect, share one origin. These headers keep a browser from
+/// running, framing or embedding a response as part of that origin, and a cache from storing it.
 const PROTECTIVE_HEADERS: [(&str, &str); 5] = [
     ("cache-control", "no-store"),
     ("content-security-policy", "sandbox; default-src 'none'; frame-ancestors 'none'"),
@@ -135,7 +140,7 @@ rejections! {
         RequestsFull "requests_full"
         /// The limit on in-flight bytes is reached.
         BytesFull "bytes_full"
-        /// The tenant has used its share of the admission budget.
+        /// The tenant has used its share of the limits on in-flight requests and bytes.
         TenantFull "tenant_full"
         /// The incomplete body was evicted to free memory for newer ones.
         UploadsFull "uploads_full"
@@ -200,7 +205,8 @@ pub(super) struct Distribution {
     /// Events that were stored or parked already.
     pub(super) duplicates: usize,
     pub(super) parked: usize,
-    /// Events for which there was no room to park them (APP-18).
+    /// Events of accounts that no tenant has connected, for which there was no room to park them. They are lost, but
+    /// acknowledged, so that they cannot fail the request for the other accounts (APP-18).
     pub(super) dropped: usize,
 }
 
@@ -227,7 +233,8 @@ pub(super) fn accepted(Accepted { receipt_id, events, dedup, .. }: &Accepted) ->
     json(StatusCode::ACCEPTED, format!(r#"{{"receipt":"{receipt_id}","events":[{events}],"duplicate":{duplicate}}}"#))
 }
 
-/// Builds a response that a manifest or a flow has chosen (ANS-1). It was validated then.
+/// Builds a response that a manifest or a flow has chosen (ANS-1). Its status and headers were validated when it was
+/// chosen, so the conversions here do not fail.
 pub(super) fn chosen(StepResponse { status, headers, body, .. }: &StepResponse) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::new(body.clone()));
     *response.status_mut() = StatusCode::from_u16(*status).unwrap_or_default();

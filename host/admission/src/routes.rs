@@ -4,6 +4,9 @@
 //! served at `/in/TENANT/ROUTE`. The route of an *app* is served at `/in/ROUTE`, because its provider sends the events
 //! of all tenants to one URL. The health checks also use the table, to find routes whose secrets are unusable.
 //!
+//! A *handshake* is the request by which a provider verifies a webhook URL. Some providers present a separate secret in
+//! it, the *token*, and others have the host sign a challenge with the route's secret.
+//!
 //! Invariants:
 //! - The table is replaced atomically. A request uses the same entry from lookup to response.
 //! - A route path belongs to one pack across all tenants.
@@ -52,6 +55,8 @@ struct RouteMap {
 impl RouteMap {
     /// Returns the active generation of `pack`, if it has one and `tenant` may give it work.
     fn generation(&self, tenant: &TenantName, pack: &PackName) -> Option<&ActiveGeneration> {
+        // A tenant may be limited to some packs. A forward, which passes webhooks on to the operator's destinations,
+        // must be granted explicitly to a tenant that was created at runtime.
         self.by_pack.get(pack).filter(|active| self.tenants.grants(tenant, pack, active.manifest.forward.is_some()))
     }
 
@@ -116,11 +121,15 @@ impl RouteEntry {
             ordering: route.ordering,
             coalescing: route.coalescing,
             reused_key: route.reused_key,
+            // The events of a signal route start no run. They wake a run that waits for a signal of that name.
             kind: match (&route.signal, &route.app) {
                 (Some(name), _) => WebhookKind::Signal(name.clone()),
                 (None, Some(_)) => WebhookKind::App,
                 (None, None) => WebhookKind::Provider,
             },
+            // This says which of the tenant's accounts at a provider the work belongs to, so that it cannot use an
+            // account that later replaces it. If a flow has registered the route's secret at a provider, that is the
+            // account for which it did so.
             app: match &route.app {
                 Some(app) => Some(AppLink::Current(app.name.clone())),
                 None => route.registered_secret().cloned().map(AppLink::Registered),
@@ -144,7 +153,8 @@ impl RouteEntry {
         let Route { path, verification, handshake, .. } = &*self.route;
         let consumer = format!("route `{path}` of pack `{}`", self.pack);
         let mut checks = Vec::new();
-        // A secret that a connect flow registers at the provider does not exist until the tenant has connected.
+        // Some secrets are not supplied by an operator. The host stores them when a tenant connects its account and a
+        // flow subscribes to the provider's webhooks. Until then, it is no problem that they are missing.
         if let Some(name) = verification.secret()
             && Some(name) != self.route.registered_secret()
         {
@@ -240,6 +250,8 @@ fn check_purposes(routes: &[&Route]) -> Result<(), RouteConflict> {
 /// Returns `true` if `other` has another handshake than `signer`, but verifies with its secret or uses it as a token.
 fn uses_secret_otherwise(signer: &Route, other: &Route) -> bool {
     let secret = signer.verification.secret();
+    // On the route of an app, the secret's name is that of the app. Apps and secrets have separate namespaces, so equal
+    // names mean the same secret only between routes of the same kind.
     let verifies = other.app.is_some() == signer.app.is_some() && other.verification.secret() == secret;
     let is_token = signer.app.is_none() && other.handshake.as_ref().and_then(Handshake::secret) == secret;
     other.handshake != signer.handshake && (verifies || is_token)
@@ -292,7 +304,9 @@ impl RouteTable {
 
     /// Checks each secret that a route needs, in all configured tenants.
     ///
-    /// If none has it, the route may be meant for tenants created at runtime, so some of those are asked too.
+    /// Those are the tenants in the configuration file. A route may be meant only for tenants that were created at
+    /// runtime, so a sample of those is checked too. They count only if they have the secret, which reduces the failure
+    /// to a warning.
     pub fn check_secrets(&self, secrets: &Secrets, public_url: Option<&str>) -> Vec<Finding> {
         let tenants = self.entries.read().tenants.clone();
         let mut sample = tenants.page(Some(TenantState::Active), Bound::Unbounded, CHECKED_TENANTS_MAX);

@@ -1,6 +1,9 @@
 //! Applies the real admission rules to a sample request, without a listener or a store.
 //!
 //! The tools for pack authors use this to turn a fixture's request into the events that a running host would store.
+//!
+//! On the route of an *app*, which all tenants share, each event names an *account* at the provider, and a running host
+//! finds the tenant from that. An *anomaly* is a flag on an event for an oddity such as a missing dedup key.
 
 use std::sync::Arc;
 
@@ -27,7 +30,7 @@ pub struct Sample<'s> {
     pub tenant: TenantName,
     /// The pack that declares the route.
     pub pack: PackName,
-    /// The generation that would admit it.
+    /// The installed version of the pack that would admit it.
     pub generation: GenerationNumber,
     /// The target route.
     pub route: &'s Route,
@@ -88,12 +91,14 @@ impl Sample<'_> {
                 generation: self.generation,
                 route: Arc::new(self.route.clone()),
             }),
+            // The URL and the secrets are left empty, because the signature is not verified.
             uri: String::new(),
             query: self.query.clone(),
             headers: resolve_aliases(self.route, self.headers.clone()),
             body: self.body.clone(),
             secrets: Arc::new([]),
             time: self.received_at.into(),
+            // These are the random parts of the IDs of the receipt, the first event and its run.
             entropy: [self.entropy; 3],
         }
     }
@@ -112,7 +117,9 @@ fn as_stored(webhook: &Webhook, new_event: &NewEvent) -> Event {
         dedup_key: new_event.dedup_key.clone(),
         event_type: new_event.event_type.clone(),
         payload_digest: new_event.payload_digest,
+        // This is a placeholder for the digest from which a stored Event's run derives its random values.
         identity: [0; 32],
+        // This is set only when a long run continues in a new execution, and never for a webhook.
         chain_route: None,
         content_type: webhook.content_type.clone(),
         headers: webhook.headers.clone(),

@@ -53,6 +53,7 @@ impl SendPermit {
     ) -> Result<T, SendRejection> {
         let Self { permit, deadline } = self;
         let task = env::spawn("send", async move {
+            // The store's writer serves its queue in order, so tenants take turns at entering that queue.
             let queued = permit.wait_for_writer(rows).await;
             let result = write.await;
             drop((queued, permit));
@@ -60,6 +61,7 @@ impl SendPermit {
         });
         match timeout_at(deadline, task).await {
             Ok(Ok(result)) => Ok(result?),
+            // The task has panicked or is still running, so the write may be committed anyway.
             Ok(Err(_)) | Err(_) => Err(StoreError::Unknown("retry with the same idempotency keys".to_owned()).into()),
         }
     }
@@ -136,7 +138,8 @@ impl SendAdmission {
         timeout_at(deadline, self.budget.wait_for_core(Some(tenant))).await.map_err(|_| SendRejection::TenantBusy)
     }
 
-    /// Stores a request. Every copy of a message counts against the budget.
+    /// Stores a request to send messages. A message is copied for each of its destinations, and every copy counts
+    /// against the budget, so the permit may have to grow beyond the size of the body.
     ///
     /// # Errors
     ///
@@ -149,7 +152,8 @@ impl SendAdmission {
         permit.write(request.rows(), async move { store.messages().send(request).await }).await
     }
 
-    /// Stores the Event of a flow or a signal. See [`Recipient`](super::Recipient).
+    /// Stores the Event that starts a flow, or a *signal*, which wakes a waiting run. See
+    /// [`Recipient`](super::Recipient).
     ///
     /// # Errors
     ///

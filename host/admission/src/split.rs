@@ -6,7 +6,8 @@
 //!
 //! Invariants:
 //! - Elements are never re-serialized. Each is a slice of the body, preserving numbers, member order and whitespace.
-//! - No element is dropped. Whatever cannot be split becomes one flagged event (ADM-7).
+//! - No element is dropped. Whatever cannot be split becomes one event, which is flagged with an `Anomaly`, because the
+//!   content of an authentic webhook is never a reason to reject it (ADM-7).
 
 use std::fmt;
 
@@ -65,6 +66,7 @@ fn split_list(body: &Bytes, list: &EventList) -> Result<Split, Anomaly> {
             parts.push(Part { body, extent: Extent::Unsplit, anomaly: Some(Anomaly::BatchRemainder) });
             break;
         }
+        // `events_max` is only what the route expects. Further elements still become events, but are flagged.
         let anomaly = if position >= list.events_max as usize { Some(Anomaly::TooManyEvents) } else { None };
         parts.push(Part { body: body.slice_ref(element.as_bytes()), extent: Extent::Element(position), anomaly });
     }
@@ -95,6 +97,7 @@ impl<'de> Visitor<'de> for Elements {
         {
             elements.push(element);
         }
+        // The deserializer fails unless the whole array is consumed.
         while sequence.next_element::<IgnoredAny>()?.is_some() {}
         Ok(elements)
     }

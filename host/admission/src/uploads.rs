@@ -56,8 +56,9 @@ impl Pool {
         reservation.eviction
     }
 
-    /// Chooses an upload to evict: the oldest incomplete one of a tenant that would still have `bytes_min` without one
-    /// of its incomplete uploads. With `0`, any tenant qualifies.
+    /// Chooses an upload to evict: the oldest incomplete one of a tenant that is above its share. A tenant is above it
+    /// if it would still hold `bytes_min` after losing one of its incomplete uploads, so a single large upload does not
+    /// put it there. With `0`, any tenant qualifies.
     fn oldest(&self, bytes_min: usize) -> Option<u64> {
         let is_candidate = |Reservation { tenant, bytes, eviction }: &Reservation| {
             eviction.is_some() && self.bytes_by_tenant.get(tenant).map_or(0, |held| held - bytes) >= bytes_min
@@ -99,6 +100,7 @@ impl Upload {
             pool.reservations.insert(pool.last_id, reservation);
             pool.last_id
         });
+        // Another upload has evicted this one, whose owner has not noticed yet.
         if !pool.reservations.contains_key(&id) {
             return Err(Rejection::UploadsFull);
         }

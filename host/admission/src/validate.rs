@@ -36,10 +36,11 @@ use super::split::{COMPANION_BYTES_MAX, COMPANION_HEADER, Part, Split, split};
 use super::verify::{SignedDigest, SignedRequest, passes_max, signed_digest, verify};
 use super::{form, handshake, keys, query};
 
-/// What the IDs and digests of one event of a batch count as, in bytes to hash.
+/// The cost of deriving the IDs and digests of one event of a batch, expressed as a number of bytes to hash.
 const EVENT_WORK_BYTES: usize = 64;
 
-/// Random bytes for the ids of the receipt, the first event and the first work item.
+/// Random bytes for three IDs: those of the *receipt* (the record of the request), of the first event, and of the *work
+/// item* that queues that event's run.
 pub(super) type IdEntropy = [[u8; 10]; 3];
 
 /// A fully received request and everything needed to validate it.
@@ -103,11 +104,14 @@ impl Submission {
             SignedRequest { method: Method::POST.as_str(), uri: &self.uri, headers: &self.headers, body: &self.body };
         let mut now = self.time.trusted;
         let mut verdict = verify(&self.entry.route.verification, signed, &self.secrets, now);
-        // After a jump of the wall clock, the sender may agree with the time before it or with the new one (TL-14).
+        // After a sudden jump of the wall clock, the host does not yet know which time is right: `trusted` continues
+        // from before the jump, and `shown` is what the clock says. The sender's signed timestamp may agree with either
+        // (TL-14). Everything that is stored uses `trusted`.
         if matches!(verdict, Err(Rejection::SignatureStale)) && self.time.shown != now {
             now = self.time.shown;
             verdict = verify(&self.entry.route.verification, signed, &self.secrets, now);
         }
+        // Slack checks the URL's certificate with an unsigned request, the probe, which must get a `200`.
         match verdict {
             Ok(()) => {}
             Err(Rejection::SignatureMissing)
@@ -129,12 +133,15 @@ impl Submission {
             {
                 return Ok(ValidatedRequest::Handshake(reply));
             }
+            // Some handshakes sign a token that the caller chooses. Such a token must not pass as a signed webhook.
             if !handshake::may_deliver(handshake, &self.body) {
                 return Err(Rejection::SignatureMismatch);
             }
         }
         match (&self.entry.route.app, &self.entry.tenant) {
             (Some(app), _) => {
+                // If the account is named in an unsigned header, the caller uses this digest to notice that the same
+                // signed message is sent again for another account.
                 let digest = signed_digest(&app.name, &self.entry.route.verification, signed, now)?;
                 Ok(ValidatedRequest::Accounts(self.to_accounts(app), digest))
             }
@@ -156,7 +163,8 @@ impl Submission {
     /// Like [`Self::to_webhook`], but groups the events by account.
     ///
     /// Each group is numbered as if it had been the whole batch, so that it reveals nothing about the others (APP-16).
-    /// It also has the headers that the route's rules read, because those of a parked event are applied again.
+    /// It also has the headers that the route's rules read. An event that no tenant can take yet is *parked* (stored
+    /// without a run), and the rules are applied to it again when it is handed to its tenant.
     pub(super) fn to_accounts(&self, app: &AppRoute) -> Vec<AccountEvents> {
         let (Envelope { body, content_type, companion, query, anomalies }, parts) = self.open();
         let route = &*self.entry.route;
@@ -259,8 +267,11 @@ impl Submission {
     }
 }
 
-/// Returns `false` if `part` may hold the events of several accounts. Where the whole body should be a list, a provider
-/// may send a single event without one.
+/// Returns `false` if `part` may hold the events of several accounts, because it is a batch that could not be split.
+/// Such a part gets no account, so that no tenant sees another's events.
+///
+/// The exception is a route whose whole body should be a list. A provider may send a single event there without the
+/// list around it.
 fn is_one_event(route: &Route, part: &Part) -> bool {
     let is_bare = route.event_list.as_ref().is_some_and(|list| list.pointer.is_empty());
     part.extent != Extent::Unsplit || (is_bare && part.anomaly == Some(Anomaly::EventListMissing))
@@ -323,7 +334,8 @@ fn is_encoded(headers: &HeaderMap) -> bool {
 
 /// Returns the headers that `is_kept` selects, in arrival order, and then the companion context and query.
 ///
-/// A request cannot supply those two as headers, which no signature covers and nothing masks.
+/// Those two are stored as headers with reserved names. A request's own headers of these names are dropped, because no
+/// signature covers them and secrets in them would not be masked.
 fn retained_headers(
     headers: &HeaderMap,
     is_kept: impl Fn(&HeaderName) -> bool,

@@ -69,7 +69,11 @@ pub(super) fn verify(
     }
 }
 
-/// Identifies a signed message of an app, however its signature and the unsigned rest of the request are spelled.
+/// Identifies a signed message of an *app*, whose one route all tenants share. It stays the same however the signature
+/// and the unsigned rest of the request are spelled.
+///
+/// Some providers name the customer's account in an unsigned header. Intake records this digest, so that a captured
+/// request cannot be sent again for another account.
 pub(super) type SignedDigest = [u8; 32];
 
 /// Returns the digest of what a verified request's signature covers, or of the body if it has none.
@@ -89,9 +93,12 @@ pub(super) fn signed_digest(
     Ok(parts.iter().fold(hash, |hash, part| hash.chain_update(part)).finalize().into())
 }
 
-/// Returns how often [`verify`] may hash the body, but at least one.
+/// Returns how often [`verify`] may hash the body, but at least one. The caller uses this to decide whether to verify
+/// on the blocking pool.
 pub(super) fn passes_max(verification: &Verification, secrets: &[Secret]) -> usize {
     let Verification::Signature { scheme, .. } = verification else { return 1 };
+    // One HMAC is compared with all signatures, whereas a public key hashes the body again for each. A prefixed header
+    // has only one signature.
     let is_one_pass =
         matches!(scheme.algorithm, Algorithm::Hmac { .. }) || matches!(scheme.form, SignatureFormat::Prefixed(_));
     secrets.len().max(1) * if is_one_pass { 1 } else { SIGNATURES_MAX }

@@ -62,8 +62,8 @@ pub(crate) struct TestDatabase {
 
 /// The made-up creation time of one test's tenant.
 ///
-/// All tests use the same tenant name and IDs. A random creation time makes each test's tenant a new one to the
-/// database, so the business keys of earlier tests do not count as used.
+/// Receipts distinguish tenants of the same name by their creation time. All tests use the same tenant name and IDs, so
+/// a random time keeps the business keys of earlier tests from counting as used.
 pub(crate) struct Incarnation(Timestamp);
 
 impl Incarnation {
@@ -108,6 +108,8 @@ impl TestDatabase {
         request: &StepRequest,
     ) -> StepOutcome {
         let timeout = request.options.timeout.unwrap_or(DEFAULT_DEADLINE);
+        // The call of a statement has the form of an HTTP request: the path is its name, and `GET` marks a read. A
+        // refusal by the database likewise becomes a response with an error status.
         let name = request.path.trim_start_matches('/');
         let executed = timeout_at(env::deadline(timeout), self.execute(name, tenant, incarnation, request, timeout));
         let failed = |kind, reason: String| StepError { kind, message: format!("statement `{name}`: {reason}") };
@@ -149,6 +151,7 @@ impl TestDatabase {
                 expire_at: env.now() + RECEIPT_LIFETIME,
                 destination: &self.name,
                 tenant_created_at: Some(incarnation.0),
+                // Otherwise the driver would refuse the call if the database has no receipts yet.
                 is_first_use: true,
             })
         } else {
@@ -157,9 +160,11 @@ impl TestDatabase {
         let call = Call { statement, tenant, body: &request.body, mode, bytes_max: self.bytes_max, timeout };
         let result = match session.execute(&call).await {
             Ok(Executed::Done(result)) => Ok(result),
+            // The driver leaves the commit of a write to its caller.
             Ok(Executed::Uncommitted(write)) => session.commit(write).await,
             Err(error) => Err(error),
         };
+        // A session that cannot take another call is dropped, and the next call connects again.
         if session.is_idle() {
             *self.idle.lock() = Some(session);
         }

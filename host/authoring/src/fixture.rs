@@ -62,7 +62,8 @@ pub struct FixtureFile {
 pub enum EntryKind<'e> {
     /// Sends a webhook.
     Webhook,
-    /// A timer or a stored event, which bypass intake.
+    /// Starts a run without a webhook's checks: that of a named timer, or of an event that was exported from a real
+    /// host.
     Injected,
     /// Moves the clock by this duration.
     Advance(&'e str),
@@ -70,11 +71,12 @@ pub enum EntryKind<'e> {
     Schedule(&'e str),
     /// Starts the flow of this name.
     Flow(&'e str),
-    /// Sends the signal of this name.
+    /// Sends the signal of this name, which is an event that ends a run's wait instead of starting a run.
     Signal(&'e str),
-    /// Requests the callback URL with this number.
+    /// Requests the callback URL with this number. Flows create such URLs to wait for one request each, and they are
+    /// numbered from 1 in the order of their creation.
     Callback(usize),
-    /// Cancels the run with this number.
+    /// Cancels the runs of the entry with this number, counted from 1.
     Cancel(usize),
 }
 
@@ -197,7 +199,8 @@ pub fn webhook<'m>(entry: &Entry, manifest: &'m Manifest) -> anyhow::Result<Opti
     }))
 }
 
-/// Returns the headers that are stored for an entry that bypasses intake. They include its query.
+/// Returns the headers that are stored for an entry that is not a webhook. A host stores an event's query as one of its
+/// headers, so this does the same.
 fn stored_headers(entry: &Entry) -> anyhow::Result<Vec<Header>> {
     let mut headers = header_list(&header_map(entry.headers.as_ref())?);
     headers.extend(entry.query.clone().map(|query| Header { name: QUERY_HEADER.to_owned(), value: query.into() }));

@@ -134,13 +134,14 @@ struct PendingTimer {
 enum Scheduled {
     /// The step ends. A request has the time at which its last attempt began.
     End { outcome: StepOutcome, sent_at: Option<Timestamp>, reception: Option<Reception> },
-    /// The step ends because the flow has reached its maximum age.
+    /// A wait without a timeout ends because the flow has reached its maximum age. Only an explicit advance of the
+    /// clock gets that far, so that a run which would wait forever is reported as such.
     Expiry(StepOutcome),
     /// The request is due for an attempt.
     Send(Box<OpenRequest>),
     /// An attempt of the request ends.
     Reply(Box<OpenRequest>, SimulatedReply),
-    /// The run's timer may have run out.
+    /// The run's timer, which is the timeout with which its flow awaits its steps, may have run out.
     Wake,
     /// The run's timer fires, as it did in a real run.
     Fire,
@@ -150,7 +151,8 @@ enum Scheduled {
 pub(crate) struct MemoryHost {
     /// The simulated time.
     pub(crate) now: Timestamp,
-    /// Readings that runs created from now on use instead of calling the readers.
+    /// Readings that runs created from now on use instead of calling the *readers*, the lookups that a pack makes
+    /// before a flow starts.
     pub(crate) reads: Option<RecordedReads>,
     flow: Arc<LoadedGeneration>,
     /// The overrides for the runs that are created from now on.
@@ -158,14 +160,15 @@ pub(crate) struct MemoryHost {
     pub(crate) stubs: Arc<Stubs>,
     /// The databases that the author has named.
     pub(crate) databases: Vec<Arc<TestDatabase>>,
+    /// Makes the tenant a new one to those databases, so that earlier tests do not affect this one.
     incarnation: Incarnation,
     /// The attempts that have begun, and have yet to reach their database.
     database_calls: VecDeque<DatabaseCall>,
     /// The times until which destinations have asked for no requests.
     backoffs: BTreeMap<DestinationName, Timestamp>,
-    /// State by source key.
+    /// The state that the pack keeps for each *source*, the object that an event is about, by that source's key.
     pub(crate) states: BTreeMap<String, Record>,
-    /// The other records, by key.
+    /// The pack's key-value records, by key.
     pub(crate) records: BTreeMap<String, Record>,
     /// The number of the latest round. A flow begins a round in order to delete, later, the records that it has not
     /// written since.
@@ -176,7 +179,7 @@ pub(crate) struct MemoryHost {
     timers: Vec<PendingTimer>,
     /// Timers that have fired, and whose runs have not begun. They can still be cancelled.
     fired: BTreeMap<TimerKey, RunIndex>,
-    /// The run that has set each timer last.
+    /// The run that has set each timer last. Cancelling that run also cancels the timer.
     setters: BTreeMap<TimerKey, RunIndex>,
     pub(crate) runs: Vec<HostedRun>,
     /// The unfinished runs of each ordering lane, in order.
@@ -197,7 +200,8 @@ pub(crate) struct MemoryHost {
 impl MemoryHost {
     /// Number of waiting guests that stay in memory. Other runs are resumed by a journal replay.
     pub(crate) const PARKED_MAX: u32 = 16;
-    /// Number of successors after which no further one starts.
+    /// Number of successors after which no further one starts. A *successor* is a new execution in which a flow
+    /// continues with an empty journal, and an endless loop of them must not hang a test.
     pub(crate) const SUCCESSORS_MAX: u32 = 1_000;
 
     /// Creates a host with the given setting overrides and initial states.
@@ -363,6 +367,7 @@ impl MemoryHost {
                 self.now = self.now.max(at);
                 return self.receive((index, number), request, reply);
             }
+            // The entry is outdated if the run has set another timer since.
             Scheduled::Wake => run.wake_at == Some(at) && !run.has_ended(),
             Scheduled::Fire => {
                 run.fired_at = Some(at);
@@ -377,6 +382,7 @@ impl MemoryHost {
 
     /// Ends a step now, unless it has ended.
     fn end_step(&mut self, step: StepKey, mut outcome: StepOutcome) {
+        // In a cancelled run, a step that ends as cancelled must name the run's cancellation as the cause.
         if let Err(error) = &mut outcome
             && self.runs[step.0].rerun.cancellation != Cancellation::None
         {
@@ -389,6 +395,7 @@ impl MemoryHost {
     fn create(&mut self, input: RunInput) -> RunIndex {
         let event = &input.event;
         let route = self.flow.manifest().routes.iter().find(|route| route.path == event.route);
+        // Only webhooks follow their route's setting. Timers, schedules and started flows are ordered by their source.
         let ordering = match route {
             Some(route) if input.timer.is_none() => route.ordering,
             _ => Ordering::Source,
@@ -467,6 +474,7 @@ impl MemoryHost {
         for (key, id) in changes.timers {
             self.setters.insert(key, index);
             self.timers.retain(|timer| timer.key != key);
+            // The old timer has fired, but its run may still be queued. If so, that run must not execute.
             if let Some(run) = self.fired.remove(&key) {
                 self.runs[run].is_obsolete = !self.runs[run].has_begun;
             }

@@ -3,6 +3,9 @@
 //! A client sends a `Request` with commands, and receives a `report` of all that its flows have done. Both are JSON. The
 //! commands play entries as a fixture does, so the built pack runs under the executor's and the publisher's own code.
 //! The Rust SDK talks to a child process in lines, and the TypeScript SDK uses steps from within its `sandbox`.
+//!
+//! An *entry* is one input, such as a webhook or a signal. A *successor* is a new execution in which a flow continues
+//! with an empty journal.
 
 mod report;
 pub mod sandbox;
@@ -112,6 +115,8 @@ impl<'a> TestHosts<'a> {
         // All hosts share the engine's few instances, so none may keep a waiting guest in memory between requests.
         host.player.host.evict_all();
         result?;
+        // Each run that ends is executed again with the recorded outcomes of its steps. A different result means that
+        // its flow is not deterministic, which fails the test even if it asserts nothing about that.
         if let Some(difference) = host.player.host.runs.iter().find_map(|run| run.replay_difference.as_ref()) {
             bail!("{difference}");
         }
@@ -140,6 +145,7 @@ impl TestHost<'_> {
             }
             Command::After(millis, action) => {
                 self.planned.push((now + Duration::from_millis(millis), action));
+                // No time passes, but an action without a delay is carried out at once.
                 self.advance(now).await?;
             }
             Command::Advance(millis) => self.advance(now + Duration::from_millis(millis)).await?,
@@ -193,6 +199,7 @@ impl TestHost<'_> {
     async fn process_next(&mut self, until: Timestamp, timers: &mut usize) -> anyhow::Result<bool> {
         let action = self.next_action().filter(|(at, _)| *at <= until);
         let host = &mut self.player.host;
+        // Steps and timers that are due by the next action go before it.
         match (host.fire_next(action.map_or(until, |(at, _)| at)).await, action) {
             (Some(Fired::Step), _) => {}
             (Some(Fired::Timer), _) => *timers += 1,
@@ -231,7 +238,8 @@ impl TestHost<'_> {
     async fn act(&mut self, action: Action) -> anyhow::Result<()> {
         match action {
             Action::Play(mut entry) => {
-                // Tests send their signals directly, so a route for signals makes no event ambiguous.
+                // A webhook may omit its route if the pack has only one. Routes that turn webhooks into signals do not
+                // count, because tests send their signals directly.
                 let routes = Vec::from_iter(self.player.manifest.routes.iter().filter(|route| route.signal.is_none()));
                 if let (EntryKind::Webhook, [only]) = (EntryKind::of(&entry)?, &routes[..]) {
                     entry.route.get_or_insert_with(|| only.path.to_string());

@@ -142,12 +142,17 @@ async fn set(target: &Target, keys: &KeyArguments) -> Result<(), CliError> {
         return Err(not_an_app(name));
     }
     let client = Client::new(&target.host)?;
+    // If the name belongs to an ordinary credential, a patch was probably meant for that. To replace it with an app,
+    // the operator has to delete it first.
     let current = target.find(&client, if keys.is_patch() { "set" } else { "delete" }).await?;
     let edit = keys.read(&Types::load(), current.as_ref())?;
+    // Without a URL for consent or a form, customers could not connect, and this would be an ordinary credential.
     if !keys.is_patch() && !edit.sets("authorize_url") && !edit.sets("fields") {
         return Err(not_an_app(name));
     }
     let response = edit.send(&client, target.query()).await?;
+    // A preset has the defaults for a known provider. The host verifies an app's webhooks with its client secret,
+    // unless it has `webhook_secrets`.
     if let Edit::Replace(_, Some(preset)) = &edit
         && let Some(app) = response.json::<Credential>()?.app
         && lacks_webhook_secrets(preset, &app)
@@ -201,6 +206,7 @@ fn format_app(status: Credential) -> String {
     let variables = String::from_iter(variables.map(|variable| format!(" {variable}=VALUE")));
     let next = format!("forebay connection link {name} --tenant NAME{variables}");
     let form = join_any(app.iter().flat_map(|app| &app.fields).map(|field| &field.name), ", ");
+    // An app without form fields is an OAuth2 client. Only that has a redirect URI and a secret for webhooks.
     let client = app.as_ref().filter(|app| app.fields.is_empty());
     let redirect_uri = client.map(|app| display_or(&app.redirect_uri, "none: set intake.public_url"));
     let webhooks = client.map(|app| match &app.webhooks_verified_with {

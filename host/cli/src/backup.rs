@@ -88,6 +88,8 @@ pub(super) async fn backup(Arguments { file, store }: Arguments) -> Result<(), C
 }
 
 pub(super) async fn restore(RestoreArguments { file, hold, store }: RestoreArguments) -> Result<(), CliError> {
+    // The restored database has forgotten what was sent after the backup. A hold stops all runs and deliveries, so that
+    // an operator can look before any of that is repeated.
     let after = if hold { AfterRestore::Hold } else { AfterRestore::Continue };
     let env = Env::system();
     let Some(file) = file else {
@@ -95,6 +97,8 @@ pub(super) async fn restore(RestoreArguments { file, hold, store }: RestoreArgum
         let text = format!("recorded the restore; start the hosts\n{}", format_table(&rewinds.findings()));
         return Ok(print_as(store.json, &json!({ "rewinds": rewinds }), &text)?);
     };
+    // The derived directories contain the host's indexes of pending messages, which are valid only for the old
+    // database.
     let (Restored { replaced, missing_blobs }, rewinds) =
         forebay_store::restore(&file, embedded(&store)?, &DERIVED_DIRECTORIES, after, &env, report).await?;
     if missing_blobs > 0 {

@@ -5,6 +5,9 @@
 //! An operation runs its search to the end, sorts the matches into the order in which they were first queued, and
 //! submits them to the admin API in batches. The selection is fixed before the first change, so work that fails again
 //! is not picked up twice.
+//!
+//! A run consists of one or more *executions*: a flow can continue in a new one, its *successor*. An *ordering lane* is
+//! a queue of runs that execute one after another, which is why the order of submission matters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, IsTerminal, Write};
@@ -100,7 +103,7 @@ struct Target {
     id: String,
 }
 
-/// A run or an event that a [`RunSelection`] has matched.
+/// A run or an event that a [`RunSelection`] has matched. Filters on an event's type or key need a search of events.
 struct Match {
     position: u64,
     /// The latest execution of the run, or the matching ones of the event.
@@ -197,6 +200,7 @@ impl Bulk {
             note(&format!("if this command fails or is interrupted, repeat it with --resume {newest}"));
         }
         let mut report = Report { dry_run: self.dry_run, matched: targets.len(), ..Report::default() };
+        // Only the runs that pass the host's check are submitted. See `ReplayOptions::forecast`.
         let mut cleared = Vec::new();
         for (index, batch) in targets.chunks(api::BATCH_IDS_MAX).enumerate() {
             progress(&format!("{} of {} checked", index * api::BATCH_IDS_MAX, targets.len()));
@@ -226,6 +230,7 @@ impl Bulk {
         let mut targets = self.select_messages(filter, |message| [message_target(&message)]).await?;
         let mut report = Report { dry_run: self.dry_run, matched: targets.len(), ..Report::default() };
         if self.dry_run {
+            // Only the host knows which messages it would skip, so a dry run asks it without changing anything.
             let forecast = operation.clone().param("dry_run", Some(true));
             for batch in std::mem::take(&mut targets).chunks(api::BATCH_IDS_MAX) {
                 let ids = batch.iter().map(|target| target.id.clone()).collect();
@@ -238,12 +243,14 @@ impl Bulk {
         self.submit(operation.as_str(), &targets, report, "messages", "redriven").await
     }
 
-    /// Cancels the matching unfinished messages. Those in flight or uncertain are reported as skipped, and a dry run
-    /// does not count them.
+    /// Cancels the matching unfinished messages. It is too late for those that are in flight or *uncertain*, which
+    /// means that the receiver may have processed them. They are reported as skipped, and a dry run does not count
+    /// them.
     pub(super) async fn cancel(&self, filter: MessageFilter) -> Result<(), CliError> {
         if !matches!(filter.state, None | Some(MessageState::Scheduled | MessageState::RetryWait)) {
             return Err(CliError::Usage("--state must be scheduled or retrying for this command".to_owned()));
         }
+        // A run's sleep or timeout is stored as a message too. Cancelling that would leave the run waiting.
         if filter.kind == Some(MessageKind::Timer) {
             return Err(CliError::Usage(
                 "the timer of a step cannot be cancelled: use `forebay run cancel`".to_owned(),
@@ -263,6 +270,7 @@ impl Bulk {
         let mut ended = Vec::new();
         let targets = self.select_runs(selection, |found| split_for_cancel(found, &mut ended)).await?;
         let result = self.apply(operation.as_str(), &targets, "runs", "cancelled").await;
+        // Unless the cancellation is forced, a flow may execute again to undo (compensate) what it has done.
         if !self.dry_run && !targets.is_empty() {
             note(
                 "a run that is `cancelling` may still compensate or succeed: see `forebay run list --status cancelling`",
@@ -325,8 +333,8 @@ impl Bulk {
         self.select(filter.into_query(), place, to_targets).await
     }
 
-    /// Refuses to change anything by a key alone, because the same key can identify unrelated things. `missing` names
-    /// the options that would make it unambiguous (ERA-5).
+    /// Refuses to change anything by a key alone, because the same key, such as `42`, can identify an order in one flow
+    /// and a customer in another. `missing` names the options that would make it unambiguous (ERA-5).
     fn check_key(&self, missing: Option<&str>) -> Result<(), CliError> {
         match missing {
             Some(options) if !self.dry_run => Err(CliError::Usage(format!(
@@ -350,7 +358,8 @@ impl Bulk {
         Err(CliError::Usage("the key matches in several places: add the options of one".to_owned()))
     }
 
-    /// Returns all matches of a search, in source order. For a search by key, `place` tells where a match is.
+    /// Returns all matches of a search, in the order in which they were first queued. For a search by key, `place`
+    /// tells where a match is.
     async fn select<T: DeserializeOwned, I: IntoIterator<Item = Target>>(
         &self,
         query: Query,
@@ -446,7 +455,8 @@ fn cancel_target(message: &api::MessageSummary, dry_run: bool) -> Option<Target>
 /// Returns the executions of a match to cancel. If its run has ended, they go into `ended` instead.
 fn split_for_cancel(found: Match, ended: &mut Vec<WorkItemId>) -> Vec<Target> {
     let Match { position, executions, has_ended, is_blocked } = found;
-    // Even a run that shows no steps may have started another, because retention deletes journals early.
+    // A run that has ended may still have unfinished children or a successor. That is possible even if it shows no
+    // steps, because retention deletes those early.
     if has_ended {
         ended.extend(executions);
         return Vec::new();

@@ -7,6 +7,9 @@
 //!
 //! The verdict rests on two independent records: the host's own evidence, and the times at which a receiver saw the
 //! messages and steps arrive. A scheduler that starves a lane cannot pass by failing to notice.
+//!
+//! A *step* is a request that a flow makes. Each message or step in flight needs a *permit*, and the worst case is that
+//! of a tenant which has only the permits that it is guaranteed.
 
 mod load;
 mod receiver;
@@ -105,7 +108,8 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
         .context("failed to create a temporary directory; set TMPDIR to a writable one")?;
     let secrets = dir.path().join("secrets");
     std::fs::create_dir(&secrets)?;
-    // A host on a database server does not generate this key, and executes no run without it (RND-4).
+    // Runs derive their random values from a stored secret, which this key encrypts. A host on a database server does
+    // not generate the key, and executes no run without it (RND-4).
     let mut key = [0; 32];
     Env::system().entropy.fill(&mut key);
     std::fs::write(secrets.join(ENCRYPTION_KEY_FILE), data_encoding::BASE64.encode(&key))?;
@@ -144,7 +148,7 @@ async fn host_config(own: Config, load: &Load, database: Option<String>) -> Resu
     let mut config = load_config(Sources { document: Some(document), ..Sources::default() })?;
     config.envelope = own.envelope;
     config.store = own.store;
-    // A host that joined a real database would take over some of its shards.
+    // Hosts that share a database divide its pending messages among them, so this one would take over real messages.
     if let Some(url) = shared_database(&config).map_err(|error| CliError::Usage(error.to_string()))?
         && !forebay_store::is_empty_database(&url).await.map_err(anyhow::Error::from)?
     {
@@ -164,6 +168,7 @@ async fn measure(host: &RunningApp, load: &Load, seconds: u32) -> Result<Vec<Che
         env::sleep(STARTUP_POLL_INTERVAL).await;
     }
     let arrivals = load.run(&clients, seconds).await?;
+    // These are the host's own records of its longest waits. The host is new, so all of them are from this test.
     let gaps = client.get("/api/v1/shards?gap_hours=2").await?.field("gaps")?.json()?;
     Ok(judge(&gaps, &arrivals, seconds.into()))
 }
@@ -186,7 +191,8 @@ fn judge(api::ServiceGaps { envelope, items }: &api::ServiceGaps, arrivals: &Arr
         Check::new("messages_per_second", arrivals.messages / seconds, at_least(load.messages_per_second)),
         Check::new("steps_per_second", arrivals.steps / seconds, at_least(load.steps_per_second)),
         Check::new("kib_per_second", arrivals.bytes / 1_024 / seconds, at_least(load.kib_per_second)),
-        // With more permits, the lanes of the backlog would not have had the worst case.
+        // This checks the test itself. If the tenant with the backlog has had more requests in flight than it is
+        // guaranteed, its lanes have not met the worst case.
         Check::new("permits_per_tenant", arrivals.keys_in_flight_max, Bound::AtMost(load.permits_per_tenant.into())),
         Check::new("discovery_ms", highest(|window| window.discovery_max_ms), Bound::AtMost(discovery_ms)),
         Check::new("service_gap_ms", highest(|window| window.gap_max_ms), Bound::AtMost(service_gap_ms)),

@@ -278,7 +278,11 @@ impl ApiResponse {
         Ok(Self { body: serde_json::to_vec(&fields).map_err(anyhow::Error::from)?.into() })
     }
 
-    /// Deserializes the body as JSON. Half of a surrogate pair is replaced only if `T` cannot hold it.
+    /// Deserializes the body as JSON.
+    ///
+    /// A flow in JavaScript can produce a string with half of a surrogate pair, which JSON allows but a Rust string
+    /// cannot hold. Such halves are replaced only if parsing fails, so that a `T` which keeps raw JSON gets them
+    /// unchanged.
     pub(super) fn json<T: DeserializeOwned>(&self) -> Result<T, CliError> {
         serde_json::from_slice(&self.body)
             .or_else(|_| serde_json::from_slice(&forebay_core::json::well_formed(&self.body)))

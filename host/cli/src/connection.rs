@@ -186,6 +186,9 @@ async fn connect(target: &Target, link: LinkArguments) -> Result<(), CliError> {
         env::sleep(POLL_INTERVAL).await;
         let Some(response) = client.find(target.query("").as_str()).await? else { continue };
         let connection: Connection = response.json()?;
+        // The tenant may have been connected before, so only a new time shows that the link was used. While the status
+        // is `Connecting`, the packs' flows for a new connection are running, and their result decides whether it is
+        // kept.
         if connection.connected_at == connected_at || connection.status == ConnectionStatus::Connecting {
             continue;
         }

@@ -167,6 +167,9 @@ fn read_trimmed(source: impl Read) -> io::Result<String> {
 }
 
 /// Asks the host to re-encrypt a batch of credentials, until a request finds nothing that it can re-encrypt.
+///
+/// `change` concerns the *seed key*, the secret from which runs derive their random values and idempotency keys. It is
+/// stored encrypted like a credential.
 async fn rekey(host: &HostArguments, mut change: Option<SeedKeyChange>) -> Result<(), CliError> {
     let client = Client::new(host)?;
     let mut total = 0;

@@ -56,6 +56,8 @@ pub(super) async fn run(Arguments { pack, step, lease, host }: Arguments) -> Res
         let Some(step) = step else { break client.get(&path).await? };
         let response = client.post_json(&path, &api::CutoverRequest { step, lease_ms: lease }).await?;
         let status: api::Cutover = response.json()?;
+        // Events that only legacy workers could claim have no runs. The backfill creates those, and remains the next
+        // step until none is missing.
         if step != CutoverStep::Backfill || status.next_step != step {
             break response;
         }

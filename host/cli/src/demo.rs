@@ -1,8 +1,8 @@
 //! `forebay demo`: a guided tour with a real host, which is killed twice.
 //!
 //! The demo needs nothing but this binary. It embeds the `checkout` example, runs a [`host`] as a child process, and
-//! plays the shop that sends [`webhooks`] and the [`apis`](forebay_authoring::demo::apis) that the connector calls. Each part of the [`tour`] checks
-//! what it prints, and fails if the host behaves differently.
+//! plays the shop that sends [`webhooks`] and the [`apis`](forebay_authoring::demo::apis) that the connector calls.
+//! Each part of the [`tour`] checks what it prints, and fails if the host behaves differently.
 
 mod host;
 mod tour;

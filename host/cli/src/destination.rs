@@ -229,6 +229,8 @@ fn destination_table(destinations: &[DestinationStatus]) -> String {
             &display_or(&settings.map(|settings| &settings.url), NONE),
             &display_or(&settings.map(|settings| &settings.ordering), NONE),
             &settings
+                // Without a configured limit, the host adapts the number of messages in flight to the destination's
+                // load.
                 .map_or(NONE.to_owned(), |settings| display_or(&settings.in_flight_messages, "adaptive").to_string()),
             &display_or(&settings.map(|settings| &settings.weight), NONE),
         ]);
@@ -279,6 +281,8 @@ fn format_destination(destination: &DestinationStatus) -> String {
     let permanent_statuses = settings.and_then(|settings| join_any(settings.permanent_statuses.as_ref()?, ", "));
     let redirect_hosts = settings.and_then(|settings| join_any(&settings.redirect_hosts, ", "));
     let trusted_packs = settings.and_then(|settings| join_any(&settings.trusted_packs, ", "));
+    // A SQL destination keeps a *receipt* of each write for this many days, by which a retry skips a write that has
+    // been applied. With 0 days there are none.
     let writes = settings
         .and_then(|settings| settings.receipt_days)
         .map(|days| if days > 0 { "exactly once" } else { "at least once" });

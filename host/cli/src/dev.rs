@@ -1,8 +1,8 @@
 //! `forebay dev`: a watch loop for pack development, with an in-process host.
 //!
-//! Saving a file rebuilds and activates the pack, resends the last fixture and prints what its runs do. If the build fails,
-//! the previous generation stays active. [`DevState`] makes the decisions; this module runs the event loop and performs
-//! the I/O.
+//! Saving a file rebuilds and activates the pack, resends the last *fixture*, which is a file with a sample input, and
+//! prints what its runs do. If the build fails, the previous *generation*, or installed version, stays active.
+//! [`DevState`] makes the decisions; this module runs the event loop and performs the I/O.
 
 mod build;
 mod deliver;
@@ -149,7 +149,8 @@ struct DevSession {
     builders: Vec<Arc<Builder>>,
     destinations: DevDestinations,
     sender: FixtureSender,
-    /// A send also holds this lock, so that the outputs of fixtures and runs do not interleave.
+    /// Prints what the host's runs do. A send also holds this lock, so that the outputs of fixtures and runs do not
+    /// interleave.
     follower: Arc<Mutex<Follower>>,
     build_tx: mpsc::Sender<BuildResult>,
     generates_secrets: bool,
@@ -184,6 +185,7 @@ impl DevSession {
         let data = setup::create_data_dir(&data).map_err(|error| {
             CliError::Failed(format!("failed to create {}: {error}. Choose another with --data", data.display()))
         })?;
+        // The data directory may be inside a pack's directory, and the host's writes must not cause builds.
         packs.iter_mut().for_each(|pack| pack.watcher.ignore(&data));
         let manifests = || packs.iter().filter_map(|pack| pack.manifest.as_ref());
         let destinations = DevDestinations::new(&Vec::from_iter(manifests().map(Arc::as_ref)), &args.destinations)?;
@@ -224,11 +226,14 @@ impl DevSession {
             credentials: running.credentials(),
             public_url,
             tenant,
+            // Some fixtures are played in memory instead of on the host, but not if the author has chosen real
+            // destinations.
             may_simulate: args.config.is_none() && destinations.are_local(),
             env,
         };
         let follower = Arc::new(Mutex::new(Follower::new(Arc::clone(&client), admin_flag).await?));
         let follower_task = AbortOnDropHandle::new(env::spawn("dev follower", follow::run(Arc::clone(&follower))));
+        // The data outlives a session, so packs that are no longer watched may still be active and own the same routes.
         if args.data.is_none() && args.config.is_none() {
             deactivate_all_but(&client, &Vec::from_iter(manifests().map(|manifest| &manifest.name))).await?;
         }
@@ -293,6 +298,8 @@ impl DevSession {
             tokio::select! {
                 () = signals.next() => return Ok(()),
                 Some(BuildResult { pack, outcome, inputs, started_at }) = build_rx.recv() => {
+                    // The build may have imported files from outside the pack's directory. They are watched too, and
+                    // count as changed if they were saved after the build began.
                     self.packs[pack].watcher.add(inputs, started_at);
                     actions = self.finish_build(&mut state, pack, outcome).await;
                 }
@@ -433,7 +440,9 @@ fn load_config(args: &Arguments, document: Option<serde_json::Value>) -> Result<
         flags: vec![
             flag("--intake", "intake.listen", &args.intake),
             flag("--admin", "admin.listen", &args.admin),
-            // A flow whose journal replay fails should do so during development, not after a restart in production.
+            // After a restart, a waiting flow is rebuilt by executing it again with its recorded responses, which fails
+            // if it is not deterministic. This forces such a replay after every wait, so that the fault shows during
+            // development.
             flag("forebay dev", "inbound.replay_percent", "100"),
         ],
     })?;
@@ -472,6 +481,8 @@ fn stdin_lines() -> io::Result<mpsc::Receiver<String>> {
 
 /// Handles a request to the local receiver, which stands in for destinations, by printing it.
 async fn print_delivery(uri: Uri, body: Bytes) -> (StatusCode, String) {
+    // The request is a SQL statement for a destination that has no database. It is refused, so that the flow does not
+    // go on with an empty result.
     if let Some(call) = uri.path().strip_prefix(destinations::NO_DATABASE_PATH) {
         let reason = destinations::describe_missing_database(call.split('/').next().unwrap_or(call));
         print_line(&format!("  {reason}"));

@@ -54,6 +54,8 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
     let launch = LaunchOptions { data: args.data, secrets: args.secrets, packs: args.packs };
     let mut findings = checks::doctor(Config::load(&sources), &launch).await;
     if let Some(admin) = &args.admin {
+        // A running host locks its SQLite database, which the checks report as a warning with the advice to pass
+        // `--admin`. That has been done, so the lock is expected.
         if let Some(lock) = findings.iter_mut().find(|finding| finding.name == DATABASE_LOCK_CHECK) {
             *lock = Finding::ok(DATABASE_LOCK_CHECK, format!("{}, so it was not inspected", lock.detail));
         }

@@ -1,4 +1,8 @@
 //! `forebay event`: inspects, prioritizes and verifies events.
+//!
+//! An *event* is the stored record of a webhook, a schedule's tick, a flow's input or a *signal*. A signal starts no
+//! flow, but ends the wait of a run. The *dedup key* identifies a webhook that its provider sends again, and the
+//! *anomalies* say how it differs from what its route expects.
 
 mod fixture;
 mod parked;
@@ -107,6 +111,7 @@ fn event_table(events: &[api::EventSummary]) -> String {
     let mut table =
         Table::new(["EVENT", "RECEIVED", "TENANT", "ROUTE", "TYPE", "STATUS", "BYTES", "DEDUP KEY", "ANOMALIES"]);
     for event in events {
+        // A signal has no run whose status could be shown, so the column says what has become of it.
         let signal = event.signal.as_ref().map(|signal| format!("signal {}", signal.state));
         table.row([
             &event.id,
@@ -140,6 +145,7 @@ fn format_event(event: &api::EventDetail) -> String {
         ("content-type", Some(&event.content_type)),
         ("sha256", Some(&event.payload_sha256)),
     ]);
+    // The only run of a signal is a placeholder.
     if event.signal.is_none() {
         for item in &event.runs {
             let _ = write!(text, "\n{}", format_execution(item));
@@ -156,6 +162,7 @@ fn format_event(event: &api::EventDetail) -> String {
         );
     }
     text.push_str(&format_headers_and_body(&event.headers, &event.body));
+    // A *variant* is a duplicate that has the event's dedup key, but differs from it. It is stored, but never run.
     for variant in &event.variants {
         let fields = format_fields(&[
             ("variant", Some(&variant.received_at)),

@@ -59,7 +59,8 @@ impl CliError {
             CliError::OutputClosed => return 0,
         };
         let mut text = format!("forebay: {}", sanitize_multiline(&message));
-        // The reason why a service has not started must show in `journalctl -p err`.
+        // The reason why a service has not started must show in `journalctl -p err`. systemd takes the prefix `<3>` as
+        // the priority of an error.
         if forebay_server::telemetry::is_stderr_journal() {
             text = format!("<3>{}", text.replace('\n', "\n<3>"));
         }
@@ -71,8 +72,9 @@ impl CliError {
 
 /// Ends the process with this exit code, without running the destructors of C++ statics.
 ///
-/// After a forced shutdown or an interrupted start, shard threads may still be in RocksDB. A normal exit would destroy
-/// its global mutexes under them, and the process would abort instead of reporting its code.
+/// A host indexes its pending messages in RocksDB, on threads that may still be running after a forced shutdown or an
+/// interrupted start. A normal exit would destroy RocksDB's global mutexes under them, and the process would abort
+/// instead of reporting its code.
 pub(super) fn exit_now(code: u8) -> ! {
     #[expect(unsafe_code, reason = "the standard library has no `_exit`")]
     unsafe extern "C" {

@@ -74,7 +74,8 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
     }
     let provider = &args.provider;
     let data = &args.host.data;
-    // A running host would pick up the new secrets, and reject its webhooks.
+    // Fail before any secret is written if a host is using this directory. It would pick up the new secrets, and reject
+    // its webhooks.
     forebay_store::check_unlocked(data)?;
     let mut secrets = ImportedSecrets { directory: data.join("secrets"), replaced: Vec::new() };
     let signing = "forward-signing";
@@ -82,12 +83,15 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
     let document = args.to_document(&targets, signing);
     let text = format!("{FILE_HEADER}{}", to_toml(&document));
     let config = serve::load_config(Sources { document: Some(document), ..args.host.sources() })?;
+    // Loading has turned the `[forward]` table into a built-in pack, whose route says which secrets the provider needs.
     for route in config.forwards.iter().flat_map(|pack| &pack.manifest.routes) {
         if let Some(name) = route.verification.secret() {
             secrets.require(name.as_str(), SECRET_ENV_VAR)?;
         } else if std::env::var_os(SECRET_ENV_VAR).is_some() {
             eprintln!("warning: `plain` accepts requests from anyone, and ignores {SECRET_ENV_VAR}");
         }
+        // Some providers verify the URL with a *handshake* before they send webhooks, which can need a token of its
+        // own.
         let token = route.handshake.as_ref().and_then(Handshake::secret);
         if let Some(file) = token.map(|name| secrets.directory.join(name.as_str())).filter(|file| !file.exists()) {
             return Err(CliError::Usage(format!("missing secret: write the handshake's token to {}", file.display())));
@@ -164,7 +168,8 @@ impl Target {
         Ok(Self { name, url: url::parse(url)? })
     }
 
-    /// Returns the networks to allow because the operator has named an address explicitly.
+    /// Returns the networks to allow because the operator has named an address explicitly. A host otherwise refuses to
+    /// send to private addresses.
     fn networks(&self) -> Vec<String> {
         let host = self.url.host().unwrap_or_default();
         match host.trim_matches(['[', ']']).parse() {

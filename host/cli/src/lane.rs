@@ -3,6 +3,9 @@
 //! A *lane* is one tenant's queue of messages to one destination. Its *gate* is the operator's setting: open, paused or
 //! closed. Its *circuit* is a circuit breaker, which the host trips when the destination keeps failing. A *gap* is the
 //! time for which a ready lane has waited for service, and the configuration's `[envelope]` sets a bound on it.
+//!
+//! Lanes belong to *shards*, the partitions of the pending messages, and a host can list only the lanes of the shards
+//! that it owns. Gates are in the database, so every host lists all of them.
 
 use std::fmt::Write;
 use std::str::FromStr;
@@ -149,6 +152,10 @@ fn lane_table(lanes: &api::Lanes) -> String {
     table.render() + &footer(lanes)
 }
 
+/// Formats the longest waits of lanes, and whether they have met their bounds.
+///
+/// *Discovery* is the time that the shard takes to notice that a lane is ready, which comes before the gap. The bounds
+/// are promised only for a load within the envelope, so the last column says how the load has exceeded that.
 fn gap_table(api::ServiceGaps { envelope, items }: &api::ServiceGaps) -> String {
     let mut table = Table::new(["LONGEST GAP", "DISCOVERY", "LANE", "SHARD", "FROM", "CLAIMS", "BOUNDS", "LOAD"]);
     for window in items {
@@ -172,6 +179,7 @@ async fn show(target: LaneSelector, host: &HostArguments) -> Result<(), CliError
     let query = query(target.tenant, Some(target.destination));
     let response = Client::new(host)?.get(query.as_str()).await?;
     let lanes: api::Lanes = response.json()?;
+    // If other hosts own shards, the lane may be on one of those, so an empty list does not show that it is missing.
     if !host.json && lanes.items.is_empty() && lanes.gates.is_empty() && lanes.remote_shards.is_empty() {
         let reason = format!("no lanes for destination {name} on this host: no messages have been emitted to it");
         return Err(CliError::NotFound(reason));
@@ -182,6 +190,8 @@ async fn show(target: LaneSelector, host: &HostArguments) -> Result<(), CliError
     })
 }
 
+/// Says why a lane allows as many requests in flight as it does. Unless that number is fixed, the host adapts it to the
+/// destination's responses.
 fn explain_limit(reason: LimitReason) -> &'static str {
     match reason {
         LimitReason::Ordered => "because the lane is ordered",

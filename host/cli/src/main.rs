@@ -173,8 +173,8 @@ fn main() -> ExitCode {
         Ok(()) => 0,
         Err(error) => error.report(),
     };
-    // The runtime is not dropped, which would wait for tasks that ignored cancellation. After a forced shutdown, shard
-    // threads also still use its timers.
+    // The runtime is not dropped, which would wait for tasks that ignored cancellation. After a forced shutdown, the
+    // threads that schedule messages also still use its timers.
     exit::exit_now(code)
 }
 

@@ -188,6 +188,8 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
         }
         Command::Redrive { selection: SelectionArguments { id: Some(id), host, .. }, include_cancelled } => {
             let client = Client::new(&host)?;
+            // The API redrives only batches and returns counts, so this sends a batch of one and then fetches the
+            // message.
             apply_one(&client, redrive_query(include_cancelled).as_str(), id).await?;
             client.get(&format!("/api/v1/messages/{id}")).await?.print(&host, format_message)
         }
@@ -221,6 +223,8 @@ pub(super) fn message_table(messages: &[api::MessageSummary]) -> String {
 }
 
 /// Returns the next attempt time of a pending message, if it differs from the due time.
+///
+/// The due time is what the sender has asked for, and `eligible_at` also includes the backoff after a failure.
 fn next_attempt(message: &api::MessageSummary) -> Option<Timestamp> {
     let is_pending = matches!(message.state, MessageState::Scheduled | MessageState::RetryWait);
     (is_pending && message.eligible_at != message.due_at).then_some(message.eligible_at)
@@ -244,10 +248,12 @@ fn format_attempts(attempts: &[api::Attempt]) -> String {
     format!("\n{}", table.render())
 }
 
-/// Formats a message. Only the response to `show` has a diagnosis.
+/// Formats a message. Only the response to `show` has a diagnosis, which explains why it has not been sent.
 fn format_message(api::DiagnosedMessage { message, diagnosis }: api::DiagnosedMessage) -> String {
     let diagnosis = diagnosis.as_ref();
     let summary = &message.summary;
+    // An *action* is a message that a pack has addressed to itself, such as a timer. When it is due, it is *handed off*
+    // as a run instead of being sent.
     let action = message.action.as_ref();
     let uncertain = format!("{} with an unknown outcome", plural(message.uncertain_attempts, "attempt"));
     let mut text = format_fields(&[
@@ -266,11 +272,13 @@ fn format_message(api::DiagnosedMessage { message, diagnosis }: api::DiagnosedMe
         ("why", optional(&diagnosis.map(|diagnosis| &diagnosis.explanation))),
         ("advice", optional(&diagnosis.and_then(|diagnosis| diagnosis.advice.as_ref()))),
         ("shard", optional(&diagnosis.map(|diagnosis| diagnosis.shard.0))),
+        // This counts the message's reschedules and redrives, and has nothing to do with the version of a pack.
         ("generation", Some(&summary.generation)),
         ("attempt", Some(&summary.attempt)),
         ("due", Some(&summary.due_at)),
         ("next attempt", optional(&next_attempt(summary))),
         ("expires", optional(&summary.expire_at)),
+        // The time at which the start of an attempt was recorded.
         ("admitted", optional(&message.admitted_at)),
         ("last status", optional(&message.status)),
         ("last error", optional(&message.error)),

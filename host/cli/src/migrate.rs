@@ -1,6 +1,9 @@
 //! `forebay migrate`: applies schema migrations, creates missing runs and repairs counters.
 //!
 //! Works on a shared database, or on a data directory that is not in use. With `--to`, it moves the latter to a server.
+//!
+//! Every stored event should have a run in the queue, and one that has none is *uncovered*. The *counters* cache the
+//! number of rows in each state. *Blobs* are large response bodies, which are kept outside the database.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -110,6 +113,7 @@ async fn move_to(args: &StoreArguments, target: Option<DatabaseUrl>) -> Result<(
             eprintln!("{stage}: {done}{}", total.map(|total| format!(" of {total}")).unwrap_or_default());
         }
     };
+    // Without a configured object store, the blobs stay in the data directory, and none is copied.
     let copy_blobs = async |blobs: &StoredBlobs| match location {
         Some(location) => import_blobs(blobs, &args.data, location, &progress).await,
         None => Ok(0),
@@ -138,6 +142,8 @@ async fn move_to(args: &StoreArguments, target: Option<DatabaseUrl>) -> Result<(
              or cancel the runs that need them"
         ));
     }
+    // A *shard* is a partition of the pending messages that only one host sends from. The move keeps the number of
+    // shards, which may be too small for several hosts.
     if shards < store::SERVER_SHARDS_DEFAULT {
         steps.push(format!(
             "only {} can send messages: before you start more, run `forebay shard resize {}` on the new database",
@@ -156,6 +162,9 @@ async fn move_to(args: &StoreArguments, target: Option<DatabaseUrl>) -> Result<(
 }
 
 /// Extracts the route rules from a stored manifest. Returns an empty map if it cannot be parsed.
+///
+/// The repair needs them to queue a missing run as its route would have. It takes one priority for each route, so a
+/// route that chooses the priority by a value in the request gets its fallback.
 fn route_rules(manifest: &str) -> BTreeMap<RouteName, RouteRules> {
     let routes = parse_manifest(manifest).map(|manifest| manifest.routes).unwrap_or_default();
     let rules = routes.into_iter().map(|route| {

@@ -17,7 +17,8 @@ pub(super) const NONE: &str = "–";
 /// Writes text or JSON to standard output. Control characters that are still in it are escaped.
 pub(super) fn print(text: &str) -> io::Result<()> {
     let mut stdout = io::stdout().lock();
-    // JSON can have a carriage return only as whitespace.
+    // A carriage return would let text overwrite its own line on a terminal. JSON can have one only as whitespace,
+    // where an escape would be invalid, so it becomes a space.
     stdout.write_all(escape_controls(&text.replace('\r', " "), "\n").as_bytes())?;
     stdout.flush()
 }
@@ -99,7 +100,7 @@ pub(super) fn format_headers_and_body(headers: &[api::HeaderValue], body: &api::
     text
 }
 
-/// Formats a generation as `orders@3`.
+/// Formats a generation, which is an installed version of a pack, as `orders@3`.
 pub(super) fn format_generation(pack: &PackName, number: GenerationNumber) -> String {
     format!("{pack}@{number}")
 }

@@ -134,6 +134,7 @@ fn read_file(file: &std::path::Path) -> Result<Vec<u8>, CliError> {
 fn format_destination(destination: &forebay_api::DeclaredDestination) -> String {
     let forebay_api::DeclaredDestination { name, url, hosts, timeout_ms, statements, .. } = destination;
     let mut details = Vec::from_iter(url.iter().map(|url| format!("url {url}")));
+    // `hosts` are the servers outside the destination's URL that the pack may call. They never get its credential.
     details.extend((!hosts.is_empty()).then(|| format!("without a credential: {}", hosts.join(" "))));
     details.extend(timeout_ms.map(|timeout| format!("timeout {timeout} ms")));
     details.extend(join_any(statements.keys(), " ").map(|names| format!("statements {names}")));

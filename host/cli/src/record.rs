@@ -2,6 +2,9 @@
 //!
 //! A *record* is a value that a pack's flows keep under a key, for one tenant. The *state* of a source, which is the
 //! object that some events are about, is stored as a record of a separate kind.
+//!
+//! Applications can follow the changes to a pack's records through a *feed*. A deleted record leaves a *tombstone*, a
+//! third kind of record, through which the deletion appears there.
 
 use clap::{Args, Subcommand};
 use forebay_api as api;
@@ -135,6 +138,7 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
     }
 }
 
+/// Repeats the deletion until no record is left, because the host deletes only one page for each request.
 async fn delete_prefix(owner: &OwnerArguments, prefix: &str) -> Result<(), CliError> {
     let client = Client::new(&owner.host)?;
     let query = owner.query("/api/v1/records").param("prefix", Some(prefix));

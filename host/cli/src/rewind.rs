@@ -3,6 +3,9 @@
 //! A *rewind* is the loss of the database's latest commits, as after a restore or a failover to a lagging replica.
 //! During a *hold*, hosts accept input but run and send nothing, so that the operator can first review what would be
 //! repeated.
+//!
+//! A restore also brings back the API tokens that were revoked after the backup. Hosts therefore refuse all API tokens
+//! until the operator resumes them, with the admin token from the configuration.
 
 use clap::Args;
 use forebay_api as api;
@@ -48,6 +51,7 @@ pub(super) async fn run(
     // `None` leaves the hold as it is.
     let held = (hold || release).then_some(hold);
     let response = match (held, acknowledge) {
+        // Without a change to make, the report is read from the host's statistics.
         (None, None) if !resume_tokens => client.get("/api/v1/stats").await?.field("rewinds")?,
         _ => client.patch("/api/v1/rewinds", &api::RewindsUpdate { held, acknowledge, resume_tokens }).await?,
     };

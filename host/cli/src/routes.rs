@@ -53,6 +53,8 @@ fn format_routes(Routes { items, .. }: Routes) -> String {
     let mut table = Table::new(["URL", "PACK", "VERIFICATION", "SECRET"]);
     let mut problems = String::new();
     for route in &items {
+        // An *app* is a provider to which tenants connect their accounts. Its route is shared by all tenants, and is
+        // verified with the app's secret instead of a tenant's.
         let secret = route.app.as_ref().map_or_else(|| display_or(&route.secret, NONE), |app| format!("app {app}"));
         table.row([&route.url, &route.pack, &route.verification, &secret]);
         problems.extend(route.problem.iter().map(|problem| format!("\nroute {}: {}\n", route.name, sanitize(problem))));
@@ -67,6 +69,7 @@ fn format_rejections(Rejections { items }: Rejections) -> String {
     items.into_iter().map(format_rejection).collect::<Vec<_>>().join("\n")
 }
 
+/// Formats one entry, which stands for `count` similar requests. Its route and tenant may be unknown.
 fn format_rejection(entry: Rejection) -> String {
     let route =
         entry.route.map(|route| entry.tenant.map_or_else(|| route.to_string(), |tenant| format!("{tenant}/{route}")));

@@ -165,6 +165,8 @@ pub(super) enum RunSearch {
 
 impl RunSelection {
     /// Returns the options that must accompany `--key`, because the same key can identify unrelated things (ERA-5).
+    ///
+    /// For example, `42` may be a customer on one route and an order on another, and a bulk command would change both.
     pub(super) fn missing_for_key(&self) -> Option<&'static str> {
         let is_vague = self.key.is_some() && (self.key_kind.is_none() || self.runs.flow.is_none());
         is_vague.then_some("--key-kind and --flow")
@@ -175,6 +177,8 @@ impl RunSelection {
         if event_type.is_none() && key.is_none() {
             return RunSearch::Runs(runs.into_query());
         }
+        // Only events can be searched by type or key. Clap has refused the filters in `RUNS_ONLY` together with those,
+        // so nothing is lost here.
         let RunFilter { scope, pack, flow, status, failure, tag, .. } = runs;
         let events = EventFilter { scope, pack, route: flow, event_type, key, key_kind, signal: None };
         RunSearch::Events(events.into_query().param("status", status).param("failure", failure).param("tag", tag))

@@ -1,4 +1,8 @@
 //! `forebay secret`: stores a tenant's secrets. They are never taken as arguments.
+//!
+//! A *secret* verifies a provider's webhooks or signs outgoing messages. It can have several values, so that the old
+//! and the new one both work during a rotation. An argument would show in the shell's history and the list of
+//! processes.
 
 use clap::{Args, Subcommand};
 use forebay_api::{SecretValues, StoredSecret};
@@ -89,6 +93,7 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
 fn secret_table(secrets: &[StoredSecret]) -> String {
     let mut table = Table::new(["SECRET", "VALUES", "KEY", "CHANGED"]);
     for StoredSecret { name, values, key_id, changed_at } in secrets {
+        // The host reports no values if it cannot decrypt them. `key_id` names the key that they are encrypted with.
         let values = if *values == 0 { "unreadable".to_owned() } else { values.to_string() };
         table.row([&name, &values, &display_or(key_id, NONE), &changed_at]);
     }

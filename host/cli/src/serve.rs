@@ -110,14 +110,17 @@ pub(super) async fn serve(
             StartError::Configuration(_) => CliError::Usage(error.to_string()),
             _ => CliError::Failed(error.to_string()),
         })?,
-        // Aborting startup is safe: nothing has been admitted, and startup tolerates a crash at any point.
+        // Aborting startup is safe: no work has been accepted, and startup tolerates a crash at any point.
         () = signals.next() => return Ok(()),
     };
     started(&running);
+    // The host rebuilds itself if its database loses commits, as in a failover. If the signal arrives during that,
+    // there is nothing to shut down.
     let Some(running) = running.serve_until(signals.next()).await else { return Ok(()) };
     notify_systemd(NotifyState::Stopping);
     tracing::info!("shutting down; send a second signal to exit immediately");
     let shutdown = async {
+        // This clock starts at zero, so the export of traces gets what the shutdown has left of the timeout.
         let clock = Env::system().clock;
         let result = running.shutdown(timeout).await;
         if let Some(traces) = traces {
@@ -136,7 +139,8 @@ pub(super) async fn serve(
 
 /// Starts a host. With a `retry_delay`, tries again for as long as the store fails.
 ///
-/// Docker and Kubernetes wait longer and longer before they restart a process that keeps exiting (PRG-2).
+/// Exiting instead would delay the recovery from an outage, because Docker and Kubernetes wait longer and longer before
+/// they restart a process that keeps exiting (PRG-2).
 async fn start(config: Config, launch: LaunchOptions, retry_delay: Option<Duration>) -> Result<RunningApp, StartError> {
     loop {
         let result = Box::pin(App::start(config.clone(), launch.clone())).await;

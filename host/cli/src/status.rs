@@ -1,4 +1,7 @@
 //! `forebay status`: counts runs and messages by state, or prints another report on the host.
+//!
+//! A *run* is one job of a flow, a *message* is a queued outgoing request, and *requests* are those whose responses
+//! flows await. The counts normally come from counters in the database, and `--exact` checks those against the rows.
 
 mod retention;
 mod shards;
@@ -58,6 +61,8 @@ pub(super) async fn run(Arguments { report, exact, pack, host }: Arguments) -> R
     match report {
         None => {
             let query = Query::new("/api/v1/stats").param("exact", exact.then_some(true)).param("pack", pack);
+            // A *rewind*, the loss of commits in a restore or a failover, needs an operator's attention, and so is
+            // printed first.
             client.get(query.as_str()).await?.print(&host, |report: api::StatsReport| {
                 format_table(&report.rewinds.findings()) + &format_stats(&report.stats)
             })
@@ -115,6 +120,8 @@ fn format_stats(stats: &api::Stats) -> String {
     for (state, count) in runs {
         table.row([&"runs", &state, &count]);
     }
+    // These queued runs cannot start: they are behind a run that must finish first, or the host makes them wait, for
+    // example because their tenant is disabled.
     for (reason, count) in [("earlier_run", blocked), ("hold", held)] {
         table.row([&"queued for", &reason, &count]);
     }
@@ -123,10 +130,14 @@ fn format_stats(stats: &api::Stats) -> String {
             table.row([&kind, &state, &count]);
         }
     }
+    // These runs need only a free executor: queued ones, retries whose delay has elapsed, and running ones whose lease
+    // has expired.
     for (state, count) in [("ready", claimable.ready), ("due", claimable.due), ("stale", claimable.stale)] {
         table.row([&"claimable", &state, &count]);
     }
     let Some(exact) = exact else { return table.render() };
+    // A *projection* coalesces the events about one object into one active and one queued run. An *uncovered* event has
+    // no run at all.
     for (kind, state, count) in
         [("projections", "queued", exact.queued), ("events", "uncovered", exact.uncovered_events)]
     {

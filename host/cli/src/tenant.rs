@@ -150,6 +150,7 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
         Command::Show { name: Some(name), host, .. } => {
             Client::new(&host)?.get(&format!("/api/v1/tenants/{name}")).await?.print(&host, format_tenant)
         }
+        // The API has one request that creates or changes a tenant, so this first checks that the name is free.
         Command::Create(args) => match args.target.find().await? {
             Some(Tenant { name, state, .. }) => {
                 Err(CliError::Conflict(format!("tenant `{name}` already exists ({state})")))
@@ -174,6 +175,8 @@ async fn set(args: &SetArguments, state: Option<TenantState>) -> Result<(), CliE
     response.print(&args.target.host, format_tenant)
 }
 
+/// Reports progress while the host deletes the tenant's data in the background. The tenant disappears once that is
+/// done.
 async fn follow_erasure(target: &Target) -> Result<(), CliError> {
     let name = &target.name;
     let mut shown = String::new();
@@ -209,9 +212,12 @@ fn format_tenant(tenant: Tenant) -> String {
         ("weight", Some(&tenant.weight)),
         ("packs", Some(&format_packs(&tenant))),
         ("stored MiB", Some(&mib)),
+        // Blobs are large response bodies, which are kept in the object store.
         ("of which blobs", Some(&format_mib(tenant.storage.blob_bytes))),
         ("stored rows", Some(&rows)),
+        // How much of the storage quota is used. From `reached` on, the host refuses new work for the tenant.
         ("quota", Some(&tenant.storage.level)),
+        // The unfinished messages that an application has queued through the send API.
         ("unfinished sends", Some(&tenant.storage.backlog)),
         ("deleted", optional(&tenant.erasure.as_ref().map(|erasure| erasure.started_at))),
         ("erased", optional(&tenant.erasure.as_ref().map(format_erasure))),

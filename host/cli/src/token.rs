@@ -1,4 +1,7 @@
 //! `forebay token`: manages API tokens.
+//!
+//! A token authenticates requests to the admin API. Its *roles* say what it may do, and it is limited to one tenant or
+//! valid for all. The host stores only a hash, so creating a token is the only time that it is shown.
 
 use std::time::Duration;
 

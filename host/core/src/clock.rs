@@ -13,7 +13,11 @@
 //! message, waits until both times have reached it.
 //!
 //! A jump of the clock that the store uses is only *approved* here. It is accepted once the store has shifted the
-//! stored ends of all delays by the size of the jump, and has recorded the jump (TL-15).
+//! stored ends of all delays by the size of the jump, and has recorded the jump (TL-15). The *store* is the host's
+//! database, and its clock is the database server's if hosts share that, and otherwise the host's own.
+//!
+//! Hosts that share a database each keep a *heartbeat* there: an expiry time that they renew, with the size of any jump
+//! that they have pending. That is how a host learns what the others believe.
 //!
 //! ```text
 //!            the clock jumps                    it has lasted, a second clock agrees, or an operator accepts it
@@ -123,7 +127,7 @@ pub struct ClockJumps {
     store_clock: Option<ClockName>,
     history: JumpHistory,
     /// The size of a jump of the store's clock that the store may have accepted, even if the jump has been undone
-    /// since.
+    /// since. Another host can accept it at any moment, so this stays set until `follow_store` has seen the history.
     unsettled_ms: Option<i64>,
 }
 
@@ -243,7 +247,8 @@ impl ClockJumps {
         WallTime { trusted: reading.shown.shifted(-jump_ms), shown: reading.shown }
     }
 
-    /// Makes the first reading of a clock count as a jump of `jump_ms`, which happened before this host started.
+    /// Makes the first reading of a clock count as a jump of `jump_ms`, which happened before this host started. The
+    /// host thus distrusts the new time as its peers do, instead of believing its first reading.
     pub fn inherit(&mut self, name: ClockName, reading: Reading, jump_ms: i64) {
         if self.clocks[name as usize].is_some() {
             return;
@@ -276,8 +281,8 @@ impl ClockJumps {
             }
             return;
         }
-        // Records expire by the host's clock. If both clocks have made the jump, the host's must therefore wait until
-        // the store has accepted it.
+        // Records, the values that packs store, expire by the host's clock. If both clocks have made the jump, the
+        // host's must therefore wait until the store has accepted it, which shifts their expiry times too.
         if self.store_clock.is_some() && self.is_joint_jump() {
             return;
         }
@@ -306,6 +311,7 @@ impl ClockJumps {
     }
 
     /// Leaves it to a store with this `history` to accept the jumps of a clock, unless every jump is trusted at once.
+    /// That is so if `accept_after` is zero. No delay is then shifted, and a jump counts as time that has passed.
     pub fn attach_store(&mut self, name: ClockName, history: JumpHistory) {
         self.store_clock = (!self.accept_after.is_zero()).then_some(name);
         self.history = history;
@@ -324,7 +330,9 @@ impl ClockJumps {
         Some((jump, clock.trusted_at(monotonic)))
     }
 
-    /// Returns `true` if the store's time may change, or may have changed without this host's knowledge.
+    /// Returns `true` if the store's time may change, or may have changed without this host's knowledge. Each
+    /// transaction must then look for a newly accepted jump, so that it stores no delay in the old time after the
+    /// others were shifted.
     pub fn is_unsettled(&self) -> bool {
         self.unsettled_ms.is_some()
     }
@@ -365,7 +373,8 @@ impl ClockJumps {
         if jump.approval.is_some() { self.proposal(monotonic) } else { None }
     }
 
-    /// Trusts the new time if the store's `history` ends with the unsettled jump. It may be empty if nothing is new.
+    /// Trusts the new time if the store's `history` ends with the unsettled jump, whichever host has recorded it.
+    /// `history` may be empty if nothing is new.
     pub fn follow_store(&mut self, history: JumpHistory, monotonic: Duration) {
         let Some(name) = self.store_clock else { return };
         let Some(clock) = &mut self.clocks[name as usize] else { return };
@@ -373,7 +382,8 @@ impl ClockJumps {
             && number > self.history.last_number()
         {
             self.history = history;
-            // A host that has started after a jump has had the new time all along.
+            // Only a host that has seen this jump shifts its time. One that has started after the jump has had the new
+            // time all along.
             if self.unsettled_ms.is_some_and(|own| Duration::from_millis(own.abs_diff(jump_ms)) <= JUMP_MIN) {
                 let approval = clock.jump.take().and_then(|jump| jump.approval);
                 let reason = approval.map_or("another host trusts it", |approval| approval.reason);
@@ -420,6 +430,8 @@ impl ClockJumps {
 /// `own` and `shown` are the times of the host and the database. Each heartbeat is its expiry by the database's clock, and
 /// the jump that its host had pending. A heartbeat alone proves nothing, because its jump may have been undone since.
 pub fn jump_before_start(own: Timestamp, shown: Timestamp, heartbeats: &[(Timestamp, i64)]) -> i64 {
+    // A peer's jump is still in effect if taking it back brings the database's clock closer to this host's, and within
+    // `CLOCK_TOLERANCE`, by which clocks may normally differ.
     for &(_, jump_ms) in heartbeats {
         let skew = distance(own, shown.shifted(-jump_ms));
         if skew < distance(own, shown) && skew <= CLOCK_TOLERANCE {
@@ -427,7 +439,8 @@ pub fn jump_before_start(own: Timestamp, shown: Timestamp, heartbeats: &[(Timest
         }
     }
     // No host has recorded a jump. The database's clock has still made one if no heartbeat is near the time that it
-    // shows, while this host's clock is shortly after a heartbeat.
+    // shows, while this host's clock is shortly after a heartbeat. The host's clock then looks like a quick restart,
+    // and the database's is the odd one. Each clock may be off by the tolerance, so they must differ by twice that.
     let is_known = heartbeats.iter().any(|&(until, _)| distance(until, shown) <= CLOCK_TOLERANCE);
     let continues = heartbeats.iter().any(|&(until, _)| (until - CLOCK_TOLERANCE..=until + REBOOT_MAX).contains(&own));
     if continues && !is_known && distance(own, shown) > 2 * CLOCK_TOLERANCE {

@@ -167,7 +167,8 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    /// Returns `true` if the host may run, supersede or dead-letter the WorkItem.
+    /// Returns `true` if the host may run the WorkItem, or end it without running it: because a later event replaces
+    /// it, or because an operator has it marked as failed.
     pub const fn grants_ownership(self) -> bool {
         matches!(self, Self::Transfer | Self::Owned)
     }
@@ -185,7 +186,10 @@ impl LegacyExecution {
         use LegacyStatus::{Dead, Failed, Pending, Processed, Processing, Skipped};
         match (self.owner, self.status) {
             (ExecutionOwner::WorkItem, Skipped) => Verdict::Owned,
+            // The fence sets both the owner and the status. Somebody has changed the status since, so a legacy worker
+            // may have run the Event.
             (ExecutionOwner::WorkItem, _) => Verdict::Refuse,
+            // The WorkItem's first claim has fenced the Event, so somebody has reset its owner.
             _ if epoch > 0 => Verdict::Refuse,
             (_, Pending | Failed) => Verdict::Transfer,
             (_, Processing) if self.claimed_at.is_some_and(|at| at + lease < now) => Verdict::Transfer,
@@ -195,6 +199,10 @@ impl LegacyExecution {
     }
 
     /// Returns the state under which statistics count the Event, or `None` if they count its WorkItem (STA-2).
+    ///
+    /// An Event that both sides can claim must be counted once, normally by the side that owns it.
+    /// `is_active_projection` says that its route keeps only the latest event of a source, and that its WorkItem is the
+    /// one of that source to run. That WorkItem is counted already while the Event is waiting.
     pub fn counted_state(self, is_active_projection: bool) -> Option<WorkState> {
         let is_waiting = matches!(self.status, LegacyStatus::Pending | LegacyStatus::Failed);
         let counts_work_item = self.owner == ExecutionOwner::WorkItem || (is_active_projection && is_waiting);

@@ -4,18 +4,25 @@
 //! which run executes next. A *lane* is a Destination Lane, which queues one tenant's messages to one destination. A
 //! *shard* is a partition of the pending messages, and has one owning host.
 //!
-//! - [`Drr`] shares service over a tree of weighted keys; [`FairShare`] applies it to executors.
+//! An *endpoint* is one destination as used by one tenant. It can have many lanes: *ordered* ones, which send one
+//! message at a time, and unordered ones. An *executor* runs one flow at a time, and a *queue class* is a run's
+//! priority. A *work class* is a category of a shard's own work, such as expiring messages.
+//!
+//! - [`Drr`] (deficit round robin) shares service over a tree of weighted keys; [`FairShare`] applies it to executors.
 //! - [`PermitAllocator`] shares the in-flight limits of a host and its shards between tenants and destinations.
-//! - [`DestinationLane`] decides whether a lane may send; [`Endpoint`] holds the circuit and backoff that lanes share.
-//! - [`SharedLimits`] bound the unordered lanes of an endpoint, and follow its API unless a limit is configured.
+//! - [`DestinationLane`] decides whether a lane may send; [`Endpoint`] holds the circuit breaker and backoff that lanes
+//!   share.
+//! - [`SharedLimits`] bound the unordered lanes of an endpoint together. Unless a limit is configured, they adapt to
+//!   the load that its API can take.
 //! - [`Layout`] assigns executors to queue classes.
-//! - [`assign_shards`] assigns shards to hosts; [`ShardEpoch`] keeps an attempt with its sender when one moves.
+//! - [`assign_shards`] assigns shards to hosts; [`ShardEpoch`] identifies one host's lease of a shard, so that an
+//!   attempt in flight stays with its sender when the shard moves.
 //! - [`WorkScheduler`] picks a shard's next work class; [`ResourcePressure`] limits its claims when resources run low.
 //!
 //! Invariants:
 //! - There is no I/O, clock or randomness: the same calls produce the same decisions.
-//! - The cost of a decision is independent of the number of lanes, except for choosing a ring's start position and for
-//!   shard placement.
+//! - The cost of a decision is independent of the number of lanes, except for choosing where a round robin starts
+//!   and for shard placement.
 
 mod adaptive;
 mod block_reason;

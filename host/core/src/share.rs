@@ -1,7 +1,8 @@
 //! The rule by which tenants share a resource: how much of it each may hold at once (SHR-1, SHR-2).
 //!
 //! The unit is the caller's choice, such as requests, connections or bytes. Nothing is ever taken back from a holder,
-//! and it may hold on for as long as it likes. A request is admitted on any of three grounds:
+//! and it may hold on for as long as it likes. A holder's *weight* is its configured share relative to the others. A
+//! request is admitted on any of three grounds:
 //!
 //! 1. **Spare capacity.** A holder may hold three times what then remains free, multiplied by its weight. One busy
 //!    holder gets 3/4 of the capacity, two settle at 3/7 each, and so on.
@@ -222,6 +223,7 @@ impl<K: Clone + Eq + Hash, P: Clone + Eq + Hash> NestedLedger<K, P> {
 
     /// Returns `true` if `amount` is within the part's guarantee, or is a first request that its holder can afford.
     fn is_entitled(&self, part: &Part<K, P>, amount: u64) -> bool {
+        // A holder without an entry holds nothing, so this is a first request.
         let Some(parts) = self.parts.get(&part.holder) else { return true };
         let holders = &self.holders;
         let holding = holders.holding(&part.holder);

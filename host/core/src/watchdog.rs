@@ -26,7 +26,8 @@ const UNREADY_AFTER: Duration = Duration::from_secs(30);
 /// Longest pause between two repairs. The pause is reset after this long without a stall.
 const REPAIR_BACKOFF_MAX: Duration = Duration::from_secs(600);
 
-/// A stored time must exceed its latest possible value by this much to show that a clock was ahead.
+/// Difference from which the watchdog reports a wrong clock. For example, a lease that ends this much later than any
+/// lease could was written by a clock that was ahead.
 pub const CLOCK_TOLERANCE: Duration = Duration::from_secs(30);
 
 /// A place where due work can be left waiting.
@@ -40,6 +41,9 @@ pub enum Stage {
     Leases,
     /// A run is waiting, although all its steps have finished.
     Steps,
+    // Pending messages are partitioned into shards, each of which one host owns. A new message starts in the outbox
+    // table. The owner *sequences* it, which gives it a position in the shard's *feed* of changed rows. It then applies
+    // the feed to its local *index*, from which it picks the due messages to send.
     /// A shard has no owner.
     Shards,
     /// Messages are in the outbox, but are not sequenced.
@@ -56,6 +60,9 @@ pub enum Stage {
 
 impl Stage {
     /// Returns `true` if a stall is a fault of the host that observes it. All hosts observe the other stages at once.
+    ///
+    /// Only a local stall may make a host unready. If all hosts became unready together, a load balancer would refuse
+    /// webhooks that they could still have stored.
     fn is_local(self) -> bool {
         matches!(self, Self::Outbox | Self::Feed | Self::Messages | Self::Attempts | Self::Reads)
     }
@@ -135,6 +142,8 @@ impl<P: PartialEq> Stopwatch<P> {
 }
 
 /// Spaces out the repairs of a stall that lasts or keeps returning.
+///
+/// A repair is costly: it replaces the host's database connections, and may rebuild a shard's index.
 #[derive(Debug)]
 pub struct RepairBackoff {
     backoff: Backoff,

@@ -1,7 +1,7 @@
 //! The generations, or installed versions of packs, whose code is loaded on this host.
 //!
-//! The supervisor adds and removes them. Executors look up a run's flow here, and schedulers claim only the runs of
-//! generations that are present.
+//! The supervisor, which keeps a host in line with the installed packs, adds and removes them. Executors look up a
+//! run's code here, and schedulers take from the queue only the runs of generations that are present.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -65,6 +65,8 @@ impl Generations {
     }
 
     /// Returns the generations that runs have needed since the previous call.
+    ///
+    /// The supervisor keeps these loaded, and may unload others to free their memory.
     pub fn take_used(&self) -> Vec<(PackName, GenerationNumber)> {
         let loaded = self.loaded.read();
         let used = loaded.iter().filter(|(_, entry)| entry.is_used.swap(false, Ordering::Relaxed));
@@ -77,7 +79,8 @@ impl Generations {
         self.loaded.read().range(range).map(|((_, number), _)| *number).collect()
     }
 
-    /// Returns the union of the queue classes that a pack's loaded generations admit.
+    /// Returns the queue classes, or priorities, that the runs of any of a pack's loaded generations can have. The
+    /// pack's executors are divided between these.
     pub fn queue_classes(&self, pack: &PackName) -> QueueClasses {
         let range = (pack.clone(), GenerationNumber(0))..=(pack.clone(), GenerationNumber(u32::MAX));
         let loaded = self.loaded.read();

@@ -1,7 +1,12 @@
 //! The legacy constructor of a [`WorkItemService`], for custom claim services and Event loaders (OWN-9).
 //!
-//! A custom service is assumed to rely on being its pack's only claimer. Each of its claims is therefore preceded by a
-//! hook that acquires or renews the pack's scheduler lease, unless the service uses distributed claims.
+//! A *WorkItem* is a run's row in the queue, and an *Event* is its stored input. A program that embeds Forebay can
+//! supply its own code for claiming the former and loading the latter. The host's own claims are *distributed*: any
+//! number of hosts may claim at once, and a compare-and-swap on each row decides.
+//!
+//! A custom service may be older than that, so it is assumed to rely on being its pack's only claimer. Each of its
+//! claims is therefore preceded by a hook that acquires or renews the pack's *scheduler lease*, which only one host
+//! holds at a time. That is skipped if the service is marked as safe for distributed claims.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,7 +25,8 @@ use crate::service::{Claims, EventLoader, WorkItemService};
 pub enum ClaimContext {
     /// The row's compare-and-swap alone decides.
     Distributed,
-    /// The claim must take nothing unless this lease is live.
+    /// The service is not marked as safe beside other claimers, so the claim must take nothing unless this lease is
+    /// live.
     Unmarked(SchedulerLease),
 }
 
@@ -30,7 +36,8 @@ pub trait WorkItemClaims: Send + Sync {
     /// Returns the store whose rows it claims.
     fn repository(&self) -> &Store;
 
-    /// Returns `true` if claims return only the requested work types. The supervisor requires this.
+    /// Returns `true` if claims return only the requested work types, such as the runs of events or those of timers.
+    /// The supervisor, which starts each pack's executors, requires this.
     fn honors_work_types(&self) -> bool {
         false
     }
@@ -61,7 +68,10 @@ pub trait WorkItemClaims: Send + Sync {
         self.repository().cutover().renew_scheduler_lease(lease, request.lease_duration, request.now).await
     }
 
-    /// Claims at most the requested rows. A service that cannot make a stale-only claim must return no rows for it.
+    /// Claims at most the requested rows.
+    ///
+    /// A *stale-only* request, which a host makes while it must take on no new work, asks only for rows whose lease has
+    /// expired. A service that cannot make such a claim must return no rows for it.
     ///
     /// # Errors
     ///
@@ -129,11 +139,13 @@ impl Claims for Adapter {
         if self.distributed || self.custom.uses_row_cas() {
             return self.custom.claim(request, ClaimContext::Distributed).await;
         }
+        // The lease is put back only once it is confirmed, so after an error the next claim acquires it afresh.
         let held = self.leases.lock().remove(&request.pack);
         let lease = match held {
             Some(lease) if self.custom.renew_lease(&request, lease.clone()).await? => Some(lease),
             Some(_) | None => self.custom.acquire_lease(&request, self.owner).await?,
         };
+        // Another host is the pack's claimer.
         let Some(lease) = lease else { return Ok(Vec::new()) };
         self.leases.lock().insert(request.pack.clone(), lease.clone());
         self.custom.claim(request, ClaimContext::Unmarked(lease)).await

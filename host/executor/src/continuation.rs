@@ -1,5 +1,8 @@
 //! Lets a resident run go on with the responses to its steps, without being claimed from the queue (STP-10).
 //!
+//! A *step* is an operation that a flow awaits, such as a request, and the *journal* is the stored record of a run's
+//! steps. The *guest* is the flow's code in its sandbox, and executes only while it has one of the pack's *slots*.
+//!
 //! A run is *resident* while its guest stays in memory. An [`Answer`] is a response that is not recorded yet. The first
 //! answer that the publisher offers starts a task here, which waits for a slot and executes the guest. One transaction
 //! then records the answers together with the run's next steps, or with its result. Guests have no side effects, so it
@@ -64,6 +67,9 @@ impl AnsweredRun<'_> {
     }
 
     /// Returns `None` if the run has been evicted or is ahead, or if its first answer expires before it gets a slot.
+    ///
+    /// An answer expires because a response must not stay unrecorded for long. The publisher then *withdraws* it, and
+    /// records it itself.
     async fn wait_for_slot(&mut self) -> Option<OccupiedSlot> {
         let run = self.guard.run.as_mut()?;
         if run.is_ahead() {
@@ -83,6 +89,7 @@ impl AnsweredRun<'_> {
             .extract_if(.., |answer| answer.is_withdrawn() || !cursor.awaits(answer.number, answer.outcome.record.id))
             .for_each(Answer::record_without_run);
         let journal = StoredJournal::new(self.runner.deps.service.repository.clone(), run.item.id);
+        // Outcomes of the run's other steps may have been recorded meanwhile, and the guest must receive those first.
         if answers.is_empty() || !journal.read_earlier_outcomes(cursor, run.item.epoch, answers.len()).await {
             return false;
         }
@@ -115,7 +122,9 @@ impl AnsweredRun<'_> {
         let can_commit =
             !answers.iter().any(Answer::is_withdrawn) && can_commit_without_lease(&disposition, policy.coalescing);
         let ends = can_commit && matches!(disposition, Disposition::Done { .. });
-        // Even a guest that has returned or failed is kept, if it takes a claim to record that.
+        // The guest is kept unless this commit ends the run. That includes one that has returned or failed, if it takes
+        // a claim to record that, because the claim then needs no journal replay. Until the commit has applied, its
+        // answers are `unconfirmed`, which is what makes it ahead.
         let mut run = None;
         if let Some(execution) = execution
             && !ends
@@ -132,7 +141,8 @@ impl AnsweredRun<'_> {
         let mut guard = Some(guard);
         let Committed { result, finish } = recorder.keep_and_commit(run, &mut guard, disposition, authority).await;
 
-        // A guest that is ahead of its journal does not compute this segment again, so its time counts here in any case.
+        // A guest that is ahead of its journal does not repeat what it has just executed, so that time counts here even
+        // if nothing was recorded.
         recorder.metrics.record_stages(
             item.event_id,
             &StageTimes { finish, ..times },
@@ -151,8 +161,9 @@ impl AnsweredRun<'_> {
                 span::discard(&span);
             }
         }
-        // The slot is held until here. If the store is the bottleneck, new runs then stay in its queue, instead of
-        // starting only to wait in a lane, which costs a message and often a replay.
+        // The slot is held until here. If the store is the bottleneck, new runs then stay in its queue. Otherwise they
+        // would start, only for their first request to wait behind others. That costs a message row, and often a
+        // journal replay, which rebuilds an evicted guest.
         drop((span, processing, slot, guard));
         // Answers are left here only if the outcome needs a claim.
         answers.into_iter().for_each(Answer::record_without_run);
@@ -163,7 +174,9 @@ impl AnsweredRun<'_> {
 fn can_commit_without_lease(disposition: &Disposition, coalescing: Coalescing) -> bool {
     match disposition {
         Disposition::Wait { .. } => true,
-        // A successor is coalesced by a handoff, which needs a lease.
+        // On a route with `LatestBySource`, a finished run is followed by the latest waiting event about the same
+        // object, and those in between are superseded. The commit does that by claiming that event's row for the same
+        // slot, which needs a lease.
         Disposition::Done { .. } => coalescing != Coalescing::LatestBySource,
         Disposition::Retry { .. } | Disposition::Dead { .. } | Disposition::Release | Disposition::Postpone { .. } => {
             false

@@ -1,5 +1,10 @@
 //! Connects one execution of a flow to its journal and its source's state, and decides what it commits.
 //!
+//! A *source* is the object that an event is about, and its *state* is a value that a pack keeps for it. The *guest* is
+//! the flow's code in its sandbox, and a *step* is an operation that it awaits, such as a request or a sleep. A *batch
+//! read* fetches data from a provider before the flow starts. Methods that execute the guest take an `OccupiedSlot`, as
+//! proof that the caller has one of the pack's executors.
+//!
 //! `runner` and `rerun` create a [`Start`], which runs the guest up to its first await and becomes an [`Execution`].
 //! Each stretch between two awaits is a *segment*. When the guest can go no further, [`Execution::conclude`] returns
 //! either a *suspension*, which stores the new steps, or the flow's result.
@@ -49,17 +54,20 @@ use super::reads::ReadTransport;
 const BRIEF_WAIT_MAX: Duration = Duration::from_secs(2);
 /// From this cost on, in steps, a journal replay at each wake-up is worse than keeping the run in memory.
 const COSTLY_REPLAY: u32 = 32;
-/// The fuel that costs as much to replay as one step, which is about three milliseconds.
+/// The fuel, which measures a guest's computation, that costs as much to replay as one step. That is about three
+/// milliseconds.
 const FUEL_PER_STEP: u64 = 12_500_000;
 
 /// What an execution starts from, before its guest has run.
 pub(super) struct Start {
     pub(super) flow: Arc<dyn Flow>,
+    /// The source of the flow's random values and idempotency keys, so that a journal replay gets the same ones.
     seed: RandomSeed,
     seen: RecordedInput,
     began_at: Timestamp,
     /// Whether the flow has suspended before, in which case its input and reads are already recorded.
     pub(super) is_resumed: bool,
+    /// The guest's position in the journal.
     cursor: Cursor,
     log: LogBuffer,
 }
@@ -109,6 +117,8 @@ pub(super) fn seen_input(
 }
 
 /// Records the input of a flow that ends without ever suspending, if a preview would need it.
+///
+/// A *preview* runs other code on past events, and needs the state and settings that the original saw.
 pub(super) fn final_input(seen: &RecordedInput) -> Option<RecordedInput> {
     (seen.state.is_some() || seen.settings.is_some()).then(|| seen.clone())
 }
@@ -127,10 +137,14 @@ impl Start {
         let page = std::mem::take(&mut input.journal.steps);
         let is_resumed = input.journal.input.is_some();
         let amendments = std::mem::take(&mut input.journal.amendments);
-        // Running without a recorded step would send it again. Only a drain removes all steps.
+        // The row says that there is a journal, but no step was loaded. Running without a recorded step would send it
+        // again. Only a *drain*, which moves a run to another version of its pack, can remove all steps, and it leaves
+        // `start_times` behind.
         if item.journal_bytes > 0 && page.is_empty() && amendments.start_times.is_none() {
             return Err(Failure::new(FailureClass::Host, "the journal is incomplete"));
         }
+        // A run stores its input together with its first steps. Steps without an input are therefore copies that an
+        // operator's replay has inherited. The flow may reuse or replace them until it first suspends.
         let origin = if is_resumed || page.is_empty() {
             Origin::Own
         } else {
@@ -216,7 +230,7 @@ impl Execution {
         self.run.advance(journal, now).await;
     }
 
-    /// Tells the run which jumps of the clock must not count towards its timers and its age (TL-15).
+    /// Tells the run which sudden changes of the wall clock must not count towards its timers and its age (TL-15).
     pub(super) fn set_clock_jumps(&mut self, jumps: JumpHistory) {
         self.run.cursor.set_clock_jumps(jumps);
     }
@@ -226,7 +240,7 @@ impl Execution {
         self.run.fire_timer(at).await;
     }
 
-    /// See [`Run::park`].
+    /// Releases what the guest needs only while it executes, so that it can wait in memory. See [`Run::park`].
     pub(super) fn park(&mut self) {
         self.run.park();
     }
@@ -241,13 +255,15 @@ impl Execution {
     ) -> Result<Disposition, Failure> {
         let manifest = Arc::clone(&self.manifest);
         let limits = manifest.limits;
-        // A retry that the flow requests is stored like a new step.
+        // A step with an absolute URL is matched to a destination by the tenant's base URLs when it is stored. A retry
+        // that the flow requests is stored like a new step, so it may need them too.
         let may_retry = matches!(self.run.outcome(), Some(Ok(RunOutcome::RetryStep { .. })));
         let base_urls = if may_retry || self.run.cursor.needs_base_urls() {
             host.transport.base_urls(&event.tenant, &manifest)
         } else {
             Vec::new()
         };
+        // Some settings of a destination are copied into each new step, which keeps them even if they change later.
         let mut terms = Vec::new();
         for name in manifest.destination_names() {
             let own = host.transport.step_terms(name);
@@ -263,14 +279,18 @@ impl Execution {
             destinations: &manifest.destinations,
             base_urls: &base_urls,
             terms: &terms,
+            // The start time is corrected for jumps of the clock, so that they do not age the run.
             expire_at: self.run.cursor.convert(self.seen.started_at, host.now) + limits.flow_age,
             public_url: host.public_url,
             entropy: [0; 32],
             now: host.now,
         };
+        // Only a step that creates a callback URL needs this, for the secret in that URL.
         if self.run.cursor.needs_entropy() {
             host.entropy.fill(&mut context.entropy);
         }
+        // `NotRun` means that the host lacked capacity or could not read the journal. That is not the flow's failure,
+        // so it is passed on as it is.
         let failure = match self.progress(item, event, journal, context).await {
             Err(failure) if failure.class != FailureClass::NotRun => failure,
             result => return result,
@@ -281,6 +301,8 @@ impl Execution {
         // replay short, the cursor has not seen all requests, so the stored journal is searched too.
         let cursor = &self.run.cursor;
         let is_full = cursor.check_stored_size(item.journal_bytes, &limits).is_err();
+        // The store must first learn of the requests that the guest has aborted, or the run would wait for them. That
+        // takes a suspension, which the limits on the journal's size and the flow's age must allow.
         if !is_full && cursor.has_new_aborts() && cursor.check_age(context).is_ok() {
             return Ok(self.suspend(context));
         }
@@ -288,13 +310,16 @@ impl Execution {
         let has_outstanding = cursor.outstanding().any(|kind| kind == StepKind::Request);
         let unseen = cursor.started();
         if has_outstanding || (is_recorded && has_unfinished_request(journal, unseen).await?) {
-            // Every further outcome would be stored too, so a full journal waits only for what is in flight (STP-6).
+            // Every further outcome would be stored too, so a run with a full journal abandons its unsent requests, and
+            // waits only for those in flight (STP-6).
             let journal = is_full.then(|| JournalUpdate { effects: vec![Effect::Abandon], ..JournalUpdate::default() });
             let changes = Box::new(FlowChanges { journal, ..FlowChanges::default() });
             return Ok(Disposition::Wait { messages: Vec::new(), reads: RecordedReads::NONE, changes });
         }
-        // Once the flow knows of its cancellation, any other failure comes from its cleanup code, and must be reported
-        // as a failure.
+        // A flow knows of its cancellation once that has ended or refused one of its steps. It then counts as cancelled
+        // if it says so itself, or if the host has ended it for starting ever more steps. Any other failure comes from
+        // its cleanup code, and must be reported as a failure. A flow that has failed without knowing counts as
+        // cancelled if that was requested.
         let is_cancelled = if cursor.knows_cancellation() {
             cursor.ignores_cancellation() || matches!(self.run.outcome(), Some(Ok(RunOutcome::Cancelled { .. })))
         } else {
@@ -318,11 +343,16 @@ impl Execution {
     }
 
     /// Returns the source of the idempotency keys of the run's output.
+    ///
+    /// The keys derive from each message's content. A pack that only forwards webhooks leaves the headers out of that,
+    /// because they can differ when the provider sends the same webhook again.
     pub(super) fn output_keys(&self) -> OutputKeys {
         OutputKeys { run: self.keys, is_forward: self.manifest.forward.is_some() }
     }
 
     /// Returns `true` if a new step has an absolute URL that the tenant's current base URLs leave without a destination.
+    ///
+    /// Such a step would be refused for good, so the caller first reloads the tenant's settings.
     pub(super) fn has_unresolved_url(&self, event: &Event, host: HostContext<'_>) -> bool {
         let cursor = &self.run.cursor;
         let manifest = &self.manifest;
@@ -384,7 +414,9 @@ impl Execution {
             self.run.cursor.check_stored_size(item.journal_bytes, context.limits)?;
         }
         let output = match outcome? {
+            // The guest awaits a step. `Unanswered` is the same in a dry run or a fixture that has no response for it.
             None | Some(RunOutcome::Unanswered) => None,
+            // `conclude` turns this failure into a cancellation if the run has really been cancelled.
             Some(RunOutcome::Cancelled { reason }) => return Err(Failure::new(FailureClass::Rejected, reason)),
             Some(RunOutcome::RetryStep { index, delay, reason }) => {
                 self.needs_replay = true;
@@ -395,6 +427,8 @@ impl Execution {
         };
         let cursor = &self.run.cursor;
         cursor.check_age(context)?;
+        // An operator's replay discards the inherited steps that it has not reused. If one of those was a write, the
+        // run would forget it and could make it again, so it fails instead.
         if let Some(number) = self.run.endangered_write() {
             let instead = replacement(cursor, number);
             return Err(repeated_write(journal, number, &instead).await);
@@ -426,6 +460,7 @@ impl Execution {
         let reads = self.unrecorded.clone().map_or(RecordedReads::NONE, RecordedReads::new);
         match outcome {
             RunOutcome::Ignored { reason } => {
+                // The digest and the reads let `forebay event verify` repeat the run and compare its output.
                 let record = RunRecord { output_digest: ignored_digest(&reason), reads };
                 let note = Some(truncate_message(reason));
                 Ok(Disposition::Done { note, ignored: true, messages: steps, record, changes: changes.boxed() })
@@ -449,6 +484,7 @@ impl Execution {
 
     fn suspend(&self, context: StepContext<'_>) -> Disposition {
         let (mut update, messages) = self.run.cursor.suspension(context);
+        // The first suspension also stores the results of the batch reads, which count towards the journal's size.
         let records = self.unrecorded.iter().flatten().flat_map(|reading| &reading.value);
         update.bytes += records.map(|value| value.len() as u64).sum::<u64>().cast_signed();
         let input = if self.unrecorded.is_some() { Some(self.seen.clone()) } else { None };
@@ -486,7 +522,8 @@ async fn repeated_write(journal: &dyn JournalSource, number: u32, instead: &str)
     Failure::new(FailureClass::RepeatedWrite, message)
 }
 
-/// Returns `true` if a stored request from number `start` on has no outcome.
+/// Returns `true` if a stored request from number `start` on has no outcome. An inherited one does not count, because
+/// it is only a copy that this execution has not sent.
 async fn has_unfinished_request(journal: &dyn JournalSource, mut start: u32) -> Result<bool, Failure> {
     loop {
         let page = journal.page(start).await?;

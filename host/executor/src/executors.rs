@@ -1,5 +1,9 @@
 //! A pack's executors, which take claimed rows through loading (`loader`), running (`runner`) and recording (`finish`).
 //!
+//! A *slot* is the right to execute one flow at a time. An *Event* is a run's stored input, and its *source* is the
+//! object that it is about. An *ordering lane* is a queue of runs that must execute in order, such as those of one
+//! source. A *batch read* fetches data from a provider before flows start, in one request for several rows.
+//!
 //! The pack's scheduler calls [`Executors::dispatch`] with the queue rows that it has claimed. A slot can then take on
 //! further work without a claim, in three ways. In a *streak*, it executes the *followers* of its row in the same
 //! ordering lane, and commits them together. In a *handoff*, the row's commit also claims the next row of the same
@@ -63,7 +67,8 @@ use crate::service::WorkItemService;
 
 /// Maximum consecutive handoffs within one slot, so that a busy source cannot monopolize it.
 const HANDOFFS_MAX: u32 = 16;
-/// Time that a drain waits for rows to be released after it has cancelled their executions.
+/// Time that a drain, which is the shutdown of these executors, waits for rows to be released after it has cancelled
+/// their executions.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Dependencies of [`Executors`].
@@ -80,11 +85,12 @@ pub struct ExecutorDeps {
     pub env: Env,
     /// Transport for batch reads.
     pub transport: Arc<dyn ReadTransport>,
-    /// Source of the seed keys, and of each tenant's settings and subscribers.
+    /// Source of the seed keys, from which the random values of runs derive, and of each tenant's settings and
+    /// subscribers.
     pub resources: Arc<ResourceCache>,
     /// Where runs stay while they wait for steps.
     pub residents: Residents,
-    /// The lanes that may admit steps at once.
+    /// The queues of outgoing requests, which may let a run's new requests be sent without being queued.
     pub lanes: StepLanes,
     /// Tokio runtime for executions, separate from the one that runs intake and the timeline.
     pub runtime: Handle,
@@ -99,7 +105,7 @@ pub struct Executors {
 struct Shared {
     deps: Arc<ExecutorDeps>,
     slots: Slots,
-    /// Indexed by shape.
+    /// How the tenants share the slots of each *shape*, which is the set of priorities that a slot accepts and prefers.
     shares: [TenantShares; Shape::COUNT],
     overdraft_shares: TenantShares,
     /// Memory for loaded bodies, in bytes.
@@ -153,6 +159,8 @@ impl Executors {
         let draining = CancellationToken::new();
         let release = CancellationToken::new();
         let tenants = deps.options.tenants.clone();
+        // Overdraft slots are extra ones, for tenants below their share while others occupy all regular slots. There
+        // are none if the operator has set the number of slots.
         let overdraft_slots = if deps.options.are_slots_exact { 0 } else { slots };
         let slots = Slots::new(slots, overdraft_slots, tenants.clone());
         let body_budget = FairSemaphore::new(deps.options.bodies_bytes_max, tenants.clone());
@@ -210,6 +218,8 @@ impl Executors {
     }
 
     /// Returns the current division of slots into shapes, based on the classes that loaded generations admit.
+    ///
+    /// Some slots are set aside for urgent or for bulk work, so that neither kind can starve the other.
     pub fn layout(&self) -> Layout {
         let deps = &self.shared.deps;
         Layout::new(deps.options.profile, self.slots().total(), deps.generations.queue_classes(&deps.pack))
@@ -221,6 +231,9 @@ impl Executors {
     }
 
     /// Returns the generations whose runs can be executed: the loaded ones, or none while a seed key is missing (RND-4).
+    ///
+    /// A *generation* is an installed version of the pack. Without its seed key, a run could not draw the same random
+    /// values on every host.
     pub fn generations(&self) -> Vec<GenerationNumber> {
         if !self.shared.deps.resources.has_seed_keys() {
             return Vec::new();
@@ -258,8 +271,9 @@ impl Executors {
         *self.shared.limiter.write() = Box::new(limiter);
     }
 
-    /// Sets the drain budget, which then also bounds the runs that continue without a claim (PRS-2). `denials` counts
-    /// the runs that have to wait for it.
+    /// Sets the *drain budget*, the operator's limit on the rows that are processed at once. The scheduler applies it
+    /// to claims, and this extends it to the runs that continue without a claim (PRS-2). `denials` counts the runs that
+    /// have to wait for it.
     pub fn set_budget(&self, rows: Option<NonZeroU32>, denials: metrics::Counter) {
         self.shared.runner.occupancy.set_budget(rows, denials);
     }
@@ -290,6 +304,8 @@ impl Executors {
         let ExecutorDeps { runtime, residents, .. } = &*self.shared.deps;
         let mut to_load = Vec::with_capacity(rows.len());
         for row in rows {
+            // Only a run that has suspended before has a journal. If its guest is still in memory, nothing needs to be
+            // loaded.
             if row.item.journal_bytes > 0
                 && let Some(resident) = residents.0.get(row.item.id)
             {
@@ -338,7 +354,8 @@ fn continue_run(shared: Weak<Shared>) -> Continue<LiveRun> {
 }
 
 impl Shared {
-    /// Executes a row from where its resident guest waits, or replays it if that guest is of no use.
+    /// Executes a row from where its resident guest waits. If that guest is of no use, a new one is started, and
+    /// catches up by replaying the journal, which is the record of the run's steps.
     async fn resume(self: Arc<Self>, row: ClaimedRow, resident: Arc<Resident<LiveRun>>) {
         let mut guard = tokio::select! {
             biased;
@@ -346,7 +363,8 @@ impl Shared {
             () = self.release.cancelled() => return self.release_rows(vec![row]).await,
             guard = resident.lock() => guard,
         };
-        // This execution may have to wait for a slot, and responses must not stay unrecorded for that long.
+        // This execution may have to wait for a slot, and responses must not stay unrecorded for that long. The
+        // publisher therefore records them itself, instead of offering them to the run.
         resident.refuse_answers();
         let journal = StoredJournal::new(self.deps.service.repository.clone(), row.item.id);
         if let Some(mut run) = guard.run.take()
@@ -362,8 +380,9 @@ impl Shared {
 
     /// Starts an execution for each row, as memory for its body becomes free.
     async fn start(self: Arc<Self>, rows: Vec<ClaimedRow>) {
-        // On SQLite, a claim returns before it is durable. A batch read is the only request that is sent before another
-        // commit, so it has to wait here. A handoff's claim is durable already.
+        // On SQLite, a claim returns before it is durable, but no request may be sent for a claim that a crash could
+        // undo. Steps and messages are sent only after a later commit. A batch read is not, so it has to wait here. A
+        // handoff's claim is durable already.
         let may_read = rows.iter().any(|row| row.handoffs == 0 && self.has_readers(&row.item));
         if may_read && self.deps.service.repository.leases().sync_claims().await.is_err() {
             return self.release_rows(rows).await;
@@ -402,6 +421,8 @@ impl Shared {
             return remaining;
         }
         let inputs = self.inputs.load_small(&items(&ready), SMALL_BODY_BYTES).await;
+        // A body that has turned out to be larger was not loaded. Its row gives its permit back, and takes the slow
+        // path.
         let (mut small, large): (Vec<ClaimedRow>, Vec<ClaimedRow>) =
             ready.into_iter().partition(|row| inputs.body_bytes(&row.item).is_some());
         for row in &mut small {
@@ -501,6 +522,7 @@ impl Shared {
     /// A flow with batch readers has no streaks, because only claimed rows may cause requests (SCH-4). Nor does a run
     /// that is expected to suspend, because its followers would be loaded in vain.
     fn may_lead_streak(&self, item: &ClaimedWorkItem) -> bool {
+        // `backlog` is set if rows wait behind this one in its ordering lane, and may run under its lease.
         item.backlog.is_some() && !self.expects_suspension.load(Ordering::Relaxed) && !self.has_readers(item)
     }
 
@@ -530,6 +552,7 @@ impl Shared {
         self.metrics.record_failure(failure.class);
         let retry = &self.deps.options.retry;
         let now = self.deps.env.now();
+        // Whether a failed run blocks its ordering lane depends on its route, which is unknown without the Event.
         let disposition = outcome::failure_disposition(failure, &row.item, FailedHeadPolicy::DEFAULT, retry, now);
         let shared = Arc::clone(self);
         env::spawn_on(&self.deps.runtime, "executor", async move {
@@ -554,9 +577,11 @@ impl Shared {
         };
         row.commit_delay_max = commit_delay_max(execution.as_deref());
         let has_suspended = matches!(disposition, Disposition::Wait { .. });
+        // Only new runs predict what the next new run will do.
         if row.item.journal_bytes == 0 {
             self.expects_suspension.store(has_suspended, Ordering::Relaxed);
         }
+        // A new request that gets a permit is sent as soon as the commit is durable. The others are queued.
         let permits = self.recorder.permits(&row.item, &disposition, &[]).await;
         let run = match execution {
             Some(execution) if has_suspended => Some(LiveRun::new(row.item.clone(), input, execution)),
@@ -567,8 +592,9 @@ impl Shared {
             }
         };
         let tally = Tally::from(&disposition);
-        // The store may refuse a run that changes its source's state or timers (APP-26), so such a run is counted only
-        // after its commit.
+        // The store may fail or postpone a run that changes its source's state or timers, if the tenant has connected
+        // another account at the provider since the run began, or may be doing so (APP-26). Such a run is therefore
+        // counted only after its commit.
         let may_be_refused = disposition.changes().is_some_and(FlowChanges::changes_source);
         if !may_be_refused {
             self.metrics.record_outcome(tally);
@@ -591,6 +617,8 @@ impl Shared {
             _ => drop((row, guard)),
         }
 
+        // The commit may have recorded only the first items of the streak. The others will execute again, so their
+        // spans are marked as discarded, and a follower's times do not count.
         for (position, Measured { event, times, span, log_span }) in iter::once(head).chain(followers).enumerate() {
             let times = StageTimes { finish, ..times };
             if position == 0 || position < recorded {
@@ -623,6 +651,8 @@ impl Shared {
     }
 
     /// Returns whether the slot should continue with the latest row of the same source.
+    ///
+    /// With `LatestBySource`, a source's latest waiting event supersedes those before it, and runs next.
     fn should_hand_off(&self, row: &ClaimedRow, disposition: &Disposition, coalescing: Coalescing) -> bool {
         let succeeded = matches!(disposition, Disposition::Done { .. });
         succeeded

@@ -1,5 +1,9 @@
 //! Records the outcome of an execution, and sends the steps that its commit has admitted.
 //!
+//! A *step* is an operation that a flow awaits, and the *journal* records a run's steps. A new request can get a
+//! *permit* from its Destination Lane, the tenant's queue for that destination. The commit then *admits* it, which
+//! records the start of its first attempt, so that it is sent without being queued.
+//!
 //! The outcome may be a result, a failure or a suspension, and the store's request that records it is a *finish*. Every
 //! execution ends in [`Recorder::keep_and_commit`], which also keeps a suspended guest in memory. The commit needs an
 //! [`Authority`]: either the lease of a claim, or the *answers* that resumed the run, which are responses to its steps
@@ -12,6 +16,10 @@
 //! | During the commit, the slot is | free, except for a handoff | held |
 //! | A failed commit is repeated | while the lease is valid | only if it may have applied |
 //! | If nothing is recorded, the guest | is evicted | stays, ahead of its journal |
+//!
+//! The *slot* is the executor that the run occupies. In a *handoff*, the commit also claims the next row of the same
+//! source, the object that the events are about, for that slot. An answer is *withdrawn* if the run takes so long that
+//! the publisher records it instead. A guest is *ahead* of its journal if it has seen answers that may not be stored.
 //!
 //! Retries resend the same finish, so it applies at most once. After an unconfirmed commit, `NotRecorded` is ambiguous:
 //! either the earlier attempt committed or the row was reclaimed. The rows are then read to tell which.
@@ -69,9 +77,11 @@ pub(super) fn commit_delay_max(execution: Option<&Execution>) -> Duration {
 /// Result of recording an outcome.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum RecordResult {
-    /// The outcome is durable, along with those of this many followers, which are the later items of its ordering lane
-    /// that ran in the same slot. If the store has failed or postponed the last of these items instead (APP-26), the
-    /// metrics count it as `overruled`.
+    /// The outcome is durable, along with those of this many followers. These are the later items of its ordering lane,
+    /// a queue of runs that execute in order, which ran in the same slot as a *streak*.
+    ///
+    /// The store may have failed or postponed the last of these items instead, so that it cannot change the state of
+    /// another account than the one it began with (APP-26). The metrics then count it as `overruled`.
     Applied { followers: usize, overruled: Option<Tally> },
     /// The outcome is durable and this successor was claimed with it.
     Continued(Box<ClaimedWorkItem>),
@@ -115,8 +125,10 @@ pub(super) enum Authority<'a> {
         permits: Vec<StepPermit>,
         /// The lease under which the commit also claims the next row of the source, if the slot is to execute that row.
         successor: Option<SuccessorLease>,
+        /// Whether the run blocks its ordering lane, if a failure has to be recorded in place of its outcome.
         failed_head: FailedHeadPolicy,
-        /// Where the tenant is charged for its time in the slot. An overdraft slot has no such account.
+        /// Where the tenant is charged for its time in the slot, so that tenants get fair shares. It is `None` for an
+        /// overdraft slot, which is an extra one for a tenant below its share.
         shares: Option<&'a TenantShares>,
     },
     /// The responses with which the run went on, which only this host can record.
@@ -152,6 +164,7 @@ impl Recorder {
         authority: Authority<'_>,
     ) -> Committed {
         let ExecutorDeps { residents, env, .. } = &*self.deps;
+        // A run whose new steps have all been queued may wait long, which can make it the first to be evicted.
         let wait = match &authority {
             Authority::Lease { permits, .. } if permits.is_empty() => Wait::InQueue,
             _ => Wait::UnderWay,
@@ -226,6 +239,7 @@ impl Recorder {
         successor: Option<SuccessorLease>,
         failed_head: FailedHeadPolicy,
     ) -> RecordResult {
+        // The slot is exchanged for a permit to commit, so that the next flow can execute meanwhile.
         if successor.is_none() {
             self.slots.begin_finish(&mut row.slot).await;
         }
@@ -280,6 +294,7 @@ impl Recorder {
         answers: Vec<Answer>,
         mut delay_max: Duration,
     ) -> RecordResult {
+        // The outcome depends on all of the answers, so it cannot be recorded if the publisher has withdrawn any.
         if !answers.iter().all(Answer::begin_commit) {
             answers.into_iter().for_each(Answer::record_without_run);
             return RecordResult::NotRecorded;
@@ -287,6 +302,7 @@ impl Recorder {
         let permits = self.permits(item, &disposition, &answers).await;
         let outcomes = answers.iter().map(|answer| answer.outcome.clone()).collect();
         let authority = FinishAuthority::Continuation(Continuation { generation: item.generation, outcomes });
+        // Waiting to share a commit must not keep a response unrecorded beyond its expiry.
         for answer in &answers {
             delay_max = delay_max.min(answer.expires_at().saturating_duration_since(env::instant()));
         }
@@ -327,6 +343,7 @@ impl Recorder {
         let store = &self.deps.service.repository;
         let mut backoff = Backoff::new(BACKOFF_INITIAL, BACKOFF_MAX);
         let mut maybe_committed = false;
+        // A large finish waits for its tenant's turn, so that a queue of them cannot hold up the commits of webhooks.
         let _share = store.leases().share_for(&item.tenant, &finish).await;
         for _ in 0..ATTEMPTS_MAX {
             finish.admissions = permits.iter().map(StepPermit::admission).collect();
@@ -453,6 +470,7 @@ fn decide(result: Result<FinishOutcome, StoreError>, sent: Sent) -> Decision {
     match result {
         Ok(FinishOutcome::Continued(successor)) => Decision::Done(RecordResult::Continued(successor)),
         Ok(FinishOutcome::Applied | FinishOutcome::Admitted(_)) => applied(sent.followers, None),
+        // In these three cases, the store has recorded only this many of the followers. The others stay queued.
         Ok(FinishOutcome::Truncated(followers)) => applied(followers, None),
         Ok(FinishOutcome::AccountChanged(followers)) => applied(followers, Some(Tally::ACCOUNT_CHANGED)),
         Ok(FinishOutcome::Postponed(followers)) => applied(followers, Some(Tally::POSTPONED)),
@@ -470,7 +488,8 @@ fn decide(result: Result<FinishOutcome, StoreError>, sent: Sent) -> Decision {
 
 /// Returns `true` if this claim's finish has committed: the attempt is unchanged and the row is no longer processing.
 ///
-/// This misses a finish that refunds its attempt, such as a release. That is safe: the caller then discards the guest.
+/// This misses a finish that takes back its attempt number, such as a release. That is safe: the caller then discards
+/// the guest.
 async fn already_applied(item: &ClaimedWorkItem, store: &Store) -> bool {
     match store.queries().work_item(item.id).await {
         Ok(Some(detail)) => detail.attempt == item.attempt && detail.state != WorkState::Processing,

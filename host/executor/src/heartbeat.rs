@@ -1,7 +1,9 @@
 //! Renews the leases of in-flight rows and cancels executions whose lease is lost.
 //!
-//! One renewer covers all slots of a pack with a single request, so the number of renewals does not grow with the
-//! slots. A failed renewal is retried early. A lease that is not confirmed before it expires is lost (CLM-6).
+//! A host claims a run's queue row under a lease. Once that has expired, another host may claim the row and execute it.
+//!
+//! One renewer covers all executions of a pack with a single request, so the number of renewals does not grow with
+//! them. A failed renewal is retried early. A lease that is not confirmed before it expires is lost (CLM-6).
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -57,7 +59,8 @@ impl WorkLeaseRenewer {
                 () = stop.cancelled() => return,
                 () = env::sleep(self.until_next_expiry(delay)) => {}
             }
-            // Most executions end before their lease is one interval old, and never need a renewal.
+            // Most executions end before their lease is one interval old, and never need a renewal. So nothing is sent
+            // until `renew_at`, when the oldest lease reaches that age.
             let renew_at =
                 self.leases.next_expiry().map(|expiry| (expiry + interval).saturating_sub(self.lease_duration));
             delay = renew_at.unwrap_or_default().saturating_sub(self.env.clock.monotonic()).min(interval);
@@ -78,6 +81,8 @@ impl WorkLeaseRenewer {
         if rows.is_empty() {
             return WorkRenewalResult::Idle;
         }
+        // The new expiry counts from before the request, so that this host never trusts a lease for longer than the
+        // store does.
         let sent_at = self.env.clock.monotonic();
         let renewal = Renewal { rows: rows.clone(), lease_duration: self.lease_duration, now };
         let Some(confirmed) = self.renew(renewal).await else { return WorkRenewalResult::Failed };

@@ -1,5 +1,8 @@
 //! What one execution of a flow starts from: its Event, its source's state and the head of its journal.
 //!
+//! The *Event* is the run's stored input, such as a webhook. Its *source* is the object that it is about, for which a
+//! pack can keep a *state*. The *journal* records the steps that the run has taken so far.
+//!
 //! `loader` reads these for claimed rows. A run that a timer has started also has an *action*, which is the timer's
 //! stored message.
 
@@ -14,7 +17,7 @@ use forebay_store::LoadedFlows;
 /// The loaded input of one execution.
 pub(super) struct Input {
     pub(super) event: Event,
-    /// Set if the WorkItem applies an action.
+    /// Set if a timer has started the run.
     pub(super) action: Option<DueAction>,
     /// Whether the action's timer was cancelled or replaced before its flow started.
     pub(super) is_obsolete: bool,
@@ -32,14 +35,18 @@ impl Input {
     ) -> Self {
         let LoadedFlows { journals, states, current_timers, .. } = flows;
         let journal = journals.remove(&item.id).unwrap_or_default();
+        // A run has a recorded input once it has suspended. From then on it continues, whatever becomes of its timer.
         let is_obsolete =
             journal.input.is_none() && action.as_ref().is_some_and(|action| !current_timers.contains(&action.id));
         let source = if states.is_empty() { None } else { RecordId::state_of(&event) };
+        // The tenant may have connected another account at the provider. A run does not see a state that belongs to
+        // another account than the one under which it began (APP-26).
         let state = source.and_then(|source| states.get(&source)).and_then(|state| state.value_for(&item.accounts));
         Self { event, action, is_obsolete, state, journal }
     }
 
-    /// Drops what only the guest's first segment needs, once the run has recorded `seen`.
+    /// Drops what the flow needs only up to its first await, so that a run that waits in memory stays small. `seen` is
+    /// the state and settings that the flow has started with, which the run has recorded by now.
     pub(super) fn into_resumed(self, seen: RecordedInput) -> Self {
         Self {
             event: Event { headers: Vec::new(), body: Bytes::new(), ..self.event },

@@ -1,8 +1,9 @@
 //! Reads a run's *journal*, its recorded steps and their outcomes, from the store.
 //!
-//! A new guest reads it page by page through [`JournalSource`]. A *resident* run, whose guest has stayed in memory,
-//! only needs what has changed: the other methods bring its [`Cursor`], which is its position in the journal, up to
-//! date. An `epoch` is the number of a claim of the run.
+//! A new *guest*, which is an instance of the flow's code, reads it page by page through [`JournalSource`], to *replay*
+//! what the run has done so far. A *resident* run, whose guest has stayed in memory, only needs what has changed: the
+//! other methods bring its [`Cursor`], which is its position in the journal, up to date. An `epoch` is the number of a
+//! claim of the run.
 
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::ids::WorkItemId;
@@ -28,7 +29,7 @@ impl StoredJournal {
         Self { store, id, end: u32::MAX }
     }
 
-    /// Leaves out the steps from number `end` on, as an operator's replay from that step does.
+    /// Leaves out the steps from number `end` on, as happens when an operator has a run repeated from that step.
     pub fn before(self, end: u32) -> Self {
         Self { end, ..self }
     }
@@ -44,10 +45,12 @@ impl StoredJournal {
         true
     }
 
-    /// Like [`Self::read_outcomes`], for a run that is about to receive `offered` outcomes without a claim. These must
-    /// not overtake the ones that have been recorded for its other steps.
+    /// Like [`Self::read_outcomes`], for a run that is about to receive a number of `offered` responses straight from
+    /// the publisher, without a claim. These must not overtake the outcomes that have been recorded for its other
+    /// steps.
     pub(super) async fn read_earlier_outcomes(&self, cursor: &mut Cursor, epoch: u32, offered: usize) -> bool {
-        // If the run is still `waiting`, no other outcome has been recorded, because that would have woken it.
+        // There is nothing to read if the offered steps are the only outstanding ones. Nor is there if the run is still
+        // `waiting`, because recording another outcome would have woken it.
         let has_other_steps = cursor.outstanding().nth(offered).is_some();
         !has_other_steps
             || matches!(self.store.journals().is_waiting(self.id).await, Ok(true))
@@ -57,20 +60,24 @@ impl StoredJournal {
     /// Brings the cursor of a resident run that was claimed with `epoch` up to date. It has seen outcomes of the steps
     /// `unconfirmed` that may not be stored. Returns `false` if the run must be replayed instead.
     pub(super) async fn refresh(&self, cursor: &mut Cursor, epoch: u32, unconfirmed: &[u32]) -> bool {
+        // Another host may have executed the run meanwhile. Read the stored steps that can still change, and the page
+        // after them. The guest is of no use if any of them is gone, or contradicts what it has seen.
         let (numbers, start) = cursor.unsettled();
         let Ok(numbers) = self.possibly_changed(numbers, epoch, unconfirmed).await else { return false };
         let entries = query_with_retry(|| self.store.journals().entries(self.id, &numbers, start)).await;
         entries.is_ok_and(|(changed, page)| changed.len() == numbers.len() && cursor.refresh_changed(changed, page))
     }
 
-    /// Returns those of `numbers` that have to be read. Few steps of a large join change between two claims, and reading
-    /// them all each time would be quadratic (STP-13).
+    /// Returns those of `numbers` that have to be read. A flow may await many steps at once, of which few change
+    /// between two claims, and reading them all each time would be quadratic (STP-13).
     async fn possibly_changed(
         &self,
         mut numbers: Vec<u32>,
         epoch: u32,
         unconfirmed: &[u32],
     ) -> Result<Vec<u32>, LoadError> {
+        // The store tracks changes only beyond the first page, so that page is always read. It cannot say what has
+        // changed if the flow has had a step sent again, and then everything is read.
         if numbers.len() > PAGE_STEPS as usize
             && let Some(mut changed) = query_with_retry(|| self.store.journals().changed_steps(self.id, epoch)).await?
         {
@@ -104,6 +111,7 @@ impl JournalSource for StoredJournal {
 impl From<LoadError> for Failure {
     fn from(error: LoadError) -> Self {
         match error {
+            // `NotRun` does not count against the run's retries, because an outage is not its fault.
             LoadError::Unavailable => Failure::new(FailureClass::NotRun, "failed to read the journal"),
             LoadError::Corrupt => Failure::new(FailureClass::Host, "failed to decode the journal"),
         }

@@ -4,6 +4,10 @@
 //! and registers its lease for renewal in one step. The row then runs as a task on the guest runtime, where CPU-bound
 //! guests cannot starve intake or the timeline.
 //!
+//! A *guest* is the pack's sandboxed code. Its `prepare` function names the data to look up in advance, and `run` is
+//! the flow itself. A *step* is an operation that the host carries out and records for the flow, such as a request or a
+//! sleep, and the run's *journal* lists these steps with their outcomes.
+//!
 //! ```text
 //!  claimed rows ──dispatch──> body permit ──> load Events ──> prepare ──> run ──> free slot ──> durable finish
 //!                     │      (by tenant)       (batched)      └─one deadline─┘
@@ -21,7 +25,8 @@
 //!
 //! Invariants:
 //! - This crate never polls the queue. Rows arrive through [`Executors::dispatch`]. A slot may go on to later items of
-//!   the same ordering lane, in a streak or a handoff (see `executors`), as far as the scheduler's limiter allows.
+//!   the same ordering lane, a queue of runs that execute one after another, which saves them a claim of their own
+//!   (see `executors`). It does so only while the host's load would allow the scheduler to claim.
 //! - Every call of a guest needs an `OccupiedSlot`, however its run came to execute (`occupancy`).
 //! - A row is finished exactly once, or not at all if its lease is lost. Its slot is always released, even on panic.
 //! - An Event is loaded only after memory is reserved for its body. The lease is renewed while the row waits.
@@ -93,7 +98,8 @@ pub fn describe() {
     residents::describe();
 }
 
-/// The work types that executors handle. Other types are left to hosts that support them.
+/// The work types that executors handle: the run of an event, and that of a timer which has fired. Other types are left
+/// to hosts that support them.
 pub const SERVED_WORK_TYPES: [WorkType; 2] = [WorkType::ConnectorEvent, WorkType::WorkflowActionApply];
 
 /// The default number of slots per pack, and the highest known to be safe.
@@ -107,9 +113,10 @@ pub const SLOTS_SAFE_MAX: u32 = 64;
 pub struct ExecuteOptions {
     /// Slots per pack (`inbound.workers_per_pack`). Zero disables execution.
     pub slots: u32,
-    /// Whether no tenant may overdraw the slots, because an operator has set their number. This waives SHR-6 for them.
+    /// Whether `slots` is a hard limit, because an operator has set it. Otherwise a tenant that has less than its fair
+    /// share may use extra slots while other tenants occupy all regular ones (SHR-6).
     pub are_slots_exact: bool,
-    /// Division of the slots among queue classes (`inbound.queue_profile`).
+    /// Division of the slots among queue classes, which are the priorities of runs (`inbound.queue_profile`).
     pub profile: Profile,
     /// Source of the weights by which tenants share the slots, the memory for bodies and reader calls.
     pub tenants: TenantDirectory,

@@ -2,7 +2,11 @@
 //!
 //! A guest executes in *segments*, from one await to the next. Between two of them, `finish` puts the run into the
 //! cache in `residents`, which decides whether it fits. A step's response (`continuation`) or a claim (`executors`)
-//! takes it out again. A run that is not kept needs a journal replay.
+//! takes it out again. A run that is not kept needs a *journal replay*: a new guest executes the flow from the start,
+//! and gets the outcomes of its steps from the *journal* in the store.
+//!
+//! An *answer* is the response to a step, which the publisher (the sender of requests) offers to the run before it is
+//! stored. The run can then store it in one commit with its next steps.
 
 use std::sync::Arc;
 
@@ -48,12 +52,16 @@ impl Residents {
         continue_run: &Continue<LiveRun>,
         now: Timestamp,
     ) -> Option<LiveRun> {
+        // There is no cost if the run is not worth keeping, for example because it is cheap to replay and may sleep for
+        // days.
         let mut cost = run.execution.replay_cost(now)?;
         if wait == Wait::InQueue && !run.execution.run().cursor.has_resumed() {
             // Any number of new runs can wait in a lane for their first step. Evicting one causes only one short
             // journal replay, so it counts as free.
             cost = 0;
         }
+        // A guest that stays in memory can hide that its flow is not deterministic, so a host may be configured to
+        // evict some runs on purpose.
         if self.0.checks_replay(run.execution.run().cursor.started()) {
             tracing::trace!("a run is evicted to check its replay");
             return None;
@@ -61,6 +69,7 @@ impl Residents {
         let state_bytes = run.execution.seen().state.as_ref().map_or(0, |state| state.len() as u64);
         let guard = entry
             .get_or_insert_with(|| self.0.new_entry(run.item.id, run.item.tenant.clone(), Arc::clone(continue_run)));
+        // If the guest waits with a timeout, `offer` must see to it that an answer is stored before that fires.
         guard.set_timer(run.execution.run().cursor.timer_delay());
         if !self.0.keep(guard, RunSize { bytes: run.execution.run().memory_bytes() + state_bytes, cost }) {
             return None;
@@ -73,7 +82,8 @@ impl Residents {
 /// What a suspending run waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Wait {
-    /// Its lanes have admitted none of its new steps.
+    /// None of its new steps could be sent at once, so all of them wait in their lanes, the queues to their
+    /// destinations.
     InQueue,
     /// Anything else, such as a request in flight.
     UnderWay,
@@ -106,6 +116,8 @@ impl LiveRun {
         let item = &self.item;
         let cursor = self.execution.cursor_mut();
         let is_same_attempt = (item.generation, item.attempt) == (claim.generation, claim.attempt);
+        // The guest cannot go on if the run has moved to another version of its pack, has begun another attempt or has
+        // been cancelled since. A guest learns of a cancellation only through a journal replay.
         if !is_same_attempt || cursor.cancellation() != claim.cancellation {
             return false;
         }

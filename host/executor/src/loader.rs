@@ -62,16 +62,23 @@ impl InputLoader {
     }
 
     /// Returns up to `limit` of the items behind each head in its ordering lane, or an empty list if the query fails.
+    ///
+    /// An ordering lane is a queue of runs that execute one after another, and only its first item, the *head*, is
+    /// claimed. The head's executor may go on to these *followers* to save their claims, so it can also do without
+    /// them.
     pub(super) async fn followers(&self, heads: &[&ClaimedWorkItem], limit: u32) -> Vec<Vec<Follower>> {
         let query = AssertUnwindSafe(self.deps.service.repository.work().followers(heads, limit));
         query.catch_unwind().await.ok().and_then(Result::ok).unwrap_or_default()
     }
 
     /// Loads only the Events whose bodies fit in `body_bytes_max`.
+    ///
+    /// This is the fast path, for which the caller has reserved memory without asking for sizes. The runs of timers are
+    /// left out, because the limit does not apply to their actions.
     pub(super) async fn load_small(&self, items: &[&ClaimedWorkItem], body_bytes_max: u32) -> Inputs {
         let items: Vec<_> = items.iter().copied().filter(|item| item.work_type == WorkType::ConnectorEvent).collect();
         let query = AssertUnwindSafe(self.fetch(&items, Some(body_bytes_max)));
-        // Errors can be ignored: rows that are not loaded here fall back to the slow path.
+        // Errors can be ignored, because the caller then uses `sizes` and `load` for the rows that are missing.
         query.catch_unwind().await.ok().and_then(Result::ok).unwrap_or_default()
     }
 
@@ -87,11 +94,14 @@ impl InputLoader {
             if items.is_empty() { Vec::new() } else { service.loader.load(&event_ids(items), body_bytes_max).await? };
         let events: HashMap<EventId, Event> = events.into_iter().map(|event| (event.id, event)).collect();
         let mut actions = service.repository.messages().load_actions(&action_ids(items)).await?;
+        // The store reports which of these timers are still set. One that was cancelled or replaced after it had fired
+        // must not start its flow.
         let mut query =
             FlowQuery { timers: actions.values().map(|action| action.id).collect(), ..FlowQuery::default() };
         for item in items {
             let Some(event) = events.get(&item.event_id) else { continue };
-            // A missing generation may be loaded by the time the item runs.
+            // A source is the object that an event is about. Its state is read only if the pack keeps state. If this
+            // version of the pack is not loaded, that is unknown, and it may be loaded by the time the item runs.
             if generations.get(pack, item.generation).is_none_or(|flow| flow.manifest().state.is_some()) {
                 query.sources.extend(RecordId::state_of(event));
             }

@@ -1,4 +1,4 @@
-//! Executor metrics, stage timings and drain progress.
+//! Executor metrics, the timings of an execution's stages, and the progress by which a stalled pack is detected.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -56,7 +56,10 @@ pub(super) struct ExecutorMetrics {
     pack: PackName,
 }
 
-/// The runs that are being processed. One that is claimed while it continues with a response has two guards.
+/// The runs that are being processed, with the number of guards of each.
+///
+/// A waiting run that is still in memory can continue with the response to a step, without a claim. If it is also
+/// claimed meanwhile, it has two guards, but must count only once.
 struct ProcessingRuns {
     gauge: Gauge,
     guards: Mutex<HashMap<WorkItemId, u32>>,
@@ -90,7 +93,7 @@ pub(super) struct StageTimes {
     pub(super) claim: Option<Duration>,
     /// Time from the claim or response until the guest could go on, including waits for memory and for a slot.
     pub(super) load: Duration,
-    /// Duration of `prepare`, which only precedes the first segment.
+    /// Duration of the guest's `prepare`, which names the data to look up. It is called only before the flow starts.
     pub(super) prepare: Option<Duration>,
     /// Duration of the batch reads, or `None` if there were none.
     pub(super) read: Option<Duration>,
@@ -131,10 +134,12 @@ enum Outcome {
 }
 
 impl Tally {
-    /// That of a run whose result the store has refused.
+    /// That of a run whose result the store has refused. The run would have changed stored state or timers, but its
+    /// tenant has connected another account at the provider since it began (APP-26).
     pub(super) const ACCOUNT_CHANGED: Self =
         Self { outcome: Outcome::Failed(FailureClass::AccountChanged), messages: 0 };
-    /// That of a run whose result the store has discarded for now.
+    /// That of a run whose result the store has discarded, because the connection under which it began is not confirmed
+    /// yet. The run executes again later.
     pub(super) const POSTPONED: Self = Self { outcome: Outcome::Released, messages: 0 };
 }
 
@@ -146,6 +151,7 @@ impl From<&Disposition> for Tally {
             Disposition::Retry { failure, .. } | Disposition::Dead { failure, .. } => Outcome::Failed(failure.class),
             Disposition::Release | Disposition::Postpone { .. } => Outcome::Released,
         };
+        // Steps are stored as messages too, but only the flow's output counts as emitted.
         Self { outcome, messages: disposition.messages().iter().filter(|message| message.step.is_none()).count() }
     }
 }
@@ -217,6 +223,7 @@ impl ExecutorMetrics {
     pub(super) fn record_failure(&self, class: FailureClass) {
         let labels = [("pack", self.pack.to_string()), ("outcome", class.as_str().to_owned())];
         counter!("forebay_executions_total", &labels).increment(1);
+        // `NotRun` means that the host had no capacity, which is no failure of the flow.
         if class != FailureClass::NotRun {
             Count::FailedExecutions.increment();
         }
@@ -248,7 +255,8 @@ impl ExecutorMetrics {
     }
 }
 
-/// Counters that show whether a pack's queue is draining. Times are monotonic, with millisecond resolution.
+/// Counters that show whether a pack's queue is being worked off. The supervisor reports the pack as stalled if there
+/// has been no progress for too long. Times are monotonic, with millisecond resolution.
 #[derive(Debug, Default)]
 pub struct DrainProgress {
     last_progress_millis: AtomicU64,
@@ -260,9 +268,9 @@ pub struct DrainProgress {
 /// Claims since the last recorded outcome.
 #[derive(Debug, Default)]
 struct UnfinishedClaims {
-    /// Whether rows were claimed since the pool was last idle.
+    /// Whether rows were claimed since the pack's executors were last idle.
     busy: bool,
-    /// How often the pool claimed rows and became idle again.
+    /// How often the pack's executors have claimed rows and become idle again.
     rounds: u32,
     last_round_at: Duration,
 }

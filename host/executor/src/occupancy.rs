@@ -56,17 +56,21 @@ impl Occupancy {
     pub(super) fn new(options: &ExecuteOptions) -> Self {
         let slots = options.slots.max(1);
         let layout = Layout::new(options.profile, slots, QueueClasses::ALL);
+        // A number of slots that an operator has set is a hard limit. Otherwise a tenant that has less than its
+        // guaranteed share may exceed it, so that the slow flows of other tenants cannot lock it out.
         let create = if options.are_slots_exact { FairSemaphore::strict_by_weight } else { FairSemaphore::new };
         let semaphore = |count: u32| create(count as usize, options.tenants.clone());
         Self {
             all: semaphore(slots),
+            // The layout reserves some slots for bulk work and some for the other classes, so that neither kind can
+            // starve the other. Each kind may use all slots but those that are reserved for the other.
             bulk: semaphore(slots - layout.count(Shape::Latency)),
             latency: semaphore(slots - layout.count(Shape::Bulk)),
             budget: RwLock::default(),
         }
     }
 
-    /// Sets the drain budget (PRS-2), which no tenant overdraws.
+    /// Sets the drain budget (PRS-2). It is a hard limit, even for a tenant that has less than its share.
     pub(super) fn set_budget(&self, rows: Option<NonZeroU32>, denials: Counter) {
         *self.budget.write() = rows.map(|rows| Budget { rows: FairSemaphore::strict(rows.get() as usize), denials });
     }
@@ -75,7 +79,8 @@ impl Occupancy {
         self.budget.read().is_some()
     }
 
-    /// Waits for a slot for `item`, given the classes that its pack has `admitted`. Cancel safe.
+    /// Waits for a slot for `item`. `admitted` are the queue classes (priorities) that the runs of its pack can have,
+    /// which are limited separately only if the pack mixes bulk with other work. Cancel safe.
     pub(super) async fn occupy(
         &self,
         item: &ClaimedWorkItem,
@@ -87,7 +92,8 @@ impl Occupancy {
             QueueClass::Bulk => Some(acquire(&self.bulk, item, purpose).await),
             QueueClass::Interactive | QueueClass::Default => Some(acquire(&self.latency, item, purpose).await),
         };
-        // All classes meet from here on, and a bulk run must not pass the others.
+        // All classes share the remaining semaphores. A bulk run with a response would go ahead of claimed runs of a
+        // higher priority there, so it waits like a claimed run instead.
         let is_bulk_among_others = item.class == QueueClass::Bulk && class.is_some();
         let purpose = if is_bulk_among_others { Purpose::Claim } else { purpose };
         let slot = acquire(&self.all, item, purpose).await;
@@ -105,7 +111,8 @@ impl Budget {
         if let Some(permit) = self.rows.try_acquire(Some(&item.tenant), 1) {
             return permit;
         }
-        // The limiter counts only claimed rows, so it does not see this wait.
+        // The scheduler counts the claims that the budget denies, but knows nothing of runs that continue without a
+        // claim. This wait is therefore added to its metric here.
         self.denials.increment(1);
         acquire(&self.rows, item, purpose).await
     }

@@ -31,13 +31,16 @@ pub(super) fn without_output(note: String, ignored: bool, changes: FlowChanges) 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct OutputKeys {
     pub(super) run: RunKeys,
-    /// A forward passes on the provider's headers, which can differ when it sends the same webhook again.
+    /// Whether the pack only forwards webhooks. It then passes on the provider's headers, which can differ when the
+    /// provider sends the same webhook again, so they are left out of the keys.
     pub(super) is_forward: bool,
 }
 
 impl OutputKeys {
     /// Sets the keys that the flow has not set. This must follow [`fan_out`], so that each copy has its own.
     pub(super) fn assign(self, messages: &mut [NewMessage]) {
+        // A key derives from the run, the content and how often the run has emitted that content before. Two equal
+        // messages thus get different keys. Timers (`action`) are sent to no receiver, and steps have keys already.
         let mut occurrences = Occurrences::default();
         let needs_key = |message: &&mut NewMessage| {
             message.idempotency_key.is_none() && message.action.is_none() && message.step.is_none()
@@ -53,6 +56,9 @@ impl OutputKeys {
 }
 
 /// Replaces each message that is addressed to a type with a copy for each of its `subscribers`.
+///
+/// A flow can name a message type in place of a destination. The subscribers are the destinations that have asked for
+/// messages of that type.
 pub(super) fn fan_out(messages: &mut Vec<NewMessage>, subscribers: impl Fn(&MessageType) -> Vec<DestinationName>) {
     for mut message in std::mem::take(messages) {
         let Some(message_type) = message.destination.message_type() else {
@@ -87,10 +93,12 @@ pub(super) fn failure_disposition(
     }
 }
 
-/// A route's policy for the ordering lanes of its events.
+/// A route's policy for the ordering lanes of its events, which are queues of runs that execute one after another.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RouteLanePolicy {
+    /// Whether a run that fails blocks the runs behind it.
     pub(super) failed_head: FailedHeadPolicy,
+    /// Whether a later event about the same object replaces earlier ones that still wait.
     pub(super) coalescing: Coalescing,
 }
 
@@ -108,6 +116,8 @@ impl RouteLanePolicy {
     }
 
     fn for_route(manifest: &Manifest, name: &RouteName) -> Option<Self> {
+        // An Event's route can also name a schedule, or a flow that is started directly. Of the ticks that have queued
+        // up behind a slow run of a schedule, only the latest runs.
         if manifest.schedule(name).is_some() {
             return Some(Self { coalescing: Coalescing::LatestBySource, ..Self::DEFAULT });
         }
@@ -124,7 +134,8 @@ pub(super) struct Emitter<'e> {
     event: &'e Event,
     /// The generation that was executed.
     generation: GenerationNumber,
-    /// Mixed into message ids if the WorkItem is a replay or an action, to tell them from the event's earlier ones.
+    /// Mixed into message ids if the WorkItem is an operator's replay or the run of a timer. Both reuse the Event of an
+    /// earlier run, whose messages must not get the same ids.
     id_salt: Option<WorkItemId>,
     /// Digest of the flow's whole output.
     output: [u8; 32],
@@ -159,6 +170,9 @@ impl<'e> Emitter<'e> {
     }
 
     /// Records the timers in `changes`, and returns the messages that will fire them.
+    ///
+    /// These are named timers, which outlive the run and start a new one. Each is stored as a message with an *action*,
+    /// which creates that run when it is due.
     pub(super) fn timers(
         &self,
         timers: Vec<TimerChange>,

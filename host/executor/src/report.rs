@@ -17,11 +17,11 @@ use forebay_wasm::{EmittedMessage, Outcome, RunOutcome, StateChange, TimerChange
 /// How a step has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StepResult {
-    /// With a response that has this status.
+    /// With a response that has this status. Steps other than requests also report their success as a status.
     Status(u16),
     /// With this kind of error.
     Error(StepErrorKind),
-    /// It was started after its run had been cancelled.
+    /// It was started after its run had been cancelled, when only steps that undo earlier work are carried out.
     RefusedByCancellation,
 }
 
@@ -39,8 +39,11 @@ impl StepResult {
     fn describe(self, operation: &Operation) -> String {
         match (self, operation) {
             (Self::Status(status), Operation::Request(_)) => status.to_string(),
+            // A write to the pack's key-value records answers `409` if its condition does not hold.
             (Self::Status(409), Operation::Records { .. }) => "conflict".to_owned(),
+            // A `Timer` step records that a timeout in the flow's code has fired, which is no error.
             (Self::Status(_), _) | (_, Operation::Timer(_)) => "ok".to_owned(),
+            // A step is withdrawn when its flow no longer waits for it. For a request, that is called aborting.
             (Self::Error(StepErrorKind::Withdrawn), Operation::Request(_)) => "aborted".to_owned(),
             (Self::Error(kind), _) => kind.to_string(),
             (Self::RefusedByCancellation, _) => "refused_by_cancellation".to_owned(),
@@ -79,6 +82,9 @@ impl TracedStep {
     }
 
     /// Describes a step of a run that was created at `created_at`.
+    ///
+    /// A time is left out if no time has passed before it. What the step has received is shown only if it is not a
+    /// request, such as the contents of a signal or a child's result.
     pub fn timed(step: Step, created_at: Timestamp) -> Self {
         let response = if step.operation.request().is_none() { step.response() } else { None };
         Self {
@@ -107,6 +113,7 @@ impl From<&FlowTrace> for api::Outcome {
     fn from(trace: &FlowTrace) -> Self {
         let steps = trace.steps.iter().map(Into::into).collect();
         let outcome = outcome(&trace.outcome);
+        // A cancelled flow usually ends by throwing or in the middle of a wait, which is not worth reporting as such.
         if trace.is_cancelled {
             return Self { steps, cancelled: true, waiting: None, failure: None, ..outcome };
         }
@@ -138,7 +145,8 @@ impl From<&TracedStep> for api::RequestedStep {
             }
             return step;
         }
-        // The key of a callback is a digest of its URL, which says nothing to a reader.
+        // A flow waits for a request to a callback URL as for a signal. That signal's key is a digest of the URL, which
+        // says nothing to a reader.
         let is_callback = matches!(operation, Operation::Wait { .. }) && operation.target() == CALLBACK_SIGNAL;
         Self {
             kind: Some(operation.kind()),
@@ -156,6 +164,7 @@ fn outcome(outcome: &Outcome) -> api::Outcome {
     match outcome {
         Ok(RunOutcome::Ignored { reason }) => api::Outcome { ignored: Some(reason.clone()), ..empty },
         Err(failure) => api::Outcome { failure: Some(failure.to_string()), ..empty },
+        // The flow has ended with the error of a cancellation. Unless the run itself was cancelled, that is a failure.
         Ok(RunOutcome::Cancelled { reason }) => {
             api::Outcome { failure: Some(Failure::new(FailureClass::Rejected, reason).to_string()), ..empty }
         }

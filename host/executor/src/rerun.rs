@@ -12,6 +12,11 @@
 //!
 //! A preview and an exported fixture are *playbacks* of a past run. With each outcome and each timer, they also tell
 //! the guest what time that run saw, so it does not matter how long the host postponed the original requests.
+//!
+//! A run's *journal* lists its steps and their outcomes. A guest that is not in memory is rebuilt by a *journal
+//! replay*, which executes it from the start with those outcomes. Its *timer* is the timeout with which it awaits its
+//! steps, unlike `RunInput::timer`, which is a named timer that has started the run. *Reads* are the lookups that the
+//! guest's `prepare` function asks for before the flow starts.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,9 +63,9 @@ pub struct RunInput {
     pub timer: Option<DueAction>,
     /// The number of the attempt.
     pub attempt: u32,
-    /// The secret of the Event or timer.
+    /// The secret from which the run's random values and idempotency keys derive.
     pub seed: RandomSeed,
-    /// The source's state when the run started.
+    /// The stored state of the source, the object that the event is about, when the run started.
     pub state: Option<Bytes>,
     /// The tenant's settings when the run started.
     pub settings: Option<Arc<Settings>>,
@@ -165,8 +170,11 @@ impl Rerun {
         }
     }
 
-    /// Gives the run a journal. If that has a recorded input, the run resumes with it and with the recorded reads.
-    /// Otherwise it is an operator's replay, which inherits the steps. Neither is a playback.
+    /// Gives the run a journal. Such a run is not a playback.
+    ///
+    /// A run records its input and its reads when it first suspends. If the journal has them, the run resumes with
+    /// them. Otherwise it is an operator's replay: a new execution that reads afresh, but reuses the steps of an
+    /// earlier one.
     pub fn with_journal(self, mut head: JournalHead) -> Self {
         let readings = head.input.is_some().then(|| Ok(std::mem::take(&mut head.readings)));
         Self { readings, head, input: RunInput { began_at: None, ..self.input }, ..self }
@@ -178,6 +186,7 @@ impl Rerun {
         let slot = self.occupy().await;
         if self.execution.is_none() {
             self.execution = Some(self.start(&slot, journal, now).await);
+            // In a playback, the timer must fire when it did in the past run, and not by the simulated clock.
             self.pause_timer(true);
         }
         if let Some(Ok(execution)) = &mut self.execution {
@@ -201,8 +210,9 @@ impl Rerun {
 
     /// Returns what the executor would store after [`Self::advance`], and goes on as if it were stored.
     ///
-    /// `answers` is called with each new step and the messages. If it returns `true`, the step stays outstanding until it
-    /// is [finished](Self::finish), even if a host would have ended it at once. A timer has fired already.
+    /// `answers` is called with each new step and the messages. If it returns `true`, the step stays outstanding until
+    /// it is [finished](Self::finish), even if a host would have ended it at once. The exception is a `Timer` step,
+    /// which only records that the guest's timer has already fired.
     pub async fn commit(
         &mut self,
         journal: &dyn JournalSource,
@@ -244,7 +254,9 @@ impl Rerun {
     ///
     /// In a playback, `reception` says when the past run received the outcome.
     pub fn finish(&mut self, number: u32, finished: Finished, reception: Option<Reception>) {
-        // A run that has failed has stored neither its last receptions nor the timer that may have preceded them.
+        // The timer stays paused for as long as the recording says when it fired. A run that has failed has stored
+        // neither its last receptions nor the timer that may have preceded them, so the timer runs again for an outcome
+        // without a reception. An aborted request never has one, and so does not show that the recording has ended.
         let is_aborted = matches!(&finished.outcome, Some(Err(error)) if error.kind == StepErrorKind::Withdrawn);
         self.pause_timer(reception.is_some() || is_aborted);
         if let Some(Ok(execution)) = &mut self.execution {
@@ -270,6 +282,7 @@ impl Rerun {
         let Some(execution) = &self.execution else { return Ok(RunOutcome::Unanswered) };
         let execution = execution.as_ref().map_err(Failure::clone)?;
         let outcome = execution.run().outcome().cloned().unwrap_or(Ok(RunOutcome::Unanswered));
+        // A flow that ends with the error of its own cancellation has not failed, although `commit` notes a failure.
         let gives_up = matches!(outcome, Ok(RunOutcome::Cancelled { .. })) && self.cancellation != Cancellation::None;
         match &execution.failure {
             Some(failure) if !gives_up => Err(failure.clone()),
@@ -282,7 +295,8 @@ impl Rerun {
         Some(&self.execution()?.run().cursor)
     }
 
-    /// Returns what the guest has started in place of a stored step, if that has ended it.
+    /// Returns what the guest has started in place of the step that its journal has there, if that mismatch has ended
+    /// it.
     pub fn diverging(&self) -> Option<&Operation> {
         self.execution()?.run().diverging.as_deref()
     }
@@ -305,7 +319,8 @@ impl Rerun {
         reads
     }
 
-    /// Keeps the guest of a suspended run in memory, without its permits. Returns `false` if it must be replayed.
+    /// Keeps the guest of a suspended run in memory, without the engine's permits for executing. Returns `false` if it
+    /// needs a journal replay anyway, which is the case once it has asked for a request to be sent again.
     pub fn park(&mut self) -> bool {
         let Some(Ok(execution)) = &mut self.execution else { return false };
         execution.park();
@@ -357,7 +372,7 @@ impl Rerun {
     /// Returns what an executor has once it has claimed and loaded the run.
     fn begin(&self, journal: JournalHead, now: Timestamp) -> Result<(Start, ClaimedWorkItem, Input), Failure> {
         let RunInput { event, timer, seed, state, settings, .. } = self.input.clone();
-        // A timer outlives its route.
+        // A named timer still runs if the pack no longer has the route of the event that set it.
         if timer.is_none() && RouteLanePolicy::for_event(self.flow.manifest(), &event).is_none() {
             let reason = format!("the pack does not declare the route `{}`", event.route);
             return Err(Failure::new(FailureClass::Host, reason));
@@ -368,6 +383,7 @@ impl Rerun {
         Ok((start, item, input))
     }
 
+    /// Makes up the claim that the executor's code expects. Nothing checks its lease.
     fn item(&self) -> ClaimedWorkItem {
         let RunInput { id, event, timer, attempt, .. } = &self.input;
         ClaimedWorkItem {
@@ -385,6 +401,7 @@ impl Rerun {
             seed_key: 1,
             accounts: Default::default(),
             reclaimed: false,
+            // The store sets this for the runs of timers too, so that their messages get IDs of their own.
             replay: timer.is_some(),
             journal_bytes: 0,
             cancellation: self.cancellation,

@@ -1,16 +1,17 @@
 //! The cache of *resident* runs, whose guests stay in memory while they wait for steps (STP-11).
 //!
 //! In the store such a run is `waiting` like any other, so it can be evicted at any time. It then needs a journal
-//! replay, whose price is the run's *cost* (`Execution::replay_cost`). `finish` adds a run when it suspends, and the
-//! publisher offers it the responses to its steps, which are called *answers*.
+//! replay, which executes its flow from the start with the recorded outcomes. The run's *cost* is the price of that:
+//! its number of steps, plus a measure of its computation. `finish` adds a run when it suspends. The publisher, which
+//! sends its requests, offers it their responses before storing them. These are called *answers*.
 //!
 //! When a new run does not fit, the cheapest run of the tenant that uses most memory is evicted, if that tenant uses
 //! more than the newcomer's would. Otherwise a run is evicted only if it costs less than half as much as the newcomer.
 //! That factor keeps runs of a similar cost from evicting each other at every step, as they would in an LRU cache.
 //!
-//! A run that only waits in a lane for its first step costs nothing, and is evicted for any run that has a cost. Among
-//! runs of equal cost the newest goes first, because lanes serve the oldest first. Executing guests take precedence
-//! over all resident runs: when they need memory, the largest tenant loses its cheapest runs.
+//! A run whose first step still waits in a lane, the queue to its destination, costs nothing, and is evicted for any
+//! run that has a cost. Among runs of equal cost the newest goes first, because lanes serve the oldest first. Executing
+//! guests take precedence over all resident runs: when they need memory, the largest tenant loses its cheapest runs.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
@@ -27,8 +28,8 @@ use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
-/// A run counts as at least this large, which bounds the number of instances. Each needs a pool slot, and the more
-/// slots there are, the less memory each can keep between instances.
+/// A run counts as at least this large, which bounds the number of instances. Each needs a slot in Wasmtime's instance
+/// pool, and the more slots there are, the less memory each can keep between instances.
 const RUN_BYTES_MIN: u64 = 512 * 1_024;
 /// The same bound for a large budget. Each instance reserves gigabytes of address space.
 const RUNS_MAX: u64 = 4_096;
@@ -64,6 +65,7 @@ impl ResidencyOptions {
 
     /// Returns the part of the budget that is open to further runs. The rest lets the resident ones grow.
     fn entry_bytes_max(&self) -> u64 {
+        // The reserve is a sixteenth, rounded down to whole runs, so that a small budget has none.
         self.bytes_max - self.bytes_max / 16 / RUN_BYTES_MIN * RUN_BYTES_MIN
     }
 
@@ -125,9 +127,10 @@ pub(super) struct Resident<R> {
     tenant: TenantName,
     cache: Weak<Cache<R>>,
     run: Arc<tokio::sync::Mutex<Option<R>>>,
-    /// `None` while the run accepts no answers.
+    /// The answers that the run has yet to take. `None` while it accepts none, as when a claim is executing it. The
+    /// publisher then stores each response itself, and makes the run claimable.
     answers: Mutex<Option<Vec<Answer>>>,
-    /// The delay of the timer with which its guest waits.
+    /// The delay of the timeout with which its guest waits for its steps, if it has one.
     timer: Mutex<Option<Duration>>,
     continue_run: Continue<R>,
 }
@@ -183,6 +186,8 @@ impl<R: Send + 'static> Cache<R> {
     /// Continues a resident run with `answer` in the background, or returns the answer to the publisher.
     pub(super) fn offer(&self, answer: Answer) {
         let Some(resident) = self.get(answer.run) else { return answer.record_without_run() };
+        // The run's timeout can wake it on any host, where a response that is not stored would look as if it had not
+        // arrived. The publisher must therefore take the answer back in time to store it before then.
         if let Some(delay) = *resident.timer.lock() {
             answer.precede_timer(delay);
         }
@@ -231,6 +236,8 @@ impl<R: Send + 'static> Cache<R> {
             return false;
         }
         let was_resident = state.remove(resident);
+        // A run that was resident may grow into the reserve, which newcomers may not use. Those that cost nothing get
+        // only a small part of the memory.
         let bytes_max = if was_resident {
             self.options.bytes_max
         } else if size.cost == 0 {
@@ -324,7 +331,8 @@ impl<R> State<R> {
         let own = self.holdings.get(tenant);
         let wanted = own.map_or(0, |holding| holding.bytes) + size.bytes;
         let largest = self.holdings.values().max_by_key(|holding| holding.bytes);
-        // A costly run does not take from a tenant that would be entitled to take the memory back.
+        // The largest tenant gives way only if it has at least what the newcomer's tenant would then have. Otherwise it
+        // would be entitled to take the memory back, so the newcomer can only displace a run of its own tenant.
         [largest.filter(|holding| holding.bytes >= wanted), own].into_iter().flatten().find_map(|holding| {
             self.take_cheapest(holding, |cost| match (cost, size.cost) {
                 // A run that costs nothing is not worth a replay of any other.
@@ -381,7 +389,9 @@ impl<R> Resident<R> {
         ResidentGuard { resident: Arc::clone(self), run }
     }
 
-    /// Returns when the oldest of the answers that have been offered is withdrawn, or `None` if there are none.
+    /// Returns when the publisher takes back the oldest of the offered answers, or `None` if there are none.
+    ///
+    /// An answer exists only in memory, so the publisher stores it itself if the run takes too long.
     pub(super) fn answers_expire_at(&self) -> Option<Instant> {
         Some(self.answers.lock().as_ref()?.first()?.expires_at())
     }

@@ -2,6 +2,8 @@
 //!
 //! `executors` creates one for each WorkItem that the scheduler has claimed. Dropping it stops the renewal of its lease
 //! and frees its slot and its memory.
+//!
+//! An *ordering lane* is a queue of runs that execute one after another, such as those about one object (a *source*).
 
 use std::time::Duration;
 
@@ -30,15 +32,16 @@ pub(super) struct ClaimedRow {
     pub(super) item: ClaimedWorkItem,
     pub(super) claim: ClaimTimes,
     pub(super) lease: LeaseGuard,
-    /// Acquired before the Event is loaded.
+    /// Reserves the memory for the Event's body. It is acquired before the Event is loaded.
     pub(super) body_permit: Option<FairPermit>,
     pub(super) _processing: Processing,
     pub(super) slot: Slot,
-    /// How often this slot has passed from one row directly to the next row of the same source.
+    /// How often this slot has passed from one row directly to the next row of the same source, which the commit of the
+    /// first has claimed. The number is limited, so that a busy source cannot keep the slot forever.
     pub(super) handoffs: u32,
-    /// The later items of its ordering lane that execute in the same slot.
+    /// The later items of its ordering lane that execute in the same slot, and are committed with it under its lease.
     pub(super) streak: Streak,
-    /// For how long the commit of its outcome may wait for others.
+    /// For how long the commit of its outcome may wait for others to share one transaction.
     pub(super) commit_delay_max: Duration,
 }
 

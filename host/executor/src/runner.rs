@@ -3,6 +3,10 @@
 //! `executors` calls [`FlowRunner::execute`] for a claimed row, and `continuation` calls it for a *resident* run, whose
 //! guest is still in memory, when the responses to its steps have arrived. The guest executes until it ends or has to
 //! wait. The result is a [`Disposition`], which the caller commits through `finish`.
+//!
+//! A flow's *steps* are the operations that the host carries out for it, and are recorded in its *journal*. Before it
+//! starts, its `prepare` function names the *reads*, which are lookups that several events can share. An *ordering
+//! lane* is a queue of runs that execute one after another. A *generation* is an installed version of a pack.
 
 use std::panic::AssertUnwindSafe;
 use std::pin::{Pin, pin};
@@ -128,6 +132,8 @@ impl FlowRunner {
     ) -> Option<Executed> {
         let row = if let ExecutionRight::Claim(row) = right { Some(row) } else { None };
         let queued_at = input.action.as_ref().map_or(input.event.received_at, |action| action.due_at);
+        // Only a first execution measures its time in the queue. For a retry, a resumed run or an operator's replay,
+        // the time since the event includes other waits.
         let is_first = item.attempt == 1 && item.journal_bytes == 0 && !item.replay;
         let times = match right {
             ExecutionRight::Claim(ClaimedRow { claim, .. }) => StageTimes {
@@ -173,6 +179,7 @@ impl FlowRunner {
         {
             disposition = Disposition::Release;
         }
+        // An operator may later preview the failed run, which needs the state and settings that it saw.
         if let Disposition::Dead { changes, .. } = &mut disposition {
             *changes = self.unrecorded_input(item, input);
         }
@@ -187,6 +194,8 @@ impl FlowRunner {
         if let (Some(changes), Some(execution)) = (disposition.changes_mut(), &execution) {
             changes.progress = execution.latest_progress();
         }
+        // The store needs the pack's apps to tell whether the tenant has connected another account since the run began.
+        // Such a run may not change state, timers or records, and its failure must not block later events (APP-26).
         let is_dead = matches!(disposition, Disposition::Dead { .. });
         if let Some(changes) = disposition.changes_mut()
             && (is_dead || changes.changes_source() || changes.uses_records())
@@ -216,7 +225,7 @@ impl FlowRunner {
     }
 
     /// Returns the names of the apps that the pack of `item` may use: those in its manifest, and the credentials of its
-    /// destinations.
+    /// destinations. An *app* defines how tenants connect their accounts at one provider.
     fn pack_apps(&self, item: &ClaimedWorkItem) -> Vec<CredentialName> {
         let Some(flow) = self.deps.generations.get(&self.deps.pack, item.generation) else { return Vec::new() };
         let manifest = flow.manifest();
@@ -230,6 +239,9 @@ impl FlowRunner {
     fn give_way(&self, flow: &dyn Flow, times: &StageTimes) -> Disposition {
         let ExecutorDeps { options, env, .. } = &*self.deps;
         let held_for = times.prepare.unwrap_or_default() + times.read.unwrap_or_default() + times.run;
+        // A guest's deadline does not advance while it waits for a core, so the engine gives up on a call that has
+        // waited for several deadlines. A run that has ended sooner has lacked something else, and can be claimed at
+        // once.
         if held_for < self.deadline_of(flow) * CROWDED_OUT_AFTER {
             return Disposition::Release;
         }
@@ -255,6 +267,9 @@ impl FlowRunner {
     }
 
     /// Gives a run's output its subscribers and idempotency keys. Returns `false` if the subscribers cannot be read.
+    ///
+    /// A message may name a type in place of a destination, and then goes to each destination that subscribes to that
+    /// type.
     async fn address(&self, messages: &mut Vec<NewMessage>, keys: OutputKeys, event: &Event) -> bool {
         let resources = &self.deps.resources;
         if messages.iter().any(|message| message.destination.message_type().is_some()) {
@@ -286,7 +301,7 @@ impl FlowRunner {
     /// Returns the row's flow and the policy of its ordering lane, or `None` if its generation is not loaded.
     fn flow_for(&self, item: &ClaimedWorkItem, event: &Event) -> Result<Option<LoadedFlow>, Failure> {
         let host_failure = |reason: String| Err(Failure::new(FailureClass::Host, reason));
-        // Only the pack must match. The generations can differ, because work can be drained to another one.
+        // Only the pack must match. The generations can differ, because unfinished work can be moved to another one.
         if event.pack != self.deps.pack {
             return host_failure("work item and Event belong to different packs".to_owned());
         }
@@ -294,7 +309,8 @@ impl FlowRunner {
             return Ok(None);
         };
         if item.work_type == WorkType::WorkflowActionApply {
-            // A timer outlives its route, and never coalesces.
+            // This is the run of a timer that an earlier run has set. It executes even if that run's route has been
+            // removed, and is never replaced by a later event as the route's own runs may be.
             let policy = RouteLanePolicy::for_event(flow.manifest(), event).unwrap_or(RouteLanePolicy::DEFAULT);
             return Ok(Some((flow, RouteLanePolicy { coalescing: Coalescing::None, ..policy })));
         }
@@ -372,6 +388,8 @@ impl FlowRunner {
         let began_at = env.now();
         let clock_jumps = env.guard.host_jumps();
         let known = clock_jumps.last_number();
+        // A clock jump is a sudden change of the wall clock. Past ones must not count towards the run's timeouts or
+        // age.
         execution.set_clock_jumps(clock_jumps);
         // If the wall clock jumps while the guest executes, the jump would look like elapsed time. The guest then keeps
         // seeing the time at which it began.
@@ -381,13 +399,14 @@ impl FlowRunner {
         };
         execution.advance(slot, &journal, &clock).await;
         timing.times.run += self.now().since(run_start);
-        // `Run::retry_step` reads the response from the journal, where an answer is not stored yet. The publisher
-        // records the answer of a released run, which then retries once it is claimed.
+        // The flow asks for a request to be sent again. That needs its response in the journal, but a run without a
+        // claim has received it only in memory. Once the run is released, the sender of the request stores the
+        // response, and the run retries when it is next claimed.
         if !has_claim && matches!(execution.run().outcome(), Some(Ok(RunOutcome::RetryStep { .. }))) {
             return Ok(Concluded { outcome: Ok(Disposition::Release), execution: Some(execution) });
         }
-        // A step whose absolute URL matches no base URL is refused for good, so first look for a binding that this host
-        // has not seen yet.
+        // A step whose absolute URL matches the base URL of no destination is refused for good. The tenant may have
+        // just been given such a base URL through another host, so this host first brings its copy of them up to date.
         if execution.has_unresolved_url(&input.event, self.host())
             && Box::pin(self.deps.resources.sync()).await.is_err()
         {
@@ -445,11 +464,15 @@ impl FlowRunner {
         })
     }
 
+    /// Returns the seed of the run's random values and idempotency keys. It is derived from the event and a secret key,
+    /// so that every execution of the run draws the same values.
     async fn seed(&self, item: &ClaimedWorkItem, input: &Input) -> Result<RandomSeed, Failure> {
         let store = &self.deps.service.repository;
         let key = self.deps.resources.seed_key(item.seed_key).await;
         let key = key.map_err(|error| Failure::new(FailureClass::NotRun, error.to_string()))?;
         let mut seed = RandomSeed::derive(&key, &input.event, input.action.as_ref());
+        // An operator's replay draws the same values too, except for those in requests that an API has rejected. The
+        // API would answer a repeated idempotency key with the same error (RND-2).
         if item.replay {
             seed.redraws = Box::pin(query_with_retry(|| store.journals().redraws(item.id))).await?;
         }
@@ -480,6 +503,8 @@ impl FlowRunner {
             flow: Arc::clone(flow),
             generation: item.generation,
             tenant: event.tenant.clone(),
+            // This prefix marks the runs that set up or remove a connection to a provider. Only they may read with new
+            // tokens that are not confirmed yet (APP-11).
             connection_run: event.dedup_key.starts_with(CONNECTION_KEY_PREFIX).then_some(item.id),
             accounts: item.accounts.clone(),
             received_at: event.received_at,

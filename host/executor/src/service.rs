@@ -2,6 +2,10 @@
 //!
 //! Normally the store does both. The traits exist so that `compat` can substitute a custom claim service or Event
 //! loader.
+//!
+//! A WorkItem is the queue row of an execution, and a *pool* is one pack's scheduler and executors. A claim can be
+//! *fresh* (it takes any claimable rows), *stale-only* (only rows whose lease has expired) or *targeted* (one given
+//! row).
 
 use std::sync::Arc;
 
@@ -40,12 +44,13 @@ pub trait EventLoader: Send + Sync {
 pub struct WorkItemService {
     pub(crate) claims: Arc<dyn Claims>,
     pub(crate) loader: Arc<dyn EventLoader>,
-    /// The authority for leases, retries, outcomes and coalescing, and the source of queue notifications.
+    /// The store, which renews leases, records outcomes and signals new work, even if claims or loads are customized.
     pub(crate) repository: Store,
 }
 
 impl WorkItemService {
-    /// Creates a service in which `store` does everything. Its claims are distributed.
+    /// Creates a service in which `store` does everything. Any number of hosts may then claim at once, because a
+    /// compare-and-swap on each row decides who gets it.
     pub fn new(store: Store) -> Self {
         Self { claims: Arc::new(store.clone()), loader: Arc::new(store.clone()), repository: store }
     }
@@ -55,7 +60,8 @@ impl WorkItemService {
         &self.repository
     }
 
-    /// Makes a fresh, stale-only or targeted claim. Only the claim scheduler may call this (SCH-1).
+    /// Makes a fresh, stale-only or targeted claim. Only the pack's claim scheduler may call this, so that adding
+    /// executors adds no scans of the queue (SCH-1).
     ///
     /// # Errors
     ///
@@ -65,7 +71,10 @@ impl WorkItemService {
         self.claims.claim(request).await
     }
 
-    /// Returns `true` if claims return only the requested work types. No supervised pool runs otherwise (RDY-1).
+    /// Returns `true` if claims return only the requested work types, such as the runs of events or of timers.
+    ///
+    /// A custom service may not, and could then lease rows that this host cannot execute. The supervisor therefore
+    /// starts no pool with such a service (RDY-1).
     pub fn honors_work_types(&self) -> bool {
         self.claims.honors_work_types()
     }

@@ -4,9 +4,9 @@
 //! that new executions do not wait for the disk. If no such permit is free, the row keeps its slot, which applies
 //! backpressure to claims. Both are released on drop, even on panic, and every release notifies the waiters.
 //!
-//! A slot's *shape* says which queue classes it serves, and the *layout* says how many slots each shape has. A slot
-//! keeps the shape it was reserved for until it is released. A reservation never exceeds the current layout's count for
-//! its shape, but the layout may change while slots are in use.
+//! A slot's *shape* says which queue classes (priorities) it serves, and the *layout* says how many slots each shape
+//! has. A slot keeps the shape it was reserved for until it is released. A reservation never exceeds the current
+//! layout's count for its shape, but the layout may change while slots are in use.
 //!
 //! Slow flows must not keep other tenants waiting (SHR-6). A host with several tenants therefore has a second set of
 //! slots of the same size, the *overdraft* slots. They have no shape, and are only for tenants that are below their
@@ -109,12 +109,14 @@ impl Slots {
         slots + self.finishing_total - available(&self.finishing_free)
     }
 
-    /// Returns the number of free overdraft slots, or `None` if the pack has none, or the host has no tenant to protect from another.
+    /// Returns the number of free overdraft slots, or `None` if the pack has none, or the host has no tenant to protect
+    /// from another.
     pub fn overdraft_free(&self) -> Option<u32> {
         (self.overdraft_total > 0 && self.usage.tenants.count() > 1).then(|| available(&self.overdraft_free))
     }
 
-    /// Returns a function that tells how many more slots the share rule gives a tenant.
+    /// Returns a function that tells how many more slots a tenant may have, given its weight and what the other tenants
+    /// hold. A claim for overdraft slots takes at most that many of its rows.
     pub(super) fn room(&self) -> impl Fn(&TenantName) -> usize + use<> {
         let usage = Arc::clone(&self.usage);
         move |tenant| {
@@ -162,6 +164,9 @@ impl Slots {
     }
 
     /// Like [`Self::released`], but only for slots that have executed a row.
+    ///
+    /// The scheduler waits for this between overdraft claims. With `released`, it would be woken by the unused slots of
+    /// its own last claim.
     pub async fn execution_ended(&self) {
         self.usage.execution_ended.notified().await;
     }

@@ -73,14 +73,16 @@ pub(super) fn conclude(span: &mut Operation, disposition: &mut Disposition) {
 
 /// Makes `span` the ancestor of whatever an execution has caused.
 ///
-/// A request has the spans of its attempts. Any other step gets one here, which marks its beginning. Its child run, its
-/// signal or its timer continues from there.
+/// A step that is a request gets a span for each attempt when it is sent. Any other step, such as a sleep, gets one
+/// here, which marks its beginning. The child run that it starts, the signal that it sends or the message that ends its
+/// wait continues the trace from there.
 fn adopt(span: &Operation, messages: &mut [NewMessage], update: Option<&mut JournalUpdate>) {
     messages.iter_mut().for_each(|message| message.trace = span.context());
     if span.context().is_none() {
         return;
     }
     let Some(JournalUpdate { steps, effects, .. }) = update else { return };
+    // Messages and children name their step by its number. A signal instead has the step's idempotency key as its ID.
     let mut by_number = BTreeMap::new();
     let mut by_key = BTreeMap::new();
     for step in steps.iter().filter(|step| step.operation.request().is_none()) {
@@ -121,7 +123,7 @@ fn mark(parent: &Operation, step: &Step) -> Option<TraceContext> {
     marker.context()
 }
 
-/// Notes that the outcome of an execution was not stored.
+/// Notes that the outcome of an execution was not stored, for example because its lease was lost before the commit.
 pub(super) fn discard(operation: &Operation) {
     operation.span().record("forebay.discarded", true);
 }

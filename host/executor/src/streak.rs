@@ -44,7 +44,7 @@ pub(super) struct Streak {
     pending: VecDeque<(ClaimedWorkItem, Input)>,
     /// Results to record along with the head's.
     pub(super) results: Vec<(WorkItemId, Disposition)>,
-    /// Held until the results are recorded.
+    /// The memory that is reserved for the body of each follower. It is held until the results are recorded.
     permits: Vec<FairPermit>,
     messages: usize,
     output_bytes: usize,
@@ -58,10 +58,13 @@ impl Streak {
         self.output_bytes += previous.changes().map_or(0, FlowChanges::bytes);
         self.output_bytes += previous.messages().iter().map(|message| message.body.len()).sum::<usize>();
         if let Some(changes) = previous.changes() {
+            // A successor is a new execution in which the flow continues. It takes this item's place at the head of the
+            // ordering lane, so the followers must go on waiting.
             if !changes.timers.is_empty() || changes.has_successor() {
                 return None;
             }
-            // The followers loaded their state before this item changed it.
+            // A pack can keep state for each source, the object that an event is about. The followers loaded theirs
+            // before this item changed it, and the change is not in the store yet.
             if let Some((source, state)) = &changes.state {
                 for (_, input) in
                     self.pending.iter_mut().filter(|(_, input)| input.event.source_key.as_ref() == Some(&source.key))

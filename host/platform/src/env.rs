@@ -2,6 +2,9 @@
 //!
 //! Decision logic takes `now` as a parameter, and the surrounding loops read it from a [`Clock`]. Tests use
 //! `ManualClock` and `SeededEntropy` to drive services deterministically, and a [`Simulator`] does so for a whole host.
+//!
+//! A simulator is installed only in tests. It runs everything on one thread in a reproducible order, so every function
+//! that would start a task or a thread hands the work to it instead.
 
 #![allow(clippy::disallowed_methods, reason = "this module wraps the disallowed methods")]
 
@@ -58,12 +61,18 @@ impl Env {
     }
 
     /// Returns the trusted wall-clock time, which ignores a jump of the clock until the jump is accepted.
+    ///
+    /// A sudden jump may be an error, which would make leases expire and scheduled work start early. The trusted time
+    /// therefore continues from before the jump, until that has lasted for a while, a second clock agrees, or an
+    /// operator accepts it.
     pub fn now(&self) -> Timestamp {
         self.time().trusted
     }
 
     /// Returns the trusted time together with the one that the clock shows.
     pub fn time(&self) -> WallTime {
+        // A jump shows as a change of the offset between the two clocks. Reading the monotonic one on both sides keeps
+        // a pause of this thread from looking like one.
         let before = self.clock.monotonic();
         let shown = self.clock.now();
         self.guard.observe(ClockName::Host, Reading { shown, before, after: self.clock.monotonic() })

@@ -67,6 +67,7 @@ pub async fn compute<T>(tenant: Option<&TenantName>, job_bytes: usize, work: imp
     if job_bytes <= INLINE_BYTES_MAX {
         return work();
     }
+    // A job may call this in a loop. If a slot is always free, its task would otherwise never yield.
     tokio::task::yield_now().await;
     run(tenant, async { work() }).await
 }

@@ -44,7 +44,8 @@ impl Quota {
         Self::weighted(capacity, TenantDirectory::default(), gauge)
     }
 
-    /// Creates a quota that `tenants` share by their weights. A sole tenant has nobody to leave room for.
+    /// Creates a quota that `tenants` share by their weights. If there is only one tenant, it may use all of the
+    /// capacity, because it has nobody to leave room for.
     pub fn weighted(capacity: usize, tenants: TenantDirectory, gauge: Gauge) -> Arc<Self> {
         Self::build(capacity as u64, 0, tenants, gauge)
     }
@@ -114,6 +115,8 @@ impl Permit {
         // The permit is judged as a new request for its whole amount, so what it holds must not count twice.
         ledger.release(&self.tenant, before);
         let fits = ledger.total().saturating_add(after) <= quota.capacity;
+        // `admits` is the share rule. A holder without a tenant can get its reserve even while tenants exceed the
+        // capacity through their guarantees.
         let is_admitted = match self.tenant {
             Some(_) if is_alone => fits,
             Some(_) => ledger.admits(&self.tenant, weight, after),

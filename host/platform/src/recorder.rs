@@ -34,7 +34,8 @@ pub fn install() -> Result<PrometheusHandle, InstallError> {
     HANDLE.get_or_init(|| build().map_err(|error| InstallError(Arc::new(error)))).clone()
 }
 
-/// Renders the metrics that `record` sets, and forgets them. The global recorder keeps every series for good.
+/// Renders the metrics that `record` sets, and forgets them. This is for series whose labels come and go, such as those
+/// of the queues that are worst off at the moment. The global recorder would keep every one of them for good.
 pub fn render_once(record: impl FnOnce()) -> String {
     let recorder = PrometheusBuilder::new().build_recorder();
     metrics::with_local_recorder(&recorder, record);

@@ -5,7 +5,8 @@
 //! one secret per line, newest first. During a rotation all of them are accepted, and messages are signed with each.
 //!
 //! A tenant's secrets can also be stored in the database ([`Secrets::with_stored`]). One that an operator has stored
-//! there takes precedence over a file, whereas one that the tenant has stored is used only if there is no file.
+//! there takes precedence over a file, whereas one that the tenant has stored is used only if there is no file. A
+//! tenant can thus never replace a secret that an operator has chosen.
 //!
 //! Invariants:
 //! - Neither names nor symlinks can escape the directory.
@@ -37,7 +38,8 @@ pub const FILE_BYTES_MAX: u64 = 64 * 1024;
 /// Maximum number of secrets per file. Each adds one HMAC over the body to a failed verification.
 pub const SECRETS_PER_FILE_MAX: usize = 8;
 
-/// File with the keys that encrypt stored credentials. Its dot keeps it out of reach of routes and destinations.
+/// File with the keys that encrypt stored credentials. The name of a secret cannot contain a dot, so no route or
+/// destination can refer to this file.
 pub const ENCRYPTION_KEY_FILE: &str = "credentials.key";
 
 /// The world-readable permission bit.
@@ -183,7 +185,8 @@ impl Secrets {
         Self { stored: Some(stored), ..self }
     }
 
-    /// Like [`Secrets::get`], but never reads a file. For names that a tenant has chosen.
+    /// Like [`Secrets::get`], but never reads a file. This is for names that a tenant has chosen, which could otherwise
+    /// select an operator's shared secret.
     ///
     /// # Errors
     ///
@@ -194,7 +197,8 @@ impl Secrets {
         Ok(stored.values)
     }
 
-    /// Returns `true` if a file provides the secret for `tenant`. Nothing is cached, so a tenant may choose the name.
+    /// Returns `true` if a file provides the secret for `tenant`. Nothing is cached, so a tenant may choose the name
+    /// without being able to fill the cache.
     pub fn has_file(&self, tenant: &TenantName, name: &SecretName) -> bool {
         self.shared.directory.is_file(format!("{tenant}/{name}")) || self.shared.directory.is_file(name.as_str())
     }

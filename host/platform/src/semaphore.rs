@@ -4,7 +4,7 @@
 //! rule](forebay_core::share) guarantees every tenant a part of the capacity, its *share*, and also admits a *first
 //! request* of any size from a tenant that holds nothing. Granting those may *overdraw* the semaphore, that is, exceed
 //! its capacity by a bounded amount. A [strict](FairSemaphore::strict) semaphore is never overdrawn, and only orders
-//! its waiters fairly.
+//! its waiters fairly. A tenant's *weight* is a setting that scales its share.
 //!
 //! Invariants:
 //! - The requests of one tenant are granted in order, except that an [urgent](FairSemaphore::acquire_urgently) one passes
@@ -204,6 +204,7 @@ impl State {
         let mut queues: Vec<_> = self.queues.iter().collect();
         // Those that hold least for their weight come first.
         queues.sort_by_cached_key(|(holder, queue)| {
+            // The factor keeps the integer division from rounding small amounts down to zero.
             (self.ledger.held(holder) * u64::from(WEIGHT_MAX) / u64::from(queue.weight.max(1)), queue.tiebreak)
         });
         let mut is_making_room = false;

@@ -60,7 +60,7 @@ impl Count {
 pub enum Latency {
     /// From a webhook's headers to its response.
     Intake,
-    /// From an event's admission to its claim.
+    /// From when an event was accepted until an executor takes its run from the queue.
     Queue,
     /// The duration of a delivery attempt.
     Delivery,
@@ -89,6 +89,7 @@ impl Latency {
             rank -= count;
             lower = upper;
         }
+        // The quantile is in the last bucket, which has no upper bound, so its lower bound is reported.
         (total > 0.0).then_some(lower)
     }
 

@@ -1,7 +1,8 @@
 //! Tells the attempts in flight that nobody wants their steps any more: the flow has aborted one (STP-15), its run was
 //! cancelled by force or is being erased (CAN-2), or its tenant was deleted (TEN-6).
 //!
-//! That can happen on any host, so this polls the store, but only while a step is in flight.
+//! A *step* is a request that a flow makes and waits for. The decision to abort it can be made on any host, so this
+//! polls the store, but only while a step is in flight.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
@@ -25,7 +26,8 @@ pub(super) struct Aborts {
 
 struct InFlight {
     run: WorkItemId,
-    /// `None` if this host does not know the tenant, which may be configured on another.
+    /// `None` if this host does not know the tenant, which may be configured on another. Its absence must then not be
+    /// taken for a deletion.
     tenant: Option<TenantName>,
     abort: oneshot::Sender<()>,
 }
@@ -81,6 +83,7 @@ impl Aborts {
     async fn abort_unwanted(&self) {
         // If the store fails, an attempt goes on until the next poll that succeeds.
         let requests: HashSet<_> = self.store.runs().aborted_requests().await.into_iter().flatten().collect();
+        // An ordinary cancellation lets a request in flight finish. Only a forced one cuts it off.
         let runs: HashSet<_> = self.store.runs().forced().await.into_iter().flatten().collect();
         let tenants = self.store.tenants().directory();
         let mut attempts = self.attempts.lock();

@@ -1,6 +1,10 @@
 //! Adapters, which perform a delivery attempt for one kind of destination.
 //!
 //! An adapter only returns the result. It records nothing and is unaware of lanes.
+//!
+//! A message is *admitted* once the store has recorded that its attempt is starting. A *step* is a message whose
+//! response a flow waits for. An `Aborted` result means that nothing was sent, and costs the message none of its
+//! retries.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +37,8 @@ pub(super) trait Adapter: Send + Sync {
 
     /// Obtains the credential and rate limit capacity for one attempt, before it is admitted.
     ///
-    /// `run` is the run whose step the message is, if that has been looked up.
+    /// `run` is the run whose step the message is, if that has been looked up. It matters while a tenant is connecting
+    /// an account, because only the runs that check the new credential may use it until they have ended.
     fn try_access(&self, _tenant: &TenantName, _run: Option<WorkItemId>) -> Result<Access, Postponement> {
         Ok(Access::default())
     }
@@ -43,7 +48,8 @@ pub(super) trait Adapter: Send + Sync {
         DEFAULT_DEADLINE
     }
 
-    /// Returns `true` if the destination keeps the receipts that make a write apply once.
+    /// Returns `true` if the destination keeps receipts: a database's records of the writes that it has applied, by
+    /// which a repeated write is recognized.
     fn keeps_receipts(&self) -> bool {
         false
     }
@@ -62,6 +68,9 @@ pub(super) trait Adapter: Send + Sync {
     ) -> BoxFuture<'a, AttemptReport>;
 
     /// Returns the fingerprint of the credential that the tenant's next attempt would use, if that is known.
+    ///
+    /// A *fingerprint* is a keyed hash of how a request is authenticated. A rejected message stores it, and is retried
+    /// without waiting for its backoff once the fingerprint has changed (CRD-23).
     fn next_fingerprint(&self, _tenant: &TenantName) -> Option<u64> {
         None
     }
@@ -86,7 +95,8 @@ impl Adapter for HttpDestination {
     }
 
     fn try_access(&self, tenant: &TenantName, run: Option<WorkItemId>) -> Result<Access, Postponement> {
-        // This comes first, because access counts against the rate limit.
+        // Large bodies go through the object store, so a tenant's requests are postponed while it has its share of a
+        // busy one. This comes first, because access counts against the rate limit.
         if let Some(blobs) = &self.http.blobs {
             blobs.load.admit(tenant, &self.destination.name).inspect_err(Postponement::count)?;
         }
@@ -111,16 +121,21 @@ impl Adapter for HttpDestination {
             let Some(payload) = payload else {
                 return AttemptResult::Aborted("failed to load the message body".to_owned()).into();
             };
+            // The tenant may have connected another account at the provider since this work began. Work for the old
+            // account must not be sent with the new one's credential (APP-24).
             if let Err(error) = access.check_account(&payload.accounts) {
                 return AttemptReport::for_wrong_account(error, &payload);
             }
-            // A missing binding makes the message dead, so that decision must not rest on a stale copy.
+            // A message that a tenant has sent to a shared destination with its own token is deliverable only while the
+            // tenant has a *binding* (its own settings) for that destination (ACC-3). Without one, the call below fails
+            // the message for good, so that decision must not rest on a stale copy.
             if !access.is_bound()
                 && payload.headers.iter().any(|header| header.name == Access::REQUIRES_BINDING)
                 && !Box::pin(tenants.confirm_unbound(tenant, &destination.name)).await
             {
                 return AttemptResult::Aborted("this host had not loaded the tenant's binding yet".to_owned()).into();
             }
+            // Notes which credential was rejected, so that replacing it retries the message early.
             let marked = move |mut report: AttemptReport, secrets: &[Secret]| {
                 if report.may_blame_credential(access) {
                     report.rejected_with = tenants.fingerprint(tenant, destination, access, secrets);
@@ -132,7 +147,8 @@ impl Adapter for HttpDestination {
                 // Never fall back to sending unsigned.
                 Err(error) => return marked(AttemptResult::Misconfigured(error.to_string()).into(), &[]),
             };
-            // An operator may have replaced the secret since access was granted.
+            // A tenant must not sign with an operator's secret just by naming it in its own destination (ACC-19). An
+            // operator may have stored one under that name since access was granted, so this is checked again.
             if let Err(hold) = tenants.check_signing_secret(destination) {
                 return AttemptResult::Aborted(hold.reason.to_string()).into();
             }
@@ -140,7 +156,9 @@ impl Adapter for HttpDestination {
                 let report = http.call(destination, tenant, access, &secrets, payload, send_deadline).await;
                 return marked(report, &secrets);
             };
-            // Boxed, so that other attempts do not carry its state.
+            // This step subscribes one of the host's webhook routes at a provider, and its flow must not see the
+            // route's secret. The registrar puts the secret into the request, or takes it out of the response.
+            // The future is boxed, so that other attempts do not carry its state.
             let report = Box::pin(async {
                 let credential = destination.access.credential.as_ref();
                 let registrar = Registrar {
@@ -187,7 +205,8 @@ fn signing_secrets(
     secrets: &Secrets,
 ) -> Result<Arc<[Secret]>, SecretError> {
     let Some(name) = destination.signing_secret() else { return Ok(Arc::default()) };
-    // A tenant chooses the secret's name for its own destinations, so those must not sign with the operator's files.
+    // An *owned* destination is one that belongs to a tenant. The tenant chooses the secret's name, so only secrets
+    // that are stored for it count, and not the operator's files.
     if destination.name.is_owned() { secrets.get_stored(tenant, name) } else { secrets.get(tenant, name) }
 }
 
@@ -225,9 +244,10 @@ pub fn check_secret(
     }
 }
 
-/// Adapter that hands an action to its pack's flow.
+/// Adapter for timers, which are stored as messages so that they can be delayed, paused and cancelled like any other. A
+/// timer either ends a flow's wait, or is an *action*, which starts a new run when it is due.
 ///
-/// It performs no I/O. The transaction that records the handoff creates the action's WorkItem, or ends the step whose
+/// It performs no I/O. The transaction that records the result also queues the action's run, or ends the step whose
 /// timer this is, so the outcome is never uncertain.
 pub(super) struct TimerAdapter;
 

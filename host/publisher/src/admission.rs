@@ -1,13 +1,15 @@
 //! The queue that batches claimed messages for *Publish Admission*, the commit that records the start of an attempt.
 //!
-//! `Publisher::publish` adds the claims of a shard, and `batch` takes them out.
+//! A *shard* is a partition of the pending messages, and a *claim* is a message that it has taken from its queue (its
+//! *lane*) to be sent. `Publisher::publish` adds the claims of a shard, and `batch` takes them out.
 //!
 //! A claim already holds its permits, so it waits only for the store. While it is queued it can be recalled, explicitly
 //! or after a timeout, without consuming an attempt.
 //!
 //! At most two admission calls run at once: one committing and one waiting behind it. Claims that arrive in the
-//! meantime are batched into the next call, which covers all shards. A call ends only when its payloads have loaded,
-//! so each [`SizeClass`] has its own queue, and tenants share the bytes of a call by the share rule (DRR-8).
+//! meantime are batched into the next call, which covers all shards. A call ends only when its payloads have loaded, so
+//! each [`SizeClass`] has its own queue. Each tenant may also use only a share of a call's bytes, so that its large
+//! messages cannot keep those of others out (DRR-8).
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -52,7 +54,7 @@ impl SizeClass {
 pub(super) struct AdmissionBatch {
     /// Lease under which the messages were claimed.
     pub(super) lease: ShardLease,
-    /// Time bound of the most recent claim.
+    /// Upper bound on the current time, from the most recent claim. Messages that may have expired by it are not sent.
     pub(super) latest: TimeUpperBound,
     /// Claims in arrival order.
     pub(super) claims: Vec<Claim>,
@@ -64,7 +66,8 @@ pub(super) struct AdmissionQueue {
     calls: Semaphore,
 }
 
-/// One queue per shard and epoch.
+/// One queue per shard and *epoch*, which numbers an acquisition of the shard's lease. The store checks each claim
+/// against the lease that it was made under, so those of different epochs cannot share a batch.
 type LeaseQueues = HashMap<(ShardId, u64), VecDeque<QueuedClaim>>;
 
 struct QueuedClaim {
@@ -107,7 +110,8 @@ impl AdmissionQueue {
         batches
     }
 
-    /// Settles the queued claims of `lease` that match `predicate` as [`ClaimResult::Recalled`].
+    /// Returns the queued claims of `lease` that match `predicate` to their shard as [`ClaimResult::Recalled`], as when
+    /// their lane has been paused. `predicate` also gets the monotonic time of the claim.
     pub(super) fn recall(&self, lease: ShardLease, predicate: impl Fn(&ClaimedMessage, Duration) -> bool) {
         let mut queues = self.queues.lock();
         let Some(queue) = queues.get_mut(&(lease.shard, lease.epoch)) else { return };
@@ -130,6 +134,8 @@ fn pop_batch(queue: &mut VecDeque<QueuedClaim>) -> Option<AdmissionBatch> {
         && let Some(next) = queue.pop_front()
     {
         let message = &next.claim.message;
+        // The ledger limits each tenant to its share, and all have the same weight of 1. It grants a tenant's first
+        // request of any size up to its capacity, so capping the size lets even the largest message through.
         if bytes.try_take(&message.tenant, 1, u64::from(message.bytes).min(BYTES_PER_CALL_MAX)) {
             latest = next.latest;
             claims.push(next.claim);

@@ -4,6 +4,10 @@
 //! of one or more *hops*, because it may follow redirects. A *retrieval* is a hop that only fetches the result of a
 //! write which has already happened, so the attempt must not be repeated for its sake. An attempt that is *refunded*
 //! does not count against the message's retries.
+//!
+//! A *step* is a request whose response a flow waits for, whereas nobody reads the response to a plain message. A hop
+//! is *outside* if it has left the destination's base URL, and then carries no credential. A *blob* is a large body in
+//! the host's object store, and an *attachment* is a range of one that a step sends in its own body.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,7 +49,8 @@ pub(super) const SMALL_RESPONSE_BYTES: u64 = 64 * 1024;
 pub(super) struct Attempt<'a> {
     pub(super) destination: &'a Destination,
     pub(super) target: &'a HttpTarget,
-    /// Held while the attempt is outside the base URL.
+    /// Held while the attempt is outside the base URL. It limits the requests to each other server, so that a slow one
+    /// cannot take up the destination's whole concurrency.
     pub(super) origin_permit: Mutex<Option<OriginPermit<'a>>>,
     pub(super) timer: Timer,
     pub(super) blobs: Option<&'a Arc<Blobs>>,
@@ -62,6 +67,7 @@ pub(super) struct Attempt<'a> {
 }
 
 impl Attempt<'_> {
+    /// Builds the request. A step names its own method and path, and a message is posted to the base URL.
     pub(super) fn exchange(&self) -> Result<Exchange<'_>, AttemptResult> {
         let mut headers = request::sender_headers(self.payload)?;
         if let Some(StepCall { method, path, options, .. }) = &self.payload.step {
@@ -82,12 +88,14 @@ impl Attempt<'_> {
             )));
         }
         let base = self.access.base_url(self.target);
+        // A message has no field for a query string, so it carries one in this header, which is not sent.
         let target = headers.remove(QUERY_HEADER).map(|query| forwarded(base, query.as_bytes())).unwrap_or_default();
         Ok(Exchange {
             method: Method::POST,
             target: target.into(),
             headers,
             hosts: &[],
+            // A redirect that turned the request into a `GET` would succeed without delivering the message.
             redirects: Redirects::Repeating,
         })
     }
@@ -103,6 +111,9 @@ impl Attempt<'_> {
         let fail = |result: AttemptResult, hop: &Hop| Box::new(AttemptReport::from(result).at(hop));
         let signer = self.identity.add_to(headers, hop, self.payload, env.now());
         let mut signer = signer.map_err(|result| fail(result, hop))?;
+        // There can be two kinds of signature: the webhook signatures of `signer`, one per secret, and that of an AWS
+        // credential, which covers a digest of the body. S3 does not require the digest, which spares reading the
+        // attachments an extra time.
         let is_hashed = if upload.is_some() { self.access.needs_digest(hop) } else { self.access.signs(hop) };
         let mut hasher = is_hashed.then(Sha256::new);
         let signatures = if signer.is_some() { self.identity.secrets.len() } else { 0 };
@@ -119,6 +130,7 @@ impl Attempt<'_> {
         // failures, without even reading the body.
         let tenant = Some(self.identity.tenant);
         match upload {
+            // Nothing needs the body, or the hop has none.
             _ if passes == 0 || hop.is_retrieval => {}
             Some(upload) => {
                 let read = Box::pin(offload::run(tenant, upload.read_ahead(update, &self.timer)));
@@ -152,9 +164,11 @@ impl Attempt<'_> {
         }
     }
 
-    /// Reads the start of the body for the destination's rules.
+    /// Reads the start of the body for the destination's `response_rules`, which recognize errors that the status does
+    /// not show.
     ///
-    /// Without it, a failure is judged by its status. A 2xx status may hide an error, so the outcome is unknown (HTP-6).
+    /// If the body cannot be read, a response with an error status is judged by that status alone. A 2xx status may
+    /// hide an error, so the outcome is then unknown (HTP-6).
     pub(super) async fn read_prefix(&self, reply: &mut Reply<'_>) -> Result<(), Box<AttemptReport>> {
         let call = self.payload.step.as_ref();
         let status = reply.status.as_u16();
@@ -163,6 +177,7 @@ impl Attempt<'_> {
                 format!("destination returned HTTP {status}, but its `response_rules` could not be applied: {cause}");
             AttemptReport::from(AttemptResult::Unknown { status: Some(status), error })
         };
+        // Decompressing a body needs memory, its *window*. A step waits for that, and a message does not.
         let window = if call.is_some() {
             self.reserve_window(reply).await
         } else if reply.body.try_reserve() {
@@ -172,17 +187,20 @@ impl Attempt<'_> {
         };
         let report = match window {
             Ok(()) => match self.fill(&mut reply.body, PREFIX_BYTES_MAX as u64).await {
-                // Such a body is complete, and no flow sees the response to a message.
+                // The body is withheld from flows because it contains a secret. It is complete, so the rules can still
+                // be applied, and no flow sees the response to a message.
                 Ok(Err(BodyError::Withheld)) => return Ok(()),
                 Ok(Err(error)) if call.is_none() => unreadable(error.to_string()),
                 // A step meets the error again when it reads the rest.
                 Ok(_) => return Ok(()),
                 Err(_elapsed) => self.timed_out(Some(status)).at(&reply.hop),
             },
+            // The host lacks the memory. A read has had no effect, so it can simply be repeated later.
             Err(cause) if call.is_some_and(|call| call.method.is_safe()) && !reply.hop.is_retrieval => {
                 *self.postponed(cause)
             }
             Err(cause) => {
+                // The request has probably taken effect, so a step is not repeated. The destination is not to blame.
                 AttemptReport { is_last: call.is_some(), is_unrelated: true, ..unreadable(cause.to_string()) }
             }
         };
@@ -191,7 +209,8 @@ impl Attempt<'_> {
 
     /// Waits for the memory to decode a compressed body. The attempt's timer is paused meanwhile.
     ///
-    /// This precedes the wait for a transfer's buffer. In the opposite order, two steps could wait for each other.
+    /// This precedes the wait for a buffer to store the body as a blob. In the opposite order, two steps could each
+    /// have one kind of memory and wait for the other's.
     pub(super) async fn reserve_window(&self, reply: &mut Reply<'_>) -> Result<(), Unavailable> {
         if reply.body.try_reserve() {
             return Ok(());
@@ -225,6 +244,10 @@ impl Attempt<'_> {
     }
 
     /// Returns the report for an incomplete upload. It is repeated only if that cannot be mistaken for a second write.
+    ///
+    /// If the host's own storage has failed, the attempt is refunded, provided that nothing was sent or that a repeat
+    /// is allowed anyway. Otherwise its outcome is unknown. A server that has already accepted the request may have
+    /// acted on a part of it, so that attempt is the last.
     pub(super) fn abandoned(&self, upload: &Incomplete, hop: &Hop, was_sent: bool) -> Box<AttemptReport> {
         let Incomplete { accepted_with: status, cause } = *upload;
         let error = match (status, cause) {
@@ -241,12 +264,15 @@ impl Attempt<'_> {
         })
     }
 
-    /// Returns `true` if the flow has asked for responses with this status.
+    /// Returns `true` if the flow has asked to receive responses with this status, instead of having them retried.
     pub(super) fn allows(&self, status: StatusCode) -> bool {
         self.payload.step.as_ref().is_some_and(|call| call.options.retries.allow.contains(&status.as_u16()))
     }
 
     /// Returns `true` if the host has authenticated `hop`, so that an operator can correct a refusal.
+    ///
+    /// That excludes a key that is *on trial*, which a customer has just entered and flows are checking. Nobody can
+    /// replace it meanwhile, so a refusal is the result of that check.
     pub(super) fn has_authenticated(&self, hop: &Hop) -> bool {
         !hop.is_outside
             && !self.access.is_on_trial()
@@ -271,7 +297,8 @@ impl Attempt<'_> {
         }
     }
 
-    /// Returns `true` if a request that may have taken effect is sent again.
+    /// Returns `true` if a request that may have taken effect is sent again. The destination's policy must allow that,
+    /// and the flow must not have asked to be told of an uncertain outcome instead.
     pub(super) fn retries_uncertain(&self) -> bool {
         self.destination.uncertain == UncertainPolicy::Retry && !self.payload.reports_uncertain()
     }
@@ -285,7 +312,8 @@ impl Attempt<'_> {
             }
             Some(error) => {
                 let error = format!("destination returned HTTP {status}, which was not followed because {error}");
-                // A message waits for an operator to correct the URL (LAN-5).
+                // A step fails at once. A message is retried, so that it survives until an operator has corrected the
+                // URL (LAN-5).
                 let result = match self.payload.step {
                     Some(_) => AttemptResult::Permanent { status: Some(status), error },
                     None => AttemptResult::Failed { status: Some(status), error },
@@ -299,6 +327,7 @@ impl Attempt<'_> {
     /// Returns the start of what has been read of a response's body, for the attempt log.
     pub(super) fn excerpt(&self, reply: &Reply<'_>) -> Bytes {
         let url = self.access.base_url(self.target);
+        // Take enough extra bytes that a copy of the URL which straddles the cut is still found and masked.
         let url_bytes = url.path_and_query().map_or(0, |target| target.as_str().len());
         self.mask_and_cut(reply.body.excerpt(AttemptTrace::RESPONSE_BYTES_MAX + url_bytes))
     }
@@ -321,13 +350,15 @@ impl Attempt<'_> {
         self.unfinished(status, error)
     }
 
-    /// See [`AttemptReport::unfinished`].
+    /// Returns the report for a request that has probably been carried out, but has no complete response. See
+    /// [`AttemptReport::unfinished`].
     pub(super) fn unfinished(&self, status: Option<u16>, error: String) -> AttemptReport {
         AttemptReport::unfinished(self.payload.step.as_ref(), status, error)
     }
 }
 
-/// Tells the operator where a redirect leads, which an error must not (ACC-11). The query may be a signature.
+/// Describes where a redirect leads, for the attempt log. The error text must not say that, because a tenant can read
+/// it, and must learn no address that it did not supply (ACC-11). The query is left out, as it may be a signature.
 fn describe_location(headers: &HeaderMap) -> Bytes {
     let location =
         headers.get(LOCATION).into_iter().flat_map(|value| value.as_bytes()).take_while(|byte| **byte != b'?');

@@ -4,6 +4,8 @@
 //! ([`AttemptReport::decide`]), a health signal for the destination's circuit breaker, and a load signal that adapts
 //! the lane's concurrency limit. An attempt that is *refunded* does not count against the message's retries.
 //! `http::classify` and `sql` say what leads to each result.
+//!
+//! A *lane* queues one tenant's messages to one destination. A *step* is a message whose response a flow waits for.
 
 use std::time::Duration;
 
@@ -96,9 +98,11 @@ pub(super) struct AttemptReport {
     pub(super) is_last: bool,
     /// Whether a step's write has timed out or its response was cut off, so that it has probably been carried out.
     pub(super) is_unfinished_write: bool,
-    /// The rule that has decided what the response means.
+    /// The entry in the destination's `response_rules` that has decided what the response means, in place of its
+    /// status.
     pub(super) rule: Option<MatchedRule>,
-    /// The fingerprint of the credential, if the result [may be its fault](Self::may_blame_credential).
+    /// A hash of the credential, if the result [may be its fault](Self::may_blame_credential). Once the credential is
+    /// replaced, the hash differs, and the message is retried without waiting for its backoff.
     pub(super) rejected_with: Option<u64>,
 }
 
@@ -122,18 +126,23 @@ impl From<AttemptResult> for AttemptReport {
 impl AttemptReport {
     /// Returns the report for one message that has to wait, while the rest of its lane goes on. It loses no attempt.
     pub(super) fn waiting(reason: impl Into<String>, failed_attempts: u32) -> Self {
-        // A refunded attempt does not advance the destination's backoff.
+        // The destination's backoff goes by the attempt number, which a refund keeps low, so this needs its own delay.
         let delay = Duration::from_secs(1 << failed_attempts.min(WAIT_EXPONENT_MAX));
         Self { delay: Some(delay), ..AttemptResult::Aborted(reason.into()).into() }
     }
 
-    /// Returns the report for a request that was not sent, because its credential is not its account's (APP-24).
+    /// Returns the report for a request that was not sent, because its credential is for another account at the
+    /// provider than the one that the tenant had connected when the work began (APP-24).
+    ///
+    /// If this host is only behind, and has yet to load the new connection, the message waits. If the account has been
+    /// replaced, it fails for good.
     pub(super) fn for_wrong_account(error: AccountError, payload: &Payload) -> Self {
         if error == AccountError::Behind {
             return Self::waiting(error.to_string(), payload.failed_attempts);
         }
         if payload.uncertain_attempts > 0 {
-            // Without an outcome of its own, a step ends as uncertain.
+            // The error `account_changed` would let the flow assume that nothing has happened. Without an outcome of
+            // its own, the step ends as uncertain instead.
             return AttemptResult::invalid(format!("{error}. An earlier attempt may have taken effect")).into();
         }
         let step_outcome = payload.step.as_ref().map(|_| Err(StepError::account_changed()));
@@ -149,6 +158,7 @@ impl AttemptReport {
             (AttemptResult::Misconfigured(_), _) => true,
             (AttemptResult::Failed { .. }, Some(rule)) => rule.means == ResponseMeaning::Unauthorized,
             (AttemptResult::Failed { status: Some(status), .. }, None) => {
+                // A response that names a delay asks for patience, and not for another key.
                 *status == 401 || (WRONG_KEY.contains(status) && self.delay.is_none())
             }
             // A server refuses a client certificate by ending the handshake.
@@ -173,8 +183,8 @@ impl AttemptReport {
         }
     }
 
-    /// Returns `true` if the attempt is one of those that a flow can limit. A throttled one is, but not one that has
-    /// failed because of the host.
+    /// Returns `true` if the limit that a flow has set on its step's attempts can end the step with this one. That goes
+    /// for a throttled attempt, although it is refunded, but not for one that has failed because of the host.
     fn counts_for_flow(&self) -> bool {
         self.result.consumes_attempt() || self.step_outcome.is_some()
     }
@@ -230,6 +240,7 @@ impl AttemptReport {
             retry.max = retry.max.min(outage_wait_max(failing_for).max(retry.initial));
         }
         let outcome = self.result.outcome();
+        // With this policy, a flow must learn that the outcome is unknown, which passing on a response would hide.
         let reports_doubt = outcome == Outcome::Unknown && policy.uncertain == UncertainPolicy::End;
         let mut after = after_attempt(message.id, failures, message.expire_at, &outcome, &retry, policy.uncertain, now);
         if let AfterAttempt::RetryAt(at) = &mut after
@@ -246,7 +257,8 @@ impl AttemptReport {
         }
         match after {
             AfterAttempt::Published => AfterAttempt::Published,
-            // No retry is left, so the flow receives the last response.
+            // No retry is left, so the flow receives the last response. The message is *handed off* instead of failed,
+            // because the flow now decides what happens, and an operator must not be able to send it again.
             AfterAttempt::Dead | AfterAttempt::Expired if self.step_outcome.is_some() && !reports_doubt => {
                 AfterAttempt::HandedOff
             }
@@ -263,7 +275,7 @@ impl AttemptReport {
 pub(super) enum AttemptResult {
     /// The destination accepted the message. Contains the HTTP status, if any.
     Accepted(Option<u16>),
-    /// The message is an action and becomes a WorkItem.
+    /// The message is a timer, which has fired. Recording that starts a run, or ends a flow's wait.
     HandedOff,
     /// The destination is up but cannot accept the message now. The backoff applies to all of its messages.
     Busy { status: u16, retry_after: Option<Duration> },
@@ -271,11 +283,11 @@ pub(super) enum AttemptResult {
     Failed { status: Option<u16>, error: String },
     /// The request was at least partly sent and may have been accepted.
     Unknown { status: Option<u16>, error: String },
-    /// The destination returned `410 Gone`.
+    /// The destination returned `410 Gone`, which pauses its lanes until an operator resumes them.
     Gone,
     /// The message was rejected permanently.
     Permanent { status: Option<u16>, error: String },
-    /// The address guard denied the connection.
+    /// The host refused to connect, because the address is one that this destination may not reach.
     Denied(String),
     /// A local problem, such as a missing secret, blocks the destination until an operator fixes it.
     Misconfigured(String),
@@ -367,6 +379,10 @@ impl AttemptResult {
     }
 
     /// Returns the health signal for the destination's circuit, given the message's attempt number.
+    ///
+    /// The circuit should open for an outage, but not for a few messages that always fail. The signal therefore says
+    /// whether the message can be the cause. It cannot be if there was no connection, and probably is if it has failed
+    /// before, or if the status blames its content.
     pub(super) fn health(&self, attempt: u32) -> lanes::AttemptHealth {
         match self {
             AttemptResult::Accepted(_)

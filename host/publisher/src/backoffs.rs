@@ -4,6 +4,10 @@
 //! The shard that sees the response stops at once. The other shards learn of the backoff from the store, as does the
 //! same shard after a restart. They read it together with the gates, which say whether a lane is open or paused. The
 //! publisher writes it, and not the shard, because a response can arrive after its shard has moved to another host.
+//!
+//! A *shard* is a partition of the pending messages, and a *lane* is its queue for one tenant and destination. Each
+//! host sends its own runs' requests from one of its own shards, so several shards can have a lane to the same
+//! destination.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

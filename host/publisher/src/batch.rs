@@ -5,6 +5,10 @@
 //! reported to its shard. `Publisher::publish` starts this work, and `step_path` sends a run's direct steps through the
 //! same [`Engine::attempt`].
 //!
+//! A *shard* is a partition of the pending messages, which one host owns under a lease, and queues in *lanes* by tenant
+//! and destination. A *step* is a message whose response a flow waits for, and a *direct* one has skipped the queue.
+//! `latest` is an upper bound on the current time.
+//!
 //! ```text
 //!  claimed ──> queued ──admit──> admitted ──payload──> attempt ──> outcome queue ──> settled
 //!     │          │  │ (stale, fenced)                                                   ^
@@ -19,9 +23,11 @@
 //! check is returned unchanged. Only its shard can expire it, because that needs the lower bound on the current time.
 //! After admission, expiry is checked together with the heartbeat.
 //!
-//! Ownership: the store fences the admission. From then on the attempt belongs to this host, even if the shard moves.
-//! The host's heartbeat is checked after loading payloads and immediately before writing the request (see
-//! `send_deadline`). An attempt stopped by these checks was definitely not sent, which is recorded as its outcome.
+//! Ownership: the store refuses (*fences*) the admission if another host has acquired the shard. After admission, the
+//! attempt belongs to this host, even if the shard moves. But if this host's heartbeat expires, others consider it dead
+//! and may repeat the attempt. The heartbeat is therefore checked after loading payloads and immediately before writing
+//! the request (see `send_deadline`). An attempt stopped by these checks was definitely not sent, which is recorded as
+//! its outcome.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -73,6 +79,7 @@ pub(super) struct Engine {
     pub(super) service_gaps: Histogram,
     pub(super) service_log: Arc<ServiceLog>,
     pub(super) routes: Routes,
+    /// Takes the responses of steps straight to the runs that are still in memory.
     pub(super) runs: OnceLock<Recipient>,
     pub(super) runtime: Handle,
     pub(super) direct_steps: Counter,
@@ -96,7 +103,8 @@ struct AdmittedClaim {
 pub(super) struct RoutedClaims {
     /// Those that have access to their destination.
     pub(super) granted: Vec<Claim>,
-    /// Those whose tenant is connecting. They settle as [`ClaimResult::Postponed`] if dropped.
+    /// Those whose tenant is connecting an account, so that its new credential is not for general use yet. They settle
+    /// as [`ClaimResult::Postponed`] if dropped.
     pub(super) postponed: Vec<Claim>,
 }
 
@@ -156,8 +164,8 @@ impl Engine {
         }
     }
 
-    /// Updates each claim to its destination's current route, and recalls claims whose destination was removed.
-    /// Claims that lack a credential or exceed a rate limit return to their lanes.
+    /// Updates each claim to its destination's current *route* (its adapter and policy), and recalls claims whose
+    /// destination was removed. Claims that lack a credential or exceed a rate limit return to their lanes.
     pub(super) fn refresh_routes(
         &self,
         claims: Vec<Claim>,
@@ -176,6 +184,7 @@ impl Engine {
                     claim.access = access;
                     granted.push(claim);
                 }
+                // Only this message waits, because its lane may also have the steps that complete the connection.
                 Err(Postponement { reason: PostponementReason::Connecting, .. }) => {
                     claim.settle_on_drop(ClaimResult::Postponed);
                     postponed.push(claim);
@@ -187,6 +196,9 @@ impl Engine {
     }
 
     /// Returns those of the `postponed` claims that are steps of their tenant's connect flows, with access (APP-11).
+    ///
+    /// *Connect flows* check a newly connected account, and only they may use its credential until they have ended. If
+    /// their steps waited too, the connection would never complete.
     ///
     /// A claim does not know its run, so this reads the store. If that fails, they all stay postponed.
     async fn connect_steps(&self, mut postponed: Vec<Claim>) -> Vec<Claim> {
@@ -243,9 +255,11 @@ impl Engine {
                     self.record_admission(&claim, now);
                     admitted.push(AdmittedClaim { claim, attempt });
                 }
+                // The message was cancelled, rescheduled or finished after it was claimed.
                 Admission::Stale => claim.settle(ClaimResult::Stale),
                 Admission::Fenced => claim.settle(ClaimResult::Fenced),
                 Admission::LeaseExpired => claim.settle(ClaimResult::NotAdmitted),
+                // The store's clock has been set back, and has not reached the due time that the sender named.
                 Admission::NotDue => claim.settle(ClaimResult::Postponed),
             }
         }
@@ -259,6 +273,7 @@ impl Engine {
         self.lateness.record(claim.message.lateness);
         let wait = monotonic.saturating_sub(claim.claimed_at);
         self.admission_wait.record(wait);
+        // A *service gap* is how long a lane that could send has waited for the host. It ends here, not at the claim.
         self.service_gaps.record(claim.message.service_gap.total + wait);
         claim.gap.complete();
     }
@@ -298,8 +313,9 @@ impl Engine {
 
     /// Identifies the admissions that an earlier, unconfirmed call committed.
     ///
-    /// A message that is now `publishing` in the claimed generation and epoch must have been admitted by that call,
-    /// even if the lease has expired or was lost before the retry.
+    /// A message's generation changes when it is rescheduled or sent again, and a shard's epoch when it is acquired. A
+    /// message that is now `publishing` in the claimed generation and epoch must therefore have been admitted by that
+    /// call, even if the lease has expired or was lost before the retry.
     async fn reconcile(
         &self,
         lease: ShardLease,
@@ -328,7 +344,7 @@ impl Engine {
         Ok(admissions)
     }
 
-    /// Loads payloads. Returns an empty map if the store keeps failing.
+    /// Loads payloads. Returns an empty map if the store keeps failing, and the attempts then end without being sent.
     async fn payloads(&self, ids: Vec<MessageId>) -> HashMap<MessageId, Payload> {
         if ids.is_empty() {
             return HashMap::new();
@@ -368,12 +384,14 @@ impl Engine {
         let report = self.call_adapter(&claim, attempt, connection, payload, send_deadline).await;
         latency.complete();
         let is_aborted = report.is_none();
+        // The request was dropped in flight, so it may have arrived. That says nothing about the destination's health.
         let mut report = report.unwrap_or_else(|| AttemptReport {
             is_unrelated: true,
             ..AttemptResult::no_response("the request was aborted").into()
         });
-        // An application may answer a notification with 410 because one user is gone. That must not pause the lane: it
-        // belongs to a reserved tenant, and no real tenant could resume it (NTF-3).
+        // *Notifications* tell the operator's application about runs and connections, and are sent under reserved
+        // tenant names. The application may answer one with 410 because one user is gone. That must not pause the lane,
+        // which no real tenant could resume (NTF-3).
         if report.result == AttemptResult::Gone && claim.message.tenant.is_reserved() {
             report.result = AttemptResult::Failed { status: Some(GONE), error: describe_failure(GONE) };
         }
@@ -450,7 +468,8 @@ impl Engine {
         if let Err(reason) = send_deadline.remaining() {
             return Some(AttemptResult::Aborted(reason.to_string()).into());
         }
-        // Packs, forwards and the send API all pass here. Any of them could otherwise forge a notification (NTF-3).
+        // Only the host itself, under a reserved tenant name, may send to the destination of its notifications. Packs,
+        // forwarded webhooks and the send API all pass here, and could otherwise forge one (NTF-3).
         if !tenant.is_reserved() && self.store.messages().notification_destination().as_ref() == Some(destination) {
             let error = format!("destination `{destination}` is reserved for notifications: send this to another");
             return Some(AttemptResult::invalid(error).into());
@@ -473,7 +492,7 @@ impl Engine {
         }
     }
 
-    /// Stores the pause that the destination of `message` has asked for.
+    /// Stores the pause that the destination of `message` has asked for, so that other shards observe it too.
     fn store_backoff(&self, message: &ClaimedMessage, now: Timestamp, until: Timestamp) {
         if now < until {
             self.backoffs.add(Backoff {
@@ -487,7 +506,8 @@ impl Engine {
 
     /// Pauses the tenant's lanes to a destination that returned 410, until an operator resumes them.
     ///
-    /// The gate is written to the store, where shards pick it up like any operator change.
+    /// The *gate*, which says whether lanes are open or paused, is written to the store, where shards pick it up like
+    /// any operator change.
     async fn pause(&self, message: &ClaimedMessage) {
         let tenant = &message.tenant;
         let destination = &message.destination;
@@ -512,6 +532,9 @@ impl Engine {
 }
 
 /// Returns `true` if a step was stored under a guarantee that its destination no longer gives (DST-3).
+///
+/// A write to a database applies exactly once only while that keeps *receipts* of the writes that it has applied. If
+/// they have been turned off since, the step waits instead of risking a duplicate.
 fn lacks_capability(claim: &Claim, call: Option<&StepCall>) -> bool {
     call.is_some_and(|call| call.options.receipts.is_some()) && !claim.route.adapter.keeps_receipts()
 }

@@ -52,7 +52,8 @@ pub(crate) use writer::{NewBlob, WriteError};
 use self::load::ObjectLoad;
 use crate::objects::{ObjectLocation, OpenError};
 
-/// Memory that the tenants share for the buffers of transfers. The responses to writes have as much again.
+/// Memory that the tenants share for the buffers of transfers. The responses to requests that write have a second
+/// budget of this size, because they cannot be fetched again without repeating the write.
 const BUFFER_BYTES_MAX: usize = 64 << 20;
 /// Size of the reads in a directory.
 const FILE_PART_BYTES: usize = 512 << 10;
@@ -91,7 +92,7 @@ pub enum Unavailable {
     /// A recorded blob has no complete object.
     #[error("this host cannot find a blob in its object store")]
     Missing,
-    /// The other hosts could not read the blob.
+    /// This host's object store is not the one that the other hosts use, so they could not read the blob.
     #[error("this host does not share its object store with the others")]
     Isolated,
     /// The disk's reserve, or the tenant's share of the rest, would be exceeded.
@@ -126,7 +127,8 @@ impl Unavailable {
     }
 }
 
-/// What writing needs besides [`ObjectStore`], whose own uploads leave files and parts behind after a crash.
+/// Direct access to the location, for writing. The uploads of [`ObjectStore`] are not used, because a crash would leave
+/// temporary files and parts behind that no row refers to.
 enum Backend {
     Directory { path: PathBuf, reserve_bytes: u64 },
     Bucket(PrefixStore<AmazonS3>),
@@ -139,9 +141,11 @@ pub struct Blobs {
     pub(crate) load: ObjectLoad,
     /// For transfers that can be repeated if they get no buffer.
     buffers: Arc<FairSemaphore>,
-    /// For the responses to writes, which would be lost.
+    /// For the responses to writes, which would be lost if they got no buffer.
     write_response_buffers: Arc<FairSemaphore>,
-    /// Whether this host cannot see the objects of an older one.
+    /// Whether this host cannot see the objects of a host that started earlier, and so has a different location. It
+    /// then postpones downloads that can be repeated and deletes no discarded blobs, which keeps the blobs in one
+    /// place.
     is_isolated: AtomicBool,
     /// The monotonic time of the latest failure, and its description.
     last_failure: Mutex<Option<(Duration, Finding)>>,
@@ -177,6 +181,8 @@ impl Blobs {
     ///
     /// Fails if the store's identity cannot be read or the location cannot be opened.
     pub async fn open(options: BlobOptions, store: Store, env: Env) -> Result<Arc<Self>, OpenBlobsError> {
+        // Restoring a backup gives the store a new identity. The paths keep the first one, so that blobs are still
+        // found.
         let identity = store.blobs().original_identity().await?;
         let location = options.location.join(&HEXLOWER.encode(&identity));
         let objects = location.open().map_err(OpenBlobsError::Location)?;
@@ -251,7 +257,8 @@ impl Blobs {
             if let Ok(permit) = timeout_at(env::deadline(OPERATION_TIMEOUT), &mut acquire).await {
                 return Ok(permit);
             }
-            // Writers keep their buffers while they wait for the database, which must not cost another its response.
+            // While the database fails, other transfers keep their buffers as they wait for it. Giving up then could
+            // lose a response that cannot be fetched again, so the wait goes on.
             if !self.store.health().has_failed_within(OPERATION_TIMEOUT) {
                 return Err(self.fail(Unavailable::Busy, format!("tenant `{tenant}` timed out waiting for a buffer")));
             }
@@ -291,7 +298,8 @@ impl Blobs {
     }
 }
 
-/// Returns the path of a blob, or of a host's marker.
+/// Returns the path of a blob, or of a host's *marker*: an empty object by which the others see that they share its
+/// location.
 fn object_path(id: impl Display) -> ObjectPath {
     id.to_string().into()
 }

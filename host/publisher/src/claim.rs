@@ -3,6 +3,9 @@
 //! To *settle* a claim is to report its result to the shard, which then releases the claim's permits. That happens
 //! exactly once. The settlement is sent on drop, so early returns, panics and cancelled tasks cannot lose it. It
 //! carries the last result that was set.
+//!
+//! A *shard* is a partition of the pending messages, and queues them in *lanes*. *Admission* is the commit that records
+//! the start of an attempt. A *step* is a message whose response a flow waits for.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,7 +50,8 @@ pub struct Settlement {
 }
 
 impl Settlement {
-    /// Returns `true` if a direct attempt has completed its step, which leaves the queues as they were.
+    /// Returns `true` if a *direct* attempt, which sends a step without queueing it, has succeeded. That leaves the
+    /// shard's queues as they were, so it need not look for due or expired messages.
     pub fn is_direct_success(&self) -> bool {
         matches!(self.kind, ClaimKind::Direct { .. })
             && matches!(self.result, ClaimResult::Outcome { after: AfterAttempt::Published, .. })
@@ -60,7 +64,8 @@ pub(super) struct Claim {
     pub(super) route: Arc<Route>,
     /// Base URL and credential, granted just before admission.
     pub(super) access: Access,
-    /// Deadline for starting to send. While a claim holds it, no later owner of the shard recovers the attempt.
+    /// Deadline for starting to send, after which other hosts may consider this one dead. While a claim has it, the
+    /// host's heartbeat tells later owners of the shard to wait for the outcome, instead of recording it as unknown.
     pub(super) send_deadline: SendDeadline,
     /// Monotonic time of the claim.
     pub(super) claimed_at: Duration,
@@ -69,8 +74,10 @@ pub(super) struct Claim {
     /// What the claim reports when it is dropped.
     pub(super) result: ClaimResult,
     pub(super) settlements: mpsc::Sender<Settlement>,
-    /// `None` once the next step of the same run has taken the permit over.
+    /// The claim's place in the host's limit on messages in flight. A run can get a step's response before the claim
+    /// settles, and its next step may then take the permit over, which leaves `None`.
     pub(super) permit: Option<InFlightPermit>,
+    /// Makes the publisher's shutdown wait until the claim has settled.
     pub(super) _drain_token: TaskTrackerToken,
 }
 
@@ -106,6 +113,7 @@ pub(super) fn send_settlement(
     match settlements.try_send(settlement) {
         // A closed channel means that the shard has stopped. Its next owner finds the outcome in SQL.
         Ok(()) | Err(mpsc::error::TrySendError::Closed(_)) => {}
+        // This would be a bug, because the shard gives the channel a slot for every claim that it can have.
         Err(mpsc::error::TrySendError::Full(_)) => {
             tracing::error!(parent: &message.log_span(None), "settlement channel is full; dropping settlement");
         }
@@ -113,6 +121,9 @@ pub(super) fn send_settlement(
 }
 
 /// Upper bound on the current time: a trusted clock reading, advanced by the monotonic clock.
+///
+/// The shard knows the time only within an interval. The publisher checks expiry against the later end, so that a
+/// message is never sent after it has expired.
 #[derive(Debug, Clone, Copy)]
 pub struct TimeUpperBound {
     wall: Timestamp,

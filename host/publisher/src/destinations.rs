@@ -1,7 +1,11 @@
 //! Registry of a host's destinations.
 //!
-//! Merges *configured* destinations from the host's configuration with *stored* ones, which are set through the API and
-//! shared by all hosts on the database. The stored ones include those that tenants own.
+//! A *destination* is an API or receiver that messages are sent to. This merges *configured* ones from the host's
+//! configuration with *stored* ones, which are set through the API and seen by all hosts on the database. A stored
+//! destination is either *owned* by one tenant, or *shared* by all, as the configured ones are.
+//!
+//! The *timeline* queues messages in *lanes*, and claims the due ones for the *publisher* to send. A destination's
+//! *ordering* mode decides which lane a message is in, so it is remembered even for a removed or invalid destination.
 //!
 //! Invariants:
 //! - A configured destination overrides a stored one of the same name.
@@ -81,7 +85,8 @@ struct Shared {
 
 #[derive(Default)]
 struct PollState {
-    /// ResourceCache revision of the destinations that were last applied.
+    /// The revision up to which changes have been applied. It is that of the *resource cache*, the host's copy of the
+    /// tenants' settings and credentials, which also tracks which destinations have changed.
     revision: u64,
     /// Errors already logged, to avoid repeating them.
     logged_errors: BTreeMap<DestinationName, String>,
@@ -168,10 +173,12 @@ impl DestinationRegistry {
         let DestinationDeps { in_flight_max, check_capacity, .. } = &self.shared.deps;
         let destination = parse_destination(name, document, *in_flight_max)?;
         let mut warnings = Vec::from_iter(self.missing_secrets(&destination).into_iter().map(|secret| secret.reason));
+        // There is one warning for each tenant that lacks the secret. It is an error only if nobody could send.
         if !warnings.is_empty() && (name.is_owned() || warnings.len() == self.shared.deps.configured_tenants.len()) {
             return Err(vec![warnings.swap_remove(0)]);
         }
         let current = self.shared.current.borrow();
+        // The destination counts once, whether it is new or replaces one.
         if !name.is_owned() {
             warnings.extend(check_capacity(current.shared().count() + usize::from(current.get(name).is_none())));
         }
@@ -244,8 +251,9 @@ impl DestinationRegistry {
             let detail = format!("destination `{name}` has no `secret`, so its receiver cannot verify them");
             return Some(Finding::warning(NAME, detail).with_remedy("give it one"));
         }
-        // Each tenant's notifications are sent by a reserved *notifier*, to which no tenant's own secret applies.
-        // Checking one notifier therefore checks them all.
+        // Notifications tell the operator's application about runs and connections. Those about a tenant are sent under
+        // a reserved tenant name, its *notifier*, to which no tenant's own secret applies. Checking one notifier
+        // therefore checks them all.
         let reason = check_secret(destination, &configured_tenants.first()?.notifier(), secrets).err()?;
         Some(Finding::failure(NAME, reason).with_remedy("put the secret into the secrets directory, for all tenants"))
     }
@@ -309,18 +317,21 @@ impl DestinationRegistry {
         }
         let previous = Arc::clone(&self.shared.current.borrow());
         // `changed` is `None` if the cache cannot tell what has changed. The shared destinations are read again unless
-        // only tenants' own ones have changed.
+        // only tenants' own ones have changed. That read is *witnessed*: the host notices if the database later loses
+        // what it has seen, so the result may be cached.
         let mut destinations = match &changed {
             Some(names) if names.iter().all(DestinationName::is_owned) => Destinations::clone(&previous),
             Some(_) | None => self.merge(store.destinations().witnessed().await?, &mut poll_state.logged_errors),
         };
+        // Owned destinations can be many, so the previous ones are kept, and only those that have changed are replaced.
+        // Without a list of changes, all are taken from the cache.
         if changed.is_some() {
             destinations.copy_owned_from(&previous);
         }
         for name in changed.unwrap_or_else(|| resources.owned_destinations()).iter().filter(|name| name.is_owned()) {
             match resources.owned_destination(name, |document| self.parse_or_log(name, document)) {
                 Some(destination) => destinations.insert(destination),
-                // Its ordering is fixed, and need not be remembered.
+                // It is removed or invalid. All owned destinations have the same ordering, so none is remembered.
                 None => destinations.remove(name, Ordering::None),
             }
         }

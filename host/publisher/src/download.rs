@@ -30,9 +30,12 @@ pub(super) async fn read_body(
     call: &StepCall,
     reply: &mut Reply<'_>,
 ) -> Result<Option<Blob>, ReadError> {
+    // The step can ask for a blob whatever the size. That applies only to a successful response.
     let is_forced = call.options.store && reply.status.is_success();
     let is_large = reply.body.remaining_bytes().is_some_and(|bytes| bytes > call.response_bytes_max);
     if !is_forced && !is_large {
+        // The first bytes need no permit. Only a body that turns out to be larger waits for a share of the host's
+        // memory for responses. If it exceeds the pack's limit too, it becomes a blob after all.
         fill(attempt, &mut reply.body, SMALL_RESPONSE_BYTES.min(call.response_bytes_max)).await?;
         attempt.reserve_response(&mut reply.body, call.response_bytes_max).await;
         if fill(attempt, &mut reply.body, call.response_bytes_max).await? {
@@ -48,12 +51,15 @@ async fn fill(attempt: &Attempt<'_>, body: &mut ReplyBody<'_>, bytes_max: u64) -
     attempt.fill(body, bytes_max).await.map_err(|_| ReadError::TimedOut)?.map_err(ReadError::Body)
 }
 
+/// Streams the body into a blob, starting with the part that is already buffered.
 async fn store(attempt: &Attempt<'_>, call: &StepCall, body: &mut ReplyBody<'_>) -> Result<Blob, ReadError> {
     let Attempt { blobs, payload, timer, .. } = attempt;
+    // Without an object store, or if the step is allowed no blob, the body is simply too large.
     let (blobs, run) = match (*blobs, payload.work_item_id) {
         (Some(blobs), Some(run)) if call.blob_bytes_max > 0 => (blobs, run),
         _ => return Err(ReadError::TooLarge(call.describe_size_limit())),
     };
+    // While the object store is overloaded, this count postpones the tenant's further requests to this destination.
     let _transfer = blobs.load.begin_transfer(attempt.identity.tenant, &attempt.destination.name);
     let new = NewBlob {
         tenant: attempt.identity.tenant,
@@ -66,15 +72,20 @@ async fn store(attempt: &Attempt<'_>, call: &StepCall, body: &mut ReplyBody<'_>)
         expected_bytes: body.remaining_bytes(),
         bytes_max: call.blob_bytes_max,
         inline_bytes_max: call.response_bytes_max,
+        // If storing fails, only a request without side effects can be sent again.
         is_repeatable: call.method.is_safe(),
+        // An attempt that waited longer for the object store might be taken for lost, and its request repeated.
         wait_until: timer.patient_until,
     };
     // The timer runs only while the writer waits for a chunk.
     let chunks = stream::try_unfold((body, timer.pause()), |(body, pause)| async move {
         drop(pause);
+        // `chunk` holds back some bytes, to find secrets that span two chunks. Buffering enough of them first keeps the
+        // wait for the network under the attempt's timer.
         fill(attempt, body, body.lookahead_bytes()).await?;
         let chunk: Option<Bytes> = body.chunk().await.map_err(ReadError::Body)?;
-        // The writer has its own bound on memory, and a download can take long.
+        // Give back the memory that `read_body` has reserved. The writer has its own bound on memory, and a download
+        // can take long.
         drop(attempt.response_permit.lock().take());
         Ok(chunk.map(|chunk| (chunk, (body, timer.pause()))))
     });

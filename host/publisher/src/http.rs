@@ -1,5 +1,12 @@
 //! HTTP delivery: sends one payload and classifies the result as an [`AttemptResult`].
 //!
+//! The payload is either a message or a *step*, which is a request whose response a flow awaits. An attempt follows
+//! redirects, and each of its requests is a *hop*. A hop is *outside* if it has left the destination's base URL. It is
+//! a *retrieval* if a redirect has turned a write into a `GET` of its result, which shows that the write has happened.
+//!
+//! The *address guard* refuses to connect to private networks, unless the operator has allowed them. The *send
+//! deadline* is the time at which the message expires, or this host's lease on it may have run out.
+//!
 //! Invariants:
 //! - One timeout covers DNS, connect, TLS, redirects, response head and body. Only the progress of a step's
 //!   transfer extends it (see `timer`).
@@ -71,7 +78,8 @@ pub(super) struct HttpAdapter {
     single_use: Pool<DeadlineBody>,
     /// Has the address guard, and counts the open connections.
     pub(super) dialer: Dialer,
-    /// The client for requests outside the base URL, unless that is this one.
+    /// The client for requests outside the base URL, which has the guard for tenants' URLs. `None` if this is that
+    /// client.
     outside: Option<Arc<HttpAdapter>>,
     origins: OriginShares,
     waits: Arc<Waits>,
@@ -156,6 +164,8 @@ impl HttpAdapter {
             upload: None,
             send_deadline,
         };
+        // Attachments are blobs that are streamed from the object store into the body. They count as a transfer until
+        // the attempt ends, so that an overloaded object store can postpone the tenant's further requests.
         let _transfer;
         if let Some(call) = call.filter(|call| !call.options.attachments.is_empty()) {
             _transfer = attempt.blobs.map(|blobs| blobs.load.begin_transfer(tenant, &destination.name));
@@ -175,16 +185,21 @@ impl HttpAdapter {
         };
         // Dropping the sender of an unfinished upload would close the connection before the response is read.
         let _unfinished_body = attempt.upload.take().map(Upload::finish);
+        // The arrival of the head counts as progress, so a step gets a fresh timeout for reading the body.
         if call.is_some() {
             attempt.timer.receive(0);
         }
+        // Some APIs report errors in the body, so the destination's `response_rules` may need to see its start.
         if reply.needs_prefix()
             && let Err(report) = Box::pin(attempt.read_prefix(&mut reply)).await
         {
             return *report;
         }
         let Judgement { verdict, rule, renews_token } = reply.judge(self.env.now());
-        // An outdated token is not the message's fault. Refunding only once keeps the attempts bounded.
+        // The destination has rejected an access token, which the next request will replace. That is not the message's
+        // fault, so it is retried at once, and `Busy` does not count against its retries. Doing so only for the first
+        // attempt keeps the attempts bounded. A retry after a retrieval would repeat the write, and a flow that has
+        // asked for this status must get it.
         if renews_token && payload.failed_attempts == 0 && !reply.hop.is_retrieval && !attempt.allows(reply.status) {
             let result = AttemptResult::Busy { status: reply.status.as_u16(), retry_after: Some(Duration::ZERO) };
             return AttemptReport { rule, ..result.into() };
@@ -210,7 +225,9 @@ impl HttpAdapter {
     ) -> Result<Response<DecodedBody>, Box<AttemptReport>> {
         let Attempt { identity, payload, send_deadline, .. } = attempt;
         let upload = if hop.is_retrieval { None } else { attempt.upload.as_ref() };
-        // The retrieval of a write's result cannot be put off, because another attempt would repeat the write.
+        // An outside server gets only a share of the tenant's concurrent requests to the destination, so that it cannot
+        // block them all by hanging. A retrieval is exempt: postponing it would take another attempt, which would
+        // repeat the write.
         if hop.is_outside && !hop.is_retrieval {
             Box::pin(self.take_origin_share(attempt, &hop)).await?;
         }
@@ -242,13 +259,15 @@ impl HttpAdapter {
                 return Ok(DecodedBody::wrap(Some(identity.tenant), response));
             }
             // Servers end a connection in this way after a number of requests, which says nothing about their health.
+            // `is_unrelated` keeps the failure from counting towards the destination's circuit breaker.
             Ok(Ok(Err(error))) if is_refused_stream(&error) => {
                 let report = fail(AttemptResult::not_sent("the server has refused the HTTP/2 stream").into());
                 return Err(Box::new(AttemptReport { is_unrelated: true, ..*report }));
             }
             Ok(Ok(Err(error))) => {
                 // A step gives up on an outside host without an allowed address, because no operator will correct such
-                // a URL. A denied name gets as long as an unknown one, so that a tenant cannot tell them apart
+                // a URL. If the guard denies the URL itself, that is certain at once. A name that resolves to a denied
+                // address is retried for as long as an unknown one, so that a tenant cannot probe for internal names
                 // (ACC-11).
                 let is_unresolved = find_cause::<ConnectError>(&error).is_some_and(|error| error.detail().is_some());
                 let is_overdue =
@@ -263,6 +282,8 @@ impl HttpAdapter {
                 AttemptResult::not_sent(format!("no connection within {} ms", attempt.timer.timeout.as_millis())).into()
             }
         };
+        // A restart of the server breaks all idle connections at once. Stop reusing them, or each would fail another
+        // request.
         if was_sent(&connection) {
             pool.retire(&pool_key);
         }
@@ -313,7 +334,7 @@ async fn with_send_deadline<T>(
             if timer.as_mut().poll(context).is_pending() {
                 break;
             }
-            // The timer fired, but the lease has been renewed.
+            // The timer has fired, but the host has renewed its lease meanwhile, which has moved the deadline.
             timer.set(env::sleep(remaining.max(DEADLINE_RECHECK_MIN)));
         }
         call.as_mut().poll(context).map(Ok)

@@ -1,5 +1,10 @@
 //! The publisher: performs Publish Admission, calls the destination and records the Publish Outcome.
 //!
+//! Pending messages are partitioned into *shards*, each of which one host owns under a lease. The host's *heartbeat*
+//! keeps its leases valid. A shard queues its messages in *lanes*, one for each tenant and destination, and the
+//! *timeline* is the component that runs the shards. A shard *claims* a due message and hands it to the publisher,
+//! which *settles* the claim by reporting its result. A *step* is a request whose response a flow's run awaits.
+//!
 //! *Publish Admission* is the commit that marks an attempt as begun, so that a crash cannot hide a request that was
 //! sent. `batch` makes it for a queued message, and a run makes it for a step that its lane can send at once. Both then
 //! go through `Engine::attempt`, also in `batch`, to the destination's `adapter`, which is `http` or `sql`. A step's
@@ -192,6 +197,10 @@ impl Publisher {
             let adapter = HttpAdapter::new(dialer, tls.clone(), *pool, Arc::clone(&response_memory), env.clone());
             Ok(adapter.with_blobs(options.blobs.clone()).with_waits(Arc::clone(&waits)))
         };
+        // URLs that a tenant or a pack has chosen get their own address guard, which decides which networks may be
+        // dialled, so that they cannot reach the networks that are allowed only for the operator's destinations.
+        // `owned` is the client with that guard. `shared` serves the operator's destinations, and passes any request
+        // that leaves their base URL to `owned`.
         let owned = Arc::new(client(&options.tenant_networks)?.with_connections_max(options.tenant_connections_max));
         let shared = Arc::new(client(allow_networks)?.with_outside(Arc::clone(&owned)));
         let http = Arc::clone(&shared);
@@ -298,7 +307,8 @@ impl Publisher {
     /// Admits and publishes a batch in the background.
     ///
     /// Each message settles exactly once on `settlements`, which must have capacity for all of the shard's claims.
-    /// `latest` is the trusted time at which the batch was claimed. No request starts after `send_deadline`.
+    /// `latest` is an upper bound on the time at which the batch was claimed, so that a clock error cannot let an
+    /// expired message be sent. No request starts after `send_deadline`.
     ///
     /// Messages to an unknown destination settle as [`ClaimResult::Recalled`].
     pub fn publish(
@@ -309,6 +319,7 @@ impl Publisher {
         latest: TimeUpperBound,
         settlements: mpsc::Sender<Settlement>,
     ) {
+        // Small and large messages are admitted separately, so that small ones never wait for large bodies to load.
         let mut claims = SizeClass::ALL.map(|_| Vec::new());
         for claim in self.open_claims(lease.shard, batch, &send_deadline, &settlements) {
             claims[SizeClass::of(claim.message.bytes as usize) as usize].push(claim);
@@ -331,6 +342,7 @@ impl Publisher {
         settlements: &mpsc::Sender<Settlement>,
     ) -> ClaimedSteps {
         let mut claims = self.open_claims(lease.shard, steps, send_deadline, settlements);
+        // Nothing is stored yet, so a dropped claim only has to give its permit back.
         claims.iter_mut().for_each(|claim| claim.settle_on_drop(ClaimResult::Recalled));
         ClaimedSteps { engine: Arc::clone(&self.engine), lease, latest, claims }
     }
@@ -372,7 +384,8 @@ impl Publisher {
         _ = self.engine.runs.set(step_path::Recipient { take: Box::new(runs), offer_time });
     }
 
-    /// Recalls the queued claims of `lease` that match `predicate`. Their messages are unchanged and lose no attempt.
+    /// Recalls the queued claims of `lease` that match `predicate`. Their messages are unchanged and lose no attempt. A
+    /// recall returns a claim to its shard before its admission, as when its lane has been paused.
     pub fn recall(&self, lease: ShardLease, predicate: impl Fn(&ClaimedMessage) -> bool) {
         for queue in &self.engine.admission_queues {
             queue.recall(lease, |message, _| predicate(message));
@@ -393,6 +406,9 @@ impl Publisher {
     }
 
     /// Returns the fingerprint of the credential that `tenant` would now send to `destination`, if that is known.
+    ///
+    /// A rejected attempt stores such a hash. Once this one differs, the credential has been replaced, and the message
+    /// is retried without waiting for its backoff (CRD-23).
     pub fn next_fingerprint(&self, tenant: &TenantName, destination: &DestinationName) -> Option<u64> {
         self.engine.routes.get(destination)?.adapter.next_fingerprint(tenant)
     }
@@ -402,7 +418,7 @@ impl Publisher {
         Arc::clone(&self.sql.waits)
     }
 
-    /// Returns the record of the service gaps that claims end, and of the latencies of destinations.
+    /// Returns the record of how long lanes wait to be served, and of the latencies of destinations.
     pub fn service_log(&self) -> Arc<ServiceLog> {
         Arc::clone(&self.engine.service_log)
     }
@@ -417,7 +433,7 @@ impl Publisher {
         PublishLoad { channels, channels_max, outcomes_waiting }
     }
 
-    /// Stores a backoff that a flow has asked for, in the background.
+    /// Stores, in the background, a pause of a lane that a flow has asked for because it has seen a rate limit.
     pub fn store_backoff(&self, backoff: Backoff) {
         self.engine.backoffs.add(backoff);
     }
@@ -430,6 +446,7 @@ impl Publisher {
     }
 }
 
+/// Tells the store over which shards it may spread the new messages of each shared destination.
 fn set_spreads(store: &Store, destinations: &Destinations) {
     store
         .shards()

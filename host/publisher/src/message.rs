@@ -1,5 +1,8 @@
 //! A message that a shard has claimed, and the possible results of publishing it.
 //!
+//! A *shard* is a partition of the pending messages, with one owning host. It queues them in *lanes*, one for each
+//! tenant and destination, which take turns in a round robin.
+//!
 //! A shard hands a [`ClaimedMessage`] to the publisher, and gets exactly one [`ClaimResult`] back. A message is
 //! *admitted* once the commit that records the start of its attempt is durable. Until then, nothing has been sent.
 
@@ -12,12 +15,12 @@ use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_store::DirectAttempt;
 
-/// A message claimed by a shard. The claim holds permits but is not durable.
+/// A message claimed by a shard. The claim reserves capacity for sending it, but exists only in memory.
 #[derive(Debug, Clone)]
 pub struct ClaimedMessage {
     /// Message ID.
     pub id: MessageId,
-    /// Where it comes from. Echoed in the settlement.
+    /// Where it comes from. The publisher returns this with the result, so that the shard can find the claim.
     pub kind: ClaimKind,
     /// Owning tenant.
     pub tenant: TenantName,
@@ -29,7 +32,7 @@ pub struct ClaimedMessage {
     pub expire_at: Option<Timestamp>,
     /// For how long it had been eligible when it was claimed.
     pub lateness: Duration,
-    /// For how long its lane had waited by then. Zero except for the first message of a visit.
+    /// For how long its lane had waited by then. Zero except for the first message of the lane's turn.
     pub service_gap: ServiceGap,
 }
 
@@ -38,7 +41,8 @@ pub struct ClaimedMessage {
 pub struct ServiceGap {
     /// All of that time.
     pub total: Duration,
-    /// The part since its endpoint last waited for its own destination. Only this has a bound.
+    /// The part since the tenant last had to wait because of the destination itself. Only this is the host's
+    /// responsibility, so only this has a bound.
     pub while_healthy: Duration,
 }
 
@@ -47,12 +51,14 @@ pub struct ServiceGap {
 pub enum ClaimKind {
     /// The row of a message from the lane's queue.
     Queued {
-        /// The generation that was claimed.
+        /// The version of the message that was claimed. It starts at 1, and increases when the message is rescheduled
+        /// or an operator has it sent again, which makes an older claim stale.
         generation: u32,
         /// Distinguishes claims of the same generation.
         seq: u64,
     },
-    /// The journal row of a step, which its run is about to store (STP-10).
+    /// The journal row of a step, which is a flow's request, and which its run is about to store (STP-10). Such a
+    /// *direct* attempt bypasses the queue, so the step has no message row unless it must be retried.
     Direct {
         /// The run.
         run: WorkItemId,
@@ -102,8 +108,9 @@ pub enum ClaimResult {
     LanePostponed(Duration),
     /// Not admitted: this message must wait, but the rest of its lane may go on. The message is unchanged.
     ///
-    /// Either its tenant is connecting an account, with flows whose steps may be in the same lane, or its run is over a
-    /// storage quota, or the clock has jumped back to before its due time.
+    /// There are three causes. The tenant may be connecting an account at a provider, and then only the steps of the
+    /// flows that try the new credential may use it, which can be in the same lane. The message's run may be over a
+    /// storage quota. Or the clock has jumped back to before the message's due time.
     Postponed,
     /// Admitted, and the outcome is durable.
     Outcome {
@@ -111,13 +118,15 @@ pub enum ClaimResult {
         after: AfterAttempt,
         /// End of a backoff that applies to the whole lane.
         backoff_until: Option<Timestamp>,
-        /// Input for the destination's circuit.
+        /// What the attempt tells the destination's circuit breaker.
         health: AttemptHealth,
-        /// Input for the lane's limit.
+        /// What the attempt shows about the destination's load, to which the lane adapts its number of requests in
+        /// flight.
         load: Load,
         /// Whether the destination returned `410 Gone`, which pauses its lanes.
         gone: bool,
     },
-    /// Possibly admitted, but no outcome was recorded. The message may still be `publishing`.
+    /// Possibly admitted, but no outcome was recorded. The message may still be `publishing`, so the shard must look it
+    /// up and recover the attempt.
     Unrecorded,
 }

@@ -1,4 +1,8 @@
 //! Publisher metrics. Label values are destination names or fixed enums, which bounds cardinality.
+//!
+//! The publisher sends the messages that have been *claimed* from a *lane*, which is a tenant's queue for one
+//! destination. An attempt is *admitted* by its Publish Admission, the commit that records its start. A flow's timer is
+//! a message too, but when it is due, it is *handed off* to the flow instead of being sent.
 
 use std::time::Duration;
 
@@ -44,7 +48,8 @@ pub(super) struct DestinationMetrics {
     unknown: Counter,
     denied: Counter,
     seconds: Histogram,
-    /// Whether attempts count as traffic. A timer is handed to a flow, not delivered.
+    /// Whether attempts count in the history of traffic that `forebay status` shows. Timers do not, because nothing is
+    /// sent.
     is_traffic: bool,
 }
 
@@ -87,6 +92,7 @@ impl DestinationMetrics {
         if self.is_traffic {
             let count = match (result.outcome(), kind) {
                 (Outcome::Published, MessageKind::Message) => Count::Published,
+                // The requests that flows wait for are counted apart from ordinary messages.
                 (Outcome::Published, _) => Count::Requests,
                 _ => Count::FailedAttempts,
             };

@@ -1,7 +1,7 @@
 //! The object store, which is a directory or an S3-compatible bucket.
 //!
-//! It holds what is too large for the database: the checkpoints of the timeline's indexes, and blobs, which are large
-//! response bodies. This module opens a configured location and checks that it works.
+//! It holds what is too large for the database: *checkpoints*, which are snapshots of the indexes of pending messages,
+//! and *blobs*, which are large response bodies. This module opens a configured location and checks that it works.
 
 mod client;
 #[cfg(any(test, feature = "test-util"))]
@@ -99,7 +99,8 @@ pub enum CheckError {
     /// The probe object cannot be deleted.
     #[error("failed to delete: {0}")]
     Delete(object_store::Error),
-    /// A request for a blob or for a host's marker has failed.
+    /// A request for a blob or for a host's marker has failed. A marker is an object that each host writes, so that the
+    /// hosts can tell whether they share the location.
     #[error(transparent)]
     Request(#[from] object_store::Error),
     /// The object store has not responded in time.
@@ -183,6 +184,7 @@ impl ObjectLocation {
 pub(crate) async fn limit<T, E: Into<CheckError>>(
     operation: impl Future<Output = Result<T, E>>,
 ) -> Result<T, CheckError> {
+    // A directory is accessed on other threads. `env::threaded` lets a deterministic simulation wait for those.
     match timeout_at(env::deadline(CHECK_TIMEOUT), env::threaded(operation)).await {
         Ok(result) => result.map_err(Into::into),
         Err(_) => Err(CheckError::TimedOut),

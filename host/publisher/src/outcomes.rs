@@ -1,6 +1,8 @@
 //! Records the outcomes of attempts in batches, and then *settles* their claims, which reports the result to the shard.
 //!
-//! `step_path` passes in every outcome that no run has recorded in a commit of its own.
+//! A *shard* is a partition of the pending messages. Its owning host holds a lease, whose *epoch* increases each time
+//! that the shard is acquired. A run often records the response to its own request along with its next steps, and
+//! `step_path` passes in every outcome that no run has recorded in that way.
 //!
 //! Each shard has a queue and a flush lock per [`SizeClass`]. A finished attempt enqueues its outcome. If it is the
 //! first in the queue, it takes the lock and writes everything that is queued by then. This needs no timer or
@@ -37,7 +39,7 @@ const BYTES_PER_CALL_MAX: usize = 4 << 20;
 /// A finished attempt whose outcome is not recorded yet.
 pub(super) struct FinishedAttempt {
     pub(super) claim: Claim,
-    /// Lease under which the attempt was admitted.
+    /// The shard's lease under which the start of the attempt was recorded. The shard may have moved since.
     pub(super) lease: ShardLease,
     pub(super) record: OutcomeRecord,
     /// Whether an unconfirmed commit may have recorded the outcome.
@@ -121,6 +123,8 @@ impl OutcomeRecorder {
         let _guard = queue.flush_lock.lock().await;
         let mut pending = std::mem::take(&mut *queue.pending.lock());
         while let Some(batch) = pop_batch(&mut pending) {
+            // A *direct* attempt belongs to a flow's request that was sent without being queued. It is recorded in its
+            // run's journal instead of a message row, which takes another store call.
             let (direct, queued) = batch.into_iter().partition(|finished| finished.claim.message.direct().is_some());
             join(self.flush(direct), self.flush(queued)).await;
         }
@@ -147,7 +151,8 @@ async fn keep(store: Store, finished: FinishedAttempt) {
     let mut retry = StoreRetry::until_closed(&store);
     while let Err(error) = write(&store, &mut batch).await {
         if !retry.wait(&error).await {
-            // The dropped claim settles as `Unrecorded`, and the shard's owner recovers the attempt.
+            // The dropped claim settles as `Unrecorded`. The shard's owner then finds an attempt without an outcome,
+            // and treats it as one that may have arrived.
             return tracing::warn!(parent: &span, %error, "a publish outcome cannot be recorded");
         }
     }
@@ -192,6 +197,8 @@ async fn write_queued(
     // After an unconfirmed commit, a refusal may only mean that the outcome is already there. The rows tell.
     if is_repetition && applied.contains(&false) {
         let ids: Vec<MessageId> = batch.iter().map(|finished| finished.record.id).collect();
+        // The shard changes its index on the strength of this read. It is therefore *witnessed*, which means that the
+        // host notices if a failover later loses what was read.
         rows = store.messages().witnessed_entries(lease.shard, &ids).await?;
     }
     for (finished, is_applied) in batch.iter_mut().zip(applied) {
@@ -204,6 +211,7 @@ async fn write_queued(
 
 /// Returns `true` if `row` is what recording `outcome` would have left.
 fn shows_outcome(row: &MessageEntry, outcome: &OutcomeRecord) -> bool {
+    // A *refunded* attempt does not count against the retries, so recording it takes one off the attempt number.
     row.id == outcome.id
         && row.generation == outcome.generation
         && row.attempt == outcome.attempt - u32::from(outcome.refunded)

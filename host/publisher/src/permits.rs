@@ -1,9 +1,13 @@
 //! Shares the host's [`PermitAllocator`] between shard threads, and wakes the shards that should poll it.
 //!
-//! A *permit* is the capacity for one message, from its claim until its outcome is recorded. A shard acquires one
-//! before it hands a message to the publisher. It asks on behalf of a *stream*, which is the unit that waits for
-//! permits and has a weight. The allocator, in `core::lanes`, decides which stream is served next. This module adds the
-//! lock, the wakeups and the guards that release a permit on drop.
+//! A *shard* is a partition of the pending messages, and each has its own thread. A *permit* is the capacity for one
+//! message, from its claim until its outcome is recorded. A shard acquires one before it hands a message to the
+//! publisher. It asks on behalf of a *stream*, which stands for one tenant's messages to one destination in that shard,
+//! and has a weight. The allocator, in `core::lanes`, decides which stream is served next. This module adds the lock,
+//! the wakeups and the guards that release a permit on drop.
+//!
+//! The permit for a message to a SQL destination includes one of that database's connections, so that the message waits
+//! for it in its queue and not in the middle of an attempt.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -70,8 +74,10 @@ impl PermitPool {
         state.wake_ready();
     }
 
-    /// Waits for a connection for the host's own work, which goes ahead of the lanes. Cancel safe.
+    /// Waits for a connection for the host's own upkeep of a database, which goes ahead of the waiting streams. Cancel
+    /// safe.
     pub(super) async fn reserve_connection(&self, destination: &DestinationName) -> ConnectionPermit {
+        // The host can have only one such reservation for each destination.
         while !self.0.state.lock().allocator.reserve_connection(destination) {
             env::sleep(POLL_INTERVAL).await;
         }
@@ -121,7 +127,8 @@ impl ShardPermits {
         self.shared.state.lock().allocator.set_shard_limit(self.shard, messages);
     }
 
-    /// Acquires a permit or queues for one. See [`PermitAllocator::try_acquire`].
+    /// Acquires a permit for a message of `bytes`, or else queues the stream until `poll` returns it. See
+    /// [`PermitAllocator::try_acquire`].
     pub fn try_acquire(&self, stream: StreamId, bytes: u32, backlog: usize) -> Option<InFlightPermit> {
         let mut state = self.shared.state.lock();
         if !state.allocator.try_acquire(stream, bytes, backlog) {
@@ -200,6 +207,7 @@ impl InFlightPermit {
 pub(super) struct ConnectionPermit {
     shared: Arc<Shared>,
     destination: DestinationName,
+    /// `None` for the host's own upkeep of the database.
     tenant: Option<TenantName>,
 }
 

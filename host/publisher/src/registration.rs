@@ -1,5 +1,9 @@
 //! Handles the secret of a webhook route while a flow subscribes that route at a provider (APP-23).
 //!
+//! A *route* is the URL at which a pack receives a provider's webhooks, and its secret verifies them. A flow subscribes
+//! it with a *step*, a request that the host sends and whose response it records. The step's `registration.pointer`
+//! says where in the response to find a secret that the provider chooses. Without a pointer, the host chooses.
+//!
 //! The flow must never see the secret. If the host chooses it, [`Registrar::prepare`] puts it into the request in place
 //! of a placeholder. If the provider chooses it, [`Registrar::conclude`] stores it and masks it in the response. The
 //! HTTP adapter calls the two around the attempt of such a step.
@@ -35,12 +39,15 @@ impl Registrar<'_> {
     /// Puts the host's secret into the request, unless the provider chooses one.
     pub(super) async fn prepare(&self, payload: &mut Payload, access: &mut Access) -> Result<(), TenantError> {
         let Some(call) = &mut payload.step else { return Ok(()) };
+        // If the credential is a tenant's connection to an account, the secret is deleted along with it. A disconnected
+        // account could otherwise send webhooks in the name of the next one.
         if let Some(name) = self.credential {
             let id = CredentialId { tenant: Some(self.tenant.clone()), name: name.clone() };
             self.tenants.credentials().attach_route_secret(&id, &self.registration.secret).await?;
         }
         if self.registration.pointer.is_some() {
-            // A blob would be stored before the secret could be taken out of it.
+            // A large response would go to the object store before the secret could be taken out of it, so that is not
+            // allowed.
             call.blob_bytes_max = 0;
             return Ok(());
         }
@@ -49,6 +56,7 @@ impl Registrar<'_> {
         for part in payload.headers.iter_mut().map(|header| &mut header.value).chain([&mut payload.body]) {
             *part = replace(part, ROUTE_SECRET_PLACEHOLDER, &secret);
         }
+        // The provider may echo the secret, so it must be masked in the response.
         access.hide(secret);
         Ok(())
     }
@@ -56,7 +64,8 @@ impl Registrar<'_> {
     /// Takes the provider's secret out of the response, if it has chosen one.
     pub(super) async fn conclude(&self, mut report: AttemptReport) -> AttemptReport {
         let Some(pointer) = &self.registration.pointer else { return report };
-        // Even an error can describe the subscription, and the secret cannot be found in an excerpt.
+        // Drop the excerpt of the body that would go to the attempt log. Even an error can describe the subscription,
+        // and the pointer cannot find the secret in a part of the JSON.
         report.response = Bytes::new();
         if let Some(Ok(response)) = &mut report.step_outcome
             && let Err(problem) = self.take_secret(response, pointer).await
@@ -76,6 +85,7 @@ impl Registrar<'_> {
             return if is_success { Err(Problem::Missing(pointer.to_owned())) } else { Ok(()) };
         }
         response.body = replace(&response.body, &literal, &format!("\"{MASK}\""));
+        // Mask any further copies too, unless the secret is so short that it protects nothing.
         if secret.len() >= Access::MASKED_WORD_BYTES_MIN {
             for part in response.headers.iter_mut().map(|header| &mut header.value).chain([&mut response.body]) {
                 *part = replace(part, &secret, MASK);
@@ -84,12 +94,13 @@ impl Registrar<'_> {
         if !is_success {
             return Ok(());
         }
-        // Either the host has masked a secret that the tenant already has, or the provider hides it.
+        // A value of asterisks is not a secret. Either the host has already masked one that the tenant has, or the
+        // provider hides it. Both are fine as long as a secret is stored.
         if secret.bytes().all(|byte| byte == b'*') {
             let known = self.tenants.secret(self.tenant, &self.registration.secret);
             return known.map(drop).map_err(|_| Problem::Missing(pointer.to_owned()));
         }
-        // A provider shows its secret only once.
+        // A provider shows its secret only once, so keep trying for as long as the database is away.
         let mut retry = StoreRetry::until_closed(self.tenants.store());
         loop {
             let added =

@@ -1,4 +1,6 @@
 //! The headers of a message's request: those that its flow has set, and those that the host adds.
+//!
+//! The host's headers follow Standard Webhooks. An attempt may follow redirects, and each of its requests is a *hop*.
 
 use forebay_core::http::Hop;
 use forebay_core::model::header::Header;
@@ -59,6 +61,7 @@ impl Identity<'_> {
         payload: &Payload,
         now: Timestamp,
     ) -> Result<Option<Signer>, AttemptResult> {
+        // The hop has left the destination's base URL, and another server must not learn the tenant or get a signature.
         if hop.is_outside {
             return Ok(None);
         }
@@ -68,6 +71,8 @@ impl Identity<'_> {
         let signer = (!self.secrets.is_empty()).then(|| Signer::new(self.secrets, &payload.idempotency_key, seconds));
         let signer = signer.transpose().map_err(|error| AttemptResult::Misconfigured(error.to_string()))?;
         let key = webhook_id(&payload.idempotency_key)?;
+        // A step is a flow's call to an API, which expects the key in a header of its own. A value that the flow has
+        // set takes precedence. A retrieval is the `GET` to which a write was redirected, and is not that write.
         if payload.step.is_some() && !hop.is_retrieval {
             headers.entry(self.idempotency_header).or_insert_with(|| key.clone());
         }

@@ -24,7 +24,8 @@ pub(super) struct Routes {
     table: RwLock<HashMap<DestinationName, Arc<Route>>>,
     /// The settings that `table` was built from.
     applied: Mutex<Destinations>,
-    /// Route shared by the timers of all packs.
+    /// Route shared by the timers of all packs. A timer is a message to a reserved destination of its pack. When it is
+    /// due, it is handed to a flow instead of being sent, so it needs no settings.
     timers: Arc<Route>,
     make_adapter: MakeAdapter,
 }
@@ -67,7 +68,7 @@ impl Routes {
         self.table.read().get(destination).cloned()
     }
 
-    /// Returns the number of shared destinations.
+    /// Returns the number of destinations that all tenants share, as opposed to those that one tenant owns.
     pub(super) fn shared_count(&self) -> usize {
         self.applied.lock().shared().count()
     }

@@ -1,9 +1,10 @@
 //! The last check that a request may still be sent, made just before it is written.
 //!
-//! A host's leases on its shards are valid only until its latest heartbeat expires. The store checks the lease when it
-//! admits an attempt, but payload loading, DNS and connecting come afterwards. A host that stalls there beyond its
-//! heartbeat must not send: the shard's next owner has marked the attempt uncertain, and an operator may have cancelled
-//! the message since. A message that expired during the stall must not be sent either.
+//! Pending messages are partitioned into *shards*, and a host sends only those of the shards that it has leased. Its
+//! leases are valid only until its latest heartbeat in the database expires. The store checks the lease when it records
+//! the start of an attempt, but payload loading, DNS and connecting come afterwards. A host that stalls there beyond
+//! its heartbeat must not send: the shard's next owner has marked the attempt uncertain, and an operator may have
+//! cancelled the message since. A message that expired during the stall must not be sent either.
 
 use std::error::Error;
 use std::pin::Pin;
@@ -113,6 +114,7 @@ impl Body for DeadlineBody {
 
     fn is_end_stream(&self) -> bool {
         // A body that has been polled has given up its deadline, and hyper already knows its length.
+        // hyper omits `Content-Length` for a body that has ended from the start, so such a body must claim otherwise.
         let length_pending = self.requires_length && self.send_deadline.is_some();
         self.body.is_end_stream() && !length_pending && !self.is_overdue()
     }

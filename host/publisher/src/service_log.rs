@@ -1,5 +1,8 @@
 //! Measures how long Destination Lanes wait to be served, and how long destinations take to respond.
 //!
+//! A lane is one tenant's queue for one destination, within a *shard*, which is a partition of the pending messages. A
+//! shard's lanes that have due messages take turns in a round robin, in which the shard *claims* their messages.
+//!
 //! A lane's *service gap* lasts from the moment it is ready until its next message has its Publish Admission, the
 //! commit that starts an attempt. The shard measures the part up to the claim, and the publisher adds the rest here.
 //! The timeline reads the totals for each *endpoint*, which is a destination as used by one tenant, to check that lanes
@@ -64,7 +67,8 @@ enum Awaited {
 /// The service that one endpoint has received since the log was last read.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Service {
-    /// The longest gap while it was healthy, or `None` if it has had no claim. The gap may still be open.
+    /// The longest gap, or `None` if it has had no claim. The gap may still be open. It excludes the time for which the
+    /// lane waited because of its own destination, since the host promises no bound on that.
     pub gap_max: Option<Duration>,
     /// Number of Publish Admissions.
     pub admissions: u64,
@@ -78,7 +82,7 @@ pub struct Service {
     pub requests: u32,
     /// Their total duration.
     pub request_time: Duration,
-    /// Number of steps among those that have ended.
+    /// Number of the ended requests that were steps of flows, as opposed to ordinary messages.
     pub steps: u64,
 }
 

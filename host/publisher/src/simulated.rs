@@ -1,5 +1,8 @@
 //! The publisher's decisions about a step's request, without a network or a store, for the tests of packs (GST-15).
 //!
+//! A *step* is a request whose response a flow awaits. This module applies the real rules for retries, backoff and
+//! expiry to canned responses, so that a flow under test sees what it would see on a host.
+//!
 //! The destination has the default settings and no credential.
 
 use std::time::Duration;
@@ -24,6 +27,7 @@ pub struct SimulatedRequest {
     call: StepCall,
     lifecycle: Lifecycle,
     failed_attempts: u32,
+    /// Number of attempts of a write that have timed out. Each may have been carried out, so only a few are allowed.
     unfinished_writes: u32,
     failing_since: Option<Timestamp>,
     last_error: Option<String>,
@@ -97,6 +101,7 @@ impl SimulatedRequest {
     pub fn conclude(&mut self, reply: SimulatedReply, now: Timestamp) -> Decision {
         let mut report = self.report(reply, now);
         let mut policy = DEFAULT_DELIVERY_POLICY;
+        // The flow has asked to get an error, instead of a retry, if an attempt may or may not have taken effect.
         if self.call.tag.report_uncertain {
             policy.uncertain = UncertainPolicy::End;
         }
@@ -115,6 +120,7 @@ impl SimulatedRequest {
         };
         let after = report.decide(state, &policy, now);
         let uncertain = report.result.outcome() == Outcome::Unknown;
+        // A refunded attempt, such as a throttled one, does not count against the retries.
         let refunded = !report.result.consumes_attempt();
         self.lifecycle.complete_attempt(AttemptCompletion { generation, attempt, after, uncertain, refunded }, now);
         self.failed_attempts += 1;
@@ -135,7 +141,9 @@ impl SimulatedRequest {
             return AttemptReport::unfinished(Some(&self.call), None, error);
         };
         let verdict = Verdict::of(status, &headers, now);
+        // Without a credential, no operator could correct a `401`, so the flow receives it.
         let has_authenticated = false;
+        // The flow can list statuses that it wants to receive, even if the host would retry them.
         let treatment = if self.call.options.retries.allow.contains(&status.as_u16()) {
             Treatment::Deliver
         } else {
@@ -144,6 +152,7 @@ impl SimulatedRequest {
         let failure = AttemptResult::from_response(status.as_u16(), verdict, &[]);
         let (result, step_outcome) = match treatment {
             Treatment::Deliver => (AttemptResult::Accepted(Some(status.as_u16())), Some(*outcome)),
+            // The response is kept, because the flow receives it if no attempt is left.
             Treatment::Retry => (failure, Some(*outcome)),
             Treatment::Doubt => (failure.into_unknown(), None),
         };

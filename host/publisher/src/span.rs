@@ -1,4 +1,5 @@
-//! The spans of one attempt, from its Publish Admission until its outcome is durable.
+//! The tracing spans of one attempt to send a message, from the commit that records its start (its *Publish Admission*)
+//! until its outcome is durable.
 
 use std::time::Duration;
 
@@ -16,7 +17,10 @@ pub(super) struct AttemptSpan {
 }
 
 impl AttemptSpan {
-    /// Continues the message's trace after its `admission`, and points the payload's context at the `request`.
+    /// Continues the trace that was stored with the message. `admission` is the time since the message was claimed.
+    ///
+    /// The payload's trace context is replaced with that of the `request` span, because it is sent in the request's
+    /// headers. The receiver's spans thus become children of that span.
     pub(super) fn start(message: &ClaimedMessage, payload: Option<&mut Payload>, admission: Duration) -> Self {
         let parent = payload.as_ref().and_then(|payload| payload.trace);
         let step = payload.as_ref().and_then(|payload| payload.step.as_ref());
@@ -44,7 +48,7 @@ impl AttemptSpan {
         Self { request: Some(request), attempt }
     }
 
-    /// Ends the `request` and begins the `record` stage.
+    /// Ends the `request`, and begins the `record` stage, which is the wait for the outcome to be committed.
     pub(super) fn conclude(&mut self, outcome: &Outcome, record: &OutcomeRecord) {
         let Some(request) = self.request.take() else { return };
         request.span().record("http.response.status_code", record.status.map(i64::from));
@@ -52,6 +56,7 @@ impl AttemptSpan {
         self.attempt.span().record("forebay.outcome", record.after.state().as_str());
         for operation in [&request, &self.attempt] {
             match outcome {
+                // A message that is handed off, such as a timer, has gone to a flow instead of a destination.
                 Outcome::Published | Outcome::HandedOff => {}
                 Outcome::Retriable { .. } => operation.fail("retriable"),
                 Outcome::Permanent => operation.fail("permanent"),

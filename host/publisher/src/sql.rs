@@ -148,7 +148,9 @@ impl SqlDestination {
             Ok(statement) => statement,
             Err(error @ LookupError::NoRun) => return AttemptResult::invalid(error.to_string()).into(),
             Err(error @ LookupError::Store(_)) => return AttemptResult::Aborted(error.to_string()).into(),
-            // An approval or a drain can put this right, and an earlier attempt may already have applied the call.
+            // The step waits instead of failing, because an earlier attempt may already have applied the call. An
+            // operator can put this right by approving the statement, or by moving the run to a version of its pack
+            // that has a usable one.
             Err(error) => return AttemptReport::waiting(error.to_string(), payload.failed_attempts),
         };
         let mode = self.mode(tenant, &statement, payload, step).await;
@@ -179,8 +181,12 @@ impl SqlDestination {
         if step.method == Method::GET {
             return Ok(Mode::Read);
         }
+        // A step keeps the period of receipts under which it was stored, even if the destination has shortened it
+        // since.
         let Some(period) = self.receipts.max(step.options.receipts) else { return Ok(Mode::AtLeastOnce) };
         let Pool { context, tenants, destination, .. } = &*self.pool;
+        // A statement's `key` names parameters, such as an order number, that make it apply once across all calls. A
+        // tenant that is deleted and created again must start afresh, so its creation time is part of such a receipt.
         let tenant_created_at =
             if statement.has_key() { context.store.tenants().created_at(tenant).await? } else { None };
         Ok(Mode::ExactlyOnce(ReceiptTerms {
@@ -188,6 +194,8 @@ impl SqlDestination {
             expire_at: context.env.now() + period + RECEIPT_MARGIN,
             destination: &destination.name,
             tenant_created_at,
+            // The first write leaves a mark among the receipts. Later writes wait if that is missing, because the
+            // receipts have then been lost.
             is_first_use: !tenants.resources().has_had_receipts(&destination.name),
         }))
     }
@@ -197,7 +205,10 @@ impl SqlDestination {
         let Some(period) = step.options.receipts else { return Ok(false) };
         let context = &self.pool.context;
         let since = match payload.work_item_id {
+            // An operator's replay is sending a write again that never got a response. It may have been applied at any
+            // time since the original run was created. If that run is gone, the time is unknown.
             Some(run) if step.options.is_unanswered => context.store.journals().original_created_at(run).await?,
+            // An earlier attempt may have committed, but not before the message was created, which its ID tells.
             _ if payload.uncertain_attempts > 0 => Some(payload.id.time()),
             _ => return Ok(false),
         };
@@ -207,6 +218,7 @@ impl SqlDestination {
 
 /// Returns the name of the statement that a step calls, unless it is some other request.
 fn statement_name(step: &StepCall) -> Option<&str> {
+    // Attaching blobs and subscribing a webhook route are features of HTTP requests only.
     let is_call = matches!(step.method, Method::GET | Method::POST)
         && step.options.attachments.is_empty()
         && step.options.registers.is_none();
@@ -249,7 +261,8 @@ impl SqlAttempt<'_> {
         let session = reservation.session().expect("it has executed the call");
         let has_marked = executed.is_ok() && matches!(self.call.mode, Mode::ExactlyOnce(terms) if terms.is_first_use);
         let mut report = self.conclude(session, executed, deadline).await;
-        // If this fails, the next write tries again.
+        // Remember in the host's own store that the destination has its mark, so that a loss of the receipts can be
+        // told from a first use. If this fails, the next write tries again.
         if has_marked && let Err(error) = self.pool.tenants.resources().record_receipts(destination).await {
             tracing::warn!(%destination, %error, "failed to record that a destination has receipts");
         }
@@ -283,6 +296,8 @@ impl SqlAttempt<'_> {
     ) -> AttemptReport {
         let write = match executed {
             Ok(Executed::Done(result)) => return respond(200, result),
+            // No receipt was found, but it may have expired. Committing could apply the write twice, and reporting a
+            // refusal could deny a write that has happened. The step therefore gets an unknown outcome and no retry.
             Ok(Executed::Uncommitted(_)) | Err(CallError::Refused(_) | CallError::TooLarge)
                 if self.may_lack_receipt =>
             {
@@ -292,8 +307,8 @@ impl SqlAttempt<'_> {
             Ok(Executed::Uncommitted(write)) => write,
             Err(error) => return self.report(error),
         };
-        // A write takes effect at its commit, so the send deadline is checked here. After that deadline, the shard's
-        // next owner may already have given the flow another outcome.
+        // A write takes effect at its commit, so the send deadline is checked here. After that deadline, this host's
+        // lease on the message may have expired, and another host may already have given the flow another outcome.
         if let Err(reason) = self.send_deadline.remaining() {
             return AttemptResult::Aborted(reason.to_string()).into();
         }
@@ -305,7 +320,8 @@ impl SqlAttempt<'_> {
             // The server has rolled back, as for a deferred constraint or a serialization failure.
             Ok(Err(error)) => self.report(error),
             Err(_elapsed) => AttemptReport {
-                // With a receipt, a repeat has no effect.
+                // A write that has probably been carried out gets only a few more attempts. With a receipt, a repeat
+                // has no effect, so it needs no such limit.
                 is_unfinished_write: matches!(self.call.mode, Mode::AtLeastOnce),
                 ..AttemptResult::no_response("the commit was not confirmed in time").into()
             },
@@ -334,7 +350,8 @@ impl SqlAttempt<'_> {
         }
     }
 
-    /// Returns the report for a failure that concerns only the rows of this call.
+    /// Returns the report for a failure that concerns only the rows of this call. It is retried, but does not count
+    /// towards the destination's circuit breaker.
     fn rolled_back(&self, reason: impl std::fmt::Display) -> AttemptReport {
         let result = AttemptResult::not_sent(format!("statement `{}`: {reason}", self.name));
         AttemptReport { is_unrelated: true, ..result.into() }
@@ -382,10 +399,13 @@ impl Adapter for SqlDestination {
                 (Some(connection), Some(payload)) => {
                     self.send(&message.tenant, connection, &payload, send_deadline).await
                 }
+                // A claim gets a connection permit only if its destination was a database at that time.
                 (None, _) => AttemptResult::Aborted("the destination has just become a database".to_owned()).into(),
                 (_, None) => AttemptResult::Aborted("failed to load the message body".to_owned()).into(),
             };
-            // A statement for which the account lacks a privilege waits, like one that does not fit its table.
+            // Record a hash of the login, so that replacing the credential retries the step at once (CRD-23). That
+            // includes a waiting step, because a statement for which the account lacks a privilege waits just like one
+            // that does not fit its table.
             let is_waiting = matches!(report.result, AttemptResult::Aborted(_)) && report.delay.is_some();
             if is_waiting || report.may_blame_credential(access) {
                 let Pool { tenants, destination, .. } = &*self.pool;

@@ -1,6 +1,7 @@
 //! Reads the response to a flow's step, and decides whether the flow receives it or the request is retried.
 //!
-//! `http` calls [`conclude`] once the head of the final response has arrived.
+//! A *step* is a request whose response a flow awaits. `http` calls [`conclude`] once the head of the final response
+//! has arrived, after any redirects. The `Verdict` says what its status and the destination's rules mean.
 //!
 //! Unlike an ordinary message, a step needs the whole response. Any response that the host does not retry completes it,
 //! and a broken body leaves its outcome unknown.
@@ -33,11 +34,14 @@ pub(super) enum Treatment {
 
 impl Treatment {
     pub(super) fn of(call: &StepCall, status: StatusCode, verdict: Verdict, has_authenticated: bool) -> Self {
-        // A server may fail after doing the work.
+        // A server may fail after doing the work. A 2xx status counts as a failure if one of the destination's rules
+        // has found a transient error in the response.
         let has_failed = status.is_server_error() || status.is_success() && matches!(verdict, Verdict::Transient(_));
         match verdict {
             Verdict::Throttled(_) => Self::Retry,
             _ if call.tag.report_uncertain && has_failed => Self::Doubt,
+            // If the host has added a credential, an operator can correct it, so a retry may succeed. Otherwise the
+            // refusal is for the flow to handle.
             Verdict::Unauthorized(_) if !has_authenticated => Self::Deliver,
             _ if verdict.is_retried() => Self::Retry,
             _ => Self::Deliver,
@@ -55,15 +59,19 @@ pub(super) async fn conclude(
     let status = reply.status;
     let treatment = Treatment::of(call, status, verdict, attempt.has_authenticated(&reply.hop));
     let is_final = attempt.allows(status) || attempt.target.permanent_statuses.contains(&status.as_u16());
+    // `unfollowed` is set for a redirect that the host could not follow. That is a failure, and no response for the
+    // flow, unless the status is final.
     if is_final || treatment == Treatment::Deliver && reply.unfollowed.is_none() {
         return read(attempt, call, reply).await;
     }
-    // An error or a timeout recurs in the second read.
+    // Buffer the body for the attempt log, and for the flow in case no attempt is left. Its first bytes need no permit
+    // for memory, so the read has two parts. An error or a timeout in the first recurs in the second.
     let _ = attempt.timer.limit(reply.body.fill(SMALL_RESPONSE_BYTES.min(call.response_bytes_max))).await;
     attempt.reserve_response(&mut reply.body, call.response_bytes_max).await;
     let body = attempt.timer.limit(reply.body.fill(call.response_bytes_max)).await;
     let mut report = attempt.report(&reply, verdict);
-    // The write has already happened, and only its result could not be fetched, so it must not be repeated.
+    // A redirect to a `GET` says that the write has already happened, whether or not the host has followed it. Only its
+    // result could not be fetched, so it must not be repeated.
     if reply.hop.is_retrieval || reply.unfollowed.is_some() && reply.hop.becomes_get(status) {
         return report.after_write();
     }
@@ -78,6 +86,7 @@ pub(super) async fn conclude(
 /// Reads a response that goes to the flow.
 async fn read(attempt: &Attempt<'_>, call: &StepCall, mut reply: Reply<'_>) -> AttemptReport {
     let status = reply.status.as_u16();
+    // A compressed body needs memory for the decoder's window.
     let body = match attempt.reserve_window(&mut reply).await {
         Ok(()) => read_body(attempt, call, &mut reply).await,
         Err(cause) => Err(ReadError::Unavailable(cause)),
@@ -90,12 +99,15 @@ async fn read(attempt: &Attempt<'_>, call: &StepCall, mut reply: Reply<'_>) -> A
             kind: StepErrorKind::TooLarge,
             message: format!("the body of the HTTP {status} response exceeds {limit}"),
         }),
+        // The host lacks memory or its object store has failed. A read is sent again later, and loses no attempt.
         Err(ReadError::Unavailable(cause)) if call.method.is_safe() => return *attempt.postponed(cause),
         // Another attempt would repeat the write.
         Err(ReadError::Unavailable(cause)) => Err(StepError {
             kind: StepErrorKind::Uncertain,
             message: format!("destination returned HTTP {status}, but its body was not stored: {cause}"),
         }),
+        // The body cannot be decoded, or contains a secret that cannot be masked. A retry would not help, so the step
+        // ends. A write may have taken effect nevertheless.
         Err(ReadError::Body(error @ (BodyError::Corrupt(_) | BodyError::Unsupported | BodyError::Withheld))) => {
             Err(StepError {
                 kind: if call.method.is_safe() { StepErrorKind::Failed } else { StepErrorKind::Uncertain },
@@ -120,6 +132,7 @@ async fn into_response(attempt: &Attempt<'_>, reply: Reply<'_>, blob: Option<Blo
         .map(|(name, value)| Header { name: name.to_string(), value: Bytes::copy_from_slice(value.as_bytes()) })
         .collect();
     let body = if blob.is_some() { Bytes::new() } else { reply.body.into_bytes().await };
+    // The memory was reserved before the body's size was certain.
     if let Some(permit) = &mut *attempt.response_permit.lock() {
         permit.shrink_to(body.len() as u64);
     }

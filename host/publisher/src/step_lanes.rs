@@ -1,10 +1,14 @@
 //! Lets a run ask Destination Lanes for permits to send its new steps, before it stores them (STP-10).
 //!
+//! A *step* is an operation that a flow awaits, such as a request. A Destination Lane is one tenant's queue for one
+//! destination, and a *permit* is a place among its requests in flight. Lanes belong to *shards*, the partitions of the
+//! pending messages, each of which one host owns.
+//!
 //! A step with a permit is sent as soon as the run's commit is durable. A step without one becomes a message, and waits
 //! in its lane's queue. `executor::finish` asks through [`StepLanes`], and `step_path` has the states that follow.
 //!
-//! Each lane belongs to a shard, whose *session* is the task that serves it on this host. The session decides in
-//! `timeline::claims::direct`. It replies at once, so no run waits for a busy lane.
+//! A shard's *session* is the task that serves it on this host. The session decides in `timeline::claims::direct`, and
+//! *claims* a step if it grants the permit. It replies at once, so no run waits for a busy lane.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,11 +36,13 @@ pub const DIRECT_STEPS_MAX: usize = 256;
 
 /// A request to claim those of a run's new steps that belong to one shard.
 pub struct PermitRequest {
-    /// The run's class.
+    /// The run's priority.
     pub class: QueueClass,
     /// At least one.
     pub steps: Vec<NewStep>,
-    /// The permits of the run's answered steps, in any shard. There are none if it executes under a claim.
+    /// The permits of the run's previous steps, in any shard, whose responses have arrived but are not recorded yet.
+    /// The new steps may take them over. There are none if the run was claimed from the queue, instead of going on with
+    /// such responses.
     pub reusable: Vec<ReusablePermit>,
     /// Dropped if nothing is claimed.
     pub reply: oneshot::Sender<ClaimedSteps>,
@@ -46,7 +52,8 @@ pub struct PermitRequest {
 pub struct NewStep {
     /// The claim that it asks for.
     pub message: ClaimedMessage,
-    /// How far the step's seniority lies in the past. A lane serves the steps with the earliest seniority first.
+    /// For how long the step's run has been at work. A lane ranks the step as if it had been due for that long, so that
+    /// older runs finish first.
     pub head_start: Duration,
     /// Whether its method is safe.
     pub is_read: bool,
@@ -124,7 +131,8 @@ impl StepLanes {
             let message = steps.iter().find(|message| message.id == id).expect("only these steps were asked for");
             Payload::of_new(tenant, run, accounts, message)
         };
-        // The answers can no longer be withdrawn, so a longer wait could let a timer overtake their responses (SLP-2).
+        // The run has taken charge of recording the answers, so the publisher no longer does that when they expire. If
+        // this waited longer, a timeout in the flow could fire although the response had arrived in time (SLP-2).
         let deadline = answers.iter().map(Answer::expires_at).fold(env::deadline(self.wait_max), Ord::min);
         let mut permits = Vec::new();
         for response in responses {
@@ -138,7 +146,8 @@ impl StepLanes {
         permits
     }
 
-    /// Groups the requests that are due at once by shard. A timer always goes through the timeline.
+    /// Groups the requests that are due at once by shard. A timer, such as that of a sleep, is always stored as a
+    /// message.
     fn candidates(
         &self,
         tenant: &TenantName,
@@ -146,8 +155,9 @@ impl StepLanes {
         steps: &[NewMessage],
     ) -> BTreeMap<ShardId, Vec<NewStep>> {
         let steps = steps.iter().filter_map(|message| Some((message, message.step.as_ref()?.tag)));
-        // A step with `throttles_lane` makes its lane back off, but only once the shard has read it from the store. The
-        // run's other steps to that destination are queued too, so that they cannot get ahead of the backoff.
+        // A step has `throttles_lane` if the flow retries it after seeing a rate limit. It makes its lane back off, but
+        // only once the shard has read it from the store. The run's other steps to that destination are queued too, so
+        // that they cannot get ahead of the backoff.
         let throttling = steps.clone().filter(|(_, tag)| tag.throttles_lane);
         let throttled: Vec<_> = throttling.map(|(message, _)| &message.destination).collect();
         let due = steps.filter(|(message, tag)| {

@@ -5,6 +5,12 @@
 //! A run that is *resident*, which means that its guest is still in memory, can combine the outcome of one step and the
 //! admission of the next in one commit.
 //!
+//! A step is sent through a *lane*, which is its tenant's queue for the destination, and needs a *permit*, a place
+//! among the requests in flight. Lanes belong to *shards*, the partitions of the pending messages, which hosts own
+//! under leases. A shard *claims* a step by granting its permit, and the claim is *settled* by reporting the result
+//! back. An attempt that has an admission but no outcome is later *recovered* as *uncertain*, because it may have been
+//! sent.
+//!
 //! Each state that exists in memory is a type in this file, and each arrow is a method. An ordinary message takes the
 //! same path from Queued, but is never offered to a run.
 //!
@@ -84,8 +90,9 @@ impl ClaimedSteps {
     /// The run's commit queues the steps that have no permit.
     pub fn into_permits(self, payload_of: impl Fn(MessageId) -> Payload) -> Vec<StepPermit> {
         let Self { engine, lease, latest, claims } = self;
-        // While a tenant is connecting an account, its steps become messages. `Engine::connect_steps` then lets those
-        // of its connect flows through.
+        // While a tenant is connecting an account at a provider, only the flows that try the new credential may use it.
+        // No step gets a permit here, so they all become messages. `Engine::connect_steps` then lets those of these
+        // flows through.
         let RoutedClaims { granted, postponed: _postponed } = engine.refresh_routes(claims, |_| None);
         let mut permits = Vec::with_capacity(granted.len());
         for mut claim in granted {
@@ -120,7 +127,8 @@ impl StepPermit {
         (self.claim.message.direct().expect("the claim is that of a step"), self.lease)
     }
 
-    /// Sends those steps that an unconfirmed commit turns out to have admitted, and gives the other permits back.
+    /// Sends those steps that an unconfirmed commit turns out to have admitted, and gives the other permits back. A
+    /// commit is unconfirmed if the database has not said whether it has applied.
     ///
     /// This waits for the database in the background, so that a step which was never sent is not left uncertain (TL-16).
     pub fn send_once_confirmed(permits: Vec<Self>) {
@@ -304,7 +312,8 @@ impl Answer {
         *self.expires_at.lock()
     }
 
-    /// Shortens the offer, so that the response is recorded before the run's timer of `delay` fires (SLP-2).
+    /// Shortens the offer, so that the response is recorded before the run's timer fires (SLP-2). That timer is a
+    /// timeout in the flow's code, and `delay` counts from when the request was sent.
     ///
     /// The timer can wake the run on any host, where an unrecorded response would look like a request in flight. Call
     /// this while the answer is being offered, because the publisher reads the expiry only once.

@@ -1,4 +1,4 @@
-//! Retries with backoff for transient store errors.
+//! Retries with backoff for the publisher's transient errors of the store, which is the host's database.
 
 use std::time::Duration;
 
@@ -9,7 +9,8 @@ use forebay_store::{Store, StoreError};
 const DELAY_INITIAL: Duration = Duration::from_millis(50);
 /// This is also how long an operation may lag behind the database's return.
 const DELAY_MAX: Duration = Duration::from_secs(1);
-/// About six seconds in total: enough to outlast lock contention or a full queue without stalling the shard for long.
+/// About six seconds in total: enough to outlast lock contention or a full queue without holding up deliveries for
+/// long.
 const BRIEF_RETRIES_MAX: u32 = 9;
 
 /// Retry state of one store operation.
@@ -25,7 +26,8 @@ impl<'a> StoreRetry<'a> {
         Self { retries_left: BRIEF_RETRIES_MAX, ..Self::until_closed(store) }
     }
 
-    /// For an operation without which an attempt would be left uncertain (TL-16).
+    /// Retries until the host closes the store. This is for an operation such as recording an attempt's outcome. If
+    /// that were given up, nobody would know whether the request has arrived, and it might be sent again (TL-16).
     pub(super) fn until_closed(store: &'a Store) -> Self {
         Self { store, backoff: Backoff::new(DELAY_INITIAL, DELAY_MAX), retries_left: u32::MAX }
     }

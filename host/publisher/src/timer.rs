@@ -1,11 +1,12 @@
 //! The timeout of an attempt, which bounds a lack of progress rather than the time that a large body takes (BLB-7).
 //!
-//! An attempt starts with its timeout as credit, and ends when that is used up. Each byte that a step transfers earns the
-//! time that it would take at [`BYTES_PER_SECOND_MIN`], but the credit never exceeds the timeout. So a stall ends the
-//! attempt after one timeout, and a trickle ends it a little later.
+//! An attempt starts with its timeout as credit, and ends when that is used up. A *step*, which is a request whose
+//! response a flow awaits, can earn more. Each byte that it transfers earns the time that it would take at
+//! [`BYTES_PER_SECOND_MIN`], but the credit never exceeds the timeout. So a stall ends the attempt after one timeout,
+//! and a trickle ends it a little later.
 //!
-//! A stream of events can be much slower than that. For its first [`TIMEOUT_MAX`], any part of a step's response
-//! therefore restores all of the credit.
+//! A response that streams events can be much slower than that. For the first [`TIMEOUT_MAX`] of an attempt, which is
+//! the longest timeout that a pack can declare, any part of a step's response therefore restores all of the credit.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -65,6 +66,7 @@ impl Timer {
         loop {
             let deadline = self.deadline.lock().unwrap_or_else(|| env::deadline(PAUSE_RECHECK));
             let result = timeout_at(deadline, &mut future).await;
+            // Progress or a pause may have moved the deadline during the wait, in which case the wait goes on.
             if result.is_ok() || self.deadline.lock().is_some_and(env::has_passed) {
                 return result;
             }

@@ -21,7 +21,7 @@ use crate::blobs::{SplicedBody, Unavailable};
 /// Size of the frames, by which the attempt's timer measures progress.
 const FRAME_BYTES: usize = 64 * 1024;
 
-/// The body of an attempt, which each of its hops sends anew.
+/// The body of an attempt. It is sent anew in each *hop*, which is one request in a chain of redirects.
 pub(super) struct Upload {
     body: SplicedBody,
     /// Dropping the sender of an unfinished body closes the connection, from which a response may yet have to be read.
@@ -68,6 +68,7 @@ impl Upload {
         while let Some(part) = parts.try_next().await? {
             for frame in part.chunks(FRAME_BYTES) {
                 update(frame);
+                // Hashing a large part in one go would block the thread's other tasks.
                 tokio::task::yield_now().await;
             }
         }
@@ -81,8 +82,8 @@ impl Upload {
         UploadBody { frames, remaining: self.body.size() }
     }
 
-    /// Fills the body while waiting for `response`, for as long as `timer` allows. Never returns a 2xx response to a
-    /// part of the body.
+    /// Fills the body while waiting for `response`, for as long as `timer` allows. A 2xx response is returned only if
+    /// the whole body has been sent, because the flow would otherwise take a partial upload for a success.
     ///
     /// From the outside in, the errors are an incomplete upload, the timer's expiry, and the two of `response` itself.
     pub(super) async fn send<B, E, F>(
@@ -122,6 +123,7 @@ impl Upload {
         let sender = self.sender.lock().clone().expect("the body has been opened");
         let mut parts = self.body.stream();
         loop {
+            // The wait for the object store is not the destination's fault, so it does not count towards the timeout.
             let pause = timer.pause();
             let Some(part) = parts.next().await.transpose()? else { return Ok(()) };
             drop(pause);
@@ -132,7 +134,8 @@ impl Upload {
         }
     }
 
-    /// Releases the buffer's permit. The result must be kept until the response has been read.
+    /// Releases the memory that was reserved for reading the blobs. The result keeps the connection open, so it must be
+    /// kept until the response has been read.
     pub(super) fn finish(self) -> Option<mpsc::Sender<Bytes>> {
         self.sender.into_inner()
     }

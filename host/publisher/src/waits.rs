@@ -1,7 +1,8 @@
 //! Reports, in metrics and health findings, when attempts wait for the host's own resources (OBS-16).
 //!
-//! Such an attempt has already been admitted and occupies a permit of its lane, so the lane's status would only show
-//! that it is full. The object store reports its own waits and failures.
+//! Such an attempt is *admitted*: its start has been recorded, and it has left its *lane*, which is its tenant's queue
+//! for the destination. It counts as in flight, so the lane's status would only show that it is full. The object store
+//! reports its own waits and failures.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -29,7 +30,8 @@ const SHOWN_FOR: Duration = Duration::from_secs(70);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub(super) enum WaitReason {
-    /// The share of an origin outside the base URL (HTP-10).
+    /// Its turn at a server outside the destination's base URL. Each such server may have only a share of the lane's
+    /// requests in flight, so that one that hangs cannot block the others (HTP-10).
     Origin,
     /// Memory to decode or buffer a response.
     Memory,

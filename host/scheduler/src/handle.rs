@@ -11,7 +11,8 @@ use tokio::sync::{Notify, oneshot};
 use super::manual::{ManualClaim, ManualClaimResult};
 use super::pressure::{HostPressure, ProbeStatus};
 
-/// Maximum number of pending manual claims. Further requests are rejected.
+/// Maximum number of pending manual claims, which are an operator's requests to run one work item ahead of the queue.
+/// Further requests are rejected.
 pub const MANUAL_CLAIMS_MAX: usize = 16;
 
 /// Cloneable handle that wakes a scheduler, reports host pressure and submits manual claims.
@@ -28,7 +29,8 @@ struct HandleState {
 }
 
 impl SchedulerHandle {
-    /// Wakes the scheduler for a reason other than an enqueue, such as a newly loaded generation or a reconcile.
+    /// Wakes the scheduler for a reason other than an enqueue, for example because a version of its pack has been
+    /// loaded, whose rows it could not claim before.
     pub fn wake(&self) {
         self.wakeup.notify_one();
     }
@@ -38,7 +40,8 @@ impl SchedulerHandle {
         self.wakeup.notified().await;
     }
 
-    /// Updates the host pressure and wakes the scheduler if any part of it has eased.
+    /// Updates the host pressure, which says whether the store is reachable and how scarce its connections, memory and
+    /// disk space are. Pressure restricts claims, so this wakes the scheduler if any part of it has eased.
     pub fn set_host_pressure(&self, host: HostPressure) {
         let mut state = self.state.lock();
         let previous = std::mem::replace(&mut state.host, host);
@@ -75,7 +78,10 @@ impl SchedulerHandle {
         Some(receiver)
     }
 
-    /// Removes and returns the oldest manual claim whose class satisfies `serves`.
+    /// Removes and returns the oldest manual claim whose queue class (priority) satisfies `serves`.
+    ///
+    /// Some executor slots serve only certain classes. A request whose class has no free slot must not hold up the
+    /// others.
     pub(super) fn next_manual_claim(&self, serves: impl Fn(QueueClass) -> bool) -> Option<ManualClaim> {
         let mut state = self.state.lock();
         state.manual_claims.retain(|claim| !claim.reply.is_closed());

@@ -1,15 +1,15 @@
 //! Claim scheduling. One scheduler per pack decides when to poll the queue and how many rows to claim.
 //!
 //! To *claim* a row is to lease it for execution on this host. Each claimed row needs an executor *slot*, whose *shape*
-//! says which queue classes it serves. `scheduler` has the loop, `limiter` sizes each claim, and `watcher` wakes an
-//! idle scheduler.
+//! says which queue classes (priorities) it serves. `scheduler` has the loop, `limiter` sizes each claim, and `watcher`
+//! wakes an idle scheduler.
 //!
 //! Invariants:
 //! - [`CentralClaimScheduler`] is the only caller of `Leases::claim` for its pack on this host, and has at most one
 //!   claim outstanding. Adding executors never adds queue scans.
 //! - Every claim follows a limiter grant and a slot reservation, so every claimed row has a slot to run in.
 //! - A claim reserves slots of one shape only. Capacity that is reserved but unused, however briefly, is unavailable to
-//!   other shapes and, through the shared budget, to other hosts.
+//!   other shapes and, if all hosts share the limit `max_processing_rows`, to other hosts.
 //! - Queue contents never create, stop or rebuild a scheduler. An idle scheduler sleeps until it is woken.
 
 mod empty;
@@ -46,7 +46,8 @@ pub fn describe() {
 /// Configuration of a pack's claim scheduler.
 #[derive(Debug, Clone)]
 pub struct ClaimOptions {
-    /// Maximum interval between queue polls when there are no notifications, unless the store is quiet.
+    /// Maximum interval between queue polls when there are no notifications. Polls are rarer while no host changes the
+    /// database.
     pub poll: Duration,
     /// Maximum in-flight rows per pack across all hosts (`inbound.max_processing_rows`).
     ///
@@ -57,12 +58,14 @@ pub struct ClaimOptions {
     pub max_processing_rows: Option<NonZeroU32>,
     /// Timeout for one claim. Rows leased by a timed-out claim are recovered by lease expiry at the latest.
     pub timeout: Duration,
-    /// Counter of guest calls on this host that are waiting for an instance.
+    /// Counter of the calls of packs' code on this host that are waiting for a WebAssembly instance. Claims shrink by
+    /// this number, because further rows would only wait too.
     pub calls_waiting: WaitingCalls,
 }
 
 impl ClaimOptions {
-    /// Returns `true` unless the configuration differs, in which case a scheduler is replaced (SCH-3).
+    /// Returns `true` unless the configuration differs, in which case the supervisor replaces the scheduler (SCH-3).
+    /// `calls_waiting` is a live counter and not a setting, so it is ignored.
     pub fn has_same_settings(&self, other: &Self) -> bool {
         let Self { poll, max_processing_rows, timeout, calls_waiting: _ } = *self;
         (poll, max_processing_rows, timeout) == (other.poll, other.max_processing_rows, other.timeout)

@@ -40,7 +40,7 @@ pub(super) struct Pressure {
     pub(super) store: StoreHealth,
     /// Host-wide resource pressure.
     pub(super) host: HostPressure,
-    /// Guest calls on this host that are waiting for an instance.
+    /// Calls of packs' code (guests) on this host that are waiting for a WebAssembly instance.
     pub(super) calls_waiting: u32,
     /// Current time on the monotonic clock.
     pub(super) now: Duration,
@@ -142,6 +142,8 @@ fn admit_by_resources(pressure: &Pressure, local_budget: u32) -> Admission {
     }
     // Stale rows already count towards the shared budget, so only the local budget limits them.
     let stale_only = |reason| Admission::StaleOnly { rows: rows_max.min(local_budget), reason };
+    // As after a failed claim, a store that is unreachable or short of connections gets no new load. Work that had
+    // already begun may still be taken over.
     if probe == ProbeStatus::Failed {
         return stale_only(Reason::Store);
     }
@@ -150,6 +152,8 @@ fn admit_by_resources(pressure: &Pressure, local_budget: u32) -> Admission {
     }
     let budget = pressure.processing_rows_max.saturating_sub(pressure.processing_rows);
     if budget == 0 {
+        // The rows of a dead host count towards the budget until they are reclaimed. Denying every claim would leave
+        // the budget exhausted for good.
         return match pressure.stale_rows {
             Some(0) => Admission::Deny(Reason::BudgetShared),
             Some(_) | None => stale_only(Reason::BudgetShared),

@@ -41,7 +41,10 @@ impl ClaimMetrics {
         }
     }
 
-    /// Returns the counter of runs that the drain budget holds back after their claim, or without one.
+    /// Returns the counter of runs that have to wait because their pack is at `inbound.max_processing_rows`.
+    ///
+    /// The executors increment it, because runs that continue in memory without a claim count towards that limit too,
+    /// and the scheduler does not see them.
     pub(super) fn budget_denials(&self) -> Counter {
         self.decisions(None, Admission::Deny(Reason::BudgetExhausted))
     }
@@ -56,7 +59,10 @@ impl ClaimMetrics {
         counter!("forebay_claim_decisions_total", &labels)
     }
 
-    /// Counts a limiter decision. Only changes are logged, since a busy pack makes thousands of decisions per second.
+    /// Counts a decision of the limiter, which sizes each claim. Only changes are logged, since a busy pack makes
+    /// thousands of decisions per second.
+    ///
+    /// `shape` says which priorities the slots to be filled serve. It is `None` if no regular slot can be used.
     pub(super) fn record_admission(&mut self, shape: Option<Shape>, admission: Admission) {
         self.decisions(shape, admission).increment(1);
         let decision = admission.as_str();

@@ -28,7 +28,9 @@ impl Overdraft {
         now >= self.allowed_at
     }
 
-    /// Makes no claim for [`OVERDRAFT_DELAY`].
+    /// Makes no claim for [`OVERDRAFT_DELAY`]. This follows a regular claim that filled its slots, or an overdraft
+    /// claim that found rows locked by other hosts. Either may have left rows behind, so the current pass is not the
+    /// last.
     pub(super) fn postpone(&mut self, now: Duration) {
         self.allowed_at = now + OVERDRAFT_DELAY;
         self.is_outdated = true;
@@ -39,7 +41,7 @@ impl Overdraft {
         self.is_outdated = true;
     }
 
-    /// Records a claim, and returns `true` if another is needed to complete a pass.
+    /// Records a claim, and returns `true` if another is needed, to complete this pass or to begin a new one.
     pub(super) fn record_claim(&mut self, is_search_unfinished: bool) -> bool {
         // A claim that begins a new pass sees all work that has arrived so far.
         if !self.is_mid_pass {

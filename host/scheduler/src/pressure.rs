@@ -1,6 +1,10 @@
 //! Maps resource measurements to pressure levels.
 //!
 //! Performs no I/O: `probes` takes the measurements and `limiter` acts on the levels.
+//!
+//! While a resource is `Tight`, the scheduler claims fewer queue rows at a time. While one is `Exhausted`, it starts no
+//! new work. For memory and disk space, a *floor* is the free amount below which they are tight, and they are exhausted
+//! below a quarter of it.
 
 use std::time::Duration;
 

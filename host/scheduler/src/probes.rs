@@ -1,6 +1,8 @@
 //! Measures host pressure from the operating system and the store's connection pool.
 //!
 //! A resource that cannot be measured, such as memory on a system without `/proc`, is reported as normal.
+//!
+//! The supervisor passes each sample to the schedulers of all packs, which claim less work while a resource is scarce.
 
 use std::path::PathBuf;
 

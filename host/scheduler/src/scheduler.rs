@@ -19,6 +19,10 @@
 //! Freeing a slot does not trigger a poll of an empty queue. On a busy queue, the scheduler lingers briefly after a
 //! slot is freed so that it claims in batches. If no slot is freed, it may claim for *overdraft* slots, which are extra
 //! ones for tenants that are below their share.
+//!
+//! Queue classes are the priorities of runs, and a *generation* is an installed version of the pack. Only the rows of
+//! generations whose code is loaded are claimed. The *budget* is the most rows that the pack may have in flight, and
+//! all hosts share it if `inbound.max_processing_rows` is set.
 
 use std::num::NonZeroU32;
 use std::time::Duration;
@@ -75,7 +79,7 @@ pub struct CentralClaimScheduler {
     /// Claims that may or may not have committed.
     unconfirmed: UnconfirmedClaims,
     empty: EmptyClasses,
-    /// Whether a class was marked empty although other hosts held some of its rows.
+    /// Whether a class was marked empty although other hosts had locked some of its rows, or used up the budget.
     is_contended: bool,
     overdraft: Overdraft,
     /// For each shape, the monotonic time from which its next claim reads every loaded generation.
@@ -165,6 +169,9 @@ impl CentralClaimScheduler {
     }
 
     /// Records the store's health, and updates the limiter by which executors take on further rows without a claim.
+    ///
+    /// An executor can go on to the rows that are queued behind its own, or continue a waiting run when a response
+    /// arrives. That must stop under the same pressure that stops claims.
     fn set_health(&mut self, store: StoreHealth) {
         self.health = store;
         let handle = self.handle.clone();
@@ -258,8 +265,8 @@ impl CentralClaimScheduler {
             }
             (None, Some(shape)) => self.mark_drained(shape, rows, times.completed),
         };
-        // A claim alone is not progress, since rows can be claimed and released forever. While rows are in flight, only
-        // recorded outcomes count.
+        // The supervisor reports a pack that makes no progress as stalled. A claim alone is not progress, since rows
+        // can be claimed and released forever. While rows are in flight, only recorded outcomes count.
         if tick == (Tick::Drained { rows: 0 }) && pressure.local_rows == 0 {
             self.executors.progress().record_idle(times.completed, self.executors.lease_duration());
         } else if !claimed.is_empty() {
@@ -272,6 +279,8 @@ impl CentralClaimScheduler {
 
     /// Performs a tick while no generation can run.
     fn tick_without_generations(&self) -> Tick {
+        // A pack's code is unloaded while it has no work, which counts as idle. If it is loaded, then this host lacks
+        // the secret key for the runs' random values, and no progress is recorded.
         if self.executors.is_unloaded() {
             // The pack must not look stalled at the moment at which it is loaded again.
             self.executors.progress().record_idle(self.env.clock.monotonic(), self.executors.lease_duration());
@@ -302,7 +311,8 @@ impl CentralClaimScheduler {
         generations
     }
 
-    /// Processes the oldest manual claim whose class has a free slot, if any.
+    /// Processes the oldest manual claim whose class has a free slot, if any. A manual claim is an operator's request
+    /// to run one work item ahead of the queue.
     async fn process_manual_claim(&mut self, now: Timestamp) {
         let has_free_slot = |shape: &Shape| self.executors.slots().free_for(&self.layout, *shape) > 0;
         let shapes: Vec<Shape> = Shape::ALL.into_iter().filter(has_free_slot).collect();
@@ -389,7 +399,10 @@ impl CentralClaimScheduler {
         Some((claimed, ClaimTimes { sent, sent_at, completed }))
     }
 
-    /// Marks the classes of `shape` empty after a short batch. The set is reset once it contains all classes.
+    /// Marks the classes of `shape` empty after a short batch.
+    ///
+    /// Once all classes are empty, the scheduler waits for new work, which may be in any class. The set is therefore
+    /// reset.
     fn mark_drained(&mut self, shape: Shape, rows: u32, at: Duration) -> Tick {
         self.empty.mark(shape.classes(), at);
         self.is_contended |= self.executors.shares(shape).was_contended();
@@ -404,6 +417,8 @@ impl CentralClaimScheduler {
         Tick::ShapeDrained { rows }
     }
 
+    /// Decides whether another overdraft claim should follow. One claim searches only some of the tenants, and skips
+    /// the rows that other hosts have locked, so a short batch does not show that nothing is left.
     fn conclude_overdraft(&mut self, rows: u32, rows_max: u32, at: Duration) -> Tick {
         let shares = self.executors.overdraft_shares();
         let is_unfinished = self.overdraft.record_claim(shares.take_unfinished_search());
@@ -461,6 +476,7 @@ impl CentralClaimScheduler {
                     pressure.processing_rows = local_rows.max(saturate(rows));
                     pressure.stale_rows = Some(saturate(stale));
                 }
+                // Without the count, fresh rows might exceed the budget. A failed probe allows only stale ones.
                 Ok(Err(_)) | Err(_) => pressure.host.probe = ProbeStatus::Failed,
             }
         }
@@ -500,8 +516,8 @@ impl CentralClaimScheduler {
                 return WakeReason::Work;
             }
             Tick::Contended { .. } => _ = timeout(SHARED_BUDGET_POLL, self.watcher.signalled()).await,
-            // A missing seed key also leaves no generation to run, and nothing announces when its file appears. Looking
-            // again costs no query.
+            // No generation can run either while this host lacks the key for the runs' random values, and nothing
+            // announces when the key's file appears. Looking again costs no query.
             Tick::NothingLoaded => _ = tokio::time::timeout(RECHECK_AFTER, self.handle.notified()).await,
             Tick::StaleOnly { reason: Reason::BudgetShared, .. }
             | Tick::Denied(Reason::BudgetShared | Reason::Guests) => self.wait_for_shared_capacity().await,
@@ -556,6 +572,8 @@ impl CentralClaimScheduler {
     async fn wait_while_degraded(&self) {
         let host = self.handle.host_pressure();
         let degraded = self.health != StoreHealth::Healthy || host.probe == ProbeStatus::Failed;
+        // The stale-only claim may have shown that the store has recovered, in which case fresh rows can follow at
+        // once.
         if !degraded && host.pool != PressureLevel::Exhausted {
             return;
         }

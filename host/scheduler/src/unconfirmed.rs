@@ -43,6 +43,8 @@ impl UnconfirmedClaims {
             let Some(claim) = self.0.pop_front() else { return };
             let rows = store.leases().find_claimed(&claim.request).await.unwrap_or_default();
             for &(work_item_id, epoch) in &rows {
+                // The token and the row's epoch, which counts its claims, make this apply only if nobody has claimed
+                // the row since. The row has not executed, so there is nothing else to commit with it.
                 let finish = Finish {
                     work_item_id,
                     authority: FinishAuthority::Lease(claim.request.lease),

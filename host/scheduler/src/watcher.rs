@@ -38,10 +38,12 @@ pub(super) struct QueueWatcher {
     tried: Option<Sighting>,
 }
 
-/// Claimable work in a survey. Work that looks the same again is probably out of this host's reach.
+/// Claimable work in a survey. If it looks the same after a claim that got nothing, this host probably cannot claim it,
+/// and claiming again at once would be a busy loop.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Sighting {
     ready: u64,
+    /// The number of announcements so far. It tells new rows from old ones when `ready` happens to be the same.
     announcements: u64,
 }
 
@@ -71,7 +73,8 @@ impl QueueWatcher {
         self.tried = None;
     }
 
-    /// Waits for an enqueue, a reconcile, the next delay or lease expiry, or the poll interval.
+    /// Waits for an enqueue, a wakeup through `handle`, the next delay or lease expiry, or the poll interval.
+    /// `polled_at` is the time of the last claim.
     pub(super) async fn wait_for_work(&mut self, polled_at: Timestamp, handle: &SchedulerHandle) {
         let commit = changed(self.commits.clone());
         tokio::select! {
@@ -84,8 +87,11 @@ impl QueueWatcher {
 
     /// Waits for the poll interval, for a timer, or for rows that another host has made ready.
     async fn wait_while_idle(&mut self, polled_at: Timestamp) {
+        // On a busy host, a local commit ends the whole wait before the survey is needed. After another host's
+        // announcement there is no reason to delay it.
         _ = timeout(IDLE_AFTER, changed(self.announcements.clone())).await;
         let store = self.store.clone();
+        // This lasts longer than `poll` while no host changes the database.
         let mut poll = pin!(store.pause(self.poll));
         let mut survey = tokio::select! {
             () = &mut poll => return,

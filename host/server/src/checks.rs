@@ -35,7 +35,8 @@ use super::{LaunchOptions, descriptors, options, packs, telemetry, token};
 /// Maximum number of problems with secrets and destinations that the doctor lists.
 const PROBLEMS_LISTED_MAX: usize = 20;
 
-/// Number of the oldest blobs that the doctor looks for, and again of the newest.
+/// Number of the oldest blobs that the doctor looks for in the object store, and again of the newest. A *blob* is a
+/// response body that is kept there, and to which the database refers.
 const SAMPLE_BLOBS: u32 = 1_000;
 
 /// Checks the environment, the database URL and the files that the configuration names. Returns only problems.
@@ -76,6 +77,7 @@ pub async fn doctor(config: Result<Config, ConfigError>, launch: &LaunchOptions)
     findings.extend(startup(&config, launch));
     findings.extend(check_bucket(&config, &directories).await);
     findings.extend(directories.check());
+    // These are the packs without code that the configuration's `[forward.NAME]` tables define.
     let mut packs = config.forwards.clone();
     for path in &launch.packs {
         match packs::read(path) {
@@ -110,7 +112,8 @@ pub async fn doctor(config: Result<Config, ConfigError>, launch: &LaunchOptions)
     findings
 }
 
-/// Checks the secrets of the open routes, and the configured and `stored` destinations.
+/// Checks the secrets of the open routes, and the configured and `stored` destinations. The latter are those that were
+/// created through the API, and are kept in the database.
 pub(super) fn routes_and_destinations(
     config: &Config,
     routes: &RouteTable,
@@ -188,6 +191,8 @@ fn check_object_directory(config: &Config) -> Option<Finding> {
     Some(invalid_path("object store", config, "objects.location", &reason))
 }
 
+/// Reports a SQLite file that is missing although the data directory has been in use. A database server has no such
+/// file.
 fn check_lost_database(config: &Config, launch: &LaunchOptions) -> Option<Finding> {
     if config.database_url.is_some() { None } else { directories::check_leftovers(&launch.data) }
 }
@@ -214,7 +219,8 @@ async fn check_stored_data(
     if let Ok(secrets) = Secrets::open(&directories.secrets, env.clone()).or_else(|_| Secrets::empty(env.clone())) {
         let resources = reader.resources().await?;
         findings = forebay_tenants::check_encryption(&secrets, &resources);
-        // Hosts that may share a database do not generate the file.
+        // A host with SQLite generates the file itself. Hosts that may share a database do not, because they all need
+        // the same key. Flows need it because the seeds of their random values are stored encrypted.
         if config.database_url.is_some()
             && secrets.encryption_keys() == Ok(None)
             && !findings.iter().any(Finding::is_problem)
@@ -223,6 +229,7 @@ async fn check_stored_data(
             let remedy = "write the output of `openssl rand -base64 32` to it, and copy it to every host";
             findings = vec![Finding::warning("encryption key", detail).with_remedy(remedy)];
         }
+        // A link is a URL on the intake listener at which a customer enters a key, or returns from an OAuth2 consent.
         let is_plain = config.intake.public_url.as_deref().is_some_and(|url| url.starts_with("http:"));
         if is_plain && forebay_tenants::uses_links(&secrets, &resources) {
             let detail =
@@ -233,6 +240,8 @@ async fn check_stored_data(
     }
     let load = || reader.blob_catalog(SAMPLE_BLOBS);
     let catalog = load().await?;
+    // The object store defaults to the data directory. If that does not exist here although hosts are running, the
+    // doctor is looking in another place than they are, and would report all blobs as missing.
     if config.objects.location.is_none() && !directories.data.exists() && !catalog.hosts.is_empty() {
         let detail = "not checked: other hosts are running, and one that is started here would not see their objects";
         let remedy = "pass the --config and --data of a host; several hosts need the same `objects.location`";
@@ -295,6 +304,8 @@ fn check_secrets_directory(
 }
 
 /// Builds the route table that `packs` would have in all tenants.
+///
+/// A *generation* is an installed version of a pack. These packs are not installed, so they get a dummy number.
 fn build_routes(config: &Config, packs: &[PackFile]) -> Result<RouteTable, Finding> {
     let mut generations = Vec::new();
     for file in packs {

@@ -4,6 +4,9 @@
 //! is reported at startup rather than under load. [`ConnectionLimits`] divides the limit among the listeners and the
 //! publisher. [`DescriptorBudget`] warns if the destinations, which can be added at runtime, could need more at peak
 //! load.
+//!
+//! The *publisher* sends messages to destinations, and a *channel* is one of its connections. *Intake* is the listener
+//! for webhooks.
 
 use forebay_core::health::Finding;
 use forebay_core::lanes::DESCRIPTORS_FLOOR;
@@ -20,7 +23,8 @@ const RESERVED_CHANNELS: usize = 32;
 const CONNECTIONS_PER_REQUEST_MAX: usize = 32;
 /// Allowance for listeners, tokio internals and standard streams.
 const OVERHEAD: usize = 24;
-/// Range of the limit for each kind of admin connection: anonymous, admin and send.
+/// Range of the limit for each kind of admin connection: those that are not authenticated yet, those of operators, and
+/// those through which applications send.
 const ADMIN_CONNECTIONS_MIN: usize = 16;
 const ADMIN_CONNECTIONS_MAX: usize = 1_024;
 /// Range of the limit on idle connections to tenants' own destinations.
@@ -89,7 +93,8 @@ fn check(config: &Config, limit: Option<u64>) -> Finding {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct DescriptorBudget {
     limit: Option<u64>,
-    /// Descriptors needed for everything except destination connections, and for the overdraft of those.
+    /// Descriptors needed for everything except destination connections, plus the *overdraft*: what tenants can hold
+    /// beyond the limits, because each is guaranteed a share.
     baseline: usize,
     in_flight_max: usize,
 }
@@ -106,6 +111,7 @@ impl DescriptorBudget {
         // authenticated connections can exceed their limits. With 18 hostile tenants, they about double.
         let in_flight_max = limits.in_flight;
         let overdraft = in_flight_max + 2 * limits.admin;
+        // The reserved channels are left out, because `check` adds all channels.
         let baseline = limits.required(config).saturating_sub(reserved_channels(config)) + overdraft;
         Self { limit, baseline, in_flight_max }
     }
@@ -164,6 +170,7 @@ impl ConnectionLimits {
             limits.in_flight = affordable.clamp(IN_FLIGHT_MIN, config.in_flight_max().messages);
         }
         let spare = limit.saturating_sub(limits.required(config));
+        // `descriptors(1)` is what one more connection of each kind takes.
         let affordable = limits.admin + spare / forebay_admin::descriptors(1);
         limits.admin = (limit / 16).min(ADMIN_CONNECTIONS_MAX).clamp(limits.admin, affordable);
         let spare = limit.saturating_sub(limits.required(config) + limits.in_flight);
@@ -184,6 +191,7 @@ impl ConnectionLimits {
 
 /// Returns the descriptors needed apart from client and destination connections.
 fn internal_descriptors(config: &Config) -> usize {
+    // Each shard, a partition of the pending messages, has a local RocksDB index with open files.
     forebay_store::descriptors_max(config.store.writers(), config.store.read_connections())
         + forebay_timeline::descriptors_max(config.store.shards.unwrap_or(forebay_store::SERVER_SHARDS_DEFAULT))
         + OVERHEAD

@@ -1,4 +1,8 @@
 //! Layout, creation and checks of the data directory. New directories are private to the host's user.
+//!
+//! Pending messages are partitioned into *shards*. The timeline keeps a local RocksDB *index* of each shard, which it
+//! can rebuild from the database, and a *checkpoint* is a copy of an index that shortens the rebuild. A *blob* is a
+//! response body that is kept outside the database.
 
 use std::fs::{DirBuilder, File};
 use std::io::{ErrorKind, Write};
@@ -31,7 +35,7 @@ pub const DERIVED_DIRECTORIES: [&str; 2] = [TIMELINE, CHECKPOINTS];
 pub(super) struct Directories {
     /// The data directory, which contains the SQLite database.
     pub(super) data: PathBuf,
-    /// Delay Shard indexes. Safe to delete while the host is stopped.
+    /// The indexes of the shards. Safe to delete while the host is stopped.
     pub(super) timeline: PathBuf,
     /// Default location of index checkpoints.
     pub(super) checkpoints: PathBuf,
@@ -97,6 +101,7 @@ fn find_denied(path: &Path, depth: usize) -> Option<PathBuf> {
 /// Creates missing directories and verifies that the data directory is writable.
 pub(super) fn prepare(launch: &LaunchOptions) -> Result<Directories, Finding> {
     let directories = Directories::new(launch);
+    // A secrets directory that the operator has named is not created, so that a wrong path is reported.
     let Directories { data, timeline, checkpoints, blobs, cache, secrets } = &directories;
     for path in
         [data, timeline, checkpoints, blobs, cache].into_iter().chain(launch.secrets.is_none().then_some(secrets))
@@ -187,6 +192,7 @@ pub(super) fn check_leftovers(data: &Path) -> Option<Finding> {
     }
     let is_non_empty =
         |name: &&str| std::fs::read_dir(data.join(name)).is_ok_and(|mut entries| entries.next().is_some());
+    // `RESTORE_DIRECTORY` is where `forebay restore` prepares the new database.
     let leftovers: Vec<&str> =
         [TIMELINE, CHECKPOINTS, forebay_store::RESTORE_DIRECTORY].into_iter().filter(is_non_empty).collect();
     if leftovers.is_empty() {

@@ -9,6 +9,10 @@
 //! Intake opens after the pipeline behind it and closes early, so that admitted webhooks can be processed. The admin
 //! listener opens early and closes late, so that a stuck startup or shutdown can be diagnosed.
 //!
+//! *Intake* receives webhooks, the *supervisor* runs packs, and *guests* are their code in the sandbox. The *timeline*
+//! keeps outgoing messages until they are due, in partitions called *shards*, and the *publisher* sends them.
+//! *Retention* deletes old data.
+//!
 //! If the database loses its latest commits (a *rewind*), `restart` replaces everything from the store onwards.
 //!
 //! Invariants:
@@ -109,12 +113,15 @@ impl App {
     /// [`StartError::Configuration`] or [`StartError::Check`] if a check has a critical finding. The other variants
     /// name the component that failed to start.
     pub async fn start(config: Config, launch: LaunchOptions) -> Result<RunningApp, StartError> {
+        // After a sudden jump of a wall clock, the guard continues the earlier time. It believes the new one once that
+        // is confirmed, or has lasted for `accept_jump_after`.
         let env = Env { guard: ClockGuard::new(config.timeline.accept_jump_after), ..Env::system() };
         let metrics = recorder::install().map_err(|error| StartError::Component(error.to_string()))?;
         describe_metrics();
         checks::require(checks::configuration(&config)).map_err(StartError::Configuration)?;
         checks::require(checks::startup(&config, &launch)).map_err(|mut findings| findings.remove(0))?;
         let mut packs = launch.packs.iter().map(|path| packs::read(path)).collect::<Result<Vec<_>, _>>()?;
+        // These are the packs without code that the configuration's `[forward.NAME]` tables define.
         packs.extend(config.forwards.clone());
         let token = token::load(&config)?;
         let directories = directories::prepare(&launch)?;
@@ -129,7 +136,7 @@ impl App {
     }
 }
 
-/// The part of a host that does not depend on the database.
+/// The part of a host that does not depend on the database, and that is therefore kept when a rewind restarts the rest.
 struct Launcher {
     config: Config,
     directories: directories::Directories,
@@ -150,7 +157,8 @@ impl Launcher {
         let config = &self.config;
         let store = Store::open(options::store(config, &self.directories)?, self.env.clone()).await?;
         if let Some(lost) = lost {
-            // This records the rewind even if the witness could not be saved to disk.
+            // Asking whether the database has these commits records the rewind if it does not. That works even if the
+            // witness could not be saved to disk.
             store.rewinds().contains(lost).await?;
         }
         let addresses = [self.intake.addr, self.admin.addr];

@@ -2,6 +2,10 @@
 //!
 //! The components do not depend on the `config` crate, so startup calls one function here for each. This is also where
 //! the limits that have no configuration key are fixed, or derived from the machine's memory and descriptor limit.
+//!
+//! *Guests* are packs' code in the sandbox, and a waiting run is *resident* while its guest stays in memory. The
+//! *timeline* keeps outgoing messages until they are due. It partitions them into *shards*, each with one owning host
+//! and a local index, of which a *checkpoint* is a copy. A shard *claims* a message in order to have it sent.
 
 use std::net::SocketAddr;
 use std::num::NonZeroU32;
@@ -40,20 +44,20 @@ const QUEUE_REQUESTS_MIN: usize = 8_192;
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of guest instances. A call only holds one while it computes.
 const GUEST_INSTANCES_MAX: u32 = 128;
-/// By default, guests get the machine's memory divided by this.
-/// One guest may exceed it, and pool slots keep up to as much again.
+/// By default, guests get the machine's memory divided by this. One guest at a time may exceed the budget, so that
+/// guests never deadlock over memory. The idle slots of wasmtime's instance pool keep up to as much again.
 const GUEST_MEMORY_DIVISOR: u64 = 4;
 /// Large responses get at most the machine's memory divided by this. Each is copied several times on its way into the
 /// journal.
 const RESPONSE_MEMORY_DIVISOR: u64 = 32;
-/// Upper bound of the default memory for the guests of waiting runs. It fits about as many TypeScript runs as a lane
-/// has requests in flight.
+/// Upper bound of the default memory for the guests of waiting runs. It fits about as many TypeScript runs as one
+/// tenant can have requests in flight to one destination.
 const RESIDENT_BYTES_DEFAULT_MAX: u64 = 1 << 30;
 /// Interval at which a shard looks for new messages when no notification arrives.
 const FEED_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum number of messages that a shard can claim.
 const SHARD_CLAIMS_MIN: usize = 1_024;
-/// Publishing pauses while the clock's uncertainty exceeds this.
+/// Publishing pauses while the clock's uncertainty exceeds this, because the timeline could not tell what is due.
 const CLOCK_UNCERTAINTY_MAX: Duration = Duration::from_secs(1);
 /// Number of checkpoints retained per shard.
 const CHECKPOINTS_RETAINED: u32 = 3;
@@ -64,7 +68,8 @@ pub(super) fn store(config: &Config, directories: &Directories) -> Result<StoreO
         database_url: shared_database(config)?,
         lease_clock: LeaseClock::Database,
         shards: config.store.shards,
-        // The queue has no per-tenant shares, so it must hold all that the budgets of webhooks and sends admit.
+        // The writer's queue has no per-tenant shares, so it must hold all that is admitted, or one tenant could fill
+        // it. Webhooks and the send API each have a budget of this size, hence the factor 2.
         queue_requests_max: QUEUE_REQUESTS_MIN.max(2 * config.intake.requests_max),
         queue_bytes_max: 2 * config.memory.intake_bytes(),
         writers: config.store.writers(),
@@ -74,11 +79,15 @@ pub(super) fn store(config: &Config, directories: &Directories) -> Result<StoreO
     })
 }
 
+/// The timeouts derive from the lease by which a host owns a shard, so that a renewal that hangs can be repeated before
+/// the lease expires.
 fn transaction_timeouts(config: &Config) -> TransactionTimeouts {
     TransactionTimeouts::for_lease(config.timeline.lease)
 }
 
 /// Returns the time after a deletion by which the server has ended all transactions that still saw the tenant.
+///
+/// The erasure of a deleted tenant waits that long, because such a transaction can still add rows for it.
 pub(super) fn erasure_grace(config: &Config, store: &Store) -> Duration {
     if store.is_shared() { 2 * transaction_timeouts(config).total } else { Duration::ZERO }
 }
@@ -116,6 +125,7 @@ pub(super) fn residency(config: &Config) -> ResidencyOptions {
         Some(mib) => budget.min(u64::from(mib) << 20),
         None => RESIDENT_BYTES_DEFAULT_MAX.min(budget / 2),
     };
+    // `replay_percent` evicts some waiting runs on purpose, to check that they can be rebuilt from their journals.
     ResidencyOptions { bytes_max, replay_percent: config.inbound.replay_percent }
 }
 
@@ -156,7 +166,8 @@ pub(super) fn destinations(config: &Config, secrets: &Secrets, store: &Store, te
     }
 }
 
-/// Builds the HTTP client options for readers and token requests, which share the `[publish]` network policy.
+/// Builds the HTTP client options for the reads of flows and for token requests, which share the `[publish]` network
+/// policy. `deny_addresses` are the host's own listeners, which no outgoing request may reach.
 pub(super) fn outbound(config: &Config, deny_addresses: [SocketAddr; 2]) -> ClientOptions {
     ClientOptions {
         allow_networks: config.publish.allow_networks.clone(),
@@ -191,6 +202,7 @@ pub(super) fn timeline(config: &Config, tenants: &TenantDirectory, directories: 
             .iter()
             .map(|(shard, weight)| (forebay_store::ShardId(*shard), *weight))
             .collect(),
+        // The expected bounds on how long messages wait, with which the timeline compares the real waits.
         envelope: config.envelope,
         clock_uncertainty_max: CLOCK_UNCERTAINTY_MAX,
         checkpoints: checkpoints(config, directories),
@@ -240,13 +252,16 @@ pub(super) fn supervise(
         calls_waiting: guests.waiting_calls(),
         ..ClaimOptions::default()
     };
-    // A healthy pool reports progress at least once per poll interval, and whenever a flow finishes.
+    // A pool is one pack's executors with the scheduler that claims runs for them. A healthy one reports progress at
+    // least once per poll interval, and whenever a flow finishes.
     let progress_interval = claim.poll.max(config.flow.deadline);
     SuperviseOptions {
         tenants: tenants.clone(),
         directory: directories.data.clone(),
         execute: ExecuteOptions {
             slots: slots(config),
+            // Tenants may normally exceed the number of executors to get their guaranteed shares, but not one that an
+            // operator has set.
             are_slots_exact: config.inbound.workers_per_pack.is_some(),
             profile: config.inbound.queue_profile,
             tenants: tenants.clone(),

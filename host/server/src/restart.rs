@@ -4,7 +4,8 @@
 //!
 //! Any component may hold something that it derived from the lost commits, so all of them are replaced. The process
 //! keeps only its listening sockets, in which connections wait meanwhile, and its host ID, which lets it take its
-//! shards back without waiting for their leases.
+//! shards back without waiting for their leases. A *shard* is a partition of the pending messages, which one host at a
+//! time owns.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -38,7 +39,9 @@ impl RunningApp {
 
     async fn restart(mut self) -> Self {
         let launcher = self.launcher.take().expect("a host keeps its launcher until it shuts down");
+        // The new store compares the database with the old one's witness, and so records what has been lost.
         let lost = self.store().rewinds().subscribe_witness().borrow().clone();
+        // The old store can no longer write, so an orderly shutdown could not record anything.
         self.abandon(launcher.config.shutdown.timeout).await;
         let mut backoff = Backoff::new(BACKOFF_INITIAL, BACKOFF_MAX);
         let mut running = loop {

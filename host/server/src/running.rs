@@ -162,7 +162,8 @@ impl RunningApp {
         self.addresses[1]
     }
 
-    /// Returns the host's credentials, with which `forebay dev` signs the fixtures of an app's routes.
+    /// Returns the host's credentials. `forebay dev` needs them to sign its test webhooks for the routes that are
+    /// verified with the secrets of an app (an operator's client at a provider).
     pub fn credentials(&self) -> Arc<Credentials> {
         self.started_credentials().expect("a host that has started should have tenants")
     }
@@ -180,13 +181,17 @@ impl RunningApp {
     pub(super) async fn start(&mut self, launcher: &Launcher) -> Result<(), StartError> {
         let Launcher { config, directories, env, .. } = launcher;
         let store = self.store.clone();
-        // The admin listener opens next, and a request to it can already end a run.
+        // A run that ends can store a notification for the operator's application in the same commit. The admin
+        // listener opens next, and a request to it can already end a run.
         store.messages().set_notification_destination(config.notifications.clone());
         let retention = RetentionTask::new(options::retention(config, &store), store.clone(), env.clone());
         let rejections = RejectionLog::default();
         self.start_monitoring(launcher, retention.clone(), rejections.clone());
 
+        // With SQLite, any lease belongs to a process that is gone, so its work need not wait for it to expire.
         store.watchdog().end_leases_of_previous_host(env.now()).await?;
+        // A rewind is the loss of the database's latest commits. It is reported with the interval in which lost
+        // webhooks may have been sent, which has to allow for the longest time that one takes to be stored.
         store.rewinds().allow_for_requests(listener::HEADER_READ_TIMEOUT + config.intake.deadline).await?;
         checks::log(&store.rewinds().list().await?.findings());
         let secrets = Secrets::open(&directories.secrets, env.clone())?;
@@ -214,14 +219,18 @@ impl RunningApp {
             sends: Arc::new(sends),
         })));
 
+        // The watchdog looks for work that is overdue without a recorded reason, and makes the components read their
+        // state again.
         let watchdog = Watchdog::new(supervisor, timeline.clone());
         self.started.watchdog = Some(AbortOnDropHandle::new(env::spawn("watchdog", watchdog.run())));
         self.start_retention(retention, &shared, options::erasure_grace(config, &store));
+        // The search for stuck runs only serves to notify the application of those whose requests keep failing.
         if config.notifications.is_some() {
             checks::log(shared.registry.check_notifications().as_slice());
             let search = StuckRunSearch::new(store.clone(), timeline.clone(), shared.registry.clone(), env.clone());
             self.started.stuck_runs = Some(AbortOnDropHandle::new(env::spawn("stuck runs", search.run())));
         }
+        // These are messages that tell the operator about problems, such as failed deliveries.
         if let Some(options) = config.operational_events.clone() {
             let credentials = Arc::clone(tenants.credentials());
             let task = OperationalEvents { options, store, timeline, credentials, env: env.clone() };
@@ -264,11 +273,13 @@ impl RunningApp {
         let clients = TokenClients { operator: client.clone(), tenant };
         let directory = TenantDirectory::new(config.tenants.clone()).with_default_quota(config.quota.limits());
         let tenants = Tenants::new(self.store.clone(), directory.clone(), secrets.clone(), clients, env.clone());
+        // From here on, `secrets` has those in the database as well as the files.
         let secrets = tenants.overlay(secrets);
         let registry =
             DestinationRegistry::open(options::destinations(config, &secrets, &self.store, &tenants)).await?;
         tenants.credentials().follow_destinations(registry.subscribe());
-        // On a database server, a destination that this host lacks may be in the configuration of another.
+        // A binding is a tenant's overrides for a destination, and must not outlive it. On a database server, a
+        // destination that this host lacks may be in the configuration of another, so its bindings are kept.
         let is_only_host = config.database_url.is_none();
         tenants.resources().purge_stale_bindings(|name| is_only_host && !registry.is_configured(name)).await?;
         let blobs = Blobs::open(options::blobs(config, directories), self.store.clone(), env.clone()).await;
@@ -320,16 +331,21 @@ impl RunningApp {
     ) -> Result<Supervisor, StartError> {
         let Launcher { config, directories, intake, env, .. } = launcher;
         let Shared { tenants, registry, .. } = shared;
+        // The base of the webhook URLs that flows register at a provider when a tenant connects its account.
         let base = admin::connection_base(config.intake.public_url.as_deref(), intake.listener.scheme(), intake.addr);
         let options = options::supervise(config, &shared.directory, directories, &guests, base);
         let (threads, guest_runtime) = GuestRuntime::start().map_err(StartError::during("start guest runtime"))?;
         self.started.guest_runtime = Some(threads);
+        // Residents are waiting runs whose guests stay in memory, using what executing guests leave of the budget. The
+        // publisher offers them the responses to their requests, so that a run can record one and start its next
+        // request in a single commit.
         let residents = Residents::new(options::residency(config), env.clone());
         residents.share_memory(guests.memory());
         let runs = residents.clone();
         publisher.offer_answers_to(forebay_publisher::OFFER_TIME_MAX, move |answer| runs.offer(answer));
         let deps = SupervisorDeps {
             residents,
+            // Lets a run reserve a destination's in-flight capacity for a new request.
             lanes: timeline.step_lanes(),
             databases: Some(Databases { registry: registry.clone(), publisher: publisher.clone() }),
             resources: Arc::clone(tenants.resources()),
@@ -422,7 +438,8 @@ impl RunningApp {
         }
     }
 
-    /// Releases the listeners, the indexes and the data directory of a host whose store can no longer write.
+    /// Releases the listeners, the indexes and the data directory of a host whose store can no longer write. That
+    /// happens when the database has lost commits, after which a new set of components needs all three.
     ///
     /// The other components have up to `timeout` to stop in the background, since nothing that they do can be recorded.
     pub(super) async fn abandon(mut self, timeout: Duration) {
@@ -450,6 +467,7 @@ impl RunningApp {
         self.started.checks = None;
         // The shards stop as early as possible, because a request that begins later has less of the timeout left.
         let (timeline, mut shards) = self.started.timeline.take().unzip();
+        // Giving notice asks the other hosts, if there are any, to take over this one's shards.
         if let Some(notice_period) = timeline.as_ref().and_then(Timeline::give_notice) {
             activity.send_replace("handing over shards");
             env::sleep(notice_period.min(timeout / NOTICE_DIVISOR)).await;

@@ -41,13 +41,18 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Gives the restored store a new identity.
 ///
-/// The restored store will reuse lease epochs and message sequence numbers, so it must not load the shard checkpoints
-/// of the original, whose paths contain the ID. Blobs are filed under `original_id`, so they stay where they are.
+/// Hosts index the pending messages by *shard* (partition), and save *checkpoints* of those indexes outside the
+/// database, under paths that contain the store's ID. The restored store will reuse the lease epochs and message
+/// sequence numbers that came after the backup, so it must not load the original's checkpoints. Blobs are filed under
+/// `original_id`, so they stay where they are.
 const FORK: &str = "
     UPDATE store_identity SET original_id = coalesce(original_id, id), id = randomblob(16);
     DELETE FROM shard_checkpoint";
 
-/// The ID of the row in the table `writer` that records when a backup was taken. Real writers have no negative IDs.
+/// The ID of the row in the table `writer` that records when a backup was taken.
+///
+/// That table otherwise has a row for each time that a host has opened the store, and none of those has a negative ID.
+/// A restore reads the time from it, to tell the operator from when on events may have been lost.
 pub const BACKUP_WRITER: i64 = -1;
 
 const RECORD_BACKUP_TIME: &str = "INSERT OR REPLACE INTO writer (id, beat, seen_at) VALUES (?, 0, ?)";
@@ -95,6 +100,7 @@ pub struct StoredBlobs {
 /// # Errors
 ///
 /// Fails if `target` exists, or the store is missing or corrupt. `target` appears only once it is complete.
+/// Also fails if the store has been moved to a database server, because the file that remains is out of date.
 pub async fn backup(
     data: &Path,
     target: &Path,
@@ -129,6 +135,7 @@ pub async fn backup(
     let staging = private_directory("forebay-").suffix(".partial").tempdir_in(directory).map_err(io_error)?;
     let missing_blobs =
         stored.copy(&data.join(BLOB_DIRECTORY), staging.path()).map_err(|error| failure(&blobs, error))?;
+    // The backup gets a directory of blobs only if at least one was copied.
     if missing_blobs < stored.blobs.len() {
         fs::rename(staging.path(), &blobs).and_then(|()| sync_directory(directory)).map_err(io_error)?;
     }
@@ -144,8 +151,9 @@ pub fn backup_blobs_path(file: &Path) -> PathBuf {
 
 /// Replaces the store in `data` with the backup `source`.
 ///
-/// The old database and the `derived` subdirectories move to a new subdirectory. The backup's blobs are added to those
-/// in `data`. `prepare` changes the copy before it takes the place of the store.
+/// The old database moves to a new subdirectory, and so do the `derived` subdirectories, whose indexes are valid only
+/// for the database that they were built from. The backup's blobs are added to those in `data`. `prepare` changes the
+/// copy before it takes the place of the store, which is how the caller records that commits have been lost.
 ///
 /// # Errors
 ///
@@ -164,6 +172,7 @@ pub async fn restore<T>(
         fs::remove_dir_all(data.join(RESTORE_DIRECTORY)).map_err(io_error)?;
     }
     let staging = private_directory(RESTORE_DIRECTORY).rand_bytes(0).tempdir_in(data).map_err(io_error)?;
+    // This command may run as root, and the host must still be able to use what it creates.
     inherit_owner(staging.path(), data);
 
     let (file, mut connection) = verified_copy(source, staging.path(), progress).await?;
@@ -172,6 +181,7 @@ pub async fn restore<T>(
     if !fs::metadata(source).map_err(|error| failure(source, error))?.len().is_multiple_of(page_bytes.into()) {
         return Err(failure(source, "is truncated: copy it again, or use another backup"));
     }
+    // This applies nothing. It only fails if this binary cannot open the backup's schema.
     let compatibility = migrations::pending(&mut Connection::sqlite(&mut connection), MIGRATIONS).await;
     compatibility.map_err(|error| failure(source, error))?;
     let stored = StoredBlobs::load(&mut Connection::sqlite(&mut connection)).await?;
@@ -320,6 +330,7 @@ fn set_aside(data: &Path, derived: &[&str]) -> Result<Option<PathBuf>, SqlError>
     let io_error = |error: io::Error| failure(data, format!("failed to keep the old store: {error}"));
     let replaced = private_directory("replaced-").tempdir_in(data).map_err(io_error)?.keep();
     inherit_owner(&replaced, data);
+    // A link leaves the old database in place until the rename replaces it, in case the restore is interrupted.
     if data.join(DATABASE_FILE).exists() {
         fs::hard_link(data.join(DATABASE_FILE), replaced.join(DATABASE_FILE)).map_err(io_error)?;
     }

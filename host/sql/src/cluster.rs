@@ -20,7 +20,8 @@ use crate::query::{Query, ROWS_MAX};
 use crate::row::Row;
 use crate::row_struct;
 
-/// Time without a write after which another node may take over. Each host writes whenever it checks the primary.
+/// Time without a write after which another node may take over. Even an idle host keeps writing, because it opens a
+/// connection every few seconds to check where its URL leads, and each new connection runs the fence.
 pub(crate) const WRITER_LEASE: Duration = Duration::from_secs(5);
 
 /// Number of rows in `cluster_writer`. Transactions that share a row commit one after the other, so there are as many
@@ -39,6 +40,8 @@ const FILL: &str = "INSERT INTO cluster_writer (slot, node, name, writes, writte
 const IS_OURS: &str = "
     SELECT count(*) FROM information_schema.tables WHERE table_schema = DATABASE() AND table_name = 'schema_migration'";
 
+/// Returns the writer node and the time since its latest write. `abs` keeps a time in the future, which another node's
+/// clock can have written, from extending the lease indefinitely.
 const SELECT: &str = "
     SELECT node, name, abs({now} - written_at) AS idle_ms FROM cluster_writer ORDER BY written_at DESC LIMIT 1";
 
@@ -50,7 +53,8 @@ const TAKE_OVER: &str = "
 const FENCE: &str =
     "UPDATE cluster_writer SET writes = writes + 1, written_at = {now} WHERE slot = :slot AND node = :node";
 
-/// Fails with an integer overflow unless the preceding [`Member::fence`] has matched its row.
+/// Fails with an integer overflow unless the preceding [`Member::fence`] has matched its row. SQL has no assertions,
+/// and only an error can stop the `COMMIT` that follows in the same request.
 pub(crate) const FENCE_GUARD: &str = "SELECT 9223372036854775807 + (ROW_COUNT() <> 1)";
 
 /// The kind of a cluster, with what matters about a node's state in it.
@@ -103,6 +107,8 @@ impl Member {
     pub(crate) async fn claim(&self, driver: &mut Driver) -> Result<Claim, SqlError> {
         let writer = match driver.query(vec![query!(SELECT)]).await {
             Err(error) if error.is_missing_object() => {
+                // The database may be another program's, in which no table must be created. A migration claims again
+                // once it has created `schema_migration`.
                 if driver.query(vec![query!(IS_OURS)]).await?.one(Row::read::<i64, _>)? == 0 {
                     return Ok(Claim::Granted);
                 }

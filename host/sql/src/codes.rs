@@ -2,6 +2,15 @@
 //!
 //! In a statement, `state = {ready}` stands for `state = 1`, and `{is_latest}` for the condition of that name in
 //! [`CONSTANTS`]. An unknown name is a compile error. The codes are stored in the database, so they must never change.
+//!
+//! The fragments refer to the store's main tables:
+//!
+//! - An `event` is a stored input, such as a webhook. Its `receipt` is the request that brought it.
+//! - A `work_item` (WorkItem) is the queue row of one execution of a run. A long run can continue in a *successor*, and
+//!   an operator can *replay* a run, each of which is another WorkItem. An *ordinal* is a row's integer primary key.
+//! - A `step` is an operation of a run, such as a request or a sleep. A run's steps are its *journal*.
+//! - A `message` is a queued outgoing request or timer, which may belong to a step.
+//! - A `generation` is an installed version of a pack, one of which is *active*.
 
 use forebay_core::model::blob::BlobState;
 use forebay_core::model::cancellation::Cancellation;
@@ -151,8 +160,8 @@ codes! {
     }
 }
 
-/// The lowest `sort_key` of a WorkItem that is held until an operator releases it. As a due time, it is in the year
-/// 9892.
+/// The lowest `sort_key` of a WorkItem that is held until an operator releases it, as after a restore. The `sort_key`
+/// of a delayed item is its due time, so a hold is simply a delay until the year 9892 or later.
 pub const HELD_FROM: i64 = 250_000_000_000_000;
 
 /// Named fragments of SQL, which may contain placeholders themselves.
@@ -164,10 +173,11 @@ pub const CONSTANTS: &[(&str, &str)] = &[
     ("claimable", "1, 2, 3"),
     ("any_work_type", "1, 2"),
     ("held_from", "250000000000000"),
-    // The id of a body's first part is its owner's ordinal times this. See `body`.
+    // A large body is stored in parts. The ID of the first is the ordinal of its Event or message times this, which
+    // leaves room for the others. See `body`.
     ("body_parts", "4096"),
     ("any_class", "0, 1, 2"),
-    // Message states that need an operator's attention.
+    // Message states that need an operator's attention: uncertain whether it has arrived, and failed.
     ("message_needs_attention", "3, 7"),
     // Whether a row of `work_item` belongs to an inactive generation of a pack that moves unstarted runs to the active
     // one.
@@ -183,32 +193,40 @@ pub const CONSTANTS: &[(&str, &str)] = &[
             WHERE work_item.pack = generation.pack AND work_item.work_type IN ({any_work_type}) \
                 AND work_item.generation = generation.number AND work_item.state IN ({claimable}) LIMIT 1) IS NOT NULL)",
     ),
-    // The columns of `work_item` that make up a `Kinship`.
+    // The columns of `work_item` that make up a `Kinship`, which relates it to its run's other executions and to the
+    // runs that have started it.
     (
         "kinship",
         "work_item.chain_id, work_item.parent_id, work_item.parent_step, work_item.lineage, work_item.ancestry, \
             work_item.shielded_depth, work_item.blob_group_id",
     ),
-    // The columns of an `EventOrdering`, from `event`, its `receipt` and its `original` WorkItem.
+    // The columns of an `EventOrdering`, from `event`, its `receipt` and its `original` (first) WorkItem. They say
+    // which runs the Event's runs queue behind, and whether a later Event may supersede them. A successor's Event has a
+    // `chain_route`, so that it keeps the ordering of the route on which its run began.
     (
         "event_ordering",
         "coalesce(event.chain_route, event.route) AS lane_route, event.source_key, \
             coalesce(receipt.in_route_lane, 0) AS in_route_lane, original.coalesces IS NOT NULL AS is_coalesced, \
             original.projection_key IS NOT NULL AS is_projected",
     ),
-    // The new value of `step.changed_epoch`. The first page of a journal is always read, and so needs no index entries.
+    // The new value of `step.changed_epoch`: the run's epoch, which each claim increments. It lets a host that has kept
+    // a waiting run in memory find the steps that have changed since. The first page of a journal, 256 steps, is always
+    // read, and so needs no index entries unless a step was retried.
     (
         "changed_epoch",
         "(CASE WHEN step.number >= 256 OR step.retries > 0 THEN \
             (SELECT epoch FROM work_item WHERE work_item.id = step.work_item_id) END)",
     ),
-    // Whether a row of `step` is a write that has, or may have, taken effect.
+    // Whether a row of `step` is a write that has, or may have, taken effect, so that a replay must not repeat it
+    // unasked. A response that was `too_large` still shows that the request arrived. A step that starts or calls a
+    // child run has taken effect even if the child has failed, unless the host has refused the step.
     (
         "has_written",
         "(is_write = 1 AND (status < 400 OR coalesce(error_kind, '') IN ('uncertain', 'too_large') \
             OR kind IN ({step_start}, {step_call}) AND coalesce(error_kind, '') <> 'refused'))",
     ),
-    // The `MessageKind` of a row of `message`. See `encodings` for the bits of `step`.
+    // The `MessageKind` of a row of `message`. `step` is null unless the message belongs to a step, and has the bit 4
+    // if it is that step's timer. See `encodings` for the other bits.
     (
         "message_kind",
         "(CASE WHEN message.step IS NULL THEN {kind_message} WHEN (message.step & 4) = 0 THEN {kind_request} \
@@ -227,6 +245,7 @@ pub const CONSTANTS: &[(&str, &str)] = &[
         "coalesce(message.event_type, (SELECT event.event_type FROM event WHERE event.id = message.event_id))",
     ),
     // The name of the `RunStatus` of a row of `work_item`, which may be missing. A delay that never ends is a hold.
+    // A run that waits for its steps shows as retrying if one of their requests has failed and awaits another attempt.
     (
         "run_status",
         "(CASE WHEN work_item.state = {dead} THEN 'failed' \
@@ -242,10 +261,11 @@ pub const CONSTANTS: &[(&str, &str)] = &[
             WHEN work_item.state = {delayed} AND work_item.sort_key < {held_from} THEN 'retrying' \
             ELSE 'queued' END)",
     ),
-    // Whether a `work_item` is the latest execution of its run. If an operator replays one that is done, that begins
-    // another run.
+    // Whether a `work_item` is the latest execution of its run: it has no successor, and has not failed and then been
+    // replayed. Replaying one that is done begins another run, so that one stays the latest of its own.
     ("is_latest", "(work_item.is_continued = 0 AND (work_item.state <> {dead} OR work_item.replayed_at IS NULL))"),
-    // The ordinal of an Event's original WorkItem, and the ordinal range across all work types. See `queue::ordinal`.
+    // The ordinal of an Event's original WorkItem, and the ordinal range across all work types. A WorkItem's ordinal is
+    // 16 times its Event's, plus the code of its work type, so it is found without an index. See `queue::ordinal`.
     ("original_item", "event.ordinal * 16 + 1"),
     ("event_items", "event.ordinal * 16 AND event.ordinal * 16 + 15"),
 ];

@@ -150,7 +150,8 @@ impl Connection<'_> {
         self.opening = Some(query);
     }
 
-    /// Returns the database's time, once a transaction that has a [witness](crate::witness) has sent a request.
+    /// Returns the database's time, once the transaction's opening query has been sent. Only a transaction that has a
+    /// [witness](crate::witness) has such a query.
     pub fn time(&self) -> Option<Timestamp> {
         self.time
     }
@@ -166,7 +167,8 @@ impl Connection<'_> {
         Ok(std::mem::take(&mut self.opening_rows))
     }
 
-    /// Returns `true` if a write other than [upkeep](Query::upkeep) has been sent or buffered.
+    /// Returns `true` if a write other than [upkeep](Query::upkeep), such as a heartbeat, has been sent or buffered.
+    /// Hosts poll less often while there are no such writes.
     pub fn has_changes(&self) -> bool {
         self.has_sent_change || self.buffered.iter().any(Command::is_change)
     }
@@ -284,7 +286,9 @@ impl Connection<'_> {
         }
     }
 
-    /// On a cluster, renews the lease of the writer node, for callers that manage transactions by themselves.
+    /// On a multi-primary cluster, all hosts must write to one node, the *writer node*. This renews that node's lease,
+    /// and fails if the connection leads to another. A normal commit does so by itself, so this is for callers that
+    /// manage transactions with raw SQL, such as migrations.
     pub(crate) async fn claim_writer_node(&mut self) -> Result<(), SqlError> {
         match &mut self.target {
             Target::Sqlite(..) => Ok(()),
@@ -333,11 +337,12 @@ impl Connection<'_> {
 /// Adds the query of [`Connection::open_with`] to a request, and returns its position.
 fn insert_opening(commands: &mut Vec<Command<'_>>, query: Query, engine: Engine) -> usize {
     if engine == Engine::Postgres {
+        // The session fills in `guard`, its check that the server is still the primary, so the two share a statement.
         commands.insert(0, Command::Opening { query, guard: None });
         return 0;
     }
-    // On the MySQL family, the first read fixes the snapshot of a transaction. The query goes last so as not to be that
-    // read.
+    // On the MySQL family, the first read fixes the snapshot of a transaction. The query goes last, so that it does not
+    // fix the snapshot earlier than the caller's own statements would.
     commands.push(Command::Query { query, expected_rows: None });
     commands.len() - 1
 }
@@ -356,8 +361,9 @@ async fn request<T>(is_busy: &mut Option<&mut bool>, response: BoxFuture<'_, T>)
 
 /// Executes `commands` as a few scripts.
 ///
-/// The driver caches a script by its whole text. Batched statements therefore go one per script: their combinations of
-/// sizes would rarely repeat, and preparing one costs more than executing it.
+/// The driver caches a script by its whole text. A *batched* statement, into which several queries have been merged,
+/// has a different text for each size. Such statements therefore go one per script: their combinations of sizes would
+/// rarely repeat, and preparing one costs more than executing it.
 async fn run_sqlite(
     connection: &mut SqliteConnection,
     mut commands: Vec<Command<'_>>,

@@ -17,6 +17,9 @@
 //!
 //! A receipt is locked by inserting it. An attempt that overlaps an earlier one therefore waits for that one's commit or
 //! rollback, and then knows its outcome. `receipts` has their format.
+//!
+//! The server is not trusted, so a session's `Meter` bounds the bytes that it may send. Each operation first renews
+//! that allowance, and `allow(0)` leaves room only for replies without a result, such as errors.
 
 mod address;
 mod coercion;
@@ -57,7 +60,7 @@ const LAST_INTERRUPT_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Call<'a> {
     /// What to execute.
     pub statement: &'a Statement,
-    /// The value of `:tenant`.
+    /// The value of the parameter `:tenant`. The host binds it, so that a flow cannot act as another tenant.
     pub tenant: &'a TenantName,
     /// A JSON object with the other parameters, or an array of such objects.
     pub body: &'a [u8],
@@ -257,7 +260,8 @@ trait Driver {
         mark: &ReceiptId,
     ) -> Result<Vec<StoredReceipt>, CallError>;
 
-    /// Returns the other roles and the publications that can reach the receipts, as far as the server reveals them.
+    /// Returns the other roles that can reach the receipts, and the publications (of logical replication) that include
+    /// them, as far as the server reveals those. Such a role could delete a receipt, and so make a write apply twice.
     async fn exposure(&mut self) -> Result<Vec<ReceiptProblem>, CallError>;
 
     /// Has the server parse the statement.
@@ -284,8 +288,9 @@ trait Driver {
     /// Gives the new receipts their results, and commits.
     async fn commit(&mut self, receipts: &[StoredReceipt]) -> Result<(), CallError>;
 
-    /// Purges up to [`PURGED_RECEIPTS_MAX`] receipts of each kind that have expired both at `now` and by the server's
-    /// clock. Returns the larger of the two numbers.
+    /// Purges up to [`PURGED_RECEIPTS_MAX`] receipts of calls, and as many of business keys. Returns the larger of the
+    /// two numbers. They must have expired both at `now` and by the server's clock, so that one wrong clock cannot
+    /// remove them early.
     async fn purge(&mut self, now: Timestamp) -> Result<u64, CallError>;
 }
 
@@ -316,6 +321,7 @@ pub struct Session {
     /// Whether the connection works and has no open transaction. Each operation clears this first, so that a
     /// cancellation leaves it `false`.
     is_idle: bool,
+    /// Whether the server may still be executing a statement of this session.
     may_be_running: bool,
 }
 
@@ -381,6 +387,8 @@ impl Session {
         self.meter.allow(0);
         if let Mode::ExactlyOnce(terms) = call.mode {
             self.ensure_receipts().await?;
+            // The mark is inserted only now. If it is missing later, receipts have been lost, and calls must fail
+            // instead of applying a write twice.
             if terms.is_first_use {
                 let insert = with_driver!(self, driver => receipts::mark_statement(&**driver, terms.destination));
                 with_driver!(self, driver => driver.script(&insert).await).map_err(CallError::of_receipts)?;
@@ -453,7 +461,8 @@ impl Session {
         Ok(())
     }
 
-    /// Returns what endangers the receipts. `used` is the destination, if it has had receipts before.
+    /// Returns what endangers the receipts. `used` is the destination if it has had receipts before, in which case its
+    /// mark must exist.
     ///
     /// # Errors
     ///
@@ -572,6 +581,8 @@ async fn lock_business_keys(
     key_types: &[ValueType],
     rows: &[Row],
 ) -> Result<BusinessKeys, CallError> {
+    // A key's receipt derives from its scope, which names what the key identifies, and from the tenant's creation time,
+    // so that a later tenant of the same name does not inherit it.
     let (scope, terms, created_at) = match (&call.statement.key_scope, &call.mode) {
         (None, _) | (_, Mode::Read) => return Ok(BusinessKeys::default()),
         (Some(scope), Mode::ExactlyOnce(terms @ ReceiptTerms { tenant_created_at: Some(created_at), .. })) => {

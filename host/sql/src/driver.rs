@@ -46,6 +46,8 @@ impl Driver {
         })
     }
 
+    /// Returns the dialect for this connection's own statements. On the MySQL family that is the basic one, because a
+    /// bare connection does not know which optional locking features its server has.
     pub(crate) fn engine(&self) -> Engine {
         match self {
             Self::MySql(_) => Engine::MYSQL_BASIC,
@@ -71,7 +73,7 @@ impl Driver {
         }
     }
 
-    /// Waits for a notification, which the MySQL family never sends. Can be cancelled.
+    /// Waits for another host's `NOTIFY`, and returns its payload. The MySQL family never sends one. Can be cancelled.
     pub(crate) async fn notification(&mut self) -> Result<String, SqlError> {
         match self {
             Self::MySql(_) => std::future::pending().await,
@@ -95,6 +97,7 @@ impl Driver {
         let commands = Command::from_queries(queries);
         let engine = self.engine();
         let mut response = self.send(Request::new(engine, &commands)).await;
+        // Outputs end at the first error, so the failed command is the first one without an output.
         if let Some(failed) = commands.get(response.outputs.len()) {
             response.error = response.error.map(|error| error.in_statement(failed.text()));
         }

@@ -1,8 +1,9 @@
 //! Column encodings of the domain types that are neither plain numbers nor [enum codes](crate::codes).
 //!
-//! A [`StepTag`], which marks a message as a step of a run, is packed into one integer. An [`AccountStamp`], which
-//! records the provider accounts under which a run began, is JSON. A [`Gate`], which says whether a Destination Lane is
-//! open, paused or closed, is a small integer.
+//! A [`StepTag`], which marks a queued message as a step (a recorded operation) of a run, is packed into one integer.
+//! An [`AccountStamp`] records under which of its tenant's accounts at providers a run began, so that the run cannot
+//! use an account that later replaces one. It is JSON, as are the tenant's current `Accounts`. A [`Gate`], which says
+//! whether a tenant's queue of messages to one destination is open, paused or closed, is a small integer.
 
 use forebay_core::model::account::{AccountStamp, Accounts};
 use forebay_core::model::destination_lane::Gate;
@@ -14,6 +15,11 @@ use crate::values::Value;
 
 /// Returns the value of `message.step`: the step's number, followed by three flag bits. A single column keeps the cost
 /// low for messages that are not steps.
+///
+/// - 4: the message is the step's timer, and not its request.
+/// - 2: the flow has seen a rate limit, so the tenant's other messages to the destination must wait for this one's due
+///   time.
+/// - 1: an attempt that may or may not have arrived is reported to the flow instead of being repeated.
 pub fn encode_tag(tag: StepTag) -> i64 {
     (i64::from(tag.number) << 3)
         | (i64::from(tag.is_timer) << 2)
@@ -66,7 +72,8 @@ impl Column for Gate {
     type Stored<'r> = i64;
 
     fn from_stored(stored: i64) -> Result<Self, SqlError> {
-        // Fail closed on unknown values.
+        // Only a gate that is not open has a row. An unknown value counts as closed, so that nothing is sent by
+        // mistake.
         Ok(if stored == PAUSED { Gate::Paused } else { Gate::Closed })
     }
 }

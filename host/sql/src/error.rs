@@ -127,7 +127,7 @@ impl SqlError {
     }
 
     /// Returns `true` if a single request caused the error, because its data cannot be stored or it refers to a corrupt
-    /// row.
+    /// row. The store commits many requests together, and such an error need not fail the others.
     pub fn is_request_error(&self) -> bool {
         matches!(self.class(), Class::Unstorable | Class::Corrupt | Class::RowCount)
     }
@@ -142,7 +142,8 @@ impl SqlError {
         self.class() == Class::Forbidden
     }
 
-    /// Returns `true` if the server has reported an error that could not be decoded.
+    /// Returns `true` if the server has reported an error that could not be decoded. That happens when OceanBase quotes
+    /// a duplicate binary key as raw bytes.
     pub(crate) fn is_unreadable(&self) -> bool {
         self.message() == UNREADABLE
     }
@@ -238,6 +239,7 @@ impl From<tokio_postgres::Error> for SqlError {
 fn mysql_class(number: u16) -> (Class, &'static str) {
     match number {
         1020 | 6235 | 8002 | 8022 | 9007 => (Class::Conflict, "write conflict"),
+        // A duplicate key means that a concurrent transaction has inserted the row first. A retry finds that row.
         1062 => (Class::Conflict, "duplicate key"),
         1205 | 3572 => (Class::Conflict, "lock wait timeout"),
         1213 => (Class::Conflict, "deadlock"),

@@ -3,6 +3,9 @@
 //! We do not use sqlx's pool, because it spawns its own tasks, which the deterministic simulation cannot schedule, and
 //! because it pings each connection after each use. This pool has no limit of its own: the caller passes a permit of
 //! the read pool, which bounds the number of connections.
+//!
+//! Each connection runs on a thread of sqlx's. `env::threaded` marks the futures that wait for such a thread, so that
+//! the simulation can block on them. In production it does nothing.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,6 +23,7 @@ use crate::schema;
 
 pub(crate) struct FilePool {
     pub(crate) path: PathBuf,
+    /// The file's device and inode when it was opened, by which a file that has been moved or replaced is noticed.
     pub(crate) identity: FileIdentity,
     /// `None` once the pool is closed.
     idle: Mutex<Option<Vec<SqliteConnection>>>,
@@ -78,6 +82,8 @@ impl Drop for PooledFile {
         if !self.is_busy {
             return self.pool.release(connection);
         }
+        // The cancelled query still occupies the connection, so neither it nor its permit may be reused until that
+        // ends.
         let pool = Arc::clone(&self.pool);
         env::spawn("store-release", async move {
             // The driver's thread responds only after it has finished what it was asked before.

@@ -1,4 +1,4 @@
-//! Gauges of the connection pools and the writer's queues.
+//! Gauges of the database's connection pools, and of the queues of the *writer*, which commits the store's writes.
 
 use metrics::{Gauge, Unit, describe_gauge, gauge};
 
@@ -25,7 +25,7 @@ pub struct LevelGuard(Gauge, u32);
 impl Level {
     /// Publishes a pool's connection limit and returns the level of its busy connections.
     pub fn in_use(pool: &'static str, connections: u32) -> Self {
-        // OBS-2
+        // Operators are promised the size of each pool in the startup log (OBS-2).
         tracing::info!(pool, connections, "database pool opened");
         gauge!(CONNECTIONS, "pool" => pool).set(connections);
         Self(gauge!(IN_USE, "pool" => pool))

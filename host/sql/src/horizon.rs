@@ -1,8 +1,9 @@
 //! Finds out what keeps PostgreSQL from vacuuming old row versions, and warns the operator about it.
 //!
 //! The *horizon* is the oldest transaction that any snapshot may still need. Queue and counter rows leave dead versions
-//! behind with every event, and claims and commits have to scan past all that are newer than the horizon. They
-//! therefore slow down while something pins the horizon, such as a forgotten transaction or a replication slot.
+//! behind with every event. Commits, and the *claims* that take work from the queue, have to scan past all that are
+//! newer than the horizon. They therefore slow down while something pins the horizon, such as a forgotten transaction
+//! or a replication slot.
 //!
 //! The store's monitor runs the [`holder`] query periodically and passes the result to [`Horizon::record`]. `forebay
 //! doctor` runs it once.
@@ -52,6 +53,8 @@ const HOLDER: &str = "
         FROM pg_prepared_xacts) AS holders
     WHERE xid IS NOT NULL ORDER BY age DESC, rank LIMIT 1";
 
+/// The table `sessions` for `HOLDER`. It leaves out the server's background processes, this session and vacuums. A
+/// session without a database is a standby's.
 const SESSIONS: &str = "
     WITH sessions AS (
         SELECT datname, backend_xid, backend_xmin,

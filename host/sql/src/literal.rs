@@ -1,5 +1,8 @@
 //! Encodes values as literals for the MySQL family. This is the only place where data becomes SQL text.
 //!
+//! The store sends many statements in one round trip, which MySQL's protocol does not allow for prepared statements.
+//! Values therefore cannot be bound.
+//!
 //! Invariant: a literal is printable ASCII, and data is copied into it only if [`is_plain`] holds. Every other byte is
 //! written as hex or base64. No value can therefore end its literal, whatever the session's `sql_mode` or character
 //! set.
@@ -25,7 +28,8 @@ pub(crate) fn push(sql: &mut String, value: &Value) {
         Value::Integer(number @ 0..) => sql.push_str(&number.to_string()),
         Value::Integer(number) => sql.extend(["(", &number.to_string(), ")"]),
         Value::Text(text) if text.bytes().all(is_plain) => sql.extend(["'", text, "'"]),
-        // An explicit collation would override that of a binary column, and ignore trailing spaces.
+        // Other text is written as a binary string too. Giving it an explicit collation instead would override that of
+        // a binary column, and comparisons would then ignore trailing spaces.
         Value::Text(text) => push_hex(sql, text.as_bytes()),
         Value::Blob(bytes) if bytes.len() <= HEX_BYTES_MAX => push_hex(sql, bytes),
         Value::Blob(bytes) => {

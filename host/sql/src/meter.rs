@@ -27,7 +27,8 @@ pub(crate) struct Meter(Arc<Mutex<State>>);
 struct State {
     message_bytes_max: usize,
     bytes_left: usize,
-    /// Number of further round trips. It is limited only while PostgreSQL prepares a statement.
+    /// Number of further round trips. It is limited only while a statement is prepared on PostgreSQL. The client then
+    /// looks up unknown types recursively, and a server could otherwise keep that going until the stack overflows.
     replies_left: usize,
     /// The total over the lifetime of the connection.
     received_bytes: usize,

@@ -50,7 +50,9 @@ pub const MIGRATIONS: &[Migration] = &[Migration {
 const CREATE_HISTORY: &str = "CREATE TABLE IF NOT EXISTS schema_migration (version BIGINT NOT NULL PRIMARY KEY, \
      compatible_from BIGINT NOT NULL, statements BIGINT NOT NULL, finished BIGINT NOT NULL, checksum TEXT NOT NULL)";
 
-/// An empty table that reserves a database for a move from SQLite, until the schema has a row for that (MOV-3).
+/// An empty table that is created when a SQLite store is being copied into this database. It keeps hosts from using the
+/// half-built database until the schema exists, and a row in it can record the move instead (MOV-3). It does not count
+/// as another program's table.
 pub const MOVE_MARKER: &str = "unfinished_move";
 
 const HISTORY: &str = "SELECT version, compatible_from, finished, checksum FROM schema_migration ORDER BY version";
@@ -301,7 +303,8 @@ pub async fn run(connection: &mut Connection<'_>, migrations: &[Migration]) -> R
         }
     }
     connection.execute_raw(CREATE_HISTORY).await?;
-    // The lock does not span the nodes of a cluster, so this also checks that all hosts write to this node.
+    // The lock does not span the nodes of a multi-primary cluster. All hosts must use one of them, the *writer node*,
+    // and this fails unless the connection leads there.
     connection.claim_writer_node().await?;
     // Another host may have migrated while this one waited.
     let report = compare(connection, migrations).await?;
@@ -349,6 +352,7 @@ async fn lock_session(connection: &mut Connection<'_>) -> Result<Option<Session>
     connection.execute_raw("SET SESSION wait_timeout = 60, lock_wait_timeout = 10, autocommit = 1").await?;
     // Lock names are server-wide and limited to 64 characters.
     const LOCK: &str = "SELECT CAST(GET_LOCK(CONCAT('forebay.', RIGHT(DATABASE(), 56)), 10) AS SIGNED)";
+    // `GET_LOCK` waits for 10 seconds, and returns 0 if the lock is still taken.
     while connection.query_one::<i64, _>(query!(LOCK)).await? == 0 {
         tracing::info!("waiting for another host to finish migrating the schema");
     }
@@ -383,6 +387,7 @@ async fn apply_by_statement(
     script: &'static str,
     resume_at: Option<i64>,
 ) -> Result<(), SqlError> {
+    // On a cluster, the writer node's lease is renewed before each statement, because a migration can outlast it.
     for (index, statement) in (0_i64..).zip(statements(script)) {
         if Some(index) < resume_at {
             continue;

@@ -27,8 +27,9 @@ const POSTGRES_NODE: &str = "
         current_setting('transaction_read_only') AS read_only,
         pg_backend_pid() AS pid, CAST(date_part('epoch', clock_timestamp()) * 1000000 AS int8) AS seen_at";
 
-/// Terminates a session that this host has abandoned. It matches nothing on another server, or if a later session has
-/// the same process ID. A session that is working, or whose commit waits for a standby, is left alone.
+/// Terminates a session whose connection this host has dropped without closing it. The server may not have noticed, and
+/// would keep the session's locks. It matches nothing on another server, or if a later session has the same process ID.
+/// A session that is working, or whose commit waits for a standby, is left alone.
 const POSTGRES_END: &str = "
     SELECT pg_terminate_backend(pid) FROM pg_stat_activity
     WHERE pid = :pid AND usename = session_user AND wait_event IN ('ClientRead', 'ClientWrite')
@@ -37,6 +38,8 @@ const POSTGRES_END: &str = "
 
 /// PostgreSQL's guard. It also turns `synchronous_commit` on for the transaction, if it is off. A setting for the whole
 /// session would override a stricter level that the server is given later.
+///
+/// `num_nulls` only serves to evaluate both expressions in one column.
 const POSTGRES_GUARD: &str = "
     SELECT num_nulls(
         1 / CAST(current_setting('transaction_read_only') = 'off'
@@ -85,7 +88,8 @@ pub(crate) struct Node {
     pub(crate) end: Option<Query>,
     /// Whether the connection is direct or leads through a pooler. `None` on the MySQL family.
     pub(crate) route: Option<Route>,
-    /// Set if the server belongs to a cluster in which other nodes may accept writes.
+    /// Set if the server belongs to a cluster in which other nodes may accept writes. Row locks do not span nodes, so
+    /// the caller uses this to keep all hosts on one of them.
     pub(crate) member: Option<Member>,
     /// Why the server cannot be the primary.
     pub(crate) defect: Option<String>,
@@ -117,8 +121,9 @@ impl Node {
         let (started_at, name, read_only, pid, seen_at): (i64, String, String, i64, i64) =
             rows.one(columns!(started_at, name, read_only, pid, seen_at))?;
         let defect = (read_only != "off").then(|| read_only_defect("transaction_read_only"));
-        // A pooler discards the server connection of a client that leaves during a transaction. It would otherwise keep
-        // offering its connections to a former primary.
+        // If the server is read-only, the transaction is left open on purpose. A pooler discards the server connection
+        // of a client that leaves during a transaction, and would otherwise keep offering its connections to a former
+        // primary.
         if defect.is_none() {
             driver.modify(vec![query!("ROLLBACK")]).await?;
         }
@@ -131,6 +136,7 @@ impl Node {
     async fn mysql(driver: &mut Driver) -> Result<Self, SqlError> {
         let mut variables = Variables::default();
         variables.load(driver, vec![query!(MYSQL_SETUP), query!(MYSQL_VARIABLES)]).await?;
+        // Only OceanBase has this variable, and only TiDB has `tidb_txn_mode` below.
         if !variables.get("ob_query_timeout").is_empty() {
             driver.modify(vec![query!(OCEANBASE_SETUP)]).await?;
         }
@@ -170,6 +176,7 @@ impl Node {
             variables.load(driver, vec![query!(GALERA_STATUS)]).await?;
             let is_donor = match (variables.get("wsrep_cluster_status"), variables.get("wsrep_local_state_comment")) {
                 ("Primary", "Synced") => false,
+                // The node is sending its state to a joining one, or is catching up. It works, but may stall or lag.
                 ("Primary", "Donor/Desynced" | "Joined") => true,
                 (cluster, node) => {
                     return Ok(Membership::Unfit(format!("the Galera node is not ready ({cluster}, {node})")));
@@ -189,6 +196,7 @@ impl Node {
         } else {
             return Ok(Membership::Standalone);
         };
+        // Every commit on a cluster updates one row of a shared table. The ID spreads connections over those rows.
         let connection = driver.query(vec![query!("SELECT CONNECTION_ID()")]).await?.one(Row::read)?;
         Ok(Membership::Member(Member::new(kind, variables.get(id_variable), &self.name, connection)))
     }

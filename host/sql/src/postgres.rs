@@ -32,12 +32,13 @@ use crate::error::{Class, SqlError};
 use crate::request::{Command, Output, Response};
 use crate::row::Row;
 
-/// Number of prepared statements at which a connection closes them all. Only searches, whose text depends on their
-/// filters, can get there.
+/// Number of prepared statements at which a connection closes them all. Only the API's searches, whose text is composed
+/// from their filters, can get there.
 pub const STATEMENTS_MAX: usize = 256;
 
-/// A pooler invents the process ID that it reports at login. Without a pooler, the server is also told to send TCP
-/// keepalives, so that it ends the session of a lost host.
+/// Returns whether there is no pooler. A pooler invents the process ID that it reports at login (`$1`), so that differs
+/// from the server's. Without a pooler, the server is also told to send TCP keepalives, so that it ends the session of
+/// a lost host. `num_nulls` only serves to evaluate those settings.
 const IS_DIRECT: &str = "
     SELECT CASE WHEN pg_backend_pid() = $1 THEN num_nulls(
         set_config('tcp_keepalives_idle', '5', false),
@@ -159,6 +160,7 @@ fn requests<'a>(
             requests.push(execute_prepared(client, statement.clone(), parameters).boxed());
         } else {
             // Waiting for the prepared statement would cost a round trip, so this execution does without it (SQL-12).
+            // Behind a basic pooler nothing is prepared, because the next transaction may get another session.
             if route != Route::BasicPooler && preparing.insert(sql.clone()) {
                 requests.push(prepare(client, sql.clone(), parameters.types()).boxed());
             }
@@ -174,7 +176,8 @@ fn enqueue(requests: Vec<Request<'_>>) -> Vec<Request<'_>> {
     for mut request in requests {
         // The first poll queues the request. No reply can have arrived yet, so a result means that encoding has failed.
         if let Some(failure) = request.as_mut().now_or_never() {
-            // The server never sees a statement that cannot be encoded, and would commit the others without it (SQL-2).
+            // The server never sees a statement that cannot be encoded. The rest, which may include `COMMIT`, must not
+            // be sent, or the transaction would commit without it (SQL-2).
             queued.push(future::ready(failure).boxed());
             break;
         }

@@ -12,8 +12,12 @@
 //! | keeps reaching the wrong node of a cluster | are retired, so that the lease of the writer node can expire |
 //! | fails in any other way | stay, because a full server or a DNS outage says nothing about them |
 //!
-//! A store opens a connection every [`CHECK_INTERVAL`] for this purpose alone. In between, each request includes a
-//! *guard* statement, which fails if the server has become read-only or a pooler has switched to another server.
+//! Row locks do not span nodes, which is why there is one writer node. It holds a *lease* that every write renews, and
+//! another node can take over only once that has expired.
+//!
+//! A store opens a connection every [`CHECK_INTERVAL`] only to see where the URL leads. In between, each request
+//! includes a *guard* statement, which fails if the server has become read-only or a pooler has switched to another
+//! server.
 //!
 //! A firewall or a proxy may stop forwarding on all open connections without closing them. When a transaction fails, each
 //! connection that has been silent for `SILENCE` is therefore given up, instead of costing a timeout of its own. The
@@ -45,8 +49,8 @@ const WAIT_MAX: Duration = WRITER_LEASE.saturating_add(CHECK_INTERVAL);
 /// Pause between two searches during that wait.
 const SEARCH_PAUSE: Duration = Duration::from_millis(200);
 
-/// Number of searches in a row after which the URL is taken to lead away from the writer node. A single one could be
-/// the work of a load balancer.
+/// Number of searches (passes over the URL's addresses) in a row after which the URL is taken to lead away from the
+/// writer node. A single one could be the work of a load balancer.
 const SEARCHES_BEFORE_RETIRING: u32 = 8;
 
 /// Time without a response after which [`Primary::give_up_silent`] presumes a connection dead. It is no longer than the
@@ -139,8 +143,9 @@ impl Primary {
         self.state.lock().retire();
     }
 
-    /// Gives up the connections that have been silent for a while, because another one has failed. Their reads are
-    /// repeated. Their writes are left to time out, so as not to make an outcome unknown on a server that is only slow.
+    /// Gives up the connections that have been silent for a while, because another one has failed. Idle ones are
+    /// closed. A read that is under way fails through `Link::given_up`, and is repeated. A write is left to time out,
+    /// so as not to make its outcome unknown on a server that is only slow.
     pub fn give_up_silent(&self) {
         let Some(cutoff) = env::instant().checked_sub(SILENCE) else { return };
         for (slot, node) in &self.state.lock().slots {
@@ -198,6 +203,8 @@ impl Primary {
                 return Err(SqlError::new(class, problem));
             }
             searches += 1;
+            // This host's open connections keep renewing the lease of the old writer node, so the node to which the URL
+            // now leads could never take over.
             if searches == SEARCHES_BEFORE_RETIRING {
                 self.retire();
             }
@@ -271,6 +278,7 @@ impl Primary {
         if state.problem.take().is_some() && state.node.is_some() {
             tracing::info!(server = node.name, "connected to the database primary again");
         }
+        // Later searches try this address first, so that a former primary that comes back does not draw them away.
         self.url.prefer(address);
         let node = Arc::new(node);
         let slot = Arc::new(Mutex::new(Slot::Idle(driver, env::instant())));
@@ -332,7 +340,8 @@ impl State {
 impl Link {
     /// Returns `true` if the connection can take a request.
     pub(crate) fn is_open(&self) -> bool {
-        // Only the MySQL family, whose connections have no route, ends idle sessions.
+        // Only the MySQL family ends idle sessions. It is recognized by having no `route`, which on PostgreSQL says
+        // whether there is a pooler.
         let is_expiring = self.node.route.is_none() && self.heard_at.elapsed() > MYSQL_IDLE_MAX / 2;
         matches!(*self.slot.lock(), Slot::Idle(..)) && !is_expiring
     }
@@ -364,7 +373,7 @@ impl Link {
         Ok(response)
     }
 
-    /// Waits for a notification and returns its payload, or `None` if `interruption` completes first.
+    /// Waits for another host's `NOTIFY` and returns its payload, or `None` if `interruption` completes first.
     pub(crate) async fn notification(
         &mut self,
         interruption: impl Future<Output = ()>,
@@ -385,7 +394,7 @@ impl Link {
         let Some(member) = &self.node.member else { return Ok(()) };
         let mut driver = self.take()?;
         let claim = match member.claim(&mut driver).await {
-            // Another host may have been filling the table.
+            // Another host may have been inserting the first rows of the table that names the writer node.
             Err(error) if error.is_conflict() => member.claim(&mut driver).await?,
             claim => claim?,
         };

@@ -14,7 +14,8 @@ use crate::migrations::MigrationError;
 use crate::query;
 use crate::row_struct;
 
-/// What a host needs on each table, with the probe for it. `$table` stands for the table.
+/// What a host needs on each table, with the probe for it. `$table` stands for the table. The server checks the
+/// privilege before it looks for the column, so a permitted probe fails with another error or matches no row.
 const TABLE_PRIVILEGES: [(&str, &str); 4] = [
     ("SELECT", "SELECT 1 FROM `$table` WHERE 1 = 0"),
     ("INSERT", "INSERT INTO `$table` (no_such_column) VALUES (0)"),
@@ -61,6 +62,7 @@ row_struct! {
         used_schema: Option<String>,
         first_schema: Option<String>,
         can_create: bool,
+        /// Whether Forebay's table `schema_migration`, the history of its migrations, is visible to the role.
         has_history: bool,
     }
 }
@@ -164,7 +166,8 @@ async fn is_denied(connection: &mut Connection<'_>, probe: String) -> Result<boo
     match connection.execute_on_server(probe).await {
         Ok(()) => Ok(false),
         Err(error) if matches!(error.class(), Class::Disconnected | Class::Unavailable) => Err(error),
-        // A probe that is permitted may still fail, because its table or column does not exist.
+        // 1142 is the error for a denied command. A probe that is permitted may still fail, because its table or column
+        // does not exist.
         Err(error) => Ok(error.code() == Some("1142")),
     }
 }

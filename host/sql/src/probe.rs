@@ -16,6 +16,8 @@ use crate::dialect::{Engine, Lock};
 use crate::error::{Class, SqlError};
 use crate::query;
 
+// `{batch}` is a table with one row of parameters for each query, and `{join}` is a join in the order written. The
+// store reads and updates its rows in this form.
 const SELECT: &str = "SELECT last FROM {batch} {join} sequence ON name = :name FOR UPDATE OF sequence";
 const SET: &str = "UPDATE sequence SET last = :last FROM {batch} WHERE name = :name";
 const DELETE: &str = "DELETE FROM sequence WHERE name = :name";
@@ -51,6 +53,7 @@ impl Probe<'_> {
         require(self.blocks_writers(Lock::Update).await?, "row locks do not block other writers")?;
         require(self.locks_latest_version().await?, "locking reads return stale data")?;
         Ok(match self.first.engine() {
+            // Only the MySQL family has servers that lack these features, or accept them without honouring them.
             Engine::MySql { shared_locks, skip_locked } => Engine::MySql {
                 shared_locks: shared_locks && optional(self.blocks_writers(Lock::Share).await)?,
                 skip_locked: skip_locked && optional(self.skips_locked_rows().await)?,
@@ -98,6 +101,7 @@ impl Probe<'_> {
 
     async fn locks_latest_version(&mut self) -> Result<bool, SqlError> {
         self.first.begin();
+        // This read fixes the transaction's snapshot, if the server uses one. The locking read below must see past it.
         get(&mut self.first, Lock::None, &self.row).await?;
         set(&mut self.second, &self.row, 2);
         self.second.flush().await?;

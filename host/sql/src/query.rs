@@ -73,7 +73,8 @@ impl Sql {
         Self { text: Cow::Borrowed(text), names: Cow::Borrowed(names), translations: OnceLock::new() }
     }
 
-    /// Creates a statement that was built from the schema. Its memory is never freed.
+    /// Creates a statement that was built from the schema. Its memory is never freed, which is acceptable because only
+    /// the command that copies a store to a server builds such statements.
     pub(crate) fn leak(text: String, names: &[&str]) -> &'static Self {
         let names = names.iter().map(|name| &*String::from(*name).leak()).collect();
         Box::leak(Box::new(Self { text: text.into(), names, translations: OnceLock::new() }))
@@ -165,7 +166,8 @@ impl Query {
         Self { sql: SqlRef::Composed(Arc::new(sql)), values, rows: 1, lock: None, is_upkeep: false }
     }
 
-    /// Appends `other`. The result is translated on every execution, so this is only for searches with optional filters.
+    /// Appends `other`. The result is translated on every execution, so this is only for searches with optional
+    /// filters.
     ///
     /// # Panics
     ///
@@ -213,7 +215,8 @@ impl Query {
         self.rows
     }
 
-    /// Returns `true` if the query was composed at run time, and has parameters.
+    /// Returns `true` if the query was composed at run time, and has parameters. PostgreSQL plans such a *search* for
+    /// its actual values, because the best index depends on how rare they are.
     pub(crate) fn is_search(&self) -> bool {
         matches!(self.sql, SqlRef::Composed(_)) && !self.values.is_empty()
     }
@@ -242,7 +245,8 @@ impl Query {
         self.rows += other.rows;
     }
 
-    /// Appends the statement for the MySQL family, with the values as literals.
+    /// Appends the statement for the MySQL family, with the values as literals. Several statements can then travel as
+    /// one text, which prepared statements cannot.
     pub(crate) fn render(&self, sql: &mut String, engine: Engine) {
         let execution = Execution { engine, rows: self.rows, lock: self.lock };
         let columns = self.sql.names.len();

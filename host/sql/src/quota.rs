@@ -1,7 +1,7 @@
 //! A limit on the connections of the read pool that one kind of read may use.
 //!
 //! The pool has two such quotas: one for ordinary queries, and one that is reserved for the reads that delivery depends
-//! on.
+//! on. A flood of API queries therefore cannot keep messages from being sent.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +17,7 @@ use crate::gauges::{Level, LevelGuard};
 pub(crate) struct Quota {
     connections: u32,
     permits: Arc<Semaphore>,
+    /// This and `waiting` are gauges for the metrics, which stay raised until a guard is dropped.
     in_use: Level,
     waiting: Level,
 }

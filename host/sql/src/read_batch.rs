@@ -33,7 +33,8 @@ impl ReadBatch {
         ReadHandle(first..self.commands.len())
     }
 
-    /// Sends the connection's buffer and the batch. An empty batch sends nothing.
+    /// Sends the writes that the connection has buffered to save round trips, and then the batch. An empty batch sends
+    /// nothing.
     ///
     /// # Errors
     ///

@@ -125,7 +125,8 @@ enum PooledConnection {
 }
 
 impl ReadConnection {
-    /// Attaches the slot that counts this connection against a tenant's share of the pool. Both are released together.
+    /// Attaches the slot that counts this connection against a tenant's share of the pool, which keeps one tenant's
+    /// queries from taking all connections. Both are released together.
     pub fn with_slot(self, slot: Option<FairPermit>) -> Self {
         Self { _slot: slot, ..self }
     }
@@ -242,13 +243,15 @@ impl ReadPool {
         }
     }
 
-    /// Returns the primary that the connections lead to, unless the engine is SQLite.
+    /// Returns what keeps track of which of the URL's servers is the writable primary, unless the engine is SQLite.
     pub fn primary(&self) -> Option<&Primary> {
         let Pool::Server(pool) = &self.pool else { return None };
         Some(&pool.options.primary)
     }
 
     /// Replaces the pool if the writer has reconnected to a different file.
+    ///
+    /// If the SQLite file has been replaced, open connections would go on reading the old one.
     pub fn reopen_if_changed(&self, file: &FileIdentity) {
         let Pool::File(current) = &self.pool else { return };
         let mut current = current.write();
@@ -261,7 +264,8 @@ impl ReadPool {
     pub async fn close(&self) {
         match &self.pool {
             Pool::File(current) => {
-                // The writer's last checkpoint needs the file to itself.
+                // The store's writer closes after the pool, and SQLite copies the WAL into the database and deletes it
+                // only if no other connection is open. So this waits for all reads to end.
                 let _permits = (self.queries.acquire_all().await, self.reserved.acquire_all().await);
                 let pool = Arc::clone(&current.read());
                 pool.close().await;

@@ -12,13 +12,15 @@ use crate::{Class, Connection, Engine, Query, Row, SqlError, query, row_struct};
 
 const NAME: &str = "database replication";
 
-/// A semi-synchronous primary that gives up sooner does so during an ordinary restart of its replica.
+/// A *semi-synchronous* MySQL primary makes each commit wait for a replica, but stops doing so after a timeout. With a
+/// shorter one than this, an ordinary restart of the replica is enough for that.
 const SEMI_SYNC_TIMEOUT_MS_MIN: u64 = 3_600_000;
 
 const LOSS: &str = "acknowledged webhooks and signals disappear, and finished steps and deliveries are repeated";
 
-/// Every role sees that a standby is connected, but its state and position need `pg_monitor`. A logical subscriber is
-/// connected to a database, and cannot be promoted.
+/// Every role sees that a standby is connected, but its state and position need `pg_monitor`. The last line leaves out
+/// the two kinds of clients that cannot be promoted: logical subscribers, which unlike standbys are connected to a
+/// database (`datid`), and base backups.
 const POSTGRES: &str = "
     SELECT count(*) AS connected, count(standby.state) AS visible,
         count(CASE WHEN sync_state IN ('sync', 'quorum') THEN 1 END) AS synchronous,
@@ -38,7 +40,8 @@ const MYSQL_VARIABLES: [&str; 2] = [
         OR Variable_name IN ('Slaves_connected', 'wsrep_cluster_size')",
 ];
 
-/// MySQL has no counter of replicas. Without the privilege `PROCESS`, it silently leaves their sessions out.
+/// MySQL has no counter of replicas, so this counts their sessions. Without the privilege `PROCESS`, it silently leaves
+/// those out, so `HAVING` returns no row rather than a zero that may be wrong. `CHAR(39)` is the quote in `grantee`.
 const MYSQL_REPLICAS: &str = "
     SELECT count(*) FROM information_schema.processlist WHERE command LIKE 'Binlog Dump%'
     HAVING count(*) > 0 OR EXISTS (
@@ -83,10 +86,12 @@ row_struct! {
     /// The standbys of a PostgreSQL server. The lag is that of the slowest.
     struct Standbys {
         connected: u64,
+        /// Those whose state the user may see.
         visible: u64,
         synchronous: u64,
         lag_bytes: Option<i64>,
         lag_ms: Option<i64>,
+        /// Replication slots without a connected standby, each of which suggests a replica that is falling behind.
         idle_slots: u64,
         standby_names: String,
         commit_level: String,
@@ -110,7 +115,7 @@ impl Standbys {
                 }
             };
         }
-        // Transactions override `off`, but not `local`.
+        // The store's transactions turn `synchronous_commit` on if it is `off`, but leave `local` as it is.
         if self.commit_level == "local" {
             let cause = "synchronous_commit = local makes all replicas asynchronous";
             return lossy(cause, "set synchronous_commit to on");

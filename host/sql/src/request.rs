@@ -32,7 +32,8 @@ pub(crate) enum Command<'a> {
     Setup(&'a str),
     /// A statement that fails if the server is not the primary.
     Guard(Query),
-    /// The first read of a transaction on PostgreSQL, in whose statement the session can put its guard.
+    /// The first read of a transaction on PostgreSQL. The session can make its guard a condition of this query, which
+    /// saves a statement.
     Opening {
         query: Query,
         guard: Option<Box<Query>>,
@@ -82,6 +83,7 @@ impl Command<'_> {
         self.text().len() + if let Self::Query { query, .. } = self { query.encoded_size() } else { 0 }
     }
 
+    /// Returns `true` for a write that may create work, unlike a heartbeat. Hosts poll less often while there are none.
     pub(crate) fn is_change(&self) -> bool {
         matches!(self, Self::Query { query, .. } if query.is_change())
     }
@@ -90,6 +92,7 @@ impl Command<'_> {
         matches!(self, Self::Query { query, .. } if query.is_write())
     }
 
+    /// Returns `true` for a query that was composed from optional filters, which PostgreSQL must plan for its values.
     pub(crate) fn is_search(&self) -> bool {
         matches!(self, Self::Query { query, .. } if query.is_search())
     }
@@ -114,7 +117,7 @@ impl Command<'_> {
         }
     }
 
-    /// Returns `true` if a second statement checks the row count.
+    /// Returns `true` if a second statement checks the row count. On PostgreSQL, the check is part of the statement.
     fn has_separate_check(&self, engine: Engine) -> bool {
         self.expected_rows().is_some() && engine != Engine::Postgres
     }
@@ -188,8 +191,8 @@ impl Command<'_> {
         {
             return SqlError::new(Class::NotPrimary, "the server is read-only or no longer the primary");
         }
-        // OceanBase quotes a duplicate binary key as raw bytes. Whatever the error was, it has stopped the request before
-        // its commit, so a retry is safe.
+        // OceanBase quotes a duplicate binary key as raw bytes, and the driver then cannot decode the error or its
+        // code. Whatever the error was, it has stopped the request before its commit, so a retry is safe.
         if self.is_write() && error.is_unreadable() {
             return SqlError::new(
                 Class::Conflict,
@@ -197,13 +200,15 @@ impl Command<'_> {
             );
         }
         let in_check = completed == usize::from(self.has_separate_check(engine));
+        // These are the codes of the overflow on SQLite and on MySQL, and of the invalid cast on PostgreSQL.
         let is_provoked = in_check && error.code() == Some(engine.select("1", "1690", "22P02"));
         let unmet_rows = if is_provoked { self.expected_rows() } else { None };
         match unmet_rows {
             Some(rows) if engine == Engine::Sqlite => self.row_count_error(rows),
             Some(rows) => SqlError::new(Class::Conflict, self.describe_mismatch(rows)),
             None if engine == Engine::Sqlite => error,
-            // The MySQL family receives one text, and could quote the statements that follow.
+            // A server's message may quote stored data, so it is replaced unless the statement has none. The MySQL
+            // family receives the whole request as one text, and so could quote a later statement even then.
             None if engine == Engine::Postgres && matches!(self, Self::Setup(_)) => error.in_statement(self.text()),
             None => error.redact(self.text()),
         }
@@ -315,7 +320,8 @@ impl Response {
         if commit.is_none_or(|commit| matched.len() < commit && error.class() != Class::Disconnected) {
             return Err(CommitError::BeforeCommit(error));
         }
-        // When TiKV or PD times out during the commit itself, a retry could apply the transaction twice.
+        // These codes mean that TiKV or PD, the storage and the coordinator of TiDB, has timed out. During the commit
+        // itself, a retry could apply the transaction twice, so the error must not look like a conflict.
         let timed_out = error.code().is_some_and(|code| matches!(code.parse::<u16>(), Ok(9001..=9005)));
         Err(CommitError::DuringCommit(if timed_out {
             SqlError::new(Class::Unavailable, error.to_string())

@@ -272,6 +272,7 @@ pub trait Stored<'r>: Decode<'r, Sqlite> + Type<Sqlite> {
     fn from_postgres(datum: Datum<'r>, buffer: &'r mut Vec<u8>) -> Result<Self, SqlError> {
         match datum {
             Datum::Integer(number) => Self::from_integer(number, buffer),
+            // PostgreSQL's text cannot hold NUL, so the store writes that as an escape sequence, which is undone here.
             Datum::Text(stored) if unescape(stored, buffer) => Self::from_text(buffer),
             Datum::Text(bytes) | Datum::Blob(bytes) => Self::from_text(bytes),
         }
@@ -374,7 +375,8 @@ impl_column! {
     StepErrorKind as &'r str: |stored| parse(stored, "step error");
     RunStatus as &'r str: |stored| parse(stored, "run status");
     http::Method as &'r str: |stored| parse(stored, "HTTP method");
-    // These three are stored as text, because other programs read and write them.
+    // These three are stored as text, because a *legacy worker* (an existing program whose events a pack takes over)
+    // reads and writes them too.
     ExecutionMode as &'r str: |stored| parse(stored, "ExecutionMode");
     ExecutionOwner as &'r str: |stored| parse(stored, "ExecutionOwner");
     LegacyStatus as &'r str: |stored| parse(stored, "LegacyStatus");
@@ -408,17 +410,19 @@ fn headers(stored: Vec<u8>) -> Result<Vec<Header>, SqlError> {
     headers::decode(&blob).ok_or_else(|| corrupt("header list", format_args!("{} bytes", blob.len())))
 }
 
-/// Parses a failure class. The guest's requested retry delay is not stored here; it is reflected in `run_after`.
+/// Parses a failure class. The retry delay that a pack has asked for is not stored here, but in the column `run_after`.
+///
+/// `NotRun` means that an execution never started. That is never stored, so finding it means that the row is corrupt.
 fn failure_class(name: &str) -> Option<FailureClass> {
     name.parse().ok().filter(|class| *class != FailureClass::NotRun)
 }
 
 /// The sum of a counter that is spread over several rows to avoid lock contention, clamped at zero.
 ///
-/// A snapshot can include a transaction but miss the one that it waited for (see `Messages::feed`). It then sees
-/// a decrement without the earlier increment, and the sum is briefly negative. A persistently negative sum means that
-/// the counter is wrong (see the store's `operations::maintenance::counters`), so every occurrence is recorded in a
-/// metric.
+/// A database server's snapshot can include a transaction but miss an earlier one whose lock it waited for. A reader
+/// then sees a decrement without the earlier increment, and the sum is briefly negative. A persistently negative sum
+/// means that the counter is wrong (see the store's `operations::maintenance::counters`), so every occurrence is
+/// recorded in a metric.
 pub struct Sum(pub u64);
 
 impl Sum {

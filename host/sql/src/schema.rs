@@ -48,14 +48,14 @@ const READER_BUSY_MAX: Duration = Duration::from_secs(1);
 /// Page size of a new database. A body of a few kilobytes fits without the overflow pages that 4 KiB would need.
 const PAGE_BYTES: u32 = 8 * 1024;
 
-/// Size to which a larger WAL is cut back when it restarts. It is several times the usual length, because syncing a file
-/// that grows is slower.
+/// Size to which a larger WAL is cut back when it restarts. It is several times the usual length, because syncing a
+/// file that grows is slower.
 pub(crate) const WAL_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 /// Statement cache capacity per connection. Exceeds the number of distinct statements.
 const STATEMENTS_MAX: usize = 512;
 
-/// Rows that the driver thread may buffer: enough for a whole claim or feed page.
+/// Rows that the driver thread may buffer: enough for a whole batch of claimed runs or page of pending messages.
 const ROW_BUFFER: usize = 1_024;
 
 /// Checks that no other process has locked the data directory `data`. Creates the directory if necessary.
@@ -181,10 +181,11 @@ impl FileConnection {
 
     /// Gives the connection the settings of the store's writer.
     ///
-    /// Its commits then neither sync nor checkpoint, which the store's `durability` and `wal_checkpoint` do instead.
+    /// Its commits then neither sync nor checkpoint. The store's `durability` and `wal_checkpoint` do that in the
+    /// background, so that the only connection that writes does not have to wait for the disk.
     ///
-    /// A cache of 8 MiB holds the upper levels and the rightmost pages of every index. A larger one is slower, because in
-    /// a database below 1 GiB, SQLite walks the whole cache after each commit that has reordered pages.
+    /// A cache of 8 MiB holds the upper levels and the rightmost pages of every index. A larger one is slower, because
+    /// in a database below 1 GiB, SQLite walks the whole cache after each commit that has reordered pages.
     ///
     /// # Errors
     ///
@@ -282,7 +283,8 @@ impl DataDir {
     pub async fn connect_or_create(&self) -> Result<FileConnection, SqlError> {
         let path = self.database_path();
         self.check_writable()?;
-        // SQLite would make the file world-readable, and gives its journals the same mode. `connect` reports any failure.
+        // SQLite would make the file world-readable, and gives its journals the same mode. `connect` reports any
+        // failure.
         let _ = File::options().write(true).create_new(true).mode(0o600).open(&path);
         let result = writer_options(&path).create_if_missing(true).connect().await;
         result.map(FileConnection).map_err(|error| open_error(&path, &error.into()))
@@ -321,7 +323,8 @@ pub async fn open(dir: &DataDir) -> Result<FileConnection, SqlError> {
     Ok(connection)
 }
 
-/// Reconnects the writer.
+/// Reconnects the writer. The file may have been replaced meanwhile, so it must still have what the running host was
+/// set up for: its schema, and its number of `shards` (the partitions of the pending messages).
 ///
 /// # Errors
 ///
@@ -340,6 +343,7 @@ pub async fn reconnect(path: &Path, shards: u16) -> Result<FileConnection, SqlEr
 }
 
 pub(crate) fn options(path: &Path) -> SqliteConnectOptions {
+    // This makes SQLite zero the unused space in its pages, where `secure_delete` leaves copies of deleted rows.
     scrub::install();
     SqliteConnectOptions::new()
         .filename(path)
@@ -413,6 +417,7 @@ pub async fn inspect(dir: &DataDir) -> Result<Option<(FileConnection, MigrationR
 /// Returns the pending migrations. Fails if the database belongs to another application or a newer binary.
 async fn pending_migrations(connection: &mut FileConnection, path: &Path) -> Result<MigrationReport, SqlError> {
     let application = sqlx::query_scalar::<_, i64>("PRAGMA application_id").fetch_one(&mut connection.0).await;
+    // Zero is the ID of a new database that no migration has marked yet.
     if ![0, APPLICATION_ID].contains(&application.map_err(|error| open_error(path, &error.into()))?) {
         return Err(foreign_error(path));
     }
@@ -452,6 +457,10 @@ async fn quick_check(connection: &mut FileConnection, path: &Path) -> Result<(),
 }
 
 /// Releases the shards of a host that has exited, and expires its WorkItem leases, so that the next host need not wait.
+///
+/// A shard (a partition of the pending messages) and a WorkItem (the queue row of a run) each belong to one host until
+/// a lease ends. For a processing WorkItem, `sort_key` is that time. The second condition on `state` is implied by the
+/// first, but SQLite uses a partial index only if the query repeats its predicate.
 pub fn release_leases(connection: &mut Connection<'_>) {
     connection.buffer(query!("UPDATE shard SET owner = NULL WHERE owner IS NOT NULL"));
     connection

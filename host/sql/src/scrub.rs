@@ -1,9 +1,9 @@
 //! Keeps deleted data out of the SQLite file (ERA-6).
 //!
-//! With `secure_delete`, SQLite overwrites the cells and pages that it frees. But when it moves cells to balance a b-tree,
-//! it leaves their old copies in the unallocated middle of the page, where they outlive the row. This module wraps
-//! SQLite's file layer, its *VFS*, and zeroes that space in every page on its way to the database file. In WAL mode only
-//! checkpoints write there, so commits do no extra work, and an erasure need not search the file.
+//! With `secure_delete`, SQLite overwrites the cells and pages that it frees. But when it moves cells to balance a
+//! b-tree, it leaves their old copies in the unallocated middle of the page, where they outlive the row. This module
+//! wraps SQLite's file layer, its *VFS*, and zeroes that space in every page on its way to the database file. In WAL
+//! mode only checkpoints write there, so commits do no extra work, and an erasure need not search the file.
 //!
 //! The WAL has the pages as they were committed. `wal_checkpoint::Truncator` empties it.
 //!
@@ -18,7 +18,8 @@ use std::sync::{Once, OnceLock};
 use libsqlite3_sys as ffi;
 use parking_lot::Mutex;
 
-/// A checkpoint is taken to grow the file by fewer pages than this, which is 128 GiB.
+/// A checkpoint is assumed to grow the file by fewer pages than this, which is 128 GiB. A page may refer to one that
+/// the same checkpoint writes later, so only a number beyond this margin is certainly not a page number.
 const GROWTH_PAGES_MAX: i64 = 1 << 24;
 
 /// The first byte of each kind of b-tree page that holds keys or rows.
@@ -56,7 +57,8 @@ pub(crate) fn install() {
         let Some(system_open) = system.xOpen else { return };
         SYSTEM_OPEN.get_or_init(|| system_open);
         let vfs = ffi::sqlite3_vfs { zName: c"forebay".as_ptr(), pNext: ptr::null_mut(), xOpen: Some(open), ..*system };
-        // SAFETY: the VFS is never freed. It has the system's `pAppData`, which is all that the other methods read of it.
+        // SAFETY: the VFS is never freed. It has the system's `pAppData`, which is all that the other methods read of
+        // it.
         unsafe { ffi::sqlite3_vfs_register(Box::into_raw(Box::new(vfs)), 1) };
     });
 }
@@ -115,7 +117,8 @@ unsafe extern "C" fn write(file: *mut ffi::sqlite3_file, data: *const c_void, by
     unsafe { system_write(file, page.as_ptr().cast(), bytes, offset) }
 }
 
-/// Returns the space between the cell pointers and the cells of a b-tree page, or `None` if it may be another kind of page.
+/// Returns the space between the cell pointers and the cells of a b-tree page, or `None` if it may be another kind of
+/// page.
 fn unallocated(page: &[u8], file_pages: i64) -> Option<Range<usize>> {
     let &[kind, second, third, count_high, count_low, start_high, start_low] = page.first_chunk()?;
     // Overflow and freelist pages begin with a page number, and go on with data that must not be taken for a header. A
@@ -124,14 +127,15 @@ fn unallocated(page: &[u8], file_pages: i64) -> Option<Range<usize>> {
         return None;
     }
     let cells = usize::from(u16::from_be_bytes([count_high, count_low]));
-    // An operator may turn `auto_vacuum` on. The file then has pointer maps, whose entries have a type from 1 to 5 and a
-    // page number. With the type 2 that number is zero, whereas an interior page always has cells. The type 5 could be an
-    // interior page of a table, but that has only row IDs.
+    // An operator may turn `auto_vacuum` on. The file then has pointer maps, whose entries have a type from 1 to 5 and
+    // a page number. With the type 2 that number is zero, whereas an interior page always has cells. The type 5 could
+    // be an interior page of a table, but that has only row IDs.
     let header_bytes = match kind {
         INDEX_INTERIOR if cells > 0 => 12,
         INDEX_LEAF | TABLE_LEAF => 8,
         _ => return None,
     };
+    // The header is followed by a pointer of two bytes for each cell, and the cells fill the page from its end.
     let start = header_bytes + 2 * cells;
     let end = usize::from(u16::from_be_bytes([start_high, start_low]));
     (start <= end && end <= page.len()).then_some(start..end)

@@ -6,6 +6,9 @@
 //!
 //! On SQLite, the single writer continues from the largest stored value. On a shared database, each host reserves
 //! blocks of ordinals in the table `sequence`. These are unique and increase within a host, but may have gaps.
+//!
+//! A *receipt* records a received webhook, an *Event* is an input of a flow, and a *WorkItem* is the queue row of a
+//! run. An *ordering lane* is a queue of runs that execute one after another.
 
 use std::sync::Arc;
 
@@ -22,7 +25,8 @@ use crate::witness::WitnessSlot;
 /// Minimum number of ordinals to reserve at once. Each block costs a transaction.
 const BLOCK_SIZE: i64 = 16_384;
 
-/// A row can create up to two ordering lanes: that of its source and that of its route.
+/// A row can create up to two ordering lanes: one for the object that its event is about, and one for its webhook
+/// route. No sequence needs more ordinals per row, so this many are reserved from each.
 const LANES_PER_ROW: i64 = 2;
 
 /// Row names in the `sequence` table.
@@ -31,6 +35,9 @@ const NAMES: [&str; 5] = ["receipt", "event", "lane", "message", "replay"];
 const LAST: &str = "SELECT last FROM sequence WHERE name = :name";
 
 /// Selects the largest stored value of each sequence, in a column of the same name.
+///
+/// Replay numbers have no column. The WorkItem with the number `n` has the ordinal `-16 * n` plus a code below 16 for
+/// its type, so the last expression recovers the largest `n` from the lowest ordinal.
 const STORED: &str = "
     SELECT (SELECT max(ordinal) FROM receipt) AS receipt, (SELECT max(ordinal) FROM event) AS event,
         (SELECT max(id) FROM lane) AS lane, (SELECT max(ordinal) FROM message) AS message,
@@ -112,6 +119,7 @@ impl Sequences {
             stored.one(|row| NAMES.iter().map(|name| row.get(name)).collect::<Result<Vec<Option<i64>>, _>>())?;
         let mut ranges = [Range { last: 0, end: i64::MAX }; NAMES.len()];
         for (index, name) in NAMES.into_iter().enumerate() {
+            // The table `sequence` is ahead of the stored rows if the newest of them were deleted after `persist`.
             ranges[index].last = stored[index].unwrap_or(0).max(connection.query_one(query!(LAST, name)).await?);
         }
         let sequences = Self::default();
@@ -120,6 +128,8 @@ impl Sequences {
     }
 
     /// Keeps the ordinals allocated so far from being reused, even if the newest rows are deleted.
+    ///
+    /// Only SQLite needs this, because a server's table `sequence` is already past every block that is in use.
     pub fn persist(&self, connection: &mut Connection<'_>) {
         if !connection.engine().is_server() {
             self.save(connection);
@@ -172,6 +182,7 @@ impl Sequences {
         }
         let mut state = self.0.state.lock();
         for (index, end) in exhausted.iter().zip(ends?) {
+            // What was left of the previous block is dropped, which is where the gaps come from.
             state.ranges[*index] = Range { last: end - block, end };
         }
         Ok(())
@@ -202,13 +213,14 @@ impl Sequences {
         self.next("message")
     }
 
-    /// Allocates the number of an operator's replay, from which `replay::ordinal` derives the WorkItem's ordinal.
+    /// Allocates the number of a WorkItem that is not the first of its Event, such as an operator's replay. It cannot
+    /// derive its ordinal from the Event's, and gets a negative one that is derived from this number.
     pub fn replay(&self) -> i64 {
         self.next("replay")
     }
 
-    /// Allocates a position in the claim order: the time in microseconds, but always greater than `last` and than any
-    /// position this host has returned.
+    /// Allocates a position in the order in which runs are claimed: the time in microseconds, but always greater than
+    /// `last`, the latest position in the run's ordering lanes, and than any position this host has returned.
     ///
     /// Ordering lanes are therefore served in arrival order, and the order within each survives a clock that jumps
     /// backwards.
@@ -228,6 +240,7 @@ async fn fetch_blocks(
     witness: Option<&WitnessSlot>,
 ) -> Result<Vec<i64>, SqlError> {
     connection.begin();
+    // This writes a commit number that the host also remembers, so that it notices if the database loses the commit.
     let commit = match witness {
         Some(witness) => Some(witness.begin(connection).seal(connection).await?),
         None => None,

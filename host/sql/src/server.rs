@@ -55,7 +55,8 @@ const MYSQL_SETTINGS: [(&str, &str); 12] = [
     ("_optimizer_cost_based_transformation", "0"),
 ];
 
-/// Flags of `optimizer_switch` that let the server scan a table instead of looking up each key of a batch.
+/// Flags of `optimizer_switch` that let the server scan a table instead of looking up each key of a *batch*, a
+/// statement that handles many rows. They are turned off, because a scan would lock rows that other hosts need.
 const MYSQL_SCAN_STRATEGIES: [&str; 3] = ["block_nested_loop", "semijoin", "materialization"];
 
 /// Idle transaction timeouts (in seconds) of MariaDB and TiDB, respectively.
@@ -64,13 +65,14 @@ const IDLE_TIMEOUTS: [&str; 2] = ["idle_transaction_timeout", "tidb_idle_transac
 /// OceanBase's lock wait timeout, in microseconds. It accepts `innodb_lock_wait_timeout`, but ignores it.
 const OCEANBASE_LOCK_TIMEOUT: &str = "ob_trx_lock_timeout";
 
-/// Bounds queries whose callers set no timeout. A connection that stops responding would otherwise never leave the pool.
+/// Bounds queries whose callers set no timeout. A connection that stops responding would otherwise never leave the
+/// pool.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Seconds that the server waits for a host to take a response. No idle timeout runs while the server is sending.
 const SEND_TIMEOUT_MIN_SECONDS: u64 = 5;
 
-/// Timeouts for repairs, which may contend with running hosts.
+/// Timeouts for an operator's maintenance commands, which have no lease to meet but may contend with running hosts.
 const REPAIR_TIMEOUTS: TransactionTimeouts = TransactionTimeouts {
     lock_wait: Duration::from_secs(5),
     attempt: Duration::from_secs(60),
@@ -145,6 +147,7 @@ impl Server {
     ///
     /// Fails if the server cannot be reached or queried, or lacks a guarantee that the store's transactions rely on.
     pub async fn probe(mut self) -> Result<Self, SqlError> {
+        // The probes can only turn features off, so they start with all of them. TiDB always uses the basic dialect.
         if self.engine != Engine::Postgres && !self.is_tidb() {
             self.engine = Engine::MySql { shared_locks: true, skip_locked: true };
         }
@@ -193,6 +196,8 @@ impl Server {
     }
 
     pub(crate) fn read_options(&self) -> SessionOptions {
+        // Here, `repeatable` is not an isolation level: a read has no effects, and can be sent again on a new
+        // connection.
         SessionOptions { repeatable: true, request_timeout: QUERY_TIMEOUT, ..self.session_options(Purpose::Reads) }
     }
 
@@ -218,6 +223,8 @@ impl Server {
                 settings.push(("lock_timeout", format!("{lock_wait}s")));
             }
             options.on_connect.push(postgres_setup(&settings, "false"));
+            // A pooler such as PgBouncer may give each transaction another backend, so the settings are then made
+            // locally, in every transaction.
             options.behind_pooler = Some(postgres_setup(&settings, "true"));
             return options;
         }

@@ -5,11 +5,15 @@
 //! outside a transaction. The *guard* is a statement that fails unless it runs on the expected, writable server (see
 //! `node`). A *search* is a query that was composed at run time from optional filters.
 //!
+//! A *pooler*, such as PgBouncer, may run each transaction on another backend connection. A *cluster* is Galera or
+//! Group Replication, in which every MySQL node accepts writes. Row locks do not span nodes, so all hosts agree on one
+//! *writer node*, which keeps that role by renewing a lease.
+//!
 //! Invariants:
 //! - After an error in a transaction, only a rollback is sent. MySQL would otherwise commit later statements one by
 //!   one, and PostgreSQL would report success for a `COMMIT` that rolls back.
-//! - On PostgreSQL, no write is sent before its `BEGIN` has succeeded. The server goes on with a pipeline after an error,
-//!   so the statements behind a cancelled `BEGIN` would commit one by one. Reads do travel with it.
+//! - On PostgreSQL, no write is sent before its `BEGIN` has succeeded. The server goes on with a pipeline after an
+//!   error, so the statements behind a cancelled `BEGIN` would commit one by one. Reads do travel with it.
 //! - A connection whose request was cancelled is never used again.
 //! - Every transaction, and every request outside one, fails unless it runs on the server that the connection was
 //!   accepted on, and that server is writable. This costs no round trip.
@@ -30,8 +34,8 @@ use crate::request::{Command, CommitError, Output, REQUEST_BYTES_MAX, Response};
 
 /// Time spent on requests after which PostgreSQL plans a session's statements again.
 ///
-/// A plan that was chosen for an empty table would otherwise last until the table is analyzed. A bad plan uses this time
-/// up quickly, whereas an idle host keeps its plans.
+/// A plan that was chosen for an empty table would otherwise last until the table is analyzed. A bad plan uses this
+/// time up quickly, whereas an idle host keeps its plans.
 const REPLAN_AFTER: Duration = Duration::from_secs(1);
 
 /// These two statements surround a search on PostgreSQL, so that it is planned for its actual values. A generic plan
@@ -39,8 +43,8 @@ const REPLAN_AFTER: Duration = Duration::from_secs(1);
 const PLAN_FOR_VALUES: &str = "SELECT set_config('plan_cache_mode', 'force_custom_plan', true)";
 const PLAN_ONCE: &str = "SELECT set_config('plan_cache_mode', 'force_generic_plan', true)";
 
-/// Ends the transaction that a lone request forms on PostgreSQL. This synonym of `COMMIT` lets a proxy or a packet trace
-/// tell such requests, which mostly read, from the caller's commits.
+/// Ends the transaction that a lone request forms on PostgreSQL. This synonym of `COMMIT` lets a proxy or a packet
+/// trace tell such requests, which mostly read, from the caller's commits.
 const END_LONE_REQUEST: &str = "END";
 
 /// How a session is set up, and what it adds to the caller's statements.
@@ -192,7 +196,8 @@ impl Session {
                 return Err(CommitError::BeforeCommit(SqlError::new(Class::Other, message)));
             }
         };
-        // If the caller starts with an opening query, the guard becomes part of that, which saves a statement.
+        // An *opening* query is the first read of a transaction. The guard becomes a condition of that, which saves a
+        // statement.
         if let Some(Command::Opening { guard, .. }) = commands.first_mut()
             && let Some(Command::Guard(query)) = all.pop_if(|command| matches!(command, Command::Guard(_)))
         {
@@ -218,7 +223,8 @@ impl Session {
         {
             self.link = options.primary.connect(&options.on_connect).await.map_err(CommitError::BeforeCommit)?;
             let mut commands = all.split_off(prelude_len);
-            // The new connection may lead through a pooler.
+            // The new connection may lead through a pooler, where only a transaction keeps the guard and the reads on
+            // one backend.
             if self.engine() == Engine::Postgres && !sends_begin {
                 sends_begin = true;
                 commands.push(Command::Setup(END_LONE_REQUEST));
@@ -244,8 +250,8 @@ impl Session {
         Ok(result?.into_iter().skip(prelude_len + usize::from(has_search)).take(count).collect())
     }
 
-    /// Returns `true` if PostgreSQL can execute a lone request without a transaction around it. Only a transaction keeps a
-    /// write from following a failed guard, keeps a pooler on one backend, and ends the settings of a search.
+    /// Returns `true` if PostgreSQL can execute a lone request without a transaction around it. Only a transaction
+    /// keeps a write from following a failed guard, keeps a pooler on one backend, and ends the settings of a search.
     fn needs_no_transaction(&self, commands: &[Command<'_>]) -> bool {
         let is_plain_read =
             |command: &Command<'_>| !command.is_write() && !command.is_utility() && !command.is_search();
@@ -288,7 +294,8 @@ impl Session {
         if begins && self.is_galera() {
             prelude.push(Command::Setup("SAVEPOINT intact"));
         }
-        // PostgreSQL decides at the start of a transaction whether it may write. MySQL's guard goes with the commit.
+        // PostgreSQL decides at the start of a transaction whether it may write. MySQL can become read-only during one,
+        // so its guard is sent with the commit instead.
         if !begins || self.engine() == Engine::Postgres {
             prelude.extend(self.guard());
         }
@@ -308,7 +315,8 @@ impl Session {
             commands.push(Command::Commit);
             return commands.extend(self.guard());
         };
-        // On a cluster, the commit must fail if hosts have moved to another node in the meantime (see `cluster`).
+        // On a cluster, the commit must fail if hosts have moved to another node in the meantime. The *fence* updates a
+        // row only if that still names this node as the writer node, and `FENCE_GUARD` fails if it has not.
         commands.extend(Command::from_queries(member.fence()));
         commands.push(Command::Guard(query!(FENCE_GUARD)));
         if self.is_galera() {
@@ -317,8 +325,8 @@ impl Session {
         commands.push(Command::Commit);
     }
 
-    /// Sends `commands` in as few requests as their size allows. If they start with PostgreSQL's `BEGIN`, the first request
-    /// ends before the first write (SQL-2).
+    /// Sends `commands` in as few requests as their size allows. If they start with PostgreSQL's `BEGIN`, the first
+    /// request ends before the first write (SQL-2).
     async fn send_all(&mut self, mut commands: &[Command<'_>], sends_begin: bool) -> Result<Vec<Output>, CommitError> {
         let mut first_write = if sends_begin { commands.iter().position(Command::is_write) } else { None };
         let mut outputs = Vec::with_capacity(commands.len());
@@ -381,6 +389,8 @@ impl Session {
         let started_at = env::instant();
         self.options.primary.url().count_round_trip();
         let timed_out = |_| SqlError::new(Class::Unavailable, "the query timed out");
+        // This completes if another connection fails while this one is silent, as when a firewall has dropped them all.
+        // Only a request that can be repeated is abandoned then, because a write may still take effect.
         let given_up = self.link.given_up();
         let response = tokio::select! {
             biased;

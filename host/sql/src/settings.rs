@@ -59,6 +59,7 @@ pub struct Settings {
 }
 
 struct Rule {
+    /// The settings to which the rule applies, each by itself. They may be those of different engines.
     names: &'static [&'static str],
     is_violated: fn(&str, &Settings) -> bool,
     severity: Severity,
@@ -219,7 +220,8 @@ impl Settings {
         let tables = connection.engine().unless_mysql(&[POSTGRES_TABLES][..], &MYSQL_TABLES);
         let tables: Vec<_> = tables.iter().copied().map(Query::fragment).collect();
         let mut altered_tables: Vec<(String, String)> = connection.query(tables).await?.all(columns!(name, defect))?;
-        // The operator's own tables are not our concern.
+        // The operator's own tables are not our concern. All engines have the same tables, so MySQL's migrations serve
+        // to recognize ours.
         altered_tables.retain(|(name, _)| {
             MIGRATIONS.iter().any(|migration| migration.mysql.contains(&format!("CREATE TABLE {name} (")))
         });

@@ -1,5 +1,5 @@
-//! A connection to PostgreSQL for the store's monitor, which uses it to exchange wakeups with other hosts through
-//! `LISTEN` and `NOTIFY`, and to watch for transactions that block vacuuming.
+//! A connection to PostgreSQL for the store's *monitor*, a background task that exchanges wakeups with other hosts
+//! through `LISTEN` and `NOTIFY`, and watches for transactions that block vacuuming.
 
 use std::time::Duration;
 
@@ -32,7 +32,8 @@ impl SideConnection {
         primary.connect(&[]).await.map(Self)
     }
 
-    /// Returns whether the connection is direct or leads through a pooler. `None` on the MySQL family.
+    /// Returns whether the connection is direct or leads through a pooler, which may not pass notifications on. `None`
+    /// on the MySQL family.
     pub fn route(&self) -> Option<Route> {
         self.0.node.route
     }

@@ -6,7 +6,8 @@
 
 use crate::codes::{CODES, CONSTANTS};
 
-/// Placeholder for the rows of a batched statement.
+/// Placeholder for the rows of a *batched* statement, which executes many queries at once. It stands for a table with
+/// one row of parameters for each.
 pub(crate) const BATCH: &str = "{batch}";
 
 /// Placeholders that depend on the engine. One that ends with a colon takes an argument.
@@ -82,6 +83,9 @@ pub(crate) const fn check(text: &str, names: &[&str]) {
 }
 
 /// Checks the parameters of a batched `INSERT` or `DELETE`, which are named after its columns. Returns them as a mask.
+///
+/// In `INSERT INTO t (a, b) VALUES {batch}` and `DELETE FROM t WHERE a IN {batch}`, no `:parameter` appears. The names
+/// are therefore the tokens after `(`, `,` or `WHERE`.
 const fn check_columns(mut rest: &str, names: &[&str]) -> u64 {
     let mut previous = "";
     let mut used = 0;
@@ -112,7 +116,8 @@ const fn check_placeholder(name: &str) {
     }
 }
 
-/// Returns the SQL for the placeholder `{name}`.
+/// Returns the SQL for a placeholder that is a constant: the stored code of an enum's variant, such as `{ready}`, or a
+/// fragment that several statements share.
 pub(crate) const fn constant(name: &str) -> Option<&'static str> {
     let mut index = 0;
     while index < CODES.len() + CONSTANTS.len() {

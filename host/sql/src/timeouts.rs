@@ -1,6 +1,7 @@
 //! Transaction timeouts for a database server, which are derived from the duration of the host's leases.
 //!
-//! Lease renewals have a connection of their own, so other transactions do not delay them. But if that connection goes
+//! A *lease* is a host's exclusive right to some work, which other hosts take over unless it is renewed in time. Lease
+//! renewals have a connection of their own, so other transactions do not delay them. But if that connection goes
 //! silent, the renewal must time out early enough to be repeated before the lease expires.
 
 use std::time::Duration;
@@ -32,6 +33,9 @@ impl TransactionTimeouts {
     /// Derives the timeouts from the lease duration.
     pub fn for_lease(lease: Duration) -> Self {
         let total = lease.mul_f64(LEASE_FRACTION).clamp(TOTAL_MIN, TOTAL_MAX);
+        // `lock_wait` is shorter than `attempt`, so that contention is not taken for an unreachable server. `idle` is
+        // shorter than `total`, so that a transaction can still succeed once the server has released the locks of a
+        // host that has stalled.
         Self {
             lock_wait: whole_seconds(total / 4),
             attempt: total * 2 / 3,

@@ -32,7 +32,9 @@ const BATCH_BYTES: usize = 2 * 1024 * 1024;
 /// Rows that the driver's thread reads beyond the current batch. They are few, because each may have megabytes.
 const READ_AHEAD_ROWS: usize = 8;
 
-/// The tables that the caller fills. Hosts that try to start meanwhile read the first, and write probes to the second.
+/// The tables that are neither cleared nor copied, because the caller fills them. `shard_layout` has the row of the
+/// fence, which also tells a starting host that a move is unfinished. Such a host still writes a scratch row to
+/// `sequence` in order to test the server, which could make the verification fail.
 const RESERVED_TABLES: [&str; 2] = ["shard_layout", "sequence"];
 
 const TABLES: &str = "SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT LIKE 'sqlite%' ORDER BY name";
@@ -144,7 +146,8 @@ impl Source {
                     progress(stage, done, Some(total));
                 };
                 let result = table.pass(stage, &mut self.sqlite.0, target, fence, advance).await;
-                // The directory's lock does not keep out a legacy worker or SQLite's shell.
+                // Only Forebay respects the directory's lock. SQLite's shell does not, and nor does a *legacy worker*,
+                // an operator's own program that takes events from this database.
                 if file_states(&self.dir.database_path()) != self.opened_with {
                     return Err(SqlError::unusable("another program has changed the source during the move"));
                 }
@@ -191,6 +194,7 @@ async fn open_untouched(path: &Path) -> Result<FileConnection, SqlError> {
         .read_only(true)
         .locking_mode(SqliteLockingMode::Exclusive)
         .row_buffer_size(READ_AHEAD_ROWS);
+    // Without a WAL, all data is in the file itself, and `immutable` keeps SQLite from creating one.
     let options = if schema::wal_path(path).exists() { options.vfs("unix-none") } else { options.immutable(true) };
     let mut connection = FileConnection(options.connect().await?);
     // Closing would otherwise delete an empty WAL. This is early enough, because none of the options opens the WAL.
@@ -218,6 +222,7 @@ async fn list_tables(source: &mut SqliteConnection) -> Result<(Vec<Table>, Vec<S
     }
     let mut own: Vec<String> = sqlx::query_scalar(TABLES).fetch_all(&mut model).await?;
     let mut foreign: Vec<String> = sqlx::query_scalar(TABLES).fetch_all(&mut *source).await?;
+    // `schema_migration` is ours too, but no migration creates it, and the target has its own.
     foreign.retain(|name| !own.contains(name) && name != "schema_migration");
     own.retain(|name| !RESERVED_TABLES.contains(&name.as_str()));
     let mut tables = Vec::new();
@@ -268,6 +273,7 @@ impl Table {
         let list = format!("`{}`", names.join("`, `"));
         let key = &names[..self.key_columns];
         let matches = Vec::from_iter(key.iter().map(|name| format!("`{name}` = :{name}"))).join(" AND ");
+        // `{batch}` stands for a table of the values of many rows, so that one statement handles them together.
         let insert = Sql::leak(format!("INSERT INTO `{name}` ({list}) VALUES {{batch}}"), &names);
         // Looking rows up by their keys works whatever order an engine sorts them in.
         let select = Sql::leak(format!("SELECT {list} FROM {{batch}} {{join}} `{name}` ON {matches}"), key);

@@ -1,7 +1,8 @@
 //! Translates a statement into the SQL of one engine. The [crate's documentation](super) describes the source language.
 //!
-//! A statement is translated once, on first use, into a [`Template`] with gaps for its values. Most of the work concerns
-//! *batched* statements, in which `{batch}` stands for a table with one row of parameters for each merged query:
+//! A statement is translated once, on first use, into a [`Template`] with gaps for its values. Most of the work
+//! concerns *batched* statements, in which `{batch}` stands for a table with one row of parameters for each merged
+//! query:
 //!
 //! | | SQLite | MySQL family | PostgreSQL |
 //! |---|---|---|---|
@@ -14,8 +15,11 @@
 //! The columns of a batch are called `column1`, `column2` and so on. They cannot clash with those of a table, and
 //! SQLite streams a `VALUES` list only if it keeps these default names.
 //!
-//! A failed statement rolls back its whole transaction. `OR FAIL` tells SQLite so. It would otherwise copy each page that
-//! a batch changes, in order to undo that statement alone.
+//! SQLite caches statements by their text, so its batches are filled up to a few fixed sizes with *padding rows* of
+//! NULLs, which must have no effect.
+//!
+//! A failed statement rolls back its whole transaction. `OR FAIL` tells SQLite so. It would otherwise copy each page
+//! that a batch changes, in order to undo that statement alone.
 
 use std::ops::Range;
 
@@ -154,10 +158,13 @@ impl Translator<'_> {
         let end = self.tokens.len();
         let batch = tokens.iter().position(|token| *token == BATCH);
         match (tokens, batch) {
+            // A query that ends with `{union_all}` runs once for each row of parameters, so that each has its own
+            // limit.
             ([.., "{union_all}"], None) if self.engine == Engine::Postgres => {
                 self.joins_batch = true;
                 self.text("SELECT found.* FROM (").batch().text(") AS batch, LATERAL (");
-                // No offset may follow a locking clause that follows a limit. The lock has the same effect on the plan.
+                // `LATERAL_END` is left out after `LIMIT .. FOR UPDATE SKIP LOCKED`, where an offset is not allowed.
+                // The lock also keeps the subquery from becoming a join.
                 let is_locking = tokens.ends_with(&["SKIP", "LOCKED", "{union_all}"]);
                 self.copy(0..end - 1).text(if is_locking { ") AS found" } else { LATERAL_END });
             }
@@ -214,6 +221,7 @@ impl Translator<'_> {
             ["FROM", BATCH, "WHERE", key, "=", value, ..] => vec![(key, value)],
             _ => return None,
         };
+        // Only PostgreSQL uses this repetition of the condition on the key, for the reason given below.
         let mut lookup = String::new();
         for (key, value) in keys {
             let column = column(syntax::position(self.names, syntax::parameter(value)?));
@@ -365,6 +373,7 @@ impl Translator<'_> {
                 match &rest[rest.iter().position(|token| *token == "DO")?..] {
                     ["DO", "UPDATE", "SET", rest @ ..] => rest,
                     rest => {
+                        // MySQL has no `DO NOTHING`, but assigning the key to itself has that effect.
                         self.text(&format!(" {key} = {key}"));
                         rest.strip_prefix(&["DO", "NOTHING"])?
                     }
@@ -375,7 +384,8 @@ impl Translator<'_> {
                 self.text(&format!("VALUES({column})"));
                 rest
             }
-            // SQLite replans a statement whenever a value is bound to a bare `LIMIT ?`. A padding row's limit is NULL.
+            // SQLite replans a statement whenever a value is bound to a bare `LIMIT ?`. `coalesce` avoids that, and
+            // also turns the NULL of a padding row into a valid limit.
             (["LIMIT", limit, rest @ ..], Engine::Sqlite) if syntax::parameter(limit).is_some() => {
                 self.text("LIMIT coalesce(").token(limit);
                 self.text(", 0)");
@@ -417,12 +427,14 @@ fn column(index: usize) -> String {
 fn placeholder(engine: Engine, name: &str) -> String {
     let text = match (name.split_once(':').unwrap_or((name, "")), engine) {
         (("index" | "indexed_by", index), Engine::MySql { .. }) => return format!("FORCE INDEX ({index})"),
+        // An integer primary key is SQLite's row ID, which has no index to name. `NOT INDEXED` leaves only that.
         (("indexed_by", "PRIMARY"), Engine::Sqlite) => "NOT INDEXED",
         (("indexed_by", index), Engine::Sqlite) => return format!("INDEXED BY {index}"),
         (("index" | "indexed_by", _), _) => "",
         (("batch", _), _) => "batch",
         (("join", _), _) => engine.select("CROSS JOIN", "STRAIGHT_JOIN", "JOIN"),
-        // PostgreSQL computes an aggregate by reading the whole range if it believes the range to be small.
+        // PostgreSQL computes an aggregate by reading the whole range if it believes the range to be small. There, the
+        // function is dropped, and `copy` adds an `ORDER BY .. LIMIT 1` instead.
         (("min" | "max", _), _) => engine.select(name, name, ""),
         (("div", _), _) => engine.select("/", "DIV", "/"),
         (("int", _), _) => engine.select("", "", "int4"),
@@ -434,7 +446,8 @@ fn placeholder(engine: Engine, name: &str) -> String {
         ),
         _ => {
             let constant = syntax::constant(name).unwrap_or_else(|| panic!("unknown placeholder {name}"));
-            // Text and the names of further placeholders alternate.
+            // A constant may contain further placeholders. Splitting it at the braces yields text and their names in
+            // turn.
             let expand = |(index, part)| if index % 2 == 0 { String::from(part) } else { placeholder(engine, part) };
             return constant.split(['{', '}']).enumerate().map(expand).collect();
         }

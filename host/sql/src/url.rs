@@ -1,4 +1,5 @@
-//! Parses the URL of a database server, for the store and for SQL destinations.
+//! Parses the URL of a database server, for the store and for *SQL destinations*, the other databases to which packs
+//! can send statements.
 //!
 //! A URL may list several hosts, of which one is the primary at any time. A [`DatabaseUrl`] has the driver's options
 //! for each of them, resolves their names, and remembers where the primary was last found, so that the next connection
@@ -53,6 +54,7 @@ pub struct DatabaseUrl(Arc<Parsed>);
 struct Parsed {
     /// Never empty.
     hosts: Vec<Host>,
+    /// `None` if the URL says nothing about TLS.
     tls: Option<TlsMode>,
     /// For a destination on the MySQL family, which does not use the driver's TLS.
     mysql_tls: Tls,
@@ -411,6 +413,8 @@ impl ListedHost {
     }
 
     fn for_mysql(self, url: &Url, parameters: &Parameters, mode: TlsMode) -> Result<Host, DatabaseUrlError> {
+        // The driver gets a URL with only the parameters that it should act on. The others are applied below, or are
+        // Forebay's own.
         let mut url = url.clone();
         let mut query = url.query_pairs_mut();
         query.clear();
@@ -424,7 +428,8 @@ impl ListedHost {
         // The statements contain data, so they must not be logged.
         let mut options =
             MySqlConnectOptions::from_url(&url).map_err(|_| DatabaseUrlError::Malformed)?.disable_statement_logging();
-        // By itself, the driver trusts nobody (see host/shims/no-roots).
+        // This build replaces the driver's built-in list of authorities with an empty one (see host/shims/no-roots), so
+        // it has to be given the host's.
         if authorities.is_none() && mode == TlsMode::VerifyFull {
             options = options.ssl_ca_from_pem(default_authorities_pem());
         }
@@ -440,6 +445,7 @@ impl ListedHost {
         if let Some(socket) = options.get_socket() {
             name = std::path::absolute(socket).map_err(|_| DatabaseUrlError::Malformed)?.display().to_string();
         }
+        // With a binary collation, keys that differ only in case or accents are distinct, as on the other engines.
         let options = Options::MySql(Box::new(options.charset("utf8mb4").collation("utf8mb4_bin")));
         Ok(Host { ip: name.parse().ok(), name, port, options })
     }

@@ -1,5 +1,9 @@
 //! Background checkpointing of the SQLite WAL.
 //!
+//! A commit appends its pages to the WAL as *frames*, and a *checkpoint* copies them into the database file. Once all
+//! are copied, the next commit *restarts* the WAL by writing at its beginning. The *writer* is the store's only
+//! connection that commits.
+//!
 //! Commits never checkpoint. A separate task runs `PASSIVE` checkpoints on its own connection while writes continue.
 //! Under steady load it never quite catches up, so the WAL would grow without bound. Once few frames remain, the task
 //! asks the writer to copy the rest. That takes no longer than a large commit and lets the next commit restart the WAL.
@@ -113,6 +117,8 @@ impl Checkpointer {
 /// Empties the WAL, which holds earlier versions of rows (ERA-6).
 pub struct Truncator {
     path: PathBuf,
+    /// Gets every error of a checkpoint. After a failed `fsync`, the kernel may drop the data and let the next one
+    /// succeed, so the store has to learn of the failure before it acknowledges another commit.
     sync_failure: SyncFailure,
     /// Serializes truncations and the checkpoint task, so that only one of them has a connection at a time.
     running: Mutex<()>,
@@ -134,7 +140,8 @@ impl Truncator {
 
     /// Copies the WAL to the database, and cuts it to zero bytes. Returns `false` if a long read has prevented that.
     ///
-    /// Other connections see that the WAL has changed and drop their caches, so no stale copy is written back from there.
+    /// Other connections see that the WAL has changed and drop their caches, so no stale copy is written back from
+    /// there.
     ///
     /// # Errors
     ///
@@ -153,7 +160,8 @@ impl Truncator {
         for _ in 0..TRUNCATE_ATTEMPTS {
             // Most of the copying happens here, while the writer goes on.
             let progress = env::threaded(checkpoint(connection, "PRAGMA wal_checkpoint(PASSIVE)")).await?;
-            // If the frames that were there at first cannot be copied, a long read is open, and waiting for it is futile.
+            // If the frames that were there at first cannot be copied, a long read is open, and waiting for it is
+            // futile.
             if !progress.is_busy && progress.copied >= progress.frames.min(*first_frames.get_or_insert(progress.frames))
             {
                 let _writing = self.lock_writes().await;

@@ -1,10 +1,11 @@
 //! Detects a *rewind*: the loss of the database's latest commits, as when a lagging replica is promoted or a backup is
-//! restored. Such a database hands out the same lease epochs, sequence numbers and versions a second time, so whatever a
-//! host has cached about them is wrong.
+//! restored. Such a database hands out the same lease epochs, sequence numbers and versions a second time, so whatever
+//! a host has cached about them is wrong.
 //!
-//! Only a value that nobody else advances can reveal a rewind. Each open store is therefore a *writer* with a random ID,
-//! and each of its write connections has a *slot*: a row in `commit_witness`, to which every commit writes its number. A
-//! [`Witness`] is the host's own copy of those numbers. If a row is behind the witness, the database has lost commits.
+//! Only a value that nobody else advances can reveal a rewind. Each open store is therefore a *writer* with a random
+//! ID, and each of its write connections has a *slot*: a row in `commit_witness`, to which every commit writes its
+//! number. A [`Witness`] is the host's own copy of those numbers. If a row is behind the witness, the database has lost
+//! commits.
 //!
 //! A write transaction calls [`WitnessSlot::begin`], then [`WitnessCheck::seal`] before its commit, and
 //! [`PendingCommit::confirm`] after it. The store's `rewind` module acts on what is found here, and
@@ -40,6 +41,8 @@ const OPENING: &str = "
 
 /// Records a commit in its slot. `greatest` is needed because an abandoned attempt may commit after its successor, and
 /// must not move the row back. The row does not match if it lacks the slot's last confirmed commit.
+///
+/// `change_count` has nothing to do with rewinds. Idle hosts poll it to learn that another host may have created work.
 const ADVANCE: &str = "
     UPDATE commit_witness SET latest = greatest(latest, :number), change_count = change_count + :changes
     WHERE writer = :writer AND slot = :slot AND latest >= :confirmed";
@@ -47,7 +50,8 @@ const ADVANCE: &str = "
 const CREATE_SLOTS: &str = "
     INSERT INTO commit_witness (writer, slot, latest) VALUES {batch} ON CONFLICT (writer, slot) DO NOTHING";
 
-/// Creates the row in which an open store records that it is alive.
+/// Creates the row in which an open store records that it is alive. Each heartbeat updates it with a number from the
+/// sequence of commits (`beat`) and the time. After a rewind, the last surviving heartbeat shows when the loss began.
 pub const CREATE_WRITER: &str =
     "INSERT INTO writer (id, beat, seen_at) VALUES (:writer, :beat, :seen_at) ON CONFLICT (id) DO NOTHING";
 
@@ -65,11 +69,13 @@ const FIRST_COMMIT: u64 = 1;
 pub struct Witness {
     /// Random ID of the open store.
     pub writer: i64,
-    /// Number of rewinds that the database had recorded.
+    /// Number of rewinds that the database had recorded. With `seen_at`, it shows whether another host has already
+    /// recorded the rewind that this witness reveals.
     pub rewinds: u64,
     /// The database's time at the store's latest heartbeat.
     pub seen_at: Timestamp,
-    /// Start of what the recorded rewinds have lost, or [`Timestamp::MAX`] if there are none.
+    /// Start of what the recorded rewinds have lost, or [`Timestamp::MAX`] if there are none. This and `is_held` are
+    /// copies of the database's record of rewinds, because a second rewind can lose that record.
     pub lost_since: Timestamp,
     /// Whether delivery and flows were held for an operator to release, as they are after a rewind.
     pub is_held: bool,
@@ -210,7 +216,8 @@ pub struct WitnessSlot {
 /// The check of the witness that an open transaction has to pass before it commits.
 pub struct WitnessCheck {
     slot: WitnessSlot,
-    /// The commits that the database must have. `None` on SQLite.
+    /// The commits that the database must have. `None` on SQLite, whose file can only be rewound while it is closed, so
+    /// that one check for each connection is enough.
     expected: Option<Witness>,
 }
 
@@ -241,7 +248,8 @@ impl WitnessSlot {
     pub async fn verify(&self, connection: &mut Connection<'_>) -> Result<(), SqlError> {
         let expected = self.witness.get();
         connection.begin();
-        // A former primary lacks the latest commits too, although nothing is lost. It refuses this write.
+        // A former primary lacks the latest commits too, although nothing is lost. It refuses this write, which changes
+        // nothing, so the function fails there before it can report a rewind.
         connection.buffer(self.advance(0, 0));
         let stored = connection.query(expected.query()).await;
         connection.rollback().await?;
@@ -284,6 +292,7 @@ impl WitnessCheck {
         let number = slot.witness.next_number();
         let advance = slot.advance(number, connection.has_changes().into());
         if connection.engine().is_server() {
+            // The commit fails unless the update matches its row, which it does only if the slot has lost nothing.
             connection.buffer_exact(advance);
         } else {
             connection.buffer(advance);

@@ -91,9 +91,11 @@ from_row!(Part { codec, bytes });
 /// A table of parts.
 #[derive(Clone, Copy)]
 pub(crate) enum BodyTable {
+    /// The bodies of Events, which are the immutable records of webhooks and other inputs.
     Events,
     /// Holds the parts after the first, which is stored with the message's payload.
     Messages,
+    /// The bodies of webhooks that have arrived for no tenant yet, and are kept until one can take them.
     Parked,
 }
 

@@ -4,6 +4,9 @@
 //! each source (the object that an event is about). The executor loads what a flow needs with `load_flows`, and
 //! `queue::finalize` stores its changes with [`write`](fn@write).
 //!
+//! A *timer* is a named message with which a flow schedules a later run for its source. That message is called an
+//! *action*.
+//!
 //! A run's [`FlowChanges`] are written by the transaction that finishes or suspends its WorkItem, so the lease fences
 //! them too. A run without changes causes no statement here.
 //!
@@ -47,7 +50,8 @@ pub struct FlowQuery {
     pub journals: Vec<WorkItemId>,
     /// Distinct sources whose state to load.
     pub sources: Vec<RecordId>,
-    /// Actions of timers that have fired.
+    /// Actions of timers that have fired. A timer may have been replaced or cancelled since, and its run must then do
+    /// nothing.
     pub timers: Vec<MessageId>,
 }
 
@@ -78,6 +82,8 @@ impl Journals<'_> {
         let states = reads.add(query.sources.iter().map(records::select_state));
         let timers = reads.add(query.timers.iter().map(|&message_id| query!(timers::CURRENT, message_id)));
         let results = reads.fetch(&mut self.store.read_connection().await?.connection()).await?;
+        // An operator's replay of a run starts with a copy of that run's steps. A long journal is not copied when the
+        // replay is created, but here, after which everything is read again.
         let incomplete = journals.incomplete(&results)?;
         if !incomplete.is_empty() {
             for id in incomplete {
@@ -98,8 +104,11 @@ impl Journals<'_> {
 /// The changes of one run whose lease has been verified.
 pub(crate) struct RunChanges {
     pub(crate) work_item: WorkItemId,
+    /// The provider accounts under which the run began. They are stored with its state, which hides that state from the
+    /// runs of another account.
     pub(crate) accounts: AccountStamp,
-    /// The tenant's accounts, if the refusal of the run's grant would have to undo its changes.
+    /// The tenant's accounts, if the run uses a new grant (tokens or a key) that may still be refused and may be
+    /// another account's. The state that it replaces is then copied, so that a refusal can restore it.
     pub(crate) on_trial: Option<Accounts>,
     pub(crate) changes: Box<FlowChanges>,
     pub(crate) now: Timestamp,
@@ -107,6 +116,9 @@ pub(crate) struct RunChanges {
 
 /// Writes the changes of several runs, and the outcomes with which they continued. If two affect the same state or
 /// timer, the later one wins. `locked` must include every state that they change.
+///
+/// `finished` has the responses that the runs have received in memory, and that no transaction has stored yet.
+/// `admissions` has the new requests that will be sent at once, without being queued as messages.
 pub(crate) async fn write(
     tx: &mut Transaction<'_>,
     runs: Vec<RunChanges>,
@@ -123,11 +135,14 @@ pub(crate) async fn write(
         if let (Some(current), Some((source, _))) = (&on_trial, &changes.state) {
             records::displaced::preserve_state(tx, current, source, &accounts, now).await?;
         }
+        // These are the providers that the run's pack connects to. `runs` needs them to refuse a step on records if the
+        // tenant has since replaced its account at one.
         if !changes.pack_apps.is_empty() {
             tx.effects.pack_apps.insert(work_item, changes.pack_apps);
         }
         inputs.extend(changes.input.map(|input| (work_item, input)));
         if let Some(mut update) = changes.journal {
+            // What the steps do to other runs or to records is left to `runs`, which does it for the whole transaction.
             if !update.effects.is_empty() {
                 tx.effects.steps.extend(update.effects.drain(..).map(|effect| (work_item, effect)));
                 tx.effects.touch(now);

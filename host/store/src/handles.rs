@@ -28,17 +28,17 @@ macro_rules! handles {
 handles! {
     /// The audit log.
     audit: Audit,
-    /// The rows of blobs, whose contents are in the object store.
+    /// The rows of blobs, which are large response bodies whose contents are in the object store.
     blobs: Blobs,
-    /// The ownership of work during a cutover from a legacy worker.
+    /// The ownership of work during a cutover, in which a pack takes over from an external worker that polls a table.
     cutover: Cutovers,
-    /// Shared destinations, and the gates of lanes.
+    /// The destinations that tenants share, and the gates that pause or close the queues of messages to them.
     destinations: Destinations,
     /// Checks of the database and of what it holds.
     health: HealthChecks,
     /// The traffic history that the console shows.
     history: History,
-    /// The failures that operational events report.
+    /// The failures that have yet to be reported to the operator.
     incidents: Incidents,
     /// The journals of runs: their steps, outcomes and logs.
     journals: Journals,
@@ -46,7 +46,7 @@ handles! {
     leases: Leases,
     /// Messages, their attempts, and the feeds that bring them to the shards.
     messages: Messages,
-    /// Packs and their generations.
+    /// Packs, which are connectors, and their generations, which are their installed versions.
     packs: Packs,
     /// Events that wait for a tenant to connect their account.
     parked: ParkedEvents,
@@ -54,7 +54,7 @@ handles! {
     queries: Queries,
     /// The buckets of the rate limits that hosts share.
     rate_limits: RateLimits,
-    /// The records and the state of flows.
+    /// The key-value data of flows: their records, and the state that they keep for each source of events.
     records: Records,
     /// Runtime configuration, such as tenants and credentials.
     resources: Resources,
@@ -66,15 +66,16 @@ handles! {
     runs: Runs,
     /// The last tick of each schedule.
     schedules: Schedules,
-    /// Delay Shards: their owners, checkpoints and service windows.
+    /// Delay Shards, the partitions of the pending messages: their owners, the checkpoints of their indexes, and
+    /// measurements of how long messages have waited.
     shards: Shards,
-    /// The signatures that have been tied to an account.
+    /// The signatures of webhooks that have been tied to one account, so that they cannot be reused for another.
     signatures: Signatures,
-    /// Where work is, across all packs.
+    /// Which packs and generations have work to claim, in one read for all of them.
     surveys: Surveys,
     /// The directory of tenants, and what each of them stores.
     tenants: Tenants,
-    /// What the watchdog reads and repairs.
+    /// What the watchdog, a safety net that looks for overdue work, reads and repairs.
     watchdog: Watchdog,
     /// Events and their queue of WorkItems.
     work: Work,

@@ -11,6 +11,9 @@
 //! | `catalog` | Tenants, packs, resources and blobs |
 //! | `operations` | Queries, checks, repairs and retention |
 //!
+//! An *Event* is a stored webhook or other input, and a *WorkItem* is the queue row of a run that handles one. *Delay
+//! Shards* partition the outgoing messages, and each has one owning host, which follows the shard's *feed* of changes.
+//!
 //! All writes go through the writer, which performs group commit without a timer. It collects the requests that arrived
 //! during the previous transaction, applies them in one transaction and replies once the commit is durable. Standalone
 //! reads use a separate connection pool.
@@ -186,7 +189,7 @@ pub struct StoreOptions {
     pub queue_requests_max: usize,
     /// Maximum total body size of the webhooks queued for the writer.
     pub queue_bytes_max: usize,
-    /// Number of connections for webhooks, and again for finishes, on a shared database.
+    /// Number of connections that store webhooks on a shared database. As many again store the results of runs.
     pub writers: u32,
     /// Size of the read pool.
     pub read_connections: u32,
@@ -206,6 +209,7 @@ pub fn connections_max(writers: u32, read_connections: u32) -> u32 {
 /// Returns the most file descriptors that connections use on any engine, given [`StoreOptions::writers`] and
 /// [`StoreOptions::read_connections`].
 pub fn descriptors_max(writers: u32, read_connections: u32) -> usize {
+    // The other two are those of the check of the primary and of PostgreSQL's monitor.
     let server = connections_max(writers, read_connections) + 2;
     let pooled = read_connections + forebay_sql::read_pool::RESERVED_CONNECTIONS;
     // Each read connection, the writer and the checkpointer open the database and the WAL. The shared-memory file and
@@ -219,17 +223,20 @@ pub fn descriptors_max(writers: u32, read_connections: u32) -> usize {
 pub struct Store {
     writer: Arc<Writer>,
     read_pool: Arc<ReadPool>,
+    /// Has the witness, and saves it in the data directory for the next start.
     guard: Arc<RewindGuard>,
     shards: u16,
     lease_clock: LeaseClock,
     env: Env,
+    /// An attempt to send a request that began before this time has probably died with the previous process.
     opened_at: Timestamp,
     /// Notified when this host has stored a timer that is due soon, so that the task which wakes runs does not sleep
     /// past it.
     short_timers: Arc<Notify>,
     /// Notified when this host has begun to erase runs.
     erasures: Arc<Notify>,
-    /// The bytes of large finishes that may be queued for the writer.
+    /// The bytes of large *finishes* (the commits of runs' results and steps) that may be queued for the writer. The
+    /// limit leaves room for webhooks in each group commit.
     large_finishes: Arc<FairSemaphore>,
 }
 
@@ -247,7 +254,9 @@ impl Store {
             None => env::threaded(Box::pin(Self::open_file(dir, &options, env))).await?,
         };
         let Notifiers { activity, peers, .. } = store.writer.notifiers.clone();
+        // This task notices when the database is not changing, so that services can poll less often.
         store.writer.spawn("store-activity", activity.run(peers, store.env.clone()));
+        // The database may have been rewound while this host was stopped.
         store.rewinds().check_saved_witness().await?;
         Ok(store)
     }
@@ -257,6 +266,8 @@ impl Store {
         let shards = shards::layout::open(&mut connection.connection(), options.shards).await?;
         let opened_at = env.now();
         let guard = RewindGuard::create(&mut connection.connection(), 1, options, &env).await?;
+        // If the wall clock jumps, the host trusts the new time only once the store has moved all running delays by as
+        // much. This makes the store responsible for that, and loads the earlier jumps.
         commit::clock_jumps::attach(&mut connection.connection(), ClockName::Host, &env).await?;
         let path = dir.database_path();
         let read_pool = ReadPool::for_file(path.clone(), options.read_connections, options.read_timeout, env.clone())?;
@@ -297,8 +308,11 @@ impl Store {
         let shards =
             maintenance::transfer::open_layout(&mut session.connection(), &options.data, options.shards).await?;
         let opened_at = env.now();
+        // The witness has a commit number for each write connection.
         let slots = writer::class::connections_max(options.writers);
         let guard = RewindGuard::create(&mut session.connection(), slots, options, &env).await?;
+        // As in `open_file`, but for the clock that the store uses. A new host cannot have seen a recent jump of the
+        // database's clock itself, so it also takes over what the other hosts' heartbeats show.
         let clock = if options.lease_clock == LeaseClock::Database { ClockName::Database } else { ClockName::Host };
         commit::clock_jumps::attach(&mut session.connection(), clock, &env).await?;
         shards::hosts::inherit_clock_jump(&mut session.connection(), options.lease_clock, &env).await?;
@@ -316,6 +330,8 @@ impl Store {
         let writer = Arc::new(Writer::for_server(deps, &server, options)?);
         writer.spawn("store-primary", health::follow_primary(Arc::clone(server.primary())));
         if server.engine() == Engine::Postgres {
+            // The monitor exchanges wakeups with other hosts, ends the sessions of frozen ones, and looks for old
+            // snapshots that hold back vacuuming (the `horizon`).
             let monitor = Monitor {
                 primary: Arc::clone(server.primary()),
                 notifiers: writer.notifiers.clone(),
@@ -338,6 +354,8 @@ impl Store {
             short_timers,
             erasures: Arc::default(),
         };
+        // A counter is the sum of several rows, its *stripes*, so that connections do not contend for one. Each start
+        // uses new stripes, so the old ones are merged here to bound their number.
         if let Err(error) = store.write("fold_counters", |tx| Box::pin(transaction::counter_stripes::fold(tx))).await {
             tracing::warn!(%error, "failed to fold counter stripes; the next start will try again");
         }
@@ -356,12 +374,12 @@ impl Store {
         self.writer.notifiers.feeds[usize::from(shard.0)].subscribe()
     }
 
-    /// Subscribes to gate changes. Notifications are only hints.
+    /// Subscribes to changes of the gates, which pause or close destinations. Notifications are only hints.
     pub fn subscribe_gates(&self) -> watch::Receiver<u64> {
         self.writer.notifiers.gates.subscribe()
     }
 
-    /// Subscribes to resource changes. Notifications are only hints.
+    /// Subscribes to changes of runtime configuration, such as tenants and credentials. Notifications are only hints.
     pub fn subscribe_resources(&self) -> watch::Receiver<u64> {
         self.writer.notifiers.resources.subscribe()
     }
@@ -387,7 +405,8 @@ impl Store {
 
     /// Finishes queued writes, checkpoints the WAL and closes the store. Subsequent calls fail.
     pub async fn close(&self) {
-        // After a rewind, the file may already belong to the next store.
+        // The witness is saved for the next start, except after a rewind. The host then opens a new store, to which the
+        // file may already belong.
         if self.guard.witness.check().is_ok() {
             self.guard.save();
         }
@@ -405,6 +424,7 @@ impl Store {
     }
 
     async fn read_connection(&self) -> Result<ReadConnection, StoreError> {
+        // A tenant's API request first waits for its share of the pool, so that searches cannot take every connection.
         let slot = request_shares::read_slot().await;
         Ok(self.read_pool.acquire().await?.with_slot(slot))
     }
@@ -457,8 +477,9 @@ impl Store {
         result
     }
 
-    /// Like [`Store::read_with_timeout`], but also waits until the data is durable. An index built from unsynced
-    /// commits could be ahead of the store after a power failure.
+    /// Like [`Store::read_with_timeout`], but also waits until the data is durable. On SQLite, a read can see commits
+    /// that have not been synced, and a shard's index that was built from them could be ahead of the store after a
+    /// power failure.
     async fn read_durable<T>(
         &self,
         operation: &'static str,

@@ -7,8 +7,12 @@
 //! The main operations have one module for the public types (`enqueue`, `claim`, `finish`) and one for the batched
 //! transaction (`materialize`, `claiming`, `finalize`).
 //!
-//! The route of an app first ties a request to its account (`signatures`), and keeps the events that no tenant can take
-//! yet (`parked`). `compat` shares the queue with legacy workers during a cutover.
+//! Operators can execute an Event again (`replay`), and move unfinished runs to another version of their pack
+//! (`drain`). `sweep` repairs ordering lanes whose next run was not made ready.
+//!
+//! An *app* is a provider integration whose webhook route all tenants share. Such a route first ties a request to the
+//! customer's account at the provider (`signatures`), and keeps the events that no tenant can take yet (`parked`).
+//! `compat` shares the queue with *legacy workers*, external programs that a pack is gradually replacing.
 
 pub(crate) mod create;
 pub(crate) mod duplicates;

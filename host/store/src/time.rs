@@ -4,6 +4,9 @@
 //! jump is pending, the *trusted* time continues from before it, and the *shown* time is what the clock says. A
 //! [`StoreTime`] offers the right one for each kind of decision.
 //!
+//! A jump stops being pending when the clock returns, or when the host *accepts* the new time, for example because it
+//! has lasted. The stored ends of all delays are then shifted by the jump, so that the delays keep their lengths.
+//!
 //! Invariants:
 //! - Every reading of the database's clock that decides about work passes the host's clock guard (TL-14).
 //! - Leases and heartbeats use that clock as it is. Hosts accept a jump at different moments, and would meanwhile take
@@ -23,9 +26,9 @@ use crate::{LeaseClock, Store, StoreError};
 pub struct StoreTime {
     /// The trusted time, from which delays are computed.
     pub now: Timestamp,
-    /// The time that has certainly been reached.
+    /// The time that has certainly been reached, which is the earlier of the trusted and the shown time.
     pub earliest: Timestamp,
-    /// The time of leases and heartbeats.
+    /// The time of leases, and of the heartbeats by which hosts show each other that they are alive.
     pub lease: Timestamp,
 }
 
@@ -102,8 +105,12 @@ impl Store {
         WallTime::jumped(now, self.env.time().jump_ms())
     }
 
-    /// Returns the time by which a record that has just been read expires. Its expiry may have been moved by a jump back
-    /// that the caller's `now` does not include yet (TL-15).
+    /// Returns the time to compare with the expiry of a record (a value that a pack has stored) that has just been
+    /// read.
+    ///
+    /// Accepting a jump back moves the stored expiries back too. If the caller's `now` is from before that, it would
+    /// make the record expire early. It is therefore capped by the present time if a jump back is pending, or if any
+    /// jump has been accepted (TL-15).
     pub(crate) fn expiry_time(&self, now: Timestamp) -> Timestamp {
         let time = self.env.time();
         let has_jumped = time.jump_ms() < 0 || self.env.guard.host_jumps().last_number() > 0;

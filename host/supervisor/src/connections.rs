@@ -4,12 +4,16 @@
 //! disconnecting or revoking (see `credentials::phases` in `forebay-tenants`). The supervisor spawns one
 //! [`ConnectionRunner`], which starts the flows of each phase, waits for their runs and then ends the phase.
 //!
+//! A *grant* is the OAuth2 tokens or the key that a customer has given. Packs can declare flows that run with a new
+//! grant, for example to register webhooks, and flows that undo this. A new grant is kept only if its flows succeed.
+//!
 //! Every host follows every connection that is in a phase, and any host may advance it. Each action is safe to repeat:
 //! a phase's ID is the dedup key of its Events, and the connection's stored document changes only while it is still in
 //! that phase.
 //!
 //! Invariants:
-//! - Only the runs that are recorded in a phase count. Their replays, timers and children do not.
+//! - Only the runs that are recorded in a phase count. It waits neither for the runs that those start, nor for an
+//!   operator's replay of one.
 //! - A phase ends after its runs have, so a host that starts them late only stores duplicates.
 
 #[cfg(test)]
@@ -75,6 +79,7 @@ pub(super) struct ConnectionRunner {
 struct Flow {
     generation: ActiveGeneration,
     name: RouteName,
+    /// Shared by all of the pack's runs for this connection, so that they execute in order and see the same state.
     source_key: String,
 }
 
@@ -165,7 +170,8 @@ impl ConnectionRunner {
         while let Some(phase) = self.credentials.pending_phase(&id).transpose() {
             let result = match phase {
                 _ if self.tenants.is_on_hold() => {
-                    // An operator's hold stops the runs, so their timeout starts again after it.
+                    // After the database was restored or has lost commits, an operator can hold all work. That stops
+                    // the runs, so their timeout starts again after it.
                     watched = None;
                     env::sleep(POLL_INTERVAL).await;
                     Ok(())
@@ -200,6 +206,8 @@ impl ConnectionRunner {
 
     /// Does the next thing that a phase needs, or waits for up to [`POLL_INTERVAL`] for its runs to end.
     async fn advance(&self, id: &CredentialId, phase: &PendingPhase, age: Duration) -> Result<(), TenantError> {
+        // This phase has no flows. The host that began it asks the provider to revoke the grant, and this one takes
+        // over only if that host has not finished in time.
         if phase.kind == PhaseKind::Revoking {
             env::sleep(POLL_INTERVAL).await;
             let _slot = self.slots.acquire(id.tenant.as_ref(), 1).await;
@@ -230,6 +238,7 @@ impl ConnectionRunner {
         if age >= FLOW_TIMEOUT || !found.iter().flatten().any(is_busy) {
             tracing::warn!(app = %id.name, tenant = ?id.tenant, "cancelling the unfinished flows of a connection");
             counter!(TIMEOUTS).increment(1);
+            // A forced cancellation ends the runs without executing them again. The next call then ends the phase.
             self.store.runs().cancel(runs.clone(), CancelMode::Force, self.env.now()).await?;
         }
         Ok(())
@@ -259,6 +268,8 @@ impl ConnectionRunner {
         let input = serde_json::json!(ConnectionInput { routes, ..phase.input.clone() }).to_string();
         let recipient = Recipient { tenant: tenant.clone(), pack, generation: number };
         let mut webhook = recipient.connection(name, input.into(), source_key, &phase.id, &self.env);
+        // Other work belongs to the account that the tenant has had so far. This run, and whatever it starts, belongs
+        // to the phase's grant, which may be for a different account and may yet be refused.
         webhook.app = Some(AppLink::Grant(phase.input.app.clone(), phase.grant));
         let new_run = webhook.events[0].work_item_id;
         let run = match self.store.work().enqueue(webhook).await? {

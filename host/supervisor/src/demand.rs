@@ -37,6 +37,7 @@ const LINGERING_MAX: usize = 2;
 /// What a host knows about the use of generations. Times are monotonic.
 #[derive(Default)]
 pub(super) struct Demand {
+    /// The generations that are *active*, which means that new events of their pack use them, or have unfinished work.
     serving: BTreeMap<GenerationKey, ServingGeneration>,
     /// Generations with claimable rows that the survey lacks. A wrong counter must not strand those rows.
     unsurveyed: BTreeSet<GenerationKey>,
@@ -81,7 +82,8 @@ impl Demand {
         busy.extend(self.unsurveyed.iter().cloned());
         self.used_at.extend(busy.iter().map(|(pack, _)| (pack.clone(), now)));
         let mut active = Vec::from_iter(self.serving.values().filter(|generation| generation.active));
-        // A host that has just started can only guess which packs are in use.
+        // The most recently used packs come first. A host that has just started knows of no use, and guesses from
+        // whether a pack has any runs, and then from the time of its activation.
         active.sort_by_cached_key(|generation| {
             Reverse((self.used_at.get(&generation.pack), generation.pack_has_runs, generation.activated_at))
         });

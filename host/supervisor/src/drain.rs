@@ -14,6 +14,9 @@
 //! A run moves only if it has not changed since it was checked. Otherwise it is paused, and checked again. One request
 //! checks a bounded number of runs, and returns a cursor for the next. Runs keep starting others meanwhile, so the caller
 //! repeats its passes until all that remain have a verdict.
+//!
+//! A *generation* is an installed version of a pack, and a run's *journal* lists the steps that it has taken. A run
+//! that is *paused* cannot store further steps. The pause ends by itself if the drain does not come back.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,6 +61,7 @@ struct Mover<'a> {
     request: &'a api::Drain,
     to: GenerationNumber,
     flow: Arc<LoadedGeneration>,
+    /// The routes, schedules and flows that the target declares. A run or timer can move only if its own is among them.
     entry_points: EntryPoints,
 }
 
@@ -73,6 +77,7 @@ impl DryRunner {
                 let entry_points = EntryPoints::of(flow.manifest());
                 report = Mover { runner: self, request, to, flow, entry_points }.move_page(pack).await?;
             }
+            // Without a target generation, the runs are failed instead of moved.
             None if request.dry_run => report.rows = work.undrained(pack, from).await?,
             None => {
                 report.rows = work.drain_generation(pack, from, DrainTarget::DeadLetter, self.env.now()).await?.rows
@@ -89,6 +94,8 @@ impl Mover<'_> {
         let api::Drain { generation: from, after, dry_run, .. } = *self.request;
         let mut report = DrainReport::default();
         if after.is_none() {
+            // A timer is a future run that a flow has scheduled. It has no journal, so it only needs its entry point. A
+            // real drain moves a bounded number in each pass, whereas a dry run has to count them all at once.
             let limit = if dry_run { usize::MAX } else { DRAIN_ROWS_MAX };
             let timers = store.work().check_timers(pack, from, &self.entry_points, limit).await?;
             report.failing = timers.failing;
@@ -100,6 +107,7 @@ impl Mover<'_> {
         }
         let deadline = env.clock.monotonic() + CHECK_TIME_MAX;
         let positions = store.work().unfinished_positions(pack, from, after, CHECKED_RUNS_MAX).await?;
+        // Only a full page can be followed by more runs.
         report.next = positions.get(CHECKED_RUNS_MAX - 1).copied();
         for batch in positions.chunks(CONCURRENT_RUNS) {
             for verdict in try_join_all(batch.iter().map(|&position| self.move_run(position))).await? {
@@ -125,7 +133,8 @@ impl Mover<'_> {
         let Some(mut run) = self.read_run(position).await? else { return Ok(Verdict::Unknown) };
         let mut verdict = if run.is_unfinished_on(from) { self.try_move(&run).await? } else { Verdict::Busy };
         // A run that has ended during its check must not be reported as staying behind. If it has continued in a
-        // successor, that successor is checked instead.
+        // successor, which is a new execution with an empty journal, `pause_chain` below finds that one to check
+        // instead.
         if matches!(verdict, Verdict::WouldRepeat(_) | Verdict::Fails(_))
             && !self.read_run(position).await?.is_some_and(|run| run.is_unfinished_on(from))
         {
@@ -160,8 +169,12 @@ impl Mover<'_> {
         }
         let mut forecast = DrainForecast::Continues { keep: None, repeated: None };
         if run.has_steps() {
+            // With `same_writes`, the operator declares that a request to the same target counts as the recorded one,
+            // even if the new code has changed its headers, query or body.
             forecast = self.runner.forecast_drain(&self.flow, run, same_writes).await?;
         }
+        // `keep` is the part of the journal that the new code matches, unless that is all of it. The rest is discarded,
+        // and `repeated` is a write in it that the run could then make again.
         let (keep, repeated) = match forecast {
             DrainForecast::Unknown => return Ok(Verdict::Unknown),
             DrainForecast::Fails(conflict) => return Ok(Verdict::Fails(conflict)),

@@ -5,6 +5,10 @@
 //! and `rehearsal` predicts what a replay or a drain would do. Each starts from a *recording*, which is the stored
 //! input of the original run.
 //!
+//! A *generation* is an installed version of a pack. A *replay* is an operator's request to execute a finished run
+//! again, and a *drain* moves unfinished runs to another generation. Both are rehearsed, because either could repeat a
+//! write.
+//!
 //! Invariants:
 //! - A dry run has no side effects: nothing is stored or sent, and guest logs are discarded. Guests are pure functions,
 //!   so running them again is safe.
@@ -44,7 +48,7 @@ const REHEARSALS_MAX: usize = 2;
 pub struct DryRunner {
     pub(super) store: Store,
     pub(super) resources: Arc<ResourceCache>,
-    /// Supplies base URLs. A dry run makes no calls.
+    /// Supplies the base URLs by which a step's absolute URL is matched to a destination. A dry run makes no calls.
     pub(super) transport: Arc<dyn ReadTransport>,
     pub(super) env: Env,
     pub(super) guest_runtime: Handle,

@@ -10,7 +10,8 @@ use forebay_store::{ErasureRound, Store};
 
 /// Interval at which a host looks for an erasure that another has left unfinished, or retries after a failure.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Pause while an erasure waits for attempts, shard owners or the object store.
+/// Pause while an erasure waits for others, such as a request of an erased run that is still in flight, the host that
+/// delivers its messages, or the object store that has its large responses.
 const WAIT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs until the task is aborted.
@@ -20,7 +21,8 @@ pub(super) async fn run(store: Store) {
             () = store.retention().erasure_begun() => {}
             () = store.pause(POLL_INTERVAL) => {}
         }
-        // Nothing is deleted while an operator examines a database that has gone back in time (REW-8).
+        // After the database was restored or has lost commits, an operator can hold all work in order to examine it.
+        // Nothing is deleted during such a hold (REW-8).
         while !store.tenants().directory().is_on_hold() {
             match store.retention().advance_erasures().await {
                 Ok(ErasureRound::Progressed) => {}

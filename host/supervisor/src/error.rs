@@ -1,4 +1,5 @@
-//! The error of the operations that an operator asks for.
+//! The error of the operations that an operator asks for, such as installing a pack or activating a *generation*, which
+//! is an installed version of one.
 
 use forebay_admission::RouteConflict;
 use forebay_store::StoreError;
@@ -10,7 +11,8 @@ pub enum RolloutError {
     /// The pack is invalid or cannot be served.
     #[error("{0}")]
     Rejected(String),
-    /// The generation has SQL statements that need an admin's approval. The message shows them.
+    /// The generation has SQL statements that need an admin's approval before they may run on the operator's database.
+    /// The message shows them.
     #[error("{0}")]
     Unapproved(String),
     /// The pack or generation does not exist.
@@ -19,7 +21,8 @@ pub enum RolloutError {
     /// The operation conflicts with the pack's current state.
     #[error("{0}")]
     Conflict(String),
-    /// No [`UploadPermit`](crate::UploadPermit) became available in time.
+    /// No [`UploadPermit`](crate::UploadPermit) became available in time. These limit how many such operations run at
+    /// once.
     #[error("other installs, previews or verifications have taken too long: retry when they have finished")]
     Busy,
     /// A compilation was interrupted, through no fault of the pack.

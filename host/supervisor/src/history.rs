@@ -43,6 +43,7 @@ impl Recorder {
                 let wait =
                     Duration::from_millis(COLLECT_INTERVAL_MS - now.as_millis().unsigned_abs() % COLLECT_INTERVAL_MS);
                 is_last = stop.run_until_cancelled(env::sleep(wait)).await.is_none();
+                // The chart of an hour has intervals of a minute, so this is the minute in which the wait began.
                 self.collect(HistoryRange::Hour.align(now));
                 if let Err(error) = self.flush().await {
                     tracing::debug!(%error, "failed to store traffic history");
@@ -71,6 +72,8 @@ impl Recorder {
     async fn flush(&mut self) -> Result<(), StoreError> {
         while let Some((minute, counts)) = self.pending.pop_first() {
             let result = self.store.history().add(minute, counts.clone()).await;
+            // These errors are transient, and nothing was written. After an unconfirmed commit, a retry might count
+            // twice.
             if matches!(result, Err(StoreError::Busy { .. } | StoreError::Unavailable(_))) {
                 self.pending.insert(minute, counts);
             }

@@ -130,7 +130,8 @@ pub fn describe() {
 pub struct SuperviseOptions {
     /// Tenants that this host serves.
     pub tenants: TenantDirectory,
-    /// Data directory. It is monitored for free disk space, and records the configured forwards.
+    /// Data directory. It is monitored for free disk space. It also records this host's *forwards*, the packs without
+    /// code that its configuration defines, so that the next start can deactivate those that were removed.
     pub directory: PathBuf,
     /// Claim scheduler options.
     pub claim: ClaimOptions,
@@ -145,7 +146,8 @@ pub struct SuperviseOptions {
     pub stall_timeout: Duration,
     /// Grace period for running executions at shutdown. Work items still running afterwards are released.
     pub drain_timeout: Duration,
-    /// Base of the routes' URLs in the input of a connection's flows. Without it, they get none.
+    /// Base of the webhook URLs that a flow is given when a tenant connects to a provider, so that it can register them
+    /// there. Without it, the flow gets none.
     pub connection_base: Option<String>,
 }
 
@@ -168,9 +170,9 @@ impl Default for SuperviseOptions {
 /// Dependencies of a [`Supervisor`].
 #[derive(Clone)]
 pub struct SupervisorDeps {
-    /// Source of the seed keys, and of each tenant's settings and subscribers.
+    /// Source of the keys from which runs derive their random values, and of each tenant's settings and subscribers.
     pub resources: Arc<ResourceCache>,
-    /// The connections whose flows to run.
+    /// The tenants' connections to providers. Packs can have flows that run when one is made or removed.
     pub credentials: Arc<Credentials>,
     /// Database handle.
     pub store: Store,
@@ -182,13 +184,15 @@ pub struct SupervisorDeps {
     pub routes: RouteTable,
     /// Clock and source of randomness.
     pub env: Env,
-    /// Client that performs the readers' outbound calls.
+    /// Client for the bulk lookups that packs make before their flows start.
     pub caller: Arc<dyn ReadTransport>,
     /// Where runs stay while they wait for steps.
     pub residents: Residents,
-    /// The lanes that may admit steps at once.
+    /// The queues of outgoing requests. An executor asks them whether a flow's request may be sent without being
+    /// queued.
     pub lanes: StepLanes,
-    /// Where an activation prepares SQL statements. `None` in tests that have no publisher.
+    /// The SQL destinations, on which an activation checks the pack's statements. `None` in tests that have no
+    /// publisher.
     pub databases: Option<Databases>,
     /// Dedicated Tokio runtime for guests, so that CPU-bound guests cannot starve other tasks.
     pub guest_runtime: Handle,
@@ -233,10 +237,12 @@ struct Shared {
     dry_runner: DryRunner,
     /// Notified to run a tick before the reconcile interval elapses.
     wakeup: Notify,
-    /// The number of batches of ticks that have been handled, for the [`Watchdog`].
+    /// The number of batches of schedules' ticks that have been handled. These are unrelated to the supervisor's own
+    /// tick. The [`Watchdog`] reads it to see whether the schedules make progress.
     tick_batches: Arc<AtomicU64>,
     /// Notified to replace the [`ScheduleRunner`] with one that remembers nothing.
     restart_schedules: Notify,
+    /// Repairs ordering lanes, the queues of runs that execute one after another, if their first run is not claimable.
     sweeper: Sweeper,
     probes: PressureProbes,
     state: Mutex<State>,
@@ -279,6 +285,7 @@ impl Supervisor {
         tasks.track(env::spawn("generations", Arc::clone(reconciler).follow_work()));
         tasks.track(env::spawn("erasure", erasure::run(deps.store.clone())));
         tasks.track(env::spawn("schedules", supervisor.clone().run_schedules()));
+        // This ends the outstanding steps and children of runs that have ended, if they were too many for one commit.
         tasks.track(env::spawn("wind-down", wind_down::run(deps.store.clone(), deps.env.clone())));
         let runner = ConnectionRunner::new(
             deps.store.clone(),
@@ -349,6 +356,9 @@ impl Supervisor {
 
     /// Activates the generations that were staged at startup, in order. Waits out store outages, but never overrides an
     /// activation that happened in the meantime.
+    ///
+    /// A new pack file is *staged* if its pack already has an active generation, which keeps serving until the new one
+    /// has compiled.
     async fn activate_staged(self, staged: Vec<Staged>) {
         for staged in staged {
             let generation = generation_label(&staged.pack, staged.number);
@@ -450,6 +460,8 @@ impl Supervisor {
         self.record_stale_rows().await;
         probe("check for removed packs", pools.stop_removed()).await;
         probe("lane sweep", sweeper.tick(store)).await;
+        // While a pack is being migrated from a *legacy worker*, a program that polls an inbox table, that worker may
+        // be the only one to process its events. Recording what it has completed lets retention delete those events.
         for pack in pools.preconditions().legacy_packs() {
             probe("recording of legacy completions", store.cutover().record_legacy_completions(&pack, env)).await;
         }
@@ -472,7 +484,9 @@ impl Supervisor {
         }
     }
 
-    /// Checks the pools' preconditions. Schedules another tick at once if the coverage scan is incomplete.
+    /// Checks the pools' preconditions: the schema, the database privileges, and *coverage*, which means that every
+    /// Event has a queue row. Coverage is scanned in batches and pools wait for it, so an incomplete scan schedules
+    /// another tick at once.
     async fn check_preconditions(&self) {
         self.shared.pools.check_preconditions().await;
         if self.shared.pools.preconditions().has_pending_scan() {
@@ -583,6 +597,8 @@ impl Supervisor {
     }
 }
 
+// `patrol::run` calls `round` after each pause. While the supervisor is settled, it calls `idle_round` instead until
+// the returned time, so that an idle host makes almost no queries.
 impl Patrol for Supervisor {
     async fn pause(&self) -> Wakeup {
         tokio::select! {

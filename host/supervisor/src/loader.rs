@@ -50,6 +50,7 @@ impl Loader {
             return Err(RolloutError::Rejected("generation not found in the store".to_owned()));
         };
         let manifest = Arc::new(parse_manifest(&generation.manifest)?);
+        // A pack that only forwards webhooks has no code to compile, because the host implements its flow.
         let is_cached = manifest.forward.is_some() || self.guests.is_compiled(&generation.component_digest);
         let permits = if is_cached { &self.cached_loads } else { &self.compiling_loads };
         let _permit = permits.acquire().await.expect("the semaphore is never closed");
@@ -57,7 +58,8 @@ impl Loader {
         Ok(self.guests.load(generation.number, manifest, component).await?)
     }
 
-    /// Loads a pack file that is not installed. The caller's upload permit bounds concurrency.
+    /// Loads a pack file that is not installed. This takes no permit here, because the caller has one that limits
+    /// concurrent uploads.
     pub(super) async fn load_file(&self, file: &PackFile) -> Result<Arc<LoadedGeneration>, GenerationError> {
         self.guests.load(UNNUMBERED, Arc::new(file.manifest.clone()), file.component.clone()).await
     }

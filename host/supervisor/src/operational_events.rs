@@ -5,9 +5,12 @@
 //! committed. Once per interval, every host adds the lasting conditions that it sees, such as an open circuit breaker,
 //! and offers a report of all pending incidents, with one message per kind. The store accepts one report per interval.
 //!
+//! A *lane* is one tenant's queue of messages to one destination. A *rewind* is the loss of the database's latest
+//! commits, as after a restore.
+//!
 //! Invariants:
 //! - Problems with delivering operational events cause no further ones (OBS-7).
-//! - A body contains only the host's own IDs, configured names and counts (A13).
+//! - A body contains only the host's own IDs, configured names and counts, and never a provider's data (A13).
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -71,6 +74,8 @@ impl OperationalEvents {
         }
         let rewinds = self.store.rewinds().list().await?.items;
         let now = self.env.now();
+        // Reporting a problem of the lane that carries these reports would only add to it. The incidents are sorted by
+        // kind, so each chunk below becomes one message.
         let mut incidents: Vec<_> = pending.incidents.iter().filter(|(key, _)| !self.is_own(key)).collect();
         let messages =
             incidents.chunk_by_mut(|a, b| a.0.kind == b.0.kind).map(|kind| self.message(kind, &rewinds, now)).collect();
@@ -81,11 +86,13 @@ impl OperationalEvents {
 
     /// Returns the destinations that this host has stopped delivering to, unless an operator asked for that.
     async fn stopped_deliveries(&self) -> Result<Vec<IncidentKey>, StoreError> {
+        // A gate says whether a lane may send. The host pauses it by itself when the destination answers `410 Gone`.
         let gone = self.store.destinations().gates().await?.into_iter().filter(|gate| gate.gone);
         let gone: BTreeSet<_> = gone.filter_map(|gate| Some((gate.tenant?, gate.destination))).collect();
         let mut keys = Vec::new();
         for lane in self.timeline.inspect().await.into_iter().flat_map(|(_, lanes)| lanes) {
-            // A tenant's first messages can reach a shard just before its new destination does.
+            // `Capability` means that this host does not know how to call the destination. That is not reported for one
+            // that a tenant owns, because the tenant's first messages can arrive just before this host has loaded it.
             let is_unknown = lane.blocked_by == Some(BlockReason::Capability) && !lane.destination.is_owned();
             let endpoint = (lane.tenant, lane.destination);
             if lane.pending > 0 && (is_unknown || gone.contains(&endpoint)) {
@@ -122,6 +129,7 @@ impl OperationalEvents {
 
     /// Returns `true` if the incident concerns the lane that carries operational events.
     fn is_own(&self, key: &IncidentKey) -> bool {
+        // The subject of these two kinds is not a destination, even if it happens to have the same name.
         !matches!(key.kind, IncidentKind::LostAuthorization | IncidentKind::Quota)
             && key.tenant == self.options.tenant.as_str()
             && key.subject == self.options.destination.as_str()

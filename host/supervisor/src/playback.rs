@@ -1,7 +1,11 @@
 //! Answers the steps of a previewed flow from the journal of a past run, so that `preview` can run new code without
 //! calling a provider.
 //!
-//! Unlike in a journal replay, the flow may start other steps than the past run did. Each step gets the recorded
+//! A *step* is an operation that the host carries out for a flow, such as a request or a sleep, and the *journal* is
+//! the stored list of a run's steps with their outcomes. A flow's *timer* is a timeout in its own code, with which it
+//! awaits other steps. It is recorded as a step only if it fires.
+//!
+//! The flow may start other steps than the past run did, because its code has changed. Each step gets the recorded
 //! outcome of the identical operation, or else of one with the same *target*: the same kind, destination, method and
 //! path. A changed body, header, query, key or duration therefore does not hide the rest of the flow.
 //!
@@ -34,7 +38,7 @@ const REPORTED_STEPS_MAX: usize = 32;
 /// A report ends with the step that makes its requests reach this size.
 const REPORTED_BYTES_MAX: u64 = 256 << 10;
 
-/// The result of a step that its flow has given up.
+/// The result of a step that its flow has given up, such as a wait that has lost a race, or an aborted request.
 const WITHDRAWN: StepResult = StepResult::Error(StepErrorKind::Withdrawn);
 
 /// The position of an outcome that the past run never received. It sorts after all that were received.
@@ -47,7 +51,8 @@ pub(super) struct Playback<'a> {
     started_at: Timestamp,
     is_cancelled: bool,
     steps: Vec<RecordedStep>,
-    /// When its timers fired. No others do.
+    /// When the past run's timers fired. A timer of the previewed flow fires only at these points, since no real time
+    /// passes.
     timers: Vec<Arrival>,
 }
 
@@ -134,7 +139,8 @@ impl<'a> Playback<'a> {
                 if let (StepKind::Timer, Some(Reception { position, at, .. })) = (entry.kind, reception) {
                     timers.push(Arrival { position, at, number: entry.number });
                 }
-                // A run that was cancelled by force never saw the outcomes that it had not received by then.
+                // A forced cancellation ends a run without telling its flow. Outcomes that the flow had not received by
+                // then were never seen, so the previewed flow must not get them either.
                 let end = if recording.was_forced && reception.is_none() { None } else { entry.finished };
                 let finished = end.as_ref().and_then(|end| {
                     let result = end.outcome.as_ref().map(StepResult::from).or(end.status.map(StepResult::Status))?;
@@ -166,6 +172,8 @@ impl<'a> Playback<'a> {
             if let retry @ Ok(RunOutcome::RetryStep { .. }) = run.outcome() {
                 break retry;
             }
+            // This stores nothing. It passes each new step to the closure, whose `true` keeps the step outstanding
+            // until `run.finish` is called below.
             let commit = run.commit(&journal, now, |step, _| {
                 let digest = step.operation.digest();
                 let Answer { result, pending } = self.answer(step, unused.take(&step.operation, digest));
@@ -178,6 +186,8 @@ impl<'a> Playback<'a> {
                 break run.outcome();
             }
             let mut can_continue = update.can_continue;
+            // Effects are what the store would do in this commit. Only giving up a step matters here, because its
+            // outcome must no longer be delivered. An aborted request also ends at once, so the flow can go on.
             for effect in update.effects {
                 let (Effect::Withdraw(number) | Effect::Abort(number)) = effect else { continue };
                 withdrawn.insert(number);
@@ -223,7 +233,8 @@ impl<'a> Playback<'a> {
         if step.operation.kind() == StepKind::Timer || own == Some(WITHDRAWN) {
             return Answer { result: own, pending: None };
         }
-        // A URL that this manifest does not cover is refused, even if the past run got a response.
+        // The host refuses a request to a URL that the previewed pack's manifest does not allow. That refusal stands
+        // even if the past run got a response.
         let is_refused = step.operation.request().is_some() && own.is_some();
         if let Some(index) = recorded {
             let recorded_result = self.steps[index].finished.map(|(result, _)| result);
@@ -340,6 +351,8 @@ impl From<Played> for api::Outcome {
 }
 
 /// Returns the outcome of a sleep or of a detached child that the past run did not have, and its time.
+///
+/// A *detached* child is a run that the flow starts without waiting for it, so its outcome is only the child's ID.
 fn unrecorded_outcome(step: &Step) -> Option<(StepOutcome, Timestamp)> {
     match (&step.operation, step.child()) {
         (Operation::Sleep(due), _) => Some((timer_outcome(StepKind::Sleep), due.at(step.started_at))),

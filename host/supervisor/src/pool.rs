@@ -102,7 +102,8 @@ impl Pool {
         }
     }
 
-    /// Returns a critical finding if a task of the pool has died, or if it has made no progress for `stall_timeout`.
+    /// Returns a critical finding, which makes the host unready, if a task of the pool has died or if the pool has made
+    /// no progress for `stall_timeout`.
     ///
     /// An idle pool records progress whenever it finds the queue empty, which happens at least once per poll interval.
     /// A stall therefore means that work is not being processed or that the queue cannot be polled.
@@ -132,6 +133,7 @@ impl Pool {
         // expiry.
         let _ = self.scheduler.await;
         self.executors.drain(timeout).await;
+        // Leases are renewed until here, or another host could claim a run that is still executing.
         self.stop_renewing.cancel();
         let _ = self.renewer.await;
     }

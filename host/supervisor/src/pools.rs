@@ -3,6 +3,9 @@
 //! The reconciler says which packs need a pool, and the supervisor's tick runs the checks in `preconditions`. A pool
 //! starts once those checks have passed. It stops if one of them confirms a *gap*, such as a missing table or
 //! privilege, or an Event without a run. Problems are reported as *findings*, which the readiness endpoint shows.
+//!
+//! A *generation* is an installed version of a pack. One pool serves all generations of its pack, and can execute the
+//! runs of those that are *loaded*, which means that their compiled code is in this host's memory.
 
 use forebay_store::StoreError;
 use parking_lot::Mutex;
@@ -45,7 +48,8 @@ struct State {
     /// The packs that are active or have unfinished work.
     serving: BTreeSet<PackName>,
     pools: BTreeMap<PackName, Pool>,
-    /// Pools that were stopped by a confirmed gap and are still draining.
+    /// Pools that were stopped and are still draining. Their packs get no new pool until then, so that a pack never has
+    /// two schedulers on one host.
     stopping: BTreeMap<PackName, JoinHandle<()>>,
     /// Most recent measurement of resource pressure.
     pressure: HostPressure,
@@ -76,7 +80,10 @@ impl Pools {
         self.apply_verdicts();
     }
 
-    /// Starts the pools of `packs`, whether or not their code is loaded (SCH-3).
+    /// Starts the pools of `packs`, whether or not their code is loaded.
+    ///
+    /// Code is loaded and unloaded as work comes and goes, but the contents of a queue must never start or stop its
+    /// scheduler (SCH-3).
     pub(super) fn serve(&self, packs: BTreeSet<PackName>) {
         self.state.lock().serving = packs;
         self.apply_verdicts();
@@ -99,7 +106,8 @@ impl Pools {
         }
     }
 
-    /// Wakes the pack's pool after a change that the queue does not signal, or starts one if its preconditions are met.
+    /// Wakes the pack's pool, or starts one if its preconditions are met. This is called when a generation has been
+    /// loaded, which makes its runs claimable without any write to the queue.
     pub(super) fn wake_or_start(&self, pack: &PackName) {
         if let Some(pool) = self.state.lock().pools.get(pack) {
             return pool.handle.wake();
@@ -117,7 +125,10 @@ impl Pools {
         }
     }
 
-    /// Submits a manual claim to the pack's pool and waits for the result.
+    /// Asks the pack's pool to claim the run `id` ahead of its queue, on an operator's request, and waits for the
+    /// result.
+    ///
+    /// Returns `None` if the pack has no pool here, or too many such requests are pending.
     pub(super) async fn run_next(
         &self,
         pack: &PackName,
@@ -180,6 +191,8 @@ impl Pools {
         for pack in running {
             match self.preconditions.verdict(&pack) {
                 Verdict::Met | Verdict::Undecided => continue,
+                // An operator has given the pack's events to legacy workers, external programs that poll the database
+                // for them. The pool has to stop, but that is no fault.
                 Verdict::Legacy => tracing::info!(%pack, "pack is in legacy mode; stopping executor pool"),
                 Verdict::Failed(gap) => {
                     tracing::error!(%pack, reason = %gap, "precondition failed; stopping executor pool");

@@ -1,8 +1,9 @@
 //! The checks that decide whether a pack's executor pool may run. The supervisor repeats them on every tick.
 //!
 //! A pool starts only after the schema, this host's database privileges, its claim service and the pack's *coverage*
-//! have been confirmed. Coverage means that every Event has a WorkItem, without which it would never be processed. A
-//! check that confirms a problem, called a *gap*, stops the pool. An inconclusive check changes nothing.
+//! have been confirmed. Coverage means that every Event (a stored input, such as a webhook) has a WorkItem (its row in
+//! the queue), without which it would never be processed. A check that confirms a problem, called a *gap*, stops the
+//! pool. An inconclusive check changes nothing.
 //!
 //! | check result | running pool | pack without a pool |
 //! |---|---|---|
@@ -65,6 +66,8 @@ pub(super) enum Verdict {
 impl Preconditions {
     /// Runs the store checks and records their conclusive results.
     pub(super) async fn check(&self, store: &Store, service: &WorkItemService) {
+        // The service through which pools claim can be replaced by a custom one. One that ignores the requested work
+        // types could hand the executors a kind of WorkItem that they cannot run (RDY-1).
         if !service.honors_work_types() {
             let finding = Finding::critical("capability", "the claim service does not honour work types");
             self.state.lock().claims = ClaimCheck::Failed(finding.with_remedy("use one that does"));
@@ -90,6 +93,7 @@ impl Preconditions {
                 }
                 Err(_) => {
                     tracing::debug!("event coverage scan timed out");
+                    // The next scan covers half as many rows, so that a slow database still makes progress.
                     self.state.lock().coverage.reduce_window();
                     break;
                 }
@@ -110,12 +114,13 @@ impl Preconditions {
         match (state.coverage.gap(pack), &state.claims) {
             (Some(gap), _) => Verdict::Failed(gap),
             (None, _) if is_legacy == Some(true) => Verdict::Legacy,
+            // No pool starts before the legacy packs are known, because this pack may be one of them.
             (None, ClaimCheck::Passed) if state.coverage.is_complete() && is_legacy.is_some() => Verdict::Met,
             (None, _) => Verdict::Undecided,
         }
     }
 
-    /// Returns the packs that were in `legacy` mode at the last check.
+    /// Returns the packs whose Events went to legacy workers at the last check.
     pub(super) fn legacy_packs(&self) -> Vec<PackName> {
         self.state.lock().legacy_packs.clone().unwrap_or_default()
     }
@@ -131,7 +136,10 @@ impl Preconditions {
         claims.into_iter().chain(coverage).collect()
     }
 
-    /// Returns `true` if all checks have passed, and no pack has legacy workers, whose writes the hosts would not notice.
+    /// Returns `true` if the supervisor may skip these checks while no host writes to the database.
+    ///
+    /// All checks must have passed. No pack may have legacy workers either, because the hosts would not notice their
+    /// writes.
     pub(super) fn are_settled(&self) -> bool {
         let state = self.state.lock();
         matches!(state.claims, ClaimCheck::Passed)

@@ -1,4 +1,5 @@
 //! Previews a generation: shows an operator how new code would have handled recent events, before it is activated.
+//! A *generation* is an installed version of a pack.
 //!
 //! Each past run is executed twice, by the *candidate* generation and by a *baseline*, and their steps and outcomes are
 //! compared. Steps are answered from the past run's journal (see `playback`), so nothing is sent or stored. The number
@@ -33,7 +34,7 @@ const CONCURRENT_FLOWS_MAX: usize = 2;
 pub enum PreviewBaseline {
     /// The active generation.
     Active,
-    /// The generation that admitted each event.
+    /// The generation that was active when each event was stored.
     Recorded,
     /// A specific generation.
     Generation(GenerationNumber),
@@ -99,7 +100,7 @@ impl DryRunner {
         let mut baselines = GenerationCache::new(self);
         while let Some(page) = events.next_page().await? {
             let mut pairs = Vec::with_capacity(page.len());
-            // A signal has no flow.
+            // A signal is an event that only ends the wait of another run. It starts no flow that could be compared.
             for detail in page.into_iter().filter(|detail| detail.signal.is_none()) {
                 let number = baseline.unwrap_or(detail.event.generation);
                 pairs.push((baselines.get((pack.clone(), number)).await?, detail));
@@ -157,7 +158,8 @@ impl DryRunner {
         Ok(())
     }
 
-    /// Runs an event, and then the timers that it has fired, up to the first difference.
+    /// Compares the runs of an event, up to the first difference. These are its own run, and those of the timers that
+    /// its flow has set.
     async fn compare(
         &self,
         baseline: &Arc<LoadedGeneration>,
@@ -167,12 +169,14 @@ impl DryRunner {
         let mut comparison = Comparison::default();
         let event = &detail.event;
         for item in &detail.work_items {
+            // An operator has executed this run again. That replay is in the list too, and is compared instead.
             if item.replayed_at.is_some() {
                 continue;
             }
             let recording = Recording::load(&self.store, &self.resources, event, item, self.env.now()).await?;
             let Some(mut recording) = recording else { continue };
-            // The output could reveal random values that the real run has yet to use (RND-3).
+            // A flow's random values derive from a secret seed. If the real run can still draw more of them, the
+            // preview's output could reveal those in advance, so it runs with a seed that is no secret (RND-3).
             if !Recording::is_seed_spent(item, &detail.work_items) {
                 recording.conceal_seed();
             }
@@ -180,6 +184,7 @@ impl DryRunner {
             let mut before = self.play(baseline, &recording, &playback, 0, &mut comparison.before).await?;
             let mut after = self.play(candidate, &recording, &playback, 0, &mut comparison.after).await?;
             let step = before.first_different_step(&after);
+            // If the past run was cancelled, neither flow may reach an output. How each one stops is no difference.
             let are_cancelled = before.was_stopped() && after.was_stopped();
             if step.is_none() && (before.outcome == after.outcome || are_cancelled) {
                 continue;

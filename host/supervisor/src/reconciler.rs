@@ -2,7 +2,7 @@
 //!
 //! A generation is an installed version of a pack, and is *loaded* while its compiled code is in memory. Active
 //! generations have their routes open, and every pack that is active or has unfinished work has a pool. Code is loaded
-//! only while `demand` requires it.
+//! only while it has work or is likely to get some, which `demand` decides.
 //!
 //! The supervisor calls [`Reconciler::reconcile`] on every tick, so an activation on one host reaches all of them.
 //! Between ticks, [`Reconciler::follow_work`] reacts to this host's new work and to *surveys*, the store's summaries of
@@ -126,11 +126,13 @@ impl Reconciler {
     fn adjust(self: &Arc<Self>) {
         let (survey, mut busy) = self.store.surveys().latest();
         busy.extend(demand::with_work(&survey, self.env.now()));
+        // A generation is also busy if an executor has needed it since the last call, whatever the survey says.
         busy.extend(self.generations.take_used());
         let monotonic = self.env.clock.monotonic();
         let mut state = self.state.lock();
         let State { demand, required, awaited, loading, unloadable } = &mut *state;
         *required = demand.required(busy, monotonic);
+        // A failure is remembered, and so reported and not retried, for as long as anything could need the generation.
         unloadable.retain(|key, _| required.contains(key) || demand.is_serving(key));
         for (pack, number) in demand.evict(self.generations.all(), required, self.linger, monotonic) {
             self.generations.remove(&pack, number);
@@ -163,6 +165,7 @@ impl Reconciler {
         self.generations.insert(pack.clone(), number, flow);
         self.clear_load_error(pack, number);
         self.pools.wake_or_start(pack);
+        // Background tasks stop polling while nothing is committed. A load can give them work without a commit.
         self.store.wake_pollers();
     }
 

@@ -52,7 +52,7 @@ impl Recording {
     pub const FIXTURE_BYTES_MAX: u64 = 32 << 20;
 
     /// Loads the inputs of `item`. Returns `None` for a timer that was cancelled, or that retention has deleted, and
-    /// for a run whose journal has been pruned.
+    /// for a run whose journal has been pruned, which means that retention has deleted its steps.
     ///
     /// An item that has neither finished nor suspended has recorded nothing. It gets the current state and settings,
     /// as its next attempt would.
@@ -72,6 +72,7 @@ impl Recording {
         }
         let mut timer = None;
         let was_cancelled = item.status == RunStatus::Cancelled;
+        // This is the run of a timer that a flow has set. The store keeps a timer as a message, called an *action*.
         if item.work_type == WorkType::WorkflowActionApply {
             timer = store.messages().load_actions(&[item.id]).await?.remove(&item.id);
             // A timer that was replaced or cancelled before it ran finishes with an empty output, without its flow.
@@ -83,9 +84,11 @@ impl Recording {
         let head = store.journals().head(item.id).await?;
         let (state, settings) = match head.input.clone() {
             Some(input) => (input.state, input.settings),
+            // A finished run has stored its input if it saw any state or settings, so this one saw none.
             None if matches!(item.state, WorkState::Done | WorkState::Dead) => (None, None),
             None => current_input(store, resources, event, now).await?,
         };
+        // Reads are the data that the host has fetched from a provider for the flow, before it began.
         let reads = if head.readings.is_empty() {
             store.queries().recorded_reads(item.id).await?
         } else {
@@ -96,6 +99,8 @@ impl Recording {
             Some(input) if item.step_count > 0 => input.started_at,
             _ => due_at,
         };
+        // An operator's replay draws the same random values as the run that it repeats, except for those of requests
+        // that an API has rejected. A *redraw* says which values one replay draws anew.
         let redraws = if item.replay_of.is_some() { store.journals().redraws(item.id).await? } else { Vec::new() };
         let key =
             resources.seed_key(item.seed_key).await.map_err(|error| StoreError::Unavailable(error.to_string()))?;
@@ -111,19 +116,27 @@ impl Recording {
             was_cancelled,
             began_at: Some(head.began_at.unwrap_or(started_at)),
         };
+        // A flow that is told of its cancellation ends with an output digest. Without one, it was never told.
         let was_forced = was_cancelled && item.output_sha256.is_none();
         Ok(Some(Self { input, head, started_at, step_count: item.step_count, was_forced }))
     }
 
     /// Returns the recording that an operator's replay would have if it began now and took over the steps before `end`.
     /// Returns `None` if the run has been deleted.
+    ///
+    /// A *replay* is a new execution of a finished run. It reuses the outcomes of the steps that it takes over, but
+    /// sees the current state and settings.
     pub(super) async fn for_replay(self, runner: &DryRunner, end: u32) -> Result<Option<Self>, StoreError> {
         let DryRunner { store, resources, env, .. } = runner;
         let Some(basis) = store.journals().replay_basis(self.input.id, end).await? else { return Ok(None) };
         let (state, settings) = current_input(store, resources, &self.input.event, env.now()).await?;
         let mut input = RunInput { state, settings, attempt: 1, was_cancelled: false, ..self.input };
         input.seed.redraws.push(store.journals().redraw(input.id, env.now(), basis.handled).await?);
+        // `handled` tells the replay which failures the flow has coped with, so that it reuses them instead of sending
+        // those steps again. `last_write` is the last step that it must not repeat.
         let ReplayBasis { handled, last_write } = basis;
+        // Amendments relax the rule that a flow must start exactly its recorded steps. The replay keeps only an
+        // operator's declaration that changed requests count as the recorded ones.
         let amendments =
             Amendments { same_writes_below: self.head.amendments.same_writes_below, ..Amendments::default() };
         let head =
@@ -133,8 +146,8 @@ impl Recording {
 
     /// Returns `true` if `item` has drawn all of its random values, so that its seed predicts nothing (RND-3).
     ///
-    /// `runs` are those of its Event. Replays share the seed, so the last of them decides. A run that has failed, or
-    /// was cancelled or superseded, would go on drawing in a replay.
+    /// `runs` are those of its Event. An operator's replays of a run share its seed, so the last of them decides. A run
+    /// that has failed, was cancelled or was skipped in favour of a later event would go on drawing in a replay.
     pub fn is_seed_spent(item: &Execution, runs: &[Execution]) -> bool {
         let mut last = item;
         while let Some(replay) = runs.iter().find(|run| run.replay_of == Some(last.id)) {
@@ -176,6 +189,8 @@ impl Recording {
                 base_urls.extend(self.base_url(&step, runner));
                 bytes +=
                     RESPONSE_OVERHEAD_BYTES + step.finished.as_ref().map_or(0, |(outcome, _)| outcome_bytes(outcome));
+                // This step records that a timeout in the flow's code has fired. It has no response, so the fixture
+                // gets only its time and its place among the outcomes.
                 if step.operation.kind() == StepKind::Timer {
                     fired_timers.extend(step.reception.map(|reception| (reception.position, reception.at)));
                     continue;
@@ -190,7 +205,10 @@ impl Recording {
         Ok(Some(Scenario { base_urls, ..self.clone().into_scenario(responses, fired_timers) }))
     }
 
-    /// Returns the base URL that a step's absolute URL is below. Without its query, it reveals no more than that URL.
+    /// Returns the base URL of the step's destination, if the step has requested an absolute URL below it. A fixture
+    /// needs it to match that URL to the destination.
+    ///
+    /// The base URL's query may be secret and is left out. The rest reveals no more than the requested URL.
     fn base_url(&self, step: &Step, runner: &DryRunner) -> Option<(DestinationName, String)> {
         let requested = url::parse(step.operation.absolute_url()?).ok()?;
         let destination = step.operation.request()?.destination.clone()?;
@@ -247,7 +265,8 @@ impl Recording {
     }
 }
 
-/// Returns the state of an event's source and its tenant's settings.
+/// Returns the state that the pack keeps for an event's source (the object that the event is about), and its tenant's
+/// settings.
 async fn current_input(
     store: &Store,
     resources: &ResourceCache,

@@ -1,6 +1,10 @@
 //! Predicts what a generation would do with the journal of a run, before an operator replays the run or drains it to
 //! that generation (RPL-6).
 //!
+//! A *generation* is an installed version of a pack, and a *journal* is the list of a run's recorded steps. A *replay*
+//! is a new execution of a finished run, which takes over its steps. A *drain* moves an unfinished run to another
+//! generation. If the new code starts other steps, the drain cuts the journal off where they begin to differ.
+//!
 //! A *rehearsal* runs the flow on the stored steps up to its first commit, and stores nothing. It shows whether the
 //! flow would start other steps than the recorded ones, and so could repeat a *write*: a step that may have taken
 //! effect outside the host. The executor decides that at the same point, so the two agree as long as the state and the
@@ -88,6 +92,7 @@ impl DryRunner {
         for (request, check) in batch.iter().zip(self.store.work().check_replays(batch.clone()).await?) {
             forecasts.push(match check {
                 ReplayCheck::Refused(outcome) => ReplayForecast::Decided(outcome),
+                // A replay is *guarded* if it inherits writes that it must not repeat. Only then does the flow matter.
                 ReplayCheck::Unguarded => ReplayForecast::Clear,
                 ReplayCheck::Guarded(_) if self.env.clock.monotonic() > deadline => ReplayForecast::Unknown,
                 ReplayCheck::Guarded(generation) => self.forecast_replay(request, generation, &mut cache).await?,
@@ -125,7 +130,8 @@ impl DryRunner {
         let keep = match self.rehearse(flow, recording.clone(), ALL_STEPS).await {
             Rehearsal::Proceeds => return Ok(DrainForecast::Continues { keep: None, repeated: None }),
             Rehearsal::Unknown => return Ok(DrainForecast::Unknown),
-            // This is a replay that has not started, and that will discard steps by itself.
+            // Only a replay that has not started gets this result. It discards the inherited steps that do not match by
+            // itself, so the drain need not cut its journal.
             Rehearsal::Repeats(step, _) => {
                 let repeated = self.drain_conflict(flow, &recording, id, step, REPEATED).await?;
                 return Ok(DrainForecast::Continues { keep: None, repeated: Some(repeated) });
@@ -142,11 +148,14 @@ impl DryRunner {
             let what = "differs, and the run is being cancelled";
             return Ok(DrainForecast::Fails(self.drain_conflict(flow, &recording, id, keep.steps, what).await?));
         }
+        // The tail is the steps after `keep`. The drain has to delete them in one transaction, which bounds their size.
         let tail = self.store.journals().tail(id, keep).await?;
         if tail.is_too_long() {
             let what = "differs, and too much follows it";
             return Ok(DrainForecast::Fails(self.drain_conflict(flow, &recording, id, keep.steps, what).await?));
         }
+        // Even a tail without writes can be unsafe to repeat: time has passed, so a sleep or wait could now end in
+        // another way, or win a race that it has lost.
         let what = match tail.first_write {
             None => match self.store.journals().endangered_race(id, keep, self.env.now()).await? {
                 Some(timer) => {
@@ -184,6 +193,7 @@ impl DryRunner {
         let id = recording.input.id;
         let Some(replay) = recording.for_replay(self, end).await? else { return Ok(ReplayForecast::Unknown) };
         Ok(match self.rehearse(flow, replay.clone(), end).await {
+            // The forecast is only about repeated writes. A replay that fails for another reason repeats none.
             Rehearsal::Proceeds | Rehearsal::Diverges(..) | Rehearsal::FallsShort(..) => ReplayForecast::Clear,
             Rehearsal::Unknown => ReplayForecast::Unknown,
             Rehearsal::Repeats(step, _) => {
@@ -195,7 +205,8 @@ impl DryRunner {
 
     /// Returns what `flow` starts in place of the stored `step`, for an operator to see.
     ///
-    /// That step may contain random values which the run has yet to use, so the flow runs with a public seed (RND-3).
+    /// That step may contain secret random values which the real run has yet to use. The flow therefore runs with a
+    /// public seed, from which other values derive (RND-3).
     async fn replacement(
         &self,
         flow: &Arc<LoadedGeneration>,
@@ -251,10 +262,13 @@ impl Rehearsal {
     /// Classifies a flow that has run up to its first commit.
     fn of(run: &Rerun) -> Self {
         let Err(Failure { class, .. }) = run.outcome() else { return Self::Proceeds };
-        // A replay makes its own batch reads, which a rehearsal cannot.
+        // Before a flow begins, the host fetches the data that it asks for. A real replay fetches that anew, but a
+        // rehearsal has only the recorded data, so a rejected read says nothing about the replay.
         if is_inconclusive(class) || class == FailureClass::ReadRejected {
             return Self::Unknown;
         }
+        // The cursor is the flow's position in the journal. `forgotten_write` is a recorded write that the flow has
+        // changed or skipped, and `replaying` is the next recorded step if the flow has not reached them all.
         let Some(cursor) = run.cursor() else { return Self::Proceeds };
         match (class, cursor.forgotten_write(), cursor.replaying()) {
             (FailureClass::RepeatedWrite, Some(step), _) => {
@@ -270,7 +284,8 @@ impl Rehearsal {
     }
 }
 
-/// Describes the write that a replay would repeat because it takes over no step from number `start` on.
+/// Describes the write `step`, which a replay would repeat because the operator has asked it to start over from step
+/// `start`.
 ///
 /// # Errors
 ///

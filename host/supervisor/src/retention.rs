@@ -79,7 +79,8 @@ pub struct RetentionOptions {
     pub audit: Duration,
     /// How long the wall clock must be stable before deletion starts.
     pub start_after: Duration,
-    /// Time from the closing of a generation to its deletion. It must outlast any transaction.
+    /// Time from the closing of a generation to its deletion. An unused generation (installed version of a pack) is
+    /// first *closed* to new work. The time must outlast any transaction that may still be adding work to it.
     pub grace: Duration,
 }
 
@@ -101,8 +102,10 @@ struct State {
     /// The stages that the pass has yet to complete. Empty between passes.
     stages: VecDeque<Stage>,
     pace: Pace,
-    /// The store's count of webhooks and sends after the last page.
+    /// The store's count of webhooks and sends after the last page. If it has changed by the next, intake is busy and
+    /// retention pauses for longer.
     intake_count: u64,
+    /// The closed generations that are waiting out `grace` before they are deleted.
     closed: ClosedGenerations,
     effort: Effort,
     /// Monotonic time at which the next pass starts.
@@ -175,6 +178,7 @@ impl RetentionTask {
                 () = stop.cancelled() => return,
                 pause = self.tick() => pause,
             };
+            // A long pause is cut short, so that `tick` notices a clock jump or a requested pass.
             if self.progress().phase != RetentionPhase::Deleting {
                 pause = pause.min(CLOCK_CHECK_INTERVAL);
             }
@@ -301,6 +305,7 @@ impl RetentionTask {
             }
             state.pass = RetentionPass::default();
             state.effort = Effort { started_at: monotonic, ..Effort::default() };
+            // The live hosts divide the rows between them, so that they do not compete for the same locks.
             state.stages = Stage::all(self.policy(), self.store.retention().host_share());
         }
         NextPage::Due { stage: state.stages[0], limit: state.pace.limit }
@@ -349,6 +354,7 @@ impl RetentionTask {
     fn complete_pass(&self) -> Duration {
         let mut state = self.state.lock();
         let mut interval = PASS_INTERVAL_MAX;
+        // The next pass comes sooner if this one has found work, or if a closed generation still has to be deleted.
         if state.effort.has_deleted || !state.closed.is_empty() {
             interval = (state.effort.futile_time * FUTILE_TIME_FACTOR).clamp(PASS_INTERVAL_MIN, PASS_INTERVAL_MAX);
         }
@@ -397,6 +403,7 @@ impl State {
                 tracing::warn!("wall clock jumped; pausing retention until it is stable");
             }
             self.stable_since = monotonic;
+            // The jump may have made rows expire, so a pass starts as soon as the clock is stable.
             self.is_requested = true;
         }
         self.clocks = Some((wall, monotonic));

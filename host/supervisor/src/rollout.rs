@@ -7,10 +7,12 @@
 //! Invariants:
 //! - A pack is validated, compiled and test-loaded before it is stored, and a generation is loaded before it is
 //!   activated. A rejected rollout changes nothing, so the current generation keeps serving.
-//! - Runs are moved only to a generation whose SQL statements are approved. An activation also prepares them.
+//! - A pack can declare SQL statements, which run with the login of one of the operator's databases. Runs are moved
+//!   only to a generation whose statements an admin has approved. An activation also has the databases prepare them,
+//!   which finds errors early.
 //! - Pack files are read, validated and compiled off the serving path, with bounded concurrency.
-//! - Operations are idempotent: reinstalling a file returns its existing number, and activating the active generation only
-//!   moves the runs that have become able to.
+//! - Operations are idempotent: reinstalling a file returns its existing number. Activating the active generation again
+//!   only repeats the last stage of an activation, which moves the runs that have not started to it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -111,7 +113,10 @@ impl Rollouts {
         let PackFile { manifest, manifest_text, component, digest } = file;
         let pack = manifest.name.clone();
         let now = self.env.now();
+        // Statements that are approved in another generation of the pack need no second approval.
         let statements = self.statements.inherit(&manifest).await?;
+        // The entry points describe the rules by which the pack's events are keyed and ordered. The store later
+        // compares them to decide whether a queued run can safely move to another generation.
         let stored = StoredManifest { text: manifest_text, entry_points: EntryPoints::of(&manifest), statements };
         let installed = self.store.packs().install(&pack, digest, stored, component, mode, now).await?;
         tracing::info!(generation = %generation_label(&pack, installed.number), new = installed.is_new, "generation installed");
@@ -235,7 +240,8 @@ impl Rollouts {
         self.finish_switch(pack.clone(), None, result).await
     }
 
-    /// Closes all generations of a pack. Retention deletes them with their last runs, and then the pack's records.
+    /// Closes all generations of a pack, so that they take no new work. Retention deletes them with their last runs,
+    /// and then the data that the pack has stored.
     ///
     /// # Errors
     ///
@@ -265,7 +271,7 @@ impl Rollouts {
         self.store.packs().activate(pack, None, None, UnstartedRuns::Keep, self.env.now()).await.map(drop)
     }
 
-    /// Moves a generation's pending work to another generation of the pack or, if the request names none, dead-letters it.
+    /// Moves a generation's pending work to another generation of the pack or, if the request names none, fails it.
     ///
     /// # Errors
     ///
@@ -285,6 +291,7 @@ impl Rollouts {
                 return Err(RolloutError::Conflict("a generation cannot be drained to itself".to_owned()));
             }
             if !request.dry_run {
+                // Retention deletes unused generations, and the target may be one until the first run has moved to it.
                 self.store.packs().keep(pack, to, self.env.now()).await?;
             }
             let target = require_generation(&self.store, pack, to).await?;

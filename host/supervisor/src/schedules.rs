@@ -45,7 +45,8 @@ pub(super) struct ScheduleRunner {
     tenants: HashMap<TenantName, Progress>,
     /// When each tenant has to be looked at next. One whose schedules do not tick is left out until it changes.
     agenda: BTreeSet<(Timestamp, TenantName)>,
-    /// What the agenda is based on: the generations, the time, and the revisions of the tenants and of their resources.
+    /// What the agenda is based on: the active generations (installed versions of packs), the time, and the revisions
+    /// of the tenants and of their *resources*, which include their overrides and connections.
     generations: Vec<(PackName, GenerationNumber)>,
     polled_at: Timestamp,
     tenant_revision: u64,
@@ -69,6 +70,8 @@ struct TickTimes {
 }
 
 /// Caches [`TickTimes`] by cadence and delay. Most tenants share them, and evaluating a cron expression is slow.
+///
+/// The delay is a fixed offset of one tenant's ticks, which keeps all tenants from starting at once.
 type Times = HashMap<(Cadence, Duration), TickTimes>;
 
 /// A tick of one tenant's schedule.
@@ -76,6 +79,8 @@ type Times = HashMap<(Cadence, Duration), TickTimes>;
 struct Tick {
     schedule: ScheduleId,
     generation: GenerationNumber,
+    /// Set if the schedule works for the tenant's account at a provider. It ties the run to the account that is
+    /// connected when the Event is stored.
     app: Option<AppLink>,
     cadence: String,
     /// When the tenant's own period was last changed.
@@ -88,6 +93,7 @@ impl Tick {
     fn fires(&self, status: &ScheduleStatus) -> bool {
         // A new cadence applies from its activation. Its earlier ticks were not missed: they never happened.
         let happened = status.last.cadence == self.cadence || status.activated_at.max(self.changed_at) < Some(self.at);
+        // A *blocked* tick is an earlier one that still waits behind an unfinished run, and stands in for this one.
         status.last.at < self.at && happened && !status.has_blocked_tick
     }
 
@@ -119,6 +125,8 @@ impl ScheduleRunner {
         active: &[ActiveGeneration],
         planner: &SchedulePlanner,
     ) -> Result<(), StoreError> {
+        // After a sudden jump of the wall clock, the host does not know at first which time is right. It takes the
+        // earlier one, so that no tick fires early.
         let mut now = self.env.time().earliest();
         for tenant in self.changed_tenants(active, planner, now) {
             // A changed tenant is due at once, which recomputes its place in the agenda.
@@ -142,7 +150,8 @@ impl ScheduleRunner {
             }
             for (tenant, Progress { handled, due_at }) in tenants.iter().zip(progress) {
                 self.tenants.entry(tenant.clone()).or_default().handled = handled;
-                // The agenda follows the host's clock, which may be far behind the database's.
+                // The agenda follows the host's clock, which may be far behind the database's. If `now` has come from
+                // the database, its lead over the host's time `polled_at` is therefore subtracted.
                 self.set_due(tenant, due_at.map(|at| at - now.since(self.polled_at)));
             }
             tokio::task::yield_now().await;
@@ -234,7 +243,8 @@ impl ScheduleRunner {
             match schedules.get(&tick.schedule) {
                 Some(status) if tick.fires(status) => webhooks.push(self.store.work().enqueue(self.webhook(tick))),
                 Some(status) if tick.is_recorded(&status.last, self.env.now()) => continue,
-                // The schedule continues with its next tick. Installing a monthly job must not run it.
+                // The schedule is new, or this tick must not fire. The tick is only recorded, so that the schedule
+                // continues with the next. Installing a monthly job must not run it.
                 Some(_) | None => {}
             }
             recorded.push((tick.schedule.clone(), RecordedTick { at: tick.at, cadence: tick.cadence.clone() }));
@@ -243,6 +253,7 @@ impl ScheduleRunner {
         if recorded.is_empty() { Ok(()) } else { self.store.schedules().record_ticks(recorded).await }
     }
 
+    /// Builds the Event of a tick. The store takes every kind of Event in the form of a webhook.
     fn webhook(&self, tick: &Tick) -> Webhook {
         let ScheduleId { tenant, pack, name } = tick.schedule.clone();
         let span = tracing::debug_span!(

@@ -1,13 +1,14 @@
 //! Installs the pack files that are given at startup.
+//! Each becomes a *generation*, an installed version of its pack, of which the *active* one receives new events.
 //!
 //! A file that is already installed is not reactivated, so a restart does not undo a rollback. If a pack has no active
 //! generation, a new file is activated immediately. Otherwise it is activated only after it has loaded successfully,
 //! and the current generation keeps serving until then.
 //!
-//! A *forward* is a pack without code that the configuration defines. Forwards follow the configuration instead: each
-//! start activates the configured ones and deactivates those that were removed (FWD-2). On a shared store, an active
-//! forward that this host's configuration lacks may be one that another host has added. Each host therefore records its
-//! own forwards in its data directory, and deactivates only those.
+//! A *forward* is a pack without code that copies each webhook to destinations. Forwards follow the configuration
+//! instead: each start activates the configured ones and deactivates those that were removed (FWD-2). On a shared
+//! store, an active forward that this host's configuration lacks may be one that another host has added. Each host
+//! therefore records its own forwards in its data directory, and deactivates only those.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -83,6 +84,7 @@ async fn validate_startup_packs(
         .iter()
         .map(|file| ActiveGeneration {
             pack: file.manifest.name.clone(),
+            // The file has no number yet, and the check for conflicts needs none.
             number: GenerationNumber(0),
             manifest: Arc::new(file.manifest.clone()),
         })
@@ -125,9 +127,13 @@ async fn install_if_new(
     let pack = file.manifest.name.clone();
     let serving = active.iter().find(|generation| generation.pack == pack).map(|generation| generation.number);
     let is_configured = is_configured(&file.manifest);
+    // A known file is left as it is. The exception is a forward that is configured but not active, which is activated
+    // again below.
     if let Some(existing) = store.packs().generation_by_digest(&pack, file.digest).await?
         && (!is_configured || serving == Some(existing))
     {
+        // Retention may delete this generation. The record keeps a later start from taking its file for a new one,
+        // which would replace every deploy since.
         store.packs().record_startup_file(&pack, file.digest, existing).await?;
         if serving != Some(existing) {
             let generation = generation_label(&pack, existing);
@@ -136,14 +142,15 @@ async fn install_if_new(
         }
         return Ok(None);
     }
-    // The built-in flow cannot fail to load, so it needs no staging.
+    // A forward has no code that could fail to load, so it is activated at once.
     let replaces = if is_configured { None } else { serving };
     let mode = if replaces.is_some() { InstallMode::Staged } else { InstallMode::Active };
     let digest = file.digest;
     let installation = rollouts.stage(file, mode).await?;
     store.packs().record_startup_file(&pack, digest, installation.installed.number).await?;
     let number = installation.installed.number;
-    // Whoever has built the file need not be an admin, so starting a host with it approves nothing.
+    // A pack's SQL statements run with the login of one of the operator's databases, so an admin must approve them.
+    // Whoever has built the file need not be one, so starting a host with it approves nothing.
     if let Ok(Some(_)) = rollouts.unapproved(&pack, number).await {
         let generation = generation_label(&pack, number);
         tracing::warn!(generation, "the pack has SQL statements to approve: run `forebay pack activate {generation}`");

@@ -1,9 +1,11 @@
 //! Approves and prepares the SQL statements that a pack declares for its database destinations (DST-1, DST-8).
 //!
-//! The statements run with the destination's login, so an admin must approve their text. `rollout` refuses to activate
-//! a generation until that has happened, and then has each database prepare the statements, which finds errors before
-//! any run does. The publisher checks the approval of each call by itself, so the refusals here only keep runs from
-//! waiting for one.
+//! The statements run with the destination's login, so an admin must approve their text, unless the destination lists
+//! the pack in `trusted_packs`. `rollout` refuses to activate a generation (an installed version of the pack) until
+//! that has happened, and then has each database prepare the statements, which finds errors before any run does.
+//!
+//! The publisher, which sends the statements, checks the approval of each call by itself. The refusals here are
+//! therefore not what protects the database. They only keep runs from waiting for an approval.
 
 use std::sync::Arc;
 
@@ -31,7 +33,8 @@ impl StatementReview {
             return Ok(statements);
         }
         for other in self.store.packs().generations(&manifest.name).await? {
-            // After a removal, the name may belong to an unrelated pack.
+            // Removing a pack closes its generations. Their approvals are not inherited, because the name may now
+            // belong to an unrelated pack.
             if other.closed_at.is_none()
                 && let Ok(theirs) = other.statements()
             {
@@ -51,7 +54,8 @@ impl StatementReview {
         Ok(statements.pending(&generation.pack, &destinations))
     }
 
-    /// Approves the pending statements of `generation`, if they are the ones that `digest` stands for.
+    /// Approves the pending statements of `generation`, if they are the ones that `digest` stands for. The admin was
+    /// shown the digest together with the statements, so nothing unseen is approved.
     pub(super) async fn approve(&self, generation: &Generation, digest: &str) -> Result<(), RolloutError> {
         // A request that is repeated finds nothing left to do.
         let Some(pending) = self.pending(generation).await? else { return Ok(()) };

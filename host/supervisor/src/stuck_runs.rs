@@ -4,7 +4,7 @@
 //! Every host cycles through the failing requests. A request can also be blocked without any attempt, because its
 //! destination's circuit breaker is open or its credential was rejected. Only the host that owns the request's shard
 //! (its partition of the pending messages) knows that, so each host cycles through the messages of its shards that have
-//! a blocked Destination Lane.
+//! a blocked Destination Lane, which is the queue of one tenant's messages to one destination.
 //!
 //! Invariants:
 //! - A round reads a bounded number of pages, and the next continues where it has stopped, so no run is passed over.
@@ -117,14 +117,19 @@ impl StuckRunSearch {
 
     /// Returns `true` if a fault keeps the lane from sending. A backlog, throttling or an operator's pause is none.
     fn is_blocked(&self, lane: &LaneView) -> bool {
+        // The gate is the setting with which an operator pauses or closes a lane. A reserved tenant has only the
+        // notifications themselves, for which no run waits.
         if lane.pending == 0 || lane.gate != Gate::Open || lane.tenant.is_reserved() {
             return false;
         }
+        // `Capability` means that this host cannot call the destination at all, for example because it is not defined.
         if lane.blocked_by == Some(BlockReason::Capability) || matches!(lane.circuit.as_str(), "open" | "half_open") {
             return true;
         }
         let destinations = self.destinations.subscribe().borrow().clone();
         let destination = destinations.get(&lane.destination);
+        // The lane itself looks healthy if only the tenant's credential or its overrides for the destination are at
+        // fault.
         destination.is_some_and(|destination| self.destinations.tenants().problem(&lane.tenant, destination).is_some())
     }
 }

@@ -1,5 +1,6 @@
-//! Verifies determinism by repeating completed runs on their original generation, and comparing each output with the
-//! recorded digest. Unlike a preview, it runs a flow once, with exactly the recorded steps.
+//! Verifies determinism by repeating completed runs on their original generation (installed version of their pack), and
+//! comparing each output with the recorded digest. The flow must start exactly the recorded steps, and gets their
+//! recorded outcomes, so nothing is sent.
 //!
 //! A run that cannot be compared is reported as unknown, with the reason. It never counts as a match.
 
@@ -30,8 +31,11 @@ enum Unverifiable {
     NotDone(RunStatus),
     #[error("the run was cancelled before its flow returned an output")]
     Cancelled,
+    /// The flow never ran: a later event made this one obsolete, or an external program that the pack is replacing has
+    /// processed it.
     #[error("no output digest was recorded: the event was superseded, or a legacy worker ran it")]
     NoDigest,
+    /// The data that the host fetched for the flow before it began was not kept, so the flow cannot get the same input.
     #[error("the run's {count} reads were too large to record ({bytes} bytes)")]
     ReadsTooLarge { count: u32, bytes: u64 },
     /// The run's generation could not be loaded.
@@ -56,7 +60,8 @@ impl DryRunner {
         Ok(Some(verification))
     }
 
-    /// Verifies the runs of the `last` most recent events, optionally filtered by pack.
+    /// Verifies the runs of the `last` most recent events, optionally filtered by pack. The permit lets only one such
+    /// expensive operation run at a time.
     ///
     /// # Errors
     ///
@@ -88,7 +93,7 @@ impl DryRunner {
         detail: EventDetail,
         cache: &mut GenerationCache<'_>,
     ) -> Result<Vec<VerifiedRun>, StoreError> {
-        // A signal has no flow.
+        // A signal is an event that only ends the wait of another run, and has no flow of its own.
         if detail.signal.is_some() {
             return Ok(Vec::new());
         }
@@ -130,6 +135,7 @@ impl DryRunner {
     /// Runs `flow` on the recorded steps, and compares the digest of its output with the `recorded` one.
     async fn verify(&self, flow: &Arc<LoadedGeneration>, recording: Recording, recorded: String) -> RunComparison {
         let journal = StoredJournal::new(self.store.clone(), recording.input.id);
+        // This head makes the flow fail if it starts any other step than the recorded ones.
         let head = recording.own_head();
         let mut run = self.rerun(flow, recording.input).with_journal(head);
         if tokio::time::timeout(TIMEOUT, run.advance(&journal, recording.started_at)).await.is_err() {
@@ -157,6 +163,7 @@ fn recorded_digest(item: &Execution, recording: &Recording) -> Result<String, Un
         return Err(Unverifiable::NotDone(item.status));
     }
     let recorded = item.output_sha256.clone();
+    // A cancelled run whose flow has returned no output has either no digest or that of an empty record.
     let lacks_output = recorded.as_ref().is_none_or(|digest| *digest == hex(RunRecord::empty().output_digest));
     if lacks_output && item.status == RunStatus::Cancelled {
         return Err(Unverifiable::Cancelled);

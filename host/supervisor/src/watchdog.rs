@@ -1,8 +1,11 @@
 //! The watchdog: a safety net that finds work which is due in SQL and has no recorded reason to wait (OBS-9).
 //!
 //! Every host runs one, in periodic rounds. A round checks each [`Stage`] of the pipeline, such as claiming runs or
-//! enqueueing the ticks of schedules. A [`Stopwatch`] per stage measures for how long the same piece of work has been
-//! found overdue. The timeline checks its own stages, in [`ShardWatchdog`].
+//! enqueueing the ticks (due times) of schedules. A [`Stopwatch`] per stage measures for how long the same piece of
+//! work has been found overdue. It is given the stage's *position* in each round, and restarts whenever that changes.
+//!
+//! The *timeline*, which keeps messages until they are due, checks its own stages in [`ShardWatchdog`]. A *shard* is
+//! one partition of those messages, which one host owns under a lease.
 //!
 //! The watchdog does not diagnose causes. When work has been overdue for [`STALL_AFTER`], it reports a stall,
 //! reconnects to the database and makes every component read its state again.
@@ -57,7 +60,7 @@ fn repairs(stage: Stage) -> Counter {
     counter!(REPAIRS, "stage" => stage.as_str())
 }
 
-/// A pack's first claimable run, and the outcomes of its runs so far.
+/// A pack's first claimable run, and the outcomes of its runs so far. A change in either counts as progress.
 type QueuePosition = (QueueEnd, Vec<RunCount>);
 
 /// Watches one host.
@@ -67,6 +70,7 @@ pub struct Watchdog {
     timeline: Timeline,
     shards: ShardWatchdog,
     queues: BTreeMap<PackName, Stopwatch<QueuePosition>>,
+    /// Where the scan of the waiting runs continues in the next round.
     waiting: WaitingCursor,
     /// Waiting runs whose steps have finished, until they are resumed.
     stuck: Vec<WorkItemId>,
@@ -75,7 +79,7 @@ pub struct Watchdog {
     ticks_after: Option<TenantName>,
     /// The first overdue tick, and the progress of this host's schedules.
     ticks: Stopwatch<(LastTick, u64)>,
-    /// The version that outdated read connections see.
+    /// The version of the configuration that read connections see, while it is older than the primary's.
     reads: Stopwatch<u64>,
     backoff: RepairBackoff,
     /// The store's time and the monotonic time in the previous round.
@@ -185,6 +189,7 @@ impl Watchdog {
         overdue.extend(self.check_queues(&queues, time));
         self.check_requests(&queues, time.now).await?;
         let steps = self.check_steps(std::mem::take(&mut queues.stuck)).await;
+        // The clocks may disagree, or one may have jumped. A tick counts as due only if it is so by all of them.
         let ticks = self.check_schedules(time.earliest.min(local_time)).await?;
         let reads = self.check_reads(&overview).await;
         for (stage, age) in [(Stage::Steps, steps), (Stage::Schedules, ticks), (Stage::Reads, reads)] {
@@ -197,6 +202,7 @@ impl Watchdog {
 
     /// Returns the earliest time at which work that this round has seen can be overdue without a further commit.
     fn next_due(&self, queues: &QueueProgress, shards: Option<Timestamp>, now: Timestamp) -> Timestamp {
+        // Ages are counted in rounds, so no round may be skipped while something is overdue.
         if !self.queues.is_empty() || self.steps.is_running() || self.ticks.is_running() || self.reads.is_running() {
             return now;
         }
@@ -230,6 +236,8 @@ impl Watchdog {
 
     /// Measures the packs that have claimable runs while no host executes any of theirs.
     fn check_queues(&mut self, queues: &QueueProgress, time: StoreTime) -> Vec<Overdue> {
+        // An *end* is the first or last run of one part of a pack's queue. `remaining` is what is left of its lease or
+        // delay.
         let is_leased = |end: &QueueEnd| end.state == WorkState::Processing && end.remaining(time).is_some();
         let mut previous = std::mem::take(&mut self.queues);
         let mut overdue = Vec::new();
@@ -253,7 +261,9 @@ impl Watchdog {
     /// Returns `true` if nothing should keep this host from claiming the run at `end`.
     fn is_claimable(&self, end: &QueueEnd, time: StoreTime) -> bool {
         let shared = &self.supervisor.shared;
-        // A failed precondition, and a generation that is not loaded, have findings of their own.
+        // A *mirror* is a run whose event an external legacy worker can also claim, and may rightly wait for that
+        // worker. The work of a tenant that is inactive or on hold waits on purpose too. A pack whose pool may not run,
+        // and a generation (version of a pack) whose code is not loaded, have findings of their own.
         end.remaining(time).is_none()
             && !end.is_mirror
             && !shared.options.tenants.postpones_messages(&end.tenant)
@@ -310,13 +320,17 @@ impl Watchdog {
         let shared = &self.supervisor.shared;
         let planner = self.supervisor.schedule_planner();
         let first = page.iter().find(|last| is_tick_overdue(last, &active, &planner, now)).cloned();
+        // The scan stays on a page with an overdue tick, so that the next round can see whether it has moved.
         if first.is_none() {
             self.ticks_after = page.last().map(|last| last.schedule.tenant.clone());
         }
         Ok(self.ticks.observe(first.map(|first| (first, shared.tick_batches.load(Ordering::Relaxed)))))
     }
 
-    /// Measures how long read connections have missed a change of a gate or resource.
+    /// Measures how long read connections have missed a change of the stored configuration, such as a paused
+    /// destination.
+    ///
+    /// If they stay behind the primary, they lead to a server that no longer gets its changes.
     async fn check_reads(&mut self, overview: &Overview) -> Duration {
         // A busy read pool proves nothing.
         let version = probe("check of the read connections", self.store.watchdog().version_for_reads()).await;
@@ -328,6 +342,8 @@ impl Watchdog {
         let now = overview.time.now;
         // The store's time was read between `local_time` and now, so only what lies outside that interval is skew.
         let skew = local_time.since(now).max(now.since(self.supervisor.shared.deps.env.now()));
+        // `stored_at` is the time of the newest webhook or message, which cannot be in the future if the clocks are
+        // right.
         let lead = overview.stored_at.map_or(Duration::ZERO, |at| at.since(now));
         let monotonic = self.supervisor.shared.deps.env.clock.monotonic();
         let set_back = match self.previous_time {
@@ -352,7 +368,8 @@ impl Watchdog {
         Ok(())
     }
 
-    /// Shortens the retry delays and leases of runs that exceed their maximum.
+    /// Shortens the retry delays and leases of runs that exceed their maximum. Such a time was computed while a clock
+    /// was ahead, and the run would otherwise wait until the corrected clock reaches it.
     async fn shorten_run_waits(&mut self, queues: &QueueProgress, time: StoreTime) -> Result<(), StoreError> {
         let options = &self.supervisor.shared.options.execute;
         let retry_max = options.retry.max;

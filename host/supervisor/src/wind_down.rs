@@ -4,7 +4,8 @@
 //! A run can have too many of those for one transaction, so the transaction that ends it records the rest in the store.
 //! Every host runs this task, and any of them continues that work after a crash.
 //!
-//! The same loop wakes the waiting runs whose timers may have run out (SLP-2).
+//! The same loop wakes the waiting runs whose timers may have run out (SLP-2). A *timer* is a timeout in a flow's own
+//! code, with which it awaits its steps.
 
 use std::time::Duration;
 
@@ -30,6 +31,7 @@ pub(super) async fn run(store: Store, env: Env) {
         }
         tokio::select! {
             biased;
+            // A run has begun to wait with a timer that is too short for the next poll.
             () = store.journals().short_timer_set() => {}
             () = store.pause_between(Journals::WAKE_POLL_INTERVAL, result.unwrap_or(Journals::WAKE_POLL_INTERVAL)) => {}
         }
@@ -39,7 +41,8 @@ pub(super) async fn run(store: Store, env: Env) {
 /// Does a page of each kind of work, and returns the time until there may be more. A kind that has no work costs one
 /// index lookup.
 async fn advance(store: &Store, env: &Env) -> Result<Duration, StoreError> {
-    // Timers depend on this, and an idle host has no other write that would do it soon.
+    // After a jump of the wall clock, the host keeps the old time until a write accepts the jump and shifts the stored
+    // delays by as much. Timers depend on this, and an idle host has no other write that would do it soon.
     store.settle_clock_jump().await?;
     let has_more = store.runs().wind_down(env.now()).await?;
     let next_wake = store.journals().wake_runs(env.now()).await?.unwrap_or(Duration::MAX);

@@ -4,7 +4,11 @@
 //! settings with the tenant's *binding* (its overrides of the URL, credential and rate limit), and returns either an
 //! [`Access`] or a [`Postponement`], which says when to ask again. A destination is either *shared*, which means that
 //! an operator has defined it for all tenants, or *owned* by one tenant. The credential may be a *connection*: the
-//! tokens or key that a customer has given for an *app*, which is an operator's client at a provider.
+//! tokens or key that a customer has given for an *app*, which is an operator's client at a provider. Those are the
+//! connection's *grant*. A new grant is first tried by the packs' *connect flows*, and is kept only if they succeed.
+//!
+//! A tenant can define credentials and destinations of its own through its API token, and is not trusted. Many checks
+//! here keep it from sending an operator's secret to a server of its choice, or from redirecting a shared destination.
 //!
 //! [`Exchange`](crate::Exchange) then uses the [`Access`] to add the credential to each *hop* (the request itself, or a
 //! redirect that follows it), and to *mask* the response, which overwrites every copy of a secret with asterisks.
@@ -47,18 +51,21 @@ pub struct Access {
     signer: Option<Arc<AwsSigner>>,
     /// The webhook secrets that the tenant's flows have registered at the destination. Any response may repeat them.
     route_secrets: Vec<String>,
-    /// Whether a tenant has chosen the secrets of the credential for a shared destination.
+    /// Whether a tenant has chosen the secrets of the credential for a shared destination. A response that contains one
+    /// is then withheld instead of masked (see `must_withhold`).
     pub(crate) has_tenant_secrets: bool,
     /// The destination's idempotency header, if it is shared and a tenant has defined the credential. Such a credential
     /// never sets that header, and replaces none but `authorization`.
     protected_header: Option<HeaderName>,
     /// Whether a `401` should replace the access token.
     is_renewable: bool,
-    /// Set if the access token cannot be refreshed, so that its rejections are counted.
+    /// Set if the credential cannot be refreshed, so that its rejections are counted. Nothing else would show that it
+    /// has stopped working.
     observer: Option<Arc<Credentials>>,
     /// The tenant's binding for the destination.
     binding: Option<Arc<Binding>>,
-    /// The memory for decoding the response, and the tenant whose share of it is used.
+    /// The memory for the window buffers that decompressing the response needs, and the tenant whose share of it is
+    /// used.
     pub(crate) windows: Option<(Arc<FairSemaphore>, TenantName)>,
 }
 
@@ -121,7 +128,8 @@ impl Tenants {
     /// Grants one request and counts it against the rate limits, or says when to ask again. Never waits for the
     /// network.
     ///
-    /// `run` is the run whose step or read it is. That only matters while the tenant is connecting.
+    /// `run` is the run whose step or read it is. That only matters while the tenant is connecting, when only the runs
+    /// of the connect flows may use the new grant.
     ///
     /// # Errors
     ///
@@ -181,7 +189,9 @@ impl Tenants {
                 destination.name
             )));
         }
-        // An operator's hold and an inactive tenant stop only messages. A postponed read would make its flow fail.
+        // An operator can hold all delivery after the database has lost commits or been restored, since messages could
+        // then be sent twice. That and an inactive tenant stop only messages and steps. A postponed read would make its
+        // flow fail.
         if traffic == Traffic::Messages && self.resources.tenants().is_on_hold() {
             return Err(Postponement::unusable("delivery is held: run forebay rewind --release".to_owned()));
         }
@@ -197,6 +207,7 @@ impl Tenants {
         let rate_limit = binding.and_then(|binding| binding.rate_limit);
         let limits = Limits { tenant: rate_limit.or(policy.rate_limit), total: policy.total_rate_limit };
         let windows = Some((Arc::clone(&self.windows), tenant.clone()));
+        // This is a SQL database. All tenants reach it at the operator's URL and with the operator's login (DST-1).
         let Some(target) = destination.http() else {
             if binding.is_some_and(|binding| binding.url.is_some() || binding.credential.is_some()) {
                 return Err(Postponement::unusable(
@@ -215,13 +226,18 @@ impl Tenants {
         };
         let credential = self.credentials.try_use(&id)?;
         credential.check_user(run)?;
+        // A connection's token is for the operator's app, so it goes only to a shared destination that names it
+        // (APP-8).
         if credential.is_connection() && (destination.name.is_owned() || policy.credential.as_ref() != Some(&id.name)) {
             return Err(misused_connection(&id.name));
         }
-        // The destination itself names a credential that an operator has set. A tenant must not have chosen that name.
+        // The destination itself names a credential that an operator has set. If a tenant owns the destination and has
+        // chosen that name, it would receive the operator's secret at its own server.
         if !credential.is_tenant_defined() && binding.is_none_or(|own| own.credential.is_none()) {
             self.check_named_by_operator(&destination.name, "credential", id.name.as_str())?;
         }
+        // A credential can change the base URL. One that a tenant has defined must not redirect a shared destination
+        // that way. A binding's URL is an operator's choice, and takes precedence.
         if credential.has_tenant_url() && !destination.name.is_owned() && binding.is_none_or(|own| own.url.is_none()) {
             return Err(Postponement::unusable(format!(
                 "credential `{}` has an `api_url` or `query_param`, or a template's `path` or `query`, which only an \
@@ -293,6 +309,9 @@ impl Tenants {
     ///
     /// It covers the tenant and the destination, the credential, the signing `secrets`, and the URL, which may contain
     /// a key. It is the same on every host, and does not change when a token is refreshed (CRD-23).
+    ///
+    /// It is stored with a message whose authentication was rejected. Once the next request would have another
+    /// fingerprint, someone has replaced the credential, and the message is retried without waiting for its backoff.
     pub fn fingerprint(
         &self,
         tenant: &TenantName,
@@ -426,6 +445,9 @@ fn misused_connection(name: &CredentialName) -> Postponement {
 
 impl Access {
     /// Header that marks a message as deliverable only while its tenant has a binding (ACC-3). It is never sent.
+    ///
+    /// A tenant's token may send to a shared destination only through a binding. Its messages get this header, so that
+    /// removing the binding also stops those that are still queued.
     pub const REQUIRES_BINDING: &str = "forebay-requires-binding";
     /// Shorter secrets are masked only as whole words, because they would also match parts of ordinary data.
     pub const MASKED_BYTES_MIN: usize = 12;
@@ -470,7 +492,7 @@ impl Access {
     }
 
     /// Builds the request for a hop. Below the base URL, it has the credential's client certificate, and may use
-    /// HTTP/2.
+    /// HTTP/2. A hop that `is_outside` has left the base URL, and must carry no part of the credential.
     pub fn request<B>(&self, target: &HttpTarget, hop: Hop, headers: HeaderMap, body: B) -> Request<B> {
         let is_outside = hop.is_outside;
         let mut request = hop.into_request(headers, body);
@@ -517,7 +539,8 @@ impl Access {
         Ok(())
     }
 
-    /// Returns `true` if there is a credential, and a server could take the header `name` for it (ACC-12).
+    /// Returns `true` if there is a credential, and a server could take the header `name` for it (ACC-12). Names are
+    /// compared in their folded form, because some servers do not tell `-`, `_` and `.` apart.
     pub fn is_credential_header(&self, name: &HeaderName) -> bool {
         if self.signer.is_some() {
             return AwsSigner::is_signature_header(name);
@@ -528,7 +551,8 @@ impl Access {
         })
     }
 
-    /// Adds the credential to a request's headers, in place of any placeholder.
+    /// Adds the credential to a request's headers, in place of any placeholder, such as the dummy key that a flow has
+    /// given to a provider's SDK.
     pub(crate) fn authenticate(&self, headers: &mut HeaderMap) {
         if self.headers().is_empty() {
             return;
@@ -581,7 +605,8 @@ impl Access {
         self.credential.as_ref().map_or(&[], |credential| &credential.rendered.headers)
     }
 
-    /// Returns `true` if `url` contains a secret, whether or not it is percent-encoded.
+    /// Returns `true` if `url` contains a secret, whether or not it is percent-encoded. A redirect that would take such
+    /// a URL outside the base URL is not followed.
     pub(crate) fn is_disclosed_by(&self, url: &Uri) -> bool {
         let decoded = decode_fully(&url.to_string());
         self.secrets().any(|secret| memmem::find(&decoded, &decode_fully(secret)).is_some())
@@ -643,7 +668,8 @@ impl Access {
     /// Returns `true` if a flow must not get a response that contains `text`.
     ///
     /// A tenant can choose any text as a secret, such as `payouts_blocked`. Masking that would let it edit what a
-    /// shared destination tells the operator's flow, and showing it would break CRD-1.
+    /// shared destination tells the operator's flow, and showing it would break the rule that no guest sees a
+    /// credential (CRD-1).
     pub(crate) fn must_withhold(&self, text: &[u8]) -> bool {
         self.has_tenant_secrets && self.own_secrets().any(|secret| contains_secret(text, secret))
     }

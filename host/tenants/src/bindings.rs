@@ -126,6 +126,8 @@ impl ResourceCache {
         let mut purged = 0;
         for entry in self.list(BINDING_KIND) {
             let binding = &entry.resource;
+            // A removed destination stays in the store as a tombstone. Versions increase across all resources, so they
+            // show which change came first.
             let is_stale = match self.get(&ResourceKey::new(DESTINATION_KIND, None, &binding.key.name)) {
                 // A binding that is newer than the removal was made for the messages that are still queued.
                 Some(destination) => destination.resource.removed && binding.version < destination.resource.version,
@@ -137,6 +139,7 @@ impl ResourceCache {
             let change = ResourceChange {
                 key: binding.key.clone(),
                 op: ResourceOp::Purge,
+                // This spares a binding that has been set again meanwhile.
                 expected: Some(binding.version),
                 count_max: None,
                 now: self.env.now(),

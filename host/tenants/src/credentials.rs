@@ -4,7 +4,8 @@
 //! *shared* if it belongs to no tenant. An *app* is a shared credential through which customers connect: an OAuth2
 //! client with a consent page, or a form that asks for a key. A *connection* is a tenant's credential with the name of
 //! an app. It stores only the customer's *grant* (the tokens or the key), and takes everything else from the app. A
-//! *link* is the single-use URL at which a customer gives a grant.
+//! *link* is the single-use URL at which a customer gives a grant. *Variables* are the values that differ per customer
+//! in an app's URLs, such as `{shop}`.
 //!
 //! This file has the document, [`Credentials`] and the status that the admin API shows. The submodules add the
 //! operations: `changes` sets credentials, `links` and `forms` obtain grants, `phases` tracks the flows that run when a
@@ -127,7 +128,8 @@ struct Document {
     session: Session,
     /// Whether a tenant's API token has set the spec, so that its URLs are not the operator's.
     is_tenant_defined: bool,
-    /// Whether a tenant's token has set or rotated any of its secrets.
+    /// Whether a tenant's token has set or rotated any of its secrets. A shared destination's response that contains
+    /// one is then withheld, because masking text of the tenant's choice would let it edit what a flow sees.
     has_tenant_secrets: bool,
     /// When a link or an import last gave a grant, as Unix time in milliseconds.
     authorized_at: Option<i64>,
@@ -137,21 +139,25 @@ struct Document {
     variables: Variables,
     /// For a connection to a form, what the customer has entered.
     fields: Variables,
-    /// For a connection, the secrets of the routes that have been registered through it. They end with it.
+    /// For a connection, the names of the webhook secrets that flows have obtained by subscribing a pack's routes at
+    /// the provider. They are deleted with the connection.
     route_secrets: Vec<SecretName>,
     /// The customer's account and API URL, as the provider has named them.
     revealed: Revealed,
-    /// Decides which runs and messages may use the grant. Set for a connection, and for a credential in its place.
+    /// Decides which runs and messages may use the grant. A tenant can connect again with another of the customer's
+    /// accounts, which work that began earlier must not reach. Set for a connection, and for a credential in its place.
     account: Option<Account>,
-    /// Why a part of the last refresh's response was ignored.
+    /// Why the account or API URL in the last refresh's response was ignored.
     refusal: Option<String>,
     /// Set while flows run for a connection, or while the grant is being revoked.
     phase: Option<Phase>,
     /// Why the flows of a connection have not kept its last grant.
     failure: Option<Refusal>,
-    /// For a connection, the cause with which it has been reported as rejected, unless it has been ready since.
+    /// For a connection, the cause with which the application was notified that the customer must connect again, unless
+    /// it has been ready since. It keeps the same change from being reported twice.
     reported_rejection: Option<ConnectionCause>,
-    /// What has become of a new grant in the change that is about to be stored.
+    /// Whether the change that is about to be stored has kept or refused a new grant, for the notification that is
+    /// stored with it.
     #[serde(skip)]
     grant_outcome: Option<ConnectionCause>,
     /// For an app, the client secret that was last replaced, which still verifies webhooks for a while.
@@ -296,6 +302,9 @@ impl Credentials {
 
     /// Checks that a tenant may replace or delete a credential, or send it to its own destination (ACC-19).
     ///
+    /// An unused name is the tenant's to take, unless that would shadow an operator's shared credential. The name of an
+    /// app is the exception, because it is meant for the tenants' connections.
+    ///
     /// # Errors
     ///
     /// [`TenantError::Forbidden`] if an operator has set it, or a shared one of its name that is not an app.
@@ -372,6 +381,7 @@ impl Credentials {
             return Err(id.not_a_credential());
         }
         (status.state, status.error) = self.condition(&entry.resource.key, &mut document);
+        // Only a connection has flows, so the phase of any other credential is the revocation of its grant.
         if document.phase.is_some() {
             status.state = CredentialState::Disconnecting;
         }
@@ -392,6 +402,7 @@ impl Credentials {
         if let Err(error) = self.resolve(key, document) {
             return (CredentialState::NeedsAuthorization, Some(error.to_string()));
         }
+        // The API has kept rejecting a key or token that only a person can replace.
         if document.session.is_rejected && !document.can_refresh() {
             return (CredentialState::NeedsAuthorization, Some(rejections::error(document).to_owned()));
         }

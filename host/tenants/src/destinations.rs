@@ -41,6 +41,7 @@ fn key(name: &DestinationName) -> ResourceKey {
 
 /// Returns `None` for a shared, removed or damaged destination.
 fn load(entry: &Entry) -> Option<Arc<Owned>> {
+    // A removed destination stays in the store as a tombstone that still has its document.
     if entry.resource.removed {
         return None;
     }
@@ -78,6 +79,9 @@ impl ResourceCache {
     }
 
     /// Returns `true` if an operator has set `setting` to `value` in the latest version of a tenant's destination.
+    ///
+    /// A tenant's destination may use an operator's credential or secret only if an operator has named it there. The
+    /// tenant could otherwise have it sent to a server of its own.
     ///
     /// The value is compared because the caller may have an earlier version, in which the tenant had set it.
     pub(crate) fn is_set_by_operator(&self, name: &DestinationName, setting: &str, value: &str) -> bool {

@@ -37,7 +37,7 @@ struct CheckedState {
     revision: u64,
 }
 
-/// The result for each version of a resource.
+/// The results by version. All resources take their versions from one counter, so a version identifies its resource.
 type Results = HashMap<u64, Result<(), Unreadable>>;
 
 /// Checks `resources` of any kind against the key file in `secrets`.
@@ -47,8 +47,10 @@ pub fn check_encryption(secrets: &Secrets, resources: &[Resource]) -> Vec<Findin
 }
 
 impl EncryptionCheck {
-    /// Catches up with the key file and the resources of `tenants`, and returns the findings. This creates the first
-    /// seed key as soon as that is possible.
+    /// Catches up with the key file and the resources of `tenants`, and returns the findings.
+    ///
+    /// This also creates the first *seed key*, the secret from which the random values of all runs derive. It is stored
+    /// encrypted, so it can only be created once there is a key file, which an operator may add while the host runs.
     pub async fn run(&mut self, tenants: &Tenants) -> Vec<Finding> {
         let missing_seed_key = tenants.resources.prepare_seed_keys().await;
         let keys = tenants.keyring.current();
@@ -134,7 +136,8 @@ fn unreadable(resources: &[&Resource], total: usize, cause: &str) -> Finding {
         resources.len(),
         abbreviate(names, LISTED_MAX)
     );
-    // No work waits for a link, and the next one replaces it.
+    // A *link* is a short-lived URL at which a customer connects to a provider. No work waits for one, and the next one
+    // replaces it, so unreadable links do not make the host unready.
     let are_links = resources.iter().all(|resource| resource.key.kind == LINK_KIND);
     Finding::new(NAME, if are_links { Severity::Warning } else { Severity::Failure }, detail)
 }

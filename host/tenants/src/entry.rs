@@ -16,7 +16,8 @@ use crate::TenantError;
 /// One version of a resource.
 pub(crate) struct Entry {
     pub(crate) resource: Resource,
-    /// Monotonic time at which this host first saw the version.
+    /// Monotonic time at which this host first saw the version. Leases and backoffs on a resource are measured from it,
+    /// so that they do not depend on the clock of the host that wrote it.
     pub(crate) seen_at: Duration,
     derived: OnceLock<Arc<dyn Any + Send + Sync>>,
 }

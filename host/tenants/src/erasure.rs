@@ -27,7 +27,8 @@ const BATCH_MAX: usize = 16_384;
 impl ResourceCache {
     /// Erases deleted tenants and counts all tenants, until `stop` is cancelled.
     ///
-    /// An erasure starts after `grace`, which must outlast any transaction that began before the deletion.
+    /// An erasure starts after `grace`, which must outlast any transaction that began before the deletion. Such a
+    /// transaction could otherwise add rows to a table that has already been cleared.
     pub async fn run_erasure(self: Arc<Self>, grace: Duration, stop: CancellationToken) {
         let large = Mutex::new(BTreeSet::new());
         let small_loop = async {
@@ -63,7 +64,11 @@ impl ResourceCache {
         stop.run_until_cancelled(async { tokio::join!(small_loop, large_loop) }).await;
     }
 
-    /// Returns the tenants that were deleted at least `grace` ago. There are none during an operator's hold.
+    /// Returns the tenants that were deleted at least `grace` ago, counted from when this host saw the deletion or last
+    /// failed to reach the store.
+    ///
+    /// There are none during a *hold*, in which all work stops until an operator has inspected it, for example after
+    /// the database has been restored. Nothing may be deleted then (REW-8).
     fn due_erasures(&self, grace: Duration) -> BTreeSet<TenantName> {
         let is_due = |tenant: &TenantName| {
             self.get(&lifecycle::key(tenant)).is_some_and(|entry| self.unchanged_for(&entry) >= grace)

@@ -5,6 +5,10 @@
 //! below the destination's base URL. The caller supplies the connection and the body of each hop. The response is
 //! *masked*, which means that copies of the credential are overwritten with asterisks before a guest can see them.
 //!
+//! A *destination* is a configured API or receiver, a *guest* is the sandboxed code of a pack, and an `Access` has one
+//! tenant's base URL and credential for the destination. A decoder's *window* is the history buffer that `br` or `zstd`
+//! needs to decompress a body. It takes megabytes, so the tenants share a limited amount of such memory.
+//!
 //! Invariants:
 //! - Only a hop below the base URL carries the credential, or can invalidate it. The same holds for the destination's
 //!   headers and response rules.
@@ -120,8 +124,12 @@ impl Exchange<'_> {
             redirect_hosts: &destination.redirect_hosts,
             redirects: self.redirects,
         };
+        // An internal header can say that a message may be sent only while its tenant has a *binding*, its own settings
+        // for a shared destination. This removes that header, and fails if the binding is gone.
         access.check_binding(&mut self.headers).map_err(|error| ExchangeError::Invalid(error.to_string()))?;
         self.headers.entry(header::USER_AGENT).or_insert(USER_AGENT);
+        // A credential may have added a secret to the path of the base URL. An absolute target from a guest lacks that
+        // part or has it masked, and would count as outside, so it is converted to a relative one.
         if let Some(path) = access.below_template(&self.target) {
             self.target = path.into();
         }
@@ -130,10 +138,12 @@ impl Exchange<'_> {
         let (response, unfollowed) = loop {
             let headers = headers_for(&hop, &self.headers, destination, access);
             let response = send(hop.clone(), headers).await.map_err(ExchangeError::Send)?;
+            // The operator has declared these statuses final failures, so neither redirects nor response rules apply.
             if destination.permanent_statuses.contains(&response.status().as_u16()) {
                 break (response, None);
             }
             match scope.follow(&hop, response.status(), response.headers()) {
+                // The server has copied a secret into the new URL, so following it would give that to another server.
                 Ok(Some(next)) if next.is_outside && access.is_disclosed_by(&next.url) => {
                     break (response, Some(RedirectError::Disclosure));
                 }
@@ -206,13 +216,14 @@ impl Reply<'_> {
     }
 }
 
-/// Returns the headers of one hop. The sender's `own` headers lose their secrets if a redirect has diverted the
-/// request, and their `content-*` headers if it has dropped the body. Only a hop below the base URL gets the
-/// credential.
+/// Returns the headers of one hop. The sender's `own` headers lose their secrets if a redirect has *diverted* the
+/// request, by leaving the base URL or origin that they were meant for. They lose their `content-*` headers if a
+/// redirect has made it a *retrieval*, a `GET` without the body. Only a hop below the base URL gets the credential.
 fn headers_for(hop: &Hop, own: &HeaderMap, destination: &HttpTarget, access: &Access) -> HeaderMap {
     let mut headers = own.clone();
     if hop.is_retrieval || hop.is_diverted {
         for name in own.keys() {
+            // Some servers treat `_` and `.` in a name like `-`, so names are compared in that form.
             let folded = fold_header(name.as_str());
             let is_secret = matches!(&*folded, "authorization" | "cookie") || access.is_credential_header(name);
             if hop.is_diverted && is_secret || hop.is_retrieval && folded.starts_with("content-") {
@@ -234,6 +245,8 @@ fn visible_target(hop: &Hop, scope: Scope<'_>, access: &Access) -> String {
     let target = url::relative_to(scope.base, &hop.url).unwrap_or_else(|| {
         let url = hop.url.to_string();
         let path = scope.base.path().trim_end_matches('/');
+        // The URL is outside, but may repeat the base URL's path. A short path is left in, like any short text that
+        // would also match ordinary data.
         if path.len() < Access::MASKED_BYTES_MIN { url } else { url.replace(path, "/*") }
     });
     String::from_utf8_lossy(&access.mask(target.into())).into_owned()
@@ -248,7 +261,8 @@ pub struct ReplyBody<'a> {
     /// Bytes that have been read but not returned. They are masked on their way out.
     buffer: BytesMut,
     is_complete: bool,
-    /// Whether the response is known to be one that a flow [must not get](Access::must_withhold).
+    /// Whether the response is known to contain a secret that the tenant has chosen for an operator's destination. That
+    /// can be any text, so masking it would let the tenant edit the response. Reading the body fails instead.
     is_withheld: bool,
     /// Every later read repeats this error, because `source` would report the end of the body instead.
     error: Option<BodyError>,
@@ -367,6 +381,7 @@ impl ReplyBody<'_> {
     /// It is cut after masking, and only whole copies are masked. Masking a secret's start at the cut would confirm the
     /// guesses of a sender whose input the server quotes, byte by byte (CRD-1).
     pub fn excerpt(&self, bytes_max: usize) -> Bytes {
+        // Masking looks this far beyond the cut, so that it finds a secret which begins before the cut.
         let held_bytes = self.access.held_bytes().max(self.access.held_word_bytes());
         let window = &self.buffer[..self.buffer.len().min(bytes_max + held_bytes)];
         let is_whole = self.is_complete && window.len() == self.buffer.len();

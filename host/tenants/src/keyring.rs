@@ -98,7 +98,8 @@ impl Keyring {
         self.seal_unique(resource, value, None)
     }
 
-    /// Like [`Keyring::seal`], for a resource that may have a unique key.
+    /// Like [`Keyring::seal`], for a resource that may have a *unique key*: a value, unrelated to encryption, that the
+    /// store lets only one resource have. It keeps two tenants from connecting the same account at a provider.
     pub(crate) fn seal_unique(
         &self,
         resource: &ResourceKey,
@@ -139,6 +140,8 @@ impl Keyring {
 
     /// Returns a digest of `value` that fits a signed column, or `None` if the host has no key. It is keyed, so that a
     /// reader of the database cannot use it to guess a password.
+    ///
+    /// A rejected message stores this digest of its credential, so that it can be retried as soon as that is replaced.
     pub(crate) fn fingerprint(&self, value: &impl Serialize) -> Option<u64> {
         let keys = self.keys().ok()?;
         let tag = hmac::sign(&keys[0].fingerprints, &serde_json::to_vec(value).expect("documents are valid JSON"));
@@ -146,7 +149,8 @@ impl Keyring {
         Some(u64::from_be_bytes(bytes) >> 2)
     }
 
-    /// Returns the keys, which are at most [`RECHECK_AFTER`] old.
+    /// Returns the keys, which are at most [`RECHECK_AFTER`] old. An operator can thus change the file without a
+    /// restart.
     pub(crate) fn current(&self) -> Keys {
         let now = self.env.clock.monotonic();
         let mut cache = self.cache.lock();

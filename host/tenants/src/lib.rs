@@ -3,7 +3,11 @@
 //! Each of these is a *resource*, which is a versioned JSON document in the store, and every host keeps all resources
 //! in a [`ResourceCache`]. Before the publisher or an executor sends a request, [`Tenants::try_access`] decides from
 //! memory whether it may. If the request needs a new token or more of its rate limit, a background task fetches that,
-//! and the caller gets a [`Postponement`]. A postponed request therefore occupies no permit and spends no attempt.
+//! and the caller gets a [`Postponement`], which says when to ask again. A postponed request therefore takes up none of
+//! the capacity for requests in flight, and does not count as a failed attempt.
+//!
+//! A *destination* is a configured API or receiver, and a *binding* is one tenant's overrides for a destination that
+//! all tenants share. The *publisher* delivers queued messages to destinations, and *executors* run the code of packs.
 //!
 //! Invariant: a credential leaves this crate only as part of an outgoing request.
 
@@ -78,7 +82,8 @@ pub enum TenantError {
     /// The request is valid, but the host's keys, a stored document or the provider prevent it.
     #[error("{0}")]
     Conflict(String),
-    /// Another tenant's connection to the same app has the account.
+    /// Another tenant has already connected this account at the provider. The account decides which tenant gets the
+    /// provider's webhooks, so only one can have it.
     #[error("the account is connected to another tenant, which must disconnect it first")]
     Taken,
     /// The store failed.
@@ -86,7 +91,8 @@ pub enum TenantError {
     Store(#[from] StoreError),
 }
 
-/// Memory that the tenants share for the windows of `br` and `zstd` decoders (HTP-3).
+/// Memory that the tenants share for the *windows* (history buffers) of the `br` and `zstd` decoders of responses. A
+/// tiny response can make a decoder fill megabytes (HTP-3).
 const WINDOW_BYTES_MAX: usize = 256 << 20;
 
 /// A host's view of all tenants' runtime configuration. Clones share state.

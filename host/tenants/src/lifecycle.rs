@@ -3,6 +3,9 @@
 //! A tenant's state and settings are one *resource* (a versioned document in the store), which every host decodes into
 //! its tenant directory. Deleting a tenant marks that resource as removed, which hosts see as the state `deleting`
 //! until [`ResourceCache::run_erasure`] has erased the tenant's data.
+//!
+//! The input of a *suspended* tenant is accepted and processed, but nothing is sent for it. The input of a *disabled*
+//! tenant is refused, and all of its work waits.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -68,6 +71,8 @@ impl ResourceCache {
     pub(crate) fn decode_tenant(&self, tenant: &TenantName, resource: &Resource) -> Tenant {
         let Document { state, weight, packs, quota_mib, quota_rows, .. } = Document::decode(resource);
         Tenant {
+            // The ID tells a tenant from a deleted one of the same name, and hosts drop their state for the tenant when
+            // it changes. A configured tenant exists before its resource does, so its ID must not depend on that.
             id: if self.tenants().is_configured(tenant) { 0 } else { resource.id },
             state: if resource.removed { TenantState::Deleting } else { state.unwrap_or(TenantState::Active) },
             weight: weight.unwrap_or(1).clamp(1, WEIGHT_MAX),
@@ -84,6 +89,7 @@ impl ResourceCache {
     /// `create`, and [`TenantError::Conflict`] while it is being deleted. After [`TenantError::Store`], the change may
     /// have been stored anyway.
     pub async fn update_tenant(&self, tenant: &TenantName, update: &TenantUpdate) -> Result<(), TenantError> {
+        // Names that start with `_` belong to the internal owners of the notifications about each tenant.
         if tenant.is_reserved() {
             return Err(TenantError::Invalid(format!("the name `{tenant}` must start with a letter or digit")));
         }
@@ -138,6 +144,7 @@ impl ResourceCache {
     /// exist. [`TenantError::Forbidden`] if it is suspended or disabled, and `author` is no operator. After
     /// [`TenantError::Store`], the change may have been stored anyway.
     pub async fn delete_tenant(&self, tenant: &TenantName, author: Author) -> Result<(), TenantError> {
+        // A tenant from the configuration file would come back once its resource is erased.
         if self.tenants().is_configured(tenant) {
             return Err(TenantError::Conflict(format!(
                 "tenant `{tenant}` is in the configuration: run `forebay tenant set {tenant} --state suspended`, remove it \

@@ -127,6 +127,7 @@ impl ApiPreset {
 
     /// Returns `true` if the provider signs webhooks with something other than the client secret.
     pub fn needs_webhook_secrets(&self) -> bool {
+        // No key states this, but the file's example credential has `webhook_secrets` exactly if they are needed.
         self.evidence.pointer("/example/credential/webhook_secrets").is_some()
     }
 
@@ -163,7 +164,9 @@ impl ApiPreset {
         }
     }
 
-    /// Fails if `document` leaves the host that issues the preset's tokens, but would inherit some of its endpoints.
+    /// Fails if `document` moves an endpoint away from the host that issues the preset's tokens, but would inherit
+    /// others. Tokens from a self-hosted server could otherwise be sent to the public service to be refreshed or
+    /// revoked.
     fn check_endpoints(&self, document: &Document) -> Result<(), PresetError> {
         let Some(issuer) = origin(&self.credential, "token_url") else { return Ok(()) };
         let is_moved = |key: &&str| {
@@ -180,7 +183,8 @@ impl ApiPreset {
 
     /// Returns the command with which an operator creates a pack's destination, and thereby approves its URL.
     ///
-    /// `app` is the pack's app for this destination, if it has one.
+    /// A pack only declares the destinations that it needs, and cannot create them. `app` is the OAuth2 client or form
+    /// through which the pack expects tenants to connect to this one, if any.
     pub fn creation_command(declared: &DeclaredDestination, app: Option<&CredentialName>) -> String {
         let namesake = Self::all().iter().find(|preset| preset.name == declared.name.as_str());
         let preset = match &declared.url {
@@ -195,6 +199,7 @@ impl ApiPreset {
             None if preset.is_some_and(|preset| preset.destination.contains_key("url")) => None,
             None => Some("url=https://…".to_owned()),
         };
+        // A preset's destination already uses the credential that has the preset's name.
         let app = app.filter(|app| preset.is_none_or(|preset| preset.name != app.as_str()));
         let keys =
             [preset.map(|preset| format!("preset={}", preset.name)), url, app.map(|app| format!("credential={app}"))];

@@ -5,6 +5,11 @@
 //! from the usage that each transaction reads. The levels that are measured here decide everything else: warnings, and
 //! which runs are postponed once a tenant is far over its quota (QUO-4).
 //!
+//! A *postponed* run has no due time, and stays in the store until this task resumes it. That also applies to runs that
+//! wait for another reason than a quota: their tenant is disabled or no longer uses their pack, or an operator holds
+//! all work. The store lists them in groups by tenant, pack and *origin*, such as a timer or a webhook, because the
+//! runs that can cause each other without end are postponed at a lower level.
+//!
 //! Invariant: the cost of a poll does not grow with the number of tenants. It is zero if none has a quota.
 
 use std::ops::Bound;
@@ -25,7 +30,7 @@ pub(crate) const LEVELS: &str = "forebay_tenant_quotas";
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Tenants that a poll takes from each of three lists: all, those that are not at [`QuotaLevel::Ok`], and those that
-/// have just changed.
+/// have just changed. The last two are measured sooner than a cycle through all tenants would reach them.
 const PAGE_TENANTS: usize = 256;
 /// Maximum number of tenants that a finding lists.
 const LISTED_MAX: usize = 10;
@@ -35,6 +40,7 @@ const LISTED_MAX: usize = 10;
 struct Cursors {
     all: Option<TenantName>,
     flagged: Option<TenantName>,
+    /// The position in the log of changed tenants.
     revision: u64,
 }
 
@@ -107,6 +113,8 @@ impl ResourceCache {
             let level = tenants.quota(&tenant).level(usage.get(&tenant));
             if tenants.set_level(&tenant, level) {
                 log_level(&tenant, level);
+                // A new level may let work continue, but is not a write, so services that have slowed their polling
+                // would not notice it.
                 self.store.wake_pollers();
             }
         }
@@ -119,6 +127,7 @@ impl ResourceCache {
         let mut has_more = false;
         for runs in self.store.work().postponed_runs().await? {
             let tenant = &runs.tenant;
+            // The runs of a deleted tenant are about to be erased, and are never resumed.
             let is_deleted = tenants.get(tenant).is_some_and(|tenant| tenant.state == TenantState::Deleting);
             if is_deleted || tenants.postpones_runs(tenant, &runs.pack, runs.origin) {
                 continue;

@@ -32,15 +32,16 @@ const FAILURE_BACKOFF: Duration = Duration::from_millis(500);
 const FLUSH_RESERVATIONS_MAX: usize = 1_024;
 /// Time for which a block stays usable, so that unused requests cannot be saved up for a larger burst.
 const BLOCK_TTL: Duration = Duration::from_secs(1);
-/// Time after which a consumer that has not come back for its block is forgotten. Outlasts the backoff of reads.
+/// Time after which a consumer that has not come back for its block is forgotten. It outlasts the longest delay before
+/// a read is retried, so that the retry still finds the block that was reserved for it.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2 * 3_600);
 
 /// Kind of request. Each kind reserves its own blocks, so that a backlog of messages cannot starve reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Traffic {
-    /// Messages and steps.
+    /// Queued messages, including the requests that flows make as recorded steps.
     Messages,
-    /// Batch reads.
+    /// The read-only requests that an executor sends directly for a pack, without queueing them.
     Reads,
 }
 
@@ -132,8 +133,10 @@ impl RateLimiter {
             Phase::RequestedAt(at) => return Err(now.saturating_sub(at).clamp(REPLY_WAIT_MIN, FAILURE_BACKOFF)),
             Phase::UsableAt(_) if block.limits != limits => *block = Block::new(limits, 1, now),
             Phase::UsableAt(at) if now < at => return Err(at - now),
-            // A consumer that is always late must still make progress, so the first request outlives its block.
+            // The block has expired unused. A consumer that always comes back late would never get to send, so it keeps
+            // one request of the block.
             Phase::UsableAt(at) if now > at + BLOCK_TTL && block.used == 0 => block.size = 1,
+            // The next block is only as large as the part of the expired one that was used.
             Phase::UsableAt(at) if now > at + BLOCK_TTL => *block = Block::new(limits, block.used, now),
             Phase::UsableAt(_) if block.used == block.size => *block = Block::new(limits, block.size * 2, now),
             Phase::UsableAt(_) => {}

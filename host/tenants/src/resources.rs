@@ -6,6 +6,10 @@
 //!
 //! [`ResourceCache::update`] changes a resource by compare-and-swap on its version, and starts over if another writer
 //! was faster. The other modules of this crate add the methods for each kind.
+//!
+//! The cache also logs which resources have changed, so that background tasks need not scan all of them. An *app* is a
+//! credential without a tenant, through which tenants connect to a provider, and a *connection* is a tenant's
+//! credential for an app.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Bound;
@@ -71,7 +75,10 @@ struct Synced {
 #[derive(Default)]
 struct State {
     entries: BTreeMap<ResourceKey, Arc<Entry>>,
+    /// The store reports a deleted resource only by its ID.
     by_id: BTreeMap<u64, Arc<Entry>>,
+    /// The store lets only one resource have each unique key. That of a connection stands for its account at the
+    /// provider, so this finds the tenant that a webhook is for.
     by_unique_key: HashMap<String, ResourceKey>,
     destination_changes: ChangeLog<DestinationName>,
     credential_changes: ChangeLog<ResourceKey>,
@@ -168,6 +175,8 @@ impl ResourceCache {
         {
             state.destination_changes.record(name);
         }
+        // Seed keys are the numbered secrets from which runs derive their random values. A new run records the highest
+        // number, which the store reads from the tenant directory.
         if key.kind == SEED_KEY_KIND
             && let Ok(number) = key.name.parse()
         {
@@ -181,6 +190,7 @@ impl ResourceCache {
                 self.app_changed.notify_one();
             }
         }
+        // A schedule that names an app runs only while the tenant is connected to it, so credentials affect schedules.
         if key.kind == CREDENTIAL_KIND || key.kind == SCHEDULES_KIND {
             match &key.tenant {
                 Some(tenant) => state.schedule_changes.record(tenant.clone()),
@@ -189,7 +199,7 @@ impl ResourceCache {
             }
         }
         state.encrypted_revision += u64::from(ENCRYPTED_KINDS.contains(&&*key.kind));
-        // The next holder of a unique key may have been applied first.
+        // A unique key may have passed to another resource, whose change was applied first. It must then stay indexed.
         if let Some(unique_key) = state.entries.get(&key).and_then(|old| old.resource.unique_key.as_ref())
             && state.by_unique_key.get(unique_key) == Some(&key)
         {
@@ -296,6 +306,9 @@ impl ResourceCache {
     }
 
     /// Returns for how long this host has seen `entry` unchanged while the store was working.
+    ///
+    /// Callers use this to decide that another host has abandoned its work on the resource. The time starts again after
+    /// a failure of the store, because that host may have been unable to write too.
     pub(crate) fn unchanged_for(&self, entry: &Entry) -> Duration {
         self.env.clock.monotonic().saturating_sub(entry.seen_at.max(self.failed_at()))
     }

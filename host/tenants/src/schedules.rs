@@ -22,9 +22,10 @@ use crate::{Author, TenantError};
 pub struct ScheduleOverride {
     /// Whether it does not tick.
     pub is_paused: bool,
-    /// The period that replaces its cadence.
+    /// The period that replaces the timing in the manifest.
     pub every_seconds: Option<u32>,
-    /// When that was last set or removed. The new cadence has no earlier ticks (TMR-4).
+    /// When `every_seconds` was last set or removed. The changed schedule starts with its next tick after this time,
+    /// and does not catch up on earlier ones (TMR-4).
     pub changed_at: Option<Timestamp>,
     /// Whether an operator has paused it, so that the tenant can neither resume nor run it (ACC-19).
     pub is_paused_by_operator: bool,
@@ -44,6 +45,7 @@ impl ScheduleOverride {
             }
             self.is_paused = is_paused;
         }
+        // A period of 0 removes the override, so that the manifest applies again.
         if let Some(seconds) = update.every_seconds {
             if is_operator {
                 self.is_period_fixed = seconds > 0;
@@ -74,8 +76,8 @@ impl ResourceCache {
         overrides.and_then(|overrides| overrides.get(&id.name).copied()).unwrap_or_default()
     }
 
-    /// Changes a schedule. The changes to those that `manifest` no longer has are forgotten, unless an operator has
-    /// made them: the schedule may come back with a later generation.
+    /// Changes a schedule, and drops the overrides of schedules that `manifest` no longer has. An operator's overrides
+    /// are kept, because the schedule may come back in a later version of the pack, and they must then still apply.
     ///
     /// # Errors
     ///

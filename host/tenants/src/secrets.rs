@@ -4,6 +4,9 @@
 //! files in the secrets directory. A secret is *registered* if a flow subscribes to a provider's webhooks with it. The
 //! host then generates it or stores the provider's choice, and *masks* it (overwrites it with asterisks) in responses.
 //!
+//! Each secret is one *resource*: a small versioned document in the store, which every host caches. The keyring *seals*
+//! (encrypts) it before a write and *opens* (decrypts) it after a read, with a key from a file on the host.
+//!
 //! Invariants:
 //! - Only the host writes the secrets of registered routes, and each value is masked only in the responses of the
 //!   destinations at which it was registered (APP-23).
@@ -42,7 +45,8 @@ const PROPAGATION_DELAY: Duration = Duration::from_secs(2);
 struct Document {
     /// Newest first.
     values: Vec<SecretValue>,
-    /// Whether a tenant's token has stored it.
+    /// Whether the tenant has stored it, rather than an operator or the host. Only then may the tenant change it, and
+    /// an operator's file of the same name takes precedence over it.
     is_tenant_defined: bool,
 }
 
@@ -62,7 +66,8 @@ impl SecretValue {
 }
 
 impl Document {
-    /// Makes `value` the newest. The earlier ones stay valid for the subscriptions that have them, up to the limit.
+    /// Makes `value` the newest. The earlier ones stay valid, up to the limit, because the provider still signs the
+    /// webhooks of older subscriptions with them.
     fn add(&mut self, value: SecretValue) {
         self.values.insert(0, value);
         self.values.truncate(SECRETS_PER_FILE_MAX);
@@ -151,6 +156,7 @@ impl Tenants {
             )));
         }
         let is_tenant_defined = author == Author::Tenant;
+        // A file in the secrets directory is an operator's, and a tenant may not hide it with a secret of that name.
         if is_tenant_defined && self.keyring.secrets.has_file(tenant, name) {
             return Err(not_own(name));
         }
@@ -187,8 +193,8 @@ impl Tenants {
         if is_own { Ok(()) } else { Err(not_own(name)) }
     }
 
-    /// Returns the host's own value of a route's secret, to register at `destination`. It is made first if there is
-    /// none.
+    /// Returns the value that the host has generated for a route's secret, and generates it if there is none. The value
+    /// is about to be sent to `destination`, in a flow's request that subscribes to webhooks.
     ///
     /// # Errors
     ///
@@ -220,7 +226,8 @@ impl Tenants {
         random_bytes: &[u8],
     ) -> Result<Option<ResourceOp>, TenantError> {
         let mut document = self.document_or_empty(entry)?;
-        // Only a generated value is reused. One that a provider has chosen must not be masked in another's responses.
+        // Only a generated value is reused. Masking edits a response, so a value that one provider has chosen must not
+        // be masked in the responses of another.
         if let Some(value) = document.values.iter_mut().find(|value| value.is_generated) {
             if !value.destinations.insert(destination.clone()) {
                 return Ok(None);
@@ -276,9 +283,11 @@ impl Tenants {
         Ok(entry)
     }
 
-    /// Returns the values of the secrets that a tenant's flows have registered at `destination`.
+    /// Returns the values of the secrets that a tenant's flows have registered at `destination`, which must be masked
+    /// in its responses.
     pub(crate) fn registered_secrets(&self, tenant: &TenantName, destination: &DestinationName) -> Vec<String> {
         let prefix = SecretName::REGISTERED_PREFIX;
+        // The listing is in name order, and all registered secrets share a prefix, so they follow this cursor.
         let after = Some((Some(tenant.clone()), prefix.to_owned()));
         let listing = Listing { tenant: Some(tenant.clone()), after, limit: REGISTERED_MAX };
         let mut values = Vec::new();
@@ -336,6 +345,7 @@ impl Tenants {
         }
         Ok(Rekeyed {
             key_id: current,
+            // This is the number of the key from which new runs derive their random values. It is only reported here.
             seed_key: self.resources.tenants().seed_key(),
             rekeyed: batch.len(),
             remaining: outdated.len() - batch.len(),
@@ -346,6 +356,8 @@ impl Tenants {
     fn reseal(&self, entry: Option<&Entry>) -> Result<Option<ResourceOp>, TenantError> {
         let Some(entry) = entry else { return Ok(None) };
         let value: Value = self.keyring.open(entry)?;
+        // A credential can have a unique key, which keeps two tenants from connecting the same account at a provider.
+        // The write has to repeat that key, or it would be removed.
         self.keyring.seal_unique(&entry.resource.key, &value, entry.resource.unique_key.clone()).map(Some)
     }
 

@@ -4,6 +4,9 @@
 //! predict them. They are therefore derived from a secret *seed key*, which is stored encrypted like a credential. The
 //! keys are numbered from 1. A run records the newest number when it is created, so old keys are never deleted. A host
 //! that cannot decrypt all of them executes no run.
+//!
+//! Seed keys are encrypted with the key in the host's *key file*, which is in the secrets directory and never in the
+//! database. The keyring *seals* (encrypts) and *opens* (decrypts) them.
 
 use forebay_api::SeedKeyChange;
 use forebay_core::health::Finding;
@@ -48,13 +51,17 @@ impl ResourceCache {
         Ok(*entry.derived(|entry| self.keyring.open::<[u8; 32]>(entry))?)
     }
 
-    /// Creates the first seed key unless it exists. Returns a finding if runs wait for a key on this host.
+    /// Creates the first seed key unless it exists. Returns a problem for the health report if runs wait for a key on
+    /// this host.
     pub(crate) async fn prepare_seed_keys(&self) -> Option<Finding> {
         let mut result = Ok(());
         if self.get(&key(1)).is_none() {
             self.generate_key_if_missing();
             result = self.create_seed_key(1, |_| true).await;
         }
+        // When an event's personal data is erased, its dedup key is replaced with a keyed hash, so that a redelivery is
+        // still recognized. That hash must be the same on all hosts and at all times, so its key derives from the first
+        // seed key, and not from the newest.
         if let Ok(first) = self.cached_seed_key(1) {
             self.tenants().set_erasure_key(ErasureKey::derive(first));
         }
@@ -66,7 +73,8 @@ impl ResourceCache {
         )))
     }
 
-    /// Replaces the seed key of new runs, or the keys that are lost.
+    /// Gives new runs a new seed key, as after a leak (`Replace`), or overwrites the seed keys that this host cannot
+    /// decrypt because the key file was lost (`Reset`). The runs that use an overwritten key get other values.
     ///
     /// # Errors
     ///

@@ -1,6 +1,7 @@
 //! A tenant's overrides of the `[settings]` in a pack's manifest, which are named strings that its flows can read.
 //!
-//! The admin API changes them. All overrides of one tenant and pack are stored as one document.
+//! The admin API changes them, for an operator or for the tenant itself. All overrides of one tenant and pack are
+//! stored as one document, which every host keeps in its `ResourceCache`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -64,6 +65,8 @@ fn patch_operation(
 ) -> Result<Option<ResourceOp>, TenantError> {
     let mut settings: Document = entry.and_then(|entry| entry.parse().ok()).unwrap_or_default();
     for (name, value) in patch {
+        // Whatever an operator sets becomes fixed. The tenant may still repeat a fixed value, since that changes
+        // nothing.
         if author != Author::Tenant {
             settings.fixed.insert(name.clone());
         } else if settings.fixed.contains(name) && settings.values.get(name) != value.as_ref() {

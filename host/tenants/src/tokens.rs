@@ -57,7 +57,11 @@ impl ResourceCache {
         (sha256 == presented.sha256 && has_tenant).then_some(token)
     }
 
-    /// Returns `true` from a restore until an operator has reviewed the tokens that it brought back (REW-9).
+    /// Returns `true` if all stored tokens must be refused, because the database has been restored from a backup.
+    ///
+    /// A restore brings back the tokens that were revoked after the backup. Only the configured admin token therefore
+    /// works until an operator has reviewed them (REW-9). The flag is in the record of *rewinds*, which are losses of
+    /// the database's latest commits. If that record is unreadable, tokens are refused too.
     pub fn are_tokens_suspended(&self) -> bool {
         let Some(entry) = self.get(&ResourceKey::new(REWINDS_KIND, None, REWINDS_KIND)) else { return false };
         entry.derived(Entry::parse::<Rewinds>).map_or(true, |rewinds| rewinds.tokens_suspended)
@@ -87,6 +91,7 @@ impl ResourceCache {
         let change = ResourceChange {
             key: ResourceKey::new(TOKEN_KIND, tenant.as_ref(), name.as_str()),
             op: ResourceOp::Set(serde_json::json!(document).to_string()),
+            // Version 0 means that the token must not exist yet, so `Stale` below means that the name is taken.
             expected: Some(0),
             count_max: Some(TOKENS_MAX),
             now: token.created_at,
@@ -129,6 +134,7 @@ fn load(entry: &Entry) -> Option<(Token, String)> {
     let token = Token {
         tenant: entry.resource.key.tenant.clone(),
         name: entry.resource.key.name.parse().ok()?,
+        // A role that this host does not know is left out, which can only reduce what the token may do.
         roles: roles.iter().filter_map(|role| role.parse().ok()).collect(),
         created_at: entry.resource.changed_at,
         created_by,

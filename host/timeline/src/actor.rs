@@ -1,6 +1,9 @@
 //! Runs a shard's actor, which is the task that executes [`Shard::run`], on a dedicated thread, and restarts it after a
 //! panic.
 //!
+//! A *shard* is a partition of the pending messages. The host that holds its lease keeps them in a local RocksDB
+//! *index*, *claims* those that are due, and hands them to the *publisher*, which sends them.
+//!
 //! ```text
 //!   running ──(panic)──> cleanup ──(backoff)──> running
 //!      │                    └─(too many panics)─> withdrawn, or down until the host restarts
@@ -63,6 +66,7 @@ impl Actor {
             self.shard.status.set_active(false);
             let Err(panic) = result else { return };
             #[cfg(test)]
+            // A test is simulating the death of the process, so there must be no cleanup or restart.
             if panic.is::<failpoint::Crash>() {
                 return;
             }
@@ -84,6 +88,7 @@ impl Actor {
         let shard = &self.shard;
         let panics = self.panics;
         let ShardContext { options, env, publisher, stop, .. } = &*shard.ctx;
+        // Without an actor, nothing watches whether another host owns the shard, or answers requests to it.
         shard.status.set_remote(false);
         shard.status.set_request_sender(None);
         let number = shard.id.0;
@@ -95,10 +100,12 @@ impl Actor {
             if delay.is_some() { FaultRecovery::RestartAt(restart_at) } else { FaultRecovery::Down },
         );
         if let Some(lease) = shard.resources.lease() {
-            // Leave the claims that have not started admission to the next session.
+            // Take back the claims for which the publisher has not yet begun to record an attempt. Their messages are
+            // unchanged, so the shard's next actor or owner claims them again.
             publisher.recall(lease, |_| true);
         }
-        // Not cancellable: shutdown guarantees that the index is closed.
+        // Wait for the actor's tasks, which may keep the index open. A stop must not cut this short, because shutdown
+        // guarantees that the index is closed.
         shard.resources.drain().await;
         let Some(delay) = delay else { return self.give_up(reason).await };
         tokio::select! {
@@ -119,6 +126,8 @@ impl Actor {
         if shard.ctx.store.is_shared() && !shard.ctx.stop.is_cancelled() {
             self.report_fault(&reason, FaultRecovery::Withdrawn);
             let message = format!("shard actor panicked {} times: {reason}", self.panics);
+            // This waits a limited time for another host to take the shard. The actor then starts afresh, so that this
+            // host can own the shard again later.
             if shard.withdraw(shard.resources.lease(), &message).await {
                 self.panics = 0;
                 return !self.shard.ctx.stop.is_cancelled();

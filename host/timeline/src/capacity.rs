@@ -1,9 +1,10 @@
-//! Monitors host-wide resources: disk space, file descriptors, outbound connections ("channels"), and the records of
-//! lanes' waits that `evidence` has not stored yet.
+//! Monitors host-wide resources: disk space, file descriptors, outbound connections ("channels"), and the buffer of
+//! `ServiceEvidence`. That buffer holds measurements of how long messages have waited for their turn, and fills up
+//! while they cannot be written to the database.
 //!
-//! One task samples them every second, and publishes a pressure level for each, which limits how many messages the
-//! shards may claim. Each shard adds two levels of its own, for its index's write backlog and its attempts without an
-//! outcome.
+//! One task samples them every second, and publishes a pressure level for each. The levels limit how many due messages
+//! the shards (the partitions of the pending messages) may claim for sending. Each shard adds two levels of its own,
+//! for the write backlog of its RocksDB index and for its attempts without an outcome.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,7 +22,8 @@ use super::watchers::spawn_watcher;
 use forebay_publisher::{PublishLoad, Publisher};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Pressure thresholds for open connections, as multiples of the in-flight plus idle limit.
+/// Pressure thresholds for open connections, as multiples of `channels_max`, which is the limit on requests in flight
+/// plus that on idle connections.
 ///
 /// A request may start connecting and then reuse an idle connection, leaving the new one to the pool. Two connections
 /// per request are therefore normal for short periods.

@@ -1,5 +1,9 @@
 //! Index checkpoints in an object store, which let a new owner avoid a full rebuild.
 //!
+//! A *shard* is a partition of the pending messages. The host that owns it keeps a local RocksDB *index* of their rows
+//! in SQL, which it updates from the shard's *feed* of changed rows. A checkpoint is a copy of that index, so a host
+//! that restores one only has to apply the rest of the feed.
+//!
 //! ```text
 //!   snapshot (hard links) ──> hash ──> upload files ──> upload manifest ──> record in SQL ──> clean up
 //! ```
@@ -87,7 +91,8 @@ pub(super) struct Checkpoints {
     objects: Arc<dyn ObjectStore>,
     /// The location of `objects`, unless that is a bucket.
     directory: Option<PathBuf>,
-    /// Prefix of all object paths. Ends with the store identity.
+    /// Prefix of all object paths. Ends with the store identity, which is an ID of the SQL database. A database that is
+    /// restored from a backup reuses epochs, so it gets a new identity, and cannot touch the original's objects.
     root: String,
     pub(super) interval: Option<Duration>,
     retained: u32,
@@ -106,7 +111,7 @@ pub(super) struct CheckpointJob {
     pub database: Arc<Database>,
     /// Directory for the snapshot. Must be on the index's file system, because files are hard-linked.
     pub staging: PathBuf,
-    /// Cancelled when the session ends.
+    /// Cancelled when this host stops running the shard.
     pub stop: CancellationToken,
 }
 
@@ -121,7 +126,8 @@ pub(super) struct CreatedCheckpoint {
 /// A local snapshot of an index.
 struct IndexSnapshot {
     dir: PathBuf,
-    /// Index state read just before the snapshot was taken.
+    /// Index state read just before the snapshot was taken. The shard goes on writing meanwhile, so its feed position
+    /// is a lower bound on the snapshot's.
     state: ShardState,
     files: Vec<ManifestFile>,
 }
@@ -233,9 +239,11 @@ impl Checkpoints {
         snapshot: IndexSnapshot,
     ) -> Result<CreatedCheckpoint, CheckpointError> {
         let IndexSnapshot { dir, state, mut files } = snapshot;
+        // `env::threaded` only matters in simulation tests, where it marks a future that waits for real threads.
         let existing = env::threaded(self.list(lease.shard)).await?;
-        // These objects belong to shards that a resize has removed. They must be listed before SQL confirms the lease,
-        // because that confirmation shows that no later resize has added those shards again.
+        // These objects belong to shards that were removed when an operator lowered the number of shards. They must be
+        // listed before `record_checkpoint` confirms the lease, because that confirmation shows that no later resize
+        // has added those shards again.
         let ownerless = env::threaded(self.list_removed_shards()).await?;
         let reusable = self.reusable_files(&lease, &existing).await?;
         let uploaded_bytes = env::threaded(self.upload_files(lease.shard, &dir, &mut files, &reusable)).await?;
@@ -282,7 +290,8 @@ impl Checkpoints {
         let Some(newest) = self.store.shards().shard_checkpoints(lease.shard).await?.into_iter().next() else {
             return Ok(HashMap::new());
         };
-        // Nothing can be reused if the manifest is unreadable or in another host's directory.
+        // Nothing can be reused if the manifest is unreadable. If the location is a local directory, the manifest may
+        // also be on the disk of the previous owner.
         let Ok(manifest) = env::threaded(self.fetch_manifest(&newest, &self.limiter.backup)).await else {
             return Ok(HashMap::new());
         };
@@ -354,8 +363,8 @@ impl Checkpoints {
                     let paths = manifest.files.iter().map(|file| self.file_path(row.shard, file.epoch, &file.sha256));
                     referenced.extend(paths);
                 }
-                // Either the manifest is stored elsewhere, or the lease was lost and a successor replaced the
-                // checkpoint while reusing its files.
+                // Either the manifest is in another host's local directory, or the lease was lost and the next owner
+                // has replaced the checkpoint while reusing its files.
                 Err(CheckpointRejection::Missing) => protected_through = protected_through.max(Some(row.epoch)),
                 Err(rejection) => {
                     let reason = rejection.as_str();

@@ -1,5 +1,9 @@
 //! Claims due messages for the publisher, and tracks each claim until its outcome is known.
 //!
+//! A *shard* is a partition of the pending messages. The host that owns it mirrors their rows in a local RocksDB
+//! *index*, where they are queued in *lanes*, each for one tenant and destination. The `Schedule` serves the lanes
+//! round robin, and the *publisher* sends what has been claimed. Each period of ownership has an *epoch*.
+//!
 //! The session (the shard's event loop) calls [`Claims::pick`] to claim, [`Claims::settle`] with the publisher's
 //! reports, and [`Claims::apply`] with each row of the *feed*, which is the shard's stream of changed message rows. A
 //! claim takes a permit of its lane's limit and one of the host's in-flight limit, and moves the message from its queue
@@ -42,7 +46,8 @@ use forebay_publisher::{ClaimKind, ClaimResult, ClaimedMessage, InFlightPermit, 
 pub(super) const OVERDRAFT_MAX: usize = 4;
 /// The longest time for which a message is [postponed](ClaimResult::Postponed).
 pub(super) const POSTPONEMENT_MAX: Duration = Duration::from_secs(5);
-/// Backoff after `410 Gone`. Long enough for the shard to observe the paused gate.
+/// Backoff after `410 Gone`. That response pauses the destination's lanes through a setting in the store (their
+/// *gate*), and this is long enough for the shard to observe it.
 const GONE_BACKOFF: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
@@ -53,14 +58,15 @@ struct Claim {
     superseded: bool,
     /// Claim time. Inherited claims use the message's eligibility time instead.
     claimed_at: Timestamp,
-    /// For how long its lane had waited by then.
+    /// For how long its lane had waited to be served by then. The host measures these waits to check its fairness.
     lane_wait: Duration,
     state: ClaimState,
 }
 
 #[derive(Debug)]
 enum ClaimState {
-    /// The publisher has not settled the claim. The lane permit is `None` once the run's next step has taken it over.
+    /// The publisher has not settled the claim. If the message is a step of a run, the run can receive the response
+    /// before that, and its next step can take over the lane permit, which is then `None`.
     Active(Option<Permit>),
     /// The claim settled without a known outcome.
     Unresolved,
@@ -109,10 +115,11 @@ pub(super) struct Claims {
     inherited: usize,
     /// Last key returned by `next_unresolved`.
     resolve_cursor: Option<ClaimKey>,
-    /// Bound on all claims, including the overdraft.
+    /// Bound on the claims that are not inherited. It exceeds `limit` by the overdraft that `OVERDRAFT_MAX` allows.
     max: usize,
     /// Number of active claims that the tenants currently share.
     limit: usize,
+    /// The places in their queues that retried steps get back once their backoff has ended.
     retry_ranks: RetryRanks,
 }
 
@@ -162,7 +169,7 @@ pub(super) struct SettlementSummary {
     pub admission_failed: bool,
     /// A message changed after it was claimed, so its row must be reread.
     pub has_stale: bool,
-    /// A direct attempt may have been left without an outcome.
+    /// A direct attempt may have been left without an outcome, so the session has to search the store for it.
     pub has_orphan: bool,
 }
 
@@ -250,7 +257,8 @@ impl Claims {
                     batch.mark_dirty(entry.lane);
                     self.insert_inherited(schedule, entry, epoch);
                 }
-                // A superseded claim was never admitted, so there is nothing to resolve.
+                // The entry is gone or newer, so the claim was superseded. It was then never admitted, and there is
+                // nothing to resolve.
                 Some(_) | None => batch.delete_claim(epoch, key),
             }
         }
@@ -292,8 +300,9 @@ impl Claims {
         if let Some(existing) = batch.entry(row.id)? {
             let key = existing.claim_key();
             let claim = self.claims.get_mut(&key);
-            // An operator's command can reach the feed only after this claim's admission, although it came first. Its
-            // row must not supersede the claim, whose outcome will be newer.
+            // An operator's command may commit before this claim's admission and yet reach the feed after it. The feed
+            // then shows the row as `publishing`, which is this claim's own attempt. That must not supersede the claim,
+            // whose outcome will be newer.
             let is_own_attempt = row.state == MessageState::Publishing && row.generation == existing.generation;
             if existing.seq > row.seq || (claim.is_some() && (existing.seq == row.seq || is_own_attempt)) {
                 return Ok(());
@@ -415,7 +424,9 @@ impl Claims {
                 Disposition::RequeueAt(entry.eligible_at)
             }
             ClaimResult::Postponed => {
-                // A whole backlog may be postponed again and again, so each queued message adds a millisecond.
+                // The host makes this message wait, for example because its tenant is connecting an account or is over
+                // its quota. A whole backlog may be postponed again and again, so each queued message adds a
+                // millisecond to the delay, which limits the rate of futile claims.
                 let delay = Duration::from_millis(batch.lane(entry.lane).pending());
                 Disposition::RequeueAt(now + delay.clamp(Postponement::CONNECTING_WAIT, POSTPONEMENT_MAX))
             }
@@ -465,7 +476,8 @@ impl Claims {
                     | MessageState::Dead
                     | MessageState::HandedOff => Disposition::Remove,
                 },
-                // An operator's retry keeps its place. Block the lane until the feed delivers it.
+                // An operator has retried the message, which starts a new generation of it at the same position in its
+                // ordered lane. The claim stays, so that nothing overtakes it until the feed delivers the new row.
                 Some(row) if !claim.superseded && claim.entry.order == Some(row.position) => continue,
                 // Rescheduled, moved or deleted. The feed delivers any new generation.
                 Some(_) | None => Disposition::Remove,
@@ -487,7 +499,8 @@ impl Claims {
         batch.mark_dirty(entry.lane);
         match disposition {
             _ if superseded => batch.delete_claim(epoch, key),
-            // An uncertain message blocks its successors in an ordered lane.
+            // The receiver may or may not have processed the message. In an ordered lane it stays at the front without
+            // ever becoming due, and so blocks those behind it until an operator resolves it.
             Disposition::Uncertain if entry.order.is_some() => {
                 batch.requeue(epoch, &entry.as_unresolved(), Timestamp::MAX);
             }
@@ -510,14 +523,16 @@ fn pace_lane(schedule: &mut Schedule, lane: LaneNumber, result: ClaimResult, now
     }
     if let ClaimResult::Outcome { after, backoff_until, gone, .. } = result {
         if gone {
-            // Gates change only through the store. If pausing the gate failed, the next attempt triggers it again.
+            // The pause takes effect only when the shard reads it from the store, so the lane backs off until then. If
+            // storing the pause has failed, the next attempt triggers it again.
             schedule.back_off(lane, now + GONE_BACKOFF, now);
         }
         if let Some(until) = backoff_until {
             schedule.back_off(lane, until.min(now + Backoff::REQUESTED_MAX), now);
         }
         if !matches!(after, AfterAttempt::RetryAt(_) | AfterAttempt::Dead) {
-            // In a serial lane, the next message can be sent now.
+            // A lane that sends one message at a time can send its next one now. While a destination keeps failing, the
+            // schedule searches such recent lanes first for a message that has not been tried.
             schedule.mark_recent(lane);
         }
     }
@@ -547,11 +562,12 @@ pub(super) enum TurnEnd {
     Preempted,
 }
 
-/// State of one claim turn.
+/// State of one *turn*, which is a bounded amount of claiming, after which the session attends to its other work.
 pub(super) struct ClaimTurn<'a, 'b> {
     batch: &'a mut IndexBatch<'b>,
     schedule: &'a mut Schedule,
     permits: &'a ShardPermits,
+    /// Bounds on the current time. Due times are compared with the earlier bound, so that nothing is sent early.
     now: Interval,
     turn: Turn,
     /// Claims to activate once the batch commits.
@@ -608,12 +624,18 @@ impl Claims {
                 schedule.deactivate(current);
                 break;
             };
+            // A tenant can have two unordered lanes to one destination, one of them for bulk runs. These siblings share
+            // their limits, and the other one may be entitled to the next permit.
             if schedule.yield_to_sibling(current) {
                 break;
             }
+            // This normally chooses the head. After repeated failures it may choose a message that has not been tried,
+            // so that messages which always fail do not delay good ones (LAN-8).
             let (head, pick) = match schedule.choose(batch, head, now.earliest)? {
                 Choice::Send(entry, pick) => (entry, pick),
                 Choice::Searching => {
+                    // The search for such a message has hit its limit, and resumes in a later visit. It is charged to
+                    // the turn, so that the turn bounds this work too.
                     if schedule.offer(turn, message_cost(0)) == Offer::Accepted {
                         schedule.charge(turn, message_cost(0));
                     }
@@ -623,10 +645,14 @@ impl Claims {
             };
             // The chosen message may be in another lane of the same tenant and destination.
             let number = head.lane;
+            // An index that was not closed cleanly may lack the outcomes of attempts. The lane then waits until this
+            // part of its queue has been compared with the rows in SQL.
             if !schedule.check_reconciled(number, head.position()) {
                 break;
             }
             let may_have_expired = now.may_have_expired(head.expire_at);
+            // A lane that cannot send now, because of its limits, a backoff or its circuit breaker, is set aside.
+            // Skipping an expiring message sends nothing, so it needs no such check.
             if !may_have_expired && schedule.park_if_blocked(number, now.earliest) {
                 break;
             }
@@ -637,15 +663,18 @@ impl Claims {
             }
             if may_have_expired {
                 schedule.charge(turn, cost);
+                // It may be too late to send the message, but it has not certainly expired. It leaves the queue, and
+                // its entry waits for the expiry.
                 if now.jump_ms == 0 {
                     batch.mark_expiring(&head)?;
                     continue;
                 }
-                // A clock jump is pending, and the time before or after it may turn out to be right. The message
-                // therefore stays queued, and keeps its place if it is ordered.
+                // The wall clock has jumped, and the host has not yet accepted the new time, so either time may turn
+                // out to be right. The message therefore stays queued for a later check, and keeps its place if it is
+                // ordered.
                 batch.remove(&head)?;
                 batch.schedule(&head.postponed_to(now.earliest + EXPIRY_RECHECK));
-                // Cursors do not see what their own batch has enqueued.
+                // Cursors do not see what their own batch has enqueued, so the turn must end to let the batch commit.
                 turn.end();
                 break;
             }

@@ -4,10 +4,15 @@
 //! from the monotonic clock. A sample that disagrees with the extrapolation is a jump, after which the clock is
 //! untrusted until the new time has been stable for [`STABILIZATION`].
 //!
-//! A large jump is at first *pending*: the host has noticed it, but has not accepted it yet (`core::clock`). Samples
-//! have the *trusted time*, which excludes a pending jump, so this clock jumps only on acceptance. Until then, lanes go
-//! on by the trusted time, and a message expires only once it has expired by both times. Publish Admission, the durable
-//! start of an attempt, refuses a message whose sender has named a due time that only the trusted time has reached.
+//! A large jump may be an error or a correction, so it is at first *pending*: the host waits for the clock to jump
+//! back, and otherwise *accepts* the new time (`core::clock`). Meanwhile there are two times, the one that the clock
+//! shows and the *trusted time*, which continues from before the jump. Samples have the trusted time, so this clock
+//! jumps only on acceptance. Until then, messages become due by the trusted time, and expire only once they have
+//! expired by both times.
+//!
+//! A due time that a sender has named must have been reached by both times. The shard cannot tell such a message from
+//! others, so this is checked by Publish Admission, the commit that starts an attempt. It postpones a message that is
+//! too early.
 //!
 //! Hosts that share a database sample the database clock, so that they agree on the time. The query's round trip is the
 //! sample's uncertainty. A standalone host samples the system clock.
@@ -32,9 +37,10 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
-/// The same for the database clock while the store is quiet.
+/// The interval between samples of the database clock while the store is quiet, which means that no host has changed
+/// the database for a few seconds.
 const QUIET_SAMPLE_INTERVAL: Duration = Duration::from_secs(4);
-/// Age at which a sample becomes stale and gates the clock.
+/// Age at which a sample is too old to extrapolate from, so that the clock becomes untrusted.
 const SAMPLE_AGE_MAX: Duration = Duration::from_secs(10);
 /// Maximum number of system clock reads when trying to get a narrow enough sample.
 const SAMPLE_TRIES_MAX: u32 = 3;
@@ -78,7 +84,12 @@ impl Interval {
         expire_at.is_some_and(|expire_at| expire_at <= WallTime::jumped(self.latest, self.jump_ms).latest())
     }
 
-    /// Returns `true` if a queued message would be eligible but for a pending jump.
+    /// Returns `true` if a queued message would be eligible but for a pending jump. This serves only to report why it
+    /// waits.
+    ///
+    /// Such a message has been put off briefly, either because it has expired by only one of the two times, or because
+    /// the clock shows a time before the one that its sender has named. It is therefore recognized by being eligible
+    /// within `EXPIRY_RECHECK`.
     pub(super) fn holds_back(self, eligible_at: Timestamp, expire_at: Option<Timestamp>) -> bool {
         if self.jump_ms != 0 && self.may_have_expired(expire_at) {
             return eligible_at <= self.earliest + EXPIRY_RECHECK;
@@ -131,6 +142,7 @@ struct Anchor {
     sample: Sample,
     /// Current long-term reference, followed by the sample that replaces it after [`REFERENCE_AGE`].
     references: [Sample; 2],
+    /// The monotonic time at which the stabilization after the start or the latest jump ends.
     stable_from: Duration,
 }
 
@@ -142,7 +154,8 @@ pub(super) async fn watch_database(store: Store, samples: watch::Sender<Option<S
             Ok(time) => {
                 failing = false;
                 let sample = Sample::from_database(time);
-                // Only further samples end the stabilization after a jump, and due times have moved.
+                // A quiet store slows down all polling, including this loop. After a jump it must speed up again,
+                // because only further samples end the stabilization, and work may have become due.
                 if samples.send_replace(Some(sample)).is_none_or(|previous| !sample.is_consistent_with(&previous)) {
                     store.wake_pollers();
                 }
@@ -219,7 +232,8 @@ impl TrustedClock {
             let sample = *samples.borrow_and_update();
             if let Some(sample) = sample {
                 self.observe(sample);
-                // Nothing has been computed from the earlier times yet.
+                // The shard is not being served yet, so nothing has been computed from earlier times, and
+                // `was_set_back` need not report a jump back from them.
                 self.peak = sample.0.earliest;
             }
         }
@@ -231,7 +245,8 @@ impl TrustedClock {
         self.interval(self.monotonic()).is_ok()
     }
 
-    /// Returns `true` if the clock is far behind a time that it has shown.
+    /// Returns `true` if the clock is far behind a time that it has shown. The shard then restarts its event loop,
+    /// whose backoffs would otherwise end much too late.
     pub(super) fn was_set_back(&self) -> bool {
         self.anchor.is_some_and(|anchor| anchor.sample.0.latest + CLOCK_TOLERANCE < self.peak)
     }
@@ -239,6 +254,7 @@ impl TrustedClock {
     fn is_sample_due(&self) -> bool {
         let now = self.monotonic();
         let Some(Anchor { sample, stable_from, .. }) = self.anchor else { return true };
+        // The clock is trusted again only after a sample from the end of the stabilization or later.
         let is_unconfirmed = sample.0.at < stable_from && now >= stable_from;
         let wall = self.local.time();
         let has_moved = wall.trusted < sample.extrapolate(now).earliest || wall.jump_ms() != self.jump_ms;

@@ -1,7 +1,10 @@
 //! Dependencies and watch channels shared by all shards on a host.
 //!
-//! `Timeline::start` builds them once, and spawns the tasks that keep the channels up to date. The *feed* is a shard's
-//! stream of changed message rows, and a *gate* says whether a lane is open, paused or closed.
+//! A *shard* is a partition of the pending messages, which one host at a time keeps in a RocksDB *index* and sends
+//! from. Its *lanes* each queue one tenant's messages to one destination. The *feed* is a shard's stream of changed
+//! message rows, and a *gate* says whether a lane is open, paused or closed.
+//!
+//! `Timeline::start` builds these values once, and spawns the tasks that keep the channels up to date.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -53,11 +56,12 @@ pub struct TimelineOptions {
     pub tenants: TenantDirectory,
     /// Scheduling weight per shard within each tenant, at most [`forebay_core::lanes::WEIGHT_MAX`]. Defaults to 1.
     pub shard_weights: BTreeMap<ShardId, u32>,
-    /// The bounds with which the waits of lanes are compared.
+    /// The load for which the host is configured, and the longest that a lane should wait for its turn under it. Longer
+    /// waits are reported.
     pub envelope: Envelope,
     /// Clock uncertainty above which publishing is suspended.
     pub clock_uncertainty_max: Duration,
-    /// Index checkpoint configuration.
+    /// When and where indexes are copied to the object store, which spares a shard's next owner a rebuild from SQL.
     pub checkpoints: CheckpointOptions,
 }
 
@@ -72,12 +76,17 @@ pub(super) struct ShardContext {
     pub time: TimeSource,
     pub memory: Arc<MemoryBudget>,
     pub checkpoints: Arc<Checkpoints>,
+    /// Records how long lanes have waited for their turn.
     pub evidence: Arc<ServiceEvidence>,
+    /// Each shard's latest summary of its lanes, for metrics and health checks.
     pub reports: Arc<LaneReports>,
+    /// Which shards are assigned to this host.
     pub placement: Placement,
+    /// The shard leases that the host's heartbeat is to renew.
     pub renewals: Arc<Renewals>,
+    /// The periods of shard ownership whose requests may still be in flight on some host.
     pub epochs: Arc<Epochs>,
-    /// Per-shard work class budgets.
+    /// How each shard divides its thread and its queue memory between kinds of work, such as claiming and expiry.
     pub work: WorkPlan,
     /// Cancelled on host shutdown.
     pub stop: CancellationToken,
@@ -91,7 +100,7 @@ pub(super) struct Subscriptions {
     pub gates: watch::Receiver<Option<Arc<Gates>>>,
     /// Host-wide resource pressure.
     pub pressure: watch::Receiver<ResourcePressure>,
-    /// Open while the feeds are being polled.
+    /// Carries no values. It closes if the feed poller exits, which tells a shard that it could miss new messages.
     pub feed_poller: watch::Receiver<()>,
     /// Notified when the feed or the clock may have advanced.
     pub wake: watch::Receiver<u64>,
@@ -120,7 +129,8 @@ pub(super) fn watch_gates(
     })
 }
 
-/// Returns the time source, spawning a sampler if the database clock is used.
+/// Returns the time source, spawning a sampler if the database clock is used. Hosts that share a database use its
+/// clock, so that they agree on when a message is due.
 pub(super) fn time_source(store: &Store, stop: &CancellationToken) -> TimeSource {
     if !store.uses_database_clock() {
         return TimeSource::System;

@@ -1,8 +1,9 @@
 //! RocksDB wrapper with checksummed values and atomic batch writes.
 //!
+//! Each database holds the *index* of one shard: a local copy of the queues of one partition of the pending messages.
 //! Writes go to the write-ahead log without fsync, because SQL is the source of truth. A process crash loses nothing. A
-//! machine crash rolls the index back to an earlier consistent state, identified by its owner epoch and applied
-//! sequence number.
+//! machine crash rolls the index back to an earlier consistent state. That state records which changes from SQL it
+//! includes, so the shard can catch up from there.
 
 #[cfg(test)]
 mod testing;
@@ -176,11 +177,13 @@ impl Database {
         blocks.set_pin_l0_filter_and_index_blocks_in_cache(true);
         let mut options = Options::default();
         match family {
+            // This family is read by single keys, and the lookup for each new message misses. Filters make that cheap.
             ColumnFamily::Id => {
                 blocks.set_bloom_filter(BLOOM_BITS, false);
                 options.set_memtable_prefix_bloom_ratio(0.02);
                 options.set_memtable_whole_key_filtering(true);
             }
+            // These families are scanned, and a scan has to step over every tombstone in its range.
             ColumnFamily::Timeline | ColumnFamily::InFlight | ColumnFamily::Meta => {
                 options.add_compact_on_deletion_collector_factory(DELETIONS_WINDOW, DELETIONS_TRIGGER, 0.0);
             }
@@ -284,7 +287,8 @@ impl Database {
 
     /// Creates a consistent RocksDB checkpoint at `path`, which must not exist.
     ///
-    /// Table files are hard-linked. Concurrent writes are allowed.
+    /// Table files are hard-linked. Concurrent writes are allowed. The shard uploads such copies periodically, so that
+    /// its next owner need not rebuild the index from SQL.
     pub(super) fn create_checkpoint(&self, path: &Path) -> Result<(), IndexError> {
         self.merge_small_files()?;
         Ok(Checkpoint::new(&self.db)?.create_checkpoint(path)?)

@@ -1,4 +1,7 @@
 //! The timeline's directory, which holds an index for each shard and temporary copies beside it.
+//!
+//! A *shard* is a partition of the pending messages, and its *index* is a RocksDB database of their queues. A
+//! *checkpoint* is a copy of an index in the object store, from which another host can take the shard over.
 
 use std::path::Path;
 
@@ -21,9 +24,10 @@ pub(super) fn parse_shard_name(name: &str) -> Option<ShardId> {
     name.strip_prefix("shard-")?.parse().ok().map(ShardId)
 }
 
-/// Deletes the temporary copies that a crash has left, and the indexes of shards that a resize has removed.
+/// Deletes the temporary copies that a crash has left, and the indexes of shards that no longer exist because an
+/// operator has lowered the number of shards.
 ///
-/// No shard may be running.
+/// No shard may be running, because the copies that it is working on would look like leftovers.
 pub(super) fn delete_leftovers(directory: &Path, shard_count: u16) -> std::io::Result<()> {
     for entry in std::fs::read_dir(directory)? {
         let entry = entry?;

@@ -1,5 +1,9 @@
 //! Tracks which attempts may still be in flight on some host, so that a shard's new owner does not recover them (TL-7).
 //!
+//! A shard is a partition of the pending messages, and moves between hosts without waiting for its requests. The new
+//! owner *recovers* an attempt that has no outcome by recording it as uncertain, after which the message may be sent
+//! again. That must not happen while the former owner is still sending it.
+//!
 //! An *epoch* numbers one period of ownership of a shard. It is *live* while the host that had it may still send a
 //! request or record an outcome under it, which may be long after the shard has moved. The shard's session (its event
 //! loop) and each of its claims have a clone of the epoch's [`SendDeadline`], after which no request may start. The
@@ -40,7 +44,8 @@ struct OwnEpoch {
     deadline: Weak<Deadline>,
     /// The monotonic time until which the latest heartbeat lists it.
     listed_until: Duration,
-    /// For how long it has been listed without its shard, not counting outages of the database.
+    /// For how long it has been listed since this host last renewed the shard's lease under it, not counting outages of
+    /// the database. The epoch is given up once this exceeds the longest life of an attempt.
     overtime: Duration,
 }
 
@@ -57,7 +62,8 @@ impl Drop for Deadline {
 }
 
 impl Epochs {
-    /// Makes `epoch` live for as long as the result or a clone of it exists.
+    /// Makes `epoch` live for as long as the result or a clone of it exists. The deadline starts at zero, so no request
+    /// can start until a heartbeat has listed the epoch.
     pub(super) fn begin(&self, epoch: ShardEpoch, clock: Arc<dyn Clock>) -> SendDeadline {
         let deadline = Arc::new(Deadline { at: Mutex::default(), ended: Arc::clone(&self.ended) });
         let own =
@@ -105,6 +111,8 @@ impl Epochs {
             let added = until.saturating_sub(epoch.listed_until.max(now));
             epoch.overtime = if is_owner { Duration::ZERO } else { epoch.overtime + added };
             epoch.listed_until = until;
+            // Without the lease, only a deadline that has not passed is extended. The epoch has then been listed
+            // without a gap, so no other host can have recovered its attempts.
             let mut at = deadline.at.lock();
             if epoch.overtime >= ATTEMPT_TIME_MAX {
                 *at = Duration::ZERO;

@@ -1,5 +1,11 @@
 //! Records how long ready, healthy lanes have waited, and compares that with the registered bounds (DRR-5, DRR-9).
 //!
+//! A *lane* queues one tenant's messages to one destination, and belongs to a *shard*, a partition of the pending
+//! messages. It is *ready* if it could send a message now, and *healthy* unless its own destination is what makes it
+//! wait. Such a lane waits only for the host, whose scheduler serves the lanes round robin. A *claim* is a message that
+//! the scheduler has handed to the publisher, and its wait ends with its *Publish Admission*, the commit that starts
+//! the attempt.
+//!
 //! The *envelope* is a configured load, together with the bounds on the waits that the host promises under it. A longer
 //! wait is a *breach*. The shards report the waits of lanes, and the publisher those of claims. A [`Period`] summarizes
 //! them in *windows*: rows with a shard's longest waits and the host's load over up to a minute. The host stores its
@@ -93,7 +99,9 @@ impl ServiceEvidence {
         }
     }
 
-    /// Returns the endpoints of `shard` that have a slow request. The time of the host's own commits does not count.
+    /// Returns the endpoints of `shard` that have a slow request. The time of the host's own commits does not count. An
+    /// endpoint is one destination as used by one tenant. If a slow one waits for permits, that wait is its
+    /// destination's fault, and is no breach.
     pub(super) fn slow_endpoints(&self, shard: ShardId) -> BTreeSet<ServedEndpoint> {
         self.log.slow_endpoints(shard, Duration::from_millis(self.envelope.load.latency_ms.into()) * SLOW_FACTOR)
     }
@@ -103,11 +111,14 @@ impl ServiceEvidence {
         self.log.open_gap(shard)
     }
 
-    /// Adds a wait that no claim has ended.
+    /// Adds a wait that the publisher cannot report, because no claim carries it: a discovery delay, or a gap that
+    /// still lasts.
     pub(super) fn record_wait(&self, shard: ShardId, lane: &LaneName, wait: Wait, now: Timestamp) {
         self.period.lock().observe(shard, (&lane.tenant, &lane.destination), wait, now);
     }
 
+    /// Returns how full the buffer of unstored windows is. Shards claim less from half full, and nothing when it is
+    /// full.
     pub(super) fn pressure(&self) -> PressureLevel {
         PressureLevel::from_usage(self.unstored.lock().len() as u64, UNSTORED_MAX / 2, UNSTORED_MAX)
     }
@@ -168,7 +179,8 @@ impl ServiceEvidence {
         let mut has_breach = false;
         let mut stored = Vec::new();
         loop {
-            // A clock that was ahead has left windows in the future.
+            // The range has an upper end, because a clock that was ahead may have left windows in the future, which
+            // would otherwise be reported until long after their time.
             let period = self.env.now() - BREACH_SHOWN_FOR..=self.env.now() + WINDOW;
             // The store reports its own failures, and the previous breaches stay.
             if let Ok(breaches) = self.store.shards().breaches(&self.envelope, period).await {
@@ -212,6 +224,8 @@ impl ServiceEvidence {
                 breaches.push(window.clone());
             }
         }
+        // The bounds are promised only within the envelope's load. A breach under more load is reported separately,
+        // because it needs more capacity, whereas one within the load points to a fault.
         let (within, beyond): (Vec<_>, Vec<_>) =
             breaches.into_iter().partition(|window| self.envelope.excesses(&window.load).is_empty());
         let mut findings = Vec::new();
@@ -235,6 +249,8 @@ fn describe_breach(envelope: &Envelope, window: &ServiceWindow) -> Finding {
         ("within the envelope".to_owned(), "check the CPU, the disk and the database, and run `forebay certify`")
     } else {
         let load = format!("beyond the envelope, with {}", excesses.join(" and "));
+        // If the waiting tenant's own lanes, latency and permits allow for the bound, the excess is in the host's total
+        // load.
         if envelope.covers_tenant(&window.load) {
             (load, "add hosts, or register a larger `[envelope]` that passes `forebay certify`")
         } else {

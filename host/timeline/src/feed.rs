@@ -1,9 +1,12 @@
 //! Reads a shard's *feed*, the stream of its new and changed message rows in sequence order, from SQL.
 //!
-//! Each session (the event loop of an owned shard) has a [`FeedReader`] task, and applies its pages to the shard's
-//! index. A change waits in the *outbox* table until it gets its sequence number. A reader touches the database only
-//! when the store reports something that it has not seen. One task per host runs [`poll`] for all shards, so the cost
-//! of being idle does not depend on their number.
+//! A shard is a partition of the pending messages. Its owner keeps their queues in a local *index*, and runs a
+//! *session* (an event loop) that applies the pages of a [`FeedReader`] task to that index. On a database server, a
+//! change first waits in the *outbox* table, so that the transactions of all hosts do not contend for the shard's
+//! counter. Reading the feed gives those changes their sequence numbers.
+//!
+//! A reader touches the database only when the store reports something that it has not seen. One task per host runs
+//! [`poll`] for all shards, so the cost of being idle does not depend on their number.
 //!
 //! Read-ahead is limited to one page. If the shard falls behind, the backlog stays in SQL.
 
@@ -37,7 +40,8 @@ pub(super) struct Page {
     pub lag: u64,
     /// Changes that are still in the outbox. Counted only after a full page.
     pub unsequenced: u64,
-    /// Whether retention deleted unread rows, so that terminal transitions may be missing.
+    /// Whether retention deleted unread rows, so that terminal transitions may be missing. The session then rebuilds
+    /// the index.
     pub has_gap: bool,
 }
 
@@ -47,8 +51,9 @@ pub(super) struct FeedReader {
     pub shard: ShardId,
     /// Last sequence number read.
     pub cursor: u64,
-    /// During a rebuild, only live messages are read up to this sequence number. Later rows are all read, because they
-    /// may terminate messages that were already loaded.
+    /// The end of the feed when a rebuild of the index from nothing began, or else zero. Up to this sequence number,
+    /// only unfinished messages are read. Later rows are all read, because they may terminate messages that were
+    /// already loaded.
     pub rebuild_through: u64,
 }
 
@@ -62,7 +67,8 @@ impl Page {
 impl FeedReader {
     /// Sends pages until the receiver is dropped.
     ///
-    /// An empty page is sent only if it has a gap or is the first to reach the end of the feed.
+    /// An empty page is sent only if it has a gap or is the first to reach the end of the feed. The session needs the
+    /// latter, because it sends no message until it knows that it has caught up.
     pub(super) async fn run(mut self, pages: mpsc::Sender<Page>) {
         let mut updates = self.store.subscribe_feed(self.shard);
         let mut has_reached_end = false;
@@ -94,6 +100,8 @@ impl FeedReader {
     /// Waits until the feed extends past the cursor. Returns the new entries, unless they have to be read.
     async fn wait_for_growth(&self, updates: &mut broadcast::Receiver<FeedUpdate>) -> Option<FeedPage> {
         loop {
+            // A commit of this host can hand over the entries that it has appended, which saves a query. They can be
+            // used only if they start exactly at the cursor. Any other update, or a missed one, requires a read.
             let Ok(FeedUpdate::Appended(segment)) = updates.recv().await else { return None };
             if segment.end > self.cursor {
                 let segment = Arc::unwrap_or_clone(segment);
@@ -127,8 +135,11 @@ impl FeedReader {
             Some(last) if is_full => last.seq,
             _ => end.max(self.cursor),
         };
+        // A rebuild's read omits finished messages, so what it has returned beyond `rebuild_through` is incomplete, and
+        // is read again in full.
         let through = if rebuilding { read_through.min(self.rebuild_through) } else { read_through };
         rows.retain(|row| row.seq <= through);
+        // This count is only for reporting the lag. A store that is not shared between hosts has no outbox.
         let unsequenced =
             if is_full && self.store.is_shared() { self.store.messages().outbox_len(self.shard).await? } else { 0 };
         self.cursor = through;
@@ -137,8 +148,9 @@ impl FeedReader {
     }
 }
 
-/// Polls the feeds of all shards until `stop` is cancelled: every `interval` unless the store is quiet, and whenever
-/// `wake` changes.
+/// Polls the feeds of all shards until `stop` is cancelled, which reveals the commits of other hosts to the readers. It
+/// polls at least every `interval`, unless no host has changed the database for a few seconds, and also whenever `wake`
+/// changes.
 pub(super) async fn poll(store: Store, interval: Duration, mut wake: watch::Receiver<u64>, stop: CancellationToken) {
     let mut delay = interval;
     loop {

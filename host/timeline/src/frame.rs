@@ -1,4 +1,4 @@
-//! Value framing and field encoding for the index.
+//! Value framing and field encoding for the index, the RocksDB database in which a shard queues its messages.
 //!
 //! A frame is `length | crc32c | payload`. The checksum also covers the key, so a value returned under the wrong key is
 //! detected as corrupt. Every read from the index goes through [`decode`].
@@ -33,6 +33,7 @@ fn checksum(key: &[u8], payload: &[u8]) -> u32 {
 
 /// Encodes a timestamp so that byte order matches time order.
 pub(super) fn encode_time(time: Timestamp) -> [u8; 8] {
+    // Flipping the sign bit makes negative times sort before positive ones.
     (time.as_millis() ^ i64::MIN).to_be_bytes()
 }
 

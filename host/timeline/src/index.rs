@@ -4,6 +4,11 @@
 //! the shard's owner writes it. A lane queues one tenant's messages to one destination. Ordering keys get a lane each
 //! up to a limit, beyond which they share an *overflow* lane. `keys` lists the kinds of keys that are named below.
 //!
+//! A shard is a partition of the pending messages, and each period in which a host owns it has a higher *epoch*. A
+//! message is *claimed* when it is handed to the publisher. It is *expiring* if it is too close to its expiry to be
+//! sent, and is kept only to be recorded as expired. The starts and outcomes of attempts are not in the feed, so only
+//! the owner that made them writes them to its index. An index is *clean* if it is known to have them all.
+//!
 //! ```text
 //!   schedule ──> queued ──claim──> in flight ──finish──> removed
 //!
@@ -100,11 +105,13 @@ pub(super) enum RebuildReason {
     VersionMismatch,
     /// A destination's ordering mode changed, so indexed messages belong in different lanes.
     OrderingChanged,
-    /// The index's epoch is not older than the current one, or an intervening owner left a newer checkpoint.
+    /// The index's epoch is not older than the current one, or an intervening owner left a newer checkpoint. A
+    /// checkpoint is a copy of the index in the object store.
     EpochMismatch,
     /// The applied sequence number is past the end of the feed, which means that the database was replaced.
     AheadOfStore,
-    /// The database does not contain the commits that the index was derived from.
+    /// The database does not contain the commits that the index was derived from. It has lost them in a failover or a
+    /// restore.
     Rewound,
     /// Retention deleted feed rows that the index has not applied, so it would never learn their terminal state.
     Trimmed,
@@ -162,12 +169,16 @@ impl Index {
         if state.applied < feed.trimmed {
             return Err(RebuildReason::Trimmed);
         }
+        // Each acquisition of the shard raises the epoch, so no earlier owner can have written this index unless the
+        // database has gone back in time.
         if state.epoch >= owner.epoch {
             return Err(RebuildReason::EpochMismatch);
         }
         let clean_epoch =
             database.get(ColumnFamily::Meta, &keys::clean_marker(), decode_epoch).map_err(rebuild_reason)?;
         let mut index = Self::load(database, state).map_err(rebuild_reason)?;
+        // The marker is never deleted, so it counts only if it is from the index's last epoch. Even then, the index
+        // would lack the outcomes of any other owner in between.
         index.is_clean = clean_epoch == Some(state.epoch) && index.is_from_previous_epoch(owner.epoch);
         Ok(index)
     }
@@ -193,12 +204,15 @@ impl Index {
             if number.index() != index.lanes.lanes.len() {
                 return Err(IndexError::Corrupt { family: ColumnFamily::Meta });
             }
+            // Lane numbers are dense, so an unused lane stays in the index as *vacant*, until its number is reused.
             if is_vacant {
                 let endpoint = (name.tenant.clone(), name.destination.clone());
                 index.lanes.vacant.entry(endpoint).or_default().push(number);
             } else {
                 index.lanes.numbers.insert(name.clone(), number);
             }
+            // A per-key lane counts against its tenant's share of such lanes even while it is vacant. Only a *released*
+            // one, which has been given back for any tenant to use, does not.
             if matches!(name.ordering, OrderingDomain::Key(_)) && name != *RELEASED {
                 index.lanes.key_lanes.take(&name.tenant, 1, 1);
             }
@@ -209,6 +223,8 @@ impl Index {
         let orderings = index.database.scan_all(ColumnFamily::Meta, keys::ORDER);
         let orderings = orderings.items(|key, value| Some((keys::decode_order(key)?, decode_order(value)?)));
         index.lanes.orderings = orderings.collect::<Result<_, _>>()?;
+        // An ordering key in an overflow lane must not send its next message while it has a claim, even one of a
+        // previous owner.
         let claims = index.database.scan_all(ColumnFamily::InFlight, keys::IN_FLIGHT);
         for claim in claims.items(|key, value| Some((keys::decode_in_flight(key)?.1, OverflowKey::decode(value)))) {
             if let (claim, Some(key)) = claim? {
@@ -232,7 +248,8 @@ impl Index {
         self.database.get(ColumnFamily::Meta, &keys::witness(), Witness::decode)
     }
 
-    /// Like [`Index::witness`], for an index that exists but has failed validation.
+    /// Like [`Index::witness`], for an index that exists but has failed validation. It may be the only evidence that
+    /// the database has lost commits, which the host must report.
     pub(super) fn witness_at(path: &Path, memory: &MemoryBudget) -> Result<Option<Witness>, IndexError> {
         Database::open(path, memory)?.get(ColumnFamily::Meta, &keys::witness(), Witness::decode)
     }
@@ -254,6 +271,9 @@ impl Index {
     }
 
     /// Returns `true` if `destinations` would assign indexed messages to different lanes.
+    ///
+    /// A destination's ordering mode decides whether its messages share a lane or are divided by ordering key. Messages
+    /// never move between lanes, so a conflict requires a rebuild.
     ///
     /// That is the case if a destination with queued or in-flight messages has changed its ordering mode. For a
     /// previously unordered destination any existing lane counts, because lanes do not track expiring messages.
@@ -389,7 +409,8 @@ impl Index {
         scan.items(|key, value| Entry::decode_due(number, keys::decode_due(key)?.id, value)).take(items_max).collect()
     }
 
-    /// Returns up to `items_max` members of an overflow lane, starting after the [member position] `after`.
+    /// Returns up to `items_max` of the messages of an overflow lane, which are called its members, starting after the
+    /// [member position] `after`. The lane's queue has only the first message of each ordering key.
     ///
     /// [member position]: Entry::member_position
     pub(super) fn members_after(
@@ -412,6 +433,7 @@ impl Index {
                 let record = overflow::read_record(&self.database, key)?;
                 Ok(record.filter(|record| record.is_offered).map(|record| record.first.id))
             }
+            // A serial lane sends one message at a time, strictly in order.
             None if entry.is_serial() => Ok(self.head(entry.lane)?.map(|head| head.id)),
             None => Ok(Some(entry.id)),
         }
@@ -447,7 +469,8 @@ impl Index {
         self.database.write_sync(batch)
     }
 
-    /// Visits up to `lanes_max` lanes starting at `from`, and vacates empty per-key lanes that satisfy `is_idle`.
+    /// Visits up to `lanes_max` lanes starting at `from`, and vacates empty per-key lanes that satisfy `is_idle`, so
+    /// that other ordering keys can reuse their numbers.
     ///
     /// Returns the number of lanes visited and the lane to resume from, which wraps to 0.
     ///

@@ -4,6 +4,10 @@
 //! their own share an *overflow* lane, in which a key is identified by its hash, the *fingerprint*, and its messages
 //! are called *members*. An *epoch* numbers one period of ownership of the shard.
 //!
+//! A shard is a partition of the pending messages, and a lane queues one tenant's messages to one destination. The
+//! index follows SQL by reading changed message rows in the order of their sequence numbers (`seq`). A message is
+//! *claimed*, or in flight, while the publisher has it.
+//!
 //! Keys start with a tag and the format version. Integers are big-endian, so byte order matches numeric order.
 //!
 //! | family   | key                                         | value                                       |
@@ -100,8 +104,9 @@ impl<T> IndexMut<LaneNumber> for Vec<T> {
 /// Sort key of a message within its lane's queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Position {
-    /// The *rank*: the eligibility time, less the message's head start. Constant in a serial lane. In a MEMBER key, the
-    /// fingerprint takes its place.
+    /// The *rank*: the eligibility time, less a head start that lets the requests of older runs go first. It is
+    /// constant in a serial lane, which sends strictly by `order`, so that nothing overtakes a retry. In a MEMBER key,
+    /// the fingerprint takes its place, which keeps the messages of each ordering key together.
     pub at: Timestamp,
     /// Sequence number or, in an ordered lane, the message's ordinal.
     pub order: u64,
@@ -116,8 +121,9 @@ impl Position {
 
 /// Identifies a claim on one version of a message.
 ///
-/// A command can requeue a message without changing its generation, even while an earlier claim is outstanding. The key
-/// therefore includes the sequence number, and each key has at most one claim.
+/// A message's *generation* rises when it is rescheduled or sent anew, which makes older claims stale. But an
+/// operator's command can also requeue a message without changing its generation, even while an earlier claim is
+/// outstanding. The key therefore includes the sequence number, and each key has at most one claim.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct ClaimKey {
     pub id: MessageId,
@@ -250,12 +256,14 @@ pub(super) fn state() -> Vec<u8> {
     vec![STATE]
 }
 
-/// Returns the key of the marker written last during a clean shutdown.
+/// Returns the key of the marker written last during a clean shutdown. It tells the next owner that the index lacks no
+/// outcome, and need not be compared with SQL.
 pub(super) fn clean_marker() -> Vec<u8> {
     key(CLEAN, &[])
 }
 
-/// Returns the key of the store's witness at the time of the latest change.
+/// Returns the key of the store's witness at the time of the latest change. The witness identifies the latest SQL
+/// commits that the host had seen. If a failover or a restore has lost them, the index is discarded.
 pub(super) fn witness() -> Vec<u8> {
     key(WITNESS, &[])
 }

@@ -1,8 +1,9 @@
 //! Acquires shard leases, and has the host's heartbeat renew them.
 //!
-//! A lease is a host's exclusive right to a shard. The shard's thread calls [`acquire`], and then runs [`keep`] for as
-//! long as it serves the shard. `keep` writes nothing itself. It repeatedly *offers* the lease to the heartbeat
-//! (`placement`), which renews all offered leases in one transaction.
+//! A lease is a host's exclusive right to a shard, which is a partition of the pending messages. All hosts compute the
+//! same *assignment* of shards (`placement`), and each asks only for the leases of its own. The shard's thread calls
+//! [`acquire`], and then runs [`keep`] for as long as it serves the shard. `keep` writes nothing itself. It repeatedly
+//! *offers* the lease to the host's heartbeat, which renews all offered leases in one transaction.
 
 use std::sync::Arc;
 
@@ -23,7 +24,8 @@ const RETRY_FRACTION: f64 = 1.0 / 40.0;
 /// Waits until the shard is assigned to this host and its lease is acquired. Returns `None` on shutdown.
 ///
 /// While waiting, records in `status` whether another host owns the shard. `wake` is notified when the clock may have
-/// advanced.
+/// advanced. The status matters for health checks, to which a shard that is neither served here nor known to be
+/// elsewhere looks stalled.
 pub(super) async fn acquire(
     ctx: &ShardContext,
     mut wake: watch::Receiver<u64>,
@@ -46,6 +48,7 @@ pub(super) async fn acquire(
                 return Some(lease);
             }
             Ok(None) => {
+                // The previous owner has not released the lease yet, or has died and left it to expire.
                 status.set_remote(true);
                 is_failing = false;
             }
@@ -77,6 +80,8 @@ pub(super) async fn keep(ctx: Arc<ShardContext>, lease_state: watch::Sender<Leas
             ctx.renewals.heartbeat_now.notify_one();
         }
         tokio::select! {
+            // The offer is repeated well before it lapses, so that a short delay of this thread does not cost a
+            // renewal.
             () = env::sleep(lapse / 3) => {}
             () = lease_state.closed() => return,
         }

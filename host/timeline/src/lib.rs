@@ -81,6 +81,7 @@ use forebay_core::model::names::DestinationName;
 use forebay_core::model::time::Timestamp;
 use forebay_core::watchdog::Overdue;
 use forebay_platform::env::{self, Env};
+// This crate has no API. Importing it links the RocksDB library that it builds.
 use forebay_rocksdb_unity as _;
 use forebay_store::{CheckpointRow, ShardId, Store, StoreError};
 pub use metrics::describe;
@@ -115,6 +116,7 @@ pub struct Timeline {
     wake: watch::Sender<u64>,
     evidence: Arc<ServiceEvidence>,
     reports: Arc<LaneReports>,
+    /// The publisher's record of requests that have had to wait after their attempts began.
     waits: Arc<Waits>,
     pressure: watch::Receiver<ResourcePressure>,
     lease: Duration,
@@ -145,7 +147,8 @@ pub enum TimelineError {
     Identity(StoreError),
 }
 
-/// Result of a checkpoint request.
+/// Result of a request for a checkpoint: a copy of a shard's index in the object store, which spares the next owner a
+/// rebuild from SQL.
 #[derive(Debug, Clone)]
 pub enum CheckpointOutcome {
     /// The checkpoint was created and recorded.
@@ -193,6 +196,7 @@ impl Timeline {
         let checkpoints = Arc::new(checkpoints.await?);
         let (wake, wake_rx) = watch::channel(0);
         let reports = Arc::<LaneReports>::default();
+        // This records how long lanes wait for their turn, and reports the waits that exceed the configured bounds.
         let evidence = Arc::new(ServiceEvidence::new(
             store.clone(),
             env.clone(),
@@ -216,6 +220,7 @@ impl Timeline {
             feed_poller: context::poll_feeds(&store, options.poll, wake_rx.clone(), &stop),
             wake: wake_rx.clone(),
         };
+        // Once this is cancelled, the host's heartbeat tells the other hosts to take its shards.
         let leaving = stop.child_token();
         let heartbeat = HostHeartbeat {
             store: store.clone(),
@@ -228,6 +233,8 @@ impl Timeline {
             reports: Arc::clone(&reports),
             wake: wake_rx,
         };
+        // These tasks matter only beside other hosts. The first gives the shards away while this host lacks disk space
+        // or file descriptors. The second notices the commits of other hosts while this one is idle and polls rarely.
         if store.is_shared() {
             let pressure = subscriptions.pressure.clone();
             env::spawn("shard withdrawal", heartbeat.clone().withdraw_while_exhausted(pressure, stop.clone()));
@@ -266,6 +273,7 @@ impl Timeline {
             let status = Arc::clone(&shard.status);
             shards.push(ShardHandle { status, done: actor::spawn(shard)? });
         }
+        // This retries messages early once the credential that their destination has rejected is replaced.
         rejections::spawn(ctx, &shards);
         Ok(Self {
             shards: shards.into(),
@@ -307,12 +315,14 @@ impl Timeline {
         self.shards.iter().any(|shard| shard.status.is_stalled())
     }
 
-    /// Returns `true` if a shard publishes nothing because the clock is not trusted.
+    /// Returns `true` if a shard publishes nothing because the clock is not trusted. That is the case just after the
+    /// clock has jumped, and while it cannot be read precisely enough to tell what is due.
     pub fn is_clock_untrusted(&self) -> bool {
         self.shards.iter().any(|shard| shard.status.backpressure.lock().blocked == Some(BlockReason::ClockUntrusted))
     }
 
-    /// Returns the stall that the watchdog has found in `shard`, if any.
+    /// Returns the stall that the watchdog has found in `shard`, if any. The watchdog compares the shard with SQL to
+    /// find due messages that it has failed to send.
     pub fn stall(&self, shard: ShardId) -> Option<Overdue> {
         self.shards.get(usize::from(shard.0))?.status.stall.lock().clone()
     }
@@ -328,8 +338,8 @@ impl Timeline {
         Resource::ALL.into_iter().filter(is_exhausted).map(describe_exhaustion).collect()
     }
 
-    /// Describes the waits of the last hour that exceeded their registered bounds, on any host (DRR-9), and the
-    /// lasting waits on this one (OBS-16).
+    /// Describes the waits of lanes in the last hour that exceeded their configured bounds, on any host (DRR-9), and
+    /// the lanes and requests on this host that have been waiting for long (OBS-16).
     pub fn service_findings(&self) -> Vec<Finding> {
         [self.evidence.findings(), self.reports.findings(), self.waits.findings()].concat()
     }
@@ -398,7 +408,8 @@ impl Timeline {
     }
 
     /// Asks the other hosts to take this one's shards. Returns for how long it should still serve them, or `None` if
-    /// there are no other hosts.
+    /// there are no other hosts. They learn of it only with their next heartbeats, and nobody else would serve the
+    /// shards until then.
     pub fn give_notice(&self) -> Option<Duration> {
         self.leaving.cancel();
         let has_peers = self.store.shards().subscribe_hosts().borrow().len() > 1;
@@ -444,7 +455,8 @@ fn describe_exhaustion(resource: Resource) -> Finding {
     Finding::new("backpressure", severity, format_args!("delivery is suspended: {cause}")).with_remedy(remedy)
 }
 
-/// Builds the per-shard work plan, limiting its queues to one shard's share of the memory budget.
+/// Builds the plan by which each shard divides its thread between kinds of work, such as claiming and expiry. Their
+/// queues are limited to one shard's share of the memory budget.
 fn work_plan(options: &TimelineOptions, shards: u16) -> Result<WorkPlan, TimelineError> {
     session::plan(options.claimed_max, options.memory_bytes / usize::from(shards.max(1))).map_err(TimelineError::Limits)
 }

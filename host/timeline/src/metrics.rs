@@ -1,4 +1,13 @@
-//! Timeline metrics. Label values are limited to shard ids and enums. `reports` has the series of lanes.
+//! The metrics of the shards, which are the partitions of the pending messages. Each shard queues its messages in
+//! *lanes*, one or more for each tenant and destination, within a RocksDB *index* that follows a *feed* of changed rows
+//! from SQL.
+//!
+//! Label values are limited to shard ids and enums, because the recorder never forgets a series. `reports` has the
+//! series that name tenants.
+//!
+//! A due message is *claimed* for the publisher, and *admitted* by the commit that starts its attempt. A *service gap*
+//! is the time for which a lane that could send waits to be served. A *checkpoint* is a copy of an index in the object
+//! store.
 
 mod totals;
 
@@ -137,7 +146,7 @@ impl ShardMetrics {
         self.applied_lag.set(changes as f64);
     }
 
-    /// Records the delay between a lane becoming ready and being discovered.
+    /// Records the delay between a lane having a message to send and the scheduler noticing that.
     pub(super) fn record_discovery(&self, delay: Duration) {
         self.discovery.record(delay.as_secs_f64());
     }
@@ -146,7 +155,8 @@ impl ShardMetrics {
         self.expired.increment(messages);
     }
 
-    /// Counts a turn that exceeded its time or work budget.
+    /// Counts a turn that exceeded its time or work budget. A shard's one thread serves its kinds of work in bounded
+    /// turns, so an overrun delays all the others.
     pub(super) fn record_overrun(&self, class: WorkClass) {
         counter!(OVERRUNS, "shard" => self.shard.clone(), "class" => class.as_str()).increment(1);
     }
@@ -167,7 +177,7 @@ impl ShardMetrics {
         *self.last_failure.lock() = Some(reason);
     }
 
-    /// Counts the end of a session, including by panic.
+    /// Counts the end of a session, which is one run of the shard's event loop, including by panic.
     pub(super) fn record_exit(&self, reason: &'static str) {
         counter!(ACTOR_EXITS, "shard" => self.shard.clone(), "reason" => reason).increment(1);
     }
@@ -211,6 +221,7 @@ impl ShardMetrics {
         counter!(QUARANTINED, "shard" => self.shard.clone()).increment(1);
     }
 
+    /// Counts a time that this host has asked for the shard to be assigned elsewhere, because it keeps failing here.
     pub(super) fn record_withdrawal(&self) {
         counter!(WITHDRAWALS, "shard" => self.shard.clone()).increment(1);
     }
@@ -243,7 +254,9 @@ impl ShardMetrics {
         }
     }
 
-    /// Sets the capacity and unresolved claim gauges.
+    /// Sets the gauges of the shard's claims. `unresolved` counts its own attempts whose outcomes could not be
+    /// recorded, and `oldest` is the age of the first of them. `inherited` counts the attempts that earlier owners of
+    /// the shard have started, and which have no outcome yet.
     pub(super) fn set_capacity(&self, at_capacity: bool, unresolved: usize, inherited: usize, oldest: Duration) {
         self.inherited.set(inherited as f64);
         self.oldest_unresolved.set(oldest.as_secs_f64());

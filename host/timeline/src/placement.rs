@@ -1,7 +1,8 @@
 //! Writes the heartbeats that renew this host's leases, and determines which shards are assigned to it.
 //!
-//! Hosts that share a database write periodic heartbeats, and each computes the same assignment from the set of live
-//! hosts. Ownership is enforced by leases, so a stale assignment only causes delay.
+//! A shard is a partition of the pending messages, which one host at a time sends from. Hosts that share a database
+//! write periodic heartbeats, and each computes the same assignment from the set of live hosts. Ownership is enforced
+//! by leases, so a stale assignment only causes delay.
 //!
 //! A host releases a reassigned shard after a [`notice_period`], whatever is in flight. One that stops gives up all of its
 //! shards in the same way, and then keeps its heartbeat until its last attempt has an outcome.
@@ -10,7 +11,8 @@
 //! that has run out of disk space or file descriptors withdraws from all shards.
 //!
 //! A heartbeat also lists the host's live *epochs*: the periods of ownership whose attempts may still be in flight
-//! here.
+//! here. A shard's next owner waits for the outcomes of those attempts. It treats any other open attempt as lost, and
+//! may repeat it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,11 +33,13 @@ use crate::watchers::spawn_watcher;
 
 /// Heartbeat interval, as a fraction of the heartbeat TTL.
 const HEARTBEAT_FRACTION: f64 = 1.0 / 6.0;
-/// The same while the store is quiet. A late renewal then interrupts nothing, so it needs less of a margin.
+/// The same while the store is *quiet*, which means that no host has changed the database for a few seconds. A late
+/// renewal then interrupts nothing, so it needs less of a margin.
 const QUIET_FRACTION: f64 = 5.0 / 12.0;
 /// Delay after a failed heartbeat, as a fraction of the heartbeat TTL.
 const RETRY_FRACTION: f64 = 1.0 / 20.0;
-/// After a gap of this fraction of the TTL between its own heartbeats, a host waits as long again before it reassigns.
+/// A gap of this fraction of the TTL between a host's own heartbeats counts as an outage. The host then keeps its
+/// assignment for the same length of time, in which the others can renew their heartbeats.
 const OUTAGE_FRACTION: f64 = 1.0 / 2.0;
 
 /// Interval at which a host that cannot deliver repeats its withdrawals. They last three times as long.
@@ -116,7 +120,8 @@ impl Placement {
 }
 
 /// Keeps a database outage from moving shards. All heartbeats expire during one, and the first host to return would
-/// otherwise take the shards of the others. A jump of the database's clock has the same effect, and so has its end.
+/// otherwise take the shards of the others. Heartbeats expire by the database's clock, so a jump of that clock can have
+/// the same effect, both when it happens and when it is undone.
 #[derive(Default)]
 struct OutageGrace {
     last_heartbeat: Option<Duration>,
@@ -210,10 +215,13 @@ impl HostHeartbeat {
             } else {
                 Presence::Serving
             };
+            // A host that has the database to itself need not announce itself, and writes only to renew leases.
             let host = self.store.is_shared().then_some((self.host_id, presence));
             let result = if host.is_none() && leases.is_empty() {
                 Ok(Membership::default())
             } else {
+                // Only a shard's owner knows why its messages wait. The heartbeat carries the reasons, so that any host
+                // can show them to an operator.
                 let blocked = self.reports.blocked_lanes();
                 let heartbeat = Heartbeat {
                     host,
@@ -225,6 +233,7 @@ impl HostHeartbeat {
                 };
                 self.store.shards().heartbeat(heartbeat).await
             };
+            // A closed store accepts no more writes, so the remaining attempts could never record their outcomes.
             if presence == Presence::Gone || (is_stopping && self.store.is_closed()) {
                 self.epochs.end_all();
                 return;
@@ -242,11 +251,15 @@ impl HostHeartbeat {
                     send_renewals(&holders, &hosts, deadline);
                     let grace = self.ttl.mul_f64(OUTAGE_FRACTION);
                     outage.observe_clock(&hosts, now, grace);
+                    // A leaving host is no longer in the assignment. It keeps its old one, so that it serves its shards
+                    // until it is stopped.
                     if host.is_some() && !is_leaving && outage.may_reassign(now, grace) {
                         self.update_assignment(&hosts, &assignment_tx);
                     }
                     // The shards of a host that has died are taken over as soon as their leases end.
                     let expiry = hosts.next_expiry.map_or(Duration::MAX, |left| now + left + Duration::from_millis(1));
+                    // The assignment is recomputed only in a heartbeat, so they stay frequent until the grace period is
+                    // over.
                     let longest = if outage.until.is_some() { HEARTBEAT_FRACTION } else { QUIET_FRACTION };
                     (after(HEARTBEAT_FRACTION).min(expiry), after(longest).min(expiry))
                 }
@@ -263,6 +276,7 @@ impl HostHeartbeat {
                     biased;
                     () = stop.cancelled(), if !is_stopping => break,
                     () = self.leaving.cancelled(), if !is_leaving => break,
+                    // Removing an epoch from the list lets the next owner deal with any attempts that it has left.
                     () = self.epochs.ended.notified() => break,
                     () = self.renewals.heartbeat_now.notified() => break,
                     () = self.store.pause_between(earliest.saturating_sub(now), latest.saturating_sub(now)) => {}

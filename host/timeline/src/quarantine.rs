@@ -1,4 +1,7 @@
 //! Moves corrupt indexes aside for later analysis. A quarantined index is never reopened.
+//!
+//! An index is the RocksDB directory in which a shard (a partition of the pending messages) keeps its queues. It is
+//! derived from SQL, so the shard builds a new one and loses nothing.
 
 use std::path::{Path, PathBuf};
 
@@ -12,7 +15,7 @@ const SUFFIX: &str = ".corrupt-";
 
 /// Quarantines the index at `path` and returns its new path, or `None` if it does not exist.
 ///
-/// `epoch` identifies the owner that detected the corruption.
+/// `epoch` identifies the owner that detected the corruption. It rises each time that a host acquires the shard.
 pub(super) fn quarantine_index(shard: ShardId, path: &Path, epoch: u64) -> std::io::Result<Option<PathBuf>> {
     if !path.exists() {
         return Ok(None);

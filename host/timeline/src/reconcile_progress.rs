@@ -7,10 +7,14 @@
 //!                                               └─────────(head moves past that position)───────┘
 //! ```
 //!
-//! Unless the previous owner closed it cleanly, an index may be missing attempt outcomes. Reconciling it up front would
-//! delay all delivery in proportion to the due backlog. Instead each queue is reconciled lazily, one page at a time,
-//! and served up to the reconciled position. Paused and closed lanes are skipped, so their stats may be stale until the
-//! gate opens.
+//! The index is the local database in which the owner of a shard (a partition of the pending messages) keeps its
+//! *lanes*, each a queue of one tenant's messages to one destination. It follows SQL through a *feed* of changed rows,
+//! but the outcomes of attempts are not in the feed. Unless the previous owner closed it cleanly, an index may
+//! therefore list a message as due that has finished, or is waiting for a retry.
+//!
+//! Reconciling it up front would delay all delivery in proportion to the due backlog. Instead each queue is reconciled
+//! lazily, one page at a time, and served up to the reconciled position. Lanes that an operator has paused or closed
+//! are skipped, so their stats may be stale until they are opened.
 
 use std::collections::VecDeque;
 
@@ -35,7 +39,8 @@ pub(super) struct ReconcileProgress {
     queues: Vec<QueueState>,
     /// Lanes awaiting reconciliation, in request order.
     requested: VecDeque<LaneNumber>,
-    /// In unordered lanes, messages eligible after this time cannot have been attempted.
+    /// The time of the restore, plus a margin for clock skew. In unordered lanes, messages eligible after this time
+    /// cannot have been attempted by an earlier owner, and need no reconciliation.
     pub horizon: Timestamp,
 }
 
@@ -85,7 +90,8 @@ impl ReconcileProgress {
         }
     }
 
-    /// Requests the next page of a lane, if it has one, even though the lane is not about to be served.
+    /// Requests the next page of a lane, if it has one, even though the lane is not about to be served. This is for the
+    /// lanes of a deleted tenant, whose stale entries nothing else would remove.
     pub(super) fn request_next(&mut self, number: LaneNumber) {
         match self.queues.get(number.index()) {
             Some(&QueueState::Through(position)) => self.resume_after(number, position),

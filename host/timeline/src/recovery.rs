@@ -1,11 +1,12 @@
 //! Recovers attempts that have started, but whose outcome no host will record, for example after a crash.
 //!
-//! The shard's owner finds them as rows in the state `publishing` (`session::resolve`). Such an attempt may or may not
-//! have reached its destination, so the destination's policy for uncertain attempts applies. The result is recorded in
-//! SQL before the index is updated.
+//! The owner of a shard (a partition of the pending messages) finds them as rows in the state `publishing`
+//! (`session::resolve`). Such an attempt may or may not have reached its destination, so the destination's policy for
+//! uncertain attempts applies: retry the message, hold it for an operator, or fail it. The result is recorded in SQL
+//! before the shard's local queues are updated.
 //!
-//! The attempt of a timer is never uncertain. Firing a timer commits in one transaction with its outcome, so a timer
-//! without an outcome has not fired.
+//! A *timer* is a message that is delivered to a flow of this system, not over the network. Its attempt is never
+//! uncertain. Firing a timer commits in one transaction with its outcome, so a timer without an outcome has not fired.
 
 use std::time::Duration;
 
@@ -69,6 +70,8 @@ fn outcome(row: &MessageEntry, destinations: &Destinations, now: Timestamp) -> O
         Some(destination) => (destination.retry, destination.uncertain),
         None => (NO_RETRY, UncertainPolicy::Hold),
     };
+    // A flow can ask that its request is never repeated after an uncertain attempt. The message then ends, and the flow
+    // receives an error that says so.
     let policy = if row.step.is_some_and(|step| step.report_uncertain) { UncertainPolicy::End } else { policy };
     let retry = RetryPolicy { max: retry.max.min(RETRY_DELAY_MAX), ..retry };
     let uncertain = !row.destination.is_timer();
@@ -82,6 +85,7 @@ fn outcome(row: &MessageEntry, destinations: &Destinations, now: Timestamp) -> O
         attempt: row.attempt,
         after: transition,
         uncertain,
+        // A refunded attempt would not count towards the message's limit on attempts. This one does.
         refunded: false,
         status: None,
         error,

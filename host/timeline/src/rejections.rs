@@ -1,8 +1,9 @@
 //! Retries a message at once when the credential that its destination rejected has been replaced (CRD-23).
 //!
-//! The row of such a message has the *fingerprint* (a hash) of the credential that it was sent with. A background task
-//! on the shard's owner scans those rows, and compares each fingerprint with that of the credential that it would send
-//! now. It therefore does not matter how, where or when the credential was replaced.
+//! The row of such a message has the *fingerprint* (a hash) of the credential that it was sent with. The pending
+//! messages are partitioned into *shards*, and a background task on each shard's owner scans those rows. It compares
+//! each fingerprint with that of the credential that it would send now. It therefore does not matter how, where or when
+//! the credential was replaced.
 //!
 //! Invariant: only the host that would make the next attempt compares. Hosts may differ in their configuration or
 //! secret files, and would otherwise keep retrying each other's messages.
@@ -30,7 +31,8 @@ const PAGE_PAUSE: Duration = Duration::from_millis(20);
 /// Pages of backlogs that are made due between two scans. Their pauses add up to [`SCAN_INTERVAL`].
 const BACKLOG_PAGES_MAX: usize = 50;
 
-/// The shards and replaced fingerprints that may have more messages than a scan has made due.
+/// A scan reads at most about a page for each fingerprint, so that a large backlog does not delay the others. This
+/// lists the shards and replaced fingerprints that may have further messages to make due.
 type Backlogs = VecDeque<(ShardId, u64)>;
 
 /// Scans the shards that are active on this host, until it stops.
@@ -77,12 +79,14 @@ impl Scanner {
     async fn round(&self) -> Result<(), StoreError> {
         let mut backlogs = Backlogs::new();
         if self.scan(&mut backlogs).await? == 0 {
+            // This waits longer while the database does not change, since no message can be rejected without a write.
             self.store.pause(SCAN_INTERVAL).await;
             return Ok(());
         }
         for _ in 0..BACKLOG_PAGES_MAX {
             let Some((shard, fingerprint)) = backlogs.pop_front() else {
-                // A secret's file can change while the store is quiet.
+                // There are rejected messages, and a secret's file can change without any write to the database. So
+                // this is a plain sleep, which does not grow longer while the database is idle.
                 env::sleep(SCAN_INTERVAL).await;
                 break;
             };
@@ -141,7 +145,9 @@ impl Scanner {
         Ok(Some(last.rejected_with + 1))
     }
 
-    /// Closes the circuit of each replaced credential in a sorted page, and returns the messages that were sent with one.
+    /// Closes the circuit of each replaced credential in a sorted page, and returns the messages that were sent with
+    /// one. The rejections may have opened the circuit breaker of that tenant and destination, which would delay the
+    /// retries.
     fn close_circuits(&self, shard: ShardId, page: &[RejectedMessage]) -> Vec<MessageEntry> {
         let mut outdated = Vec::new();
         // A fingerprint belongs to one tenant and destination.
@@ -151,7 +157,8 @@ impl Scanner {
                 continue;
             }
             if let Some(session) = self.status(shard).request_sender() {
-                // If the session is too busy, the circuit's next probe closes it.
+                // The circuit belongs to the shard's event loop. If that is too busy to take the request, the circuit
+                // closes after its next trial requests instead.
                 _ = session.try_send(ShardRequest::CloseCircuit(tenant.clone(), destination.clone()));
             }
             outdated.extend(rows.iter().map(|row| row.entry.clone()));

@@ -1,8 +1,9 @@
 //! Passes shard leases between the shards that own them and the host's heartbeat, which renews them all at once.
 //!
-//! A shard keeps *offering* its lease (`lease::keep`). The heartbeat (`placement`) renews the offers that have not
-//! lapsed, and sends each result back as a [`LeaseState`]. A shard whose thread hangs stops offering, and so loses its
-//! lease.
+//! A shard is a partition of the pending messages, which has its own thread on the host that holds its lease. That
+//! thread keeps *offering* the lease for renewal (`lease::keep`). The heartbeat (`placement`) renews the offers that
+//! have not lapsed, and sends each result back as a [`LeaseState`]. A shard whose thread hangs stops offering, and so
+//! loses its lease.
 //!
 //! Invariant: the local deadline of a lease is earlier than its expiry in the store. It is measured on the monotonic
 //! clock from before the request was sent. An owner that fails to renew therefore stops before the next owner can
@@ -53,7 +54,8 @@ struct Offer {
 #[derive(Default)]
 pub(super) struct Renewals {
     offers: Mutex<BTreeMap<ShardId, Offer>>,
-    /// Notified when a lease has missed a heartbeat, or when the assignment must be recomputed at once.
+    /// Makes the heartbeat run at once. That is needed when a lease has missed a heartbeat, and when this host has
+    /// given up a shard, because the heartbeat also recomputes which shards are assigned to it.
     pub heartbeat_now: Notify,
 }
 
@@ -62,6 +64,7 @@ impl Renewals {
     pub(super) fn offer(&self, shard: ShardId, state: &watch::Sender<LeaseState>, period: Duration) -> bool {
         let offer = Offer { state: state.clone(), lapses_at: env::deadline(period) };
         let previous = self.offers.lock().insert(shard, offer);
+        // A closed channel belongs to an earlier lease on the shard, which has ended.
         previous.is_none_or(|previous| previous.state.is_closed())
     }
 

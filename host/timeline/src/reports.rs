@@ -1,5 +1,8 @@
 //! Keeps each shard's latest report on its lanes, summed up by *endpoint* (one destination as used by one tenant).
 //!
+//! A shard is a partition of the pending messages, and a lane is one of an endpoint's queues in it. A tenant's lanes
+//! are served round robin, and a *turn* is one lane's chance to send.
+//!
 //! A shard replaces its report about once a second. The reports are read for the metrics, for health findings about
 //! lanes that have waited long, for the heartbeat, which tells other hosts why lanes are blocked, and for the record of
 //! the load in `evidence`. An endpoint's *lag* is the time for which its oldest queued message has been eligible.
@@ -41,7 +44,9 @@ const WRITE_LIMIT: &str = "forebay_timeline_lane_write_limit";
 pub(super) struct LaneReports(Mutex<BTreeMap<ShardId, ShardReport>>);
 
 struct ShardReport {
+    /// The endpoints with the largest backlogs and the longest lags, which get their own series.
     worst: Vec<EndpointReport>,
+    /// The sum of the remaining endpoints.
     other: Option<LaneSums>,
     busy_tenants: BTreeMap<TenantName, BusyTenant>,
     /// When its long lags become findings, if it has any.
@@ -53,7 +58,7 @@ struct ShardReport {
 pub(super) struct BusyTenant {
     pub lanes: u32,
     /// How many turns the tenant needs until each of those lanes has had one. This exceeds `lanes` unless they all have
-    /// the same share.
+    /// the same share. `evidence` derives from it how long one of the lanes can be expected to wait.
     pub turns: u32,
     /// See [`LaneSums::cost_max`].
     pub cost_max: u64,
@@ -85,7 +90,8 @@ pub(super) struct EndpointReport {
     pub destination: DestinationName,
     /// The destination's weight within the tenant.
     pub weight: u32,
-    /// The limits of the unordered lanes, on all messages and on writes.
+    /// The limits on the requests in flight of the unordered lanes, for all messages and for writes alone. They can
+    /// adapt to the destination, so each comes with the reason for its value.
     pub limit: (u32, LimitReason),
     pub write_limit: (u32, LimitReason),
     pub sums: LaneSums,
@@ -136,7 +142,8 @@ pub(super) struct LaneSums {
     pub in_flight_bytes: u64,
     /// Number of lanes with messages that are due or in flight.
     pub busy_lanes: u32,
-    /// The highest mean cost of a message in the round robin, among the lanes that have one due.
+    /// The highest mean cost of a message, among the lanes that have one due. The round robin shares bytes, so the cost
+    /// is the size, with a small minimum.
     pub cost_max: u64,
     /// For how long the oldest queued message has been eligible, and why it waits.
     pub lag: Option<(Duration, BlockReason)>,
@@ -235,7 +242,8 @@ impl LaneReports {
         let mut lanes = Vec::new();
         for (&shard, report) in self.0.lock().iter() {
             for EndpointReport { tenant, destination, sums, .. } in &report.worst {
-                // Gates are in the database, and the head of one ordering key says nothing about the others.
+                // Every host can read from the database that a lane is closed or paused. And that one ordering key
+                // waits for its first message says nothing about the endpoint's other keys.
                 if let Some((lag, reason)) = sums.lag
                     && lag >= BLOCKED_AFTER
                     && !matches!(reason, BlockReason::LaneClosed | BlockReason::LanePaused | BlockReason::OrderingHead)

@@ -1,8 +1,12 @@
 //! Requests to a locally owned shard from operators and the watchdog, and their responses.
 //!
-//! The *session* is the event loop that runs while this host owns the shard. It serves each [`ShardRequest`] between
-//! its other work, and visits a limited number of lanes at a time. Each view is a consistent snapshot, but different
-//! views may be taken at different times.
+//! A shard is a partition of the pending messages. Its *session* is the event loop that runs while this host owns it,
+//! and queues the messages by *lane* (tenant and destination) in a local *index*, which follows a *feed* of changed
+//! rows from SQL. The *watchdog* periodically compares SQL with the session's answers, and restarts the session or
+//! rebuilds the index if messages are stuck.
+//!
+//! The session serves each [`ShardRequest`] between its other work, and visits a limited number of lanes at a time.
+//! Each view is a consistent snapshot, but different views may be taken at different times.
 
 use forebay_api::{LaneView, ShardView};
 use forebay_core::lanes::BlockReason;
@@ -22,16 +26,18 @@ pub(super) const REQUESTS_MAX: usize = 16;
 pub(super) enum ShardRequest {
     /// Returns views of the shard and its lanes.
     Inspect(oneshot::Sender<(ShardView, Vec<LaneView>)>),
-    /// Closes a circuit, because the credential that was rejected has been replaced.
+    /// Closes the circuit breaker of a tenant and destination, because the credential that was rejected has been
+    /// replaced.
     CloseCircuit(TenantName, DestinationName),
-    /// Creates a checkpoint immediately.
+    /// Creates a checkpoint immediately. That is a copy of the index in the object store, for the shard's next owner.
     Checkpoint(CheckpointReply),
     /// Returns the reason why a queued message would be blocked if it were due.
     BlockReason(Box<MessageEntry>, oneshot::Sender<BlockReason>),
     /// Judges messages that are due in SQL, for the watchdog.
     Audit(Vec<MessageEntry>, oneshot::Sender<Audit>),
-    /// Looks for orphans, for the watchdog: attempts of steps that bypassed the index, and have no outcome and no
-    /// claim.
+    /// Looks for orphans, for the watchdog. A flow's request that can be sent at once has no message, and bypasses the
+    /// index. It is an *orphan* if SQL shows it as started, but the session is not tracking it. The session turns it
+    /// into a message, so that it gets an outcome.
     FindOrphans,
 }
 
@@ -44,13 +50,15 @@ pub(super) type RequestSender = Option<mpsc::Sender<ShardRequest>>;
 /// A session's reply to the watchdog.
 #[derive(Debug)]
 pub(super) struct Audit {
-    /// Epoch of the session's lease.
+    /// Epoch of the session's lease, which rises each time that the shard is acquired.
     pub epoch: u64,
     /// Sequence number up to which the feed has been applied.
     pub applied: u64,
-    /// Whether backpressure from the index holds back the feed.
+    /// Whether backpressure from the index holds back the feed. The watchdog then does not count the feed as stalled.
     pub is_feed_paused: bool,
-    /// The number of claims that the session has made, or `None` while one is outstanding.
+    /// The number of claims that the session has made, or `None` while one is outstanding. A claim is a message that
+    /// has been handed to the publisher. If two audits have the same number, the session was idle in between, so it has
+    /// overlooked any message that is `Ready`.
     pub idle_after: Option<u64>,
     /// One verdict per message, or `None` while the session is catching up or the clock is untrusted.
     pub verdicts: Option<Vec<Verdict>>,
@@ -65,7 +73,8 @@ pub(super) enum Verdict {
     Claimed,
     /// The message has a [`BlockReason`], is postponed, or is about to expire.
     Blocked,
-    /// The message is in an ordered lane whose head is not due.
+    /// The message is in an ordered lane whose head is not due. The id is that of the head, which the watchdog checks
+    /// in turn.
     Behind(MessageId),
     /// Nothing keeps the message from being claimed.
     Ready,

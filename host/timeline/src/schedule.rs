@@ -11,6 +11,11 @@
 //!
 //! An endpoint has up to two unordered lanes, one of them for bulk runs. These *siblings* share its limits, so a change
 //! in one can block or unblock the other.
+//!
+//! The shard (a partition of the pending messages) *claims* a message to hand it to the publisher, in *turns* of
+//! bounded work. A claim takes two permits: one of its lane's limit on requests in flight, and one of the host's. A
+//! lane's *gate* is the setting by which an operator pauses or closes it. After a crash or a takeover, the index may
+//! lack the outcomes of attempts, so a lane is first *reconciled* with SQL, and counts as *recovering* until then.
 
 mod changes;
 mod doubt;
@@ -84,12 +89,14 @@ pub(super) enum Discovery {
 struct ScheduledLane {
     lane: DestinationLane,
     endpoint: EndpointNumber,
+    /// Whether this is only a placeholder for a lane number that has been freed for reuse.
     is_released: bool,
     /// Time of activation or last service. `None` while inactive.
     unserved_since: Option<Timestamp>,
     /// When the lane became ready, or will, while it is waiting to be discovered.
     ready_since: Option<Timestamp>,
-    /// The head that had to wait, while the lane is deferred (see `doubt`).
+    /// Set while the lane is *deferred*: its destination keeps failing, and its head, which this names, has to wait for
+    /// other messages to be tried. The lane stays out of the round robin meanwhile (see `doubt`).
     deferred_head: Option<MessageId>,
     /// The tenant whose attempts shaped the circuit and backoff. A new one of the same name starts afresh (TEN-6).
     tenant_id: Option<u64>,
@@ -113,7 +120,7 @@ pub(super) struct Schedule {
     cursor: (Timestamp, LaneNumber),
     /// No wait is measured from before this time.
     measured_from: Timestamp,
-    /// The discovery delays that have not been reported yet.
+    /// For how long each newly activated lane had been ready before it joined the round robin, until that is reported.
     discoveries: Vec<(LaneNumber, Duration)>,
 }
 
@@ -176,7 +183,8 @@ impl Schedule {
         std::mem::take(&mut self.new_backoffs)
     }
 
-    /// Applies the stored backoff of a lane, which another shard may have been asked for.
+    /// Applies the backoff that is stored in SQL for a lane's tenant and destination. Their requests can be spread over
+    /// several shards, and all must observe a pause that one of them has been asked for.
     pub(super) fn adopt_backoff(&mut self, batch: &IndexBatch<'_>, number: LaneNumber, now: Timestamp) {
         if let Some(backoff) = self.gates.backoff(&batch.lane(number).name)
             && backoff.applies_at(now)
@@ -269,7 +277,8 @@ impl Schedule {
         self.endpoints.drr.is_idle()
     }
 
-    /// Moves the round robin to a position derived from `random`.
+    /// Moves the round robin to a position derived from `random`. A new owner of the shard does this, so that frequent
+    /// changes of ownership do not always favor the same lanes.
     pub(super) fn randomize_start(&mut self, random: u64) {
         self.endpoints.drr.randomize_cursor(random);
     }
@@ -304,6 +313,8 @@ impl Schedule {
         if self.block_reason(number, now).is_some() {
             return None;
         }
+        // After repeated failures, the endpoint limits its backlog separately from messages that have arrived since, so
+        // that those do not wait behind ones that always fail. A new step is such an arrival.
         let pick = if self.is_in_doubt(number) { Pick::Arrival } else { Pick::Oldest };
         let acquired = self.acquire(number, demand, pick, 1, permits, now)?;
         self.endpoints.update_suspension(self.lane_endpoint(number), now);
@@ -330,6 +341,7 @@ impl Schedule {
         if !self.preferred_sibling(current).is_some_and(is_active) {
             return false;
         }
+        // Leaving and rejoining ends the visit, and keeps the lane in the round robin.
         self.endpoints.drr.deactivate(Key::Lane(current));
         self.endpoints.drr.activate(Key::Lane(current));
         true
@@ -345,7 +357,8 @@ impl Schedule {
         self.endpoints.endpoint(self.lane_endpoint(number)).shared_limits()
     }
 
-    /// Returns `true` if the lane's endpoint suspects poison messages in its backlog (see `doubt`).
+    /// Returns `true` if the lane's endpoint has failed so often that it suspects its backlog of containing *poison*
+    /// messages, which always fail (see `doubt`).
     pub(super) fn is_in_doubt(&self, number: LaneNumber) -> bool {
         self.endpoints.endpoint(self.lane_endpoint(number)).in_doubt_since().is_some()
     }
@@ -372,19 +385,23 @@ impl Schedule {
     ) -> Option<(Permit, InFlightPermit)> {
         let ScheduledLane { ref mut lane, endpoint, .. } = self.lanes[number];
         let queued = u32::try_from(queued).unwrap_or(u32::MAX);
+        // If the host has no permit free, the endpoint queues for as many as the lane could use.
         let backlog = lane.available(self.endpoints.endpoint(endpoint)).min(queued) as usize;
         let Ok(permit) = lane.claim(self.endpoints.endpoint_mut(endpoint), pick, demand, now) else {
             self.deactivate(number);
             return None;
         };
         let Some(in_flight_permit) = self.endpoints.acquire_permit(endpoint, permits, demand.bytes, backlog) else {
+            // The lane's permit is of no use without the host's, so it is given back.
             self.endpoints.update(endpoint, now, |endpoint| lane.withdraw(endpoint, permit, now));
             return None;
         };
         Some((permit, in_flight_permit))
     }
 
-    /// Releases a lane permit and reports the attempt's result to the circuit and the limit. The message remains claimed.
+    /// Releases a lane permit, and reports the attempt's result to the circuit breaker and to the limit, which adapts
+    /// to the destination's load. The message remains claimed until its outcome is known, so that an ordered lane does
+    /// not send the next one yet.
     pub(super) fn settle(
         &mut self,
         number: LaneNumber,
@@ -397,7 +414,8 @@ impl Schedule {
         self.endpoints.update(*endpoint, now, |endpoint| lane.release(endpoint, permit, health, load, now));
     }
 
-    /// Counts the claim of a previous owner against its lane's limits.
+    /// Counts the claim of a previous owner against its lane's limits. A shard moves between hosts without waiting for
+    /// its requests, so that one may still be in flight.
     pub(super) fn inherit(&mut self, entry: &Entry) -> InheritedPermit {
         let ScheduledLane { lane, endpoint, .. } = &mut self.lanes[entry.lane];
         lane.inherit_claim(self.endpoints.endpoint_mut(*endpoint), entry.bytes)
@@ -461,6 +479,8 @@ impl Schedule {
             return None;
         }
         let number = self.open_lane(batch, &LaneName { tenant, destination, ordering }, mode, destinations);
+        // While a destination keeps failing, such recent lanes are searched first for a message that has not been
+        // tried.
         self.mark_recent(number);
         Some(number)
     }
@@ -491,13 +511,14 @@ impl Schedule {
         self.insert_lane(number, name, destinations);
     }
 
-    /// Returns `true` for a lane of a runtime tenant or an owned destination. Their number is not bounded by the
-    /// configuration, so they exist only while they are in use.
+    /// Returns `true` for a lane of a tenant that was created at runtime, or of a destination that a tenant has defined
+    /// for itself. Their number is not bounded by the configuration, so they exist only while they are in use.
     pub(super) fn is_transient(&self, name: &LaneName) -> bool {
         name.destination.is_owned() || !self.tenants.is_configured(&name.tenant)
     }
 
-    /// Releases a lane if it is unused and nothing about it is worth remembering. It must have no expiring entries.
+    /// Frees a lane's number for reuse, if the lane is unused and has no open circuit or backoff worth remembering. No
+    /// message that has left its queue to await expiry may still refer to it.
     pub(super) fn release_if_unused(
         &mut self,
         batch: &mut IndexBatch<'_>,
@@ -508,6 +529,8 @@ impl Schedule {
     ) {
         let state = &self.lanes[number];
         let lane = batch.lane(number);
+        // A reserved name is a pseudo-tenant that owns the notifications about a tenant. It is not in the directory,
+        // but must not be taken for a deleted tenant.
         let is_served = lane.name.tenant.is_reserved() || self.tenants.serves(&lane.name.tenant);
         let is_deleted = self.is_transient(&lane.name) && !is_served;
         if is_deleted {
@@ -528,6 +551,7 @@ impl Schedule {
             }
             self.reconciliation.mark_complete(number);
             batch.release(number);
+            // Lanes are indexed by number, so a placeholder keeps the slot until the number is reused.
             self.insert_lane(number, &RELEASED, destinations);
         }
     }
@@ -543,13 +567,16 @@ impl Schedule {
     fn insert_lane(&mut self, number: LaneNumber, name: &LaneName, destinations: &Destinations) {
         let policy = delivery_policy(destinations, &name.destination);
         let class = name.ordering.class();
+        // Only an unordered lane has a class, which says whether it is for bulk runs. A serial lane sends one message
+        // at a time. The third kind is shared by the ordering keys that have got no lane of their own.
         let mut lane = match class {
             Some(class) => DestinationLane::unordered(class),
             None if name.ordering.is_serial() => DestinationLane::ordered(LaneLimits::ZERO),
             None => DestinationLane::new(LaneLimits::ZERO),
         };
         lane.set_limits(policy.map(|policy| policy.limits));
-        // Messages often arrive just ahead of the snapshot with a new tenant's destination.
+        // A destination that a tenant owns causes no warning, because its first messages often arrive just before this
+        // host has loaded its definition.
         if policy.is_none() && !name.destination.is_owned() {
             tracing::warn!(destination = %name.destination, "messages are queued for an unknown destination");
         }
@@ -625,6 +652,7 @@ impl Schedule {
         if let Some(sibling) = sibling {
             batch.mark_dirty(sibling);
         }
+        // A limit that was raised for one burst may not suit the next, so it can fall back once nothing is due.
         let has_backlog = |lane| batch.lane(lane).has_rank_up_to(now);
         if !has_backlog(number) && !sibling.is_some_and(has_backlog) {
             let endpoint = self.lane_endpoint(number);
@@ -638,6 +666,7 @@ impl Schedule {
         self.cursor = self.cursor.min((earliest, LaneNumber(u32::MAX)));
         let page = index.ready(self.cursor, earliest, DISCOVERY_BATCH_MAX);
         for (_, number) in &page.items {
+            // The lane may have an untried message, which the endpoint looks for while its destination keeps failing.
             if !index.lane(*number).is_head_retried() {
                 self.mark_recent(*number);
             }
@@ -654,7 +683,9 @@ impl Schedule {
     }
 }
 
-/// Returns a lane's gate, which is at least paused while its tenant is not active, or does not use its pack.
+/// Returns a lane's gate, which is at least paused while its tenant is not active, or while all work is held after a
+/// restore of the database. A lane of timers, which are messages to the flows of a pack (a connector), is also paused
+/// while its tenant no longer uses that pack.
 fn effective_gate(gates: &Gates, tenants: &TenantDirectory, name: &LaneName) -> Gate {
     let is_postponed =
         tenants.postpones_messages(&name.tenant) || tenants.postpones_timers(&name.tenant, &name.destination);

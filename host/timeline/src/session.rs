@@ -1,5 +1,10 @@
 //! The event loop for one period of shard ownership.
 //!
+//! A shard is a partition of the pending messages, and each period of ownership has a number, its *epoch*. The owner
+//! queues the messages in a local *index*, by *lane* (tenant and destination). It *claims* a due message to hand it to
+//! the publisher, which *admits* it, by a commit that starts the attempt, and then sends it. The clock is *untrusted*
+//! just after a jump, and while it cannot be read precisely enough to tell what is due.
+//!
 //! A session is the only writer of the shard's index. Its work is divided into *work classes*, such as outcomes, the
 //! feed (the stream of changed message rows), expiry, claiming and operator requests. Each [`Session::tick`] checks the
 //! lease and the clock, and then gives the next class one *turn*, which is a bounded amount of work. When no class has
@@ -167,10 +172,15 @@ impl<'s> Session<'s> {
         })
     }
 
-    /// Inherits the attempts of previous owners, recovers those that no host is sending, and writes this owner's epoch to
-    /// the index.
+    /// Takes over the attempts that previous owners have left without an outcome, and writes this owner's epoch to the
+    /// index.
     ///
-    /// If the index `may_be_stale`, also schedules lazy reconciliation of its queues.
+    /// Such an attempt is *inherited*: it counts against its lane's limits and keeps its place in an ordered lane,
+    /// because its host may still be sending it. If no host is, it is *recovered*, which records its outcome as
+    /// uncertain.
+    ///
+    /// An index that was not closed cleanly `may_be_stale`, because outcomes are not in the feed. Each of its queues is
+    /// then *reconciled*, or compared with SQL, when it is about to be served.
     pub(super) async fn recover(&mut self, may_be_stale: bool) -> Result<(), SessionEnd> {
         let lease = self.lease.lease();
         if may_be_stale {
@@ -178,12 +188,14 @@ impl<'s> Session<'s> {
         }
         let attempts = self.resolver.inherited_attempts(&self.queues.claims, lease, self.ctx.env.now()).await?;
         self.queues.apply(&attempts, None, self.config.destinations(), self.clock.estimate())?;
-        // The first heartbeat of this epoch tells which of the earlier ones are live.
+        // Each host's heartbeat lists the epochs under which it may still be sending. The heartbeat that first renews
+        // this lease also reads those lists.
         self.lease.first_renewal().await?;
         while self.queues.claims.unresolved() > 0 {
             let unresolved_before = self.queues.claims.unresolved();
             let now = self.trusted_time().await?;
             self.resolver.resolve(&mut self.queues, self.config.destinations(), &mut self.clock, lease, now).await?;
+            // The rest are still being sent, or the store has failed. They are polled while the session runs.
             if self.queues.claims.unresolved() == unresolved_before {
                 break;
             }
@@ -231,7 +243,8 @@ impl<'s> Session<'s> {
         let monotonic = self.clock.monotonic();
         let time = self.clock.read();
         if self.clock.was_set_back() {
-            // This session's circuits and backoffs end at the clock's former times (TL-12).
+            // The ends of this session's circuit breaks and backoffs were computed while the clock was ahead, and would
+            // now be much too late. A new session starts without them (TL-12).
             self.status.request_repair(Repair::Restart);
         }
         let is_lease_valid = self.clock.monotonic() < held.deadline;
@@ -257,6 +270,7 @@ impl<'s> Session<'s> {
             (None, Ok(time)) if now.is_some() => NextAction::Wait(self.idle_timeout(time.earliest)),
             (None, Ok(_) | Err(ClockUntrusted::Uncertain)) => NextAction::Wait(self.ctx.options.poll),
         };
+        // A pause that a flow has asked for also applies to other shards, which learn of it through SQL.
         for backoff in self.queues.schedule.take_new_backoffs() {
             self.ctx.publisher.store_backoff(backoff);
         }
@@ -271,7 +285,8 @@ impl<'s> Session<'s> {
         Ok(next)
     }
 
-    /// Returns `true` once the feed has caught up and all lanes have their gates.
+    /// Returns `true` once the feed has caught up and all lanes have their gates, which say whether an operator has
+    /// paused or closed them.
     fn is_up_to_date(&self) -> bool {
         self.catch_up.is_done && self.config.gates_loaded
     }
@@ -291,8 +306,11 @@ impl<'s> Session<'s> {
         let gauges = self.observer.are_totals_due(monotonic) || monotonic >= self.gauges_at;
         let query = !self.inbox.requests.is_empty() || self.inspection.is_requested() || gauges;
         let lease = self.lease.has_changed();
-        // Pending configuration changes refer to lanes and endpoints by number.
+        // The sweep frees the numbers of unused lanes for reuse. It waits for pending configuration changes, because
+        // those refer to lanes and endpoints by number.
         let gc = may_publish && !self.config.has_changes() && self.sweep.is_due(&self.queues.index, monotonic);
+        // A checkpoint copies the index to the object store for the next owner. The count of batches tells whether the
+        // index has changed since the last one.
         let batches = self.queues.index.database().batches_written();
         let has_disk = self.backpressure.has_disk_for_checkpoints();
         let checkpoint = self.checkpointer.is_done()
@@ -337,6 +355,8 @@ impl<'s> Session<'s> {
                 amount(self.expirer.turn(&mut self.queues, self.config.destinations(), &self.clock, lease, now).await?)
             }
             (WorkClass::DueScheduler, Some(now)) => {
+                // No request may start after this deadline, because another host could then consider this one dead, and
+                // send the same message.
                 let deadline = self.lease.send_deadline.clone();
                 self.claimer.turn(&mut self.queues, &self.backpressure.pressure, lease, deadline, now)?
             }
@@ -399,6 +419,8 @@ impl<'s> Session<'s> {
             records += request.steps.len();
             arrived.push(request);
         }
+        // A pending change may pause the step's lane, and the timer is deferred while the store fails to admit
+        // messages.
         let may_claim = !self.config.has_changes() && !self.claimer.timer.is_deferred(self.clock.monotonic());
         if let Some(now) = now
             && may_claim
@@ -426,17 +448,22 @@ impl<'s> Session<'s> {
             self.wake_timers();
         }
         if summary.has_stale {
-            // Resolve immediately. The message was probably cancelled and should not delay its successors.
+            // The store has refused a claim because its message had changed, so the row must be read again. It was
+            // probably cancelled and should not delay its successors, so that happens at once.
             self.resolver.wake();
         }
+        // A direct claim has ended without a recorded outcome. It has no entry in the index, so its attempt must be
+        // searched for in SQL.
         if summary.has_orphan {
             self.resolver.find_orphans();
         }
         self.claimer.record_settlements(&summary, self.clock.monotonic());
+        // A claim is *fenced* if the store has refused it because another host owns the shard.
         if summary.fenced { Err(SessionEnd::Fenced) } else { Ok(settlements.len()) }
     }
 
-    /// Recalls the claims of newly blocked endpoints, unless admission has started.
+    /// Takes back the claims of newly blocked endpoints (pairs of tenant and destination) from the publisher, unless
+    /// admission has started. Their messages return to their queues, and lose no attempt.
     fn recall_blocked(&mut self) {
         let endpoints = self.queues.schedule.endpoints.take_pending_recalls();
         if endpoints.is_empty() {
@@ -452,6 +479,8 @@ impl<'s> Session<'s> {
     /// Applies the next feed page and returns its size.
     fn apply_next_page(&mut self) -> Result<Amount, SessionEnd> {
         let Some(page) = self.inbox.pages.take() else { return Ok(Amount::default()) };
+        // Retention has deleted rows that the index has not seen, and which may have been cancellations. The next
+        // session rebuilds the index.
         if page.has_gap {
             return Err(SessionEnd::Trimmed);
         }
@@ -474,6 +503,8 @@ impl<'s> Session<'s> {
         budget -= self.observer.advance_totals(&mut self.queues, self.blocked, &self.clock, now, budget)?;
         if now.at >= self.gauges_at {
             self.gauges_at = now.at + REPORT_INTERVAL;
+            // This only borrows the gauges' timer. Claims that have waited too long for admission return to their
+            // queues.
             self.ctx.publisher.recall_timed_out(lease);
             self.update_shard_gauges(now.earliest);
         }
@@ -509,8 +540,11 @@ impl<'s> Session<'s> {
         Ok(handled)
     }
 
+    /// Answers the watchdog, which has found `rows` to be due in SQL, and wants to know whether the index has lost
+    /// track of them.
     fn audit(&mut self, rows: &[MessageEntry], now: Interval) -> Result<Audit, IndexError> {
-        // A pending clock jump is a reason to wait that neither the rows nor the lanes record.
+        // After the clock has jumped, and until the host knows which time is right, messages may wait for a reason that
+        // neither the rows nor the lanes record. Verdicts would then be false alarms.
         let is_serving = matches!(self.blocked, None | Some(BlockReason::Capacity)) && now.jump_ms == 0;
         let verdicts = rows.iter().map(|row| audit::verdict(&mut self.queues, row, self.blocked, now.earliest));
         let verdicts = if is_serving { Some(verdicts.collect::<Result<_, _>>()?) } else { None };

@@ -10,8 +10,11 @@
 //! Its RocksDB index is restored from the local disk, or else from a checkpoint in the object store, or else rebuilt
 //! from the *feed*, which is the shard's message rows in sequence order.
 //!
-//! A corrupt index is quarantined. After repeated index errors, a host that shares its store withdraws from the shard
-//! so that another host can take it.
+//! A corrupt index is *quarantined*, which moves it aside. After repeated index errors, a host that shares its store
+//! *withdraws* from the shard, so that another host can take it.
+//!
+//! Each acquisition of the lease has a new *epoch* number. A *placement*, which all hosts compute from their
+//! heartbeats, says which host should have the shard.
 //!
 //! Each shard runs on its own thread. RocksDB calls normally take microseconds but can block on a flush or compaction,
 //! and such a stall must not delay other shards or intake. Store I/O and timers are still driven by the main tokio
@@ -66,9 +69,10 @@ pub(super) struct Shard {
     pub subscriptions: Subscriptions,
     pub status: Arc<ShardStatus>,
     pub metrics: ShardMetrics,
-    /// Resources to drain if the actor panics.
+    /// The lease and the tasks that must be cleaned up if the shard's thread (its *actor*) panics.
     pub resources: ActorResources,
-    /// Whether SQL still records checkpoints of an unusable index, because discarding them has failed.
+    /// Whether SQL still records checkpoints of an unusable index, because discarding them has failed. They may have
+    /// the same fault, so none is restored while this is set.
     has_suspect_checkpoints: AtomicBool,
 }
 
@@ -124,6 +128,7 @@ impl Shard {
         let mut clock = TrustedClock::new(ctx.env.clone(), ctx.time.clone(), ctx.options.clock_uncertainty_max);
         let lease = tokio::select! {
             lease = lease::acquire(ctx, self.subscriptions.wake.clone(), self.id, &self.status) => lease?,
+            // A session sends nothing until its clock has been stable for a while. That time can pass during this wait.
             never = clock.warm_up() => match never {},
         };
         Some((lease, clock))
@@ -141,6 +146,8 @@ impl Shard {
                 }
                 return false;
             }
+            // A destination's ordering mode decides which queues its messages are in, so the index no longer fits.
+            // Nothing has failed, here or in the next case, so the next session starts at once.
             SessionEnd::OrderingChanged => {
                 tracing::warn!(
                     shard,
@@ -149,6 +156,8 @@ impl Shard {
                 self.release(lease).await;
                 return false;
             }
+            // The feed has a gap before rows that the index has yet to apply, as when retention has deleted some. The
+            // index could therefore miss a cancellation.
             SessionEnd::Trimmed => {
                 tracing::warn!(shard, "feed was trimmed past the applied position; rebuilding shard index");
                 self.release(lease).await;
@@ -195,6 +204,7 @@ impl Shard {
         if let Some(lease) = lease {
             self.release(lease).await;
         }
+        // The placement is recomputed with each heartbeat.
         renewals.heartbeat_now.notify_one();
         // If every host has withdrawn, the shard stays assigned here. Retry after a timeout.
         tokio::select! {
@@ -208,8 +218,10 @@ impl Shard {
     /// Runs one session while renewing the lease. Stops the session if the shard is reassigned or needs repair.
     async fn run_with_lease(&self, lease: ShardLease, clock: TrustedClock) -> SessionEnd {
         self.resources.track_lease(lease);
-        // This precedes the renewal, so that every heartbeat that renews the lease also lists the epoch.
+        // While a heartbeat lists the epoch, later owners leave its open attempts to this host. This precedes the
+        // renewal, so that every heartbeat that renews the lease also lists the epoch.
         let send_deadline = self.ctx.epochs.begin(lease.shard_epoch(), Arc::clone(&self.ctx.env.clock));
+        // With a deadline of zero, the session sends nothing before the first renewal.
         let (lease_tx, lease_rx) = watch::channel(LeaseState::Held(HeldLease { lease, deadline: Duration::ZERO }));
         // Renewal continues until the session drops its receiver.
         let renewal = self.resources.tasks.track_future(lease::keep(Arc::clone(&self.ctx), lease_tx));
@@ -217,13 +229,17 @@ impl Shard {
         let stop = self.ctx.stop.child_token();
         let reassigned = async {
             self.ctx.placement.clone().reassigned(self.id).await;
-            // New steps go to the host's other shards, where they can stay (STP-17).
+            // A flow's requests are preferably queued in a shard of its own host, so that the responses arrive where
+            // the run is in memory. New ones now go to the host's other shards (STP-17).
             self.ctx.store.shards().set_local(self.id, false);
+            // The next owner learns of the change only with its next heartbeat, so this host serves the shard until
+            // then.
             env::sleep(notice_period(self.ctx.options.lease)).await;
         };
         let interrupted = async {
             tokio::select! {
                 () = reassigned => {}
+                // The watchdog has found a stall, or the session has seen its clock go back.
                 () = self.status.repair_requested() => {}
             }
         };
@@ -273,8 +289,12 @@ impl Shard {
             restored = self.open_index(lease, destinations, feed) => restored?,
             () = stop.cancelled() => return Err(SessionEnd::Stopped),
         };
+        // From now on, each change of the index stores a *witness*: the latest commits that this host has seen.
+        // `check_witness` uses it when the index is next opened.
         restored.index.follow(store.rewinds().subscribe_witness());
         let restored_from = restored.source;
+        // The outcomes of attempts are not in the feed. An index has them all only if it is built from SQL now, or was
+        // closed cleanly by the owner just before. The session compares any other with SQL as it goes.
         let is_consistent = restored_from == RestoredFrom::Store || restored.index.is_clean();
         let cursor = restored.index.applied();
         let newest = store.shards().shard_checkpoints(self.id).await?.into_iter().next();
@@ -286,15 +306,17 @@ impl Shard {
             self.resources.tasks.clone(),
         );
         let (inbox, pages, requests) = Inbox::new(options.claimed_max);
+        // Lets runs ask this session for permits to send their requests without queueing them.
         self.status.permit_channel.connect(inbox.step_tx.clone());
         let deps = SessionDeps { ctx: &self.ctx, status: &self.status, metrics: &self.metrics };
         let mut session = Session::new(deps, session_lease, clock, config, restored, checkpointer, inbox)?;
         self.status.set_request_sender(Some(requests));
-        // Recovery may wait for a trusted clock, so it must be cancellable.
+        // Recovery may wait for the clock to become stable, so it must be cancellable.
         tokio::select! {
             result = session.recover(!is_consistent) => result?,
             () = stop.cancelled() => return Err(SessionEnd::Stopped),
         }
+        // An empty index needs only the unfinished messages among the rows that exist so far.
         let rebuild_through = if restored_from == RestoredFrom::Store { feed_end } else { 0 };
         let reader = FeedReader { store: store.clone(), shard: self.id, cursor, rebuild_through };
         let reader_task = env::spawn("shard feed", self.resources.tasks.track_future(reader.run(pages)));
@@ -370,6 +392,8 @@ impl Shard {
 
     /// Rejects a local index that was derived from commits which the database has lost (REW-3).
     ///
+    /// That is called a *rewind*, and happens for example when a lagging replica is promoted.
+    ///
     /// The index's *witness* identifies those commits. A checkpoint needs no such check, because the commit that
     /// recorded it is later than those that it was derived from, and would have been lost with them.
     async fn check_witness(
@@ -411,7 +435,8 @@ impl Shard {
         let rows = self.ctx.store.shards().shard_checkpoints(self.id).await?;
         for row in rows.iter().take(CHECKPOINT_ATTEMPTS_MAX) {
             let result = if row.applied < feed.trimmed {
-                // Skip the download, since the index would fail validation.
+                // The feed no longer has all the rows that follow this checkpoint, so the index would fail validation.
+                // Skip the download.
                 Err(CheckpointRejection::Trimmed)
             } else {
                 self.ctx.checkpoints.fetch(row, &self.path).await

@@ -40,7 +40,7 @@ impl Repair {
     }
 }
 
-/// What the session last reported about its ability to claim.
+/// What the session last reported about its ability to *claim*, which is to take due messages for sending.
 #[derive(Default)]
 pub(super) struct BackpressureStatus {
     pub pressure: ResourcePressure,
@@ -51,21 +51,24 @@ pub(super) struct BackpressureStatus {
 /// Shared status of one shard.
 #[derive(Default)]
 pub(super) struct ShardStatus {
-    /// The shard, and the store that places steps in the active ones. Absent only in tests.
+    /// The shard, and the store to tell whether it is active. Absent only in tests.
+    ///
+    /// The store prefers active shards for the requests of this host's runs, so that the responses arrive on the host
+    /// that has the run in memory.
     placement: Option<(ShardId, Store)>,
     active: AtomicBool,
     remote: AtomicBool,
-    /// Set whenever the shard stops being active or remote.
+    /// The time by which the shard must have an owner again. Set whenever it stops being active or remote.
     transition_deadline: Mutex<Option<Instant>>,
     request_sender: Mutex<RequestSender>,
-    /// Where runs ask for permits. It is open while the shard is active.
+    /// Where runs ask for permits to send their requests without queueing them. It is open while the shard is active.
     pub permit_channel: Arc<PermitChannel>,
-    /// The actor's latest panic since startup.
+    /// The latest panic of the shard's thread since startup.
     pub fault: Mutex<Option<ShardFault>>,
     pub backpressure: Mutex<BackpressureStatus>,
     /// The stall that the watchdog found in its latest round.
     pub stall: Mutex<Option<Overdue>>,
-    /// Set until the session has ended.
+    /// The requested repair. It stays set until the session has ended, when the shard's thread takes it.
     repair: watch::Sender<Option<Repair>>,
 }
 
@@ -74,7 +77,7 @@ impl ShardStatus {
         Self { placement: Some((shard, store)), ..Self::default() }
     }
 
-    /// Returns `true` if the shard has caught up with its feed and is publishing from this host.
+    /// Returns `true` if the shard's index has caught up with the message rows in SQL, and this host is sending them.
     pub(super) fn is_active(&self) -> bool {
         self.active.load(Ordering::Acquire)
     }
@@ -124,7 +127,7 @@ impl ShardStatus {
         *self.request_sender.lock() = request_sender;
     }
 
-    /// Ends the session gracefully, so that the shard can be repaired.
+    /// Ends the session gracefully, so that the shard can be repaired. Of several requests, the most thorough wins.
     pub(super) fn request_repair(&self, repair: Repair) {
         self.repair.send_modify(|requested| *requested = Some(repair).max(*requested));
     }

@@ -4,6 +4,11 @@
 //! queue is sorted by *rank*: the time at which a message is eligible, less a *head start* that lets the steps of older
 //! runs go first. A *serial* lane instead sends its messages strictly in order. An *overflow* lane is shared by many
 //! ordering keys, each identified by a *fingerprint* (a hash), and their messages are called its *members*.
+//!
+//! A *lane* queues one tenant's messages to one destination, and a *step* is a request or timer of a flow. The index
+//! follows the *feed*, a stream of changed message rows. Names in capitals are kinds of keys: ENTRY finds a message by
+//! its ID, DUE is its place in its lane's queue, MEMBER is its place in an overflow lane, KEY describes an ordering key
+//! there, LANE a lane, ORDER a destination's ordering mode, and STATE the index itself.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -34,10 +39,13 @@ const RANKED_ATTEMPTS_MAX: u32 = 8;
 pub(super) struct Entry {
     pub id: MessageId,
     pub lane: LaneNumber,
+    /// Position of the message's row in the feed.
     pub seq: u64,
+    /// Starts at 1, and increases whenever the message is rescheduled or an operator sends it again.
     pub generation: u32,
     /// Combined size of body and headers.
     pub bytes: u32,
+    /// Whether it is a step that only reads. Writes have a second concurrency limit, which reads do not count against.
     pub is_read: bool,
     pub eligible_at: Timestamp,
     /// Milliseconds by which the message ranks ahead of `eligible_at`. Only a message that is due has any,
@@ -84,8 +92,11 @@ impl Entry {
     pub(super) fn from_row(message: &MessageEntry, lane: LaneNumber, name: &LaneName) -> Option<Self> {
         let overflow_key =
             if name.ordering == OrderingDomain::Overflow { message.ordering_key.as_deref() } else { None };
+        // A head start is only for a message that is due, because one that is not would block the front of its queue. A
+        // retry or a rescheduled message may have to wait, so it starts without one.
         let is_untried = message.state == MessageState::Scheduled && message.generation == 1;
         let head_start = if is_untried && !name.ordering.is_ordered() { message.head_start } else { Duration::ZERO };
+        // A retried request gets its rank back once its backoff has ended, so that younger runs do not overtake it.
         let is_ranked = message.step.is_some_and(|step| !step.is_timer) && !name.ordering.is_ordered();
         let entry = Self {
             id: message.id,
@@ -144,6 +155,7 @@ impl Entry {
 
     /// Returns the position among the members of an overflow lane: by ordering key, and then by ordinal.
     pub(super) fn member_position(&self) -> Position {
+        // This is no time. The fingerprint takes the place of the rank, so that each key's members are adjacent.
         let at = Timestamp::from_millis(self.fingerprint.unwrap_or_default());
         Position { at, order: self.order.unwrap_or_default(), id: self.id }
     }
@@ -153,6 +165,8 @@ impl Entry {
         Self { eligible_at: Timestamp::MAX, expire_at: None, retried: false, ..*self }
     }
 
+    /// Identifies a claim, the taking of this version of the message for sending. A message can be requeued while an
+    /// earlier version is still being sent, so its ID is not enough.
     pub(super) fn claim_key(&self) -> ClaimKey {
         ClaimKey { id: self.id, generation: self.generation, seq: self.seq }
     }
@@ -248,7 +262,8 @@ impl Entry {
 pub(super) struct KeyRecord {
     pub first: Entry,
     pub members: u64,
-    /// Whether `first` is in the lane's queue.
+    /// Whether `first` is in the lane's queue. Only a key's first member can be, and not while another message of the
+    /// key is being sent, which keeps the key in order.
     pub is_offered: bool,
 }
 
@@ -269,6 +284,10 @@ impl KeyRecord {
 }
 
 /// Tags for the kind of a lane in a LANE value, and for the ordering mode in an ORDER value.
+///
+/// A `KEY` lane has one ordering key, and a `HASH` lane all keys with the same hash. A `BULK` lane keeps the unordered
+/// messages of bulk runs from delaying other work. A `VACANT` lane is a former `KEY` lane, which another key of the
+/// same tenant and destination may reuse.
 const UNORDERED: u8 = 0;
 const HASH: u8 = 1;
 const KEY: u8 = 2;
@@ -396,7 +415,7 @@ pub(super) fn decode_order(value: &[u8]) -> Option<Ordering> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ShardState {
     pub shard: ShardId,
-    /// Epoch of the last owner.
+    /// Epoch of the last owner. Each acquisition of the shard has a higher one.
     pub epoch: u64,
     /// Sequence number up to which the feed has been applied.
     pub applied: u64,

@@ -57,16 +57,21 @@ pub struct ShardRound {
 /// What is remembered about a shard between rounds.
 #[derive(Default)]
 struct Watch {
-    /// For how long the shard has had no owner, by lease epoch.
+    /// For how long the shard has had no owner. A stopwatch starts again whenever its value changes, which here is the
+    /// lease's *epoch*, the number of its latest acquisition.
     unowned: Stopwatch<u64>,
-    /// The applied position, which is `None` if the session does not reply.
+    /// For how long the index has stayed at one position although it should advance. The position is `None` if the
+    /// session does not reply.
     feed: Stopwatch<Option<u64>>,
-    /// The oldest attempt of a step that was sent directly, without a message row.
+    /// For how long the oldest open *direct* attempt has been the same. Such an attempt sends a flow's request without
+    /// a message row, so the scan of messages cannot find it.
     attempt: Stopwatch<MessageId>,
+    /// The session's reply in the previous round.
     previous: Option<Audit>,
     /// The end of the feed in the previous round.
     last_seq: u64,
-    /// Where the cycle through the shard's messages continues.
+    /// Where the *cycle*, which reads all unfinished messages page by page, continues. `None` if the last page was not
+    /// full, so a shard that has a cursor has a backlog.
     cursor: Option<i64>,
     suspects: Option<Suspects>,
     backoff: RepairBackoff,
@@ -136,7 +141,7 @@ impl ShardWatchdog {
         let mut rows = vec![Vec::new(); self.watches.len()];
         for (scan, page) in scans.iter().zip(pages) {
             let index = usize::from(scan.shard.0);
-            // The page of the cycle is the shard's last, so its cursor is the one that stays.
+            // A shard can have two pages. `scans` puts the cycle's page last, so its cursor is the one that stays.
             self.watches[index].cursor = page.get(scan.rows_max as usize - 1).map(|last| last.cursor);
             rows[index].extend(page);
         }
@@ -179,6 +184,9 @@ impl ShardWatchdog {
 
     /// Shortens the heartbeats and leases that were written while the clock was ahead. Returns whether there were any.
     ///
+    /// Once the clock is corrected, they would last too long by its error, and delay the takeover of a dead host's
+    /// shards. The same goes for *withdrawals*, by which a host leaves a shard that it cannot run to others.
+    ///
     /// # Errors
     ///
     /// Fails if the write does. If its commit is unconfirmed, the leases may have been shortened anyway.
@@ -204,10 +212,12 @@ impl Check<'_> {
         self.report(Stage::Shards, watch.unowned.observe(is_unowned.then_some(row.epoch)));
         watch.last_seq = row.last_seq;
         self.check_direct_attempts(watch);
+        // Only a shard's owner can say why its messages wait, so that host checks them.
         if self.status.is_remote() {
             watch.suspects = None;
             watch.cursor = None;
         }
+        // While there are suspects, the round follows them instead of a new page.
         let mut rows = match &watch.suspects {
             Some(suspects) => {
                 self.confirm(suspects.messages.clone()).await?.into_iter().map(|found| found.row).collect()
@@ -217,6 +227,7 @@ impl Check<'_> {
         let early =
             rows.iter().filter(|row| waits_for_wrong_clock(row, self.time.latest())).map(|row| row.entry.clone());
         let early: Vec<MessageEntry> = early.collect();
+        // These messages would wait too long by the error of a clock that was ahead, so they are made due now.
         self.round.corrected = self.store.watchdog().requeue_messages(early, self.time.now).await?;
         let pending = rows.iter().filter(|row| row.entry.state.is_pending()).map(|row| row.entry.eligible_at);
         self.round.next_due = pending.filter(|due_at| *due_at > self.time.now).min();
@@ -254,6 +265,7 @@ impl Check<'_> {
             || watch.feed.is_running()
             || watch.attempt.is_running()
         {
+            // An idle host skips rounds until `next_due`, which it must not do while something is being timed.
             self.round.next_due = Some(self.time.now);
         }
         let stalls = self.round.overdue.iter().filter(|overdue| overdue.is_stall());
@@ -302,22 +314,26 @@ impl Check<'_> {
     fn check_feed(&mut self, watch: &mut Watch, audit: Option<&Audit>) -> Option<(Stage, Repair)> {
         let last_seq = self.progress.row.last_seq;
         let has_outbox = self.progress.outbox_first.is_some();
-        // The previous position was reached before the end of the feed was read, so it cannot be beyond it.
+        // The previous position was reached before the end of the feed was read, so it cannot be beyond it. If it is,
+        // the database no longer has changes that the index has applied.
         let is_ahead = (watch.previous.as_ref().zip(audit))
             .is_some_and(|(previous, audit)| previous.epoch == audit.epoch && previous.applied > last_seq);
         // `None` if the index need not advance. Otherwise its position, which is unknown if the session has not
         // replied.
         let position = match audit {
+            // The session has paused the feed on purpose, until RocksDB has caught up with its writes.
             Some(audit) if audit.is_feed_paused => None,
             Some(audit) => (is_ahead || has_outbox || audit.applied < last_seq).then_some(Some(audit.applied)),
             None => (self.status.is_active() && !self.status.is_repairing()).then_some(None),
         };
         let age = watch.feed.observe(position);
+        // If the index has applied the whole feed, the changes are stuck before it, in the outbox.
         let is_sequenced = audit.is_none_or(|audit| audit.applied != last_seq);
         let stage = if is_sequenced { Stage::Feed } else { Stage::Outbox };
         self.report(stage, age);
         if is_ahead {
-            // The index skips every new message, so each round of patience would let more of them be overtaken.
+            // New messages get sequence numbers that the index takes for applied, so it skips them. Each round of
+            // waiting would let more of them be overtaken, so the rebuild starts at once.
             return Some((Stage::Feed, Repair::Rebuild));
         }
         // The restart comes late, because the host first tries to cure a stall with new database connections.
@@ -332,7 +348,8 @@ impl Check<'_> {
         rows: Vec<WatchedMessage>,
     ) -> Result<(), StoreError> {
         let Some(verdicts) = &audit.verdicts else { return Ok(()) };
-        // The session has had no claim since the previous round, so a message that is ready has been overlooked.
+        // `idle_after` counts the messages that the session has taken for sending, and is set only while none is
+        // outstanding. If it has not changed since the previous round, a message that is ready has been overlooked.
         let is_idle = audit.idle_after.is_some()
             && watch.previous.as_ref().is_some_and(|previous| previous.idle_after == audit.idle_after);
         let mut doubts = Vec::new();
@@ -341,9 +358,12 @@ impl Check<'_> {
             let is_overlong = row.entry.state == MessageState::Publishing
                 && row.admitted_at.is_some_and(|at| self.store.age_of(at, self.time.now) > ATTEMPT_TIME_MAX);
             let head = match *verdict {
+                // The first three arms make a suspect that waits for no head.
                 Verdict::Unknown => None,
                 Verdict::Claimed if is_overlong => None,
                 Verdict::Ready if is_idle => None,
+                // The message waits for the first one of its ordered lane, which is wrong if that has finished in SQL.
+                // One message per head is enough for `confirm` to check that.
                 Verdict::Behind(head) if heads.insert(head) => Some(head),
                 Verdict::Claimed | Verdict::Ready | Verdict::Behind(_) | Verdict::Blocked => continue,
             };
@@ -383,7 +403,8 @@ impl Check<'_> {
         let shard = self.progress.row.shard.0;
         let action = repair.as_str();
         tracing::error!(shard, %stage, action, "shard disagrees with the database; repairing");
-        // A rebuild reads the feed, so it would not find a message that has lost its outbox row.
+        // A rebuild reads the feed, so it would not find a message that has lost its outbox row and never got a
+        // sequence number. Such suspects are appended to the feed again.
         let aged = watch.suspects.iter().filter(|suspects| suspects.age >= STALL_AFTER);
         // The cursor of a message without a sequence number is negative.
         let unsequenced = aged.flat_map(|suspects| &suspects.messages).filter(|suspect| suspect.row.cursor < 0);

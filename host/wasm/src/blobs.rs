@@ -1,9 +1,10 @@
 //! Implements the import `steps.read-blob`, the only one that waits for I/O.
 //!
-//! A *blob* is a response body that is kept in the object store. It never changes, so a guest that reads one is still
-//! deterministic (GST-5). The wait counts against the deadline of the current *segment* (the guest's execution between
-//! two awaits), which bounds how long the guest keeps its instance. The guest uses no thread and no time slice
-//! meanwhile.
+//! A *blob* is a response body that is kept in the object store. A *guest*, which is a pack's code, must get the same
+//! results whenever it is executed again (GST-5). A blob never changes, so reading one is safe.
+//!
+//! The wait counts against the deadline of the current *segment* (the guest's execution between two awaits), which
+//! bounds how long the guest keeps its instance. The guest uses neither a thread nor its share of the CPU meanwhile.
 
 use std::error::Error;
 use std::fmt::Display;
@@ -98,7 +99,8 @@ impl BlobAccess {
 
 /// Returns the failure of a run that could not read a blob.
 ///
-/// Like the outage of a provider, it is retried for days and spends nothing of the run's failure budget.
+/// The flow is not at fault. Like the outage of a provider, this is retried for days, and does not count towards the
+/// number of failures after which a run is given up.
 pub(super) fn blob_failure(reason: impl Display) -> Failure {
     Failure::new(FailureClass::ReadFailed { delay: None }, format!("failed to read a blob: {reason}"))
 }

@@ -33,16 +33,16 @@ use super::memory::{Charge, MemoryBudget};
 use super::preemption;
 use super::waiting::WaitingCalls;
 
-/// Lifting budget on top of the output and the result. Records and lists take more space in the host than in guest
-/// memory.
+/// Allowance for *lifting*, which copies a guest's values into the host, on top of the pack's limits on its output and
+/// result. Records and lists take more space in the host than in guest memory.
 const LIFT_OVERHEAD_BYTES: usize = 1024 * 1024;
 
 /// The engine and the host-wide limits that every call shares.
 pub(super) struct InstancePool {
     pub(super) engine: Engine,
     pub(super) permits: Arc<Semaphore>,
-    /// Shares half of the instances between tenants. The other half lets a tenant take its guaranteed share even when
-    /// the first is used up (SHR-6).
+    /// Shares half of the instances between tenants. A tenant that is below its guaranteed share may overdraw this
+    /// semaphore, and the other half of the instances is there to cover that (SHR-6).
     pub(super) shares: Arc<FairSemaphore>,
     pub(super) waiting: WaitingCalls,
     pub(super) cores: Arc<Cores>,
@@ -50,14 +50,14 @@ pub(super) struct InstancePool {
     pub(super) blobs: OnceLock<Arc<dyn BlobSource>>,
 }
 
-/// Where the calls of one generation and tenant get their permits.
+/// Where the calls of one generation (installed version of a pack) and tenant get their permits.
 #[derive(Clone)]
 pub(super) struct PermitSource {
     pub(super) pool: Arc<InstancePool>,
     /// Enforces the pack's `limits.concurrency`.
     pub(super) pack: Arc<FairSemaphore>,
     pub(super) caller: Caller,
-    /// The size of the memory image that the generation's instances share.
+    /// The size of the generation's *image*: the initial memory that its instances share, copy-on-write.
     pub(super) image_bytes: u64,
 }
 
@@ -85,9 +85,11 @@ impl PermitSource {
         limits: &GuestLimits,
         mut guest: Pin<&mut impl Future<Output = T>>,
     ) -> Result<T, Failure> {
+        // Pages of the image that the guest writes to are no longer shared, so `watch_image` counts its page faults.
         let watched = poll_fn(|context| charge.watch_image(|| guest.as_mut().poll(context)));
         self.pool.cores.compute(&self.caller, deadline, watched).await.map_err(|stopped| match stopped {
             Stopped::Deadline => deadline_failure(deadline.limit(), limits, ""),
+            // Other guests have kept this one from the cores for too long. `NotRun` says that the flow is not at fault.
             Stopped::CrowdedOut => Failure::new(FailureClass::NotRun, "timed out waiting for a core"),
         })
     }
@@ -118,7 +120,8 @@ impl PermitSource {
         let tenant = Some(&self.caller.tenant);
         // Acquire the pack's permit first, so that a call waiting for it does not occupy a pool slot.
         let pack = wait_for("the pack's concurrency limit", self.pack.acquire(tenant, 1), deadline).await?;
-        // This wait does not count as pressure, which would slow the claims of other tenants.
+        // Calls that are counted in `pool.waiting` make the host claim fewer runs. The wait for a tenant's own share is
+        // not counted, because that would slow the claims of other tenants.
         let share = wait_for("a guest instance", pool.shares.acquire(tenant, 1), deadline).await?;
         let _waiting = pool.waiting.enter();
         let permit = wait_for("a guest instance", Arc::clone(&pool.permits).acquire_owned(), deadline).await?;
@@ -167,6 +170,7 @@ impl Call {
 
 /// Gives the guest its fuel and its deadline.
 pub(super) fn begin_segment(mut store: StoreContextMut<'_, CallState>, deadline: Deadline) -> wasmtime::Result<()> {
+    // The memory limiter pauses the deadline while the guest waits for the host's memory budget.
     store.data_mut().memory.deadline = Some(deadline.clone());
     store.data_mut().deadline = Some(deadline);
     store.data_mut().frames.clear();

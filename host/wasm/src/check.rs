@@ -20,7 +20,8 @@ use super::outline::Outline;
 /// Maximum size of a component.
 pub(super) const COMPONENT_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// Imports that need no manifest entry of their own. Steps are limited by `destinations`.
+/// Imports that need no manifest entry of their own. `steps` can send requests, but only to the `destinations` that the
+/// manifest lists.
 const IMPLICIT_IMPORTS: [&str; 4] = ["types", "steps", "codecs", "diagnostics"];
 
 /// A component's imports and exports. The imports determine its capabilities.
@@ -42,6 +43,8 @@ pub(super) fn check(component: &[u8], declared: &[ImportName]) -> Result<Compone
 /// Validates a component against the contract.
 pub(super) fn check_contract(component: &[u8]) -> Result<(ComponentInterfaces, Outline<'_>), LoadError> {
     check_file_type(component)?;
+    // The outline is a cheap scan of the binary's sections. It enforces the size limits before the costly validation,
+    // and recognizes the toolchain (`origin`), so that an error can say how to fix the build.
     let outline = Outline::read(component);
     outline.check_limits()?;
     let (resolve, world) = decode_world(component)?;
@@ -126,6 +129,7 @@ fn check_file_type(component: &[u8]) -> Result<(), LoadError> {
 
 /// Validates the binary and decodes its WIT world.
 fn decode_world(component: &[u8]) -> Result<(Resolve, WorldId), LoadError> {
+    // The engine has to allow multiple memories for wasmtime's own adapters, so a guest's use of them is refused here.
     let features = WasmFeatures::default() - WasmFeatures::MULTI_MEMORY;
     if let Err(error) = Validator::new_with_features(features).validate_all(component) {
         let message = error.message();

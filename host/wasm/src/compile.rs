@@ -5,7 +5,7 @@
 //!
 //! Invariants:
 //! - The host does not parse a component. It only loads the code that a successful compilation has returned.
-//! - Only a component that is valid under the contract is cached, so a cache hit needs no child.
+//! - Only a component whose imports and exports match our WIT world is cached, so a cache hit needs no child.
 //! - At most [`COMPILATIONS_MAX`] compilations run at a time.
 
 mod artifact;
@@ -134,7 +134,10 @@ pub(super) async fn compile(
     }
 }
 
-/// Validates and compiles a component in this process, without limits. `cache_dir` holds the [`FunctionCache`].
+/// Validates and compiles a component in this process, without limits.
+///
+/// `cache_dir` holds the [`FunctionCache`]. Every JavaScript pack contains the same JavaScript engine, whose machine
+/// code that cache reuses.
 pub(super) fn compile_here(component: &[u8], cache_dir: Option<&Path>, threads: Threads) -> Result<Code, LoadError> {
     let (_, outline) = check::check_contract(component)?;
     let functions = cache_dir.and_then(|directory| FunctionCache::open(directory, &outline)).map(Arc::new);

@@ -51,6 +51,8 @@ pub struct ReadResponse {
 
 pub(super) fn lower_event(invocation: Invocation<'_>, manifest: &Manifest) -> types::Event {
     let Invocation { event, attempt, timer, .. } = invocation;
+    // A stored event has only the name of its route. The manifest tells whether that is a schedule, a flow that is
+    // started by name, or a webhook's route. A timer has the event of the run that set it, but a body of its own.
     let (trigger, body) = match timer {
         Some(timer) => (types::Trigger::Timer(timer.name.clone()), &timer.body),
         None if manifest.schedule(&event.route).is_some() => (types::Trigger::Schedule, &event.body),
@@ -63,6 +65,8 @@ pub(super) fn lower_event(invocation: Invocation<'_>, manifest: &Manifest) -> ty
         route: event.route.as_str().to_owned(),
         route_version: event.generation.0,
         source_key: event.source_key.clone(),
+        // The stored key of a child run contains its time of creation. That part is left out, so that the flow sees the
+        // same key if the database loses the run and it is created again.
         dedup_key: event.lasting_key().to_owned(),
         received_at: event.received_at.as_millis(),
         content_type: event.content_type.clone(),
@@ -89,6 +93,7 @@ fn lower_http_header(name: &HeaderName, value: &HeaderValue) -> types::Header {
     types::Header { name: name.as_str().to_owned(), value: value.as_bytes().to_vec() }
 }
 
+/// Converts the data that the host has fetched from a provider for a flow, before the flow begins.
 pub(super) fn lower_readings(readings: &[Reading]) -> Vec<types::Reading> {
     readings.iter().map(lower_reading).collect()
 }
@@ -101,6 +106,8 @@ fn lower_reading(reading: &Reading) -> types::Reading {
     }
 }
 
+/// Converts what a waiting flow is resumed with: the outcome of one of its steps or, if there is none, the firing of
+/// its timer.
 pub(super) fn lower_completion(completion: Completion) -> steps::Completion {
     let outcome = match completion.outcome {
         None => steps::Outcome::Timer,
@@ -120,6 +127,8 @@ pub(super) fn lower_completion(completion: Completion) -> steps::Completion {
                 StepErrorKind::RunCancelled => steps::ErrorKind::RunCancelled,
                 StepErrorKind::TooLarge => steps::ErrorKind::TooLarge,
                 StepErrorKind::TimedOut => steps::ErrorKind::TimedOut,
+                // The tenant has connected another account at the provider since the run began. The step had no effect,
+                // so to the flow it is refused like any other.
                 StepErrorKind::Refused | StepErrorKind::AccountChanged => steps::ErrorKind::Refused,
             },
             message: error.message,

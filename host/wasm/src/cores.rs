@@ -6,8 +6,9 @@
 //! - The tenant that has computed least goes first, so a tenant gains nothing from running more or shorter calls.
 //! - A call is *long* once it has computed for a tick. One tenant's long calls leave a core free, for short calls, for
 //!   other tenants and for the rest of the host.
-//! - A tenant's slices rotate among its *queues*, one for each pack and queue class. Endless loops in one queue
-//!   therefore neither delay the tenant's other work, nor make it occupy another pack's executors for longer.
+//! - A tenant's slices rotate among its *queues*, one for each pack and queue class (a run's priority). Endless loops
+//!   in one queue therefore neither delay the tenant's other work, nor make it occupy another pack's *executors* for
+//!   longer. Those are the limited tasks that each execute one flow at a time.
 //! - A queue's slices alternate between its oldest call and the one that has computed least. Endless loops thus reach
 //!   their deadlines one after another and free their executors, while new calls overtake them.
 //!
@@ -128,7 +129,7 @@ struct Grant {
 struct Wakeup(Notify);
 
 impl Cores {
-    /// Creates a scheduler for `time slices` concurrent time slices.
+    /// Creates a scheduler that grants up to `slices` time slices at once.
     pub(super) fn new(slices: usize) -> Arc<Self> {
         let state = State { free: slices.max(1), clock: Duration::ZERO, accounts: BTreeMap::new() };
         Arc::new(Self {
@@ -151,7 +152,8 @@ impl Cores {
         let wakeup = Arc::new(Wakeup::default());
         let waker = Waker::from(Arc::clone(&wakeup));
         let mut progress = Progress { started_at: env::instant(), used: Duration::ZERO };
-        // Calls that share a deadline can keep its clock stopped for each other, so each also counts its own time.
+        // A read that serves several flows shares their deadlines, whose clock stops while any of these calls waits.
+        // They could keep it stopped for each other, so each call also counts its own time.
         let used_max = deadline.instant().saturating_duration_since(progress.started_at) + GRACE;
         let mut request = self.request(caller, progress);
         let crowded_out_at = progress.started_at + deadline.limit() * CROWDED_OUT_AFTER;
@@ -161,6 +163,7 @@ impl Cores {
             let wait = unconstrained(self.wait_for_slice(request, crowded_out_at, &mut overtime));
             let mut slice = deadline.excluding(wait).await?;
             let started_at = env::instant();
+            // In a simulation, this is where the slice takes its time. On a real machine, it returns at once.
             env::spend(Work::Guest).await;
             let cpu_time_before = env::thread_cpu_time();
             let mut output = None;
@@ -194,6 +197,7 @@ impl Cores {
                 deadline.excluding(yield_once()).await;
             } else {
                 drop(slice);
+                // The guest waits for something other than a core, such as I/O, and needs no slice until it is woken.
                 deadline.timeout(GRACE, wakeup.0.notified()).await.ok_or(Stopped::Deadline)?;
                 request = self.request(caller, progress);
             }

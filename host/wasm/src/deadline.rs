@@ -1,7 +1,10 @@
 //! The time limit on a *segment*, which is what a guest executes between two awaits.
 //!
-//! Unlike a fixed instant, a [`Deadline`] is paused while the host keeps the guest waiting for a core, an instance or
-//! memory. A read that serves several flows at once combines their deadlines, so one value can have several countdowns.
+//! Unlike a fixed instant, a [`Deadline`] is paused while the host keeps the guest (a pack's code) waiting for a core,
+//! an instance or memory.
+//!
+//! The host can fetch the data that several flows need in one request, called a *read*. A read combines the deadlines
+//! of those flows, so one value can have several countdowns.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -72,6 +75,7 @@ impl Deadline {
             if let Ok(output) = timeout_at(self.instant() + grace, &mut future).await {
                 return Some(output);
             }
+            // A pause may have moved the deadline while the timer ran, in which case the wait goes on.
             if env::has_passed(self.instant() + grace) {
                 return None;
             }

@@ -42,6 +42,7 @@ impl FlowOutput {
         }
         digest.number((*steps).into());
         match state {
+            // The encoding of an unchanged state is empty. That is unambiguous, since only a tagged result can follow.
             StateChange::Keep => {}
             StateChange::Set(state) => digest.optional(Some(state)),
             StateChange::Delete => digest.optional(None),

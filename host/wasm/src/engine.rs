@@ -1,7 +1,8 @@
 //! Configuration of the process-wide wasmtime engine and its instance pool.
 //!
 //! Invariants:
-//! - Execution is deterministic: threads and relaxed SIMD are disabled, and NaNs are canonicalized.
+//! - Execution is deterministic, because the host rebuilds a flow's state by executing its code again: threads and
+//!   relaxed SIMD are disabled, and NaNs are canonicalized.
 //! - Features that connectors do not need are disabled: memory64, GC and component concurrency.
 //! - A reused pool slot contains no data from its previous instance. `pagemap_scan` stays disabled because it misses
 //!   dirty pages that are swapped out or being migrated.
@@ -42,7 +43,8 @@ pub(super) const TABLE_ELEMENTS_MAX: usize = 20_000;
 pub(super) const KEPT_BYTES_MAX: u64 = 512 * 1024;
 const WASM_PAGE_BYTES: u64 = 64 * 1024;
 const TABLE_RESIDENT_BYTES: usize = 64 * 1024;
-/// Number of idle slots from which a generation takes over one of them, instead of a slot that has never been used.
+/// Once this many slots are idle, a generation (a loaded version of a pack) takes over one of them, instead of a slot
+/// that has never been used.
 ///
 /// The slots of an unloaded generation stay resident. With wasmtime's default of 100, rollouts add up to 50 MiB.
 const IDLE_SLOTS_MAX: u32 = 32;
@@ -134,7 +136,7 @@ fn slots(options: &GuestOptions) -> u32 {
 /// Returns how much of its memory a pool slot keeps after an instance has ended (GST-13).
 ///
 /// Nothing can free that memory, and small runs that grow just before they end leave it in every slot. All slots
-/// together therefore keep no more than the size of the budget.
+/// together therefore keep no more than the host's budget for the memory of all guests.
 fn kept_bytes(options: &GuestOptions) -> u64 {
     let pages = options.budget_bytes / u64::from(slots(options)) / WASM_PAGE_BYTES;
     KEPT_BYTES_MAX.min(pages * WASM_PAGE_BYTES)

@@ -23,6 +23,7 @@ const MEMORY_MIB_MAX: usize = 1_024;
 /// Classifies the error that ended a call.
 pub(super) fn classify(error: &wasmtime::Error, state: &CallState) -> Failure {
     let limits = &state.manifest.limits;
+    // A host function has ended the call, and has already said why.
     if let Some(Stop(failure)) = error.downcast_ref() {
         return failure.clone();
     }
@@ -34,6 +35,7 @@ pub(super) fn classify(error: &wasmtime::Error, state: &CallState) -> Failure {
         }
         Some(Trap::OutOfFuel) => Failure::new(FailureClass::OutOfFuel, locate(&|stack| out_of_fuel(limits, stack))),
         // A guest that was denied memory usually traps soon afterwards, so the denial is reported as the cause.
+        // `crash` is the panic or exception that the guest's SDK has reported just before the trap.
         Some(trap) => match (state.memory.last_denial(), &state.crash) {
             (Some(denial), Some(crash)) => {
                 Failure::new(FailureClass::Memory, format!("{}: {}", describe_denial(denial, limits), crash.message))
@@ -41,6 +43,7 @@ pub(super) fn classify(error: &wasmtime::Error, state: &CallState) -> Failure {
             (Some(denial), None) => {
                 Failure::new(FailureClass::Memory, locate(&|stack| describe_denial(denial, limits) + stack))
             }
+            // A location in a library does not tell the author which of their own code has led there.
             (None, Some(crash)) if is_in_library(crash) => {
                 Failure::new(crash.class, format!("{}{}", crash.message, format_callers(error)))
             }
@@ -53,6 +56,7 @@ pub(super) fn classify(error: &wasmtime::Error, state: &CallState) -> Failure {
             Failure::new(FailureClass::Host, format!("guest instance pool exhausted: {error}"))
         }
         None => {
+            // What remains is wasmtime failing to copy a value out of the guest, as when it exceeds the size limit.
             let limit_kib = limits.output_bytes / 1024;
             let message =
                 format!("failed to read a value from the guest: {error:#}; `limits.output_kib` is {limit_kib}");
@@ -145,6 +149,9 @@ fn format_backtrace(error: &wasmtime::Error) -> String {
 }
 
 /// Returns `true` for a panic whose location is missing, or is in a versioned crate or the standard library.
+///
+/// The first directory of the path tells: it is empty for an absolute path, `library` for the standard library, and has
+/// a dot if it includes a crate's version.
 fn is_in_library(crash: &Failure) -> bool {
     let location = crash.message.strip_prefix("panicked at ").and_then(|location| location.split_once('/'));
     crash.class == FailureClass::Panic

@@ -1,7 +1,7 @@
 //! The built-in flow of a pack whose manifest has `[forward]`, which sends each event to all its destinations (FWD-1).
 //!
-//! It is native, so it needs no toolchain or instance and never copies a body. Like a guest, it depends only on the
-//! event and the manifest, so executing it again gives the same messages.
+//! It is native, so it needs no toolchain or WebAssembly instance and never copies a body. Like a pack's own code, it
+//! depends only on the event and the manifest, so executing it again gives the same messages.
 
 use forebay_core::model::event::Event;
 use forebay_core::model::failure::Failure;
@@ -27,6 +27,8 @@ pub(super) fn run(forward: &Forward, manifest: &Manifest, event: &Event) -> Resu
     if event.body.len() > FORWARD_BYTES_MAX {
         return Err(bad_output(format!("cannot forward {} bytes (maximum {FORWARD_BYTES_MAX})", event.body.len())));
     }
+    // An ordered destination gets messages with the same ordering key one after another. If all events of the route
+    // must stay in order, they share one key. Otherwise only those about the same object, their *source*, do.
     let is_serial = manifest.routes.iter().any(|route| route.path == event.route && route.ordering == Ordering::Route);
     let ordering_key = if is_serial { Some(event.route.to_string()) } else { event.source_key.clone() };
     let headers = headers(event);
@@ -44,6 +46,8 @@ pub(super) fn run(forward: &Forward, manifest: &Manifest, event: &Event) -> Resu
 }
 
 /// Returns the event's type, query and kept headers. One that cannot be sent is dropped, so that the body still arrives.
+///
+/// The type and the query travel as headers. The latter is not sent, but appended to the destination's URL.
 fn headers(event: &Event) -> Vec<Header> {
     // The query is last among the event's headers, where `HEADERS_MAX` could cut it off.
     let query = event.headers.iter().find(|header| header.name == QUERY_HEADER);

@@ -75,7 +75,7 @@ struct SharedEngine {
 pub struct GuestUsage {
     /// Number of generations in memory, including those kept alive only by running calls.
     pub generations: usize,
-    /// Number of instances in use, except those that are parked.
+    /// Number of instances in use, except those that are *parked* while their flows wait for a step's outcome.
     pub instances: usize,
 }
 
@@ -89,6 +89,7 @@ impl GuestHost {
         let engine = engine::start(&options)?;
         let pool = InstancePool {
             permits: Arc::new(Semaphore::new(options.instances_max as usize)),
+            // Tenants may overdraw this to get their guaranteed shares, which the other half of the instances covers.
             shares: FairSemaphore::new(options.instances_max as usize / 2, TenantDirectory::default()),
             waiting: WaitingCalls::default(),
             cores: Cores::new(options.time_slices_max),
@@ -108,7 +109,8 @@ impl GuestHost {
         Ok(Self { shared: Arc::new(shared) })
     }
 
-    /// Lets flows read blobs from `source`. Only the first call has an effect.
+    /// Lets flows read blobs, the response bodies that are kept in the object store, from `source`. Only the first call
+    /// has an effect.
     pub fn set_blobs(&self, source: Arc<dyn BlobSource>) {
         self.shared.pool.blobs.get_or_init(|| source);
     }
@@ -118,7 +120,8 @@ impl GuestHost {
         self.shared.pool.waiting.clone()
     }
 
-    /// Returns the budget that resident runs share with the executing ones.
+    /// Returns the memory budget that executing runs share with *resident* ones, which wait with their instances still
+    /// in memory.
     pub fn memory(&self) -> &Arc<MemoryBudget> {
         &self.shared.pool.memory
     }
@@ -143,6 +146,7 @@ impl GuestHost {
         manifest: Arc<Manifest>,
         component: Bytes,
     ) -> Result<Arc<LoadedGeneration>, GenerationError> {
+        // A forwarding pack has no component. A built-in flow copies its events to its destinations.
         if manifest.forward.is_some() {
             return Ok(LoadedGeneration::new(Arc::clone(&self.shared), number, manifest, None, 0));
         }
@@ -304,7 +308,10 @@ impl LoadedGeneration {
         self.number
     }
 
-    /// Calls `prepare` if the pack has readers. The first segment of `run` shares `deadline` with this call.
+    /// Calls `prepare` if the pack has *readers*, which its manifest declares for data that the host fetches before a
+    /// flow begins.
+    ///
+    /// The first *segment* of `run`, which lasts until its first await, shares `deadline` with this call.
     ///
     /// # Errors
     ///
@@ -424,6 +431,7 @@ impl LoadedGeneration {
         self.linked.as_ref().expect("a forwarding pack has no readers, and runs natively")
     }
 
+    /// Returns the tenant's limit on the rate at which its guests write to the host's log.
     fn log_share(&self, tenant: &TenantName) -> LogShare {
         LogShare { rates: Arc::clone(&self.engine.log_rates), tenant: tenant.clone() }
     }

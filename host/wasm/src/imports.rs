@@ -102,7 +102,9 @@ impl CallState {
             call: entry.into(),
         };
         let mut seed = invocation.seed.cloned().unwrap_or_else(|| RandomSeed::public(event, invocation.timer));
-        // A redraw replaces the random values of a request that was rejected, and only `run` makes such requests.
+        // A flow's random values derive from its seed, so they are the same in every execution. When an operator
+        // replays a run, a *redraw* replaces the values of a request that an API has rejected, such as its idempotency
+        // key. Only `run` makes such requests.
         if entry != EntryPoint::Run {
             seed.redraws.clear();
         }
@@ -116,7 +118,8 @@ impl CallState {
         }
     }
 
-    /// Creates the state for a batch read call, which serves many events.
+    /// Creates the state for `encode-read` or `decode-read`, which convert one request that fetches data for many
+    /// events.
     ///
     /// The RNG is seeded from the reader and keys, and log lines name the reader instead of an event.
     pub(super) fn for_read(
@@ -176,13 +179,18 @@ impl CallState {
         }
     }
 
-    /// Prepares the segment that follows a completion, and that first ran at `at`.
+    /// Prepares the next segment, after a step has ended or a timer has fired.
+    ///
+    /// `at` is when that segment first ran. The guest's clock shows it throughout, so a journal replay sees the same
+    /// time.
     pub(super) fn resume(&mut self, at: Timestamp, is_replaying_journal: bool) {
         self.now = self.now.max(at);
         self.is_replaying_journal = is_replaying_journal;
         self.random.segment += 1;
     }
 
+    /// Charges `line` to the tenant's rate limit for the host's log, and returns whether it fits. The budget of a
+    /// segment is not enough, because every await renews it.
     fn may_log(&self, line: &str) -> bool {
         self.log_share.as_ref().is_none_or(|share| share.admit(line))
     }
@@ -212,6 +220,7 @@ pub(super) type LinkedComponent = ConnectorPre<CallState>;
 impl types::Host for CallState {}
 
 impl log::Host for CallState {
+    /// Collects raw output into lines. It is dropped if the log is muted, as it is in a dry run such as a preview.
     fn print(&mut self, level: log::Level, bytes: Vec<u8>) {
         if self.log_buffer.is_muted || self.is_replaying_journal {
             return;

@@ -6,7 +6,9 @@
 //!
 //! The import `steps.next` leaves a [`Pause`] in a mailbox and returns `Pending` without a waker. The holder takes the
 //! pause, and polls again only after it has left a [`Resumption`], or to unwind the guest. During a long wait, the
-//! holder *parks* the instance, which keeps its memory but gives up its permits.
+//! holder *parks* the instance, which keeps its memory but gives up its permits. The *permits* are its places in the
+//! limits on executing instances, per pack, per tenant and per host. A guest computes only during a *time slice*, which
+//! is its turn on one of the cores that all tenants share.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -55,7 +57,8 @@ struct Guest {
     is_paused: bool,
     /// `None` while the instance is parked.
     permits: Option<Permits>,
-    /// Empty while the instance is parked. Its holder accounts for it then.
+    /// The instance's part of the host's memory budget. Empty while the instance is parked, because its holder accounts
+    /// for it then.
     charge: Arc<Charge>,
     source: PermitSource,
     limits: GuestLimits,
@@ -65,10 +68,14 @@ struct Guest {
 }
 
 /// Calls `run` and executes its first segment. Must be polled only during a time slice (see `cores`).
+///
+/// `readings` are the records that the host has fetched for the event in advance, at the request of the export
+/// `prepare`.
 pub(super) async fn run(call: Call, source: PermitSource, invocation: Invocation<'_>, readings: &[Reading]) -> Segment {
     let Call { mut store, connector, permits } = call;
     let manifest = Arc::clone(&store.data().manifest);
     let limits = manifest.limits;
+    // A trial is the instantiation that checks a new pack, and it never calls `run`.
     let charge = store.data().memory.charge.clone().expect("only a trial has no charge");
     let mailbox = Arc::<Mutex<Mailbox>>::default();
     let started_at = invocation.began_at;
@@ -94,7 +101,9 @@ pub(super) async fn run(call: Call, source: PermitSource, invocation: Invocation
         let outcome = match result {
             Ok(mut result) => take_successor(&mut result, &event, &manifest).and_then(|successor| {
                 if let Some(successor) = successor {
-                    // The guest's last step may have been shielded, but a cancelled run must not continue (CAN-3).
+                    // A successor continues the run as a new execution with an empty journal. A shielded step is
+                    // carried out even if the run is cancelled, so that a flow can clean up. The guest may have left
+                    // the shield on, but a cancelled run must not continue (CAN-3).
                     commands.extend([Command::Shield(false), Command::Start(successor)]);
                 }
                 validate_result(result, count, &manifest, started_at)
@@ -145,6 +154,8 @@ impl Instance for Guest {
         deadline: Deadline,
     ) -> BoxFuture<'static, Segment> {
         Box::pin(async move {
+            // A parked instance first needs its permits and its memory charge back. These waits are the host's doing,
+            // so they do not use up the guest's deadline.
             if self.permits.is_none() {
                 match self.source.acquire(&deadline).await {
                     Ok(permits) => self.permits = Some(permits),
@@ -219,6 +230,9 @@ pub(super) fn add_steps_to_linker(linker: &mut Linker<CallState>) -> wasmtime::R
 }
 
 /// Ends the segment, and begins the next one when the holder polls again.
+///
+/// `timer` is a timeout for this wait, in milliseconds. The guest gets one *completion*: the outcome of a step, or the
+/// news that the timer has fired.
 async fn next(mut store: StoreContextMut<'_, CallState>, timer: Option<u64>) -> wasmtime::Result<(steps::Completion,)> {
     let mut steps = store.data_mut().steps.take().ok_or_else(outside_run)?;
     let fuel = end_segment(store.as_context_mut());
@@ -234,6 +248,7 @@ async fn next(mut store: StoreContextMut<'_, CallState>, timer: Option<u64>) -> 
     let steps = store.data_mut().steps.insert(steps);
     pause.await;
 
+    // A poll without a resumption comes from `Guest::drop`.
     let Some(Resumption { completion, is_replaying_journal, deadline }) = steps.mailbox.lock().resumption.take() else {
         let error = wasmtime::Error::new(Stop(Failure::new(FailureClass::Host, "the instance was dropped")));
         return Err(error.context(steps.empty_backtrace.take().expect("an instance is dropped once")));
@@ -247,7 +262,7 @@ async fn next(mut store: StoreContextMut<'_, CallState>, timer: Option<u64>) -> 
     Ok((lower_completion(completion),))
 }
 
-/// Implements `steps.read-blob`.
+/// Implements `steps.read-blob`, which reads a range of a *blob*: a response body that is kept in the object store.
 async fn read_blob(
     mut store: StoreContextMut<'_, CallState>,
     (id, offset, length): (String, u64, u32),

@@ -3,7 +3,10 @@
 //! A *pack* is a connector's manifest and code, a *generation* is one installed version of it, and a *guest* is its
 //! code as it runs in the sandbox. [`GuestHost`] loads generations, and the executor calls them through
 //! [`LoadedGeneration`]. A [`Run`] resumes a guest from its *journal*, the recorded outcomes of the steps that it has
-//! asked the host to carry out.
+//! asked the host to carry out. *Fuel* is wasmtime's measure of computation, roughly in instructions.
+//!
+//! An event's *source* is the object that it is about, such as one order. A flow can keep one *state* document for each
+//! source, and can set named *timers* for it, which run the flow again when they are due.
 //!
 //! Invariants:
 //! - Every call runs in a fresh instance with size limits, and with a fuel limit and a deadline between
@@ -130,7 +133,8 @@ pub struct Invocation<'a> {
     pub attempt: u32,
     /// The guest's clock. The default is the time at which the event was admitted.
     pub began_at: Timestamp,
-    /// Decides with which calls of its tenant the guest shares a core.
+    /// The run's priority. A tenant's time on the cores rotates among its packs and classes, so that computation in one
+    /// class does not hold up another.
     pub class: QueueClass,
     /// The timer that triggered the flow, if any.
     pub timer: Option<&'a DueAction>,
@@ -174,12 +178,14 @@ pub enum RunOutcome {
     },
     /// The flow finished.
     Completed(FlowOutput),
-    /// The flow gave up after a step had ended as cancelled. This is a rejection unless the run itself was cancelled.
+    /// The flow gave up after a step had ended as cancelled. Unless the run itself was cancelled, this counts as the
+    /// flow rejecting its event, which is a permanent failure.
     Cancelled {
         /// Human-readable reason.
         reason: String,
     },
-    /// A dry run or a fixture has no response for the steps that the flow awaits. A guest never returns this.
+    /// The flow awaits steps for which there is no response, in an execution that sends nothing: a dry run, or a test
+    /// with a fixture's stubbed responses. A guest never returns this.
     Unanswered,
     /// The flow declared one of the responses that it received last to be retryable.
     RetryStep {
@@ -279,7 +285,8 @@ pub struct PackFile {
     pub manifest: Manifest,
     /// Original contents of `pack.toml`.
     pub manifest_text: String,
-    /// WebAssembly component binary. Empty if the manifest has `[forward]`.
+    /// WebAssembly component binary. Empty if the manifest has `[forward]`, with which the host forwards events by
+    /// itself.
     pub component: Bytes,
     /// SHA-256 of the file.
     pub digest: [u8; 32],

@@ -19,7 +19,8 @@ pub(super) struct MemoryLimiter {
     bytes_max: usize,
     bytes: usize,
     last_denial: Option<GrowthDenial>,
-    /// Whether the latest request for memory was within all limits.
+    /// Whether the latest request for memory was within all limits. If such a request still fails, the operating system
+    /// has refused it.
     is_growing: bool,
     /// The instance's part of the host's memory budget. Absent in the trial instantiation that checks a new pack.
     pub(super) charge: Option<Arc<Charge>>,
@@ -80,6 +81,8 @@ impl ResourceLimiterAsync for MemoryLimiter {
             self.last_denial = Some(GrowthDenial::Memory { requested });
             return Ok(false);
         }
+        // This is the maximum that the module itself declares. It is not noted as a denial, because it is no limit of
+        // the host.
         if maximum.is_some_and(|maximum| desired > maximum) {
             return Ok(false);
         }

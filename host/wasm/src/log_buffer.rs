@@ -1,4 +1,7 @@
 //! Collects a guest's log lines, tags and progress until they are stored with its run (RUN-4, TAG-1, RPT-1).
+//!
+//! *Tags* are labels that a flow puts on its run, and its *progress* is a value with which it reports how far it has
+//! come. The guest's imports write all three here, and the executor includes them in the run's next commit.
 
 use std::sync::Arc;
 
@@ -17,6 +20,7 @@ pub struct LogBuffer {
     lines: Option<Arc<Mutex<RunLog>>>,
     tags: Arc<Mutex<Tags>>,
     progress: Arc<Mutex<Option<Progress>>>,
+    /// Whether the lines are also kept out of the host's log.
     pub(super) is_muted: bool,
 }
 
@@ -26,7 +30,8 @@ impl LogBuffer {
         Self { lines: manifest.imports.contains(&ImportName::Log).then(Arc::default), ..Self::default() }
     }
 
-    /// Creates a buffer for a dry run, whose lines do not reach the host's log either.
+    /// Creates a buffer for a dry run, which executes a flow without storing or sending anything. Its lines do not
+    /// reach the host's log either.
     pub fn muted() -> Self {
         Self { is_muted: true, ..Self::default() }
     }
@@ -49,8 +54,9 @@ impl LogBuffer {
 
     /// Returns all tags of the execution.
     ///
-    /// Stored tags stay here, so that a flow reaches the limit on tags at the same point with and without a journal
-    /// replay.
+    /// Stored tags stay here. A guest that has left memory is rebuilt by a journal replay, which executes its code from
+    /// the start and so adds all of its tags again. The flow must reach the limit on tags at the same point with and
+    /// without that.
     pub fn tags(&self) -> Tags {
         self.tags.lock().clone()
     }

@@ -48,6 +48,8 @@ impl LogShare {
             buckets.retain(|_, bucket| bucket.refilled_at > now);
         }
         let bucket = buckets.entry(self.tenant.clone()).or_insert(Bucket { refilled_at: now, next_warning_at: now });
+        // Each line postpones `refilled_at` by the time that its bytes take at the allowed rate. The bucket is
+        // therefore empty once that instant is `BURST` ahead.
         if bucket.refilled_at < now + BURST {
             bucket.refilled_at = bucket.refilled_at.max(now) + Duration::from_secs(bytes as u64) / BYTES_PER_SECOND;
             return true;

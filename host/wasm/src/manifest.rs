@@ -309,6 +309,8 @@ pub(super) fn from_document(mut document: Value, report: &mut Report) -> Option<
     if let Err(Invalid { key, reason }) = raw.check() {
         report.reject(key, reason);
     }
+    // The flows that run when a tenant connects or disconnects must not have these names, because only the host may
+    // start them.
     let taken = raw.entry_points();
     let build = raw.build.map_or(BuildRule::Rust { path: ".".into() }, |build| build.into_rule(report));
     let build = if raw.forward.is_some() { BuildRule::BuiltIn } else { build };
@@ -444,6 +446,9 @@ impl RawBuild {
 }
 
 /// Checks that the flows of one source never overlap, which is what protects its state.
+///
+/// A *source* is the object that an event is about. Its flows read and replace one state document, so they must run one
+/// after another, also while one of them waits for a retry. A route of signals is exempt, because it starts no flow.
 fn require_serial(route: Route) -> Result<Route, Invalid> {
     if route.signal.is_some() {
         return Ok(route);
@@ -493,6 +498,7 @@ impl RawManifest {
         if routes.is_empty() && schedules.is_empty() && flows.is_empty() && apps.is_empty() {
             return invalid("routes", r#"is missing: add e.g. `routes = [{ path = "hooks", verify = "plain" }]`"#);
         }
+        // Routes, schedules and flows share one namespace, because an event records only the name of what caused it.
         if let Some(name) = schedules.iter().find(|name| routes.contains(name)) {
             return invalid("schedules", format!("must not contain `{name}`, which is the path of a route"));
         }
@@ -512,9 +518,12 @@ impl RawManifest {
         }
         unique("readers", self.readers.iter().map(|reader| &reader.name.0))?;
         let destinations = unique("destinations", self.destinations.iter().map(DestinationEntry::name))?;
+        // The host queues a pack's timers as messages to the internal destination `timer:PACK`.
         if let Some(name) = destinations.iter().find(|name| name.is_timer()) {
             return invalid("destinations", format!("must not contain `{name}`: timers do not need a destination"));
         }
+        // A pack serves all tenants, so it cannot name a destination that belongs to one of them. A message to
+        // `type:TYPE` goes to the destinations that subscribe to that type.
         let read = self.readers.iter().map(|reader| &reader.destination.0);
         if let Some(name) = destinations.into_iter().chain(read).find(|name| name.is_owned()) {
             return invalid(

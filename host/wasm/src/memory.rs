@@ -27,7 +27,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 const HELD_PER_FREE: u64 = 3;
-/// A guest that has waited this long is dropped, which frees its memory and its slot. Its run is claimed again.
+/// A guest that has waited this long is dropped, which frees its memory and its executor. Its run goes back to the
+/// queue, and is executed again later.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
 type Holder = (TenantName, PackName);
@@ -148,6 +149,7 @@ impl Charge {
         let mut amounts = self.amounts.lock();
         let mut state = self.budget.state.lock();
         let held = state.held.get(&self.holder).copied().unwrap_or(0);
+        // Resident runs count as free here, because `make_room` evicts them.
         let free = self.budget.bytes_max.saturating_sub(state.held_total + bytes);
         if held + bytes <= free.saturating_mul(HELD_PER_FREE) {
             self.add_held(&mut amounts, &mut state, bytes);

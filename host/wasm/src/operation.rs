@@ -3,6 +3,10 @@
 //! A *step* is something that the host carries out and records for a flow, such as a request, a sleep or a child run.
 //! The guest is untrusted, so [`validate_step`] checks each one against the pack's manifest and the host's limits while
 //! it converts the WIT type to an [`Operation`]. An invalid step fails the run with a message for the pack's author.
+//!
+//! *Records* are JSON documents that flows keep in the host's database, by key. A *signal* ends a wait with the same
+//! name and key, and a *callback* is a secret URL whose request arrives as such a signal. A *blob* is a response body
+//! that is kept in the object store, and an *attachment* inserts a range of one into the body of a request.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -50,6 +54,7 @@ pub(super) fn validate_step(step: steps::Step, manifest: &Manifest, since: Times
                 .map_err(|_| bad_output("cannot wait for this URL: pass the unchanged URL of a callback"))?;
             Operation::Wait { address: SignalAddress::for_callback(&token), timeout: validate_timeout(due)? }
         }
+        // `Start` ends at once with the child's ID, whereas `Call` ends with its result.
         steps::Step::Start(child) => validate_child(child, Relation::Detached, manifest)?,
         steps::Step::Call(child) => validate_child(child, Relation::Awaited, manifest)?,
         steps::Step::Signal((address, body)) => {
@@ -63,6 +68,7 @@ pub(super) fn validate_step(step: steps::Step, manifest: &Manifest, since: Times
             records_operation(&RecordCall::Get(keys))
         }
         steps::Step::ListRecords(range) => records_operation(&RecordCall::List(validate_range(range)?)),
+        // A deletion that names a round spares the records that have been written since the round began.
         steps::Step::BeginRound => records_operation(&RecordCall::BeginRound),
         steps::Step::DeleteRecords((range, round)) => {
             records_operation(&RecordCall::Delete { range: validate_range(range)?, round })
@@ -86,7 +92,8 @@ pub(super) fn take_successor(
             "a flow that continues as a new execution cannot also have a result, or ignore its event",
         ));
     }
-    // Only the runs that the host has started for a connection may use its grant (APP-11).
+    // When a tenant connects its account at a provider, the host runs flows that try the new tokens or key. Until they
+    // have ended, only those very executions may use them, so a successor could not (APP-11).
     let mut connection_flows = manifest.connections.iter().flat_map(|flows| flows.names());
     if matches!(event.trigger, types::Trigger::Start) && connection_flows.any(|name| name.as_str() == event.route) {
         return Err(bad_output("the flow of a connection cannot continue as a new execution: start a child instead"));
@@ -152,6 +159,7 @@ fn validate_request(step: steps::Request, manifest: &Manifest) -> Result<StepReq
     let (destination, path) = validate_target(step.destination, path, manifest)?;
     let invalid = |problem: &str| invalid_request(destination.as_ref(), &path, problem);
     let method = validate_method(&method).map_err(invalid)?;
+    // The content type is stored apart from the other headers.
     let content_type = match headers.extract_if(.., |header| header.name.eq_ignore_ascii_case("content-type")).last() {
         Some(header) => {
             check_content_type(String::from_utf8(header.value).unwrap_or_default()).map_err(failed_check)?
@@ -214,6 +222,10 @@ fn check_registration(
 }
 
 /// Returns the destination and the path of a request, as far as the manifest determines them.
+///
+/// A flow either names a destination and a path, or gives a full URL. A URL below one that the manifest declares for a
+/// destination is converted to the first form. Any other is resolved with the operator's configuration later, when the
+/// step is stored.
 fn validate_target(
     destination: Option<String>,
     mut path: String,
@@ -304,6 +316,7 @@ fn validate_attachment(attachment: steps::Attachment) -> Result<Attachment, Pars
 
 fn validate_address(steps::Address { name, key }: steps::Address) -> Result<SignalAddress, Failure> {
     let name = name.parse::<SignalName>().map_err(failed_check)?;
+    // Otherwise a flow could send or await a callback's signal without going through its URL.
     if name.as_str() == CALLBACK_SIGNAL {
         return Err(bad_output(format!("the signal name `{name}` is reserved for callback URLs: choose another")));
     }
@@ -381,6 +394,9 @@ pub fn describe_operation(operation: &Operation) -> String {
 }
 
 /// Lists the options that are set and that a journal replay compares, each after a comma.
+///
+/// A *journal replay* executes a flow from the start against its recorded steps, and fails if a step differs. The error
+/// describes both versions, so whatever can differ has to show.
 fn describe_options(StepRequest { report_uncertain, options, .. }: &StepRequest) -> String {
     let RequestOptions { manual_redirect, store, attachments, .. } = options;
     let blobs = format!(", blobs {}", digest(format!("{attachments:?}").as_bytes()));

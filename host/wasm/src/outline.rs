@@ -22,9 +22,11 @@ const ELEMENTS_MAX: usize = 1_000_000;
 #[derive(Default)]
 pub(super) struct Outline<'a> {
     pub(super) origin: Origin,
-    /// The largest code section.
+    /// The largest code section. Its digest identifies a build of the JavaScript engine, whose machine code packs can
+    /// reuse.
     pub(super) main_code: &'a [u8],
-    /// The initial data that instances can share, for the core module that has most.
+    /// The initial data that instances can share, for the core module that has most. It is mapped copy-on-write, so the
+    /// host's memory budget does not count it for a waiting instance that has not written to it.
     pub(super) image_bytes: u64,
     largest_function_bytes: usize,
     functions: usize,

@@ -3,6 +3,9 @@
 //! [`validate_result`] checks the result of a flow: its messages, timers and state. [`validate_reads`] checks the keys
 //! that the export `prepare` asks to have read. The guest is untrusted, and a violation fails its run with a message
 //! for the pack's author. Output that passes validation can always be stored and sent.
+//!
+//! *State* is the one document that a pack may keep for each object that its events are about, and a *timer* runs the
+//! flow again later. A *reader* is an API from which the host fetches records by key before the flow runs.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
@@ -48,10 +51,13 @@ pub(super) fn validate_result(
 ) -> Outcome {
     match result {
         Ok(output) => validate_output(output, steps, manifest, since),
+        // The flow asks for one of its requests to be sent again, because it has recognized the response as a transient
+        // error. That is no failure of the run.
         Err(types::Failure::RetryStep((index, retry))) => {
             let delay = retry.delay.map(|millis| Duration::from_millis(millis).min(RETRY_DELAY_MAX));
             Ok(RunOutcome::RetryStep { index, delay, reason: truncate_message(retry.reason) })
         }
+        // Whether this is a failure depends on whether the run itself was cancelled, which the caller knows.
         Err(types::Failure::Cancelled(reason)) => Ok(RunOutcome::Cancelled { reason: truncate_note(reason) }),
         Err(failure) => Err(convert_failure(failure)),
     }
@@ -85,6 +91,7 @@ fn validate_output(output: types::Output, steps: u32, manifest: &Manifest, since
     let result = value.map(|value| validate_json(value, format_args!("the result"), manifest)).transpose()?;
     let messages =
         messages.into_iter().map(|message| validate_message(message, manifest, since)).collect::<Result<_, _>>()?;
+    // A later change to a timer replaces an earlier one with the same name.
     let last_by_name: BTreeMap<_, _> = timers.into_iter().map(|timer| (timer.name.clone(), timer)).collect();
     let timers = last_by_name.into_values().map(|timer| validate_timer(timer, since)).collect::<Result<_, _>>()?;
     Ok(RunOutcome::Completed(FlowOutput { note, result, messages, timers, state, steps }))
@@ -117,6 +124,8 @@ pub(super) fn validate_json(bytes: Vec<u8>, what: fmt::Arguments<'_>, manifest: 
     }
 }
 
+/// Converts an error that the guest has returned. `RetryStep` and `Cancelled` get here only from exports other than
+/// `run`, which have no steps, and count as a plain retry and a rejection there.
 pub(super) fn convert_failure(failure: types::Failure) -> Failure {
     let (class, reason) = match failure {
         types::Failure::Retry(retry) | types::Failure::RetryStep((_, retry)) => {
@@ -182,6 +191,7 @@ pub(super) fn validate_headers(headers: Vec<types::Header>) -> Result<Vec<Header
 fn validate_message(message: types::Message, manifest: &Manifest, since: Timestamp) -> Result<EmittedMessage, Failure> {
     let due = validate_due(message.due, since)?;
     Ok(EmittedMessage {
+        // `type:TYPE` addresses the destinations that subscribe to a type of message, which the manifest cannot list.
         destination: match DestinationName::parse_subscribers(&message.destination) {
             Some(subscribers) => subscribers.map_err(failed_check)?,
             None => validate_destination(&message.destination, manifest)?,

@@ -59,8 +59,9 @@ impl PackFile {
     /// match, or the manifest is invalid. The component is not validated.
     pub fn parse(bytes: &[u8]) -> Result<Self, LoadError> {
         check_file_type(bytes)?;
-        // Require exactly one zstd frame. Otherwise the same content could yield two generations, and a truncated file
-        // with padding could appear complete.
+        // Require exactly one zstd frame. An installed version of a pack is identified by the digest of its file, so
+        // trailing data would make the same content count as another version. A truncated file with padding could also
+        // appear complete.
         if zstd::zstd_safe::find_frame_compressed_size(bytes) != Ok(bytes.len()) {
             return Err(corrupt(io::Error::other("truncated or followed by trailing data")));
         }
@@ -110,6 +111,9 @@ impl PackFile {
 
     /// Builds a pack without a component from a `document` with the keys of `pack.toml`. Returns `None` after adding
     /// its problems to `report`.
+    ///
+    /// This is for the `[forward.NAME]` tables of the host's configuration, which define packs that only forward their
+    /// events.
     pub fn from_document(document: &Value, report: &mut Report) -> Option<Self> {
         let manifest = manifest::from_document(document.clone(), report)?.manifest;
         if !report.is_ok() {

@@ -1,6 +1,7 @@
 //! Makes a running guest yield often, and traps it once its deadline has passed (GST-2).
 //!
-//! A yield only returns to `cores`, which decides whether the guest's time slice is over. A guest yields in two cases:
+//! A yield only returns to `cores`, which shares the CPU among guests and decides whether this one's turn, its *time
+//! slice*, is over. *Fuel* is wasmtime's count of the instructions that a guest executes. A guest yields in two cases:
 //!
 //! - The guest has used [`FUEL_PER_YIELD`]. Wasmtime charges bulk operations by their size, so that covers all of the
 //!   guest's own work. Wasmtime's epoch interruption would do the same, but would instrument every loop a second time.
@@ -56,6 +57,7 @@ impl CallHookHandler<CallState> for Checkpoint {
 /// Traps if the deadline has passed, and otherwise yields.
 async fn check(mut store: StoreContextMut<'_, CallState>) -> wasmtime::Result<()> {
     let state = store.data_mut();
+    // Every call sets its deadline before any guest code runs. A guest without one is stopped, to be safe.
     if state.deadline.as_ref().is_none_or(Deadline::has_passed) {
         // Unlike dropping the call, a trap produces a backtrace.
         return Err(Trap::Interrupt.into());

@@ -3,8 +3,12 @@
 //!
 //! A flow is executed again after a failure or a restart, and must then make the requests that its journal has
 //! recorded. Both sequences therefore derive from the run's [`RandomSeed`], in counter mode (RND-1), and neither
-//! algorithm may ever change. The exception is an operator's replay of a run, which can *redraw* some values (see
-//! [`Redraw`]).
+//! algorithm may ever change.
+//!
+//! The exception is a *replay*, in which an operator runs a failed run again, and the writes that an API had rejected
+//! are sent again. An API answers a known idempotency key with the stored error, and the flow may have made that key
+//! from random values. So the replay *redraws* the values that appear to belong to a rejected write, and keeps all
+//! others. A [`Redraw`] recognizes them by when they were drawn, or by their digits occurring in that write.
 
 use std::fmt;
 
@@ -39,9 +43,14 @@ pub struct RandomSeed {
 impl RandomSeed {
     /// Derives the seed of an original run from its seed key. It reveals nothing about the key or other seeds.
     ///
-    /// It depends on the identity of the Event, so an Event that the database has lost gets the same seed when it is
-    /// received again (STP-14).
+    /// An *original* run is one that is no replay. The *seed key* is a secret that all hosts share, and that is stored
+    /// encrypted in the database. Each run records the number of the key that was the newest when it was created.
+    ///
+    /// The seed depends on the identity of the Event rather than on its ID, so an Event that the database has lost gets
+    /// the same seed when it is received again (STP-14).
     pub fn derive(key: &[u8; 32], event: &Event, timer: Option<&DueAction>) -> Self {
+        // The timestamp in a timer's ID is left out, because only the rest stays the same if the database loses the
+        // timer and it is created again.
         let timer = timer.map_or(&[][..], |timer| timer.id.untimed());
         Self::new(hmac(key, [&event.identity, timer]))
     }
@@ -56,7 +65,8 @@ impl RandomSeed {
         Self { secret, redraws: Vec::new() }
     }
 
-    /// Returns the source of the run's idempotency keys.
+    /// Returns the source of the run's idempotency keys. It depends on the number of replays, so that a replay has new
+    /// keys for the requests that need one.
     pub fn keys(&self) -> RunKeys {
         RunKeys(hmac(&self.secret, [&(self.redraws.len() as u64).to_be_bytes(), b"keys"]))
     }
@@ -81,9 +91,11 @@ impl fmt::Debug for RandomSeed {
 
 /// The random sequences of one call. Each export has its own.
 pub(super) struct Sequences {
+    /// The name of the export, which is mixed into every value.
     call: &'static str,
     seed: RandomSeed,
-    /// Number of completions that the guest has received.
+    /// Number of awaits that the guest has returned from, each with the outcome of a step or with a timeout. A `Redraw`
+    /// identifies the stretch of code that drew a value by this number.
     pub(super) segment: u32,
     numbers: u64,
     /// `None` if the seed is no secret, so that there are no secure bytes.
@@ -96,7 +108,8 @@ impl Sequences {
         Self { call, seed, segment: 0, numbers: 0, blocks: Some(0) }
     }
 
-    /// Creates the sequence of a batch read.
+    /// Creates the sequence of a *batch read*, which fetches records for many events in one request. It belongs to no
+    /// single run, so its seed is only a digest of what it reads.
     pub(super) fn without_secret(call: &'static str, seed: [u8; 32]) -> Self {
         Self { blocks: None, ..Self::new(call, RandomSeed::new(seed)) }
     }

@@ -95,6 +95,9 @@ pub(super) fn validate_request(
 }
 
 /// Returns the path of a read. An absolute URL is mapped like that of a step, within the reader's destination.
+///
+/// That is, a URL below the one that the manifest declares for the destination becomes a relative path. Any other stays
+/// absolute, because only the sender knows the tenant's real base URL.
 fn validate_path(path: &str, reader: &Reader, manifest: &Manifest) -> Option<String> {
     if path.len() > PATH_BYTES_MAX {
         return None;
@@ -135,6 +138,9 @@ pub(super) fn validate_records(
 }
 
 /// Resolves the reads of a dry run from those recorded by the original run.
+///
+/// A *dry run* executes a past event again, for example to preview a new version of a pack. It must send nothing, so it
+/// cannot fetch a key that the original run did not read.
 ///
 /// # Errors
 ///

@@ -16,7 +16,8 @@ use super::outline::Outline;
 use super::package::read_pack_file;
 use super::{GenerationError, LoadError, PackFile};
 
-/// What the adapters of [`componentize`] may import.
+/// What the adapters of [`componentize`] may import. An *adapter* is a small core module that implements another
+/// interface, such as WASI, on top of the host's imports.
 const ADAPTER_WORLD: &str = "world adapter { import log; import clock; import random; import diagnostics; }";
 
 /// Summary of a pack's contents and capabilities.
@@ -48,6 +49,7 @@ pub async fn check_pack_file(file: &Path) -> Result<PackReport, GenerationError>
 pub(super) async fn check_pack(bytes: &[u8]) -> Result<PackReport, GenerationError> {
     let pack = PackFile::parse(bytes)?;
     let manifest = Arc::new(pack.manifest);
+    // A pack with `[forward]` has no component, because the host forwards its events by itself.
     if manifest.forward.is_none() {
         // The file is untrusted, so it is first compiled in a child process with limits. A component that has passed
         // that is safe to parse in this process.

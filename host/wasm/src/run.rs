@@ -6,7 +6,8 @@
 //! another step than the recorded one has *diverged*, and fails. The comparison does not rely on the guest or its SDK.
 //!
 //! Starting a step sends nothing. New steps collect in the [`Cursor`]. The executor calls [`Run::advance`], and commits
-//! them once the run suspends.
+//! them once the run suspends. The cursor is the guest's position in the journal. It does no I/O, and has only digests
+//! of the stored steps, so this module loads whatever else it asks for.
 
 use std::time::Duration;
 
@@ -48,9 +49,9 @@ pub enum Command {
     Start(Operation),
     /// Gives up the step with this number.
     Withdraw(u32),
-    /// Sets whether later steps are carried out even if the run is cancelled.
+    /// Sets whether later steps are carried out even if the run is cancelled, so that a flow can undo what it has done.
     Shield(bool),
-    /// Waits with a timer. This is the last command of its segment.
+    /// Limits the coming wait with a timeout. This is the last command of its segment.
     SetTimer(Duration),
 }
 
@@ -78,7 +79,8 @@ pub trait Instance: Send {
         deadline: Deadline,
     ) -> BoxFuture<'static, Segment>;
 
-    /// Releases the permits of a running call until the next [`Self::resume`].
+    /// Releases the permits of a running call until the next [`Self::resume`]. Those are its places in the limits on
+    /// executing instances. The instance keeps its memory, and is then called *parked*.
     ///
     /// The caller must keep the number of parked instances within [`GuestOptions::parked_max`](crate::GuestOptions).
     /// An instance counts as parked until it is dropped or has its permits again, for which `resume` may have to wait.
@@ -105,6 +107,10 @@ pub trait JournalSource: Sync {
     fn step(&self, number: u32) -> BoxFuture<'_, Result<Option<Step>, Failure>>;
 
     /// Returns what [`Cursor::set_sent_at`] needs to know about the outstanding requests `numbers`.
+    ///
+    /// That is the latest start of their current attempts, or `NOT_IN_FLIGHT` if any is not being sent. A guest's
+    /// timeout runs from then, because it measures how long the destination takes and not how long the host makes a
+    /// request queue.
     ///
     /// # Errors
     ///
@@ -177,8 +183,10 @@ impl Run {
     /// Returns the number of a write that could be sent twice if the run committed what its guest has done so far
     /// (RPL-6).
     ///
-    /// This concerns an operator's replay, which inherits the steps of an earlier execution. A flow that has finished
-    /// can repeat a write only among the steps that it has just started.
+    /// This concerns an operator's replay, which inherits the steps of an earlier execution. If the flow has changed or
+    /// not come to an inherited write, the commit forgets that write, and nothing would keep the flow from sending it
+    /// again later. A flow that has finished can repeat it only among the steps that it has just started, and one that
+    /// has failed sends nothing more.
     pub fn endangered_write(&self) -> Option<u32> {
         let number = self.cursor.forgotten_write()?;
         match self.outcome() {
@@ -217,8 +225,8 @@ impl Run {
 
     /// Fires the timer with which the guest waits, if it has one.
     ///
-    /// This is for executions that send nothing, which have no real attempts by which to decide whether the timer is
-    /// due.
+    /// This is for executions that send nothing, such as previews and tests. They have no real attempts by which to
+    /// decide whether the timer is due.
     pub async fn fire_timer(&mut self, at: Timestamp) {
         match self.timer.map(|delay| self.cursor.fire(delay, at, &self.limits)) {
             Some(Next::Completion(completion)) => self.resume(completion).await,
@@ -269,6 +277,8 @@ impl Run {
 
     async fn start(&mut self, operation: &Operation, journal: &dyn JournalSource) -> Result<(), Failure> {
         self.read_ahead(journal).await?;
+        // A step can match the recorded one although their digests differ, for example if only a header that describes
+        // the client has changed. Deciding that takes the whole stored operation.
         let stored = match self.cursor.step_to_compare(operation) {
             Some(number) => Some(journal.step(number).await?.ok_or_else(incomplete)?.operation),
             None => None,
@@ -307,6 +317,7 @@ impl Run {
 
     /// Checks that a guest that has returned started all of its recorded steps, and may retry the step that it names.
     async fn check_end(&mut self, journal: &dyn JournalSource) -> Result<(), Failure> {
+        // `replaying` names the next recorded step that the guest has yet to start.
         if let Some(number) = self.cursor.replaying() {
             return Err(divergence(journal, number, "finishes without it").await);
         }

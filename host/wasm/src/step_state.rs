@@ -27,10 +27,12 @@ const HEADER_OVERHEAD_BYTES: u64 = 32;
 /// The steps of a call of `run`, as its wasmtime store holds them.
 pub(super) struct StepState {
     pub(super) mailbox: Arc<Mutex<Mailbox>>,
-    /// Number of steps that the guest has started, and of timers that have fired.
+    /// Number of steps that the guest has started, and of timers that have fired. A timer is a timeout on an await. It
+    /// is recorded like a step if it fires, and so takes a step's number.
     pub(super) count: u32,
     /// The commands of the current segment.
     pub(super) commands: Vec<Command>,
+    /// The size of `commands`, which `limits.output_kib` bounds.
     pub(super) command_bytes: u64,
     /// The time on the guest's clock when the flow began.
     pub(super) started_at: Timestamp,
@@ -72,6 +74,7 @@ impl StepState {
         Ok(self.count - 1)
     }
 
+    /// Adds the command with which a flow gives up a step that it no longer waits for, as after a timeout.
     pub(super) fn withdraw(&mut self, handle: steps::Handle, manifest: &Manifest) -> Result<(), Failure> {
         if handle >= self.count {
             return Err(bad_output(format!("cannot withdraw step {handle}: pass a handle that `start` has returned")));

@@ -65,6 +65,7 @@ async fn bind(
     let services = deps.synced_services().await?;
     services.check_tenant(&tenant)?;
     if let Some(url) = &binding.url {
+        // This reports an address that the SSRF filter denies now, instead of at the first delivery.
         services.publisher.check(url).map_err(|reason| ApiError::Unprocessable(format!("`url`: {reason}")))?;
     }
     check_destination_exists(&deps, &services, &name).await?;
@@ -77,6 +78,8 @@ async fn bind(
     Ok(Json(describe(&tenant, Some(&binding))))
 }
 
+/// Looks in the configuration file and in the store. A removed destination counts for as long as the store keeps its
+/// tombstone, because messages that are still queued for it may need a binding.
 async fn check_destination_exists(
     deps: &AdminDeps,
     services: &Services,

@@ -29,6 +29,7 @@ pub(super) fn operations() -> Vec<Operation> {
     vec![
         post("/api/v1/runs/{id}/cancel", "cancel_run", cancel)
             .requires(Role::Operate, Scope::Run)
+            // An application's token may also cancel the runs that it could have started, but not with `force`.
             .admits_starters()
             .class(Class::Application)
             .option("force", Role::Operate, Scope::Host)
@@ -66,6 +67,7 @@ async fn cancel(
     Path(id): Path<WorkItemId>,
     Query(options): Query<CancelOptions>,
 ) -> Reply<api::Run> {
+    // A tenant's token may cancel only a run that one of the tenant's tokens has started.
     check_cancel(&deps, &caller, id).await?;
     check(&deps, id, submit(&deps, vec![id], options.mode()).await?[0])?;
     Ok(Json(runs::resource(deps, caller, id).await?))
@@ -99,6 +101,8 @@ fn check(deps: &AdminDeps, id: WorkItemId, outcome: CancelRunOutcome) -> Result<
     match outcome {
         CancelRunOutcome::Cancelled | CancelRunOutcome::Cancelling => Ok(()),
         CancelRunOutcome::TooLate => Err(ApiError::new(codes::ALREADY_ENDED, "too late to cancel: the run has ended")),
+        // A legacy worker is an external program that processes the same events while they are being migrated to a
+        // pack. The host cannot stop it.
         CancelRunOutcome::Fenced => Err(ApiError::new(
             codes::CONFLICT,
             "a legacy worker holds the run's event, or has finished it: see `forebay cutover`",
@@ -108,6 +112,9 @@ fn check(deps: &AdminDeps, id: WorkItemId, outcome: CancelRunOutcome) -> Result<
 }
 
 /// Returns the error for a replay or redrive of work that belongs to the cancelled run `chain` (CAN-5).
+///
+/// A replay executes a run again, and a redrive sends a failed message again. Neither may undo a cancellation by
+/// accident.
 pub(super) fn left_out(chain: WorkItemId) -> ApiError {
     let message = format!(
         "it belongs to {chain}, which was cancelled: to carry it out anyway, pass `include_cancelled` (--include-cancelled)"

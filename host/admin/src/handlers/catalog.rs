@@ -34,6 +34,7 @@ async fn whoami(Extension(operations): Operations, caller: Caller) -> Json<api::
     let mut allowed = Vec::new();
     for operation in operations.iter().filter(|operation| operation.check(&caller).is_ok()) {
         allowed.push(operation.id.to_owned());
+        // These are the parameters that need more rights than their operation. They are listed as `OPERATION.OPTION`.
         for option in operation.options.iter().filter(|option| option.allows(&caller)) {
             allowed.push(format!("{}.{}", operation.id, option.name));
         }

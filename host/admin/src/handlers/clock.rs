@@ -37,8 +37,11 @@ async fn show(State(deps): Deps) -> Reply<api::Clock> {
 async fn accept(State(deps): Deps) -> Reply<api::Clock> {
     let jumps = read_clocks(&deps).await?.jumps;
     for jump in &jumps {
+        // The guard is this host's record of the pending jumps.
         deps.env.guard.update(|guard| guard.accept(jump.clock, "an operator has said so", deps.env.clock.monotonic()));
     }
+    // A jump of the store's clock takes effect with a write, which shifts the stored delays so that they keep their
+    // length.
     deps.store.settle_clock_jump().await?;
     Ok(Json(api::Clock { jumps: jumps, ..read_clocks(&deps).await? }))
 }

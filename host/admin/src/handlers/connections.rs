@@ -119,6 +119,8 @@ async fn list(
     let credentials = services.tenants().credentials();
     if let Some(account) = account {
         let app = app.as_ref().ok_or_else(|| ApiError::Unprocessable("`account` needs `app`".to_owned()))?;
+        // An account, such as a Slack workspace, is connected to at most one tenant, so this becomes a filter by
+        // tenant.
         let owner = credentials.account_owner(app, &account);
         if owner.is_none() || (tenant.is_some() && tenant != owner) {
             return Ok(Paged(api::List { items: Vec::new(), next: None }));
@@ -143,8 +145,9 @@ async fn set(
     Target(id): Target,
     JsonBody(grant): JsonBody<api::ConnectionGrant>,
 ) -> Reply<api::Connection> {
-    // A body without `fields` imports an existing grant, which only an admin may do. The operation's restricted options
-    // do not cover an empty body, which is an import too if the app has a fixed installation and so needs no token.
+    // A body without `fields` imports an existing grant, which only an admin may do. The `option`s declared above
+    // refuse the fields of an import, but not an empty body. That is an import too if the app names a fixed
+    // installation at the provider, and so needs no token.
     if grant.fields.is_empty() && caller.check(Some(Role::Admin), Scope::Host).is_err() {
         return Err(ApiError::Unprocessable("set `fields`, or create a link if the app has no form".to_owned()));
     }
@@ -167,6 +170,8 @@ async fn remove(
     credentials.check_connectable(&id)?;
     // The connection may be gone after the removal, and the response still has to describe it.
     let last = credentials.connection(&id)?;
+    // An orderly removal first runs the flows that packs declare for a disconnection, so the connection may outlast
+    // this call. A forced one starts none, and cancels those that are running.
     credentials.remove(&id, if force { Removal::Forced } else { Removal::Orderly }).await?;
     match credentials.connection(&id) {
         Err(TenantError::NotFound(_)) => {

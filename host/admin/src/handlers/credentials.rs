@@ -223,6 +223,7 @@ impl Describe for Target {
 /// Returns the status of a credential. That of an OAuth2 app includes the redirect URI to register with the provider.
 fn status(services: &Services, id: &CredentialId) -> Reply<api::Credential> {
     let mut status = services.tenants().credentials().status(id)?;
+    // An app without form fields is an OAuth2 client.
     if let Some(app) = status.app.as_mut().filter(|app| app.fields.is_empty()) {
         app.redirect_uri = services.intake.link_base().map(|base| redirect_uri(&base, id.name.as_str()));
         // An OAuth2 client that no user has authorized reports `NeedsAuthorization`. That is normal for an app, whose
@@ -249,6 +250,7 @@ pub(super) fn page_of<T>(
     page: &Page<String>,
     describe: impl Fn(&CredentialId) -> Option<T>,
 ) -> api::List<T> {
+    // A shared credential has no tenant, so its cursor begins with the slash.
     let cursor = |id: &CredentialId| format!("{}/{}", id.tenant.as_ref().map_or("", TenantName::as_str), id.name);
     let ids = services.tenants().credentials().ids(name, &Listing { limit: SCANNED_MAX, ..page.listing(tenant) });
     let mut found = Vec::from_iter(ids.iter().filter_map(|id| Some((id, describe(id)?))).take(page.lookahead()));
@@ -325,6 +327,7 @@ async fn remove(
         services.tenants().credentials().check_own(&id)?;
     }
     services.tenants().credentials().remove(&id, if force { Removal::Forced } else { Removal::Orderly }).await?;
+    // If the credential is gone by now, the response has its status from before the removal.
     Ok(status(&services, &id).unwrap_or(removed))
 }
 
@@ -364,6 +367,8 @@ struct RekeyOptions {
     seed_key: Option<api::SeedKeyChange>,
 }
 
+// Stored credentials and secrets are encrypted. After that key has been rotated, an operator repeats this request until
+// none is left under an old key.
 async fn rekey(State(deps): Deps, Query(options): Query<RekeyOptions>) -> Reply<api::Rekeyed> {
     let services = deps.synced_services().await?;
     if let Some(change) = options.seed_key {

@@ -42,6 +42,7 @@ pub(super) fn operations() -> Vec<Operation> {
             .requires(Role::Read, Scope::Host)
             .audit_values(&[])
             .summary("Lists the oldest unfinished events that only legacy workers can run"),
+        // This and the next operation are not audited, because workers call them for every event.
         post("/api/v1/packs/{pack}/legacy-events/claim", "claim_legacy_event", claim)
             .requires(Role::Operate, Scope::Host)
             .unaudited()

@@ -8,6 +8,9 @@
 //! A destination named `TENANT.NAME` belongs to that tenant, whose tokens may change it. Its document also lists, under
 //! [`TENANT_KEYS`], the keys that the tenant has set, so that the tenant cannot override a limit that an operator has
 //! set.
+//!
+//! Any other destination is *shared* by all tenants. A *binding* is one tenant's overrides for a shared destination,
+//! such as its credential.
 
 use std::sync::LazyLock;
 
@@ -198,6 +201,7 @@ async fn set(
     let (current, tenant_keys) = live_row.map(parse_row).unwrap_or_default();
     let mut document = update(current.clone());
     document.remove(TENANT_KEYS);
+    // A preset is a named set of defaults for one provider's API. It fills in the keys that the document lacks.
     let preset = ApiPreset::expand_destination(&mut document)
         .map_err(|reason| ApiError::Unprocessable(format!("`destinations.{name}.preset` {reason}")))?;
     tenant_rights::check_destination_keys(caller, &current, &tenant_keys, &document)?;
@@ -213,10 +217,13 @@ async fn set(
     let (destination, mut notes) = registry.check(&name, &document).map_err(to_error)?;
     notes.extend(kept);
     if let Some(target) = destination.http() {
+        // A tenant may choose the URL of its own destination, so that URL is checked against the rules for tenants.
         let url_check = if name.is_owned() { Publisher::check_for_tenant } else { Publisher::check };
         url_check(publisher, &target.url)
             .map_err(|reason| ApiError::Unprocessable(format!("`destinations.{name}.url`: {reason}")))?;
     }
+    // `ordering` decides which messages wait for each other. Changing it regroups those that are pending, so the caller
+    // has to ask for that.
     if let Some(row) = &row
         && !reorder
         && registry.ordering(row) != destination.ordering
@@ -245,6 +252,7 @@ async fn set(
     // Problems with a SQL destination's database are only notes, because the application may migrate that database
     // later.
     notes.extend(publisher.check_database(&destination, registry.tenants()).await);
+    // A receipt is a row in the destination's database, by which a repeated attempt at a write is skipped.
     if destination.sql().is_some_and(|target| target.receipts.is_none()) {
         notes.push("without receipts, a write is applied again if its commit is unconfirmed".to_owned());
     }
@@ -333,7 +341,8 @@ async fn remove(
     let configured = registry.is_configured(&name);
     let row = find_row(&deps, &name).await?;
     let row = row.ok_or_else(|| if configured { read_only(&name) } else { not_found(&name) })?;
-    // Otherwise a tenant could create the destination again without the operator's gate or keys.
+    // An operator may have paused or closed the destination, which sets its *gate*, or may have set limits on it. A
+    // tenant must not shed those by removing the destination and creating it again.
     tenant_rights::check_gates(&deps, &caller, &name).await?;
     let (keys, tenant_keys) = parse_row(&row);
     tenant_rights::check_destination_keys(&caller, &keys, &tenant_keys, &Document::new())?;
@@ -352,6 +361,7 @@ async fn remove(
             return Err(messages_pending(&name, pending, advice));
         }
     };
+    // To the store, a row that is marked as removed has version 0, like one that does not exist.
     let expected = options.version.unwrap_or(if row.removed { 0 } else { row.version });
     let version = change(&deps, &name, operation, expected).await?;
     if !configured && !has_pending {

@@ -95,6 +95,7 @@ async fn diagnose_pending(deps: &AdminDeps, message: &StoredMessage) -> Result<D
     let &StoredMessage { ref detail, ref entry, shard } = message;
     if entry.state == MessageState::Scheduled && entry.due_at > deps.env.now() {
         let explanation = format!("The message is not due until {}.", entry.due_at);
+        // The sleeps and timeouts of a flow's steps are stored as messages too, but cannot be rescheduled.
         let advice = (detail.summary.kind != MessageKind::Timer)
             .then(|| format!("To send it now: forebay message reschedule {} --in 0s", entry.id));
         return Ok(Diagnosis { reason: None, explanation, advice });
@@ -102,6 +103,8 @@ async fn diagnose_pending(deps: &AdminDeps, message: &StoredMessage) -> Result<D
     if let Some(diagnosis) = diagnose_hold_or_tenant(deps, entry) {
         return Ok(diagnosis);
     }
+    // This message is a request that a flow awaits. Its response would be stored, so it waits while its tenant is far
+    // over its storage quota.
     if entry.step.is_some() && !deps.store.messages().postponed_by_quota(&[entry.id]).await?.is_empty() {
         return Ok(Diagnosis {
             reason: Some(BlockReason::LanePaused),
@@ -112,6 +115,8 @@ async fn diagnose_pending(deps: &AdminDeps, message: &StoredMessage) -> Result<D
     if let Some(diagnosis) = diagnose_gates(deps, entry).await? {
         return Ok(diagnosis);
     }
+    // This is a write to a SQL destination, which relies on a *receipt*: a row there by which a repeated attempt is
+    // skipped. The destination has since been configured to keep none.
     if detail.error.as_deref() == Some(CAPABILITY_LOST) {
         return Ok(Diagnosis {
             reason: Some(BlockReason::Capability),
@@ -119,6 +124,7 @@ async fn diagnose_pending(deps: &AdminDeps, message: &StoredMessage) -> Result<D
             advice: Some(format!("Run: forebay destination set {} receipt_days=30", entry.destination)),
         });
     }
+    // The timeline, which keeps this host's pending messages, answers only for the shards that this host owns.
     let block_reason = match deps.services() {
         Ok(services) => services.timeline.block_reason(shard, entry.clone()).await,
         Err(_) => None,
@@ -197,6 +203,8 @@ pub(super) fn gate_applies(gate: &api::GateStatus, entry: &MessageEntry) -> bool
 
 /// Diagnoses an operator's hold on all work, a tenant that is not active, or a timer of a pack that the tenant has
 /// lost.
+///
+/// A *hold* stops all work on all hosts, typically after a *rewind*, in which the database has lost its latest commits.
 fn diagnose_hold_or_tenant(deps: &AdminDeps, entry: &MessageEntry) -> Option<Diagnosis> {
     if deps.store.tenants().directory().is_on_hold() {
         let explanation = "Delivery is held on all hosts.".to_owned();
@@ -280,6 +288,8 @@ fn diagnose_state(detail: &api::MessageDetail) -> Diagnosis {
             Some(resolve_advice(id)),
         ),
         MessageState::Published => ("The message was published.".to_owned(), None),
+        // A message is *handed off* when it is passed to a flow. It is either a flow's request that has failed, or an
+        // *action*, which is a timer that has started its run.
         MessageState::HandedOff if detail.summary.step.is_some() => (
             format!("The step failed, and its flow received the error: {last_error}."),
             detail.summary.run_id.map(|id| format!("See forebay run show {id}")),
@@ -324,6 +334,8 @@ fn diagnose_blocked(reason: BlockReason, entry: &MessageEntry) -> Diagnosis {
             "The clock is not trusted, so the message may not be due yet, or may have expired.".to_owned(),
             "Check time synchronization on this machine and on the database server, and see forebay clock".to_owned(),
         ),
+        // The owner of a shard reads its messages in the order of their sequence numbers, as its *feed*. A message
+        // without a number is still in the *outbox*, where the owner cannot schedule it.
         BlockReason::Recovering if entry.seq == UNSEQUENCED => (
             "The message is in the outbox, and the shard's owner has not moved it to the feed yet.".to_owned(),
             "If this lasts, look for `failed to read shard feed` in this host's log.".to_owned(),

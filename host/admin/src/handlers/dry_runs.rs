@@ -84,6 +84,7 @@ async fn preview_file(
     let against = parse_baseline(options.against.as_deref().unwrap_or("active"))?;
     let supervisor = &deps.services()?.supervisor;
     let permit = supervisor.rollouts().acquire_upload().await?;
+    // The file is read only once the permit is held, so that waiting requests do not each buffer one.
     let file = upload.read(&deps, &permit).await?;
     let preview = supervisor.dry_runner().preview_file(file, against, options.last.0, &permit).await?;
     Ok(Json(redact::preview(&caller, preview)))
@@ -115,6 +116,8 @@ fn check_last(last: u32) -> Result<u32, ApiError> {
     }
 }
 
+/// Parses the generation (installed version of the pack) to compare with. `recorded` stands for the one that was active
+/// when each event was stored.
 fn parse_baseline(text: &str) -> Result<PreviewBaseline, ApiError> {
     match (text, text.parse()) {
         ("active", _) => Ok(PreviewBaseline::Active),

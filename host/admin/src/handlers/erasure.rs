@@ -51,6 +51,7 @@ async fn erase(State(deps): Deps, JsonBody(request): JsonBody<api::EraseRuns>) -
         // A misspelt name must not look like a person without data.
         services.check_tenant(tenant)?;
     }
+    // An operator puts all work on hold to examine a database that has lost commits. No erasure advances meanwhile.
     if !request.dry_run && deps.store.tenants().directory().is_on_hold() {
         return Err(ApiError::new(
             codes::CONFLICT,
@@ -60,7 +61,7 @@ async fn erase(State(deps): Deps, JsonBody(request): JsonBody<api::EraseRuns>) -
     let retention = deps.store.retention();
     let mut report = retention.describe_erasure(&selector).await?;
     if !request.dry_run {
-        // Packs name their flows and signals independently.
+        // Packs name their flows and signals independently, so the same key and route can mean different people in two.
         if request.key.is_some() && report.selected.len() > 1 {
             let message = "the key and route match in several packs, which a dry run lists: add `pack` (--pack)";
             return Err(ApiError::Unprocessable(message.to_owned()));
@@ -69,6 +70,7 @@ async fn erase(State(deps): Deps, JsonBody(request): JsonBody<api::EraseRuns>) -
     }
     let deadline = env::deadline(WAIT_MAX);
     loop {
+        // This waits for all erasures in the tenant, or in every tenant if none is named, and not only for this one.
         report.complete = !retention.is_erasing(tenant).await?;
         if report.complete || request.dry_run || env::has_passed(deadline) {
             let audit = AuditDetails(vec![("events", report.events.to_string()), ("runs", report.runs.to_string())]);

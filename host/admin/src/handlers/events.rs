@@ -97,10 +97,12 @@ async fn list(
     let signal = signal.map(|state| (state, now));
     let filter =
         EventFilter { tenant, pack, route, since, until, event_type, key, key_kind, tag, status, failure, signal };
+    // The cursor is the last ID scanned, which can be another tenant's. It is therefore encrypted for a tenant's token.
     let cipher = CursorCipher::load(&deps, &caller).await?;
     page.after = page.after.map(|cursor| EventId::from_bytes(cipher.decrypt(cursor.as_bytes())));
     let mut page = deps.store.queries().list_events(&filter, page.into()).await?;
     page.next = page.next.map(|id| EventId::from_bytes(cipher.encrypt(id.as_bytes())));
+    // A signal is an event that ends the wait of a run, and expires if none takes it. The store does not record that.
     page.items.iter_mut().flat_map(|event| &mut event.signal).for_each(|signal| signal.check_expiry(now));
     page.items.iter_mut().for_each(|event| redact::event_keys(&caller, event));
     Ok(Paged(page.into()))
@@ -138,6 +140,8 @@ async fn export_fixture(
         )));
     }
     let no_run = || ApiError::NotFound(format!("run of event {id}"));
+    // An event's executions include its replays and the runs of the timers that its flow has set. By default, the
+    // timers are left out.
     let is_wanted =
         |item: &&api::Execution| options.run.map_or(item.work_type == WorkType::ConnectorEvent, |id| item.id == id);
     let item = detail.work_items.iter().rfind(is_wanted).ok_or_else(no_run)?;
@@ -158,8 +162,9 @@ async fn export_fixture(
         ))
     })?;
     redact::check_fixture(&caller, &recording, &fixture)?;
-    // The seed of a run's random values also yields those that the flow has used without sending them, and that no
-    // journal shows. Only an admin gets it, who could obtain those values anyway by previewing other code (RND-3).
+    // A run's random values derive from a secret seed, which also yields those that the flow has used without sending
+    // them, and that no journal shows. Only an admin gets it, who could obtain those values anyway by previewing other
+    // code. Even then the seed must be *spent*: the run can draw no more values from it (RND-3).
     let is_admin = caller.tenant.is_none() && caller.has_role(Role::Admin);
     if is_admin && Recording::is_seed_spent(item, &detail.work_items) {
         let audit = AuditDetails(vec![("seed_of", item.id.to_string())]);
@@ -167,6 +172,7 @@ async fn export_fixture(
     }
     for stored in fixture.scenario.iter_mut().flat_map(|entry| &mut entry.stored) {
         stored.random_seed = None;
+        // These say which of the seed's values an operator's replay has replaced, and mean nothing without it.
         stored.redraws.clear();
     }
     Ok(Json(fixture).into_response())
@@ -174,8 +180,10 @@ async fn export_fixture(
 
 async fn prioritize(State(deps): Deps, Path(id): Path<EventId>) -> Reply<api::Execution> {
     let Some(target) = find(&deps, id).await?.work_items.pop() else {
+        // Every event should have a run. One that lacks it is a fault, which `forebay doctor` looks for.
         return Err(ApiError::NotFound(format!("run of event {id} (see `forebay doctor`)")));
     };
+    // A blocked run waits behind an earlier one in a queue whose order must be kept, which no priority overrides.
     if target.state.is_terminal() || target.state == WorkState::Blocked {
         return Err(not_claimable(&target, &obstacle(&target)));
     }

@@ -57,6 +57,7 @@ async fn show(
     }
     // Read after the execution, so that one that has ended is never shown without its last lines.
     let logs = store.journals().logs(id).await?;
+    // A *pruned* journal is one whose steps retention has deleted, while the execution itself is kept.
     if let Some(start) = options.from_step
         && !execution.journal_pruned
     {
@@ -66,6 +67,7 @@ async fn show(
         0 => Default::default(),
         _ => store.journals().children(id, options.from_child.unwrap_or(0)).await?,
     };
+    // A flow can answer the HTTP request that caused its run. That response is stored as one of its steps.
     let mut response = None;
     if let Some(number) = execution.response_step
         && let Some(step) = store.journals().steps(id, number..number + 1).await?.pop()
@@ -75,7 +77,8 @@ async fn show(
     }
     let mut journal = None;
     if options.journal {
-        // A journal has the settings and the state that the flow saw.
+        // A journal has the settings and the state that the flow saw. Those belong to the pack, so a tenant's token
+        // gets them only while the tenant has that pack.
         check_pack(&deps, &caller, &execution.pack)?;
         let start = options.from_step.unwrap_or(0);
         let steps = if execution.journal_pruned { Vec::new() } else { store.journals().step_page(id, start).await? };
@@ -84,6 +87,7 @@ async fn show(
     let mut detail =
         api::ExecutionDetail { execution, latest_execution, response, children, next_child, logs, journal };
     redact::run_detail(&deps, &caller, &mut detail);
+    // A token with the role `monitor` but not `read` must see no payloads, nor keys that derive from them.
     if caller.only_monitors() {
         redact::run_payloads(&mut detail.execution);
         detail.response = None;

@@ -87,6 +87,7 @@ async fn readyz(
     Extension(checks): Extension<Arc<Checks>>,
     caller: Option<Extension<Caller>>,
 ) -> Response {
+    // The probe needs no token. Its findings can name tenants and packs, so other callers get only the verdict.
     let is_authorized = caller.is_some_and(|caller| caller.check(Some(Role::Monitor), Scope::Host).is_ok());
     let readiness =
         checks.readiness(&deps, if is_authorized { Disclosure::Findings } else { Disclosure::Verdict }).await;
@@ -109,6 +110,8 @@ async fn metrics(State(deps): Deps) -> Response {
         }
         Ok(Err(_)) | Err(_) => counter!(STATS_FAILURES).increment(1),
     }
+    // A *rewind* is a loss of the database's latest commits, as when a lagging replica is promoted. It is *open* until
+    // an operator acknowledges it, and the operator can *hold* all work meanwhile.
     match tokio::time::timeout(PROBE_TIMEOUT, deps.store.rewinds().list()).await {
         Ok(Ok(rewinds)) => {
             let (since, until) = api::Rewind::span(rewinds.open()).unwrap_or_default();
@@ -118,6 +121,7 @@ async fn metrics(State(deps): Deps) -> Response {
         }
         Ok(Err(_)) | Err(_) => counter!(STATS_FAILURES).increment(1),
     }
+    // These are sudden changes of the host's or the database's wall clock, which the host does not trust yet.
     let jumps = deps.env.guard.pending();
     for clock in ClockName::ALL {
         let jump_ms = jumps.iter().find(|jump| jump.clock == clock).map_or(0, |jump| jump.jump_ms);
@@ -137,6 +141,8 @@ fn record_stats(stats: &api::Stats) {
     for (state, count) in &stats.messages {
         gauge!(MESSAGES, "state" => state.as_str()).set(*count as f64);
     }
+    // A queued run waits for a free executor, for an earlier run that must end first, or because the host holds it
+    // back.
     let queued = [stats.claimable.ready, stats.blocked, stats.held];
     for (reason, count) in [QueueReason::Executor, QueueReason::EarlierRun, QueueReason::Hold].into_iter().zip(queued) {
         gauge!(QUEUED_RUNS, "queued_for" => reason.as_str()).set(count as f64);

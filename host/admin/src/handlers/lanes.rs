@@ -1,8 +1,9 @@
 //! Destination Lanes and their gates.
 //!
 //! A *lane* is the queue of one tenant's messages to one destination. Its live state is known only to the host that
-//! owns its shard, so the list has the lanes of this host. A *gate* is the setting with which a destination is paused
-//! or closed, for one tenant or for all. Gates are stored in the database, so any host can list and set them.
+//! owns its *shard*, a partition of the pending messages, so the list has the lanes of this host. A *gate* is the
+//! setting with which a destination is paused or closed, for one tenant or for all. Gates are stored in the database,
+//! so any host can list and set them.
 
 use axum::Json;
 use axum::extract::State;
@@ -22,7 +23,7 @@ use crate::operation::{Operation, get, post};
 use crate::scope::{Caller, Role, Scope};
 use crate::{redact, tenant_rights};
 
-/// Circuit state of a healthy lane.
+/// State of a healthy lane's circuit breaker.
 const CIRCUIT_CLOSED: &str = "closed";
 
 pub(super) fn operations() -> Vec<Operation> {
@@ -85,6 +86,8 @@ async fn list(State(deps): Deps, caller: Caller, Query(filter): Query<Filter>) -
     let mut gates = deps.store.destinations().gates().await?;
     gates.retain(|gate| filter.matches_gate(gate));
     for gate in &mut gates {
+        // A tenant's token sees that a shared destination is paused or closed, but not the reason that was given for
+        // it.
         if !caller.manages(&gate.destination) {
             gate.reason = None;
         }
@@ -110,6 +113,7 @@ async fn set_gate(
     check_target(&deps, &destination, tenant.as_ref(), gate).await?;
     let reason = request.reason.clone().map(failure::truncate_message);
     let now = deps.env.now();
+    // The store records who has set a gate, so that a tenant cannot override an operator's.
     let origin = if caller.tenant.is_some() { GateOrigin::Tenant } else { GateOrigin::Operator };
     let change = GateChange { destination, tenant, gate, reason, origin, now };
     deps.store.destinations().set_gate(change).await?;
@@ -120,6 +124,9 @@ async fn set_gate(
 ///
 /// A destination that is undefined or removed counts as known while it has pending messages. An existing gate can
 /// always be opened.
+///
+/// A reserved tenant name, such as `_acme`, is known too. The host keeps its notifications about `acme` under that
+/// name.
 async fn check_target(
     deps: &AdminDeps,
     destination: &DestinationName,

@@ -37,6 +37,7 @@ use crate::tenant_rights::{MessageChange, check_message};
 
 /// Maximum delay. Guards against values given in the wrong unit.
 const DELAY_MAX: Duration = Duration::from_secs(10 * 366 * 86_400);
+/// When a flow sleeps, or waits with a timeout, a message marks that time. Only the flow's run may end it.
 const STEP_TIMER: &str = "this is the timer of a step, which cannot be changed: cancel its run instead";
 
 pub(super) fn operations() -> Vec<Operation> {
@@ -125,6 +126,7 @@ async fn list(
     let failure = failure.map_err(|reason| ApiError::Invalid(format!("parameter `failure`: {reason}")))?;
     let filter =
         MessageFilter { tenant, destination, event_id, since, until, event_type, key, key_kind, kind, state, failure };
+    // The cursor is the last ID scanned, which can be another tenant's. It is therefore encrypted for a tenant's token.
     let cipher = CursorCipher::load(&deps, &caller).await?;
     page.after = page.after.map(|cursor| MessageId::from_bytes(cipher.decrypt(cursor.as_bytes())));
     if !page.after.is_none_or(forebay_store::is_message_cursor) {
@@ -133,6 +135,7 @@ async fn list(
     let mut page = deps.store.queries().list_messages(&filter, page.into()).await?;
     page.next = page.next.map(|id| MessageId::from_bytes(cipher.encrypt(id.as_bytes())));
     for message in &mut page.items {
+        // A message's real position would tell a tenant how many messages the other tenants send.
         redact::position(&caller, message);
     }
     Ok(Paged(page.into()))
@@ -241,6 +244,8 @@ async fn redrive(
     let batch = Batch::confine(&deps, &caller, ids, RowId::Message).await?;
     let mut batch = batch.retain(|id| check_message(&deps, &caller, id, MessageChange::Redrive)).await?;
     if !options.include_cancelled {
+        // A *chain* is all executions of one run. If the run or an ancestor was cancelled, its failed messages are
+        // skipped, so that a bulk redrive does not revive work that somebody has stopped (CAN-5).
         let chains = deps.store.runs().cancelled_chains_of(&batch.ids).await?;
         batch = batch.retain(|id| ready(chains.get(&id).map_or(Ok(()), |chain| Err(left_out(*chain))))).await?;
     }
@@ -322,7 +327,7 @@ pub(super) fn parse_due(
     }
 }
 
-/// Checks that a time is within the range that guest output may use.
+/// Checks that a time is within the same range as the times that a pack's code may give its messages.
 pub(super) fn check_time(time: Timestamp, now: Timestamp) -> Result<Timestamp, TimeError> {
     match time {
         time if time.as_millis() < 0 => Err(TimeError::BeforeEpoch),

@@ -120,6 +120,8 @@ async fn install(
     let file = upload.read(&deps, &permit).await?;
     let InstalledPack { pack, installed, manifest } = supervisor.rollouts().install(file, &permit).await?;
     drop(permit);
+    // A pack's SQL statements run with the login of one of the operator's databases, so an admin must approve them
+    // before an activation. The digest identifies the statements that the admin was shown.
     if let Some(digest) = &approve {
         supervisor.rollouts().approve(&pack, installed.number, digest).await?;
     }
@@ -179,6 +181,7 @@ async fn drain(
 async fn remove(State(deps): Deps, Path(pack): Path<PackName>) -> Reply<api::Packs> {
     deps.services()?.supervisor.rollouts().remove(&pack).await?;
     let generations = list(State(deps.clone()), Query(Filter { pack: Some(pack) })).await;
+    // Retention does the actual deletion, and need not wait for its next regular pass.
     deps.retention.request_pass();
     generations
 }
@@ -196,6 +199,7 @@ struct PeekOptions {
 
 async fn peek(State(deps): Deps, Path(pack): Path<PackName>, Query(options): Query<PeekOptions>) -> Reply<api::Queue> {
     deps.check_installed(&pack).await?;
+    // A host claims only the runs of generations whose code it has loaded, which can explain why a run waits.
     let loaded = deps.services().map(|services| services.supervisor.loaded_generations(&pack)).unwrap_or_default();
     let work_types = SERVED_WORK_TYPES.to_vec();
     let request = PeekRequest { pack, work_types, loaded, rows_max: options.limit.0, now: deps.env.now() };
@@ -226,6 +230,8 @@ fn describe(deps: &AdminDeps, status: GenerationStatus) -> api::Generation {
     }
 }
 
+/// Lists the flows and schedules of a pack. One is *offered* if applications may start it, and not only operators. The
+/// manifest offers the flows in `api.flows`, and the schedules that work for a tenant's account at a provider (`app`).
 fn describe_flows(manifest: &Manifest) -> Vec<api::DeclaredFlow> {
     let mut flows = Vec::new();
     for name in &manifest.flows {
@@ -261,6 +267,9 @@ fn is_missing(deps: &AdminDeps, name: &DestinationName) -> bool {
 
 /// Guesses which app provides the credential for `declared`: the pack's app of the same name, or its only app if it has
 /// no other destination.
+///
+/// An *app* defines how tenants connect their accounts at one provider. The guess only goes into the suggested command
+/// that creates a missing destination.
 fn app_for<'a>(manifest: &'a Manifest, declared: &DeclaredDestination) -> Option<&'a CredentialName> {
     let of_routes = manifest.routes.iter().filter_map(|route| Some(&route.app.as_ref()?.name));
     let apps = BTreeSet::from_iter(of_routes.chain(manifest.connections.iter().map(|flows| &flows.app)));

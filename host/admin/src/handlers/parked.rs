@@ -70,6 +70,7 @@ async fn list_events(
     Query(Account { app, account }): Query<Account>,
     Query(page): Query<Page<i64>>,
 ) -> Result<Paged<api::ParkedEvent>, ApiError> {
+    // An account's events are parked separately for each route, so its routes are looked up first.
     let parked = deps.store.parked().accounts(&app, &[&account]).await?;
     let routes = Vec::from_iter(parked.into_iter().map(|parked| parked.route));
     let page = deps.store.parked().events(&app, &account, &routes, page.into()).await?;

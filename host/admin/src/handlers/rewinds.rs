@@ -18,6 +18,8 @@ pub(super) fn operations() -> Vec<Operation> {
     vec![
         patch("/api/v1/rewinds", "update_rewinds", update)
             .requires(Role::Operate, Scope::Host)
+            // A restored backup can bring back API tokens that were revoked since, so tokens are suspended after a
+            // restore. Only an admin may accept them again.
             .option("resume_tokens", Role::Admin, Scope::Host)
             .audit_values(&["held", "acknowledge", "resume_tokens"])
             .summary("Acknowledges a rewind, or holds or releases delivery and flows on all hosts")
@@ -29,6 +31,7 @@ pub(super) fn operations() -> Vec<Operation> {
 async fn update(State(deps): Deps, JsonBody(request): JsonBody<api::RewindsUpdate>) -> Reply<api::Rewinds> {
     let rewinds = deps.store.rewinds().update(request, deps.env.now()).await?;
     let rewinds = rewinds.ok_or_else(|| ApiError::NotFound("rewind".to_owned()))?;
+    // A host learns of a hold when it refreshes its cached configuration. This one does so before it responds.
     if let Ok(services) = deps.services() {
         services.resources().sync().await?;
     }

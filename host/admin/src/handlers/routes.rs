@@ -57,6 +57,7 @@ struct RejectionFilter {
 
 async fn list_rejections(State(deps): Deps, Query(filter): Query<RejectionFilter>) -> Reply<api::Rejections> {
     if let Ok(services) = deps.services() {
+        // The log is in memory, so deleting a tenant does not clear it. A new tenant of the same name must not see it.
         deps.rejections.forget_erased(services.resources().tenants());
     }
     let items = deps.rejections.list(filter.tenant.as_ref(), filter.route.as_ref(), filter.limit.0 as usize);

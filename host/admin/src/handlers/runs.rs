@@ -131,6 +131,8 @@ async fn list(
     let role_for_all_runs = if tag.is_some() || source_key.is_some() { Role::Read } else { Role::Monitor };
     let mut offered_by = None;
     if !caller.has_role(role_for_all_runs) {
+        // A token with the role `send` may still list the runs that it could have started. Those are the runs of the
+        // flows that the active manifests *offer* to applications.
         if !caller.has_role(Role::Send) {
             return Err(ApiError::Forbidden("`tag` and `source_key` require the role `read` or `send`".to_owned()));
         }
@@ -151,6 +153,7 @@ async fn list(
         since,
         until,
     };
+    // The cursor is the last ID scanned, which can be another tenant's. It is therefore encrypted for a tenant's token.
     let cipher = CursorCipher::load(&deps, &caller).await?;
     let PageRequest { after, limit } = PageRequest::<String>::from(page);
     let after = after.map(|cursor| parse_cursor(&cipher, &cursor)).transpose()?;
@@ -180,6 +183,7 @@ async fn show(
     Path(id): Path<WorkItemId>,
     Query(wait): Query<WaitTime>,
 ) -> Reply<api::Run> {
+    // The operation is declared with `waits`, so the wait for the run's end is over before this handler is called.
     let has_waited = wait.duration()?.is_some();
     let run = resource(deps.clone(), caller, id).await?;
     // The run may have ended just after the wait, in a commit that is not durable yet.
@@ -247,6 +251,7 @@ async fn replay(
     let includes_cancelled = options.include_cancelled;
     let from_step = if options.from_start { Some(0) } else { options.from_step };
     let batch = Batch::confine(&deps, &caller, ids, RowId::WorkItem).await?;
+    // The ID of a run stands for its execution that has failed. The ID of a later execution stands for itself.
     let targets = deps.store.runs().replay_targets(&batch.ids).await?;
     let batch = batch.retain(|id| tenant_rights::check_replay(&deps, &caller, targets[&id])).await?;
     // In a `Replay`, the parent is the execution that is replayed, and the child is the new one.
@@ -256,11 +261,14 @@ async fn replay(
         let child = WorkItemId::new(now, deps.env.id_entropy());
         Replay { parent, child, generation, from_step, allows_repeats, same_writes, includes_cancelled, now }
     }));
+    // A dry run executes each flow on its recorded steps, to forecast whether the replay would repeat a write. The
+    // outcomes of real replays are wrapped as forecasts too, so that the rest handles both.
     let outcomes = match dry_run {
         true => deps.services()?.supervisor.dry_runner().forecast_replays(requests).await?,
         false => submit_replays(&deps, requests).await?.into_iter().map(ReplayForecast::Decided).collect(),
     };
     let over_quota = ReplayForecast::Decided(ReplayOutcome::OverQuota);
+    // If the storage quota refuses every replay, the request fails as a whole instead of listing each as skipped.
     if !outcomes.is_empty() && outcomes.iter().all(|outcome| *outcome == over_quota) {
         return Err(ApiError::QuotaExceeded);
     }
@@ -296,6 +304,8 @@ fn check_outcome(
         ReplayOutcome::AlreadyReplayed(run_id) => {
             Ok(Some(api::Replay { replay_of: id, run_id, already_replayed: true }))
         }
+        // The run or an ancestor was cancelled. Unless asked to, a replay does not revive work that somebody has
+        // stopped.
         ReplayOutcome::Cancelled(chain) => Err(super::cancel::left_out(chain)),
         ReplayOutcome::OverQuota => Err(ApiError::QuotaExceeded),
         ReplayOutcome::NotFound => Err(deps.not_found(RowId::WorkItem(id))),
@@ -306,6 +316,7 @@ fn check_outcome(
         ReplayOutcome::NotFinished(_) => {
             Err(ApiError::new(codes::NOT_FINISHED, "the run has not ended, so it cannot be replayed"))
         }
+        // The *legacy protocol* is that of the external workers which polled for events before a pack replaced them.
         ReplayOutcome::Fenced(at) => Err(ApiError::new(
             codes::LEGACY_REPLAY,
             format!("the event was replayed under the legacy protocol at {at}, so its runs cannot be replayed again"),
@@ -356,8 +367,8 @@ async fn conflicts(
 
 async fn submit_replays(deps: &AdminDeps, requests: Vec<Replay>) -> Result<Vec<ReplayOutcome>, ApiError> {
     let outcomes = deps.store.work().replay(requests).await?;
-    // The generation that the request has named may no longer be loaded. Asking for one replay's is enough, because the
-    // supervisor then checks what all packs need.
+    // The code of the generation (installed version of the pack) that the request has named may no longer be in memory.
+    // Asking for one replay's is enough, because the supervisor then checks what all packs need.
     let created = outcomes.iter().find(|outcome| matches!(outcome, ReplayOutcome::Replayed(_)));
     if let (Ok(services), Some(ReplayOutcome::Replayed(child))) = (deps.services(), created) {
         let item = executions::find(deps, *child).await?;

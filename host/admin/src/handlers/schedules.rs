@@ -1,7 +1,8 @@
 //! Listing, pausing and changing the period of a pack's schedules in one tenant (TMR-6).
 //!
-//! A schedule is declared in the pack's manifest, and starts a run at each tick. One that names an `app` works for the
-//! tenant's connection to that app, so applications and tenants may control it. Any other is the operator's.
+//! A schedule is declared in the pack's manifest, and starts a run at each *tick*, a time at which it is due. One that
+//! names an `app` works with the account that the tenant has connected at a provider, so the tenant and the
+//! *application* (the operator's program that uses this API) may control it. Any other is the operator's.
 //! `POST /api/v1/runs` runs a schedule at once.
 
 use std::time::Duration;
@@ -54,6 +55,8 @@ async fn list(
     let planner = services.supervisor.schedule_planner();
     let mut items = Vec::new();
     for declared in find_manifest(&services, &pack, &tenant)?.schedules {
+        // A caller without `monitor` was admitted for its role `connect`, which covers only the schedules with an
+        // `app`.
         if declared.app.is_some() || caller.has_role(Role::Monitor) {
             let id = ScheduleId { tenant: tenant.clone(), pack: pack.clone(), name: declared.name.clone() };
             items.push(planner.describe(&id, &declared, deps.env.now()));
@@ -80,7 +83,8 @@ async fn modify(
         manifest.schedule(&name).ok_or_else(|| ApiError::NotFound(format!("schedule `{name}` of pack `{pack}`")))?;
     check_offered(&caller, declared)?;
     let period = declared_period(declared, deps.env.now()).unwrap_or(Duration::MAX).as_secs();
-    // 0 is allowed, because it restores the manifest's cadence.
+    // A tenant must not cause more runs than the manifest provides for. 0 is allowed, because it restores the
+    // manifest's cadence.
     if caller.tenant.is_some() && (1..period).contains(&seconds.into()) {
         return Err(ApiError::Forbidden(format!(
             "this token is limited to a tenant, and cannot set less than {period} s"

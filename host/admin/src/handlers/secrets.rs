@@ -67,6 +67,7 @@ async fn set(
         .map_err(|_| ApiError::invalid(r#"malformed request body: expected {"values": ["…"]}"#))?;
     let services = deps.synced_services().await?;
     services.check_tenant(&tenant)?;
+    // The author is the tenant or an operator. It is passed on because a tenant may not replace an operator's secret.
     services.tenants().set_secret(&tenant, &name, &values, caller.author()).await?;
     Ok(Json(services.tenants().secret(&tenant, &name)?))
 }

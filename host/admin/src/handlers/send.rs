@@ -162,6 +162,7 @@ pub(super) async fn receive<T: Send + 'static>(
     // would still be `202` (SND-4).
     let resources = services.resources();
     tokio::time::timeout_at(permit.deadline(), resources.sync()).await.map_err(|_| ApiError::Timeout)??;
+    // The token is checked again, because a client could withhold its body until after the token was revoked.
     reauthenticate(deps, caller, headers)?;
     if !resources.tenants().serves(tenant) {
         return Err(ApiError::NotFound(format!("tenant `{tenant}`")));
@@ -191,7 +192,8 @@ fn is_expensive_to_parse(json: &[u8]) -> bool {
 }
 
 /// Confines a tenant's token to the tenant's own destinations, and to the shared ones for which an admin has given it a
-/// binding. Any other shared destination would lend it the operator's signature, credential and network access (ACC-3).
+/// *binding*, which is a tenant's overrides for a destination that all tenants share. Any other shared destination
+/// would lend it the operator's signature, credential and network access (ACC-3).
 fn require_bindings(services: &Services, caller: &Caller, request: &mut SendRequest) -> Result<(), ApiError> {
     let Some(tenant) = &caller.tenant else { return Ok(()) };
     for message in request.items.iter_mut().flat_map(|item| &mut item.messages) {
@@ -208,6 +210,7 @@ fn require_bindings(services: &Services, caller: &Caller, request: &mut SendRequ
         if headers.iter().any(|header| header.name != TYPE_HEADER) {
             return caller.require_host("set `headers` for a shared destination");
         }
+        // Operational events are the host's own reports to the operator, which a tenant must not be able to forge.
         let is_reserved_type = |header: &Header| {
             header.name == TYPE_HEADER && header.value.starts_with(OPERATIONAL_TYPE_PREFIX.as_bytes())
         };
@@ -217,6 +220,7 @@ fn require_bindings(services: &Services, caller: &Caller, request: &mut SendRequ
         // If the tenant chose the key that the receiver sees, the receiver could drop a later message of the operator
         // as a duplicate. It gets the message's ID instead.
         *idempotency_key = None;
+        // This header is never sent. It makes the message deliverable only for as long as the binding exists.
         headers.push(Header { name: Access::REQUIRES_BINDING.to_owned(), value: Bytes::from_static(b"true") });
         if services.resources().binding(tenant, destination)?.is_none() {
             let command = format!("forebay destination bind {destination} --tenant {tenant}");
@@ -314,7 +318,8 @@ impl Sender {
         if !exists || !name.is_usable_by(&self.tenant) {
             return Err(ApiError::NotFound(format!("messages[{index}]: destination `{name}`")));
         }
-        // The publisher would fail the message, long after the sender has been told that it is accepted (NTF-3).
+        // This destination takes only the host's own notifications about runs and connections. The publisher would fail
+        // any other message, long after the sender has been told that it is accepted (NTF-3).
         if self.services.destinations.notification_destination().as_ref() == Some(name) {
             return Err(ApiError::Forbidden(format!(
                 "messages[{index}]: destination `{name}` is reserved for notifications: send this to another"
@@ -325,7 +330,8 @@ impl Sender {
 
     /// Validates a message, and copies it for each destination.
     fn item(&self, message: api::SendMessage, destinations: Vec<DestinationName>) -> Result<SendItem, InvalidMessage> {
-        // The digest lets the store tell a retry from a different message with the same key.
+        // The digest lets the store tell a retry from a different message with the same key. `scoped_key` keeps the
+        // keys of a tenant's tokens apart from the operator's.
         let key = message.idempotency_key.as_ref().map(|key| {
             let content = serde_json::to_vec(&message).expect("all map keys are strings");
             SendKey::new(&self.tenant, &scoped_key(&self.caller, key), Sha256::digest(content).into())

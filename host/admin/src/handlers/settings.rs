@@ -48,6 +48,7 @@ async fn modify(
 ) -> Reply<api::PackSettings> {
     let services = deps.synced_services().await?;
     let defaults = find(&services, &pack, &tenant)?.defaults;
+    // Null removes an override. That is allowed for any name, since the active manifest may no longer declare it.
     if let Some((name, _)) = overrides.iter().find(|(name, value)| value.is_some() && !defaults.contains_key(*name)) {
         let name = quotable(name);
         let declared = Vec::from_iter(defaults.into_keys()).join(", ");

@@ -50,9 +50,11 @@ async fn list(State(deps): Deps, Query(options): Query<ListOptions>) -> Reply<ap
     let mut faults: BTreeMap<_, _> = faults.into_iter().map(|fault| (fault.shard, fault)).collect();
     let mut local_views: BTreeMap<_, _> = snapshots.into_iter().map(|(view, _)| (view.shard, view)).collect();
     let mut latest_checkpoints = BTreeMap::new();
+    // The checkpoints of a shard come newest first.
     for row in deps.store.shards().checkpoints().await? {
         latest_checkpoints.entry(row.shard).or_insert(row);
     }
+    // A host that has failed to open a shard *withdraws* from owning it for a while.
     let withdrawals = deps.store.shards().withdrawals().await?;
     let shards = deps.store.shards().list().await?.into_iter().map(|row| {
         let shard_withdrawals = withdrawals.iter().filter(|withdrawal| withdrawal.shard == row.shard).cloned();
@@ -69,6 +71,7 @@ async fn list(State(deps): Deps, Query(options): Query<ListOptions>) -> Reply<ap
         }
     });
     let items = shards.collect();
+    // A *gap* is a time for which a lane, one tenant's queue to one destination, was ready to send but was not served.
     let gaps = match options.gap_hours.map(|hours| deps.env.now() - Duration::from_hours(hours.into())) {
         Some(since) => Some(deps.services()?.timeline.service_gaps(since, GAPS_LISTED_MAX).await?),
         None => None,

@@ -112,6 +112,7 @@ async fn start(
     };
     let id = match new_run {
         Some(id) => id,
+        // Many waits can end at once, so `waits.read` runs their reads in a few slots that tenants share fairly.
         None => waits.read(&caller, original_run(deps.store.clone(), event)).await?,
     };
     // The run has started, so a request that may not wait is answered at once instead of being refused.
@@ -123,6 +124,8 @@ async fn start(
     let run = waits.read(&caller, runs::resource(deps.clone(), caller.clone(), id)).await?;
     let mut status = StatusCode::ACCEPTED;
     if wait.is_some() && run.status.is_terminal() {
+        // The token may have been revoked during the wait. The commit that ended the run may not be durable yet, and a
+        // crash must not undo a result that the caller has seen.
         reauthenticate(&deps, &caller, &headers)?;
         deps.store.runs().wait_durable().await?;
         status = StatusCode::OK;
@@ -211,7 +214,7 @@ impl Parser {
         if key.is_none() && self.caller.tenant.is_some() {
             key = Some(scoped_key(&self.caller, &EventId::new(self.env.now(), self.env.id_entropy()).to_string()));
         }
-        // The name of a schedule requests an extra tick of it, instead of starting a flow.
+        // The name of a schedule makes it run once now, as an extra *tick*, instead of starting a flow.
         if let Some(schedule) = manifest.schedule(&flow) {
             super::schedules::check_offered(&self.caller, schedule)?;
             let id = ScheduleId { tenant: self.tenant.clone(), pack: recipient.pack.clone(), name: flow.clone() };
@@ -221,6 +224,8 @@ impl Parser {
             if input.is_some() || source_key.is_some() {
                 return Err(ApiError::Unprocessable(format!("`{flow}` is a schedule: omit `input` and `source_key`")));
             }
+            // A schedule that names an `app` works with the tenant's account at that provider. It needs one to be
+            // connected, and `AppLink` ties the run to it.
             if !self.planner.is_connected(&self.tenant, schedule) {
                 return Err(ApiError::new(
                     codes::CONFLICT,
@@ -232,8 +237,9 @@ impl Parser {
         }
         self.check_offered(&flow, &manifest.api.flows, "api.flows")?;
         if source_key.is_some() {
-            // This needs its own permission. Source keys are shared by the whole pack, so the run could read the state
-            // that a webhook's flow has kept, and block the ordering lane of that webhook.
+            // This needs its own permission. A source key names the object that an event is about, and the runs with
+            // one key share a state and execute one after another. The keys are shared by the whole pack, so this run
+            // could read the state that a webhook's flow has kept, and hold up the runs of that webhook.
             self.check_offered(&flow, &manifest.api.with_source_key, "api.with_source_key")?;
         }
         if !manifest.flows.contains(&flow) {
@@ -251,6 +257,8 @@ impl Parser {
     fn signal(&self, json: &[u8]) -> Result<Webhook, ApiError> {
         let api::SendSignal { pack, name, key, body, idempotency_key } = parse_object(json)?;
         let (recipient, manifest) = self.recipient(pack)?;
+        // A flow can create a secret callback URL, whose requests reach it as signals of this name. The API must not
+        // offer a way around that URL.
         if name.as_str() == CALLBACK_SIGNAL {
             let reason = format!("the name `{name}` is reserved: send a request to the run's callback URL instead");
             return Err(ApiError::Unprocessable(reason));
@@ -260,6 +268,7 @@ impl Parser {
             return Err(ApiError::Unprocessable(format!("`key` must have at most {KEY_BYTES_MAX} bytes")));
         }
         let body = json_bytes(body);
+        // The flow receives the signal as the response to its wait, so the limit on responses applies.
         let limit = manifest.limits.response_bytes;
         if body.len() as u64 > limit {
             let message =

@@ -79,6 +79,8 @@ async fn stats(State(deps): Deps, Query(options): Query<StatsOptions>) -> Reply<
     Ok(Json(api::StatsReport { stats, rewinds, history, retention }))
 }
 
+/// Converts the counts of each interval, and their sum. A *series* is one counter, or one bucket of a latency
+/// histogram, so percentiles can be computed from sums too.
 fn summarize(range: HistoryRange, intervals: &BTreeMap<Timestamp, SeriesCounts>) -> api::History {
     let mut total = SeriesCounts::new();
     for (series, count) in intervals.values().flatten() {

@@ -1,8 +1,9 @@
 //! Creating, changing and deleting tenants, which are the operator's customers.
 //!
-//! A tenant is either in the host's configuration file or created here. An application may create and delete the
-//! latter, but only an admin may change a tenant's weight, packs, quota or state. A deletion only begins here: a
-//! background task erases the data, and the tenant is listed as `deleting` until then.
+//! A tenant is either in the host's configuration file or created here. An *application*, the operator's own program
+//! that uses this API, may create and delete the latter. Only an admin may change a tenant's weight (its share of the
+//! host's resources), packs, quota or state. A deletion only begins here: a background task erases the data, and the
+//! tenant is listed as `deleting` until then.
 
 use std::ops::Bound;
 
@@ -134,7 +135,8 @@ async fn set(
     JsonBody(settings): JsonBody<api::TenantSettings>,
 ) -> Reply<api::Tenant> {
     check_customer(&deps, &caller, &name)?;
-    // `Operation::option` would let a null through, which here removes a limit.
+    // Any setting needs the role `admin`. Declaring that with `Operation::option` would let a null through, which here
+    // removes a limit.
     if settings != api::TenantSettings::default() {
         caller.check(Some(Role::Admin), Scope::Host)?;
     }
@@ -172,6 +174,7 @@ fn check_customer(deps: &AdminDeps, caller: &Caller, name: &TenantName) -> Resul
 
 async fn remove(State(deps): Deps, caller: Caller, Path(name): Path<TenantName>) -> Reply<api::Tenant> {
     check_customer(&deps, &caller, &name)?;
+    // An application acts for the tenant, and so cannot delete one that an operator has suspended or disabled.
     let author = if caller.has_role(Role::Admin) { Author::Operator { force: false } } else { Author::Tenant };
     let services = deps.synced_services().await?;
     // An empty tenant may be gone by the time that the deletion returns.

@@ -69,6 +69,7 @@ async fn create(
     roles.dedup();
     let created_at = deps.env.now();
     let expires_at = expiry(&caller, expires_at, created_at)?;
+    // This is the anonymous client of a loopback listener that checks no tokens, where a token would restrict nobody.
     if caller.name == Caller::LOCAL {
         let message = "this host allows everything without a token: set `admin.token` or `admin.token_file` first";
         return Err(TenantError::Conflict(message.to_owned()).into());
@@ -86,6 +87,7 @@ async fn revoke(
 ) -> Reply<Token> {
     // A tenant's token may revoke itself, and the tokens that the tenant has created. It may not revoke others, because
     // the operator's own application may depend on a token that is limited to the tenant.
+    // A caller that is limited to a tenant is named `TENANT/NAME`, which is also what `created_by` records.
     if let Some(own) = &caller.tenant
         && caller.name != format!("{own}/{name}")
     {

@@ -5,6 +5,9 @@
 //! connection. This module looks for such a cause as `diagnosis` does, but reduces it to a [`WaitReason`] that an
 //! application can show to its users.
 //!
+//! Each lane is in a *shard*, a partition of the pending messages. Only the host that owns the shard knows why the lane
+//! is blocked, and other hosts read that from its heartbeat.
+//!
 //! All runs of a page share the reads, so the number of queries depends only on the number of hosts.
 
 use std::collections::HashMap;
@@ -78,8 +81,9 @@ impl Lanes<'_> {
         let tenants = self.deps.store.tenants().directory();
         let holds_run = tenants.postpones_runs(&run.tenant, &run.pack, stored.origin);
         let is_overdue = waiting.until.is_some_and(|until| until <= self.now);
-        // A run's row records a hold or a postponement only once a claim has come across it, so the tenant is checked
-        // here.
+        // The host holds runs back while an operator has stopped all work, or while their tenant is disabled, is far
+        // over its quota or has lost the pack. A run's row records that only once a claim has come across it, so the
+        // tenant is checked here.
         let is_held = match waiting.reason {
             WaitReason::Queued => holds_run,
             WaitReason::Sleep | WaitReason::Signal | WaitReason::Child => {
@@ -90,7 +94,8 @@ impl Lanes<'_> {
         if is_held {
             return Some(Waiting { reason: WaitReason::Hold, target: None, until: None });
         }
-        // If the run is retrying because one of the pack's readers has failed, a missing connection may be the cause.
+        // A *reader* fetches data from a provider before the flow begins. If the run is retrying because that has
+        // failed, a missing connection may be the cause.
         if waiting.reason == WaitReason::Retry
             && run.error.as_ref().is_some_and(|error| matches!(error.class, FailureClass::ReadFailed { .. }))
             && let Some(manifest) = self.services.supervisor.active_manifest(&run.pack)
@@ -105,6 +110,7 @@ impl Lanes<'_> {
     async fn waiting_for_request(&mut self, stored: &StoredRun, request: &PendingRequest) -> Result<Waiting, ApiError> {
         let MessageEntry { tenant, destination, state, eligible_at, .. } = &request.entry;
         let waiting = |reason, until| Waiting { reason, target: Some(destination.to_string()), until };
+        // It is unknown whether the receiver has processed the last attempt, and an operator has to decide.
         if *state == MessageState::Uncertain {
             return Ok(waiting(WaitReason::Uncertain, None));
         }
@@ -128,6 +134,7 @@ impl Lanes<'_> {
             return Ok(waiting(WaitReason::DestinationPaused, None));
         }
         let next_attempt = (*eligible_at > self.now).then_some(*eligible_at);
+        // `CAPABILITY_LOST` marks a SQL write that must apply exactly once, which its destination can no longer ensure.
         let is_misconfigured = request.error.as_deref() == Some(CAPABILITY_LOST)
             || self.services.publisher.config_error(tenant, destination).is_some();
         if is_misconfigured {
@@ -138,13 +145,15 @@ impl Lanes<'_> {
     }
 
     /// Returns the wait of a request that needs a connection, unless the tenant has one that works.
+    ///
+    /// A *connection* holds the *grant*, the tokens or key with which the host uses the tenant's account at a provider.
     fn waiting_for_connection(&self, tenant: &TenantName, destination: &DestinationName) -> Option<Waiting> {
         let destinations = self.services.destinations.subscribe().borrow().clone();
         let tenants = self.services.tenants();
         let id = tenants.connection_for(tenant, destinations.get(destination)?)?;
         let reason = match tenants.credentials().connection(&id).map(|connection| connection.status) {
             Ok(ConnectionStatus::Rejected) => WaitReason::ConnectionRejected,
-            // Until the connect flows have ended, only they may use the grant.
+            // Packs can run flows to set up a new connection. Until those have ended, only they may use the grant.
             Ok(ConnectionStatus::Connecting) => WaitReason::Queued,
             Err(TenantError::NotFound(_)) if !tenants.credentials().is_connected(tenant, &id.name) => {
                 WaitReason::ConnectionMissing
@@ -154,6 +163,7 @@ impl Lanes<'_> {
         Some(Waiting { reason, target: Some(id.name.to_string()), until: None })
     }
 
+    /// Returns `true` if the destination is paused or closed, for this tenant or for all.
     async fn is_gated(&mut self, entry: &MessageEntry) -> Result<bool, ApiError> {
         if self.gates.is_none() {
             self.gates = Some(self.deps.store.destinations().gates().await?);

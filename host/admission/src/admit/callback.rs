@@ -2,6 +2,7 @@
 //!
 //! A flow can create a single-use *callback URL*, give it to another service, and wait for the request to it. The URL
 //! ends in a secret token, which takes the place of a signature. The request is stored as a signal for the waiting run.
+//! A *signal* is an event that starts no flow, but ends a wait.
 //!
 //! Invariants:
 //! - A token is verified before the body is read. Only the store knows the genuine ones, so anyone can cause a lookup.
@@ -42,6 +43,8 @@ impl Intake {
         let deadline = env::deadline(self.options.deadline);
         let verified = timeout_at(deadline, self.verify_callback(&token, connection)).await;
         let (recipient, bytes_max) = verified.map_err(|_| Rejection::StoreBusy)??;
+        // At the connection limit, the listener evicts old connections. This ranks the connection among the
+        // authenticated ones, so that strangers cannot easily displace it while its body arrives.
         connection.authenticate(&recipient.tenant);
         let (bytes, _) = match self.receive(body, bytes_max, Some(&recipient.tenant), connection, deadline).await {
             Err(Rejection::TooLarge) => Err(Rejection::CallbackTooLarge),
@@ -76,13 +79,16 @@ impl Intake {
         };
         let callback = self.store.runs().callback(token).await.map_err(|_| Rejection::StoreUnavailable)?;
         let Callback { tenant, pack, generation, state, is_used } = callback.ok_or(Rejection::CallbackUnknown)?;
+        // The tenant may have been deleted, or may no longer use the pack. The last argument says that the pack is not
+        // one that only forwards webhooks: those have no code, and so create no callback URLs.
         if !self.options.tenants.grants(&tenant, &pack, false) {
             return Err(Rejection::CallbackUnknown);
         }
         if is_used {
             return Err(Rejection::CallbackUsed);
         }
-        // A failed run still accepts the request, because an operator may replay it, and it then finds the signal.
+        // Only a run that has ended without a failure refuses the request. An operator may replay (restart) a failed
+        // run, which then finds the signal.
         if state == WorkState::Done {
             return Err(Rejection::CallbackGone);
         }
@@ -94,8 +100,8 @@ impl Intake {
         Ok((recipient, self.options.body_bytes_max.min(usize::try_from(bytes_max).unwrap_or(usize::MAX))))
     }
 
-    /// Returns the largest signal that the run can receive. That depends on its own generation of the pack, which need
-    /// not be the active one.
+    /// Returns the largest signal that the run can receive, or `None` if the manifest cannot be loaded. The limit is
+    /// that of the run's own *generation* (installed version) of the pack, which need not be the active one.
     async fn signal_bytes_max(&self, Recipient { tenant, pack, generation }: &Recipient) -> Option<u64> {
         if let Some(active) = self.routes.active_generation(tenant, pack).filter(|active| active.number == *generation)
         {

@@ -5,6 +5,9 @@
 //! a tenant has connected it, and otherwise *unknown*. [`Intake::distribute`] stores each account's events for its
 //! tenant. If no tenant can take them yet, it *parks* them: they are stored without a run, and *handed over* later.
 //!
+//! The *budget* bounds the requests and bytes that wait for the store, and a *permit* is a share of it. Which tenant
+//! *owns* (has connected) an account is cached on each host, and `Apps::sync` brings that cache up to date.
+//!
 //! Invariants:
 //! - Accounts succeed or fail separately. If one fails, the others are still stored and the request gets a `503`.
 //! - Unknown accounts cannot cause such a failure for the others. Their events come last, wait for nothing that
@@ -126,8 +129,11 @@ impl Intake {
         accounts: Vec<AccountEvents>,
         signed: SignedDigest,
     ) -> Result<Outcome, Rejection> {
+        // A pack can have several routes for one app. An account's events stay in order across all of them.
         let routes = self.apps.pack_routes(&request.entry).ok_or(Rejection::NoRoute)?;
         let mut progress = Progress::default();
+        // An account is movable if a request could name another one and keep its signature, as when it is named in an
+        // unsigned header.
         let claim = if self.apps.has_movable_accounts(&routes.app) {
             Some(SignatureClaim { signed, accounts: accounts_digest(&accounts) })
         } else {
@@ -153,6 +159,7 @@ impl Intake {
             if admitted.is_empty() || self.claim_signature(claim, request.deadline).await? {
                 self.store_accounts(&request, &routes, admitted, &mut progress).await?;
             } else {
+                // The signature was first used for other accounts, so these events must reach no tenant.
                 unknown.extend(disown(admitted.into_iter().map(|admitted| admitted.events)));
             }
         }
@@ -162,7 +169,8 @@ impl Intake {
         if let Some(rejection) = progress.rejection {
             return Err(rejection);
         }
-        // A route that answers with its flow's response has no event list, so the last event was the only one.
+        // If the route responds with its flow's result, the caller must go on to wait for that run. Such a route
+        // accepts no batches, so the last event was the only one.
         if matches!(request.entry.route.response, AckResponse::Flow { .. })
             && let Some((tenant, accepted)) = progress.last_stored
         {
@@ -190,6 +198,7 @@ impl Intake {
             AckResponse::Receipt => response::distributed(result),
             AckResponse::Constant(constant) => response::chosen(constant),
             AckResponse::Flow { fallback, .. } => {
+                // No run exists that could respond, so the caller gets the route's constant fallback response.
                 self.metrics.record_fallback(Fallback::Parked);
                 response::chosen(fallback)
             }
@@ -222,7 +231,8 @@ impl Intake {
         self.store_accounts(request, routes, admitted, progress).await
     }
 
-    /// Drops events that have got no permit, once it is certain that their accounts are unknown.
+    /// Drops events that have got no permit, once it is certain that their accounts are unknown. They are still
+    /// acknowledged, because a `503` would fail the request for the connected accounts too.
     async fn drop_unknown(
         &self,
         request: &AppRequest<'_>,
@@ -298,7 +308,8 @@ impl Intake {
 
     /// Hands over a page of an account's parked events. Returns `true` if none remain.
     ///
-    /// Otherwise the events of a busy account would keep being parked behind each other.
+    /// A background task hands them over too. But if only that did, a busy account might never catch up, because each
+    /// new event would be parked behind those that remain.
     async fn catch_up(&self, routes: &PackRoutes, account: &str, deadline: Instant) -> bool {
         let deadline = deadline.min(env::deadline(CATCH_UP_TIME_MAX));
         let page = timeout_at(deadline, self.apps.hand_over(routes, account)).await;
@@ -315,6 +326,8 @@ impl Intake {
         let Ok(tenant) = self.apps.recipient(app, &request.entry.pack, &admitted.events.account) else {
             return Ok(Placement::Unplaced(admitted));
         };
+        // The link ties the events to this account. If the tenant connects another one before they are stored, their
+        // runs will not act on the new account.
         let Some(link) = self.apps.link(&tenant, app, &admitted.events.account) else {
             return Ok(Placement::Unplaced(admitted));
         };
@@ -382,6 +395,8 @@ impl Intake {
         let mut accounts = Vec::with_capacity(unplaced.len());
         let mut permits = Vec::with_capacity(unplaced.len());
         for Admitted { events, permit } in unplaced {
+            // The owner decides what happens at a bound on parked events: the store drops those of an unknown account,
+            // and refuses those of a connected one, so that the provider retries.
             accounts.push((self.apps.owner(app, &events.account), events));
             permits.push(permit);
         }

@@ -1,9 +1,11 @@
-//! The axum router of the intake listener. It recognizes webhooks (`/in/…`), the links with which customers connect
-//! (`/connect/…`), and the callback URLs that runs wait for.
+//! The axum router of the intake listener. It recognizes webhooks (`/in/…`), *links* (`/connect/…`), which are
+//! single-use pages on which customers connect their account at a provider, and the *callback URLs* at which runs wait
+//! for a request.
 //!
 //! The routes of packs change at runtime, so one wildcard covers them all, and its handler consults the route table.
-//! Links and callbacks are recognized by the end of their paths, because a proxy may leave the path of `public_url` in
-//! front. No pattern can express that, so they are in the fallback.
+//! Links and callbacks are recognized by the end of their paths, because they are built from the host's configured
+//! `public_url`, and a proxy may leave the path of that URL in front. No pattern can express that, so they are in the
+//! fallback.
 
 use std::sync::Arc;
 

@@ -1,4 +1,8 @@
 //! Explains a rejection to the operator, using the route's settings and the request's header names.
+//!
+//! The texts appear in the log of recent rejections. A request was meant for one of three kinds of URL: a tenant's
+//! route, the route of an *app* (an operator's client at a provider, whose one URL all tenants share), or a *callback
+//! URL*, at which a run waits for a single request and whose path ends in a secret token.
 
 use forebay_core::model::names::{RouteName, SecretName, TenantName};
 use forebay_core::model::signal::CALLBACK_PATH;
@@ -28,6 +32,7 @@ pub(super) fn without_route(rejection: Rejection, path: &str) -> String {
 pub(super) fn for_route(rejection: Rejection, entry: &RouteEntry, header_names: &[String]) -> String {
     let tenant = entry.tenant.as_ref().map_or("", TenantName::as_str);
     let route = &entry.route;
+    // The route of an app is verified with that app's secrets, so there this is the name of the app.
     let secret = route.verification.secret().map_or("", SecretName::as_str);
     match rejection {
         Rejection::SignatureMismatch => {
@@ -66,6 +71,7 @@ pub(super) fn for_route(rejection: Rejection, entry: &RouteEntry, header_names: 
         Rejection::TenantDisabled => {
             format!("The tenant is disabled. To enable it, run `forebay tenant set {tenant} --state active`.")
         }
+        // The caller has found `entry` by a lenient match of the path, so the path was nearly right.
         Rejection::NoRoute => {
             format!("The path must be exactly {}. Check its prefix, its case and any extra slashes.", entry.path())
         }
@@ -140,6 +146,7 @@ fn general_advice(rejection: Rejection) -> &'static str {
             "Webhooks arrive faster than the database commits them. To absorb bursts, raise `intake.requests_max` \
              and `memory.buffers_mib`."
         }
+        // An event on the route of an app is parked (stored without a run) while no tenant can take it.
         Rejection::ParkingFull => {
             "The app has too many parked events. The other events of the request were stored. See \
              `forebay event parked`."

@@ -1,4 +1,7 @@
 //! Form canonicalization for Twilio signatures. See <https://www.twilio.com/docs/usage/security#validating-requests>.
+//!
+//! Twilio does not sign the raw body. It signs the URL, followed by the form's sorted names and values. If the body is
+//! not a form, it adds the body's hash to the URL's query instead, and signs only the URL.
 
 use std::collections::BTreeSet;
 

@@ -17,6 +17,7 @@ pub(super) fn candidates<'request>(scheme: &SignatureScheme, uri: &'request str)
     match form {
         Some(UriForm::HubSpot) if uri.contains('%') => vec![Cow::Owned(hubspot_decode(uri))],
         Some(UriForm::HubSpot | UriForm::AsRequested) | None => vec![Cow::Borrowed(uri)],
+        // Twilio may sign the URL with or without its port, so both spellings are tried.
         Some(UriForm::AnyPort) => {
             let mut candidates = vec![Cow::Borrowed(uri)];
             candidates.extend(toggle_port(uri).map(Cow::Owned));

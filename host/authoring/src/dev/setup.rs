@@ -48,6 +48,7 @@ pub fn generate_secrets(manifest: &Manifest, dir: &Path, env: &Env) -> io::Resul
         if let Some(name) = route.verification.secret() {
             generate_if_missing(Some(&route.verification), dir, name.as_str(), env)?;
         }
+        // In a handshake, a provider checks a webhook URL before it uses it. Some send a token, which is a secret too.
         if let Some(name) = route.handshake.as_ref().and_then(|handshake| handshake.secret()) {
             generate_if_missing(None, dir, name.as_str(), env)?;
         }

@@ -39,7 +39,8 @@ pub fn refresh_dedup_key(fixture: &mut Fixture<'_>, now: Timestamp) -> anyhow::R
 /// Changes the value that `rule` selects. A missing value stays missing: the fixture may be testing that.
 fn refresh(fixture: &mut Fixture<'_>, rule: &KeyRule, now: Timestamp) -> anyhow::Result<()> {
     match rule {
-        // These bodies are sent as they are, so sending one again is a duplicate.
+        // The key is a hash of the whole body, or a field of a form. Such bodies are not rewritten, so sending one
+        // again is a duplicate.
         KeyRule::Body | KeyRule::Field(_) => Ok(()),
         KeyRule::Header(name) => {
             if let Some(key) = fixture.headers.get_mut(name) {
@@ -53,11 +54,13 @@ fn refresh(fixture: &mut Fixture<'_>, rule: &KeyRule, now: Timestamp) -> anyhow:
             let Some(last) = pointers.last() else { return Ok(()) };
             edit_events(fixture, |event| refresh_at(event, last, now))
         }
+        // The key is a hash of all members but the listed ones, so adding a member changes it.
         KeyRule::BodyExcept(_) => edit_events(fixture, |event| {
             if let Value::Object(members) = event {
                 members.insert("_dev_sent_at".to_owned(), now.as_millis().into());
             }
         }),
+        // The host uses the first of these rules that yields a value, so all of them are refreshed.
         KeyRule::First(rules) => rules.iter().try_for_each(|rule| refresh(fixture, rule, now)),
     }
 }
@@ -83,7 +86,7 @@ fn unique_key(key: &str, now: Timestamp) -> String {
     format!("{key}-{:x}", now.as_millis())
 }
 
-/// Returns the events in a request body.
+/// Returns the events in a request body. Some providers send a batch, and the route then says where its array is.
 fn events<'b>(body: &'b mut Value, route: &Route) -> Vec<&'b mut Value> {
     let Some(list) = &route.event_list else { return vec![body] };
     match body.pointer_mut(&list.pointer) {
@@ -138,6 +141,7 @@ fn set_timestamp(scheme: &SignatureScheme, fixture: &mut Fixture<'_>, now: Times
             *field = time.into();
             fixture.body = Bytes::from(serde_json::to_vec(&body)?);
         }
+        // A field is part of the signature header, which `signature_header` writes.
         Some(TimestampLocation::Field(_)) | None => {}
     }
     Ok(time.to_string())
@@ -149,6 +153,7 @@ fn signed_payload(scheme: &SignatureScheme, fixture: &Fixture<'_>, uri: &str, ti
     for part in &scheme.signed {
         match part {
             SignedPart::Body => payload.extend_from_slice(&fixture.body),
+            // Gitea signs only the field `payload` of a form, and Twilio (`Form`) signs the fields sorted by name.
             SignedPart::Payload => payload
                 .extend_from_slice(forebay_admission::form_payload(&fixture.body).as_deref().unwrap_or(&fixture.body)),
             SignedPart::Form => payload.extend(forebay_admission::signed_form(&fixture.body)),

@@ -2,6 +2,9 @@
 //!
 //! Maps file changes, build results and user input to actions. It performs no I/O.
 //!
+//! A *fixture* is a sample webhook in a pack's directory. Each successful build is installed on a local host as a new
+//! *generation* (version) of the pack, and *activated*, so that it handles the fixtures that are sent afterwards.
+//!
 //! ```text
 //!            source saved            failure: print the error, keep the previous generation
 //!   idle ─────────────────> building ────────────────────────────────────────────────────────> idle
@@ -89,6 +92,7 @@ impl DevState {
     pub fn activated(&mut self, pack: PackIndex) -> Vec<Action> {
         self.packs[pack].active = true;
         let rebuild = self.finish_build(pack);
+        // This build is already out of date, so the fixture is sent after the next one.
         if !rebuild.is_empty() {
             return rebuild;
         }

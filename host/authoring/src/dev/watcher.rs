@@ -1,6 +1,8 @@
 //! Detects file changes in a pack directory, for `forebay dev`.
 //!
 //! Polling works on every file system, and coalesces an editor's multi-step save into one change.
+//!
+//! A saved *fixture*, which is a sample webhook, only has to be sent again. Any other change calls for a new build.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -20,7 +22,8 @@ const GENERATED_DIRS: [&str; 3] = ["target", "target-guests", "node_modules"];
 const GENERATED_FILES: [&str; 1] = ["Cargo.lock"];
 /// Pack files, expected results, and logs. The loop's own output in a file would otherwise cause endless builds.
 const GENERATED_SUFFIXES: [&str; 4] = [".fpk", EXPECTED_SUFFIX, ".log", ".out"];
-/// Files that npm, pnpm and Yarn write after installing packages, even if the lock file stays the same.
+/// Files that npm, pnpm and Yarn write after installing packages, even if the lock file stays the same. `node_modules`
+/// is not scanned, so these are watched to rebuild after an installation.
 const INSTALLATION_MARKERS: [&str; 3] =
     ["node_modules/.package-lock.json", "node_modules/.modules.yaml", "node_modules/.yarn-integrity"];
 

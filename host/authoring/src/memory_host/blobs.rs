@@ -1,4 +1,8 @@
 //! Keeps a fixture's large or stored responses in memory, in place of the object store.
+//!
+//! A real host stores a response's body as a *blob* if it is too large for the flow or the flow asks for that, and
+//! gives the flow a reference. The flow can read ranges of the blob, or insert them into a later request as
+//! *attachments*. A fixture that was *exported* from a real run has only the IDs and sizes of its blobs.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -62,6 +66,7 @@ impl MemoryBlobs {
             return Err(StepError { kind: StepErrorKind::TooLarge, message });
         }
         let mut blobs = self.0.lock();
+        // A new blob gets a counter as its ID, so that a test's output is reproducible.
         let id = recorded.map_or(BlobId::from_bytes((blobs.len() as u128 + 1).to_be_bytes()), |blob| blob.id);
         blobs.insert(id, (size, response.body));
         Ok(StepResponse { body: Bytes::new(), blob: Some(Blob { id, size }), ..response })

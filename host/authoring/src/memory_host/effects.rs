@@ -4,6 +4,10 @@
 //! A step that has a *stub*, a canned outcome from the test, has no effect and just ends as the stub says. Whatever is
 //! to happen later goes on the host's *agenda*. A *chain* is a run with the successors in which its flow has continued.
 //! A *shielded* step is one that is carried out even if its run is cancelled, so that the flow can compensate.
+//!
+//! A *signal* is an event that ends one *wait* with the same name and key, which together are its *address*. A
+//! *playback* is a run that was exported from a real host, and receives its outcomes in the recorded order. *Records*
+//! are the pack's key-value data.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -124,9 +128,11 @@ impl MemoryHost {
             return false;
         }
         let can_compensate = mode == CancelMode::Compensate && !run.journal.is_empty();
+        // The run is already compensating, which a second request must not interrupt.
         if can_compensate && run.rerun.cancellation != Cancellation::None {
             return true;
         }
+        // A guest in memory would not notice the cancellation, so it is evicted and later rebuilt from its journal.
         run.rerun.cancellation = Cancellation::Requested;
         self.evict(index);
         // A request is in flight if the end of its attempt is on the agenda. Any other is unsent or awaits a retry.
@@ -140,6 +146,9 @@ impl MemoryHost {
         let run = &self.runs[index];
         let mut failing = Vec::new();
         for step in &run.journal {
+            // The flow must learn what has taken effect, so that it knows what to undo. A request in flight and a
+            // child, which is cancelled separately, therefore end with their real outcomes. If the run does not
+            // compensate, `end` withdraws its waits below.
             let is_spared = step.is_shielded && mode == CancelMode::Compensate;
             let fails = match step.operation.kind() {
                 StepKind::Request => !in_flight.contains(&step.number),
@@ -169,7 +178,8 @@ impl MemoryHost {
         messages: &[NewMessage],
     ) {
         self.runs[run].apply(&update);
-        // A truncated journal uses its step numbers again. The new steps must not get the outcomes of the old ones.
+        // When a flow asks for a request to be sent again, later steps may be deleted from the journal, and their
+        // numbers are used again. The new steps must not get the outcomes of the old ones.
         if let Some(first) = update.truncate {
             self.agenda.retain(|key, _| key.position != UNPLACED || key.step.0 != run || key.step.1 < first);
         }
@@ -183,6 +193,8 @@ impl MemoryHost {
                 (Some(stub), _) if kind == StepKind::Request => self.schedule(key, stub.clone(), due_at),
                 (Some(stub), _) => self.schedule(key, stub.clone(), None),
                 (None, Some(_)) if kind == StepKind::Request => self.submit_request(key, messages[&step.message]),
+                // The message of a sleep, a wait or a call to a child is a timer that ends the step. If the flow has
+                // named no time, it is due when the flow reaches its maximum age.
                 (None, Some(at)) => {
                     let outcome = timer_outcome(kind);
                     let scheduled = match step.operation.due() {
@@ -199,7 +211,8 @@ impl MemoryHost {
             self.signals.callbacks.extend(callback_of(step));
         }
         self.set_run_timer(run, update.wake_after);
-        // Withdrawn waits return their signals first, so the waits of this commit get those before newer ones (SIG-1).
+        // A flow withdraws a wait whose result it no longer wants, as after losing a race. Such waits return their
+        // signals first, so the waits of this commit get those before newer ones (SIG-1).
         let withdrawn = update.effects.iter().filter_map(|effect| match effect {
             Effect::Withdraw(number) => Some(*number),
             _ => None,
@@ -218,6 +231,7 @@ impl MemoryHost {
                 }
                 Effect::Abort(number) => {
                     self.stubs.abort((run, number));
+                    // The argument is the number of attempts whose outcome is unknown.
                     self.end_step((run, number), Err(StepError::aborted(1)));
                 }
                 Effect::Wait { number, address, .. } => {
@@ -233,9 +247,10 @@ impl MemoryHost {
         }
     }
 
-    /// Makes a run wake after `delay`, or not at all.
+    /// Makes a run wake after `delay`, which is the timeout with which its flow awaits its steps, or not at all.
     fn set_run_timer(&mut self, index: RunIndex, delay: Option<Duration>) {
-        // The timer is paused while a request is postponed. In a playback, it fires only as it was recorded.
+        // The timeout measures the API and not the host, so it is paused while a request waits to be sent. In a
+        // playback, it fires only as it was recorded.
         let run = &mut self.runs[index];
         let has_timer = run.postponed.is_empty() && run.rerun.input.began_at.is_none();
         run.wake_at = if has_timer { delay.map(|delay| self.now + delay) } else { None };
@@ -264,6 +279,8 @@ impl MemoryHost {
         let keeps_signals = matches!(ending, Ending::Dead(_));
         let mut withdrawn = Vec::new();
         for step in &run.journal {
+            // The steps with a timer are sleeps, waits and calls to children. A step has a `reception` once its flow
+            // has received the outcome.
             let is_open = step.finished.is_none() && step.operation.kind().has_timer();
             let has_unread_signal =
                 self.signals.consumed.contains_key(&(index, step.number)) && step.reception.is_none();
@@ -321,6 +338,7 @@ impl MemoryHost {
                 continue;
             }
             signal.is_consumed = true;
+            // When the guest is rebuilt from its journal, it must receive its signals in this order of arrival.
             self.runs[run].arrivals.insert(number, (signal.arrived_at, index as i64));
             let bytes_max = self.flow.manifest().limits.response_bytes;
             let outcome = if signal.content.body.len() as u64 <= bytes_max {
@@ -337,6 +355,9 @@ impl MemoryHost {
 
     /// Creates the child that `step` asks for, or fails the step if that would exceed the family's `limits`.
     fn start_child(&mut self, step: StepKey, id: WorkItemId, child: ChildRun, limits: FamilyLimits) {
+        // A family is a run with all its descendants. The lineage limits its depth and size. It also refuses a child
+        // with the source key of an ancestor that waits for it, because the child would queue behind that ancestor
+        // forever.
         let parent = &self.runs[step.0];
         let source_key = parent.lanes.iter().find_map(|lane| match lane {
             OrderingLane::Source(key) => Some(key.as_str()),
@@ -422,6 +443,8 @@ impl MemoryHost {
                 BTreeSet::from_iter(keys).into_iter().filter_map(|key| self.records.get_key_value(key)).collect()
             }
             RecordCall::List(range) => self.page_of_records(range),
+            // Each write notes the current round. A flow that copies a provider's data begins a new one, and afterwards
+            // deletes the records that it has not written since.
             RecordCall::BeginRound => {
                 self.last_round += 1;
                 return Ok(round_response(self.last_round));

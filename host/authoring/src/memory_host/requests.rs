@@ -37,6 +37,7 @@ pub(super) struct DatabaseCall {
 impl MemoryHost {
     /// Sends a new request, or postpones it until it is due.
     pub(super) fn submit_request(&mut self, step: StepKey, message: &NewMessage) {
+        // The flow has seen a rate limit and retries after a delay, so all requests to the destination wait that long.
         if message.step.as_ref().is_some_and(|call| call.tag.throttles_lane) {
             self.back_off(&message.destination, message.due_at);
         }
@@ -54,11 +55,13 @@ impl MemoryHost {
             self.agenda.insert(AgendaKey::unplaced(due_at, step), Scheduled::Send(request));
             return;
         }
+        // This fails if the request has expired while it waited.
         if let Err(error) = request.attempts.admit(self.now) {
             return self.end_step(step, Err(error));
         }
         let operation = &run.journal[number as usize].operation;
         let stub = self.stubs.attempt(step, operation, request.attempts.timeout(), self.flow.manifest());
+        // A stub for a failure takes precedence over a real database, so that a test can still simulate errors.
         let is_stubbed_failure = match &stub {
             None => false,
             Some(StubbedAttempt::Reply(_, SimulatedReply::Response(status, ..))) => !status.is_success(),
@@ -70,6 +73,7 @@ impl MemoryHost {
                 self.database_calls.push_back(DatabaseCall { database, step, request, stub });
             }
             (_, Some(attempt)) => self.await_reply(step, request, attempt),
+            // The request stays outstanding. That is no error yet, because the flow may still abort it.
             (_, None) => {
                 run.postponed.insert(number);
                 run.unstubbed.insert(number);
@@ -112,7 +116,8 @@ impl MemoryHost {
         let run = &mut self.runs[index];
         let sent_at = Some(self.now);
         run.journal[number as usize].sent_at = sent_at;
-        // The run's timer was paused while this request was postponed. Executing the run sets it again.
+        // The timeout with which the flow awaits its steps was paused while this request waited to be sent. Executing
+        // the run sets it again.
         if run.postponed.remove(&number) {
             self.woken.insert(index);
         }
@@ -121,7 +126,8 @@ impl MemoryHost {
             StubbedAttempt::Error(after, error) => {
                 (after, Scheduled::End { outcome: Err(error), sent_at, reception: None })
             }
-            // An exported run has recorded no end of this request.
+            // Only a run that was exported from a real host has `began_at`. The request never ended there, so it must
+            // not time out here.
             StubbedAttempt::Pending if run.rerun.input.began_at.is_some() => return,
             StubbedAttempt::Pending => {
                 (request.attempts.timeout(), Scheduled::Reply(request, SimulatedReply::TimedOut))
@@ -141,7 +147,8 @@ impl MemoryHost {
         if let Some(outcome) = outcome {
             self.carry_out(step, Scheduled::End { outcome, sent_at: entry.sent_at, reception: None }, self.now);
         } else if run.has_ended() || run.rerun.cancellation != Cancellation::None && !entry.is_shielded {
-            // A cancellation lets the attempt in flight finish, but allows no retry (CAN-1).
+            // A cancellation lets the attempt in flight finish, but allows no retry (CAN-1). The exception is a
+            // *shielded* step, with which the flow undoes its earlier work.
             self.end_step(step, Err(StepError::run_cancelled()));
         } else {
             self.send(step, request);

@@ -3,6 +3,10 @@
 //! The guest executes until it ends or waits for a step. While it waits, it is either *parked* in memory or *evicted*.
 //! An evicted guest is rebuilt by a *journal replay*, which executes the flow from the start and answers its steps from
 //! the journal. Each run that ends gets one more journal replay, to check that its flow is deterministic.
+//!
+//! A *stub* is a canned outcome from the test. A *playback* is a run that was exported from a real host, and is
+//! recognized by its recorded `began_at`. A flow can continue in a new execution with an empty journal, its
+//! *successor*, and such executions form a *chain*.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -30,9 +34,10 @@ pub(crate) struct HostedRun {
     pub(crate) rerun: Rerun,
     /// Whether its batch reads call the pack's readers, because the test has not supplied their results.
     pub(super) calls_readers: bool,
+    /// The queues in which it must be first before it can begin.
     pub(super) lanes: Vec<OrderingLane>,
     pub(crate) has_begun: bool,
-    /// Whether its timer was cancelled or replaced before it began.
+    /// Whether it is the run of a named timer that was cancelled or replaced before the run began.
     pub(super) is_obsolete: bool,
     pub(crate) journal: Vec<Step>,
     pub(crate) family: Family,
@@ -41,18 +46,19 @@ pub(crate) struct HostedRun {
     sent: Vec<u32>,
     /// The steps that such retries have replaced in the journal.
     retried: BTreeMap<u32, VecDeque<Step>>,
-    /// Time at which its timer may have run out.
+    /// Time at which its timer, the timeout with which its flow awaits its steps, may have run out.
     pub(super) wake_at: Option<Timestamp>,
-    /// Time at which a recorded timer has fired, until the guest has received that.
+    /// In a playback, the time at which that timer has fired, until the guest has received that.
     pub(super) fired_at: Option<Timestamp>,
-    /// What it has logged, by segment. A segment that is repeated replaces its lines, as in the store.
+    /// What it has logged, by segment, which is the code between two awaits. A segment that a journal replay repeats
+    /// replaces its lines, as in the store.
     pub(crate) log: BTreeMap<u32, LogSegment>,
     pub(crate) tags: Tags,
-    /// What its flow has set last, or else its predecessor.
+    /// The progress that its flow has reported last, or else that of its predecessor.
     pub(crate) progress: Option<Progress>,
     /// For each wait that has received a signal, that signal's time of arrival and sequence number.
     pub(super) arrivals: Arrivals,
-    /// Its outstanding requests that are not in flight.
+    /// Its outstanding requests that are not in flight. Its timer stands still while there are any.
     pub(super) postponed: BTreeSet<u32>,
     /// The postponed requests for which the test has no response.
     pub(super) unstubbed: BTreeSet<u32>,
@@ -95,12 +101,14 @@ impl JournalSource for Journal<'_> {
 pub(crate) struct Family {
     /// The ID of the first run of its chain.
     pub(crate) chain: WorkItemId,
+    /// What it knows of its ancestors, by which a child that is too deep or would deadlock is refused.
     pub(super) lineage: Lineage,
     /// The run whose `size` counts this one: the nearest ancestor that is not a child, or the run itself.
     pub(super) root: RunIndex,
     /// The number of descendants, if this is the root.
     pub(super) size: u32,
-    /// The first run of the whole family.
+    /// The first run of the whole family. Unlike `root`, a successor inherits it, so the limit on unfinished
+    /// descendants applies across a chain.
     pub(super) first: RunIndex,
     /// Whether it is a child, or the successor of one.
     pub(super) is_descendant: bool,
@@ -164,7 +172,7 @@ impl HostedRun {
 
     /// Records the end of a step. Returns `false` if it has already ended.
     pub(super) fn finish(&mut self, number: u32, finished: Finished, reception: Option<Reception>) -> bool {
-        // A retry may have undone the step.
+        // When a flow retries a request, later steps may be deleted from the journal, so this one may no longer exist.
         let Some(step) = self.journal.get_mut(number as usize).filter(|step| step.finished.is_none()) else {
             return false;
         };
@@ -212,7 +220,8 @@ impl HostedRun {
     }
 
     pub(super) fn into_report(mut self) -> RunReport {
-        // A stored run that was cancelled by force has stopped in the middle of its steps.
+        // An exported run that was cancelled by force never ends here, because its recording stops in the middle of its
+        // steps. It counts as cancelled all the same.
         let is_cancelled = self.rerun.cancellation == Cancellation::Completed || self.rerun.input.was_cancelled;
         let waiting = (!self.has_ended()).then(|| self.describe_wait());
         let mut steps = Vec::with_capacity(self.sent.len());
@@ -258,6 +267,7 @@ impl MemoryHost {
         let run = &mut self.runs[index];
         run.has_begun = true;
         run.rerun.input.state = state;
+        // A playback begins at the time at which the real run did.
         self.now = self.now.max(run.rerun.input.began_at.unwrap_or(self.now));
         if run.is_obsolete {
             let reason = "the timer was cancelled or replaced".to_owned();

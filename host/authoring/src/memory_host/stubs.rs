@@ -77,20 +77,25 @@ struct Stub {
     outcome: Option<Result<ReadResponse, StepError>>,
     after: Duration,
     at: Option<Timestamp>,
+    /// In an exported run, when the last attempt began.
     sent_at: Option<Timestamp>,
+    /// In an exported run, when and in which order the flow received this outcome.
     reception: Option<Reception>,
     redirected_to: Option<String>,
+    /// In an exported run, the ID and size under which the body was kept in the object store.
     blob: Option<Blob>,
 }
 
 impl Stub {
     fn parse(name: &str, response: &Response) -> anyhow::Result<Self> {
         let outcome = match (response.status, &response.error, response.pending.unwrap_or(false)) {
+            // Only the stubs of steps that are not HTTP requests, such as `flow:NAME`, may leave out the status.
             (None, None, false) if !name.contains(':') || url::is_absolute(name) => {
                 bail!("a response needs a `status`")
             }
             (_, None, false) => Some(Ok(read_response(response)?)),
             (None, Some(kind), false) => {
+                // Only the flow itself can withdraw a step, so a stub cannot.
                 let kind = kind.parse().ok().filter(|kind| *kind != StepErrorKind::Withdrawn).context(
                     "`error` must be uncertain, failed, expired, cancelled, run_cancelled, too_large, timed_out or refused",
                 )?;
@@ -200,6 +205,8 @@ impl Stubs {
     /// Returns the key of a step's responses: the longest start of its URL that has any left, or else its stub name.
     fn name_of(&self, operation: &Operation, manifest: &Manifest) -> String {
         if let Some(url) = url_of(operation, manifest) {
+            // A prefix sorts before its extensions, so the first match in reverse order is the longest. It must end at
+            // a boundary in the URL, so that `/users/1` does not match `/users/12`.
             for (prefix, stubs) in self.responses.lock().iter().rev() {
                 if let Some(rest) = url.strip_prefix(prefix)
                     && (rest.is_empty() || prefix.ends_with('/') || rest.starts_with(['/', '?', '&']))
@@ -223,7 +230,7 @@ impl Stubs {
         let queue = responses.get(&name);
         let next = queue.and_then(VecDeque::front);
         // Only the stubs of an exported run have `at`, and they exist even for requests that were never sent. Any other
-        // request is replaced only if its attachments are invalid.
+        // request is replaced only if its attachments, the ranges of stored responses that it includes, are invalid.
         if let Some(request) = operation.request()
             && next.is_none_or(|stub| stub.at.is_none())
         {

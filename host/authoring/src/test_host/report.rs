@@ -56,6 +56,7 @@ fn run(run: &HostedRun) -> Value {
             ignored["ignored"] = true.into();
             (Some(ignored), None)
         }
+        // The flow has ended with the error of a cancellation. Unless the run itself was cancelled, that is a failure.
         Some(Ok(RunOutcome::Cancelled { reason })) => (None, Some((FailureClass::Rejected.as_str(), reason.as_str()))),
         Some(Err(failure)) => (None, Some((failure.class.as_str(), failure.message.as_str()))),
         Some(Ok(RunOutcome::Unanswered | RunOutcome::RetryStep { .. })) | None => (None, None),
@@ -71,6 +72,8 @@ fn run(run: &HostedRun) -> Value {
     };
     let input = &run.rerun.input;
     json!({
+        // A flow can continue in a new execution, its successor. All executions of such a chain are one run to the
+        // user, and have the ID of the first.
         "id": run.family.chain,
         "route": input.event.route,
         "source_key": input.event.source_key,
@@ -93,11 +96,13 @@ fn step(step: &Step) -> Value {
     let mut described = json!({ "kind": operation.kind(), "name": operation.target(), "key": operation.key() });
     match operation {
         Operation::Child(_) | Operation::Signal { .. } => described["body"] = BASE64.encode(operation.body()).into(),
+        // This is the flow's response to the sender of its webhook. It is shown only if the step has succeeded.
         Operation::Respond(response) if step.response().is_some() => {
             described["status"] = response.status.into();
             described["headers"] = headers(&response.headers);
             described["body"] = BASE64.encode(&response.body).into();
         }
+        // The step has created a URL at which the flow can be called back, and its outcome is that URL.
         Operation::Callback => {
             described["key"] = step.response().map(|response| String::from_utf8_lossy(&response.body)).into();
         }

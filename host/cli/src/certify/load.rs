@@ -13,6 +13,9 @@
 //!   other batch of messages has a delay, so that its lane has to be discovered.
 //!
 //! The last two kinds also have one request each that hangs, so that they count as holders at every moment.
+//!
+//! On a destination with `ordering = "exact"`, the messages with one *ordering key* are sent one after another, so each
+//! key is a lane of its own. A *step* is a request that a flow makes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -140,6 +143,7 @@ impl Load {
     /// Applies the load for `seconds`, and then waits for what is still to arrive, for as long as the bounds allow.
     pub(super) async fn run(&self, clients: &Clients, seconds: u32) -> Result<Arrivals, CliError> {
         let admin = &clients.admin;
+        // One run goes first, so that compiling the pack does not count as a wait.
         self.start_run(&clients.intake, &steady_tenant(0), env::instant()).await?;
         self.await_stage("the first flow", State::is_complete).await?;
         self.hoard_permits(admin).await?;
@@ -165,11 +169,13 @@ impl Load {
 
     /// Makes requests that hang take all permits, and gives one more to each tenant that may otherwise hold none.
     async fn hoard_permits(&self, admin: &Client) -> Result<(), CliError> {
-        // By the share rule, the first tenant gets three quarters and the second one quarter. If they began together, they
-        // would leave a seventh free.
+        // A tenant may hold three times as many permits as then remain free. The first thus gets three quarters, and
+        // the second the remaining quarter, because each tenant is also guaranteed some. If they began together, each
+        // would stop at three sevenths, and leave one seventh free.
         let shares = [self.in_flight_max() * 3 / 4, self.in_flight_max() / 4];
         let mut hanging = 0;
         for (tenant, share) in HOARDERS.into_iter().zip(shares) {
+            // Keys beyond the hoarder's permits only wait, and bring the number of lanes up to the envelope's.
             let keys = Vec::from_iter(0..share.max(self.envelope.load.lanes.div_ceil(2)));
             self.send(admin, tenant, HANGING, &keys, Duration::ZERO).await?;
             hanging += share;

@@ -3,6 +3,9 @@
 //! One local server plays all destinations. *Steady* messages and the steps of flows arrive at a fixed rate, and the
 //! load generator announces when each is due. *Backlogged* ordering keys always have another message waiting, so the
 //! time between two of their requests is the scheduler's delay. *Hanging* requests only tie up the host's capacity.
+//!
+//! The messages with one *ordering key* are sent one after another. The *saturated* destination allows one message in
+//! flight and always has a backlog, which must not delay the others. Its waits are not measured.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -128,6 +131,7 @@ impl State {
         let Some(due_at) = self.step_due_at.remove(&order) else { return };
         let now = env::instant();
         self.arrivals.step_wait_max = self.arrivals.step_wait_max.max(now - due_at);
+        // The receipt is the flow's last step. After any other, the next one is due at once.
         if path != apis::RECEIPTS {
             self.step_due_at.insert(order, now);
         }

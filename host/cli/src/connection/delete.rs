@@ -40,6 +40,7 @@ pub(super) async fn run(target: Target, force: bool, no_wait: bool) -> Result<()
     }
     response.print(&target.host, |_: Connection| format!("deleted {name}\n"))?;
     let last: Connection = response.json()?;
+    // No flows have run if `--force` has skipped them, or if the connection was removed without `disconnecting`.
     if force || last.status != ConnectionStatus::Disconnecting {
         return Ok(());
     }
@@ -65,6 +66,7 @@ async fn describe_failures(
     mut runs: BTreeSet<WorkItemId>,
 ) -> Result<Vec<String>, CliError> {
     // Polling misses a flow that starts and ends between two polls, so also search for the connection's events.
+    // The events of all flows of a connection have the same key, which depends only on the app.
     let key = ConnectionFlows { app: last.app.clone(), on_connect: None, on_disconnect: None }.source_key();
     let query = Query::new("/api/v1/events").param("tenant", Some(&last.tenant)).param("key", Some(key));
     let events: List<EventSummary> = client.get(query.param("since", Some(last.changed_at)).as_str()).await?.json()?;

@@ -1,4 +1,7 @@
 //! `forebay credential authorize`: prints a link at which a user gives consent, and waits for the result.
+//!
+//! With that consent, the provider issues the OAuth2 tokens, which are called a *grant*. `forebay connection link` uses
+//! the same code, and its link may instead lead to a form for a key, which has no redirect URI.
 
 use std::time::Duration;
 

@@ -133,6 +133,7 @@ impl Keys<'_> {
         for &(path, text) in pairs {
             let (name, entry) = path.split_once('.').map_or((path, None), |(name, entry)| (name, Some(entry)));
             let schema = self.schemas.get(name).ok_or_else(|| self.unknown(name))?;
+            // A mistyped argument may contain a secret, so errors quote only a form of it that is safe to show.
             let path = quotable(path);
             let text = match text.strip_prefix('@') {
                 Some(file) if is_secret(self.kind, name) || is_json(schema) && entry.is_none() => read(&path, file)?,
@@ -182,12 +183,14 @@ fn is_json(schema: &Value) -> bool {
 fn convert(name: &str, schema: &Value, text: String) -> Result<Value, CliError> {
     let expected = |what: &str| CliError::Usage(format!("`{name}` must be {what}"));
     if text.is_empty() && !MAY_BE_EMPTY.contains(&name) {
+        // In a merge patch, null removes the key, which restores its default.
         Ok(Value::Null)
     } else if has_type(&schema["items"], "object") {
         serde_json::from_str(&text)
             .map(Value::Array)
             .map_err(|_| expected(r#"a JSON array, such as [{"name":"token"}]"#))
     } else if has_type(schema, "array") {
+        // A list of secrets comes from a file, with one on each line.
         let separator = if SECRETS.contains(&name) { '\n' } else { ',' };
         Ok(text.split(separator).map(str::trim).filter(|item| !item.is_empty()).collect())
     } else if has_type(schema, "object") {

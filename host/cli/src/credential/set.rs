@@ -3,6 +3,9 @@
 //! Secrets are never taken as arguments, where the shell's history would keep them. Most types have one *main secret*,
 //! such as a token, which is read from standard input. Any secret can also be given as `KEY=@FILE`. A *preset* supplies
 //! the default keys for a known provider.
+//!
+//! An *app* defines how customers connect to a provider, and a *connection* has the tokens or the key of one customer.
+//! The API stores both as credentials, and an app as one that is shared by all tenants.
 
 use std::fs::File;
 use std::io;
@@ -90,6 +93,7 @@ pub(super) async fn run(Arguments { target, keys }: Arguments) -> Result<(), Cli
         refuse_app(current, "set")?;
     }
     let edit = keys.read(&Types::load().only(&TYPES), current.as_ref())?;
+    // A shared OAuth2 client at which users give consent is an app.
     if target.shared && edit.sets("authorize_url") {
         return Err(use_app());
     }
@@ -231,6 +235,8 @@ fn read_document(
         && !has(main)
     {
         let secret = read_input(main)?;
+        // An OAuth2 client may have no secret, and a password may be empty. The host decides whether a connection can
+        // do without a refresh token. A patch that changes `client_id` may leave out the secret.
         let is_optional = match change {
             Change::Replace(_) => matches!(main, "client_secret" | "password" | "refresh_token"),
             Change::Patch => main == "client_secret" && !pairs.is_empty(),

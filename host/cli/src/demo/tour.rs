@@ -185,12 +185,16 @@ fn send_orders<'s, Orders: IntoIterator<Item = u64> + 's>(
     Ok(stream::iter(orders).map(send).buffer_unordered(CONNECTIONS))
 }
 
+/// Returns `true` if the run waits for a *signal*, an event that resumes a run instead of starting one. The demo's flow
+/// charges and ships an order, and then waits like this for the carrier's webhook.
 fn awaits_signal(run: &Execution) -> bool {
     run.waiting_for.iter().any(|wait| wait.kind == StepKind::Wait)
 }
 
 /// Checks that each order was charged and shipped under one idempotency key each. Returns the number of repeats.
 fn count_repeats(calls: &[Call], orders: Range<u64>) -> anyhow::Result<usize> {
+    // A request that the kill has cut off is sent again with the same key, so the set merges the two. A repeat under
+    // another key would be an extra entry, and would mean a second charge or shipment.
     let mut steps = BTreeSet::new();
     for call in calls {
         let key = call.idempotency_key.as_deref().context("a request has no idempotency key")?;

@@ -1,4 +1,7 @@
 //! The shop and the carrier that send the demo's webhooks.
+//!
+//! `forebay demo` runs a sample pack on a local host. This module plays the two providers, and signs their webhooks
+//! with the secrets that the pack's routes verify.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -21,7 +24,7 @@ use forebay_authoring::fixture::Fixture;
 /// The wait before a webhook is sent again to a busy host.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// The host's answer to a webhook that it has stored.
+/// The host's answer to a webhook that it has stored. Each of the demo's webhooks has exactly one event.
 #[derive(Debug, Deserialize)]
 pub(super) struct Receipt {
     pub(super) duplicate: bool,

@@ -60,6 +60,7 @@ pub(super) struct Builder {
     pub(super) output: PathBuf,
     target_directory: Option<PathBuf>,
     client: Arc<Client>,
+    /// Keeps the JavaScript build script running between builds, and remembers which source files they have read.
     bundler: Mutex<Bundler>,
     /// The name under which the pack was last activated.
     name: Mutex<Option<PackName>>,
@@ -95,7 +96,10 @@ async fn deactivate(client: &Client, pack: &PackName) -> Result<(), CliError> {
     client.post_json(&format!("/api/v1/packs/{pack}/activate"), &request).await.map(drop)
 }
 
-/// Installs and activates a pack file. The author is the admin of a dev host, so saving a statement approves it.
+/// Installs and activates a pack file.
+///
+/// A pack with new SQL statements can be activated only once an admin has approved their digest. The author is the
+/// admin of a dev host, so saving a statement approves it.
 async fn install(client: &Client, file: Vec<u8>) -> Result<api::InstallResponse, CliError> {
     let _guard = UPLOAD.lock().await;
     let installed: api::InstallResponse = client.post_file("/api/v1/packs", file).await?.json()?;
@@ -152,6 +156,7 @@ impl Builder {
     pub(super) async fn report_types(self: Arc<Self>) {
         let build = self.builds.load(Ordering::Relaxed);
         let is_outdated = || self.builds.load(Ordering::Relaxed) != build;
+        // The lock makes checks run one at a time. A newer build may start during that wait, or during the check.
         let mut has_errors = self.has_type_errors.lock().await;
         if is_outdated() {
             return;

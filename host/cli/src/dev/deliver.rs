@@ -96,8 +96,11 @@ impl FixtureSender {
     /// Signs and sends a webhook, and describes the answer.
     async fn send_webhook(&self, mut fixture: Fixture<'_>) -> anyhow::Result<String> {
         let now = self.env.now();
+        // The host would otherwise take every further send of the fixture for a duplicate, and start no run.
         sign::refresh_dedup_key(&mut fixture, now)?;
         let separator = if fixture.query.is_empty() { "" } else { "?" };
+        // An *app* is a provider to which tenants connect their accounts. All tenants share its route, so the URL names
+        // none.
         let tenant = if fixture.route.app.is_some() { String::new() } else { format!("{}/", self.tenant) };
         let path = format!("/in/{tenant}{}{separator}{}", fixture.route.path, fixture.query);
         if let Some(secret) = fixture.route.verification.secret() {
@@ -110,6 +113,8 @@ impl FixtureSender {
             http_client(&url.parse()?, None)?.post(url).headers(fixture.headers).body(fixture.body).send().await?;
         let status = response.status();
         let body = response.bytes().await?;
+        // A route answers with the host's own receipt, a constant, or a response of its flow. An app's event is
+        // *parked*, or stored without a run, if no tenant can take it, as when none has connected its account.
         Ok(match fixture.route.response {
             AckResponse::Receipt if has_parked(&body) => format!("{status}\n  parked: see `forebay event parked`"),
             AckResponse::Receipt if status.is_success() => status.to_string(),
@@ -122,6 +127,7 @@ impl FixtureSender {
 
     /// Returns the secret that the host verifies the route's requests with.
     fn secret(&self, route: &Route, name: &str) -> anyhow::Result<String> {
+        // An app's secret is stored with the app. Any other is a file, and the tenant's own takes precedence.
         if let Some(app) = &route.app {
             return Ok(String::from_utf8(self.credentials.webhook_secrets(&app.name)?[0].expose().to_vec())?);
         }
@@ -137,6 +143,8 @@ impl FixtureSender {
 /// app and a connection, which a fresh host lacks.
 fn needs_simulation(file: &FixtureFile, manifest: &Manifest) -> anyhow::Result<bool> {
     let entry = &file.scenario.scenario[0];
+    // The short form is a single entry, and the other is a scenario of several. `readings` and `responses` are canned
+    // answers to the flow's reads and requests.
     Ok(!file.is_short_form
         || manifest.state.is_some()
         || fixture::webhook(entry, manifest)?.is_some_and(|webhook| webhook.route.app.is_some())
@@ -146,7 +154,7 @@ fn needs_simulation(file: &FixtureFile, manifest: &Manifest) -> anyhow::Result<b
         || !matches!(EntryKind::of(entry)?, EntryKind::Webhook | EntryKind::Flow(_) | EntryKind::Signal(_)))
 }
 
-/// Returns `true` if only the host can start `flow`.
+/// Returns `true` if `flow` runs when a tenant connects or disconnects an account, so that only the host can start it.
 fn is_connection_flow(manifest: &Manifest, flow: &str) -> bool {
     manifest.connections.iter().flat_map(ConnectionFlows::names).any(|name| name.as_str() == flow)
 }

@@ -2,6 +2,9 @@
 //!
 //! Every save resends a fixture, so a real API is called only if the command line asks for it. By default, all requests
 //! go to a local receiver. The destinations are stored through the API, so that `forebay destination set` can change them.
+//!
+//! A *destination* is an API or a database that a pack calls. An *app* is a provider to which tenants connect their
+//! accounts, and each such *connection* supplies a credential. A *preset* has the default settings for a known API.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -48,7 +51,7 @@ pub(super) struct DevDestinations {
     apps: BTreeSet<String>,
 }
 
-/// Returns the destinations that a pack sends to or reads from.
+/// Returns the destinations that a pack sends to, or from which its readers fetch data before a flow starts.
 fn names(manifest: &Manifest) -> impl Iterator<Item = String> {
     let read = manifest.readers.iter().map(|reader| &reader.destination);
     manifest.destination_names().chain(read).map(ToString::to_string)
@@ -73,6 +76,7 @@ fn apps(manifest: &Manifest) -> impl Iterator<Item = String> {
 
 /// Returns the host's configuration.
 pub(super) fn config() -> Value {
+    // A host refuses to call private addresses unless they are allowed, and the local receiver is on loopback.
     let loopback = ["127.0.0.0/8", "::1/128"];
     json!({ "tenants": [TENANT], "publish": { "allow_networks": loopback, "tenant_networks": loopback } })
 }
@@ -85,6 +89,7 @@ impl DevDestinations {
             declared.extend(destination.url.as_ref().map(|url| (destination.name.to_string(), Some(url.to_string()))));
         }
         let apps = BTreeSet::from_iter(manifests.iter().flat_map(|manifest| apps(manifest)));
+        // A destination that is named after an app and has no URL gets the one in that app's preset.
         for (name, url) in declared.iter_mut().filter(|(name, url)| url.is_none() && apps.contains(*name)) {
             *url =
                 ApiPreset::find(name).ok().and_then(|preset| preset.destination.get("url")?.as_str()).map(Into::into);
@@ -130,6 +135,8 @@ impl DevDestinations {
         client: &Client,
         receiver: SocketAddr,
     ) -> Result<(), CliError> {
+        // A destination that has just got its first SQL statements is stored again, with the path at which the receiver
+        // reports the missing database.
         for name in databases(manifest) {
             if self.databases.insert(name.clone()) && !self.urls.contains_key(&name) {
                 self.store_destination(&name, client, receiver).await?;
@@ -178,6 +185,7 @@ impl DevDestinations {
             let credential = CredentialSpec::Bearer { token: token.clone() };
             client.put(&format!("/api/v1/credentials/{name}?tenant={TENANT}"), &credential).await?;
         }
+        // A database's login must be a shared credential, because no tenant can own a SQL destination.
         for (name, (username, password)) in &self.logins {
             let credential = json!({ "type": "basic", "username": username, "password": password });
             client.put(&format!("/api/v1/credentials/{name}?shared=true"), &credential).await?;
@@ -189,6 +197,8 @@ impl DevDestinations {
     }
 
     async fn store_destination(&self, name: &str, client: &Client, receiver: SocketAddr) -> Result<(), CliError> {
+        // Without `reorder`, the host would refuse a change that affects the order of an earlier session's pending
+        // messages.
         let path = format!("/api/v1/destinations/{name}?reorder=true");
         let updated: DestinationUpdated = client.put(&path, &self.document(name, receiver)).await?.json()?;
         if self.logins.contains_key(name) {

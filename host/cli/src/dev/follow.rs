@@ -65,6 +65,7 @@ struct FollowedRun {
     pack: PackName,
     generation: GenerationNumber,
     source_key: Option<String>,
+    /// Whether it is queued behind an earlier run of its source, the object that its event is about.
     is_blocked: bool,
     /// The name and key of each signal that it waits for.
     signals: BTreeSet<(String, Option<String>)>,
@@ -72,6 +73,9 @@ struct FollowedRun {
 
 impl FollowedRun {
     fn new(run: &api::Execution, source_key: Option<String>) -> Self {
+        // A *signal* ends one wait with the same name and key, so an old run could take one that is meant for a new
+        // run. The signal of a callback URL cannot be taken, because that URL belongs to one run. For a wait, `target`
+        // is the signal's name and `path` is its key.
         let waits = run.steps.iter().filter(|step| {
             step.kind == StepKind::Wait && step.state == StepState::Pending && step.target != CALLBACK_SIGNAL
         });
@@ -172,6 +176,8 @@ impl Follower {
         let event: api::EventDetail = self.client.get(&format!("/api/v1/events/{id}")).await?.json()?;
         let Some(run) = event.runs.first() else { return Ok(false) };
         followed.run = event.signal.is_none().then(|| FollowedRun::new(run, event.source_key.clone()));
+        // An event that is a signal starts no flow, and its run is only a placeholder. It is followed for as long as it
+        // is kept for a run that may yet wait for it.
         if let Some(api::Signal { name, state, .. }) = &event.signal {
             let key = if name.as_str() == CALLBACK_SIGNAL { None } else { event.source_key.as_ref() };
             let key = key.map(|key| format!(" {key}")).unwrap_or_default();
@@ -196,6 +202,7 @@ impl Follower {
             // Unblock the source for the next try. This is refused if the run blocks nothing.
             let _ = self.client.post(&format!("/api/v1/runs/{}/skip", run.id)).await;
         }
+        // The messages that carry steps have already been printed as steps.
         for message in event.messages.iter().filter(|message| message.step.is_none()) {
             let message = self.client.get(&format!("/api/v1/messages/{}", message.id)).await?.json()?;
             print_line(&format_message(&message));
@@ -216,6 +223,7 @@ impl Follower {
                 ))
             }
             (StepKind::Callback, StepState::Completed) => {
+                // The URL is the step's recorded response, which only the journal has.
                 let path = format!("/api/v1/executions/{}?journal=true&from_step={}", run.id, step.number);
                 let detail: api::ExecutionDetail = self.client.get(&path).await?.json()?;
                 let url = detail.journal.and_then(|journal| journal.steps.into_iter().next()?.response);
@@ -255,6 +263,7 @@ fn format_status(run: &api::Execution) -> Option<String> {
     let failure = run.failure.as_ref().map(ToString::to_string).unwrap_or_default();
     Some(match run.status {
         RunStatus::Succeeded => match (&run.result, run.result_bytes) {
+            // The flow has handed over to a new execution with an empty journal, so there is no result yet.
             _ if run.continued_as.is_some() => format!("continued as a new execution{note}"),
             (Some(result), _) => format!("succeeded{note}\nresult: {}", format_body(result.to_string().as_bytes())),
             (None, 0) => format!("succeeded{note}"),

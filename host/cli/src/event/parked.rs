@@ -1,8 +1,8 @@
 //! `forebay event parked`: lists and discards the events of apps that no tenant can take yet.
 //!
-//! All tenants share the webhook route of an *app*, and each event goes to the tenant that has connected the event's
-//! account at the provider. An event is *parked*, which means stored without a run, until there is such a tenant that
-//! can take it.
+//! An *app* is a provider to which tenants connect their accounts. All tenants share its webhook route, and each event
+//! goes to the tenant that has connected the event's account. An event is *parked*, which means stored without a run,
+//! until there is such a tenant that can take it.
 
 use clap::Args;
 use forebay_api as api;
@@ -62,6 +62,7 @@ pub(super) async fn run(
     search::list(&host, query, page, format_events).await
 }
 
+/// Repeats the deletion until no event is left, because the host discards only a limited number for each request.
 async fn discard_all(host: &HostArguments, query: &Query) -> Result<(), CliError> {
     let client = Client::new(host)?;
     let mut total = api::DiscardedEvents { discarded: 0, more: true };

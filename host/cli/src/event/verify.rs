@@ -1,4 +1,7 @@
 //! `forebay event verify`: repeats finished runs and compares their outputs.
+//!
+//! The host executes each run again with its recorded inputs, on the version of the pack (its *generation*) that ran
+//! it. It sends and stores nothing. Another output shows that the flow is not deterministic.
 
 use std::fmt::Write;
 
@@ -45,6 +48,8 @@ pub(super) async fn verify(args: Arguments) -> Result<(), CliError> {
     response.print(&host, |verification| sanitize_multiline(&format_verification(&verification)))?;
     match (verification.differing, id.is_some(), verification.same) {
         (1.., _, _) => Err(CliError::Differs(format!("output differs in {} runs", verification.differing))),
+        // The one event that was named could not be compared, which must not look like a success. With `--last`, such
+        // runs are only counted.
         (0, true, 0) => Err(CliError::Conflict("nothing to compare".to_owned())),
         (0, _, _) => Ok(()),
     }

@@ -1,4 +1,7 @@
-//! `forebay message send`: a client of the send API.
+//! `forebay message send`: a client of the send API, through which an application queues outgoing messages without a
+//! flow.
+//!
+//! A message goes either to one destination, or as a copy to each destination that subscribes to its type.
 
 use std::path::PathBuf;
 
@@ -83,6 +86,8 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
     };
     response.print(&args.host, |response: api::SendResponse| {
         let mut table = Table::new(["MESSAGE", "DESTINATION", "RESULT"]);
+        // Each item is one message of the request, with the copies that it has become. It is a duplicate if its
+        // idempotency key was already used, in which case nothing new was stored.
         for item in &response.items {
             if item.messages.is_empty() {
                 table.row([&NONE, &NONE, &"no subscribers"]);

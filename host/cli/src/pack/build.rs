@@ -1,5 +1,7 @@
 //! `forebay pack build`, which compiles a pack, and `forebay pack check`, which validates an existing pack file. Both
 //! work without a host, and print the same summary.
+//!
+//! A *pack* is a connector in one file: a manifest, and its code as a WebAssembly component.
 
 use std::path::PathBuf;
 
@@ -81,12 +83,12 @@ struct Report {
     sha256: String,
     routes: Vec<String>,
     destinations: Vec<DeclaredDestination>,
-    /// Each reader and its destination.
+    /// Each reader, which fetches data in batches before flows start, and the destination that it calls.
     readers: Vec<String>,
     schedules: Vec<String>,
-    /// Each app and its flows.
+    /// Each app, which is a provider that tenants connect to, and the flows that run when they connect or disconnect.
     connections: Vec<String>,
-    /// The interfaces that the component imports.
+    /// The interfaces that the component imports, which are all that it can ask the host to do.
     imports: Vec<String>,
     exports: Vec<String>,
 }
@@ -99,6 +101,7 @@ pub(super) fn build(args: &BuildArguments) -> Result<(), CliError> {
 }
 
 pub(super) async fn check(args: &CheckArguments) -> Result<(), CliError> {
+    // Clap allows the file to be missing only with `--schema`.
     let Some(file) = &args.file else { return Ok(print(&format!("{:#}\n", *forebay_wasm::MANIFEST_SCHEMA))?) };
     if file.is_dir() {
         let directory = file.display();

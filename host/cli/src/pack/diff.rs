@@ -1,4 +1,4 @@
-//! Line diffs for `pack test`, `pack preview` and the conflicts of a replay.
+//! Line diffs for `pack test` and `pack preview`, and for showing how a repeated run would change a recorded request.
 
 use std::time::Duration;
 

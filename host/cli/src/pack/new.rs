@@ -1,7 +1,8 @@
 //! `forebay pack new`: scaffolds a pack project.
 //!
-//! The project is a renamed copy of the `hello` or `ts-hello` example. The SDK and the WIT contract are vendored from
-//! copies embedded in this binary, so they match it and need no registry.
+//! The project is a renamed copy of the `hello` or `ts-hello` example. The SDK and the WIT contract, which defines the
+//! WebAssembly interface between a pack and the host, are vendored from copies embedded in this binary. They therefore
+//! match it, and need no registry.
 
 use std::fs;
 use std::io;
@@ -61,6 +62,7 @@ struct Report {
     files: Vec<String>,
 }
 
+/// Pairs each path in the new project with the contents of a file, whose path is relative to the repository's root.
 macro_rules! embed_files {
     ($($path:literal <- $source:literal)+) => {
         [$(($path, include_str!(concat!("../../../../", $source)))),+]
@@ -190,8 +192,9 @@ fn ts_project(name: &PackName, program: &Path) -> Vec<(String, String)> {
 
 /// Renders `package.json`.
 ///
-/// It depends on `forebay` only if this binary has just come from a registry and will not be on the `PATH`. Otherwise
-/// the registry may lack the package, or have somebody else's under that name.
+/// It depends on `forebay` only if `npx` or `pnpm dlx` has fetched this binary for one command. The project's scripts
+/// would then not find it on the `PATH`, and the registry is known to have it. In any other case the registry may lack
+/// the package, or have somebody else's under that name.
 fn package_json(name: &PackName, program: &Path) -> String {
     let has = |name: &str| program.iter().any(|part| part == name);
     let is_transient = has("node_modules") && TRANSIENT_DIRECTORIES.into_iter().any(has);

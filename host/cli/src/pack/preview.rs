@@ -1,4 +1,8 @@
 //! `forebay pack preview`: dry-runs a pack on past events and compares the results with a baseline.
+//!
+//! The candidate is a pack file or a *generation*, which is an installed version of a pack. The host runs both sides
+//! with the recorded responses, and sends and stores nothing. *Fuel* measures their computation, roughly in
+//! instructions.
 
 use std::fmt::Write;
 
@@ -42,6 +46,7 @@ pub(crate) struct Arguments {
 
 pub(super) async fn preview(args: Arguments) -> Result<(), CliError> {
     let Arguments { candidate, last, against, fail_on_change, host } = args;
+    // The value goes into a query string without being escaped.
     if !against.chars().all(|character| character.is_ascii_alphanumeric()) {
         return Err(CliError::Usage("--against must be `active`, `recorded` or a generation number".to_owned()));
     }
@@ -61,6 +66,7 @@ pub(super) async fn preview(args: Arguments) -> Result<(), CliError> {
     response.print(&host, |preview| sanitize_multiline(&format_preview(&preview)))?;
     match (fail_on_change, preview.changed, preview.timed_out) {
         (true, 1.., _) => Err(CliError::Differs(format!("results differ for {} events", preview.changed))),
+        // The events that were not compared may differ, so a script must not take this for a pass.
         (true, 0, true) => {
             Err(CliError::Differs("timed out before all events were compared: use a smaller --last".to_owned()))
         }
@@ -73,6 +79,7 @@ fn format_preview(preview: &api::Preview) -> String {
     for difference in &preview.differences {
         let timer = difference.timer.as_ref().map(|name| format!(", timer {name}")).unwrap_or_default();
         let _ = writeln!(text, "{} ({}{timer})", difference.event_id, difference.route);
+        // Results contain payloads, so the host withholds them from a token that may only deploy.
         if !preview.withheld {
             text.push_str(&diff(&pretty(&difference.before), &pretty(&difference.after)));
             text.push('\n');
@@ -81,6 +88,7 @@ fn format_preview(preview: &api::Preview) -> String {
     if preview.withheld && preview.changed > 0 {
         text.push_str("to see how they differ, use a token that also has the role `read`\n\n");
     }
+    // The host counts all differences, but returns only some of them.
     let hidden = preview.changed - (preview.differences.len() as u64).min(preview.changed);
     if hidden > 0 {
         let _ = writeln!(text, "… {hidden} more events differ\n");

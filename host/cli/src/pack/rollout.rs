@@ -3,6 +3,10 @@
 //! A *generation* is an installed, immutable version of a pack, and the active one gets the new events. Runs that have
 //! started stay on their generation until a *drain* moves them to another or fails them. The host drains one page of
 //! runs per request and skips those that are busy, so the command repeats whole passes until none is left.
+//!
+//! A run's recorded steps may not fit the target's code, so a drain first checks each run against it. A run is
+//! *replayed* if it moves and repeats the steps that differ. It stays as `would_repeat` if one of those is a write, and
+//! as `failing` if the target cannot continue it at all. Such a difference is reported as a *conflict*.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -173,6 +177,7 @@ pub(super) async fn install(args: InstallArguments) -> Result<(), CliError> {
         let status = if new { "installed" } else { "already installed" };
         let next = match (activation, unapproved) {
             (Some(activation), _) => format!("\n{}", format_activation(&activation)),
+            // A pack with new SQL statements cannot be activated until an admin has approved them by their digest.
             (None, Some(pending)) => format!(
                 "\nthese SQL statements are new, and would run with the login of their destination:\n{pending}\
                  next: forebay pack activate {pack}@{generation} --approve {}",
@@ -238,6 +243,7 @@ pub(super) async fn drain(args: DrainArguments) -> Result<(), CliError> {
         // Runs that would repeat a write or fail stay in any case. Only the others, which are busy, are worth waiting
         // for.
         let undecided = total.remaining.saturating_sub(total.would_repeat + total.failing);
+        // The timeout counts from the last progress, so that a large drain is not cut short.
         if undecided < fewest_undecided {
             fewest_undecided = undecided;
             progressed_at = clock.monotonic();
@@ -273,6 +279,7 @@ async fn drain_pass(
         total.would_repeat += page.would_repeat;
         total.failing += page.failing;
         total.remaining = page.remaining;
+        // A run that stays is reported again in each pass. Keep only its latest conflicts.
         total.conflicts.retain(|known| page.conflicts.iter().all(|conflict| conflict.run_id != known.run_id));
         total.conflicts.extend(page.conflicts);
         total.conflicts.truncate(api::REPORTED_CONFLICTS_MAX);
@@ -326,6 +333,7 @@ fn format_destinations(destinations: &[api::DeclaredDestination]) -> String {
         let description = format_destination(destination);
         match &destination.create_with {
             Some(command) => text += &format!("\n  destination {description} does not exist yet: {command}"),
+            // The destination exists, and the pack declares nothing about it that would need a review.
             None if description == destination.name.as_str() => {}
             None => text += &format!("\n  declares the destination {description}"),
         }
@@ -365,6 +373,9 @@ fn format_activation(activation: &api::Activation) -> String {
 }
 
 /// Formats which waiting work an activation has moved, and why the rest stays. Each line begins with a line break.
+///
+/// An activation moves the runs and timers that have not started. A *rewind* is a loss of the database's latest
+/// commits, so a run from before one may have started although the database does not show that.
 fn format_moved(pack: &PackName, active: GenerationNumber, runs: &api::MovedRuns) -> String {
     if *runs == api::MovedRuns::default() {
         return String::new();

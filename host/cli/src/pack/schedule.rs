@@ -1,4 +1,7 @@
 //! `forebay pack schedule`: shows and changes a pack's schedules in one tenant.
+//!
+//! A *schedule* starts a flow periodically. The pack's manifest declares its cadence, and each tenant can pause it or
+//! have its own period. A schedule with an *app* runs only for the tenants that have connected to that provider.
 
 use clap::Args;
 use forebay_api::{ScheduleUpdate, Schedules, TenantSchedule};
@@ -48,6 +51,7 @@ pub(super) async fn run(
     let Some(name) = name else {
         return client.get(&path).await?.print(&host, |Schedules { items }| schedule_table(&items));
     };
+    // Without either flag, `paused` is `None`, which leaves it as it is.
     let update = ScheduleUpdate { name, paused: (pause || resume).then_some(pause), every_seconds };
     client.patch(&path, &update).await?.print(&host, |schedule| schedule_table(&[schedule]))
 }

@@ -1,4 +1,7 @@
 //! `forebay pack settings`: shows and overrides a pack's settings in one tenant.
+//!
+//! *Settings* are values that a pack's flows can read. The manifest declares them with defaults, which all tenants get
+//! unless they have an override.
 
 use std::collections::BTreeMap;
 
@@ -39,6 +42,7 @@ pub(crate) struct Arguments {
 pub(super) async fn run(Arguments { pack, tenant, set, unset, host }: Arguments) -> Result<(), CliError> {
     let client = Client::new(&host)?;
     let path = format!("/api/v1/packs/{pack}/settings/{tenant}");
+    // In the patch, `None` removes an override.
     let mut overrides: BTreeMap<_, _> = unset.into_iter().map(|key| (key, None)).collect();
     overrides.extend(set.into_iter().map(|(key, value)| (key, Some(value))));
     let response = if overrides.is_empty() {
@@ -48,6 +52,7 @@ pub(super) async fn run(Arguments { pack, tenant, set, unset, host }: Arguments)
     };
     response.print(&host, |PackSettings { defaults, overrides }| {
         let mut table = Table::new(["SETTING", "VALUE", "FROM"]);
+        // The overrides come last, so they replace the defaults with the same keys.
         for (key, value) in BTreeMap::from_iter(defaults.iter().chain(&overrides)) {
             table.row([&key, &value, &if overrides.contains_key(key) { "tenant" } else { "manifest" }]);
         }

@@ -1,4 +1,8 @@
 //! `forebay run start`, `signal` and `cancel`.
+//!
+//! A *signal* is a named value that ends the wait of one run. Cancelling a run first lets its flow *compensate*, which
+//! means undoing what it has done, unless the cancellation is forced. It also cancels the runs that this one has
+//! started, which are its *descendants*.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -148,6 +152,7 @@ async fn wait_for_end(client: &Client, id: WorkItemId, timeout: Duration) -> Res
     let mut shown_progress = None;
     let mut shown_wait = None;
     loop {
+        // The host holds the request for this long, so the loop needs no sleep of its own.
         let wait_ms = deadline.saturating_sub(clock.monotonic()).min(POLL).as_millis().max(1);
         let response = client.get(&format!("/api/v1/runs/{id}?wait_ms={wait_ms}")).await?;
         let run: api::Run = response.json()?;
@@ -171,6 +176,7 @@ async fn wait_for_end(client: &Client, id: WorkItemId, timeout: Duration) -> Res
 
 fn check_outcome(api::Run { id, status, error, .. }: &api::Run) -> Result<(), CliError> {
     match (status, error) {
+        // A flow ignores an event that it has nothing to do for, which is no error.
         (RunStatus::Succeeded | RunStatus::Ignored, _) => Ok(()),
         (RunStatus::Failed, Some(failure)) => {
             let message = sanitize_indented(&failure.message, 2);

@@ -66,6 +66,7 @@ pub(crate) struct Arguments {
 
 pub(super) async fn run(arguments: Arguments) -> Result<(), CliError> {
     let Arguments { id, key, key_kind, route, pack, tag, tenant, dry_run, host, .. } = arguments;
+    // This client has a long timeout.
     let client = Client::for_packs(&host)?;
     let id = match id {
         Some(target) => Some(run_of(&client, target).await?),
@@ -76,6 +77,7 @@ pub(super) async fn run(arguments: Arguments) -> Result<(), CliError> {
     if report.events == 0 {
         note("nothing matches: it has been erased or has expired, or the tenant, ID, key or tag is wrong");
     }
+    // Each response counts only what was left when its request arrived, so the first one has the totals to print.
     while !report.complete && !dry_run {
         note("still erasing; the host goes on if this command is interrupted");
         let rest: api::RunErasure = client.post_json(PATH, &request).await?.json()?;
@@ -91,6 +93,8 @@ async fn run_of(client: &Client, target: EventOrRun) -> Result<WorkItemId, CliEr
         EventOrRun::Event(id) => id,
     };
     let event: api::EventDetail = client.get(&format!("/api/v1/events/{id}")).await?.json()?;
+    // An event has no run if it still belongs to a legacy worker, the program that the pack is replacing in a
+    // *cutover*.
     let run = event
         .runs
         .first()
@@ -126,17 +130,22 @@ fn format_report(report: &api::RunErasure, verb: &str) -> String {
     text
 }
 
+/// Says how to remove a remnant. *Retention* is the cleanup that deletes finished work after a configured period.
 fn remedy(kind: RemnantKind) -> &'static str {
     match kind {
+        // Another run has recorded the data in its journal of steps, as a child's input and result or as a signal.
         RemnantKind::ParentJournal | RemnantKind::SignalJournal => {
             "erase that run too; by default, a failed run never expires"
         }
         RemnantKind::Records | RemnantKind::State => "see `forebay record delete`",
+        // One webhook can contain several events, which share its headers.
         RemnantKind::Batch => "erase the other events of the webhook too, or wait for retention",
         RemnantKind::Message => "wait for retention",
         RemnantKind::LegacyEvent => "finish the cutover, and erase it then",
+        // These wait for a tenant to take them, and have no source keys or tags yet by which they could be selected.
         RemnantKind::ParkedEvents => "see `forebay event parked`",
         RemnantKind::SameKey | RemnantKind::SameSource => "if it concerns the same person, erase it too",
+        // Flows tag their own runs, so an unfinished one may yet get this tag.
         RemnantKind::UntaggedRuns => "repeat the erasure when those runs have ended",
     }
 }

@@ -67,8 +67,10 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
     let forecast = options.forecast(&client, vec![id.to_string()]).await?;
     if dry_run || !forecast.conflicts.is_empty() {
         print_as(host.json, &forecast, &format_forecast(id, &forecast))?;
+        // The exit code says whether the host would skip the run.
         return check_skipped(forecast.result);
     }
+    // The API replays only batches, so this sends a batch of one.
     let api::Replays { replays, .. } = apply_one(&client, options.query().as_str(), id).await?.json()?;
     let [api::Replay { run_id, already_replayed, .. }] = replays[..] else {
         return Err(CliError::Failed("the host did not report the replay".to_owned()));
@@ -94,9 +96,12 @@ async fn resolve(client: &Client, target: EventOrRun) -> Result<WorkItemId, CliE
 
 fn format_forecast(id: WorkItemId, api::Replays { result, replays, conflicts, unchecked }: &api::Replays) -> String {
     match (replays.first(), unchecked) {
+        // The host would skip the run. If that is because it could repeat a write, the conflicts show the difference.
         _ if result.applied == 0 => conflicts.iter().map(format_conflict).collect(),
+        // A forecast lists only the replays that already exist.
         (Some(replay), _) => format!("{id} has already been replayed as {}\n", replay.run_id),
         (None, 0) => format!("{id} would be replayed\n"),
+        // The host could not run the flow for the forecast. The replay itself makes the same check.
         (None, _) => {
             format!("{id} would be replayed; it could not be checked, and will stop rather than repeat a write\n")
         }

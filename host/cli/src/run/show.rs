@@ -3,6 +3,9 @@
 //! A *run* is one whole job. It has several *executions* if its flow has continued with an empty journal, or an
 //! operator has replayed it. The first execution has the run's ID. The command prints the run, and then one execution
 //! with its steps, children and log. Other commands reuse the formatters.
+//!
+//! A *step* is an operation that the flow has awaited, such as a request or a sleep, and the *journal* is the record of
+//! an execution's steps. A *child* is a run that a step has started.
 
 use std::fmt::{Display, Write as _};
 use std::time::Duration;
@@ -40,6 +43,7 @@ pub(super) async fn run(id: WorkItemId, options: Options, host: &HostArguments) 
     let client = Client::new(host)?;
     let response = client.get(&format!("/api/v1/runs/{id}")).await?;
     let run: api::Run = response.json()?;
+    // The run's own ID selects its latest execution. The ID of a later execution selects that one.
     let execution_id = if options.first {
         run.id
     } else if id == run.id {
@@ -50,7 +54,7 @@ pub(super) async fn run(id: WorkItemId, options: Options, host: &HostArguments) 
     let query = Query::new(format!("/api/v1/executions/{execution_id}"))
         .param("from_step", options.from_step)
         .param("from_child", options.from_child);
-    // An application may read its runs, but not their executions.
+    // The token of an application may read its runs, but not their executions. It then gets only the run.
     let Some(execution) = client.get_if_permitted(query.as_str()).await? else {
         return response.print(host, |run| format_run(&run));
     };
@@ -122,9 +126,11 @@ fn format_detail(run: &api::Run, detail: &api::ExecutionDetail) -> String {
         }
     }
     let mut text = format_execution_without(execution, &known);
+    // If the latest execution is the direct successor, the field `continued as` has already named it.
     if let Some(latest) = latest_execution.filter(|latest| Some(*latest) != execution.continued_as) {
         let _ = writeln!(text, "\nthe run's latest execution is {latest}");
     }
+    // This is the answer that the flow has given to its webhook's sender.
     if let Some(response) = response {
         let _ = write!(text, "\nresponse: HTTP {}", response.status);
         text += &format_headers_and_body(&response.headers, &response.body);
@@ -153,6 +159,7 @@ fn format_execution_without(execution: &api::Execution, omitted_fields: &[&str])
         omitted_fields,
         &[
             ("execution", Some(&execution.id)),
+            // `chain_id` is the run's ID, and is absent in the first execution, which has that ID itself.
             ("run", Some(&execution.chain_id.unwrap_or(execution.id))),
             ("status", Some(&execution.status)),
             ("queued for", optional(&execution.queued_for)),
@@ -174,6 +181,7 @@ fn format_execution_without(execution: &api::Execution, omitted_fields: &[&str])
             ("tags", optional(&join_any(&execution.tags, " "))),
             ("journal", optional(&execution.journal_pruned.then_some("deleted after `retention.journals_days`"))),
             ("class", Some(&execution.queue_class)),
+            // Set on a route that coalesces the events about one object into one active and one queued run.
             ("projection", optional(&execution.projection)),
             ("attempt", Some(&execution.attempt)),
             ("failures", Some(&execution.failures)),
@@ -213,6 +221,9 @@ fn format_steps(execution: &api::Execution) -> String {
 }
 
 /// Formats a warning about the steps that a cancellation has refused, if there are any.
+///
+/// A cancelled run may start further steps only inside `compensate`. A refused step therefore suggests that the flow's
+/// cleanup has not happened.
 pub(crate) fn format_refusals(run: &api::Execution) -> Option<String> {
     let steps = plural(run.refused_step_count, "step");
     (run.refused_step_count > 0).then(|| format!("the cancellation refused {steps}: a clean-up needs `compensate`"))
@@ -222,9 +233,11 @@ pub(crate) fn format_refusals(run: &api::Execution) -> Option<String> {
 pub(crate) fn format_ending(step: &api::Step) -> Option<String> {
     Some(match (step.kind, step.state, &step.error) {
         _ if step.refused => "refused, because the run was cancelled".to_owned(),
+        // The flow has stopped waiting for the step, as when it has lost a race, so this is not shown as a failure.
         (_, StepState::Withdrawn, Some(error)) => error.message.clone(),
         (.., Some(error)) => format!("{}: {}", error.kind, error.message),
         (StepKind::Timer, ..) => "fired".to_owned(),
+        // A step that writes records has a status only if one of its conditions was not met.
         (StepKind::Records, ..) if step.status.is_some() => "conflict, so nothing was written".to_owned(),
         (_, StepState::Pending, _) => return None,
         (_, StepState::Completed, _) if step.status.is_some() => return None,
@@ -243,6 +256,8 @@ fn format_omitted_steps(execution: &api::Execution) -> String {
     if omitted == 0 {
         return String::new();
     }
+    // The first execution has the run's ID, which selects the latest one. Once there is a later one, the command needs
+    // `--first`.
     let is_superseded = execution.continued || execution.replayed_at.is_some();
     let first = if is_superseded && execution.chain_id.is_none() { " --first" } else { "" };
     format!("{omitted} of {step_count} steps are not shown: see `forebay run show {id}{first} --from-step N`\n")
@@ -324,6 +339,7 @@ fn format_pending(
     step: &api::Step,
     api::StepProgress { state, eligible_at, last_error }: &api::StepProgress,
 ) -> String {
+    // A request gets a message only if it has had to wait or is retried. Without one, it was sent at once.
     let message = match step.message_id {
         Some(message) => message,
         None if step.kind == StepKind::Request => return format!("in flight since {}", step.started_at),
@@ -343,7 +359,8 @@ fn format_duration(duration: Duration) -> String {
     }
 }
 
-/// Formats the results of a run's batch reads, with their sizes.
+/// Formats the results of a run's batch reads, which fetch data from a provider before the flow starts, with their
+/// sizes.
 fn format_reads(reads: &api::Reads) -> String {
     if !reads.recorded {
         return format!("{} readings, too large to store or hidden from this token", reads.count);

@@ -1,4 +1,7 @@
 //! `forebay status retention`: shows retention periods and cleanup progress.
+//!
+//! *Retention* deletes finished work once it is older than the period of its category, in repeated *passes* over the
+//! database. What is past its period but still there is *overdue*. A *journal* is the record of a run's steps.
 
 use forebay_api as api;
 
@@ -7,6 +10,7 @@ use crate::output::{Table, display_or};
 /// Formats the retention status as text.
 pub(super) fn format_retention(retention: &api::Retention) -> String {
     let api::Retention { days, retained, phase, lag_seconds, removed, pass, last_pass_at, last_pass } = retention;
+    // Without a period of its own, failed work is kept until an operator has dealt with it.
     let failed = days.failed.map_or_else(|| "until resolved".to_owned(), format_days);
     let mut table = Table::new(["CATEGORY", "RETENTION", "OVERDUE", "OLDEST FINISHED"]);
     for (label, period, category) in [
@@ -20,6 +24,8 @@ pub(super) fn format_retention(retention: &api::Retention) -> String {
     }
     let mut text = table.render();
     text += &match phase {
+        // A clock that is wrongly set ahead would make recent work look old, so nothing is deleted until it has been
+        // stable for a while.
         api::RetentionPhase::Waiting => {
             "waiting for the clock to stabilize (retention.start_after_seconds)\n".to_owned()
         }

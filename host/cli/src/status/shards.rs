@@ -3,6 +3,10 @@
 //! A *Delay Shard* is a partition of the pending messages, which one host owns under a lease. Its *epoch* increases
 //! whenever a host acquires it. Only the owner knows a shard's progress, so those columns are empty for other hosts'
 //! shards.
+//!
+//! The owner keeps a local index of the shard. `APPLIED` is the number of the last change in the database that this
+//! index has, and `LAG` counts those that it lacks. A *checkpoint* is a snapshot of the index, from which another host
+//! can take over. A *lane* is one tenant's queue for one destination.
 
 use std::fmt::Write;
 
@@ -43,6 +47,7 @@ pub(super) fn shard_table(shards: &[api::Shard]) -> String {
     let mut text = table.render();
     for shard in shards {
         let number = shard.shard.0;
+        // A host that fails to open a shard withdraws from it for a while, so that another host can own it.
         for api::Withdrawal { host, until, reason, .. } in &shard.withdrawals {
             let line = format!("host {host} failed to open shard {number} and will retry after {until}: {reason}");
             let _ = writeln!(text, "{}", sanitize(&line));
@@ -54,7 +59,8 @@ pub(super) fn shard_table(shards: &[api::Shard]) -> String {
     text
 }
 
-/// Formats the reason a shard is blocked, and any resources under pressure.
+/// Formats the reason why a shard sends nothing, and any resources that are running short, which slow it down or stop
+/// it.
 fn format_blocked(local: Option<&api::ShardView>) -> String {
     let Some(local) = local else { return NONE.to_owned() };
     let pressure = local.pressure.iter().map(|entry| format!("{} {}", entry.resource, entry.level));

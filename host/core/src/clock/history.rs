@@ -1,17 +1,17 @@
 //! The clock jumps that a store has accepted, by which a time from before them is converted (TL-15).
 //!
 //! When the store accepts a sudden change of the wall clock as the new time, it shifts the stored ends of delays by the
-//! same amount. This module is for the times that it cannot shift: those that a journal replay must find unchanged, and
-//! those that are in a host's memory at that moment. The *old time* is the clock's scale before a jump, and the *new
-//! time* its scale afterwards.
+//! same amount. This module is for the times that it cannot shift: those in the journal of a run's steps, which must
+//! be unchanged when the flow is executed again from it, and those that are in a host's memory at that moment. The *old
+//! time* is the clock's scale before a jump, and the *new time* its scale afterwards.
 
 use std::time::Duration;
 
 use super::AGREEMENT;
 use crate::model::time::Timestamp;
 
-/// How long after an acceptance the old time can still be in use. An attempt keeps the time with which it began, for up
-/// to the longest timeout.
+/// How long after an acceptance the old time can still be in use. An outgoing request that is in flight keeps the time
+/// with which it began, for up to the longest timeout.
 const OVERRUN_MAX: Duration = Duration::from_mins(15);
 
 /// A jump by which a store has moved its delays.
@@ -24,8 +24,10 @@ pub struct AcceptedJump {
     /// The moment of the acceptance, in the old time.
     pub accepted_at: Timestamp,
     /// Delays that began earlier are not moved, because they may date from before the error that the jump corrects.
+    /// Such a delay was computed from the right time, and a jump back would shorten it.
     pub moves_from: Timestamp,
-    /// Whether the hosts' clocks have made the jump, and not only the database's.
+    /// Whether the hosts' clocks have made the jump, and not only the database's. Only then does it concern times that
+    /// are measured by a host's clock, such as the expiry of a pack's records.
     pub includes_host: bool,
 }
 
@@ -40,6 +42,7 @@ impl AcceptedJump {
         if recent > self.accepted_at + OVERRUN_MAX {
             return 0;
         }
+        // `recent` was read only a moment ago, so it is in whichever time puts it closer to `now`.
         let distance = |time: Timestamp| time.as_millis().abs_diff(now.as_millis());
         if distance(recent.shifted(self.jump_ms)) < distance(recent) { self.jump_ms } else { 0 }
     }
@@ -51,6 +54,8 @@ impl JumpHistory {
     /// A time that the clock has shown twice is taken for the later moment, so that no delay ends early.
     pub fn convert(&self, past: Timestamp, now: Timestamp) -> Timestamp {
         // Walk back through the periods between the jumps, until one contains `past`. Only the jumps after it apply.
+        // Each period is widened by `AGREEMENT`, by which two clocks may differ, and a past one ends `OVERRUN_MAX`
+        // late.
         let mut first_later = self.0.len();
         let mut end = now + AGREEMENT;
         for jump in self.0.iter().rev() {

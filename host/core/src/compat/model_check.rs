@@ -1,7 +1,16 @@
 //! Exhaustive model of two hosts and a legacy worker on three Events of one source.
 //!
 //! An action is one transaction. Hosts decide with the functions that the store calls. Any process may pause for
-//! longer than its lease, crash or fail an execution. The protocol must hold with all fences, and break without any one.
+//! longer than its lease, crash or fail an execution. The protocol must hold with all fences, and break without any
+//! one.
+//!
+//! A *legacy worker* is an external program that claims Events, while hosts claim their WorkItems. A host *transfers*
+//! an Event to its own side by marking it as `skipped`, which workers take for finished. A *fence* here is any one
+//! safeguard of the protocol. The WorkItems form one *lane*, a queue of which only the first can be claimed.
+//!
+//! If only a source's latest event matters, the earlier waiting ones are *superseded*, or ended without running. With
+//! `LatestBySource`, that happens when a host finishes an item, and it claims the latest at once (the *handoff*). With
+//! `SourceProjection`, it happens when a later item is added.
 
 use stateright::{Checker, HasDiscoveries, Model, Property};
 use strum::VariantArray;
@@ -14,6 +23,7 @@ const EVENTS: usize = 3;
 const FAULTS_MAX: u8 = 2;
 const LEASE: Duration = Duration::from_millis(1);
 const NOW: Timestamp = Timestamp::from_millis(10);
+/// Time stands still in the model. A legacy lease is expired by setting its `claimed_at` to this.
 const LONG_AGO: Timestamp = Timestamp::from_millis(0);
 
 const ONCE: &str = "no Event is finalized twice";
@@ -25,22 +35,39 @@ const COUNTED: &str = "statistics count an Event as finished once it is finalize
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
 enum Fence {
+    /// The transfer of a waiting Event sets its status, and not only its owner.
     SkippedOnTransfer,
+    /// So does the transfer of an Event whose legacy lease has expired.
     SkippedOnTakeover,
+    /// A host decides and acts under one lock on the Event.
     EventLock,
+    /// A host waits while a worker has a valid lease.
     FreshLease,
+    /// A host takes an Event whose legacy lease has expired.
     StaleTakeover,
+    /// A retry is refused unless the Event still has both the owner and the status of a transfer.
     RetryPair,
+    /// A host does not take an Event that a worker has finished.
     FinishedEvent,
+    /// It ends the WorkItem of such an Event instead, so that the lane advances.
     Convergence,
+    /// Superseding an item transfers its Event.
     TransferOnSupersede,
+    /// So does the claim in a handoff.
     TransferOnHandoff,
+    /// A host's result is discarded if the item has been claimed again.
     WorkItemEpoch,
+    /// A worker's claim checks again that the Event it has selected is claimable.
     LegacyClaimPredicate,
+    /// A worker's result is written only if the Event is still `processing`.
     LegacyFinalizePredicate,
+    /// A guarded worker takes no Event that has a WorkItem.
     DirectGuard,
+    /// Under `SourceProjection`, it takes no Event of a source that has had any WorkItem.
     ProjectionGuard,
+    /// A host does not replay an Event that the legacy side has replayed.
     EventReplayMarker,
+    /// A host does not replay a WorkItem twice.
     WorkItemReplayMarker,
 }
 
@@ -48,6 +75,7 @@ enum Fence {
 enum WorkerKind {
     /// Reads only `status`.
     PlainSql,
+    /// Also checks for WorkItems when it claims, so that it keeps the order of the lane.
     Guarded,
 }
 
@@ -72,7 +100,9 @@ enum Item {
 struct Row {
     event: LegacyExecution,
     item: Item,
+    /// The number of the WorkItem's claims.
     epoch: u32,
+    /// How often either side has recorded a final result for the Event.
     finalized: u8,
 }
 
@@ -80,6 +110,7 @@ struct Row {
 enum Worker {
     #[default]
     Idle,
+    /// Has read the Event, but not claimed it yet.
     Selected(usize),
     Running(usize),
     /// Still running, although its lease has expired.
@@ -97,12 +128,15 @@ struct State {
     faults: u8,
     /// Replay children of the first Event, by legacy workers and by hosts. Nonzero means that the marker is set.
     replays: (u8, u8),
+    /// Whether an operator has reset a transferred Event. Hosts then refuse it, so it may be stuck.
     overwritten: bool,
+    /// Whether a guarded worker has claimed an Event ahead of an earlier, unfinished WorkItem.
     overtaken: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Action {
+    /// Creates the WorkItem of the oldest Event that has none.
     Backfill,
     Claim,
     Finish(usize),
@@ -163,6 +197,7 @@ impl Protocol {
         self.removed != Some(fence)
     }
 
+    /// Returns the real decision, or the wrong one that a host would reach without the removed fence.
     fn verdict(&self, row: &Row) -> Verdict {
         let is_leased = row.event.status == LegacyStatus::Processing;
         match (row.event.arbitrate(row.epoch, NOW, LEASE), self.removed) {
@@ -212,6 +247,7 @@ impl Protocol {
         let host = state.hosts.iter().position(Option::is_none)?;
         let head = state.lane().next().filter(|&head| state.rows[head].item != Item::Leased)?;
         let mut verdict = self.verdict(&state.rows[head]);
+        // Without the lock, deciding and acting are two actions, between which the worker can claim the Event.
         if !self.has(Fence::EventLock) {
             let Some((_, earlier)) = state.unlocked.take().filter(|(row, _)| *row == head) else {
                 state.unlocked = Some((head, verdict));

@@ -148,6 +148,8 @@ impl ResponseRule {
             return None;
         }
         let requested = retry_after(headers, now);
+        // For a rate limit, the time until the exhausted quota is reset serves as a delay too. A reset that is already
+        // due says nothing, so the rule's own `wait_ms` then applies.
         let reset = || exhausted_quota(headers, now).filter(|delay| !delay.is_zero());
         let wait = self.wait_ms.map(|millis| Duration::from_millis(millis.into()));
         Some(match self.means {

@@ -4,6 +4,9 @@
 //! are *outside* and get no credential. The HTTP exchange asks the [`Scope`] for the first request, and again for each
 //! redirect. Each request in that chain is a [`Hop`].
 //!
+//! A request is either a *message*, which the host delivers from a queue, or a *step*, whose response goes to the
+//! *guest*, the pack's code. The base URL may have query parameters of its own, which every request below it carries.
+//!
 //! Invariants:
 //! - A hop that is not [outside](Hop::is_outside) has a URL that [`url::join`] has built from the base URL (CRD-3),
 //!   or from one of the operator's `redirect_hosts`.
@@ -29,7 +32,9 @@ pub struct Scope<'a> {
     pub base: &'a Uri,
     /// Hosts that may be called without it.
     pub hosts: &'a [HostPattern],
-    /// Hosts that count as the base URL once the API itself has redirected to them, on the same scheme and port (HTP-9).
+    /// Hosts that count as the base URL once the API itself has redirected to them, on the same scheme and port
+    /// (HTP-9). The operator lists them for an API that redirects to another of its own hosts, which needs the
+    /// credential too.
     pub redirect_hosts: &'a [HostPattern],
     /// The redirects to follow.
     pub redirects: Redirects,
@@ -57,9 +62,12 @@ pub struct Hop {
     pub redirects: u32,
     /// Whether the chain has left the base URL, so that the request carries nothing of the host's.
     pub is_outside: bool,
-    /// Whether a redirect has left the base URL or the origin that the guest addressed its own secrets to.
+    /// Whether a redirect has left the base URL, or the outside origin that the guest has called. Secret headers that
+    /// the guest itself has set, such as `authorization`, are then removed, because they were not meant for the new
+    /// target.
     pub is_diverted: bool,
-    /// Whether a redirect has turned the request into a `GET` without a body. An earlier hop has then been processed.
+    /// Whether a redirect has turned the request into a `GET` without a body. An earlier hop has then been processed. A
+    /// failure from here on must therefore not cause the write to be repeated.
     pub is_retrieval: bool,
 }
 
@@ -93,7 +101,8 @@ pub enum RedirectError {
     /// The target would be requested without TLS.
     #[error("it leads from https to http")]
     Downgrade,
-    /// The target's URL would disclose the credential.
+    /// The target's URL would disclose the credential. A `Scope` does not know the credential, so its caller checks
+    /// this.
     #[error("its target is outside the base URL and contains the credential")]
     Disclosure,
     /// The request would become a `GET`.

@@ -3,6 +3,9 @@
 //! Every outbound request that no rule of its destination matches is judged here, by its status and its headers. The
 //! [`Verdict`] decides whether the host retries, and whether the other requests to the same destination should wait
 //! too.
+//!
+//! A request is either a *step*, whose response goes to the flow that has made it unless the host retries, or a
+//! *message*, which the host delivers from a queue.
 
 use std::time::Duration;
 
@@ -13,7 +16,8 @@ use crate::model::time::Timestamp;
 
 /// Statuses under which APIs report a limit on the caller as a whole, rather than a problem of one request.
 const THROTTLING: [u16; 8] = [400, 403, 420, 429, 430, 503, 509, 529];
-/// Statuses that point to a wrong URL or credential, which an operator can correct (LAN-5).
+/// Statuses that point to a wrong URL or credential, which an operator can correct (LAN-5). A message must survive
+/// until then, so these never count as `Refused`, even if the server forbids a retry.
 const MISCONFIGURED: [u16; 4] = [403, 404, 405, 407];
 
 /// The meaning of a response. Delays are unbounded, so the caller must cap them.
@@ -29,7 +33,7 @@ pub enum Verdict {
     Unauthorized(Option<Duration>),
     /// The server has said that the request must not be repeated.
     Refused,
-    /// Any other answer, such as `404`. A step receives it.
+    /// Any other answer, such as `404`. A step receives it. For a message, the caller decides by the status.
     Answer,
 }
 
@@ -39,6 +43,7 @@ impl Verdict {
         let code = status.as_u16();
         match code {
             200..=299 => return Self::Success,
+            // Redirects are handled elsewhere, and `410 Gone` is final whatever delay its headers name.
             ..=399 | 410 => return Self::Answer,
             401 => return Self::Unauthorized(retry_after(headers, now)),
             _ => {}
@@ -52,6 +57,8 @@ impl Verdict {
         let reset = if may_blame_quota { exhausted_quota(headers, now) } else { None };
         let requested = retry_after(headers, now).or(reset);
         let delay = requested.filter(|delay| !delay.is_zero());
+        // Statuses such as `400` and `503` usually mean something else, so they count as throttling only with a delay
+        // or an exhausted quota.
         if code == 429 || requested.is_some() && THROTTLING.contains(&code) {
             Self::Throttled(delay)
         } else if requested.is_some() || should_retry == Some(true) || matches!(code, 408 | 425 | 500..=599) {

@@ -20,7 +20,11 @@
 //! | Hardly any of a raised limit is in use                  | Return to the initial limit                            |
 //!
 //! Latencies are weighted by their own length. That gives the time for which the typical permit is held, which is what
-//! a queue at the API multiplies.
+//! a queue at the API multiplies. A *permit* is one of the places that the limit allows, which an attempt holds.
+//!
+//! A *rest* is a number of rounds without a trial. An *outage* is a time in which the API fails whatever the load, so a
+//! lower limit is no remedy for it. After a series of failures, a circuit breaker outside this file stops all attempts
+//! but one or two *probes*, until those succeed.
 
 use std::time::Duration;
 
@@ -29,7 +33,8 @@ use macro_rules_attribute::apply;
 use crate::model::time::Timestamp;
 use crate::named_enum;
 
-/// The lowest limit. It leaves room for new messages beside a backlog that may consist of poison messages (LAN-8).
+/// The lowest limit. It leaves room for new messages beside a backlog that may consist of *poison* messages, which the
+/// API always fails, and whose attempts may hang (LAN-8).
 const LIMIT_MIN: u32 = 4;
 /// A round goes on sampling for this long once the limit is in use. By then, quick requests have been replaced several
 /// times, and slow ones hold their share of the permits.
@@ -307,7 +312,8 @@ impl AdaptiveLimit {
         if in_flight >= self.limit {
             round.full_at.get_or_insert(now);
         }
-        // Light traffic says nothing about the limit, and may be hours old when the round ends.
+        // Light traffic says nothing about the limit, and may be hours old when the round ends. A lowering is therefore
+        // sampled once its limit has been reached, and any other round while more than half of the limit is in use.
         let is_sampled = match self.lowering {
             Some(lowering) => round.full_at.is_some() && round.ended.attempts + round.outstanding < lowering.samples(),
             None => in_flight > self.limit / 2 && round.is_sampling(self.limit, now),
@@ -322,8 +328,11 @@ impl AdaptiveLimit {
         }
     }
 
-    /// Notes that the endpoint allows no more attempts of some kind, which counts as full use of a lowered limit. A
-    /// backlog that may be poison gets only a part of the limit, so the limit restricts it without ever being reached.
+    /// Notes that an attempt has taken the last place that the circuit breaker and backoff allow for its kind of
+    /// message.
+    ///
+    /// That counts as full use of a lowered limit. A backlog that may be poison gets only a part of the limit, so the
+    /// limit restricts it without ever being reached. No round could otherwise end, and the limit would not be judged.
     pub(super) fn note_saturated(&mut self, now: Timestamp) {
         if self.lowering.is_some() || self.limit < self.initial {
             self.round.full_at.get_or_insert(now);
@@ -375,6 +384,7 @@ impl AdaptiveLimit {
     /// Halves the counts of recent attempts once they are large, so that old overloads lose their weight.
     fn decay_recent(&mut self) {
         if self.recent.attempts >= ATTEMPTS_REMEMBERED_MIN.max(2 * self.limit) {
+            // The tolerance falls when the overloads do, so that it does not hide a later, real overload.
             self.tolerated_odds = self.tolerated_odds.min(ODDS_FACTOR * self.recent.odds());
             self.recent.attempts /= 2;
             self.recent.overloads /= 2;
@@ -387,6 +397,7 @@ impl AdaptiveLimit {
             return self.end(ticket, load, now);
         }
         self.note_failure(ticket);
+        // What was blamed on a queue was an outage after all. As an open lowering, it is undone when the outage ends.
         self.lowering = self.queue_lowering.take().or(self.lowering);
         self.end(ticket, Load::Unknown, now);
     }
@@ -404,11 +415,13 @@ impl AdaptiveLimit {
         if !is_lowered {
             self.restart(self.initial, self.max);
         } else if let Some(lowering) = self.lowering.as_mut().filter(|lowering| lowering.limit > self.initial) {
+            // A lowered limit stays, but undoing it must not bring back a raised one.
             lowering.limit = self.initial;
             lowering.reason = LimitReason::Initial;
         }
     }
 
+    /// Records when a possible outage began: at the start of the first failed attempt, but not before the last answer.
     fn note_failure(&mut self, ticket: LimitTicket) {
         let since = self.last_answer.map_or(ticket.started_at, |(at, _)| at.max(ticket.started_at));
         self.failing_since.get_or_insert(since);
@@ -420,7 +433,8 @@ impl AdaptiveLimit {
         self.timeout = timeout;
         self.answers += 1;
         self.answers_in_a_row = self.answers_in_a_row.saturating_add(1);
-        // Any overload reduces the growth, so the maximum shows that there has been none lately.
+        // The API has kept up if the traffic is light, or if it has answered twice the limit without a failure. Any
+        // overload reduces the growth, so the maximum shows that there has been none lately.
         let is_light = self.growth >= GROWTH_MAX && self.round.full_at.is_none();
         self.has_kept_up |= is_light || self.answers_in_a_row >= 2 * self.limit;
         self.queue_lowering = None;
@@ -430,7 +444,8 @@ impl AdaptiveLimit {
         }
     }
 
-    /// Returns `true` if the recent overloads call for a lower limit.
+    /// Returns `true` if the recent overloads call for a lower limit. While a lowering is being sampled, only urgent
+    /// ones do. Overloads at a level that a lower limit has failed to remove before are tolerated.
     fn is_overloaded(&self) -> bool {
         let Tally { attempts, overloads } = self.recent;
         let is_on_trial = self.lowering.is_some() && self.round.full_at.is_some();
@@ -456,6 +471,7 @@ impl AdaptiveLimit {
             // Answers were already close to the timeout, so the cause is a queue at the API. The lower limit needs no
             // trial, in which the queue would pass for an outage.
             _ if is_timeout && self.last_answer.is_some_and(|(_, share)| share > TRIAL_TIMEOUT_SHARE_MAX) => {
+                // The old limit is remembered in case a failed probe shows that this is an outage after all.
                 if std::mem::take(&mut self.has_kept_up) {
                     self.queue_lowering = Some(lowering);
                 }
@@ -483,9 +499,11 @@ impl AdaptiveLimit {
         let odds = self.round.ended.odds();
         self.start_round();
         if odds > COMPARABLE_ODDS_MAX {
+            // Too few were answered to compare. The lower limit stays, and another round follows.
             return;
         }
-        // Overloads that are due to load fall at least as steeply as the limit.
+        // Overloads that are due to load fall at least as steeply as the limit. If these have not, they have another
+        // cause, and the lower limit only costs throughput.
         if odds * f64::from(lowering.limit) / f64::from(self.limit) >= lowering.before.odds() {
             self.tolerated_odds = odds;
             self.undo(lowering);
@@ -532,7 +550,9 @@ impl AdaptiveLimit {
                 (false, false) => self.start_rest(),
             }
         }
-        // Below the initial limit, a slow API must get trials of a higher one too.
+        // `is_api_slow` prevents the halving below. It lapses when the rest is over, but not below the initial limit,
+        // where a slow API must get trials of a higher one too. At the minimum there is no lower limit to try, so slow
+        // requests count as a slow API at once.
         self.is_api_slow &= self.rest > 0 || self.limit < self.initial;
         self.is_api_slow |= self.limit == LIMIT_MIN && self.limit < self.initial && timeout_share > TIMEOUT_SHARE_MAX;
         if timeout_share > TIMEOUT_SHARE_MAX && !self.is_api_slow {
@@ -540,6 +560,8 @@ impl AdaptiveLimit {
         } else if self.rest > 0 {
             self.rest -= 1;
         } else {
+            // Trials have succeeded until the growth is at its maximum, so earlier failures no longer lengthen the
+            // rest.
             if self.growth >= GROWTH_MAX {
                 self.next_rest = 1;
             }

@@ -7,14 +7,16 @@
 //!                                          the timeout doubles each time, up to a cap
 //! ```
 //!
-//! Ramping protects a recovered destination from its backlog. Each success raises the concurrency limit by one, so
-//! concurrency doubles per round trip until it reaches the lane limit.
+//! A *probe* is an attempt that tests whether the destination has recovered. Ramping then protects the destination from
+//! its backlog. Each success raises the concurrency limit by one, so concurrency doubles per round trip until it
+//! reaches the destination's usual limit on messages in flight.
 //!
 //! No attempts are made while the circuit is open. An outage therefore consumes the retry budget only of the probes and
 //! of the messages that opened the circuit.
 //!
-//! Only failures that no message can have caused count here. The [`Endpoint`](super::Endpoint) weighs the others, and
-//! opens the circuit itself.
+//! Only failures that no message can have caused (`AttemptHealth::Failed`) count here. Any other error may be due to a
+//! few bad messages, which must not stop the rest. The [`Endpoint`](super::Endpoint), which owns the circuit, tells
+//! that from an outage by trying other messages, and opens the circuit itself.
 
 use std::time::Duration;
 
@@ -95,7 +97,8 @@ pub enum CircuitRejection {
 /// Health of a destination, as indicated by one attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AttemptHealth {
-    /// The destination accepted the message, or returned a status that is configured as permanent.
+    /// The destination accepted the message, or returned a status that is configured to fail a message without a retry.
+    /// Either answer shows that it works.
     Healthy,
     /// The destination was unreachable, so the message is not the cause.
     Failed,
@@ -105,7 +108,8 @@ pub enum AttemptHealth {
     Invalid,
     /// A message that had failed before got an error or no response again.
     Repeated,
-    /// The destination is throttling, or the failure was that of another host.
+    /// The destination is throttling, or something else has failed, such as a server outside its base URL or the object
+    /// store.
     Inconclusive,
     /// No request was sent.
     NotCalled,
@@ -170,6 +174,7 @@ impl Circuit {
             (Circuit::HalfOpen { probing, successes, openings }, AttemptKind::Probe, AttemptHealth::Healthy) => {
                 Circuit::HalfOpen { probing: probing.saturating_sub(1), successes: successes + 1, openings }
             }
+            // The probe has shown neither a recovery nor an outage, so it only makes room for the next one.
             (Circuit::HalfOpen { probing, successes, openings }, AttemptKind::Probe, _) => {
                 Circuit::HalfOpen { probing: probing.saturating_sub(1), successes, openings }
             }

@@ -59,7 +59,8 @@ pub struct DrrOptions {
 pub enum DrrStart {
     /// Start regular scheduling immediately.
     Fresh,
-    /// Each ring first serves one item per key, whatever its cost, because a restart lost the previous deficits.
+    /// Each ring first serves one item per key, whatever its cost. A restart loses the deficits, so a key that had been
+    /// saving credit for a large item would otherwise have to save it again.
     FirstPass,
 }
 
@@ -266,6 +267,8 @@ impl<K: Copy + Eq + Hash> Drr<K> {
                 let was_served = self.nodes[cursor].was_served;
                 let ring = &mut self.nodes[slot].children;
                 ring.is_visiting = true;
+                // The first pass ends when the ring comes to a key that has been served. Until then items are free, so
+                // no credit is granted.
                 ring.is_first_pass &= !was_served;
                 if !ring.is_first_pass {
                     self.nodes[cursor].grant(self.options);
@@ -344,6 +347,7 @@ impl<K: Copy + Eq + Hash> Drr<K> {
                 // A weight change must be applied by a regular visit.
                 return;
             }
+            // This is the number of further grants after which the key still cannot afford its item.
             rounds = rounds.min(i64::try_from(node.shortfall - 1).unwrap_or(i64::MAX) / node.last_grant);
             slot = self.links(slot).next;
         }
@@ -431,6 +435,7 @@ impl Node {
             // After a weight change, cap the carried-over credit at one visit under the new weight.
             self.deficit = self.deficit.min(grant);
         }
+        // Refunds can leave more credit than any item costs. Carrying that over would allow a burst.
         self.deficit = self.deficit.min(options.cost_max.cast_signed() - 1) + grant;
     }
 }

@@ -1,7 +1,9 @@
 //! The circuit breaker, backoff and limits of an *endpoint*, which is one destination as used by one tenant.
 //!
-//! A shard can have many Destination Lanes (queues of messages) for one endpoint, and each
-//! [`DestinationLane`](super::DestinationLane) reports the start and the end of its attempts here.
+//! An endpoint can have many Destination Lanes (queues of messages): one for each ordering key, and two *unordered*
+//! ones, for bulk runs and for everything else. Each [`DestinationLane`](super::DestinationLane) reports the start and
+//! the end of its attempts here. After an opening, the circuit allows a few *probes*. If they succeed, a *ramp* raises
+//! the concurrency step by step to `ramp_messages`, which stands for the destination's full concurrency.
 //!
 //! Health and rate limits do not depend on the ordering key, so these lanes share one circuit and one backoff. A
 //! failure observed in one lane protects the retry budget of the others.
@@ -26,7 +28,8 @@ use crate::model::destination::LaneLimits;
 use crate::model::retry::outage_wait_max;
 use crate::model::time::Timestamp;
 
-/// Pause after each of the first [`BRISK_PROBES_MAX`] rejected probes. Later ones pause for `open_initial`.
+/// Pause after each of the first [`BRISK_PROBES_MAX`] rejected probes. It is short, because the probe may only have
+/// picked a poison message. After that many an outage is likely, and later ones pause for `open_initial`.
 const BRISK_PAUSE: Duration = Duration::from_millis(50);
 const BRISK_PROBES_MAX: u32 = 128;
 /// Consecutive rejections that open the circuit of a destination that has just accepted one message and rejected
@@ -134,19 +137,21 @@ impl Endpoint {
         &self.shared
     }
 
-    /// Notes that no message is due in the unordered lanes, which lets an unused limit lapse.
+    /// Notes that no message is due in the unordered lanes. An adaptive limit that was raised for the last burst may
+    /// then return to its initial value, because the next burst may call slower parts of the API.
     pub fn note_no_backlog(&mut self) {
         self.shared.note_no_backlog();
         self.follow_limit();
     }
 
-    /// Returns the permit of an unordered lane. This must precede the [end](Self::end) of its attempt.
+    /// Gives back the permit of an unordered lane. This must precede the [end](Self::end) of its attempt.
     pub(super) fn release_shared(&mut self, permit: SharedPermit, ticket: &AttemptTicket, load: Load, now: Timestamp) {
         self.shared.release(permit, ticket.attempt, load, now);
         self.follow_limit();
     }
 
-    /// Lets the ramp and the concurrency of a doubted backlog follow an adaptive limit.
+    /// Copies an adaptive limit, which changes with the API's latency and errors, into `ramp_messages`. The end of the
+    /// ramp and the concurrency of a doubted backlog both derive from that.
     fn follow_limit(&mut self) {
         if self.shared.is_adaptive() {
             let (limit, _reason) = self.shared.limit();
@@ -214,6 +219,8 @@ impl Endpoint {
         let picked = |pick: Pick| self.picked[pick as usize];
         // The kinds of pick have separate limits only while the endpoint is in doubt.
         let doubted_pick = self.doubt.is_some().then_some(pick);
+        // Arrivals are not under suspicion, so they are counted apart from the backlog, and `backlog_max` does not
+        // apply to them. An open circuit gets here only once its wait is over, so the next attempt is its first probe.
         let (limit, used) = match (self.circuit, doubted_pick) {
             (Circuit::Closed { .. }, None | Some(Pick::Arrival)) => (u32::MAX, 0),
             (Circuit::Closed { .. }, Some(_)) => (backlog_max, picked(pick)),
@@ -293,13 +300,16 @@ impl Endpoint {
         }
         self.bound_opening(health, now);
         self.weigh(ticket.pick, health, now);
+        // The attempts still in flight predate this opening. They must neither affect the circuit again, nor take the
+        // room of its probes.
         if matches!(self.circuit, Circuit::Open { .. }) && !was_open {
             self.epoch += 1;
             self.picked = [0; 3];
         }
     }
 
-    /// Keeps the wait for the next probe short in relation to the present outage (LAN-5).
+    /// Keeps the wait for the next probe short in relation to the present outage, so that work resumes soon after the
+    /// outage ends (LAN-5). A wait that only doubled could last as long again as the outage.
     fn bound_opening(&mut self, health: AttemptHealth, now: Timestamp) {
         if health == AttemptHealth::Healthy {
             self.unreachable_since = None;
@@ -350,12 +360,16 @@ impl Endpoint {
                     self.pause(now);
                 }
             }
+            // A destination that blames the content is working, so the circuit stays as it is. A series of such answers
+            // only suggests that the backlog is poison.
             AttemptHealth::Invalid => {
                 self.errors.invalid = self.errors.invalid.saturating_add(1);
                 if self.errors.invalid == failures_to_open {
                     self.doubt_backlog(now);
                 }
             }
+            // A message that fails twice may be poison. Its retries do not count towards opening the circuit, but
+            // untried messages must now get past it.
             AttemptHealth::Repeated if self.doubt.is_none() => self.doubt_backlog(now),
             AttemptHealth::Repeated
             | AttemptHealth::Failed

@@ -1,8 +1,9 @@
 //! The certified envelope: a load, and how long a ready, healthy Destination Lane may wait under it (DRR-3, DRR-9).
 //!
 //! A lane is a queue of one tenant's messages to one destination, and its *service gap* is the time for which it waits
-//! to start its next attempt. The timeline measures the host's load, and compares it with the envelope to tell whether
-//! the bounds applied.
+//! to start its next attempt. An attempt starts with its *Publish Admission*, the commit which records that it is being
+//! sent. The timeline, which keeps the messages until they are due, measures the host's load, and compares it with the
+//! envelope to tell whether the bounds applied.
 //!
 //! A permit allows one attempt in flight. Whatever other tenants hold, a tenant keeps the permits that the [share
 //! rule](crate::share) guarantees, and its lanes take turns with those. The bound on the service gap follows from that.
@@ -45,6 +46,7 @@ pub struct Envelope {
     /// The highest load, and the fewest cores and permits.
     pub load: HostLoad,
     /// The longest time from a lane becoming ready until it joins the round robin, in milliseconds.
+    // The round robin is the scheduler in which the lanes that have due messages take turns.
     pub discovery_ms: u64,
     /// The longest time that a ready, healthy lane waits for a Publish Admission, in milliseconds.
     pub service_gap_ms: u64,
@@ -62,7 +64,8 @@ impl Envelope {
             cores: 2,
             lanes_per_tenant: 25,
             latency_ms: 250,
-            // This is what each of 50 tenants is guaranteed of 512, the lowest default of `publish.in_flight_max`.
+            // A tenant is guaranteed half of an equal share, and 512 / 50 / 2 rounds down to 5.
+            // 512 is the lowest default of `publish.in_flight_max`, the number of a host's permits.
             permits_per_tenant: 5,
         };
         Self { load, discovery_ms: 500, service_gap_ms: load.service_gap_ms() }
@@ -110,6 +113,7 @@ impl HostLoad {
     /// Returns the time in which each of the tenant's lanes has a turn with its permits, in milliseconds.
     pub const fn service_gap_ms(&self) -> u64 {
         let permits = if self.permits_per_tenant == 0 { 1 } else { self.permits_per_tenant };
+        // In each round, every permit serves one lane for one attempt. A lane waits longest if it is served last.
         let rounds = self.lanes_per_tenant.div_ceil(permits) as u64;
         rounds.saturating_mul(self.latency_ms as u64 + OVERHEAD_MS)
     }

@@ -85,6 +85,8 @@ impl FairShare {
     /// Applies changed weights, and forgets idle tenants that no longer exist.
     fn refresh(&mut self) {
         let changed = self.tenants.catch_up(&mut self.revision);
+        // The directory remembers only its latest changes. If this scheduler has missed more, any tenant may have
+        // changed.
         let mut changed = changed.unwrap_or_else(|| self.tracked().cloned().collect());
         if !changed.is_empty() {
             changed.extend(self.deleted.drain());
@@ -94,6 +96,7 @@ impl FairShare {
             if self.tenants.serves(&tenant) {
                 self.drr.set_weight(key, self.tenants.weight(&tenant));
             } else if self.backlogs[key].items > 0 {
+                // Its items must still be served, so it is forgotten at a later change.
                 self.deleted.insert(tenant);
             } else {
                 self.drr.remove(key);

@@ -4,9 +4,11 @@
 //! change of owner. A new owner may find attempts that have no outcome yet. It uses these rules to decide whether their
 //! sender can still record the outcome, or whether it must *recover* them by recording that the outcome is unknown.
 //!
-//! An attempt names the [`ShardEpoch`] under which it was admitted, and only one process ever holds that epoch. A host's
-//! heartbeat lists the epochs in which it has claims, or may still make some. Such an epoch is *live*, whoever owns the
-//! shard by now. The owner waits for the attempts of live epochs, and recovers the others.
+//! An attempt is *admitted* by the commit which records that it is starting. That record names the [`ShardEpoch`], and
+//! only one process ever holds that epoch. A host has a *claim* on a message from choosing it until it has recorded the
+//! outcome. Its heartbeat, a row that it rewrites periodically, lists the epochs in which it has claims, or may still
+//! make some. Such an epoch is *live*, whoever owns the shard by now. The owner waits for the attempts of live epochs,
+//! and recovers the others.
 //!
 //! A host lists none of its former epochs after a restart or a rewind (the loss of the database's latest commits), so
 //! these cases need no rule of their own.
@@ -37,6 +39,7 @@ impl ShardEpoch {
         if admitted_epoch < self.epoch {
             return !live.contains(&Self { epoch: admitted_epoch, ..self });
         }
+        // No other process admits under this epoch, so without a claim here, nobody will record the attempt's outcome.
         admitted_epoch == self.epoch
     }
 }
@@ -57,7 +60,8 @@ impl Liveness {
     /// Returns the state after a heartbeat at `now` that lasts for `lease`.
     pub fn after_heartbeat(previous: Option<Self>, now: Timestamp, lease: Duration) -> Self {
         let steady_since = match previous {
-            // The heartbeats of two hosts are up to half a lease apart, so a longer gap may have expired another's.
+            // A gap of more than half a lease may have been an outage. Another host's last heartbeat can be half a
+            // lease older than this host's, so it may have expired during that gap although the host is alive.
             Some(previous) if now + lease / 2 <= previous.live_until => previous.steady_since.min(now),
             Some(_) | None => now,
         };

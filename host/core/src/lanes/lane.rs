@@ -1,12 +1,14 @@
 //! Decides whether a Destination Lane, which is a queue of one tenant's messages to one destination, may start an
 //! attempt.
 //!
-//! The timeline [claims](DestinationLane::claim) a [`Permit`] before it sends a message, and releases the permit when
-//! the attempt ends.
+//! The timeline, which keeps messages until they are due, [claims](DestinationLane::claim) a [`Permit`] before it sends
+//! a message, and releases the permit when the attempt ends.
 //!
 //! A lane has its own *gate*, which opens, pauses or closes it. It shares the circuit breaker and backoff of its
-//! [`Endpoint`] with the other lanes of the same tenant and destination. An ordered lane has its own in-flight limits,
-//! and the unordered ones have the endpoint's. The messages themselves are queued in the timeline's index.
+//! [`Endpoint`] with the other lanes of the same tenant and destination. An *ordered* lane sends the messages of an
+//! ordering key one after another, and has its own in-flight limits. The other messages use two *unordered* lanes, one
+//! for bulk runs and one for the rest, which take turns under the endpoint's limits. The messages themselves are queued
+//! in the timeline's index.
 //!
 //! Invariants:
 //! - No permit is issued beyond the message or byte limit.
@@ -33,7 +35,10 @@ pub struct Permit {
     shared: Option<SharedPermit>,
 }
 
-/// The part of a lane's limits that is taken by an attempt which the shard's previous owner may still be sending.
+/// The part of a lane's limits that is taken by an attempt which another host may still be sending.
+///
+/// A lane belongs to a *shard*, a partition of the pending messages that can move between hosts. It moves without
+/// waiting for its requests, so the new owner *inherits* the attempts that have no outcome yet.
 #[derive(Debug)]
 #[must_use = "dropping a permit without releasing it leaks lane capacity"]
 pub struct InheritedPermit {
@@ -44,7 +49,7 @@ pub struct InheritedPermit {
 #[derive(Debug)]
 pub struct DestinationLane {
     gate: Gate,
-    /// Whether this host can call the destination.
+    /// Whether this host can call the destination. It cannot if the destination is unknown or invalid here.
     capable: bool,
     ordered: bool,
     /// Set for an unordered lane, to which the limits of its endpoint apply instead of its own.
@@ -59,8 +64,9 @@ pub struct DestinationLane {
 }
 
 impl DestinationLane {
-    /// Creates an open lane that has its own limits. That suits the overflow lane, which serves all ordering keys that
-    /// have no lane of their own.
+    /// Creates an open lane that has its own limits. That suits the overflow lane, which serves the ordering keys for
+    /// which there is no room for a lane of their own. Its caller keeps each key in order, so it may send several
+    /// messages at once.
     pub fn new(limits: LaneLimits) -> Self {
         Self {
             gate: Gate::Open,
@@ -131,6 +137,7 @@ impl DestinationLane {
         let reason = match self.class {
             Some(_) => return endpoint.shared.binding_limit(),
             None if self.ordered => LimitReason::Ordered,
+            // Only the limit of the unordered lanes adapts to the API. An overflow lane stays at the initial value.
             None if self.limits.adaptive_max.is_some() => LimitReason::Initial,
             None => LimitReason::Configured,
         };
@@ -171,6 +178,8 @@ impl DestinationLane {
         }
         let ticket = endpoint.begin(pick, now)?;
         let shared = self.class.map(|class| endpoint.shared.take(class, demand, now));
+        // The endpoint's circuit, or its cap on a backlog that keeps failing, stops attempts before the shared limit is
+        // reached. An adaptive limit judges itself only while it is in full use, so it has to be told.
         if shared.is_some() && endpoint.room(pick, now) == 0 {
             endpoint.shared.note_saturated(now);
         }
@@ -214,9 +223,11 @@ impl DestinationLane {
         self.resolve_claim();
     }
 
-    /// Registers an attempt that the shard's previous owner has admitted, and may still be sending.
+    /// Registers an attempt that the shard's previous owner has started, and may still be sending. An ordered lane must
+    /// not send the next message until that one is resolved.
     ///
-    /// It counts against the limits even if it exceeds them, and tells the circuit nothing.
+    /// It counts against the limits even if it exceeds them. It tells the circuit nothing, because the other host sees
+    /// its result.
     pub fn inherit_claim(&mut self, endpoint: &mut Endpoint, bytes: u32) -> InheritedPermit {
         let bytes = u64::from(bytes);
         self.unresolved += 1;

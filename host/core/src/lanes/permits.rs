@@ -6,7 +6,9 @@
 //! A permit covers one message from claim to outcome. A *stream* is the traffic of one tenant to one destination on
 //! one shard. Its permits count in three [`NestedLedger`]s, by tenant and then by destination: the host's messages,
 //! the host's bytes and the shard's messages. The [share rule](crate::share) thus bounds what a tenant holds, however
-//! long its destinations take to respond. The rule also gives each destination a *guarantee*, which it can always use.
+//! long its destinations take to respond: it gets more only while enough stays free for the others. The rule also gives
+//! each tenant, and each of its destinations, a *guarantee*, which it can use even if that exceeds the capacity for a
+//! while. A request's `Standing` says whether it is within that guarantee, is merely allowed (`Shared`), or is refused.
 //!
 //! - A request that is within its destination's guarantee never waits.
 //! - Other requests queue if any are waiting, but stay there only while their own tenant is at a limit. Each tenant has
@@ -37,7 +39,8 @@ use crate::share::{NestedLedger, Part, Standing};
 
 /// Interval at which a shard with waiting streams should poll, even if no permit is released.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Time after which a shard that has stopped polling loses its unused grants.
+/// Time after which a shard that has stopped polling loses its unused grants, which would otherwise keep capacity from
+/// the other shards.
 const GRANT_TTL: Duration = Duration::from_millis(200);
 /// Limits on the queued requests of one stream. One request is always allowed.
 const BATCH_MAX: InFlightLimits = InFlightLimits { messages: 64, bytes: 16 << 20 };
@@ -231,7 +234,8 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
         self.stream_ids.remove(&(shard, tenant, part.name));
     }
 
-    /// Sets the number of permits that the tenants of a shard share. Outstanding permits stay valid.
+    /// Sets the number of permits that the tenants of a shard share. The shard lowers it when a resource such as disk
+    /// space runs short. Outstanding permits stay valid.
     pub fn set_shard_limit(&mut self, shard: S, messages: usize) {
         shard_shares(&mut self.shard_messages, shard).set_capacity(messages as u64);
     }
@@ -257,9 +261,10 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
         self.connections.contains_key(&part.name).then(|| (part.name.clone(), tenant.clone()))
     }
 
-    /// Reserves the next free connection for the host's own work, unless the host already has one.
+    /// Reserves the next free connection for the host's own upkeep of the database, unless the host already has one.
     ///
-    /// It may be used once the destination is not [overdrawn](Self::is_overdrawn).
+    /// The reservation counts at once, even beyond the limit, so that it goes ahead of the waiting streams. The
+    /// connection may be used only once the destination is no longer [overdrawn](Self::is_overdrawn).
     pub fn reserve_connection(&mut self, destination: &DestinationName) -> bool {
         let Some(Connections { ledger, .. }) = self.connections.get_mut(destination) else { return false };
         let is_first = ledger.held(&None) == 0;
@@ -292,6 +297,7 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
         if !self.try_acquire_connection(id) {
             return false;
         }
+        // The stream cannot use more permits at once than the destination has connections, so it queues no more.
         let limit = usize::try_from(self.connections[&destination].ledger.capacity()).unwrap_or(usize::MAX);
         let is_acquired = self.try_acquire_permit(id, bytes, backlog.min(limit));
         if !is_acquired {
@@ -475,8 +481,9 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
         }
         let correction = message_cost(bytes).cast_signed() - message_cost(granted).cast_signed();
         let queue = &mut self.queues[part.holder];
-        // The queue has charged the estimated size, so the difference is charged or refunded. Only waiters may gain
-        // credit, and only contention may cause debt.
+        // The queue has charged the estimated size, so the difference is charged or refunded. A stream that no longer
+        // waits gets no refund, which it could save up for later. Nor is it charged more while none of its tenant's
+        // streams waits, because it then delays none of them.
         if self.waiters.contains(&id) || (correction > 0 && !queue.is_idle()) {
             queue.debit(Key::Stream(id), correction);
         }
@@ -494,6 +501,7 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
             let Some(key) = self.queues[tenant].select(|key| message_cost(next_size(key))) else { continue };
             let id = key.stream();
             let bytes = next_size(key);
+            // The tenant is not put back in the heap. Trying its smaller messages instead could starve a large one.
             if self.host_standing(id, bytes) == Standing::Refused {
                 continue;
             }

@@ -89,7 +89,7 @@ impl Layout {
         Layout(counts)
     }
 
-    /// Returns `true` if a pack that uses the `admitted` classes mixes bulk with other work.
+    /// Returns `true` if a pack mixes bulk with other work. `admitted` are the classes that its runs can have.
     pub fn is_divided(admitted: QueueClasses) -> bool {
         admitted.contains(QueueClass::Bulk) && !BULK_CLASSES.is_superset(admitted)
     }
@@ -122,7 +122,8 @@ impl Layout {
     }
 }
 
-/// Round robin over shapes, which keeps one shape from taking all of a scarce claim budget.
+/// Round robin over shapes. A pack may be allowed to claim fewer runs than it has idle executors, and the shape that
+/// asked first would then always get them all.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Rotation {
     next: usize,

@@ -1,7 +1,8 @@
 //! The in-flight limits that the two unordered Destination Lanes of one tenant and destination share (LAN-1).
 //!
-//! The limits are part of an [`Endpoint`](super::Endpoint). A lane takes a permit from them for each attempt. The limit
-//! on messages is either configured, or *adaptive*, which means that it follows the API's latency and errors.
+//! A Destination Lane is a queue of messages, and an unordered one may send many at once. The limits are part of an
+//! [`Endpoint`](super::Endpoint). A lane takes a permit from them for each attempt. The limit on messages is either
+//! configured, or *adaptive*, which means that it follows the API's latency and errors.
 //!
 //! The messages of bulk runs have a lane of their own, so that their backlog delays no other message. That must not
 //! double the load on the destination, so both lanes count against one limit. If both have messages, the next permit
@@ -34,7 +35,7 @@ pub struct SharedLimits {
     adaptive_writes: AdaptiveLimit,
     /// The messages in flight, indexed by [`LaneClass`].
     messages: [u32; 2],
-    /// The attempts of the shard's previous owners.
+    /// The attempts that other hosts may still be sending. See `inherit`.
     inherited: u32,
     writes: u32,
     bytes: u64,
@@ -81,7 +82,8 @@ impl SharedLimits {
         }
     }
 
-    /// Returns an adaptive limit to its initial value.
+    /// Returns an adaptive limit to its initial value, because the limits or the server behind the destination have
+    /// changed.
     pub(super) fn forget_api(&mut self) {
         let LaneLimits { messages, adaptive_max, .. } = self.limits;
         self.adaptive.restart(messages, adaptive_max.unwrap_or(messages));
@@ -97,7 +99,8 @@ impl SharedLimits {
     pub fn write_limit(&self) -> (u32, LimitReason) {
         let (limit, reason) = self.limit();
         let (adapted, write_reason) = self.adaptive_writes.get();
-        // Reads wait behind a write that has no room, so a few writes that hang must not be enough to stop them.
+        // A write that has no room blocks the reads behind it. The write limit therefore falls below the initial limit
+        // only together with the overall one, or a few writes that hang would stop all reads.
         let write_limit = adapted.max(self.limits.messages);
         if self.is_adaptive() && write_limit < limit { (write_limit, write_reason) } else { (limit, reason) }
     }
@@ -122,8 +125,9 @@ impl SharedLimits {
             return 0;
         }
         let (limit, _reason) = self.limit();
-        // An adaptive limit belongs to one host. The previous owner's may have been many times the initial one, so its
-        // attempts would block a healthy lane for as long as they take.
+        // Inherited attempts count only against a configured limit. Each host finds its own adaptive limit, and the
+        // previous owner's may have been many times the initial one, so its attempts would block a healthy lane for as
+        // long as they take.
         let inherited = if self.is_adaptive() { 0 } else { self.inherited };
         limit.saturating_sub(self.in_flight() + inherited)
     }
@@ -135,7 +139,8 @@ impl SharedLimits {
         if is_regular_next { LaneClass::Regular } else { LaneClass::Bulk }
     }
 
-    /// Returns `true` if a message fits. If it does not, no other is admitted until a permit is released.
+    /// Returns `true` if a message fits. If it does not, no other is admitted until a permit is released, so that small
+    /// messages or reads in the other lane cannot keep taking the room that it needs.
     pub(super) fn make_room(&mut self, demand: Demand) -> bool {
         self.is_waiting_for_room |= self.bytes + self.accounted_bytes(demand.bytes) > self.limits.bytes;
         self.is_waiting_for_room |= !demand.is_read && !self.has_room_for_write();
@@ -157,10 +162,14 @@ impl SharedLimits {
     }
 
     /// Undoes the effect of the latest permit on the alternation of the two lanes.
+    ///
+    /// A lane takes this permit before it asks for the host's capacity, and gives it back if there is none. That must
+    /// not use up its turn, or the other lane would get every permit of an endpoint that can hold only one.
     pub(super) fn restore_order(&mut self, permit: &SharedPermit) {
         self.served_last = permit.served_before;
     }
 
+    /// Gives back a permit, and tells the adaptive limits what the attempt has shown about the API's `load`.
     pub(super) fn release(&mut self, permit: SharedPermit, attempt: AttemptKind, load: Load, now: Timestamp) {
         self.messages[permit.class as usize] -= 1;
         self.writes -= u32::from(permit.is_write);
@@ -170,21 +179,35 @@ impl SharedLimits {
             let Some(ticket) = ticket else { continue };
             match attempt {
                 AttemptKind::Ordinary => limit.end(ticket, load, now),
+                // A probe is one of the few attempts with which the circuit breaker tests a failing destination. So few
+                // cannot overload it, so a failed probe indicates an outage and is no reason for a lower limit.
                 AttemptKind::Probe => limit.end_probe(ticket, load, now),
             }
         }
     }
 
+    /// Notes that the endpoint allows no more attempts of some kind although this limit may have room, as when it
+    /// restricts a backlog that keeps failing.
+    ///
+    /// An adaptive limit that has been lowered is judged only once it is in full use. This counts as full use, because
+    /// the limit might otherwise never be reached.
     pub(super) fn note_saturated(&mut self, now: Timestamp) {
         self.adaptive.note_saturated(now);
         self.adaptive_writes.note_saturated(now);
     }
 
+    /// Notes that no message waits. A raised limit that is hardly in use then returns to its initial value, because the
+    /// next burst may call slower parts of the API.
     pub(super) fn note_no_backlog(&mut self) {
         self.adaptive.note_no_backlog(self.in_flight());
         self.adaptive_writes.note_no_backlog(self.writes);
     }
 
+    /// Counts an attempt that another host has started, until `release_inherited` reports its end.
+    ///
+    /// The lanes belong to a *shard*, a partition of the pending messages that one host owns at a time. A shard moves
+    /// without waiting for its requests, so the new owner finds attempts in the database that its previous owners may
+    /// still be sending. They load the destination like any others.
     pub(super) fn inherit(&mut self, bytes: u64) {
         self.inherited += 1;
         self.bytes += bytes;

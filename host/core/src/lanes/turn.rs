@@ -1,4 +1,7 @@
-//! Turns: bounded batches of scheduling work, after which a shard yields to its other work.
+//! Turns: bounded batches of scheduling work.
+//!
+//! One task does all the work of a shard, which is a partition of the pending messages. It chooses messages to send for
+//! only one turn at a time, so that a backlog cannot keep it from its other work, such as recording outcomes.
 //!
 //! The caller passes a [`Turn`] to the deficit round robin ([`Drr`](super::Drr)), which spends it on the items that it
 //! serves. A *visit* is the period in which the round robin serves one key, until that key's credit is spent. Reaching
@@ -41,7 +44,7 @@ pub struct Turn {
 pub enum Offer {
     /// The item may be served.
     Accepted,
-    /// The deficit does not cover the item, and the ring has advanced.
+    /// The key's credit does not cover the item, and the round robin has moved on to the next key.
     VisitOver,
     /// The turn's budget is spent. The next turn resumes at this item.
     TurnOver,

@@ -1,15 +1,17 @@
 //! Fair scheduling of work classes on a shard's single writer.
 //!
-//! A shard is a partition of the pending messages, and one task does all of its work. A *work class* is a category of
-//! that work, such as expiry. The task asks [`WorkScheduler::next`] for a class, and gives it one *turn*, which is a
-//! bounded batch of records.
+//! A shard is a partition of the pending messages. Its owning host keeps them in a local *index*, and one task, the
+//! *writer*, does all of its work. A *work class* is a category of that work, such as expiry. The task asks
+//! [`WorkScheduler::next`] for a class, and gives it one *turn*, which is a bounded batch of records. A *record* is one
+//! item of the class's work, such as a message or an outcome.
 //!
-//! Each class has its own queue, weight and per-turn limit. Classes with work are served by a [`Drr`]. A visit grants
-//! `weight * QUANTUM` records of credit, and the class gets turns until the credit is spent. A turn's cost is known
-//! only afterwards, so the last turn may overdraw; the debt is deducted from the next visit. Exceeding the per-turn
-//! limit is a bug in that class. It is reported and charged, but is not fatal.
+//! Each class has its own queue, weight and per-turn limit. Classes with work are served by a deficit round robin
+//! ([`Drr`]). Each visit to a class grants it `weight * QUANTUM` records of credit, and the class gets turns until the
+//! credit is spent. A turn's cost is known only afterwards, so the last turn may overdraw; the debt is deducted from
+//! the next visit. Exceeding the per-turn limit is a bug in that class. It is reported and charged, but is not fatal.
 //!
-//! [`WorkClass::LeaseFence`] has priority whenever it is not in debt, and is charged like any other class.
+//! [`WorkClass::LeaseFence`] handles changes of the lease by which the host owns the shard, and on which all other work
+//! depends. It goes first whenever it is not in debt. It is charged like any class, so it cannot starve the others.
 //!
 //! Calls to destinations do not run on the writer. They are bounded by in-flight permits and return as outcomes.
 //!
@@ -38,8 +40,11 @@ pub enum WorkClass {
     /// Handling lease changes.
     LeaseFence,
     /// Applying claim outcomes and gate changes, and recovering attempts without an outcome.
+    // A gate says whether a queue of messages is open, paused or closed. An attempt whose sender can no longer report
+    // its outcome is recovered by recording the outcome as unknown.
     OutcomeAndControl,
     /// Applying new messages, cancellations and reschedules from the feed.
+    // The feed is the shard's message rows in the database, in the order of their changes. The index follows it.
     SourceApply,
     /// Expiring messages.
     Expiry,
@@ -50,6 +55,7 @@ pub enum WorkClass {
     /// Serving operator queries.
     Query,
     /// Checkpointing the index for the next owner.
+    // A checkpoint is a copy of the index in the object store, which spares the next owner a rebuild from SQL.
     Checkpoint,
 }
 
@@ -86,8 +92,8 @@ pub struct WorkShare {
     pub queue: Amount,
     /// Maximum work per turn, including the bytes dispatched or ingested.
     pub turn: Amount,
-    /// Time limit per turn. Ends claiming and waiting for the store. Index-only turns are bounded by records instead,
-    /// and their overruns are only counted.
+    /// Time limit per turn. A turn that claims messages or waits for the database stops when it is reached. A turn that
+    /// only uses the local index is bounded by its records instead, and an overrun is only counted in a metric.
     pub turn_time: Duration,
     /// Part of the shard's capacity reserved for this class.
     pub reserve: Amount,
@@ -179,6 +185,7 @@ impl WorkPlan {
         match class {
             // Waits only for the turn in progress.
             WorkClass::LeaseFence => others.map(|share| share.turn.records as u64).max().unwrap_or(0),
+            // Each other class has one visit first. It can start its last turn with one record of credit left.
             WorkClass::OutcomeAndControl
             | WorkClass::SourceApply
             | WorkClass::Expiry
@@ -252,6 +259,7 @@ impl WorkScheduler {
         if ready[WorkClass::LeaseFence as usize] && self.drr.deficit(WorkClass::LeaseFence as usize) >= 0 {
             return Some(WorkClass::LeaseFence);
         }
+        // The real cost is not known yet, so any credit buys a turn. `record_turn` charges it.
         self.drr.select(|_| 1).map(|index| WorkClass::ALL[index])
     }
 

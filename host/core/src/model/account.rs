@@ -2,13 +2,18 @@
 //!
 //! An *app* is the operator's definition of how tenants connect to a provider, and a *grant* is the OAuth2 tokens or
 //! the key that a customer gives for an account there. If a tenant connects a different Slack workspace, for example,
-//! its queued runs and messages must not write to the new one. A new grant is on *trial* while the pack's connect flows
-//! run, and is then *kept* or *refused*.
+//! its queued runs and messages must not write to the new one. A new grant is on *trial* while the pack's *connect
+//! flows* run, which use it to set up the connection and may report which account it is for. It is then *kept* or
+//! *refused*.
 //!
 //! The grants of a tenant at an app are numbered, and its [`Account`] there is a range of those numbers. When the store
 //! creates a run or message, it gives it a *stamp* ([`AccountStamp`]) with one grant number for each app. The work may
 //! use an account if that number is within the range. Another account begins a new range, so a change is one write,
 //! however much work there is.
+//!
+//! The data that runs store has the stamp of its writer too: *records* (a pack's key-value data) and the *state* of a
+//! source (one document for each object that events are about). After a change, the old account's data is hidden rather
+//! than deleted.
 
 use std::collections::BTreeMap;
 
@@ -39,9 +44,11 @@ pub struct Account {
     has_connected: bool,
     /// A digest of what the provider calls the account, if it names one.
     identity: Option<String>,
-    /// The secrets of the routes that have been registered through the connection.
+    /// The secrets of the routes that have been registered through the connection, which means that a flow has
+    /// subscribed them to the provider's webhooks. A webhook's secret thus tells which app it belongs to.
     pub route_secrets: Vec<SecretName>,
-    /// Whether the latest grant is a connection's, and not that of a credential under the app's name.
+    /// Whether the latest grant was given through the app, and not stored as an ordinary credential with the app's
+    /// name.
     pub is_connection: bool,
 }
 
@@ -77,6 +84,10 @@ pub enum Succession {
 }
 
 /// Whether the records that a run has written can still be undone by the refusal of its grant.
+///
+/// Connect flows, and the runs that they cause, write before it is known whose grant they have, and so may overwrite
+/// the present account's records. The store keeps a copy of what a `Provisional` writer replaces. It restores the copy
+/// if the writer becomes `Void`, and drops it if the writer becomes `Firm`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
     /// No decision on a grant can undo them.
@@ -121,6 +132,8 @@ impl Account {
         self.refuse_grant();
         self.last += 1;
         let seems_same = self.is_same(identity, succession);
+        // This is certain only if there is an earlier account to be the same as. If that has a name and the grant has
+        // none, a connect flow may still report a different one.
         let is_known_same = seems_same && self.has_connected && (identity.is_some() || self.identity.is_none());
         self.trial = Some(Trial { succession, seems_same, is_known_same, route_secrets: Vec::new() });
     }
@@ -179,6 +192,8 @@ impl Account {
     fn is_same(&self, identity: Option<&str>, succession: Succession) -> bool {
         match (self.identity.as_deref(), identity) {
             (Some(old), Some(new)) => old == new,
+            // Without two names to compare, a renewal is taken for the same account. So is a tenant's first grant,
+            // because work that has been waiting for the connection must be able to use it.
             _ => !self.has_connected || succession == Succession::Renewal,
         }
     }
@@ -222,11 +237,14 @@ impl AccountStamp {
     }
 
     /// Returns `true` if its grant at its own app is later than that of `other`.
+    ///
+    /// A run for which this holds may have been shown, or denied, the state that `other` wrote while its account was
+    /// still a guess. The store checks that again before the run changes the state.
     pub fn has_later_grant(&self, other: &Self) -> bool {
         self.app.as_ref().is_some_and(|app| self.grant(app) > other.grant(app))
     }
 
-    /// Returns the stamp if it has to be stored.
+    /// Returns the stamp if it has to be stored. A missing stamp stands for the default one.
     pub fn unless_default(&self) -> Option<&Self> {
         (*self != Self::default()).then_some(self)
     }
@@ -273,6 +291,9 @@ impl Accounts {
     }
 
     /// Returns `true` if a run may no longer use records, or change state and timers (APP-26).
+    ///
+    /// Such a run may hold the old account's data, which must not mix with the new one's. `pack_apps` are the apps that
+    /// the run's pack uses. They count if no app has caused the run, because it may then have called any of them.
     pub fn is_outdated(&self, run: &AccountStamp, pack_apps: &[CredentialName]) -> bool {
         run.apps(pack_apps).iter().any(|app| self.has_replaced(run, app))
     }
@@ -306,7 +327,8 @@ impl Accounts {
     }
 
     /// Returns `true` if a run with the stamp `sweeper` may delete a record of `writer` in a sweep, which deletes the
-    /// records that have not been written lately (REC-3).
+    /// records that have not been written lately (REC-3). A run refreshes only its own account's records, so those of
+    /// another account would all look stale to it.
     pub fn sweeps(&self, writer: &AccountStamp, sweeper: &AccountStamp, pack_apps: &[CredentialName]) -> bool {
         self.shows_record(writer, sweeper) && self.agree(writer, sweeper, sweeper.apps(pack_apps))
     }

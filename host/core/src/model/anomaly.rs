@@ -1,6 +1,11 @@
 //! Ways in which an authenticated request can differ from what its route expects.
 //!
-//! An anomaly is recorded on the Event. It is never a reason to reject the request (ADM-7).
+//! A *route* is a pack's webhook URL, with rules for finding three things in a request: the *dedup key*, which
+//! identifies a repeated delivery, the *source key*, which names the object whose events run in order, and the *event
+//! list* of a batch. The JSON around that list is the *companion context*, which each event of the batch gets too.
+//!
+//! An anomaly is recorded on the Event, which is the stored webhook. It is never a reason to reject the request
+//! (ADM-7).
 
 use macro_rules_attribute::apply;
 
@@ -32,8 +37,12 @@ pub enum Anomaly {
     /// The query was too long, and some of its parameters were left out.
     QueryTruncated,
     /// The route of an app finds no account in the event, so it stays parked.
+    // The route of an app receives the webhooks of all tenants at one URL, and finds the tenant by the provider's
+    // account that an event names. A parked event is stored without a tenant, and starts no run.
     AccountMissing,
     /// Another account has used the request's signature, so the event stays parked.
+    // Some providers name the account in a header that the signature does not cover. Anyone who has a signed request
+    // could resend it under another account, so only the first account to use a signature gets its events.
     SignatureReused,
 }
 

@@ -1,7 +1,8 @@
 //! Blobs: response bodies that are kept in the object store, and that flows pass on by reference.
 //!
-//! A body that is too large for a run's journal becomes a blob. The flow can then name a range of it as an
-//! [`Attachment`] of a later request, and the publisher inserts those bytes while it sends.
+//! A run records its responses in its journal in the database, and a body that is too large for that becomes a blob.
+//! The flow can then name a range of it as an [`Attachment`] of a later request, and the host inserts those bytes while
+//! it sends.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -91,6 +92,9 @@ pub fn unknown_blob(id: BlobId) -> String {
 }
 
 /// Returns the IDs of blobs that appear as text in `body`, as they do in the JSON form of a blob.
+///
+/// A blob is normally deleted with the run that received it. An event or timer whose body names one keeps it alive,
+/// because the run that it starts may attach the blob.
 pub fn mentioned_blobs(body: &[u8]) -> BTreeSet<BlobId> {
     const PREFIX: &str = "blob_";
     const ID_BYTES: usize = PREFIX.len() + 32;

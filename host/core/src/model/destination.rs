@@ -2,7 +2,8 @@
 //!
 //! A *shared* destination is defined by the operator for all tenants, and an *owned* one belongs to one tenant.
 //! Messages wait for a destination in *lanes* (Destination Lanes), of which each tenant has its own. The lanes are
-//! spread over *shards*, the partitions of the pending messages, each of which has one owning host.
+//! spread over *shards*, the partitions of the pending messages, each of which has one owning host. A *step* is a
+//! request that a flow makes and awaits. It waits in the same lanes as messages do.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +25,8 @@ pub const API_DESTINATIONS_MAX: usize = 1_024;
 /// Maximum number of destinations that one tenant owns, and thus of the subscribers of a message.
 pub const OWNED_DESTINATIONS_MAX: usize = 16;
 
-/// Ordering of every owned destination. It is fixed, because a change would rebuild indexes that all tenants share.
+/// Ordering of every owned destination. It is fixed, because the ordering decides which lane a message is in. A change
+/// makes the shards rebuild their indexes of the pending messages, which all tenants share.
 pub const OWNED_ORDERING: Ordering = Ordering::Exact;
 
 /// Number of buckets for owned destinations. Bucket 0 has the shared ones.
@@ -165,13 +167,14 @@ pub struct Destination {
     pub retry: RetryPolicy,
     /// Handling of attempts with an unknown outcome.
     pub uncertain: UncertainPolicy,
-    /// Whether a pack's own limits on the retries of its steps apply.
+    /// Whether a pack's own limits on the retries of its steps apply. If not, only `retry` does.
     pub pack_retries: bool,
     /// Ordering guarantee.
     pub ordering: Ordering,
     /// In-flight limits for the destination's lanes.
     pub limits: LaneLimits,
-    /// Whether the limit on bytes is configured. It then holds for all hosts together, and the default for each.
+    /// Whether the limit on bytes is configured. A configured limit holds for all hosts together, while the default one
+    /// applies to each host by itself.
     pub has_byte_limit: bool,
     /// Scheduling weight relative to other destinations; at least 1.
     pub weight: u32,
@@ -179,7 +182,7 @@ pub struct Destination {
     pub partitions: u16,
 }
 
-/// The server behind a destination. Each kind has an adapter.
+/// The server behind a destination. Each kind has an *adapter*, which is the code that sends an attempt to it.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Target {
     /// An API or a receiver of webhooks.
@@ -206,7 +209,7 @@ pub struct HttpTarget {
     pub url: http::Uri,
     /// Name of the signing secret, which may have several values during a rotation.
     pub secret: Option<SecretName>,
-    /// HTTP statuses that make a message dead at once. All other failures are retried.
+    /// HTTP statuses that fail a message for good. All other failures are retried.
     pub permanent_statuses: Vec<u16>,
     /// What responses from below the base URL mean. The first rule that matches decides.
     pub response_rules: Vec<ResponseRule>,
@@ -236,12 +239,14 @@ impl HttpTarget {
     }
 }
 
-/// What a step takes over from its destination's settings when it is stored.
+/// The settings of a destination that are copied into a step when it is stored. The step keeps them even if the
+/// destination changes later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StepTerms {
     /// See [`Destination::pack_retries`].
     pub pack_retries: bool,
-    /// See [`SqlTarget::receipts`].
+    /// For how long a SQL destination keeps a receipt of each write, by which it skips a repeated attempt. See
+    /// [`SqlTarget::receipts`].
     pub receipts: Option<Duration>,
 }
 
@@ -250,7 +255,8 @@ impl StepTerms {
     pub const DEFAULT: Self = Self { pack_retries: true, receipts: None };
 }
 
-/// Requirements for sending a request to a destination. A tenant's binding can override them.
+/// Requirements for sending a request to a destination. A tenant can override them in its *binding*, which is its own
+/// settings for a shared destination.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AccessPolicy {
     /// Credential to send, looked up in the sender's tenant.
@@ -301,7 +307,8 @@ pub const STEP_TIMEOUT_SETTINGS: &str =
 /// Default timeout of one attempt.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(15);
 
-/// Policy for actions sent to a pack's flow.
+/// Policy for timers, which are messages to a pack itself. When one is due, it is *handed off*: a transaction starts or
+/// wakes a run, and no request is sent.
 ///
 /// A handoff fails only for host-internal reasons and a failed handoff has no effect, so retries are unlimited.
 pub const TIMER_DELIVERY_POLICY: DeliveryPolicy = DeliveryPolicy {
@@ -369,7 +376,7 @@ impl Destination {
     /// Returns which shards the destination's messages may be stored in.
     pub fn spread(&self) -> Spread {
         // Order and a configured limit are enforced only within a shard, so a step may change its shard only if neither
-        // applies.
+        // applies. The limit on messages is adaptive exactly if none is configured.
         let keeps_steps_local =
             self.ordering == Ordering::None && self.limits.adaptive_max.is_some() && !self.has_byte_limit;
         Spread { partitions: self.partitions, keeps_steps_local }
@@ -392,7 +399,8 @@ impl Destination {
 pub struct Spread {
     /// Number of consecutive shards among which a message's ID chooses.
     pub partitions: u16,
-    /// Whether a step goes to a shard of its run's host, if another host owns the chosen one (STP-17).
+    /// Whether a step goes to a shard of its run's host, if another host owns the chosen one (STP-17). The host that
+    /// has the flow in memory then sends the request and receives the response itself.
     pub keeps_steps_local: bool,
 }
 
@@ -401,8 +409,8 @@ impl Spread {
     pub const NONE: Self = Self { partitions: 1, keeps_steps_local: false };
 }
 
-/// A lane's in-flight limits may be at most `1 / DESTINATION_SHARE_DIVISOR` of the host's, so that a tenant's share
-/// covers them while the host is otherwise idle.
+/// A lane's in-flight limits may be at most `1 / DESTINATION_SHARE_DIVISOR` of the host's. Even a lone tenant gets only
+/// three quarters of the host's, so it might never reach a higher limit.
 pub const DESTINATION_SHARE_DIVISOR: usize = 2;
 
 /// In-flight limits of a Destination Lane.
@@ -410,7 +418,8 @@ pub const DESTINATION_SHARE_DIVISOR: usize = 2;
 pub struct LaneLimits {
     /// Maximum number of messages, or the initial one if it adapts.
     pub messages: u32,
-    /// If this is set, the limit on the messages of the unordered lanes follows the API, up to this number (LAN-9).
+    /// If this is set, the limit on the messages of the unordered lanes rises and falls with the API's latency and
+    /// errors, up to this number (LAN-9).
     pub adaptive_max: Option<u32>,
     /// Maximum total size of bodies and headers, in bytes.
     pub bytes: u64,

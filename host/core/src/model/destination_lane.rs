@@ -1,8 +1,8 @@
 //! Identity, ordering and gate of a Destination Lane, which is a queue of one tenant's messages to one destination.
 //!
-//! A destination's [`Ordering`] maps each message to an [`OrderingDomain`], and the timeline keeps one lane for each
-//! tenant, destination and domain. A lane that is blocked delays no other. Its [`Gate`] says whether it is open, paused
-//! or closed.
+//! A message can have an *ordering key*, which its sender chooses. A destination's [`Ordering`] maps each message to an
+//! [`OrderingDomain`] by that key, and the host keeps one lane for each tenant, destination and domain. A lane that is
+//! blocked delays no other. Its [`Gate`] says whether it is open, paused or closed.
 
 use std::fmt;
 use std::hash::{Hash, Hasher};
@@ -33,19 +33,22 @@ pub enum Ordering {
 pub enum OrderingDomain {
     /// Messages without an ordering guarantee.
     Unordered,
-    /// The same for the messages and steps of bulk runs.
+    /// The unordered messages and requests of runs with the priority `bulk`. They have a lane of their own, so that
+    /// their backlog does not delay the others.
     Bulk,
     /// Messages with this ordering key, sent in order.
     Key(LaneKey),
     /// Messages whose ordering key hashes to this bucket, sent in order.
     Hash(u16),
-    /// Messages of all ordering keys that have no lane of their own. Each key is in order, independently of the others.
+    /// Messages of all ordering keys that have no lane of their own, because lanes take memory and a tenant may have
+    /// only so many. Each key is in order, independently of the others.
     Overflow,
 }
 
 /// The ordering key of a lane, which is identified by its fingerprint alone.
 ///
-/// A key can name a person, and an index keeps deleted values in its log, its files and its checkpoints. So only the
+/// A key can be personal data, such as an email address, which must be erasable on request. The *index*, a host's
+/// RocksDB copy of the pending messages, keeps deleted values in its log, its files and its checkpoints. So only the
 /// fingerprint is stored there (ERA-1).
 #[derive(Debug, Clone, Default)]
 pub struct LaneKey {
@@ -128,7 +131,8 @@ impl OrderingDomain {
         self.class().is_none()
     }
 
-    /// Returns `true` if only the head of the lane may be sent.
+    /// Returns `true` if only the head of the lane may be sent. The overflow lane is ordered but not serial, because it
+    /// may send the first message of each of its keys.
     pub fn is_serial(&self) -> bool {
         match self {
             OrderingDomain::Unordered | OrderingDomain::Bulk | OrderingDomain::Overflow => false,

@@ -1,4 +1,7 @@
 //! Events: immutable records of provider webhooks.
+//!
+//! The host also stores an Event for whatever else starts a run, such as an API call or another run. Its *dedup key*
+//! makes a repeated delivery or call the same Event.
 
 use bytes::Bytes;
 use macro_rules_attribute::apply;
@@ -21,8 +24,9 @@ pub const KEY_BYTES_MAX: usize = 512;
 /// Prefix of the dedup keys of the Events that come from the API. No webhook's key has it.
 pub const API_KEY_PREFIX: &str = "forebay:";
 
-/// Prefix of the dedup keys of the Events that start a connection's flows. It extends [`API_KEY_PREFIX`] in a way that
-/// no key from the API does, so only the host can create such an Event (APP-14).
+/// Prefix of the dedup keys of the Events that start the flows which run when a tenant connects or disconnects an
+/// account at a provider. It extends [`API_KEY_PREFIX`] in a way that no key from the API does, so only the host can
+/// create such an Event (APP-14).
 pub const CONNECTION_KEY_PREFIX: &str = "forebay:connection:";
 
 /// What a key is to its event or message. The same text can stand for unrelated things in each kind.
@@ -46,6 +50,9 @@ impl KeyKind {
 }
 
 /// Returns what precedes the `#` and the 32 digits in the dedup key of an Event that has reused `key` (ADM-5).
+///
+/// A webhook with a known dedup key but another payload must still be kept. It is stored under this stem, followed by
+/// `#` and a digest of its content, so a search for `key` can find it by the stem.
 pub fn reused_key_stem(key: &str) -> String {
     const SUFFIX_BYTES: usize = 33;
     if key.len() + SUFFIX_BYTES <= KEY_BYTES_MAX {
@@ -65,19 +72,21 @@ pub const EVENT_TYPE_BYTES_MAX: usize = 128;
 pub struct Event {
     /// Unique ID.
     pub id: EventId,
-    /// Receipt of the request that carried the event.
+    /// The stored record of the HTTP request that carried the event. The events of a batch share one.
     pub receipt_id: ReceiptId,
     /// Owning tenant.
     pub tenant: TenantName,
     /// Pack that owns the route.
     pub pack: PackName,
-    /// Generation that admitted the event. Its runs may use another.
+    /// The version of the pack that was active when the event arrived. Its runs may use another.
     pub generation: GenerationNumber,
     /// Route that received the event.
     pub route: RouteName,
-    /// For a successor, the route, schedule or flow of its chain's first run, whose ordering applies.
+    /// Set for a *successor*, the execution in which a long flow continues with an empty journal. It is the route,
+    /// schedule or flow with which the run began, whose ordering still applies.
     pub chain_route: Option<RouteName>,
-    /// A digest of what makes it this Event, even if it is stored again after a rewind (STP-14). It is no secret.
+    /// A digest of what makes it this Event. It is no secret. A run's idempotency keys and random values derive from
+    /// it, so they stay the same if the database loses its latest commits and the Event is stored again (STP-14).
     pub identity: [u8; 32],
     /// Key of the object that the event describes, if the route orders by source.
     pub source_key: Option<String>,
@@ -103,7 +112,8 @@ impl Event {
     /// Returns the dedup key as the flow sees it. That stays the same if the Event is created again, after the database
     /// has lost its latest commits.
     ///
-    /// The stored key of a child run is its ID. That begins with a time, which is therefore left out.
+    /// The stored key of a child run, which another run has started, is its ID. That begins with the time of its
+    /// creation, which would differ, and so is left out. The rest derives from the parent.
     pub fn lasting_key(&self) -> &str {
         lasting_key(self.id, &self.dedup_key)
     }
@@ -111,6 +121,7 @@ impl Event {
 
 /// Returns the [`Event::lasting_key`] of the Event with this ID and dedup key.
 pub fn lasting_key(id: EventId, key: &str) -> &str {
+    // A child's WorkItem, which is its queue row, has the same ID bytes as its Event. Each byte is two hex digits.
     let is_child = key.starts_with("run_") && key == WorkItemId::from_bytes(*id.as_bytes()).to_string();
     if is_child { &key[key.len() - 2 * id.untimed().len()..] } else { key }
 }

@@ -1,4 +1,8 @@
 //! Execution failures, classified for pack authors and operators.
+//!
+//! The *guest* is a pack's code in the sandbox, and *fuel* measures its computation. A run's *journal* records its
+//! requests and their outcomes. A resumed flow is executed again from the start against that journal, and must make the
+//! same requests. A *batch read* fetches data from a provider before a flow starts, for several runs in one call.
 
 use std::fmt;
 use std::time::Duration;
@@ -50,10 +54,14 @@ pub enum FailureClass {
     BadOutput,
     /// A resumed flow did not repeat the requests in its journal. Permanent.
     NonDeterministic,
-    /// A replay might have repeated a write that had succeeded. Permanent.
+    /// An operator has replayed a run, and the replay has changed or skipped a write that had succeeded, so it might
+    /// have repeated that write later. Permanent.
     RepeatedWrite,
-    /// The run began under an account that has been replaced, and has tried to read from the new one, or to change
-    /// state or timers. Or it has tried to change those while a connect flow waits for it. Permanent.
+    /// The tenant has connected another account at a provider since the run began, and the run has tried to read from
+    /// the new one, or to change state or timers. Permanent.
+    ///
+    /// It also fails a run that changes state or timers while a connect flow, which checks a new connection, waits for
+    /// it. Such a change has to wait for that check, so each would wait for the other.
     AccountChanged,
     /// A batch read failed transiently: the provider timed out, was overloaded or returned an error. Or the host
     /// could not read a blob.
@@ -65,7 +73,7 @@ pub enum FailureClass {
     ReadRejected,
     /// The flow exceeded its maximum age or journal size. Permanent.
     FlowLimit,
-    /// Its host died during several executions in a row.
+    /// Its host died during several executions in a row, so the run may be the cause. Permanent.
     HostCrash,
     /// Internal host error.
     Host,
@@ -84,7 +92,7 @@ fn unknown_class(_name: &str) -> UnknownClass {
 }
 
 impl FailureClass {
-    /// Returns the classes that a WorkItem can record.
+    /// Returns the classes that a WorkItem, which is the queue row of an execution, can record.
     pub fn stored() -> Vec<Self> {
         Self::VARIANTS.iter().filter_map(|name| name.parse().ok()).filter(|class| *class != Self::NotRun).collect()
     }
@@ -94,17 +102,24 @@ impl FailureClass {
         self.into()
     }
 
-    /// Returns `true` if a retry after this failure counts against the failure budget.
+    /// Returns `true` if a retry after this failure counts against the failure budget, which is the number of failures
+    /// after which a run is given up. A provider's outage or a lack of capacity is not the run's fault.
     pub const fn spends_budget(self) -> bool {
         !matches!(self, FailureClass::ReadFailed { .. } | FailureClass::NotRun)
     }
 
     /// Returns `true` if the guest has exceeded a limit that does not depend on load, or has broken a rule of the host.
+    ///
+    /// If this happens in a batch read for several keys, the caller retries instead, because each key may succeed in
+    /// another batch.
     pub const fn is_violation(self) -> bool {
         matches!(self, FailureClass::Trap | FailureClass::OutOfFuel | FailureClass::Memory | FailureClass::BadOutput)
     }
 
     /// Returns `true` if the failure can end a guest at any point, even one that an earlier execution has passed.
+    ///
+    /// The progress that such a guest has reported last may be older than the stored one, so the caller does not store
+    /// it.
     pub const fn is_interruption(self) -> bool {
         matches!(
             self,

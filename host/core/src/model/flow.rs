@@ -2,7 +2,9 @@
 //!
 //! The executor collects it in [`FlowChanges`], and the store writes that in the transaction which suspends or finishes
 //! the run. A *source* is the object that an event is about, such as an order. A pack can keep one state document and
-//! named timers for each source.
+//! named timers for each source. The *guest* is the flow's code in the sandbox, and the *journal* records its steps,
+//! such as requests, with their outcomes. A suspended flow can be resumed by executing it again from the start against
+//! that journal.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -24,15 +26,16 @@ use super::time::Timestamp;
 /// Everything that a run commits besides its messages.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FlowChanges {
-    /// The run's input, unless an earlier run of the WorkItem recorded it.
+    /// The state and settings that the flow has seen, unless an earlier commit has recorded them. They can change while
+    /// the run waits, and a resumed flow must see the same values.
     pub input: Option<RecordedInput>,
-    /// The guest's clock in its first segment.
+    /// The time that the guest's clock showed until its first await. A resumed flow must see the same time.
     pub began_at: Option<Timestamp>,
     /// Changes to the journal.
     pub journal: Option<JournalUpdate>,
     /// The source's new state. `None` as the value deletes it.
     pub state: Option<(RecordId, Option<Record>)>,
-    /// The action that each timer now stands for. `None` cancels the timer.
+    /// The delayed message that each timer now stands for, which starts a run when it is due. `None` cancels the timer.
     pub timers: Vec<(TimerKey, Option<MessageId>)>,
     /// The result of a run that is done, as JSON.
     pub result: Option<Bytes>,
@@ -46,7 +49,9 @@ pub struct FlowChanges {
     pub progress: Option<Progress>,
     /// What its guest has needed so far, if one has run.
     pub usage: Option<GuestUsage>,
-    /// The apps that its pack uses, if the commit depends on whether their accounts have changed (APP-26).
+    /// The apps (the providers that tenants connect to) that its pack uses. If the tenant has connected another account
+    /// at one of them since the run began, the store refuses its changes of state, timers and records, and its failure
+    /// blocks no later event (APP-26). Empty if the commit has no such change or failure.
     pub pack_apps: Vec<CredentialName>,
 }
 
@@ -83,7 +88,8 @@ impl FlowChanges {
         (self != Self::default()).then(|| Box::new(self))
     }
 
-    /// Returns `true` if the run continues in a new execution, which takes its place in its lanes.
+    /// Returns `true` if the run continues in a new execution with an empty journal. That *successor* takes its place
+    /// in the queues that keep runs in order, so later events of the source go on waiting.
     pub fn has_successor(&self) -> bool {
         let mut effects = self.journal.iter().flat_map(|update| &update.effects);
         effects.any(|effect| matches!(effect, Effect::Child { child, .. } if child.relation == Relation::Successor))
@@ -94,7 +100,7 @@ impl FlowChanges {
         self.state.is_some() || !self.timers.is_empty()
     }
 
-    /// Returns `true` if the run has new steps on records.
+    /// Returns `true` if the run has new steps on records, which are the pack's key-value data.
     pub fn uses_records(&self) -> bool {
         self.journal.iter().flat_map(|update| &update.effects).any(|effect| matches!(effect, Effect::Records { .. }))
     }
@@ -110,7 +116,8 @@ impl FlowChanges {
             + self.read_bytes_max() as usize
     }
 
-    /// Returns how much its steps on records can read, and so add to the journal in the same transaction.
+    /// Returns how much its steps on records can read. The store carries them out in this transaction, and writes what
+    /// they read to the journal, so that counts as bytes to write.
     fn read_bytes_max(&self) -> u64 {
         let mut bytes = 0;
         for effect in self.journal.iter().flat_map(|update| &update.effects) {

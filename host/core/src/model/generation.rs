@@ -1,6 +1,8 @@
 //! Lifecycle of a generation, which is an installed, immutable version of a pack.
 //!
-//! When a generation is activated, runs that have not started move to it if their [`EntryPoints`] agree.
+//! A run that has started stays on its generation unless an operator moves it, because other code might not repeat the
+//! steps that it has recorded. When a generation is activated, runs that have not started move to it if their
+//! [`EntryPoints`] agree.
 //!
 //! ```text
 //!  staged ──activate──> active ──another is activated──> draining ───no unfinished work───> retired
@@ -9,8 +11,9 @@
 //! ```
 //!
 //! The stage is derived, not stored, so it cannot become inconsistent. It depends on whether the generation is active,
-//! whether it ever was, and whether unfinished work references it. Retention closes a staged or retired generation
-//! before it deletes it, and so does the removal of its pack.
+//! whether it ever was, and whether unfinished work references it. A staged or retired generation is *closed* before it
+//! is deleted, so that no new work can come to depend on it. That is done by retention, which deletes old data, and by
+//! the removal of its pack.
 
 use std::collections::BTreeMap;
 
@@ -54,7 +57,8 @@ impl GenerationStage {
 pub enum UnstartedRuns {
     /// They take the active generation, if that is safe.
     Move,
-    /// They stay where they are until the next activation, and so do their successors.
+    /// They stay where they are until the next activation. So do their successors, the executions in which they
+    /// continue with an empty journal.
     Keep,
 }
 
@@ -64,10 +68,13 @@ pub enum StayReason {
     /// It has stored a step, or is executing.
     Started,
     /// It is a replay, whose generation has been chosen.
+    // A replay is a new execution that an operator has started, usually after a failure.
     Replay,
     /// It is a child or a child's successor, and its parent's code relies on its input and result.
     Child,
     /// It is from before a rewind that nobody has acknowledged, and so may have written already.
+    // A rewind is the loss of the database's latest commits. The run may have started in those, so that it only looks
+    // as if it had not.
     Rewind,
     /// The active generation lacks its flow or route, or has other keys, ordering or use of state for that route.
     Incompatible,
@@ -76,6 +83,9 @@ pub enum StayReason {
 }
 
 /// The routes, schedules and flows of a generation, each with a description of what its queued runs rely on.
+///
+/// An event's keys, its split from a batch and its place in a queue were decided when it was stored, by the rules of
+/// the generation that was active then. Code that expects other rules must not get that event.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EntryPoints(BTreeMap<RouteName, Value>);
 
@@ -84,7 +94,7 @@ impl EntryPoints {
     pub fn of(manifest: &Manifest) -> Self {
         let has_state = manifest.state.is_some();
         let mut entries = BTreeMap::new();
-        // The route of a signal has no runs.
+        // The events of such a route are signals, which end the wait of an existing run and start none.
         for route in manifest.routes.iter().filter(|route| route.signal.is_none()) {
             let Route { dedup_key, source_key, event_list, ordering, coalescing, .. } = route;
             let description = json!({

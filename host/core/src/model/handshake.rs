@@ -47,6 +47,9 @@ impl Handshake {
     }
 
     /// Returns `true` if the response is computed from the route's secret.
+    ///
+    /// Such a handshake signs a value that the caller chooses. Its secret must therefore serve no other purpose, or the
+    /// caller could have a forged webhook signed.
     pub fn uses_route_secret(&self) -> bool {
         matches!(self, Handshake::X | Handshake::Zoom)
     }

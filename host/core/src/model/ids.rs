@@ -40,7 +40,8 @@ macro_rules! identifier {
                 self.0.as_bytes()
             }
 
-            /// Returns the bytes that follow the timestamp.
+            /// Returns the bytes that follow the timestamp. In the ID of a child run or a timer they derive from the
+            /// run that created it, so they stay the same if the database loses that ID and it is created again.
             pub fn untimed(&self) -> &[u8] {
                 &self.as_bytes()[TIMESTAMP_BYTES..]
             }
@@ -52,7 +53,8 @@ macro_rules! identifier {
                 Timestamp::from_millis(i64::from_be_bytes(millis))
             }
 
-            /// Replaces the timestamp. IDs that had the same one keep their order.
+            /// Replaces the timestamp, so that the ID sorts after those that have been created since. IDs that had the
+            /// same one keep their order.
             pub fn with_time(self, now: Timestamp) -> Self {
                 let mut entropy = [0; 10];
                 entropy.copy_from_slice(self.untimed());
@@ -94,7 +96,7 @@ macro_rules! identifier {
 }
 
 identifier!(
-    /// Identifies an admitted provider request.
+    /// Identifies the stored record of one webhook request, which may carry several Events.
     ReceiptId, "rcp", "a receipt"
 );
 identifier!(
@@ -102,7 +104,7 @@ identifier!(
     EventId, "evt", "an event"
 );
 identifier!(
-    /// Identifies a WorkItem, which users know as a run.
+    /// Identifies a WorkItem, the queue row of one execution of a flow. Users know it as a run.
     WorkItemId as RunId, "run", "a run"
 );
 identifier!(
@@ -114,7 +116,8 @@ identifier!(
     BlobId, "blob", "a blob"
 );
 identifier!(
-    /// Token that a claim writes to the rows it wins. Every later transition must present it.
+    /// Token that a host writes to the queue rows that it claims. Every later transition must present it, so a host
+    /// that has lost its lease can no longer change them.
     LeaseToken, "lease", "a lease"
 );
 identifier!(
@@ -130,6 +133,7 @@ identifier!(
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize, utoipa::ToSchema,
 )]
+// A Delay Shard is a partition of the pending messages, which one host owns at a time.
 pub struct ShardId(pub u16);
 
 fn uuid_v7(now: Timestamp, entropy: [u8; 10]) -> Uuid {

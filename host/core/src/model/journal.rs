@@ -49,7 +49,7 @@ use super::url_mapping::BaseUrls;
 /// Maximum number of steps in one page of a journal.
 pub const PAGE_STEPS: u32 = 256;
 
-/// A page includes the outcomes of at most this many bytes. Larger ones are read when the flow needs them.
+/// A page includes an outcome only if it has at most this many bytes. Larger ones are read when the flow needs them.
 pub const PAGE_OUTCOME_BYTES_MAX: u64 = 8 * 1_024;
 
 /// Approximate size of a stored attachment.
@@ -61,29 +61,34 @@ pub type StepOutcome = Result<StepResponse, StepError>;
 /// What a WorkItem has recorded besides its steps.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct JournalHead {
-    /// Recorded when the flow first suspends, or when it ends after seeing state or settings.
+    /// Recorded when the flow first suspends, or when it ends after seeing state or settings. If the journal has steps
+    /// while this is `None`, they are inherited, and the operator's replay has yet to make them its own.
     pub input: Option<RecordedInput>,
     /// The guest's clock in its first segment. An operator's replay inherits it together with the steps.
     pub began_at: Option<Timestamp>,
-    /// Recorded batch reads.
+    /// The data that the host fetched from a provider before the flow began, in *batch reads* for several runs at once.
     pub readings: Vec<Reading>,
-    /// The number of completions that preceded the last successful step. Only known while `input` is `None`.
+    /// The number of completions that preceded the last successful step. The flow has coped with any failure among
+    /// them, so an operator's replay reuses that failure instead of sending the step again. Only known while `input` is
+    /// `None`.
     pub handled: u32,
     /// The last step that an operator's replay must not repeat, unless the operator allows that. Only known while
     /// `input` is `None`.
     pub last_write: Option<u32>,
-    /// What drains and operators' replays have changed about the meaning of the steps.
+    /// Exceptions to the rule that the guest must repeat its steps exactly. They come from an operator's replay, or
+    /// from a *drain*, which moves an unfinished run to another version of its pack.
     pub amendments: Amendments,
     /// The first page of steps.
     pub steps: Vec<StepEntry>,
 }
 
-/// The mutable inputs of a flow, as its first run saw them. Resumptions and previews see the same values.
+/// The mutable inputs of a flow, as its first run saw them. Every journal replay must see the same values, or the flow
+/// might take another path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecordedInput {
     /// Time of the first run, from which the flow's age is measured.
     pub started_at: Timestamp,
-    /// State of the source, if it had any.
+    /// The document that the pack keeps for the event's *source*, the object that the event is about, if there was one.
     pub state: Option<Bytes>,
     /// The tenant's overrides of the pack's settings.
     pub settings: Option<Arc<BTreeMap<String, String>>>,
@@ -96,7 +101,8 @@ pub struct Reception {
     pub position: u32,
     /// Time at which the segment first ran.
     pub at: Timestamp,
-    /// How long the flow's timer had run since the previous segment.
+    /// How long the flow's timer, the timeout with which it awaits its steps, had run since the previous segment. The
+    /// timer stands still while a request is queued, so this does not follow from `at`.
     pub elapsed: Duration,
 }
 
@@ -112,14 +118,15 @@ pub struct Step {
     /// The message that carries the request or is the timer, if the step has one. A retry that the flow requests is a new
     /// message.
     pub message: MessageId,
-    /// The [key](super::keys) of a request. For any other step, the ID of its first message, whose bytes are also in the
-    /// ID of its child or signal.
+    /// The [key](super::keys) of a request. For any other step, the ID of its first message. The child run or the
+    /// signal that the step creates has an ID with the same bytes, so repeating the step cannot create a second one.
     pub idempotency_key: MessageId,
     /// Number of retries that the flow has requested.
     pub retries: u32,
     /// Whether the step was copied from the WorkItem that this one replays.
     pub inherited: bool,
-    /// Whether the step is carried out even if its run is cancelled.
+    /// Whether the step is carried out even if its run is cancelled. A flow shields the steps that undo its earlier
+    /// work, which is called *compensation*.
     pub is_shielded: bool,
     /// What the step does.
     pub operation: Operation,
@@ -161,7 +168,8 @@ pub struct StepEntry {
 pub struct Finished {
     /// Time at which the outcome arrived.
     pub at: Timestamp,
-    /// Time at which the last attempt of a request began. Earlier time does not count towards the guest's timer.
+    /// Time at which the last attempt of a request began. Earlier time does not count towards the guest's timer, which
+    /// is meant to measure the API and not the host's queues and retries.
     pub sent_at: Option<Timestamp>,
     /// The time at which the signal of a wait arrived, and its place among the signals of that millisecond.
     pub signal: Option<(Timestamp, i64)>,
@@ -193,11 +201,12 @@ pub struct JournalUpdate {
     pub truncate: Option<u32>,
     /// Steps to insert or replace.
     pub steps: Vec<Step>,
-    /// The inherited steps that later updates will replace.
+    /// The inherited steps whose replacements do not fit in this transaction, and follow in later updates.
     pub deferred: DeferredSteps,
     /// New receptions of other steps, by number.
     pub receptions: Vec<(u32, Option<Reception>)>,
-    /// What the new steps do besides sending messages, followed by the withdrawals.
+    /// What the new steps do besides sending messages, followed by the withdrawals of the steps that the guest no
+    /// longer waits for.
     pub effects: Vec<Effect>,
     /// Change of the journal's size, which includes its batch reads.
     pub bytes: i64,
@@ -210,7 +219,8 @@ pub struct JournalUpdate {
 /// Something that the store does for a step, in the transaction that changes its journal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect {
-    /// Gives the step the next signal for an address.
+    /// Gives the step the next signal for an address. A *signal* is an event that starts no run, but ends one wait with
+    /// the same address.
     Wait {
         /// Number of the step.
         number: u32,
@@ -221,8 +231,8 @@ pub enum Effect {
         /// A signal with a larger body ends the step with an error.
         bytes_max: u64,
     },
-    /// Starts a child, or continues the one that the replayed run has started. The step ends with an error if the family
-    /// cannot have it.
+    /// Starts a child run, or continues the one that the replayed run has started. The step ends with an error if the
+    /// *family*, which is the first run with all its descendants, cannot have another.
     Child {
         /// Number of the step.
         number: u32,
@@ -250,15 +260,16 @@ pub enum Effect {
         /// The span that sent it.
         trace: Option<TraceContext>,
     },
-    /// Makes the step with this number the run's response.
+    /// Makes the step with this number the run's response to the HTTP request that caused it.
     Respond(u32),
-    /// Ends the step with this number as [withdrawn](StepErrorKind::Withdrawn), and gives back its signal.
+    /// Ends the step with this number as [withdrawn](StepErrorKind::Withdrawn). A signal that it has taken goes back to
+    /// its queue, because the flow will never read it.
     Withdraw(u32),
     /// Prevents further attempts of the request with this number, and drops one that is in flight.
     Abort(u32),
     /// Ends all outstanding steps, because the journal is full. Only requests that are in flight go on.
     Abandon,
-    /// Reads or writes records, and ends the step.
+    /// Reads or writes records, which are the pack's key-value data, and ends the step.
     Records {
         /// Number of the step.
         number: u32,
@@ -288,7 +299,8 @@ pub struct StepContext<'a> {
     pub destinations: &'a [DeclaredDestination],
     /// The tenant's base URLs for them. Only needed if [`Cursor::needs_base_urls`].
     pub base_urls: &'a BaseUrls,
-    /// The destinations whose terms are not the default ones.
+    /// The operator's settings that are copied into new requests, for the destinations where they are not the default
+    /// ones.
     pub terms: &'a [(DestinationName, StepTerms)],
     /// Time at which the flow reaches its maximum age.
     pub expire_at: Timestamp,
@@ -366,6 +378,7 @@ impl StepEntry {
         if matches!(self.kind, StepKind::Start | StepKind::Call) {
             return self.error_kind() != Some(StepErrorKind::Refused);
         }
+        // A response that was too large to record still shows that the request arrived.
         let is_response_lost = matches!(self.error_kind(), Some(StepErrorKind::Uncertain | StepErrorKind::TooLarge));
         self.is_write && (is_response_lost || self.finished.as_ref().is_some_and(Finished::succeeded))
     }
@@ -428,7 +441,8 @@ fn header_bytes(headers: &[Header]) -> usize {
     headers.iter().map(|header| header.name.len() + header.value.len()).sum()
 }
 
-/// Returns the error for a step whose message became terminal without a response.
+/// Returns the error for a step whose message became terminal without a response. An attempt is *uncertain* if the
+/// receiver may or may not have processed it.
 ///
 /// Uncertainty takes precedence, because a flow may take any other error to mean that no response was lost. The
 /// exception is a message that was cancelled after an uncertain attempt, which happens only when its run ends or is

@@ -12,8 +12,8 @@ use sha2::{Digest, Sha256};
 use super::ids::MessageId;
 use super::time::Timestamp;
 
-/// Returns `true` if an API may answer a request's key with this failure `status` again, so that an operator's replay
-/// needs another key.
+/// Returns `true` if an API may have stored this failure `status` under the request's key, and would repeat it. When an
+/// operator replays the run (executes it again after a failure), that request then needs another key.
 ///
 /// The excepted statuses say that the request was not looked at, or that an earlier attempt is still running
 /// (<https://docs.stripe.com/error-low-level#idempotency>). Such an attempt may take effect, so its key must stay.
@@ -24,7 +24,8 @@ pub fn spends_key(status: u16) -> bool {
 /// Approximate size of one entry of [`Occurrences`].
 const ENTRY_BYTES: u64 = 24;
 
-/// The secret from which the keys of one run derive. Each of an operator's replays has another.
+/// The secret from which the keys of one run derive. It is computed from the run's identity, such as the webhook that
+/// caused it, and differs for each time that an operator replays the run.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct RunKeys(pub [u8; 32]);
 
@@ -40,7 +41,7 @@ pub struct Occurrence {
 /// Counts how often a run has sent each thing. The limits on its steps and output bound the size.
 #[derive(Debug, Clone, Default)]
 pub struct Occurrences {
-    /// By the beginning of the digest. If two digests share a count, their keys still differ.
+    /// Keyed by the beginning of the digest, to save memory. If two digests share a count, their keys still differ.
     counts: BTreeMap<[u8; 8], u32>,
 }
 
@@ -52,8 +53,10 @@ impl RunKeys {
         MessageId::from_bytes(std::array::from_fn(|index| hash[index]))
     }
 
-    /// Returns the ID for a child or a timer. It sorts by `time`, and its [other bytes](MessageId::untimed) are the
-    /// identity of the run that it starts.
+    /// Returns the ID for a child run or a timer that this run creates.
+    ///
+    /// The ID sorts by `time`. Its [other bytes](MessageId::untimed) do not depend on the time, and serve as the
+    /// identity of the run that it starts. That run's own keys therefore survive a rewind too.
     pub fn id(&self, occurrence: Occurrence, time: Timestamp) -> MessageId {
         let key = self.key(occurrence);
         MessageId::new(time, std::array::from_fn(|index| key.as_bytes()[index]))

@@ -134,6 +134,9 @@ pub fn promote(successors: impl IntoIterator<Item = Successor>) -> Result<BTreeM
 }
 
 /// Observed state of a lane with blocked items, used for consistency checks.
+///
+/// Heads and blocker counts are stored rather than computed, so a wrong one would block a lane forever. A background
+/// sweep in the store reads these snapshots to find and repair such lanes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LaneSnapshot {
     /// The recorded head, if it is valid: still in the lane, not done, and not behind the first blocked item.
@@ -154,13 +157,16 @@ impl LaneSnapshot {
         let blocked_here = head != self.first;
         let blocked_elsewhere = self.other_head.is_some_and(|head| head != Some(self.first));
         let blockers = Blockers(u32::from(blocked_here) + u32::from(blocked_elsewhere));
+        // `first` is stored as blocked. If nothing blocks it, it needs a repair even if its stored count is right.
         let is_consistent = self.head.is_some() && self.blockers == blockers && blockers > Blockers::NONE;
         (!is_consistent).then_some((head, blockers))
     }
 }
 
-/// Returns how many of a lane's waiting items are superseded by a later one. `coalescible` says for each item, in
-/// order, whether it may be coalesced. Of the leading items that may, only the last one runs.
+/// Returns how many of a lane's waiting items are *superseded*, which means that they finish without running.
+///
+/// A route can *coalesce* the events of a source, if only the latest one matters. `coalescible` says for each waiting
+/// item, in order, whether it takes part in that. Of the leading items that do, only the last one runs.
 pub fn count_superseded(coalescible: impl Iterator<Item = bool>) -> usize {
     coalescible.take_while(|coalescible| *coalescible).count().saturating_sub(1)
 }

@@ -18,7 +18,8 @@ use super::step::{ChildRun, Relation, StepError, StepErrorKind};
 /// What a run needs to know about its ancestors.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lineage {
-    /// The nearest ancestor that is no child. It counts all the children that it and its descendants start.
+    /// The run on which the children that this one starts are counted: the nearest one, from this run upwards, that was
+    /// not started as a child. A run that continues its chain counts as such (see `successor`).
     pub root: WorkItemId,
     /// Number of ancestors.
     depth: u32,
@@ -42,6 +43,9 @@ impl Ancestry {
     }
 
     /// Returns the `depth` chains that are nearest to the root, or `None` if that leaves none.
+    ///
+    /// A timer's run descends from the run that set the timer, and timers can follow each other without end. The store
+    /// truncates the ancestry of such a run, so that its key stays short.
     pub fn truncated(mut self, depth: u32) -> Option<Self> {
         self.0.truncate(depth as usize);
         if self.0.is_empty() { None } else { Some(self) }
@@ -83,6 +87,9 @@ pub struct FamilyLimits {
 
 impl FamilyLimits {
     /// Checks that a family with this many unfinished descendants may get another.
+    ///
+    /// The count in `Lineage::child` starts again whenever a run continues with an empty journal. This one does not, so
+    /// an endless chain cannot pile up children (CHD-2).
     ///
     /// # Errors
     ///

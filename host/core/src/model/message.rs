@@ -18,6 +18,10 @@
 //! Admission*, the durable record that an attempt is starting. After it, the message can no longer be cancelled or
 //! rescheduled. An *action* is a message that a pack addresses to itself, such as a named timer. It is not sent, but
 //! handed off to a new run.
+//!
+//! The *timeline* is the component that keeps messages until they are due. It partitions them into *shards*, each owned
+//! by one host, and queues them in *lanes*, each for one tenant and destination. A *step* is an operation that a flow
+//! awaits. If it is a request or a sleep, it can travel as a message too.
 
 mod lifecycle;
 pub mod limits;
@@ -127,6 +131,8 @@ pub fn is_reserved_header(name: &str) -> bool {
     let folded = fold_header(name);
     RESERVED_HEADERS.contains(&&*folded)
         || RESERVED_HEADER_PREFIXES.iter().any(|prefix| folded.starts_with(prefix))
+        // A message may set the other `forebay-` headers, but not in a spelling such as `forebay_event_type`. The host
+        // would not recognize that as its own header, while a receiver might.
         || (folded.starts_with(OWN_HEADER_PREFIX) && folded != name)
 }
 
@@ -241,8 +247,9 @@ pub struct NewMessage {
     pub due_at: Timestamp,
     /// Due time relative to insertion. Measured on the store's clock, which is the database's if hosts share one.
     pub due_after: Option<Duration>,
-    /// For a step that is due at once, the time since its run's seniority began. An unordered lane ranks the message as
-    /// if it had been due for that long, so that older runs finish first (STP-16).
+    /// For a step that is due at once, how long its run has been at work (its *seniority*, which starts again after a
+    /// sleep, a wait or many steps). An unordered lane ranks the message as if it had been due for that long, so that
+    /// older runs finish first (STP-16).
     pub head_start: Duration,
     /// Expiry time, if any.
     pub expire_at: Option<Timestamp>,
@@ -310,7 +317,7 @@ pub struct NewAction {
     pub name: String,
     /// Pack whose flow receives the action.
     pub pack: PackName,
-    /// Generation that emitted the action and will apply it.
+    /// Generation (installed version) of the pack that emitted the action and will apply it.
     pub generation: GenerationNumber,
 }
 
@@ -332,7 +339,8 @@ pub struct DueAction {
 pub struct MessageEntry {
     /// Unique ID.
     pub id: MessageId,
-    /// Sequence number in the shard's feed, which is its message rows in the order in which the timeline applies them.
+    /// Sequence number in the shard's *feed*, which is the stream of new and changed message rows that the timeline
+    /// applies in order.
     pub seq: u64,
     /// Originating event, or `None` if no flow emitted the message.
     pub event_id: Option<EventId>,
@@ -348,11 +356,13 @@ pub struct MessageEntry {
     pub position: u64,
     /// Current state.
     pub state: MessageState,
-    /// Starts at 1 and increases with every reschedule or redrive.
+    /// Starts at 1 and increases with every reschedule or redrive (an operator's resending of a failed message). It is
+    /// unrelated to the generation of a pack.
     pub generation: u32,
     /// Number of admitted attempts.
     pub attempt: u32,
-    /// The shard's epoch at the latest Publish Admission, or 0 if there has been none.
+    /// The shard's epoch at the latest Publish Admission, or 0 if there has been none. An epoch is one period of
+    /// ownership of the shard, so this tells a later owner whose attempt a `publishing` row is.
     pub admitted_epoch: u64,
     /// Scheduled delivery time.
     pub due_at: Timestamp,
@@ -368,7 +378,8 @@ pub struct MessageEntry {
     pub step: Option<StepTag>,
     /// Class of the run that emitted the message.
     pub queue_class: QueueClass,
-    /// See [`NewMessage::head_start`]. A retry regains it once it is due.
+    /// See [`NewMessage::head_start`]. A retry gives it up during its backoff, so as not to block the front of its
+    /// lane, and regains it once it is due.
     pub head_start: Duration,
 }
 
@@ -456,6 +467,7 @@ pub fn after_attempt(
     let Some(backoff) = retry.outage_delay_after(attempt, id.as_bytes()) else {
         return AfterAttempt::Dead;
     };
+    // The destination's `Retry-After` can lengthen the backoff up to `retry.max`, but never shorten it.
     let next = now + retry_after.map_or(backoff, |requested| requested.min(retry.max).max(backoff));
     match expire_at {
         Some(expire_at) if expire_at <= next => AfterAttempt::Expired,

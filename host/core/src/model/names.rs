@@ -37,7 +37,8 @@ fn check_name(text: &str) -> Result<(), &'static str> {
     if is_valid { Ok(()) } else { Err(SYNTAX_HINT) }
 }
 
-/// A tenant's name leaves room for the prefix of its [notifier](TenantName::notifier).
+/// A tenant's name is one byte shorter than other names. That leaves room for the `_` of its
+/// [notifier](TenantName::notifier), the pseudo-tenant that owns the notifications about it.
 fn check_owner_name(text: &str) -> Result<(), &'static str> {
     if text.len() < NAME_BYTES_MAX && check_name(text).is_ok() { Ok(()) } else { Err(OWNER_HINT) }
 }
@@ -172,6 +173,9 @@ const NOTIFIER_PREFIX: char = '_';
 
 impl TenantName {
     /// Returns the owner of the notifications about this tenant, such as `_acme` (NTF-3).
+    ///
+    /// Notifications tell the operator's application about changes to runs and connections. They are queued under this
+    /// pseudo-tenant, so that the tenant cannot see or pause them, and its quota and state do not affect them.
     #[must_use]
     pub fn notifier(&self) -> Self {
         Self(format!("{NOTIFIER_PREFIX}{self}").into())
@@ -184,14 +188,15 @@ impl TenantName {
 }
 
 impl From<&SignalName> for RouteName {
-    /// Returns the route of the Events of signals that arrive on no route.
+    /// Returns the name that stands in for the route in the stored Event of a signal that did not arrive as a webhook.
     fn from(name: &SignalName) -> Self {
         Self(Arc::clone(&name.0))
     }
 }
 
 impl SecretName {
-    /// The start of the names of the secrets that flows have registered with providers.
+    /// The start of the names of the secrets of *registered routes*. A flow subscribes such a route to a provider's
+    /// webhooks, and the host stores the secret of that subscription for the tenant (APP-23).
     pub const REGISTERED_PREFIX: &str = "registered-";
 
     /// Returns `true` for the name of a registered route's secret, which only the host writes.
@@ -229,7 +234,8 @@ const TIMER_PREFIX: &str = "timer:";
 const TYPE_PREFIX: &str = "type:";
 
 impl DestinationName {
-    /// Returns the destination of `pack`'s actions.
+    /// Returns the destination of `pack`'s timers. They are queued like other messages, but go to the pack's own flow
+    /// when they are due, instead of being sent.
     pub fn for_timers(pack: &PackName) -> Self {
         Self(format!("{TIMER_PREFIX}{pack}").into())
     }
@@ -281,7 +287,7 @@ impl DestinationName {
         self.split_owner().map_or(self.as_str(), |(_, name)| name)
     }
 
-    /// Returns the metric label value, which all owned destinations share.
+    /// Returns the metric label value. All owned destinations share one, so that tenants cannot add time series.
     pub fn metric_label(&self) -> &str {
         if self.is_owned() { "tenant" } else { self.as_str() }
     }

@@ -3,6 +3,9 @@
 //! A pack is a connector in one file. Its [`Manifest`] declares what starts its flows (webhook routes, schedules and
 //! the API), where they may send, and the limits of its *guest*, which is its code in the sandbox. A *source* is the
 //! object that an event is about, and an *app* is the operator's definition of how tenants connect to a provider.
+//!
+//! A tenant connects its *account* at the provider, such as a Slack workspace, by giving a *grant*, which is OAuth2
+//! tokens or a key. A *step* is an operation that a flow awaits, and the run's *journal* records its outcome.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,7 +26,8 @@ use super::url::HostPattern;
 use super::verification::{SignedPart, Verification};
 use crate::named_enum;
 
-/// The version that marks a forwarding pack as defined by the configuration.
+/// The `version` of a forwarding pack that the host has generated from its configuration file. It tells such a pack
+/// from one that an operator has installed.
 pub const CONFIGURED_VERSION: &str = "configured";
 
 /// Number of an installed, immutable version of a pack, starting at 1.
@@ -222,6 +226,7 @@ pub struct Reader {
 impl Manifest {
     /// Returns all queue classes that the routes, schedules and flows can assign.
     pub fn queue_classes(&self) -> QueueClasses {
+        // Only a route has a rule for its class. Schedules and flows add the default class.
         let has_only_routes = self.schedules.is_empty() && self.all_flows().next().is_none();
         let others = if has_only_routes { QueueClasses::NONE } else { QueueClassRule::DEFAULT.classes() };
         self.routes.iter().fold(others, |set, route| set.union(route.queue_class.classes()))
@@ -293,7 +298,8 @@ pub struct GuestLimits {
     pub fuel: u64,
     /// Total size of all linear memories, in bytes.
     pub memory_bytes: u64,
-    /// Time between two awaits, without waits for a core. The first includes `prepare` and batch reads.
+    /// Time for which the guest may run between two awaits, not counting waits for a core. The time before the first
+    /// await includes the guest's `prepare` call, and the batch reads that it asks for.
     pub deadline: Duration,
     /// Total output size, in bytes.
     pub output_bytes: u64,
@@ -301,13 +307,14 @@ pub struct GuestLimits {
     pub messages: u32,
     /// Log output between two awaits, in bytes. The excess is dropped and counted.
     pub log_bytes: u64,
-    /// Maximum concurrent calls per generation and host. Further calls wait.
+    /// Maximum concurrent calls per generation (installed version of the pack) and host. Further calls wait.
     pub concurrency: u32,
     /// Maximum number of steps per flow.
     pub steps: u32,
     /// Maximum size of a step's response body, of a signal and of a run's result, in bytes.
     pub response_bytes: u64,
-    /// Maximum size of a response body that becomes a blob, in bytes. With 0, the pack has no blobs.
+    /// Maximum size of a response body that becomes a blob, in bytes. A blob is kept in the object store instead of the
+    /// journal. With 0, the pack has no blobs.
     pub blob_bytes: u64,
     /// Maximum total size of a flow's requests and responses, in bytes.
     pub journal_bytes: u64,
@@ -359,7 +366,7 @@ pub struct Route {
     pub event_type: Option<KeyRule>,
     /// Pairs of an alternative header name and the name that the route's other rules use.
     pub header_aliases: Vec<(HeaderName, HeaderName)>,
-    /// Location of the source key. Required for source ordering and source projections.
+    /// Location of the source key. Required for `Ordering::Source` and `Coalescing::SourceProjection`.
     pub source_key: Option<KeyRule>,
     /// Processing order of the route's events.
     pub ordering: Ordering,
@@ -371,7 +378,8 @@ pub struct Route {
     pub queue_class: QueueClassRule,
     /// Request headers that are stored and passed to the guest.
     pub keep_headers: Vec<HeaderName>,
-    /// If set, each event is a signal with this name, whose key is the source key. It starts no flow.
+    /// If set, each event is a signal with this name, whose key is the source key. It starts no flow, but resumes a run
+    /// that waits for that name and key.
     pub signal: Option<SignalName>,
     /// Response sent once the webhook is durable.
     pub response: AckResponse,
@@ -380,7 +388,8 @@ pub struct Route {
 }
 
 impl Route {
-    /// Returns the name of the route's secret if a flow registers that, so that no operator has to supply it.
+    /// Returns the name of the route's secret if the route is *registered*: a flow subscribes it to the provider's
+    /// webhooks, and the host stores the secret of that subscription. No operator has to supply such a secret.
     pub fn registered_secret(&self) -> Option<&SecretName> {
         self.verification.secret().filter(|name| SecretName::for_route(&self.path).as_ref() == Some(name))
     }
@@ -403,13 +412,20 @@ impl Route {
 
     /// Returns `true` if a request could name another account and keep its signature (APP-21).
     ///
-    /// Only the raw body pins an account. Signed headers and form fields are concatenated, so bytes can move between them.
+    /// The account selects the tenant, so whoever has seen one signed request could then send it to another tenant. For
+    /// such routes, intake remembers which account has used each signature.
+    ///
+    /// Only the raw body pins an account. A header may be unsigned, and signed headers and form fields are
+    /// concatenated, so bytes can move between them.
     pub fn has_movable_account(&self) -> bool {
         let (Some(app), Verification::Signature { scheme, .. }) = (&self.app, &self.verification) else { return false };
         !app.account.location().headers().is_empty() || scheme.signed.contains(&SignedPart::Form)
     }
 
     /// Returns the route's handshake if that signs its challenge with the route's secret.
+    ///
+    /// The caller chooses the challenge, so it can obtain signatures. That secret must therefore serve no other
+    /// purpose.
     pub fn signing_handshake(&self) -> Option<&Handshake> {
         self.handshake.as_ref().filter(|handshake| handshake.uses_route_secret())
     }
@@ -422,7 +438,8 @@ pub struct AppRoute {
     pub name: CredentialName,
     /// Location of the account.
     pub account: AccountRule,
-    /// Whether events get the JSON around their list, which may describe the other accounts of the batch.
+    /// Whether the events of a batch also get their *companion*, which is the JSON around their list. It may describe
+    /// the other accounts of the batch, which belong to other tenants.
     pub shares_companion: bool,
 }
 
@@ -565,7 +582,7 @@ pub struct FailedHeadPolicy {
 }
 
 impl FailedHeadPolicy {
-    /// Blocks successors during retries and releases them once the head is dead.
+    /// Blocks the runs behind the head during its retries, and releases them once it has failed for good.
     pub const DEFAULT: FailedHeadPolicy = FailedHeadPolicy { retrying: HeadPolicy::Block, failed: HeadPolicy::Skip };
 }
 

@@ -4,6 +4,9 @@
 //! can take an event yet, for example because nobody has connected that account, the event is *parked*: it is stored
 //! until one can. The store asks [`Room::of`] before it parks a request.
 //!
+//! An account is *connected* if a tenant has connected it, and *unknown* otherwise. Strangers can own unknown accounts,
+//! so these get less room, and must not be able to crowd out a customer's events.
+//!
 //! A request is parked if the amounts before it are below the bounds, so they can be exceeded by one request.
 
 use std::ops::AddAssign;
@@ -41,12 +44,14 @@ pub enum Room {
 }
 
 impl Room {
-    /// Decides for an account of `tenant`, given what the account and its app have parked.
+    /// Decides for an account, given what it and its app have parked. `tenant` is `None` for an unknown account.
     pub fn of(tenant: Option<&TenantName>, account: Amount, app: Amount) -> Self {
         if tenant.is_none() {
             let is_full = account.reaches(ACCOUNT_MAX) || app.reaches(UNKNOWN_MAX);
             return if is_full { Self::Drop } else { Self::Available };
         }
+        // A connected account may go beyond `ACCOUNT_MAX` only while the app has plenty of room, so that a few busy
+        // accounts leave some for the others.
         let is_overdrawn = account.reaches(ACCOUNT_MAX) && app.reaches(OVERDRAFT_MAX);
         let is_full = is_overdrawn || account.reaches(CONNECTED_MAX) || app.reaches(APP_MAX);
         if is_full { Self::Refuse } else { Self::Available }

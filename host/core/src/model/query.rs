@@ -1,7 +1,8 @@
-//! The query of an inbound request, from intake to a forwarded request (FWD-4).
+//! The query string of a webhook, from its receipt to the request that forwards it to a destination (FWD-4).
 //!
-//! It travels as the header [`QUERY_HEADER`], first of the Event and then of each forwarded message. Whatever stores,
-//! shows, copies or counts headers therefore handles it too, and a request without a query costs nothing.
+//! It travels as the header [`QUERY_HEADER`], first of the stored webhook (the Event) and then of each forwarded
+//! message. Whatever stores, shows, copies or counts headers therefore handles it too, and a request without a query
+//! costs nothing.
 //!
 //! The sender chooses the query, and most signatures do not cover it. It never makes a request or a message fail.
 
@@ -85,7 +86,9 @@ fn is_secret_name(name: &[u8], secret_names: &[&str]) -> bool {
 
 /// Returns what to [join](super::url::join) to `base` to forward a query: `?` and its parameters, or nothing.
 ///
-/// It lacks the parameters that are masked, or that a receiver may take for one of the base's.
+/// It lacks the parameters that are masked, because their values were not stored. It also lacks those that a receiver
+/// may take for one of the base's or for `_method`, so that the sender cannot override what the operator has
+/// configured.
 pub fn forwarded(base: &Uri, query: &[u8]) -> String {
     let reserved = ReservedNames::of(&format!("{METHOD_OVERRIDE}&{}", base.query().unwrap_or_default()));
     let is_allowed =

@@ -1,5 +1,7 @@
-//! Queue classes, which determine the executors that may claim a WorkItem. A class is assigned at admission and never
-//! changes.
+//! Queue classes, which are the priorities of runs.
+//!
+//! Each executor (a task that executes one flow at a time) accepts a set of classes, and claims only runs of those. A
+//! run gets its class when it is enqueued, and the class never changes.
 
 use macro_rules_attribute::apply;
 

@@ -28,6 +28,9 @@ pub struct ParseRateLimitError;
 
 impl RateLimit {
     /// Returns the most requests that should be reserved at once: a quarter of a second's worth.
+    ///
+    /// The bucket is in the database, which all hosts share. To avoid a write for each request, a host reserves a
+    /// *block* of requests and spends it from memory.
     pub fn block_max(self) -> u32 {
         (self.requests / self.seconds / 4).clamp(1, self.burst)
     }

@@ -2,7 +2,7 @@
 //!
 //! Before a flow runs, its pack can name the keys that it needs from a *reader*, which is a provider's API for looking
 //! up many keys in one call. The host fetches them and passes the results to the flow. It also stores them with the
-//! run, so that the run can be verified later.
+//! run, so that an operator can *verify* it later: execute it again with the same inputs, and compare the output.
 
 use bytes::Bytes;
 
@@ -38,7 +38,8 @@ pub struct RunRecord {
 }
 
 impl RunRecord {
-    /// Returns the record of an item that finished without running its flow. It is not stored.
+    /// Returns the record of a run that finished without an output of its flow, such as that of a timer which had been
+    /// replaced. It is not stored.
     pub fn empty() -> Self {
         Self { output_digest: [0; 32], reads: RecordedReads::NONE }
     }

@@ -1,4 +1,5 @@
-//! Records: the key-value store of a tenant and pack (REC-1). The state of a source is stored in the same way.
+//! Records: the key-value store of a tenant and pack (REC-1). The *state* of a source is stored in the same way. It is
+//! the document that a pack keeps for one object that events are about, such as an order.
 //!
 //! A flow reads and writes records through steps, whose body is a [`RecordCall`]. The store and the test host fetch the
 //! rows, and use the functions here to decide on the changes and the response.
@@ -36,8 +37,11 @@ pub enum RecordKind {
     Shared,
     /// It is the state of the source whose key it has.
     State,
+    // Applications follow the changes to shared records through a feed, in which a deletion needs this tombstone.
     /// It has no value, and tells the readers of the feed that the shared record with its key was deleted.
     Deleted,
+    // A connect flow runs when a tenant connects an account at a provider, and decides whether the new grant (its
+    // tokens or key) is kept. If it is not, the flow's writes must be undone, so the store keeps what they replace.
     /// It is the earlier value of the shared record with its key, which comes back if the grant of the connect flow
     /// that has replaced it is not kept.
     Displaced,
@@ -71,7 +75,8 @@ impl RecordId {
 pub struct Record {
     /// JSON, unless the record is a state, whose format is up to the pack.
     pub value: Bytes,
-    /// Differs after every write. It is 0 for a state, whose writers the source's ordering lane serializes.
+    /// Differs after every write, so that a write can be made conditional on it. It is 0 for a state, which needs no
+    /// such check, because the runs of one source execute one after another.
     pub version: u64,
     /// Time of the last write that has changed the value.
     pub updated_at: Timestamp,
@@ -135,8 +140,9 @@ impl RecordCall {
         match self {
             Self::Get(_) => RecordVerb::Get,
             Self::List(_) => RecordVerb::List,
-            // Beginning a round counts as a write. An operator's replay does not repeat the original run's writes, so
-            // it must keep their round too, or its deletion would remove those records.
+            // Beginning a round counts as a write. When an operator replays a failed run, it reuses the results of the
+            // original run's writes instead of repeating them. It must reuse the round too: in a new round, those
+            // records would count as unwritten, and be deleted.
             Self::Write(_) | Self::BeginRound | Self::Delete { .. } => RecordVerb::Write,
         }
     }
@@ -251,6 +257,9 @@ pub fn decide_writes(
 }
 
 /// Returns how many bytes the [`RecordCall`] with this JSON can read, if its response may have `response_bytes_max`.
+///
+/// The store executes a read in the transaction that stores the step, and adds the result to the run's journal. It
+/// needs this bound beforehand, to estimate the size of that transaction.
 pub fn read_bytes_max(call: &[u8], response_bytes_max: u64) -> u64 {
     let records = match serde_json::from_slice(call) {
         Ok(RecordCall::Get(keys)) => keys.len() as u64,

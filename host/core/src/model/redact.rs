@@ -10,9 +10,11 @@ const QUOTED_CHARS_MAX: usize = 80;
 
 /// Returns whether `text` resembles a URL, `user:password@host` or a random token.
 pub fn may_be_credential(text: &str) -> bool {
+    // Forebay's own IDs look random, but are not secret.
     let is_id = ["evt_", "run_", "msg_"].iter().any(|prefix| text.starts_with(prefix));
     text.contains("://")
         || (text.contains(':') && text.contains('@'))
+        // The prefixes of Standard Webhooks secrets and of Forebay's API tokens.
         || text.starts_with("whsec_")
         || text.starts_with("fbt.")
         || (!is_id && text.split(['-', '_', '.', ' ', ':']).any(is_random))

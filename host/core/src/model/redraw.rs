@@ -1,5 +1,8 @@
 //! Decides which random values an operator's replay of a run draws anew (RND-2).
 //!
+//! In a *replay*, an operator executes a run again, usually after a failure. It inherits the original run's *journal*
+//! of recorded steps, and sends again the writes that an API had rejected with a 4xx status.
+//!
 //! The store builds a [`Redraw`] from the original run's journal, and the guest's source of randomness consults it for
 //! each value. A *segment* is the code that a guest executes between two awaits, and a *mark* is the first eight
 //! hexadecimal digits of a number in a request.
@@ -24,9 +27,10 @@ const MARKS_MAX: usize = 4_096;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Redraw {
-    /// Segments, by the number of completions that precede them.
+    /// Segments whose values are all drawn anew. Each is identified by the number of step results that the guest had
+    /// received before it.
     segments: BTreeSet<u32>,
-    /// See [`marks`].
+    /// The marks that occur only in rejected writes. See [`marks`].
     marks: BTreeSet<u32>,
 }
 
@@ -37,7 +41,8 @@ impl Redraw {
         self.marks.extend(marks(operation).take(MARKS_MAX - self.marks.len()));
     }
 
-    /// Excludes the values of any other step. This must follow all calls of [`Self::include`].
+    /// Excludes the values of any other step, which must stay the same for that step to match the journal. This must
+    /// follow all calls of [`Self::include`].
     pub fn exclude(&mut self, segment: u32, operation: &Operation) {
         if !matches!(operation.kind(), StepKind::Sleep | StepKind::Timer) {
             self.segments.remove(&segment);
@@ -47,7 +52,7 @@ impl Redraw {
         }
     }
 
-    /// Returns `true` if the replay must get another value than the one that its predecessor drew in `segment`.
+    /// Returns `true` if the replay must get another value than the one that the previous execution drew in `segment`.
     pub fn covers(&self, segment: u32, value: &[u8]) -> bool {
         // The text of a value begins with its first bytes, or with its last ones if it is read as a little-endian
         // number, as Rust's `uuid` does.

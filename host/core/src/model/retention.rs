@@ -1,7 +1,9 @@
 //! Retention rules for terminal WorkItems and messages.
 //!
-//! Live rows are never deleted. Dead rows can still be replayed or redriven, so they are deleted only if the operator
-//! has configured a retention period for failures.
+//! A WorkItem is the queue row of one execution of a run, and an Event is its stored input, such as a webhook.
+//!
+//! Unfinished rows are never deleted. An operator can still execute a *dead* (failed) WorkItem again or resend a dead
+//! message, so these are deleted only if the operator has configured a retention period for failures.
 
 use std::time::Duration;
 
@@ -15,7 +17,8 @@ pub const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Minimum Event retention in days. Stored Events are needed to detect duplicates.
 pub const EVENTS_DAYS_MIN: u32 = 7;
 
-/// How long a signal remains available. Its Event is retained at least as long.
+/// How long a signal remains available to a run that waits for it. A signal is stored as an Event, so this must not
+/// exceed the shortest retention of Events.
 pub const SIGNAL_LIFETIME: Duration = DAY.saturating_mul(EVENTS_DAYS_MIN);
 
 /// Retention periods for terminal rows.
@@ -25,7 +28,7 @@ pub struct RetentionPeriods {
     pub events: Duration,
     /// Period for messages, measured from when they finished.
     pub messages: Duration,
-    /// Period for the journals of successful runs.
+    /// Period for the journals (the recorded steps) of successful runs.
     pub journals: Duration,
     /// Period for dead WorkItems and messages. `None` retains them until an operator acts.
     pub failed: Option<Duration>,
@@ -51,9 +54,9 @@ pub struct WorkItemRetentionInfo {
     pub state: WorkState,
     /// Time at which the item reached a terminal state.
     pub finished_at: Option<Timestamp>,
-    /// Whether the item has been replayed.
+    /// Whether an operator has replayed the item, which creates a new execution for its Event.
     pub is_replayed: bool,
-    /// Whether the item still belongs to a lane.
+    /// Whether the item still belongs to an ordering lane, which is a queue of runs that execute one after another.
     pub is_in_lane: bool,
 }
 
@@ -95,6 +98,7 @@ impl RetentionCutoffs {
             WorkState::Done => Some(self.events),
             // The item blocks its lane until an operator intervenes.
             WorkState::Dead if item.is_in_lane => None,
+            // An operator has acted on this failure, so it is kept no longer than a success.
             WorkState::Dead if item.is_replayed => Some(self.events),
             WorkState::Dead => self.failed,
             WorkState::Blocked | WorkState::Ready | WorkState::Delayed | WorkState::Processing | WorkState::Waiting => {

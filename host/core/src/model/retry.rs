@@ -2,7 +2,7 @@
 //!
 //! During an outage, a delay stops doubling at a tenth of the sum of the earlier delays, so that work resumes soon
 //! after the outage ends (LAN-5). That sum is computed from the number of failures, and is not read from a clock. It
-//! therefore includes no clock jump, and no time in which the Destination Lane was paused or the host was stopped.
+//! therefore includes no clock jump, and no time in which delivery was paused or the host was stopped.
 
 use std::time::Duration;
 
@@ -77,6 +77,8 @@ impl RetryPolicy {
     pub const fn outlasting_outage(initial: Duration, max: Duration) -> Self {
         let last = OutageWait::after(u32::MAX, initial, max);
         let remaining = OUTAGE_HORIZON.saturating_sub(last.waited);
+        // If the waits reach `max` before the horizon, the rest of it is covered by equal waits of at least half of
+        // `last.ceiling` each. Waits of zero never cover it, so they get no limit.
         let failures_max = match (2 * remaining.as_nanos()).checked_div(last.ceiling.as_nanos()) {
             Some(equal_waits) => (last.failures + 1).saturating_add(equal_waits as u32),
             None => u32::MAX,

@@ -1,7 +1,8 @@
 //! The log lines that are stored with a run (RUN-4).
 //!
-//! Lines are grouped by *segment*, which is the code that a flow executes between two awaits. A flow repeats its
-//! segments in every journal replay and retry, so storing a segment replaces its earlier lines.
+//! Lines are grouped by *segment*, which is the code that a flow executes between two awaits. To resume or retry a
+//! flow, the host executes its code again from the start, and answers its steps from their recorded results. The same
+//! segment can thus log several times, so storing a segment replaces its earlier lines.
 
 use std::collections::VecDeque;
 
@@ -37,7 +38,7 @@ pub enum LogLevel {
 /// The latest lines of one segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogSegment {
-    /// Number of completions that the flow had received.
+    /// Number of step results that the flow had received. It identifies the segment in every execution of the code.
     pub number: u32,
     /// The flow's clock, which stands still during a segment.
     pub at: Timestamp,
@@ -86,7 +87,8 @@ impl RunLog {
 
     fn segment(&mut self, number: u32, at: Timestamp) -> &mut LogSegment {
         if self.0.back().is_none_or(|last| last.number != number) {
-            // One more than is shown, which reveals that earlier ones are missing.
+            // Keep one segment more than `SEGMENTS_MAX`, so that a reader of the log can tell that earlier ones are
+            // missing.
             if self.0.len() > SEGMENTS_MAX {
                 self.0.pop_front();
             }

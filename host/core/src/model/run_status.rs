@@ -18,6 +18,7 @@ pub enum RunStatus {
     Waiting,
     /// It has failed and will be tried again, or waits for a request of which that is true.
     Retrying,
+    // To compensate is to run further steps that undo what the flow has done.
     /// It has been cancelled, and may still compensate.
     Cancelling,
     /// Its flow has returned.
@@ -31,8 +32,8 @@ pub enum RunStatus {
 }
 
 impl RunStatus {
-    /// The statuses that statistics count. A run that is cancelling is counted by what it is doing, and one whose request
-    /// is being retried as waiting.
+    /// The statuses that statistics count. These depend only on the WorkItem's state and conclusion. A run that is
+    /// cancelling is therefore counted by what it is doing, and a run whose request is being retried as waiting.
     pub const COUNTED: [Self; 8] = [
         Self::Queued,
         Self::Running,
@@ -44,8 +45,11 @@ impl RunStatus {
         Self::Cancelled,
     ];
 
-    /// Returns the status under which a WorkItem that is not postponed or held is counted, or `None` if it stands in
-    /// for a signal.
+    /// Returns the status under which a WorkItem is counted. It does not apply to one that the host makes wait, because
+    /// of a quota or an operator's hold, for example.
+    ///
+    /// Returns `None` for the WorkItem of a signal. A signal is an event that only resumes a waiting run, so its
+    /// WorkItem is done from the start, and is not a run.
     pub const fn counted(state: WorkState, conclusion: Conclusion) -> Option<Self> {
         Some(match (state, conclusion) {
             (WorkState::Ready | WorkState::Blocked, _) => Self::Queued,

@@ -1,7 +1,8 @@
 //! Decides whether an operation is a stored step although their digests differ (STP-18).
 //!
-//! In a journal replay, the cursor recognizes each operation of the guest by the digest that is stored with its step.
-//! It calls this module if that fails, which can happen when a run has moved to a new version of its pack.
+//! To resume a run, the host executes its code again from the start, and answers each operation from the run's
+//! *journal* of stored steps. It recognizes an operation by the digest that is stored with its step. It calls this
+//! module if that fails, which can happen when a run has moved to a new version of its pack.
 //!
 //! A client library puts its version into its headers, so every update of a dependency changes the digests of all its
 //! requests. Stored digests and keys never change. Instead, the operations themselves are compared.
@@ -22,7 +23,8 @@ pub fn is_same_request(stored: &Operation, new: &Operation) -> bool {
     }
 }
 
-/// Returns `true` if `new` can stand for `stored` once an operator has said that changed writes are the same.
+/// Returns `true` if `new` can stand for `stored` under a looser rule. An operator opts into it when replaying a run or
+/// moving it to a new version of its pack, so that a write which the new code words differently is not repeated.
 ///
 /// Headers, the query, the body and the API's version may differ, but not what the request is aimed at. Otherwise a flow
 /// that has gained a step would receive the response to another.
@@ -31,7 +33,8 @@ pub fn has_same_target(stored: &Operation, new: &Operation) -> bool {
         return stored.is_write()
             && (stored.kind(), stored.target(), stored.key()) == (new.kind(), new.target(), new.key());
     };
-    // An absolute URL gets its destination only when it is stored.
+    // A new request to an absolute URL has no destination yet, because that is looked up only when its step is stored.
+    // Its origin is part of its path, which is compared below.
     let has_same_destination = new.absolute_url().is_some() || stored.target() == new.target();
     has_same_destination
         && stored_request.method == new_request.method

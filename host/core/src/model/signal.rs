@@ -42,7 +42,10 @@ impl SignalAddress {
     }
 }
 
-/// The last segment of a callback URL. It names the step that created the URL, whose journal entry proves it genuine.
+/// The last segment of a callback URL.
+///
+/// It names the step that created the URL. The run's journal records the URL as the result of that step, so the host
+/// checks a token by comparing it with the recorded one.
 #[derive(Clone, Copy)]
 pub struct CallbackToken {
     /// The run that created the URL.

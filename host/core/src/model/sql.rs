@@ -1,4 +1,8 @@
 //! The settings of SQL destinations, and the statements that packs define and their flows call by name (DST-1).
+//!
+//! A SQL destination is one of the operator's own databases. If the connection breaks during a commit, the host may
+//! retry a write that has been applied. The write's transaction can therefore also insert a *receipt*: a row with its
+//! idempotency key and result. A repeated attempt finds the receipt, and does not apply the write again.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,6 +33,8 @@ pub struct StatementSpec {
     /// One statement, with parameters such as `:id`. The host binds `:tenant` to the name of the run's tenant.
     #[schemars(length(min = 1, max = 16_384), example = &"DELETE FROM issue WHERE tenant = :tenant AND id = :id")]
     pub sql: String,
+    // A receipt covers the attempts of one call. A business key, such as a payment's ID, covers all calls of all runs.
+    // It is *spent* once a row of arguments with that key has been applied.
     /// The parameters whose values, in this order, form a business key. A row with a spent key is never applied again.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub key: Vec<String>,

@@ -2,8 +2,9 @@
 //!
 //! A pack defines statements in its manifest, and its flows call them by name on the operator's databases.
 //!
-//! A statement runs if an admin has approved it, or while its destination trusts its pack. Trust is never recorded as
-//! an approval, so an operator who withdraws it stops all text that nobody has read.
+//! A statement runs if an admin has approved it, or while its destination (the database) lists its pack in
+//! `trusted_packs`. Trust is never recorded as an approval. If an operator withdraws it, every statement that no admin
+//! has read and approved therefore stops running.
 
 use std::fmt;
 
@@ -100,7 +101,10 @@ impl GenerationStatements {
     }
 }
 
-/// Shows each statement with all of its keys. The text has a margin, so that it cannot pass for other output.
+/// Shows each statement with all of its settings, for an admin to review.
+///
+/// The pack's author may want to mislead the reviewer. The SQL therefore has a margin, so that it cannot pass for other
+/// output.
 impl fmt::Display for PendingApproval {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for PackStatement { destination, name, definition } in &self.statements {

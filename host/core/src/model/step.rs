@@ -3,6 +3,11 @@
 //! A flow does no I/O of its own. Its code (the *guest*) describes an [`Operation`], and the host carries that out and
 //! records the outcome in the run's journal. A request travels as a message with a [`StepCall`], through the same
 //! queues as any other outbound message. The guest receives a [`StepResponse`] or a [`StepError`].
+//!
+//! To resume a run, the host executes its code again from the start, and answers the operations from the journal. This
+//! is a *journal replay*. An *operator's replay* is instead a new execution of a run, usually after a failure. A
+//! *signal* is an event that ends a wait, *records* are the pack's key-value store, and a *blob* is a response body
+//! that is kept in the object store instead of the journal.
 
 use std::time::Duration;
 
@@ -54,7 +59,8 @@ pub enum Operation {
         /// A [`RecordCall`](super::record::RecordCall), as JSON.
         body: Bytes,
     },
-    /// A timer that has fired after running for this long. It becomes a step only then (SLP-2).
+    /// A timer in the flow's code, such as a timeout, that has fired after running for this long. Unlike a sleep, it
+    /// becomes a step only then, so a timer that never fires costs no write (SLP-2).
     Timer(Duration),
 }
 
@@ -65,7 +71,7 @@ pub struct ChildRun {
     pub flow: RouteName,
     /// The body of its Event, as JSON.
     pub input: Bytes,
-    /// Its source, if it is ordered.
+    /// If set, the run executes one after another with the other runs that have this key.
     pub source_key: Option<String>,
     /// What it is to the run that starts it.
     pub relation: Relation,
@@ -78,7 +84,8 @@ pub enum Relation {
     Detached,
     /// The step ends with the child's result.
     Awaited,
-    /// The step is the run's last, and the child takes the run's place (CHD-4).
+    /// The step is the run's last, and the child takes the run's place with an empty journal. This lets a flow go on
+    /// without end, although a journal is bounded (CHD-4).
     Successor,
 }
 
@@ -110,7 +117,8 @@ pub enum StepKind {
 }
 
 impl StepKind {
-    /// Returns `true` if the step's message is a timer, which ends it unless something else does so first.
+    /// Returns `true` if the step is stored with a *timer*: a message that is not sent, but ends the step when it is
+    /// due, unless a signal or a child has done so first. This is unrelated to `StepKind::Timer`.
     pub const fn has_timer(self) -> bool {
         matches!(self, Self::Sleep | Self::Wait | Self::Call)
     }
@@ -200,8 +208,11 @@ impl Operation {
         }
     }
 
-    /// Returns `true` if carrying the operation out twice can differ from doing so once (RPL-6). A second wait would need
-    /// a second signal, and nobody knows the URL of a second callback.
+    /// Returns `true` if carrying the operation out twice can differ from doing so once. An operator's replay never
+    /// silently repeats such an operation (RPL-6).
+    ///
+    /// A wait counts because a second one would need a second signal, and a callback because nobody would know its
+    /// second URL.
     pub fn is_write(&self) -> bool {
         match self {
             Self::Request(request) => !matches!(request.method, Method::GET | Method::HEAD),
@@ -285,7 +296,8 @@ pub struct StepRequest {
     pub headers: Vec<Header>,
     /// Request body.
     pub body: Bytes,
-    /// Whether an uncertain attempt ends the step with [`StepErrorKind::Uncertain`] instead of being repeated.
+    /// Whether an attempt that the receiver may or may not have processed ends the step with
+    /// [`StepErrorKind::Uncertain`] instead of being repeated.
     pub report_uncertain: bool,
     /// How the host carries the request out.
     pub options: RequestOptions,
@@ -294,7 +306,8 @@ pub struct StepRequest {
 /// The longest timeout that a pack can declare.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(15 * 60);
 
-/// The options of a request that only the publisher needs. Most requests have the default, which is not stored.
+/// The options of a request that only the publisher, which sends it, needs. Most requests have the default, which is
+/// not stored.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RequestOptions {
@@ -319,7 +332,8 @@ pub struct RequestOptions {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub receipts: Option<Duration>,
     /// Set with [`Self::receipts`] if an operator's replay sends the write again because it has had no response. It may
-    /// have been applied, at any time since the original run was created.
+    /// have been applied at any time since the original run was created, so the publisher judges by that time whether
+    /// its receipt may have expired.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_unanswered: bool,
 }
@@ -327,7 +341,10 @@ pub struct RequestOptions {
 /// The text in a registering request that the host replaces with the route's secret. No encoding changes it.
 pub const ROUTE_SECRET_PLACEHOLDER: &str = "FOREBAY_ROUTE_SECRET";
 
-/// How a request gives a route its secret (APP-23).
+/// How a request that subscribes a route to a provider's webhooks gives the route its verification secret.
+///
+/// The host either puts a secret into the request, or takes the provider's out of the response before it is recorded.
+/// The guest never sees it (APP-23).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Registration {
     /// Name of the tenant's secret that verifies the route.
@@ -363,14 +380,17 @@ impl RequestOptions {
     }
 }
 
-/// Marks a message as a step. Holds what the timeline needs to know about it.
+/// Marks a message as a step. Holds what the timeline, which keeps messages until they are due, needs to know about it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct StepTag {
-    /// Position in the journal of the message's WorkItem.
+    /// Position of the step in its run's journal.
     pub number: u32,
     /// See [`StepRequest::report_uncertain`].
     pub report_uncertain: bool,
-    /// Whether the Destination Lane must back off until the message is due.
+    /// Whether the message's lane (the tenant's queue for this destination) must back off until the message is due.
+    ///
+    /// It is set when a flow retries a request because it has seen a rate limit. The flow may run on another host than
+    /// the lane, so the message carries the request to back off.
     pub throttles_lane: bool,
     /// Whether the message is the step's [timer](StepKind::has_timer), rather than its request.
     pub is_timer: bool,
@@ -448,7 +468,8 @@ impl StepError {
         Self { kind: StepErrorKind::RunCancelled, message: "the run was cancelled".to_owned() }
     }
 
-    /// Returns the error of a step that was started after its run was cancelled.
+    /// Returns the error of a step that was started after its run was cancelled. Such a flow may only start steps that
+    /// it marks as compensation, which undo its earlier work.
     pub fn after_cancellation() -> Self {
         let message = "the run was cancelled, so the step was refused; use `compensate` for steps that must still run";
         Self { kind: StepErrorKind::RunCancelled, message: message.to_owned() }
@@ -468,11 +489,15 @@ impl StepError {
     }
 
     /// Returns the error of a step whose run began under an account that has been replaced.
+    ///
+    /// A tenant can connect another account at a provider, such as a different Slack workspace. Runs that began before
+    /// that must not act on the new one (APP-24).
     pub fn account_changed() -> Self {
         Self { kind: StepErrorKind::AccountChanged, message: super::account::ACCOUNT_CHANGED.to_owned() }
     }
 
-    /// Returns the error that marks a withdrawn step.
+    /// Returns the error that marks a step which the flow has *withdrawn*, such as a wait that has lost a race. Left
+    /// open, that wait would consume a later signal that nobody reads.
     pub fn withdrawn() -> Self {
         Self { kind: StepErrorKind::Withdrawn, message: "the flow stopped waiting".to_owned() }
     }

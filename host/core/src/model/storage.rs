@@ -12,7 +12,8 @@ use crate::named_enum;
 /// Maximum [`Usage::backlog`] of a tenant that has no quota of rows.
 pub const BACKLOG_MAX: u64 = 10_000_000;
 
-/// Maximum number of unfinished notifications about a tenant that was created at runtime (NTF-4).
+/// Maximum number of unfinished notifications about a tenant that was created at runtime (NTF-4). They are the host's
+/// messages to the operator's application, and count against no quota, so they need a bound of their own.
 pub const NOTIFICATION_BACKLOG_MAX: u64 = 10_000;
 
 /// Largest quota that can be set, in MiB.
@@ -20,7 +21,8 @@ pub const QUOTA_MIB_MAX: u64 = 1_000_000_000;
 /// Largest quota that can be set, in rows.
 pub const QUOTA_ROWS_MAX: u64 = 1_000_000_000_000;
 
-/// Multiple of the quota at which runs wait. It leaves room to copy all input to each of a tenant's 16 destinations.
+/// Multiple of the quota at which runs wait. A tenant can have 16 destinations, and must be able to copy a full quota
+/// of accepted input to each of them without reaching it.
 const RUNAWAY_FACTOR: u64 = 20;
 /// Runs never wait below these amounts, because a single request can be many times a small quota.
 const RUNAWAY_ROWS_MIN: u64 = 100_000;
@@ -29,7 +31,8 @@ const RUNAWAY_BYTES_MIN: u64 = 256 << 20;
 /// What a tenant stores, or a change to it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Events, variants, runs, lanes, messages, logged attempts, source states, audit entries and blobs, in any state.
+    /// Number of its rows in any state: events, variants (redeliveries with another payload), runs, lanes, messages,
+    /// logged attempts, source states, audit entries and blobs (response bodies in the object store).
     pub rows: i64,
     /// Uncompressed size of their bodies, headers, journals, documents and contents.
     pub bytes: i64,
@@ -102,6 +105,7 @@ pub enum QuotaLevel {
     Near,
     /// At least 100%. New webhooks, sends and replays are refused.
     Reached,
+    // The tenant can still add rows in these ways after its input has been stopped.
     /// At least 200%. Timers and schedules wait, further attempts are not logged, and the tenant's tokens can make no
     /// audited request.
     Overrun,
@@ -133,8 +137,10 @@ impl StorageQuota {
         level(usage.rows, self.rows, RUNAWAY_ROWS_MIN).max(level(usage.bytes, self.bytes, RUNAWAY_BYTES_MIN))
     }
 
-    /// Returns `true` if a new webhook or replay is accepted, whatever its size. A request that is larger than the
-    /// whole quota could otherwise never succeed, although its refusal says to retry.
+    /// Returns `true` if a new webhook, or an operator's replay of a run, is accepted.
+    ///
+    /// Its size is ignored. A request that is larger than the whole quota could otherwise never succeed, although its
+    /// refusal says to retry.
     pub fn admits(self, usage: Usage) -> bool {
         self.level(usage) < QuotaLevel::Reached
     }
@@ -144,7 +150,8 @@ impl StorageQuota {
         self.bytes.unwrap_or(u64::MAX).checked_sub(u64::try_from(usage.bytes).unwrap_or(0))
     }
 
-    /// Like [`Self::admits`], for a send. Even a tenant without a quota has a limited backlog (SND-3).
+    /// Like [`Self::admits`], for a message that an application sends through the API. A quota of rows bounds the
+    /// backlog of these messages, and `BACKLOG_MAX` does so for a tenant that has none (SND-3).
     pub fn admits_send(self, usage: Usage) -> bool {
         self.admits(usage) && (self.rows.is_some() || usage.backlog < BACKLOG_MAX.cast_signed())
     }

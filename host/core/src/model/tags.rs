@@ -1,4 +1,7 @@
 //! The tags by which a run can be found and erased (TAG-1).
+//!
+//! A flow tags its run with strings such as a customer's ID. An operator can then list the runs with a tag, or erase
+//! their personal data.
 
 /// Maximum number of tags of a run.
 pub const TAGS_MAX: usize = 16;
@@ -40,7 +43,10 @@ impl Tags {
         Ok(())
     }
 
-    /// Returns these tags followed by `newer`. The oldest make room, so that every run of an endless chain can add its own.
+    /// Returns these tags followed by `newer`, without the oldest if there are too many.
+    ///
+    /// A flow can continue in a new execution any number of times, and each inherits the tags. Dropping the oldest lets
+    /// every execution add its own.
     pub fn followed_by(&self, newer: &Self) -> Self {
         let mut all = self.0.clone();
         all.retain(|tag| !newer.0.contains(tag));
@@ -60,6 +66,7 @@ impl Tags {
 
     /// Returns the stored form, whose size counts towards the tenant's quota.
     pub fn encode(&self) -> Vec<u8> {
+        // No tag contains a newline, because `add` refuses control characters.
         self.0.join("\n").into_bytes()
     }
 

@@ -1,9 +1,10 @@
 //! The tenants that a host serves, from its configuration or created at runtime.
 //!
 //! The [`TenantDirectory`] is a host's in-memory copy of their settings, which intake, the store and the timeline
-//! consult without a query. It also decides whose work must wait. Work is *postponed* while its tenant is inactive or
-//! far over its storage quota, and continues by itself afterwards. A *hold* stops the work of all tenants after the
-//! database has lost commits or was restored, until an operator releases it.
+//! (which keeps messages and timers until they are due) consult without a query. It also decides whose work must wait.
+//! Work is *postponed* while its tenant is inactive or far over its storage quota, and continues by itself afterwards.
+//! A *hold* stops the work of all tenants after the database has lost commits or was restored, until an operator
+//! releases it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -67,6 +68,7 @@ pub struct TenantDirectory(Arc<RwLock<State>>);
 
 #[derive(Debug, Default)]
 struct State {
+    /// The tenants in the configuration file, or `None` for the default directory, which has no configuration.
     configured: Option<BTreeSet<TenantName>>,
     tenants: BTreeMap<TenantName, Tenant>,
     /// Indexed by [`TenantState`].
@@ -118,7 +120,7 @@ impl TenantDirectory {
     ///
     /// A forward is a pack that copies each event to the operator's destinations. A tenant chooses its own verification
     /// secret, so a forward would let it send anything there, under the operator's signature. That needs an explicit
-    /// grant (FWD-3).
+    /// grant: a tenant that was created at runtime must have the forward in its list of `packs` (FWD-3).
     pub fn grants(&self, tenant: &TenantName, pack: &PackName, is_forward: bool) -> bool {
         let needs_grant = is_forward && !self.is_configured(tenant);
         self.get(tenant).is_some_and(|tenant| tenant.uses(pack) && (!needs_grant || tenant.packs.is_some()))
@@ -135,7 +137,7 @@ impl TenantDirectory {
         self.0.read().is_on_hold
     }
 
-    /// Begins or ends the hold, which counts as a change of every tenant.
+    /// Begins or ends the hold. That counts as a change of every tenant, so the callers of `catch_up` review them all.
     pub fn set_hold(&self, is_on_hold: bool) {
         let mut state = self.0.write();
         if state.is_on_hold != is_on_hold {
@@ -144,7 +146,8 @@ impl TenantDirectory {
         }
     }
 
-    /// Returns `true` if the tenant's messages must wait. An unknown tenant may be configured on another host.
+    /// Returns `true` if the tenant's messages must wait. Those of an unknown tenant need not, because it may be
+    /// configured on another host.
     pub fn postpones_messages(&self, tenant: &TenantName) -> bool {
         self.is_on_hold() || self.get(tenant).is_some_and(|tenant| tenant.state != TenantState::Active)
     }
@@ -183,11 +186,17 @@ impl TenantDirectory {
     }
 
     /// Returns the number of the key from which the random seeds of new runs derive. The first has the number 1.
+    ///
+    /// A run's random values and idempotency keys derive from a secret *seed key* in the store. An operator can add a
+    /// new key. Each run records the number that it began with, so that its values stay the same.
     pub fn seed_key(&self) -> u32 {
         self.0.read().seed_key.max(1)
     }
 
     /// Returns the key for the hashes of erased Events, unless this host cannot decrypt it.
+    ///
+    /// Erasing an Event removes its personal data. A keyed hash of its deduplication key remains, so that a redelivery
+    /// is still recognized.
     pub fn erasure_key(&self) -> Option<ErasureKey> {
         self.0.read().erasure_key
     }

@@ -1,4 +1,4 @@
-//! Timestamps. Only `env` reads the clock; all other code receives the time as a parameter.
+//! Timestamps. Only `forebay_platform::env` reads the clock; all other code receives the time as a parameter.
 
 use std::fmt;
 use std::ops::{Add, Sub};
@@ -114,6 +114,7 @@ impl FromStr for Timestamp {
 
     fn from_str(text: &str) -> Result<Self, ParseTimestampError> {
         let mut text = text.to_owned();
+        // Cut the fraction to milliseconds, so that `jiff` never sees too many digits.
         if let Some(point) = text.find('.') {
             let digits = text[point + 1..].bytes().take_while(u8::is_ascii_digit).count();
             text.replace_range(point + 1 + digits.min(3)..point + 1 + digits, "");

@@ -2,6 +2,10 @@
 //!
 //! The configuration and the HTTP client share these rules, so a URL accepted at startup is called as written. Errors
 //! quote at most the host, because the rest of a URL may contain a token.
+//!
+//! A *destination* is an API that the operator has configured with a *base URL* and a credential. A *guest* (a pack's
+//! sandboxed code) adds a path and a query to that URL. It must not be able to leave the base path or override the
+//! base's parameters, however the receiving server parses the result.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -18,7 +22,8 @@ use crate::text::{string_schema, text_form};
 const NAME_LENGTH_MAX: usize = 253;
 /// Maximum length of a DNS label (RFC 1035).
 const LABEL_LENGTH_MAX: usize = 63;
-/// Maximum number of parameters of a base URL. Each is compared with those of every request, and masked in responses.
+/// Maximum number of parameters of a base URL. Each costs work for every request: it is compared with the request's
+/// parameters, and masked in the response, because it may be a token.
 const BASE_PARAMETERS_MAX: usize = 32;
 
 /// Reason why a URL is invalid. Messages are phrased to follow the setting's name: "`url` must …".
@@ -83,7 +88,8 @@ impl Host {
 
 /// Hosts that a pack may call without a credential: a name or address, `*.DOMAIN` for its subdomains, or `*` for all.
 ///
-/// It may end in `:PORT`, or in `:*` for any port. It matches either scheme. The address guard applies as well.
+/// It may end in `:PORT`, or in `:*` for any port. It matches either scheme. A match does not bypass the HTTP client's
+/// separate check of the IP addresses that it may connect to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostPattern(String);
 
@@ -93,7 +99,8 @@ pub struct HostPattern(String);
 pub struct HostPatternError;
 
 impl HostPattern {
-    /// Returns `true` if `url` has the pattern's host, and its port if it names one. The caller must judge any other port.
+    /// Returns `true` if `url` has the pattern's host, and its port if it names one. A pattern without a port matches
+    /// every port, so the caller must decide whether the URL's is acceptable.
     pub fn matches(&self, url: &Uri) -> bool {
         let (own, port) = split_port(&self.0);
         let host = url.host().unwrap_or_default().to_ascii_lowercase();
@@ -103,7 +110,8 @@ impl HostPattern {
 
     /// Like [`Self::matches`], but a host without a port stands for the default port of the scheme.
     ///
-    /// Another port of a host may be anybody's service. `*` has no such boundary to keep.
+    /// Another port of the same host may be an unrelated service, which the pattern's author did not mean to allow. The
+    /// pattern `*` allows any service anyway, so it covers all ports.
     pub fn covers(&self, url: &Uri) -> bool {
         self.matches(url) && (self.0 == "*" || split_port(&self.0).1.is_some() || unusual_port(url).is_none())
     }
@@ -332,8 +340,9 @@ pub fn is_absolute(path_or_url: &str) -> bool {
 
 /// Returns the path and query that lead from `base` to `url`, or `None` unless `url` is below `base`.
 ///
-/// This is the inverse of [`join`]. A parameter that repeats one of the base exactly is left out, as is one that was
-/// masked in a response (CRD-9), because `join` adds it again.
+/// This is the inverse of [`join`], for a URL that a guest may have taken from a response, such as the link to a next
+/// page. A parameter that repeats one of the base exactly is left out, because `join` adds it again. So is one that the
+/// host has masked in that response, to hide it from the guest (CRD-9).
 pub fn relative_to(base: &Uri, url: &Uri) -> Option<String> {
     if !is_same_origin(base, url) {
         return None;

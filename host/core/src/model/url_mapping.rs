@@ -3,11 +3,13 @@
 //! A flow can request a full URL instead of naming a destination, which is a configured API with a base URL and a
 //! credential. A base URL is *above* a URL if both have the same origin, and its path is a prefix of the other's.
 //!
-//! This happens in two stages. [`map`] uses only the manifest, so its result is the same in every execution and becomes
-//! part of the journal's digest. [`resolve`] also uses the operator's current configuration, so it runs only once, when
-//! the step is stored.
+//! This happens in two stages. [`map`] uses only the pack's manifest, so its result is the same in every execution. It
+//! can therefore be part of the digest by which the request is recognized when the flow's code is executed again.
+//! [`resolve`] also uses the operator's current configuration, which may change, so it runs only once, when the request
+//! is stored as a step of the run.
 //!
-//! Neither grants the credential. The publisher attaches it only to a URL that is below the base URL at that time.
+//! Neither grants the credential. The host attaches it when it sends the request, and only to a URL that is below the
+//! base URL at that time.
 
 use http::Uri;
 
@@ -124,6 +126,8 @@ pub fn resolve<'a>(
         [] => {}
     }
 
+    // No base URL is above the URL. A destination's `hosts` are the other hosts that it may call, without its
+    // credential.
     let patterns = candidates(declared, named)
         .flat_map(|declared| declared.hosts.iter().map(|pattern| (pattern, &declared.name)))
         .filter(|(pattern, _)| pattern.covers(&url));

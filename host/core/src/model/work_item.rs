@@ -34,8 +34,8 @@ use super::retry::RetryPolicy;
 use super::time::Timestamp;
 use crate::named_enum;
 
-/// After this many consecutive executions during which its host died, a run may be the cause. Only one such run executes
-/// at a time, so that the next crash counts against no other (CLM-14).
+/// If the host has died during this many consecutive executions of a run, the run is suspected of causing that. Only
+/// one suspect executes at a time, so that the next crash does not count against an innocent one (CLM-14).
 pub const SUSPECT_CRASHES: u32 = 2;
 
 /// After this many such executions, the run fails without being executed again.
@@ -44,6 +44,8 @@ pub const CRASHES_MAX: u32 = 5;
 /// Kind of execution.
 #[apply(named_enum!)]
 pub enum WorkType {
+    // `prepare`, `run` and `apply` are exports of the pack's code. An Event is a stored input, such as a webhook, and
+    // an action is a message that the pack has addressed to itself, such as a named timer.
     /// Calls `prepare` and `run` for a received Event.
     ConnectorEvent,
     /// Calls `apply` for a due action.
@@ -80,6 +82,7 @@ pub enum Conclusion {
     Ignored,
     /// It was cancelled.
     Cancelled,
+    // A signal is an event that only resumes a waiting run. Its item is done from the start.
     /// It only stands in for a signal, which has no flow.
     Signal,
 }
@@ -95,7 +98,7 @@ impl WorkState {
 
     /// Returns `true` if a lane's head that moves to this state unblocks its successors.
     ///
-    /// `leaves_lanes` decides for a head that failed.
+    /// For a head that has failed, `leaves_lanes` says whether its route lets the items behind it overtake it.
     pub const fn releases_lanes(self, leaves_lanes: bool) -> bool {
         match self {
             Self::Done => true,
@@ -126,7 +129,7 @@ pub struct ClaimedWorkItem {
     pub work_type: WorkType,
     /// Owning tenant.
     pub tenant: TenantName,
-    /// Generation that must execute the item.
+    /// Generation (installed version) of the pack that must execute the item.
     pub generation: GenerationNumber,
     /// Proof of ownership.
     pub lease: LeaseToken,
@@ -138,23 +141,28 @@ pub struct ClaimedWorkItem {
     pub attempt: u32,
     /// Failures counted against the budget so far.
     pub failures: u32,
-    /// Number of consecutive executions before this one that ended with an expired lease, outside of outages.
+    /// Number of consecutive executions before this one that ended with an expired lease, which suggests that their
+    /// host crashed. An expiry that an outage of the database can explain is not counted.
     pub crashes: u32,
-    /// Number of the key from which its random seed derives.
+    /// Number of the secret key from which its random values derive. An operator can add a newer key, but the item
+    /// keeps this one, so that it draws the same values in every attempt.
     pub seed_key: u32,
-    /// The accounts under which it began.
+    /// Which accounts the tenant had connected at providers when the run began. If one has been replaced since, the run
+    /// must not act on the new one (APP-24).
     pub accounts: AccountStamp,
     /// Whether this claim took over an expired lease.
     pub reclaimed: bool,
-    /// Whether the item replays another one, in which case its messages are emitted again.
+    /// Whether an operator has created the item to execute another one again. Its messages then get new IDs, so that
+    /// they are emitted again.
     pub replay: bool,
-    /// Size of the item's journal, or 0 if it has no steps.
+    /// Size of the item's journal (its recorded steps), or 0 if it has no steps.
     pub journal_bytes: u64,
     /// Whether the run is being cancelled.
     pub cancellation: Cancellation,
-    /// Decides which slots may execute it.
+    /// Its priority, which decides which executors may take it.
     pub class: QueueClass,
-    /// Its ordering lanes, if items wait behind it there and its executor may run them too.
+    /// Its ordering lanes, if items wait behind it there and its executor may run them too, under this item's lease. It
+    /// is `None` after a crash, for example, because one of those items may have been the cause.
     pub backlog: Option<LaneIds>,
 }
 
@@ -177,7 +185,9 @@ pub enum AfterFailure {
 
 /// Decides whether a failed WorkItem is retried. `failures` excludes the current failure.
 ///
-/// Failed reads are not the event's fault. They are retried for the length of an outage, whatever the failure budget.
+/// Some failures are not the event's fault: a read from a provider has failed, or the host could not run the flow. They
+/// do not count against the *failure budget* (`retry.failures_max`), and are retried for the length of an outage
+/// instead.
 pub fn after_failure(
     id: WorkItemId,
     attempt: u32,
@@ -195,7 +205,9 @@ pub fn after_failure(
     let delay = if failure.class.spends_budget() {
         retry.delay_after(failures.saturating_add(1), id.as_bytes()).map(|backoff| requested.unwrap_or(backoff))
     } else {
-        // A short `Retry-After` must not shorten the horizon, so the backoff is a lower bound.
+        // These failures are not stored in `failures`, so their number is estimated from the other claims. The number
+        // of retries is fixed, and a short `Retry-After` must not use them up before an outage has ended, so the
+        // backoff is a lower bound.
         RetryPolicy::outlasting_outage(retry.initial, retry.max)
             .outage_delay_after(attempt.saturating_sub(failures).max(1), id.as_bytes())
             .map(|backoff| backoff.max(requested.unwrap_or_default()))

@@ -63,10 +63,14 @@ pub(crate) struct BatchTicket {
 /// The reads requested by one event, with their context.
 pub(crate) struct EventReads {
     pub(crate) flow: Arc<dyn Flow>,
+    /// The version of the pack. Its code encodes the calls, so different versions share none.
     pub(crate) generation: GenerationNumber,
     pub(crate) tenant: TenantName,
-    /// Set for the flows of a connection, which share no call because only they may use a new grant (APP-11).
+    /// Set if the run is that of a flow for connecting the tenant to a provider, or for disconnecting it. Only such
+    /// runs may use new tokens that are not confirmed yet, so they share no call with other runs (APP-11).
     pub(crate) connection_run: Option<WorkItemId>,
+    /// The accounts that the tenant had connected at providers when the run began. A call is refused if its account has
+    /// been replaced since, so only runs with the same accounts share one.
     pub(crate) accounts: AccountStamp,
     pub(crate) received_at: Timestamp,
     pub(crate) settings: Option<Arc<Settings>>,
@@ -158,6 +162,8 @@ impl Drop for BatchTicket {
 }
 
 /// Performs the reads of `events` as one batch and returns one result per event, in order.
+///
+/// This is for the tests of packs, which have no executors and so no tickets.
 pub async fn read_all(
     flow: &Arc<dyn Flow>,
     generation: GenerationNumber,
@@ -212,6 +218,8 @@ async fn read_partition(batch_reader: &BatchReader, partition: Vec<Waiter>) {
     let tenant = first.request.tenant.clone();
     let connection_run = first.request.connection_run;
     let accounts = first.request.accounts.clone();
+    // The guest that encodes and decodes the calls works for all of these events. It sees the time of the newest, may
+    // take until the last deadline, and computes in the executor slots that the events occupy while they wait.
     let now = partition.iter().map(|waiter| waiter.request.received_at).max().unwrap_or_default();
     let deadline = Deadline::last_of(partition.iter().map(|waiter| &waiter.request.deadline));
     let slots = Semaphore::new(partition.len());

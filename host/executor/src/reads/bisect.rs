@@ -2,6 +2,9 @@
 //!
 //! This is a pure state machine: it takes the result of each call and yields the keys for the next.
 //!
+//! A batch read looks up the keys of many events in one call to a provider's API. One bad key can make that call fail,
+//! and must not take the other events with it.
+//!
 //! ```text
 //!   all keys ──success──> done
 //!      │ failure, by suspected cause
@@ -72,6 +75,7 @@ impl Bisection {
         if key_count > 1 && self.calls_left + 1 == CALLS_MAX {
             return FIRST_CALL_FRACTION;
         }
+        // Each level of splitting these keys, and each pending set, is left as much time as this call gets.
         let depth = key_count.next_power_of_two().trailing_zeros();
         let pending = u32::try_from(self.pending.len()).unwrap_or(u32::MAX);
         TimeFraction { numerator: 1, denominator: 1_u32.saturating_add(depth).saturating_add(pending) }
@@ -114,6 +118,8 @@ impl Bisection {
         if self.probes_failed == PROBES_MAX {
             return self.fail_all(keys);
         }
+        // The first probe has failed. The last key is split off as the second one, if that leaves a call for every
+        // pending set.
         let has_spare_call = self.calls_left > self.pending.len();
         if let Some(rest) = self.pending.front_mut().filter(|rest| has_spare_call && rest.len() > 1) {
             let last = rest.split_off(rest.len() - 1);

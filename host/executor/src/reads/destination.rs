@@ -39,7 +39,7 @@ pub struct DestinationTransport {
     pub client: Client,
     /// The host's current destinations.
     pub destinations: watch::Receiver<Arc<Destinations>>,
-    /// Source of bindings, credentials and rate limits.
+    /// Source of credentials, rate limits and bindings, which are a tenant's overrides for a shared destination.
     pub tenants: Tenants,
     /// The clock.
     pub env: Env,
@@ -61,9 +61,12 @@ impl DestinationTransport {
         let access = self.access(&call, destination, deadline).await?;
         let deadline = reader.timeout.map_or(deadline, |timeout| env::deadline(timeout).min(deadline));
         let ReadRequest { method, path, headers, body } = call.request;
+        // The guest has built the request from the keys, so one of them may be what makes it invalid.
         let invalid = |reason: String| {
             ReadCallError::permanent(CallOutcome::Denied, reader, reason).with_cause(SuspectedCause::Key)
         };
+        // This sends one hop: the request itself, or one to which it is redirected. A redirect can turn it into a `GET`
+        // without a body, so each hop is signed anew.
         let send = |mut hop: Hop, mut headers| {
             let body = if hop.is_retrieval { Bytes::new() } else { body.clone() };
             let signed = access.sign(&mut hop, &mut headers, SignedBody::Bytes(&body));
@@ -80,6 +83,8 @@ impl DestinationTransport {
             ExchangeError::Invalid(reason) => invalid(reason),
             ExchangeError::Send(error) => error,
         })?;
+        // Below, `is_decoded` says whether the guest wants to see a response with this status: a 2xx, or one that the
+        // reader lists in `decoded_statuses`.
         let status = reply.status;
         if let Some(error) = reply.unfollowed
             && !is_decoded(reader, status)
@@ -87,15 +92,21 @@ impl DestinationTransport {
             let reason = format!("provider returned HTTP {}, which was not followed because {error}", status.as_u16());
             return Err(ReadCallError::transient(CallOutcome::Redirected, reader, None, reason));
         }
+        // Decompressing the body needs memory that all responses share. The wait for it is separate, so that it is not
+        // mistaken for a slow provider.
         if is_decoded(reader, status) && timeout_at(deadline, reply.body.reserve()).await.is_err() {
             let reason = "the host is busy decoding other responses";
             return Err(ReadCallError::transient(CallOutcome::Throttled, reader, None, reason));
         }
-        // An error in the body comes up again when the rest is read.
+        // A destination's *response rules* recognize errors that the status does not show, such as a rate limit in the
+        // body of a `200`. They may need the start of the body. If reading that fails, the error comes up again when
+        // the rest is read.
         if reply.needs_prefix() && timeout_at(deadline, reply.read_prefix()).await.is_err() && status.is_success() {
             return Err(classify(CallFailure::TimedOut, reader));
         }
         let Judgement { verdict, rule, .. } = reply.judge(self.env.now());
+        // A match that calls for a retry overrides the guest. After any other match, the guest still gets a response
+        // that it decodes.
         if let Some(rule) = rule
             && (verdict.is_retried() || !is_decoded(reader, status))
         {
@@ -116,6 +127,9 @@ impl DestinationTransport {
         }
     }
 
+    /// Waits briefly until the tenant's credential is usable and the rate limits allow a request.
+    ///
+    /// It waits for at most half of the remaining time, so that the call itself has the rest.
     async fn access(
         &self,
         call: &ReaderCall<'_>,
@@ -126,13 +140,16 @@ impl DestinationTransport {
         loop {
             match self.tenants.try_access(call.connection_run, call.tenant, destination, Traffic::Reads) {
                 Ok(access) => {
+                    // If the tenant has connected another account at the provider since the runs began, they must not
+                    // read that account's data (APP-24).
                     access.check_account(call.accounts).map_err(|error| wrong_account(error, call.reader))?;
                     return Ok(access);
                 }
                 Err(Postponement { reason: PostponementReason::Unusable(reason), .. }) => {
                     return Err(ReadCallError::transient(CallOutcome::NoCredential, call.reader, None, reason));
                 }
-                // Waiting for the connect flows here would take the executors and call permits that they need.
+                // `Connecting` means that the pack's flows for setting up a new connection have yet to end. Waiting for
+                // them here would take the executors and call permits that they need.
                 Err(Postponement { retry_in, reason })
                     if reason != PostponementReason::Connecting && env::deadline(retry_in) < give_up_at =>
                 {
@@ -169,6 +186,8 @@ impl ReadTransport for DestinationTransport {
     }
 }
 
+/// A replaced account fails the runs for good. The other error only means that this host has yet to load the tenant's
+/// new connection, so it is retried.
 fn wrong_account(error: AccountError, reader: &Reader) -> ReadCallError {
     let mut failed = ReadCallError::transient(CallOutcome::NoCredential, reader, None, error);
     if error == AccountError::Changed {
@@ -179,7 +198,8 @@ fn wrong_account(error: AccountError, reader: &Reader) -> ReadCallError {
 
 fn classify(failure: CallFailure, reader: &Reader) -> ReadCallError {
     match failure {
-        // The DNS record may be wrong only temporarily.
+        // The client refuses addresses in networks that are not allowed. That is retried, because the DNS record may be
+        // wrong only temporarily.
         CallFailure::Denied(reason) => ReadCallError::transient(CallOutcome::Denied, reader, None, reason),
         CallFailure::Unreachable(reason) => {
             ReadCallError::transient(CallOutcome::ConnectionError, reader, None, reason)

@@ -54,12 +54,16 @@ pub(super) struct ReadMetrics {
 pub(super) struct ReadGroup<'a> {
     pub(super) flow: &'a dyn Flow,
     pub(super) tenant: &'a TenantName,
+    /// The run that reads, if it sets up or removes the tenant's connection to a provider. Only such a run may use
+    /// tokens that are not confirmed yet.
     pub(super) connection_run: Option<WorkItemId>,
+    /// The tenant's accounts at providers when the runs began. The transport refuses to read from a different account.
     pub(super) accounts: &'a AccountStamp,
     pub(super) reader: &'a Reader,
     pub(super) context: ReadContext,
     pub(super) deadline: &'a Deadline,
-    /// Stands for the slots of the events that wait for these reads, so that no more guests compute than they occupy.
+    /// One permit for each event that waits for these reads. Encoding and decoding take one, so that no more guests
+    /// compute than these events occupy executor slots.
     pub(super) slots: &'a Semaphore,
 }
 
@@ -94,9 +98,12 @@ impl BatchReader {
                         results_by_key(keys, decoded, group.reader)
                     }
                     Err(mut error) => {
+                        // Without time for further calls, splitting the keys is pointless, so all of them fail.
                         let cause = if group.deadline.has_passed() { SuspectedCause::Systemic } else { error.cause };
                         let failed_keys = bisection.record_failure(keys, cause);
-                        // Which keys share a call depends on load, so each of them may yet succeed in another batch.
+                        // A violation, such as a guest that runs out of memory, normally fails a run for good. But
+                        // which keys share a call depends on load, so each of several keys may yet succeed in another
+                        // batch.
                         if failed_keys.len() > 1 && error.failure.class.is_violation() {
                             error.failure.class = FailureClass::Retry { delay: None };
                         }
@@ -149,6 +156,7 @@ impl BatchReader {
         let permit = deadline.timeout(Duration::ZERO, semaphore.acquire(Some(tenant), 1)).await;
         let _permit = permit.ok_or_else(timeout_error)?;
         let call = ReaderCall { tenant, connection_run, accounts, reader, request };
+        // The call gets only a part of the remaining time, so that its keys can still be split if it hangs.
         let TimeFraction { numerator, denominator } = bisection.time_fraction(keys.len());
         let response =
             self.transport.call(call, env::partial_deadline(deadline.instant(), numerator, denominator)).await?;

@@ -3,6 +3,10 @@
 //! A *reader* is a bulk lookup that a pack declares, and a [`ReaderCall`] is one of its requests. `destination`
 //! implements [`ReadTransport`] over the network. A [`ReadCallError`] says how the waiting events fail, and whether a
 //! single key may be the cause.
+//!
+//! A call looks up the keys of many events. If one key is suspected, the caller splits the call, so that the other
+//! events can succeed. The transport also tells executors about destinations, for the requests that flows make
+//! themselves (*steps*).
 
 use std::time::Duration;
 
@@ -42,12 +46,13 @@ pub trait ReadTransport: Send + Sync {
         None
     }
 
-    /// Returns the name of the credential that a destination has, if any.
+    /// Returns the name of the credential that a destination has, if any. From this, the executor knows at which
+    /// providers a change of the tenant's account affects the pack's runs.
     fn credential(&self, _destination: &DestinationName) -> Option<CredentialName> {
         None
     }
 
-    /// Returns the terms under which the steps to a destination are stored.
+    /// Returns the settings of a destination that are copied into each new step, such as whether the pack may retry it.
     fn step_terms(&self, _destination: &DestinationName) -> StepTerms {
         StepTerms::DEFAULT
     }
@@ -65,9 +70,11 @@ impl dyn ReadTransport {
 pub struct ReaderCall<'a> {
     /// The tenant whose credential and rate limits are used.
     pub tenant: &'a TenantName,
-    /// The run that reads, if it is that of a connection's flow.
+    /// The run that reads, if it sets up or removes the tenant's connection to a provider. Only such a run may use
+    /// tokens that are not confirmed yet.
     pub connection_run: Option<WorkItemId>,
-    /// The accounts under which all of the runs that read began.
+    /// The accounts that the tenant had connected at providers when the reading runs began. The call is refused if the
+    /// credential now belongs to another account.
     pub accounts: &'a AccountStamp,
     /// The reader's declaration.
     pub reader: &'a Reader,
@@ -140,6 +147,8 @@ impl ReadCallError {
 
     /// Wraps a guest failure in `function`. An explicit retry delay is assumed to apply to all keys.
     pub(super) fn guest(reader: &Reader, function: &str, failure: Failure) -> Self {
+        // A failure that the guest's input can cause may be due to one key or its record. The others would recur with
+        // any keys.
         let cause = match failure.class {
             FailureClass::Retry { delay: None }
             | FailureClass::Rejected
@@ -198,7 +207,8 @@ pub(super) fn check_status(
 ) -> Result<(), ReadCallError> {
     let code = status.as_u16();
     let verdict = Verdict::of(status, headers, now);
-    // A guest that decodes `403` as a missing record would take a rate limit for one.
+    // Some providers signal a rate limit with a `403` and headers. A guest that decodes `403` as a missing record would
+    // take that for one, so it sees a rate limit only if it has asked for `429`.
     if is_decoded(reader, status) && (code == 429 || !matches!(verdict, Verdict::Throttled(_))) {
         return Ok(());
     }
@@ -208,6 +218,8 @@ pub(super) fn check_status(
 /// Classifies a response that the guest does not decode. `summary` starts the message.
 pub(super) fn response_error(reader: &Reader, code: u16, verdict: Verdict, summary: String) -> ReadCallError {
     let transient = |outcome, message: &str| ReadCallError::transient(outcome, reader, verdict.delay(), message);
+    // `Answer` is the verdict on a response that has no special meaning, such as a `404`. `Refused` means that the
+    // server has said not to repeat the request.
     match (verdict, code) {
         (Verdict::Throttled(_) | Verdict::Transient(_), 408 | 503) => transient(CallOutcome::Unavailable, &summary),
         (Verdict::Throttled(_), _) => transient(CallOutcome::Throttled, &summary),

@@ -32,7 +32,8 @@ impl ClockGuard {
         ClockName::ALL.into_iter().filter_map(|clock| jumps.lock().pending(clock)).collect()
     }
 
-    /// Returns the jumps of the hosts' clocks that the store has accepted.
+    /// Returns the accepted jumps that the store has recorded, without those that only the database's clock has made.
+    /// Callers use them to convert a time that a host measured before a jump.
     pub fn host_jumps(&self) -> JumpHistory {
         let Some(jumps) = &self.0 else { return JumpHistory::default() };
         JumpHistory(jumps.lock().history().0.iter().filter(|jump| jump.includes_host).copied().collect())

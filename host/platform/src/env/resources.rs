@@ -92,6 +92,9 @@ pub fn thread_cpu_time() -> Option<Duration> {
 }
 
 /// Returns the size of the pages for which the calling thread has had a page fault, or `None` if unknown.
+///
+/// The first write to a copy-on-write page faults, so the sandbox uses this to bound how much of its shared memory
+/// image a pack has copied.
 pub fn thread_faulted_bytes() -> Option<u64> {
     #[cfg(target_os = "linux")]
     if simulator::installed().is_none() {

@@ -52,7 +52,7 @@ pub trait Simulator: Sync {
 /// Work that a [`Simulator`] gives a duration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Work {
-    /// One time slice of a guest on a core.
+    /// One period for which the sandboxed code of a pack computes before it has to give up its core.
     Guest,
     /// Handing work to another thread, or its result back.
     Handoff,

@@ -63,6 +63,7 @@ impl<'a, T> Sleeper<'a, T> {
 /// A paused clock alone would jump to the next timer whenever the test waits for another thread, such as the store's.
 pub async fn without_timers<T>(future: impl Future<Output = T>) -> T {
     // Tokio does not advance a paused clock while a blocking task runs.
+    // The task below blocks until this function returns and drops the sender, or until `STALL_MAX` has passed.
     let (_running, ended) = mpsc::channel::<()>();
     let stalled = tokio::task::spawn_blocking(move || ended.recv_timeout(STALL_MAX));
     tokio::select! {

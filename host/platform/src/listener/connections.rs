@@ -8,7 +8,8 @@
 //! half of the limit. Among authenticated connections, the tenant that has the most loses its oldest (SHR-5).
 //!
 //! A handler can also [transfer](Connection::transfer) a connection to a separate [`Quota`]. It then no longer counts
-//! against the listener's limit, and is never evicted.
+//! against the listener's limit, and is never evicted. The admin listener does this once a request has a valid token,
+//! so that a flood of anonymous connections cannot close those of its clients.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -100,6 +101,7 @@ struct State {
 
 /// The limit that a connection counts against.
 enum Account {
+    /// The permit stands for a file descriptor, which an evicted connection still uses until it has closed.
     Listener { _descriptor: OwnedSemaphorePermit },
     Quota(Permit),
 }
@@ -156,6 +158,7 @@ impl Connection {
     pub(super) fn begin_request(&self) {
         let mut state = self.state.lock();
         state.is_handling = true;
+        // Every request counts as unauthenticated until its handler resets the count.
         state.unauthenticated_requests += 1;
     }
 
@@ -163,7 +166,8 @@ impl Connection {
     pub(super) fn end_request(&self) -> bool {
         let mut state = self.state.lock();
         state.is_handling = false;
-        // Nothing evicts a transferred connection, so it must not idle while others need its permit.
+        // Nothing evicts a transferred connection, so it must not idle while others need its permit. A permit is in
+        // excess if its tenant has more than its share, or if it has no tenant and the quota is nearly full.
         let keeps_others_out = matches!(&state.account, Account::Quota(permit) if permit.is_excess());
         !keeps_others_out && state.unauthenticated_requests < UNAUTHENTICATED_REQUESTS_MAX
     }

@@ -67,7 +67,8 @@ pub struct ServeOptions {
     /// Time for which a new connection outlasts its eviction, so that a request that has already arrived is read. It
     /// lets a listener with a low limit answer a burst, but slows the eviction of a flood.
     pub eviction_grace: Option<Duration>,
-    /// Returns the raw response for a connection that is evicted between requests.
+    /// Returns the raw response for a connection that is evicted between requests. The client may just have sent one,
+    /// and this can tell it to try again.
     pub eviction_notice: Box<dyn Fn() -> Vec<u8> + Send + Sync>,
     /// Where the connections are counted.
     pub metrics: ConnectionMetrics,
@@ -91,7 +92,8 @@ impl ConnectionMetrics {
     }
 }
 
-/// Returns the most file descriptors that [`serve`] uses, apart from those of transferred connections.
+/// Returns the most file descriptors that [`serve`] uses: one for each open connection, and for each evicted one that
+/// has yet to close. Connections that a handler has transferred to a separate quota are not included.
 pub fn descriptors(connections_max: usize) -> usize {
     connections_max + connections_max.min(EVICTING_MAX)
 }
@@ -202,7 +204,8 @@ impl Server {
         http.as_mut().graceful_shutdown();
         let mut eviction = pin!(connection.evicted());
         let mut close = poll_fn(|context| match http.as_mut().poll(context) {
-            // The response has been offered to the socket, so the connection is only waiting for the peer.
+            // The response has been offered to the socket, so the connection is only waiting for the peer. An eviction
+            // must not wait for that, and ends the connection at once.
             Poll::Pending if !connection.is_handling() => eviction.as_mut().poll(context).map(Ok),
             poll => poll,
         });

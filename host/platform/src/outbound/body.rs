@@ -65,7 +65,9 @@ pub enum BodyError {
          zstd, with at most one br or zstd"
     )]
     Unsupported,
-    /// The response contains a secret that its reader must not see, and that must not be masked either.
+    /// The response contains a secret that its reader must not see. A secret is normally overwritten with asterisks,
+    /// but a tenant has chosen this one, and could thereby edit the response. Only the code that wraps this body
+    /// returns it.
     #[error("the response is withheld, because it contains a secret that the tenant has chosen: change the credential")]
     Withheld,
 }
@@ -149,8 +151,8 @@ impl DecodedBody {
 
 /// Receives `body` in a task of its own, which joins the chunks that arrive while the decoder is busy.
 ///
-/// Each input of a decoder takes several offloaded polls, which cost the host far more than a tiny chunk costs the
-/// server.
+/// Each input of a decoder takes several offloaded polls. Without batching, a server could make the host spend much CPU
+/// time by sending a body in tiny chunks, which costs the server almost nothing.
 fn in_batches(body: IncomingBody) -> Chunks {
     let (sender, mut receiver) = mpsc::channel(1);
     env::spawn("encoded response", async move {
@@ -205,6 +207,7 @@ fn parse_codings(headers: &HeaderMap) -> Option<Vec<Coding>> {
             });
         }
     }
+    // Allowing only one large window bounds the memory that a response can make its reader reserve.
     let windows = codings.iter().filter(|coding| coding.window_bytes() > 0).count();
     (codings.len() <= CODINGS_MAX && windows <= 1).then_some(codings)
 }
@@ -256,6 +259,7 @@ async fn decoder(
             Box::pin(decoder)
         }
         // `deflate` means the zlib format (RFC 1950), but some servers omit its header.
+        // Its first byte has the method 8 in the low bits, and a window size below 8 in the high ones.
         Coding::Deflate if first_byte & 0x8f == 0x08 => Box::pin(ZlibDecoder::new(input)),
         Coding::Deflate => Box::pin(DeflateDecoder::new(input)),
         Coding::Br => Box::pin(BrotliDecoder::new(input)),

@@ -31,7 +31,8 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for ChannelExecutor {
     }
 }
 
-/// Number of open connections of a dialer or to a host. Clones share the counter.
+/// Number of open connections, either of one *dialer* (which opens a pool's connections) or to one remote host. Clones
+/// share the counter.
 #[derive(Debug, Clone, Default)]
 pub struct Channels(Arc<AtomicUsize>);
 
@@ -82,6 +83,7 @@ impl Channel {
         if let Poll::Ready(written) = write(Pin::new(&mut self.stream), context) {
             return Poll::Ready(written.inspect(|bytes| self.meter.record_write(*bytes)));
         }
+        // A server may respond before it has read the request, so sending goes on for a while after the response.
         self.wait(context, LINGER)
     }
 
@@ -110,9 +112,12 @@ impl AsyncRead for Channel {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        // On a connection that may use HTTP/2, the meter holds reads back until the request has consumed the earlier
+        // data. hyper would otherwise buffer whatever the server sends.
         ready!(self.meter.poll_readable(context.waker()))?;
         let filled = buffer.filled().len();
         if Pin::new(&mut self.stream).poll_read(context, buffer)?.is_pending() {
+            // No pool reuses a connection that has been idle for this long, but hyper may still keep it open.
             return self.wait(context, IDLE_MAX);
         }
         let metered = self.meter.record_read(buffer.filled().len() - filled);

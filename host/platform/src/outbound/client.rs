@@ -1,7 +1,8 @@
 //! An HTTP client that buffers the whole response, up to a size limit.
 //!
 //! It serves the reads that a flow declares before it runs, and the host's own calls, such as those to an OAuth2 token
-//! endpoint. Messages are delivered through a [`Pool`] directly. Both apply the same address [`Guard`].
+//! endpoint. Messages are delivered through a [`Pool`] directly. Both apply the same address [`Guard`]. It prevents
+//! SSRF, by denying private addresses and the host's own listeners.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -108,7 +109,7 @@ impl Client {
     }
 
     /// Sends a request and reads a response body of at most `body_bytes_max` bytes. A DNS lookup counts against
-    /// `tenant`.
+    /// `tenant`'s share of the resolver's threads.
     ///
     /// # Errors
     ///
@@ -150,6 +151,8 @@ impl Client {
             Ok(Err(error)) => classify_error(&error),
             Err(_elapsed) => CallFailure::TimedOut,
         };
+        // The other idle connections to this server are probably broken too, as after its restart, and each would fail
+        // another request.
         if matches!(failure, CallFailure::Interrupted(_) | CallFailure::TimedOut) {
             self.pool.retire(&key);
         }
@@ -164,6 +167,8 @@ impl From<BodyError> for CallFailure {
 }
 
 fn classify_error(error: &hyper_util::client::legacy::Error) -> CallFailure {
+    // With TLS 1.3, a refused client certificate shows only after the request has been written. The server has not read
+    // it, so this counts as a failure to connect.
     if let Some(reason) = describe_refused_certificate(error) {
         return CallFailure::Unreachable(reason.to_owned());
     }
@@ -176,7 +181,8 @@ fn classify_error(error: &hyper_util::client::legacy::Error) -> CallFailure {
 
 /// Reads a body of at most `bytes_max` bytes. The declared length is used only to fail early.
 async fn read_body(mut body: DecodedBody, bytes_max: usize) -> Result<Bytes, CallFailure> {
-    // No memory is reserved for these calls, which do not ask for compression (HTP-3).
+    // Decoding Brotli or Zstandard needs a large window buffer. No memory is reserved for one, because these calls do
+    // not ask for compression (HTP-3).
     if body.window_bytes() > 0 {
         return Err(CallFailure::Interrupted("the response is in `br` or `zstd`, which was not requested".to_owned()));
     }

@@ -1,7 +1,8 @@
 //! Opens the connections of outbound HTTP, as hyper's connector.
 //!
 //! A [`Dialer`] resolves a URL's host, checks every address with the SSRF [`Guard`], and then connects directly or
-//! through the egress proxy. A [`Connector`] adds TLS. This module also words their errors for operators and tenants.
+//! through the egress proxy. A [`Connector`] adds TLS. This module also words their errors for operators and tenants. A
+//! *channel* is the socket of one connection, wrapped so that it is counted for the pool's limits.
 //!
 //! Invariants:
 //! - The checked addresses are the ones dialled. A name is resolved once per connection, which defeats DNS rebinding.
@@ -197,13 +198,15 @@ pub struct Dialer {
     guard: Arc<Guard>,
     proxy: Option<Arc<Proxy>>,
     pub(super) resolver: Arc<Resolver>,
-    /// The tenant that lookups count against.
+    /// The tenant whose share of the resolver's threads a lookup uses.
     tenant: Option<TenantName>,
     channels: Channels,
-    /// Indexed by a hash of the host, so that one failing URL does not keep the others out of the log.
+    /// Rate limits for the log, indexed by a hash of the host, so that one failing URL does not keep the others out of
+    /// the log.
     logs: Arc<[RateLimitedLog; LOGGED_HOSTS_MAX]>,
     created_at: Instant,
-    /// Counts the connections of one host's pool, including those that are not established yet.
+    /// Counts the connections in the pool of one remote server, including those that are not established yet.
+    /// `channels` counts the open connections to all servers.
     host_channels: Channels,
 }
 
@@ -392,7 +395,8 @@ impl Service<Uri> for Connector {
         let is_tls = url.scheme() == Some(&Scheme::HTTPS);
         let tenant = REQUESTER.try_with(Clone::clone).unwrap_or(None);
         let connecting = self.inner.call(url);
-        // The handshake is offloaded, because the server decides how many signatures its certificates take to verify.
+        // The server decides how many signatures its certificates take to verify. The handshake is therefore offloaded:
+        // it runs within the tenant's share of a few cores, without stalling the runtime's other tasks.
         let connecting =
             async move { if is_tls { offload::run(tenant.as_ref(), connecting).await } else { connecting.await } };
         let connecting = timeout_at(env::deadline(CONNECT_TIMEOUT), connecting);

@@ -4,7 +4,7 @@
 //! An HTTP/1.1 request uses a *shared* hyper client, which reuses connections by itself. A request that may use HTTP/2
 //! has borrowed an *exclusive* client with a single connection (see `pool`), which the body returns or closes. Such a
 //! request also *paces* its connection: it lets the socket be read only when the body is waiting for more (see
-//! `meter`).
+//! `meter`). Otherwise hyper would buffer whatever an HTTP/2 server sends.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -96,6 +96,8 @@ impl Body for IncomingBody {
         };
         Poll::Ready(match frame {
             Some(Ok(frame)) => {
+                // The meter limits what a connection may read without delivering data. It fails a server that floods
+                // the host with tiny chunks.
                 if let (Some(connection), Some(data)) = (&self.connection, frame.data_ref())
                     && let Err(flooded) = connection.record_chunk(data.len())
                 {
@@ -126,6 +128,7 @@ impl Body for IncomingBody {
 
 impl Drop for IncomingBody {
     fn drop(&mut self) {
+        // The rest of an abandoned response could still arrive, and would hold up the next request.
         if !self.body.is_end_stream() {
             self.reuse.forbid();
         }

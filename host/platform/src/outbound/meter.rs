@@ -156,6 +156,7 @@ impl Meter {
         let amount = (bytes / WRITTEN_BYTES_PER_CREDIT) as i64;
         let mut state = self.0.lock();
         state.earn(amount);
+        // A paced connection must be able to read the window updates for its upload, or that would stall.
         if amount > 0
             && let Some(read_ahead) = state.read_ahead
         {

@@ -4,7 +4,9 @@
 //! A connection carries one request at a time, also with HTTP/2 (HTP-11). Concurrent streams would share its failures,
 //! its flow-control windows and the server's limit on their number, so one request could break or delay the others.
 //! hyper's client always multiplexes, so each request that allows HTTP/2 borrows an *exclusive* client, which has one
-//! connection. HTTP/1.1 requests use one *shared* client per host.
+//! connection. HTTP/1.1 requests use one *shared* client per host. An exclusive connection is also *paced*: its socket
+//! is read only as fast as the request consumes the response, because hyper would otherwise buffer whatever the server
+//! sends.
 //!
 //! A host's connections are *retired* together, by replacing its hyper clients. Requests in progress are unaffected.
 //! This happens:
@@ -106,7 +108,9 @@ struct Hosts<B> {
 
 struct HostPool<B> {
     clients: HostClients<B>,
+    /// Counts the host's connections.
     channels: Channels,
+    /// The host's place in `Hosts::queue`.
     ticket: Ticket,
     retire_at: Instant,
 }

@@ -42,6 +42,7 @@ enum Piece {
 pub(crate) struct SplicedBody {
     blobs: Arc<Blobs>,
     pieces: Vec<Piece>,
+    /// Covers the memory of one part, which is why there can be only one reader at a time.
     _permit: FairPermit,
 }
 
@@ -57,6 +58,7 @@ impl Blobs {
         let ids = Vec::from_iter(BTreeSet::from_iter(attachments.iter().map(|attachment| attachment.blob)));
         let (pack, rows) = tokio::try_join!(self.store.blobs().pack_of_run(run), self.store.blobs().find(&ids))
             .map_err(|error| self.database_failed(&error))?;
+        // A blob may be used only by the tenant and pack that stored it. Any other is treated as if it did not exist.
         let usable = rows.iter().filter_map(|row| row.usable_by(tenant, pack.as_ref()?));
         let usable: HashMap<_, _> = usable.map(|blob| (blob.id, blob)).collect();
         let mut pieces = Vec::new();
@@ -64,11 +66,13 @@ impl Blobs {
         for attachment in attachments {
             let (blob, range) =
                 attachment.resolve(usable.get(&attachment.blob).copied()).map_err(AttachError::Invalid)?;
+            // `position` is the offset in the original `body` at which the range is inserted.
             let preceding = attachment.position.saturating_sub(consumed).min(body.len() as u64);
             pieces.extend([Piece::Inline(body.split_to(preceding as usize)), Piece::Stored(blob, range)]);
             consumed += preceding;
         }
         pieces.push(Piece::Inline(body));
+        // Finding a missing object only during the upload would leave a partly sent request, whose outcome is unknown.
         for blob in usable.values() {
             if self.attempt(blob.id, self.objects.head(&object_path(blob.id))).await?.size != blob.size {
                 return Err(self.fail(Unavailable::Missing, format!("{} has the wrong size", blob.id)).into());

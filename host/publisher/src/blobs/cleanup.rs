@@ -1,7 +1,10 @@
 //! The task that deletes the objects of discarded blobs, and objects that have no row. Every host runs it.
 //!
-//! An object has no row if the database has lost it in a rewind or a restore, or if it was discarded by a host that does
-//! not share the location.
+//! A *blob* is a response body in the object store, with a row in the database. Retention, an erasure or a failed write
+//! marks the row as *discarded*, and this task then deletes the object, and the row last.
+//!
+//! An object without a row is an *orphan*. The database may have lost the row in a failover or the restore of a backup,
+//! or a host with another object store may have deleted it.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -42,6 +45,8 @@ impl Blobs {
         let orphans = async {
             env::sleep(ORPHAN_SEARCH_DELAY).await;
             loop {
+                // A hold stops all work after such a loss, until an operator has checked the database. Nothing is
+                // deleted meanwhile (REW-8).
                 if !self.store.tenants().directory().is_on_hold() {
                     let _ = self.delete_orphans().await;
                 }
@@ -78,6 +83,7 @@ impl Blobs {
     pub(super) async fn delete_orphans(&self) -> Result<(), Unavailable> {
         let mut pages = self.objects.list(None).chunks(PAGE_OBJECTS);
         loop {
+            // `threaded` only matters in simulation tests, which must know when a future waits for another thread.
             let page = timeout_at(env::deadline(OPERATION_TIMEOUT), env::threaded(pages.next())).await;
             let Some(page) = page.map_err(|_| self.fail(Unavailable::Objects, "a listing timed out"))? else {
                 return Ok(());
@@ -86,7 +92,9 @@ impl Blobs {
             for object in page {
                 let object = object.map_err(|error| self.fail(Unavailable::Objects, error))?;
                 ids.extend(self.id_if_old::<BlobId>(&object));
-                // A running host keeps rewriting its marker. One that cannot be deleted is harmless.
+                // Each host writes a *marker*, an empty object named after its ID, so that the others can tell that
+                // they share its location. A running host keeps rewriting it, so an old one is left over. One that
+                // cannot be deleted is harmless.
                 if self.id_if_old::<HostId>(&object).is_some() {
                     let _ = timeout_at(env::deadline(OPERATION_TIMEOUT), self.objects.delete(&object.location)).await;
                 }

@@ -1,4 +1,7 @@
 //! Copies the blobs of a data directory to an object store, when a deployment moves to a database server (MOV-1).
+//!
+//! A *blob* is a large response body that is kept outside the database. A single host keeps its blobs in its data
+//! directory by default, but the hosts that share a database server all need to reach them.
 
 use std::io;
 use std::path::Path;
@@ -27,7 +30,8 @@ pub enum ImportError {
 
 /// Copies the blobs that the object store at `location` lacks from the data directory `data`.
 ///
-/// Returns the number of those that neither has.
+/// Returns the number of blobs that `stored` lists but that are complete in neither place. Blobs that have already
+/// arrived are skipped, so an interrupted import can be repeated.
 ///
 /// # Errors
 ///
@@ -48,6 +52,7 @@ pub async fn import(
                 StoredBlobs { prefix: stored.prefix.clone(), blobs: vec![blob] }.copy(&source, target)
             }
             ObjectLocation::S3(_) => {
+                // The bucket is opened for the first blob, and reused for the others.
                 let objects = opened.take().map_or_else(|| location.open(), Ok)?;
                 let name = format!("{}/{}", stored.prefix, blob.id);
                 upload(blob, &source.join(&name), opened.insert(objects), name.into()).await

@@ -1,8 +1,11 @@
 //! Checks that a location is the one that the other hosts use, and that it holds the store's blobs (BLB-8).
 //!
-//! Each host writes an empty object named after its ID beside the blobs, before its first heartbeat. A location is
-//! shared if it has the marker of every live host. The database thus records no location, and a move, a restore or a
-//! new disk needs no procedure.
+//! A *blob* is a large response body, and the *location* is the directory or bucket that holds the blobs. The *catalog*
+//! is what the database expects there: the live hosts, and a sample of the blobs.
+//!
+//! Each host writes a *marker*, an empty object named after its ID, beside the blobs before its first heartbeat. A
+//! location is shared if it has the marker of every live host. The database thus records no location, and a move, a
+//! restore or a new disk needs no procedure.
 //!
 //! A host that cannot see an older one is *isolated*. It postpones the downloads that can be repeated, and leaves
 //! deletions to the others, so that the blobs stay in one place.
@@ -37,7 +40,8 @@ where
 {
     let location = location.join(&HEXLOWER.encode(&catalog.prefix));
     let objects: Result<Arc<dyn ObjectStore>, _> = match &location {
-        // Opening would create it, perhaps for the wrong user.
+        // Opening a missing directory would create it, perhaps for the wrong user. An empty store gives the same
+        // findings.
         ObjectLocation::Directory(path) if matches!(path.try_exists(), Ok(false)) => Ok(Arc::new(InMemory::new())),
         location => location.open(),
     };
@@ -64,6 +68,7 @@ impl Blobs {
         let catalog = load().await?;
         Ok(match find_absent(&*self.objects, &catalog, load).await {
             Ok(absent) => {
+                // Host IDs sort by start time. Of two hosts that cannot see each other, only the newer one gives way.
                 self.is_isolated.store(absent.hosts.iter().any(|other| *other < host), Ordering::Relaxed);
                 describe(&catalog, &absent)
             }
@@ -76,7 +81,8 @@ impl Blobs {
         !self.needs_marker() || matches!(size(&*self.objects, host).await, Ok(Some(_)))
     }
 
-    /// In a bucket, the marker also proves that the host may write. Startup has proved that for a directory.
+    /// A marker is needed if there can be other hosts. In a bucket, writing it also proves that the host may write
+    /// there, which startup has already proved for a directory.
     fn needs_marker(&self) -> bool {
         self.store.is_shared() || matches!(self.backend, Backend::Bucket(_))
     }

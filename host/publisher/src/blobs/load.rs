@@ -1,9 +1,10 @@
 //! Counts the operations on the object store, and postpones requests while it is overloaded (WRK-3).
 //!
-//! Whether a response becomes a blob is known only when it arrives. The decision therefore goes by the tenant's current
-//! *transfers* with the destination, which are attempts that read or write a blob. While the object store is busy, a
-//! lane that has its share of them sends nothing more. Its steps stay queued instead of waiting in the middle of an
-//! attempt, and other lanes go on (LAN-2).
+//! A *blob* is a large response body in the object store, and whether a response becomes one is known only when it
+//! arrives. The decision therefore goes by current *transfers*, which are attempts that read or write a blob. They are
+//! counted per *endpoint*, which is one destination as used by one tenant. While the object store is busy, an endpoint
+//! that has its share of them sends nothing more. Its requests stay queued instead of waiting in the middle of an
+//! attempt, and other endpoints go on (LAN-2).
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -45,6 +46,7 @@ impl ObjectLoad {
         }
         let transfers = self.transfers.lock();
         match transfers.get(&(tenant.clone(), destination.clone())) {
+            // An endpoint's share is `OPERATIONS_MAX` divided by the number of endpoints that have transfers.
             Some(own) if own * transfers.len() >= OPERATIONS_MAX => {
                 Err(Postponement { retry_in: RETRY_DELAY, reason: PostponementReason::ObjectStore })
             }

@@ -45,7 +45,8 @@ use crate::store_retry::StoreRetry;
 const SPARE_BYTES_MIN: u64 = 4 << 20;
 /// Any writer may buffer this much without a permit. It is also the size of the writes to a file, which thus need none.
 const SMALL_PART_BYTES: usize = 128 << 10;
-/// A writer consults the database at every multiple of this size, which lies between two parts.
+/// A writer confirms its blob whenever it has written a multiple of this size. The part sizes are such that those
+/// multiples fall between two parts.
 const CONFIRM_BYTES: u64 = 1 << 20;
 /// The interval at which a writer consults the database while it waits for the body.
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
@@ -66,13 +67,15 @@ pub(crate) struct NewBlob<'a> {
     pub(crate) origin: BlobOrigin,
     /// The size that the response has announced. It only serves to refuse the body early.
     pub(crate) expected_bytes: Option<u64>,
-    /// The pack's `limits.blob_mib`.
+    /// The largest blob that the flow's pack may store, from its `limits.blob_mib`.
     pub(crate) bytes_max: u64,
-    /// The pack's `limits.response_kib`. Any response may take that much memory, so it needs no permit.
+    /// The pack's `limits.response_kib`. Any response may take that much memory, so buffering up to this size needs no
+    /// permit from the shared budget for transfers.
     pub(crate) inline_bytes_max: u64,
     /// Whether the request can be sent again if its response is not stored.
     pub(crate) is_repeatable: bool,
-    /// The end of any wait for a bucket. An attempt that lasted longer might be recovered, and its request repeated.
+    /// The end of any wait for a bucket. An attempt that lasted longer might be taken for lost, and its request
+    /// repeated.
     pub(crate) wait_until: Instant,
 }
 
@@ -154,6 +157,7 @@ impl Writer<'_> {
         self.reserve(expected_bytes.unwrap_or(0)).await?;
         self.check_disk(expected_bytes.unwrap_or(0))?;
         let part_bytes = if matches!(blobs.backend, Backend::Bucket(_)) { BUCKET_PART_BYTES } else { SMALL_PART_BYTES };
+        // A response that cannot be fetched again has its own budget, so that downloads cannot take its memory.
         let buffers = if is_repeatable { &blobs.buffers } else { &blobs.write_response_buffers };
         let mut body = pin!(body);
         let mut part = Vec::new();
@@ -198,6 +202,7 @@ impl Writer<'_> {
             Backend::Directory { path, .. } if self.written == 0 => {
                 self.file = Some(blobs.attempt(id, create(&path.join(id.to_string())).map_err(io_error)).await?);
             }
+            // A body that fits in one part needs no multipart upload, because `finish` stores it with one request.
             Backend::Bucket(bucket) if self.written == 0 && !is_last => {
                 let upload = blobs.attempt(id, bucket.create_multipart(&object_path(id))).await?;
                 self.upload = Some((upload.clone(), Vec::new()));
@@ -205,6 +210,7 @@ impl Writer<'_> {
             }
             Backend::Directory { .. } | Backend::Bucket(_) => {}
         }
+        // Only the first confirmation has no timeout, because it is what keeps data from being added after an erasure.
         if self.written == 0 {
             self.confirm().await?;
         } else if self.written.is_multiple_of(CONFIRM_BYTES) {
@@ -213,7 +219,7 @@ impl Writer<'_> {
         Ok(self.check_disk(size)?)
     }
 
-    /// Fails if the blob is no longer wanted, and finds out what else the tenant holds by now.
+    /// Fails if the blob is no longer wanted. Also updates how much the tenant's other blobs take, for `check_disk`.
     ///
     /// The transfer goes on while the database is unavailable. The store reports that itself.
     async fn confirm(&mut self) -> Result<(), Unavailable> {
@@ -229,7 +235,8 @@ impl Writer<'_> {
         if is_wanted.unwrap_or(true) { Ok(()) } else { Err(Unavailable::Abandoned) }
     }
 
-    /// Like [`Self::confirm`], but does not let a database that is away stall the transfer until either side times out.
+    /// Like [`Self::confirm`], but with a timeout. The body is not read meanwhile, so waiting for an unavailable
+    /// database could make the download time out.
     async fn confirm_briefly(&mut self) -> Result<(), Unavailable> {
         if self.unconfirmed_until.is_some_and(|until| !env::has_passed(until)) {
             return Ok(());
@@ -250,6 +257,7 @@ impl Writer<'_> {
             return Err(WriteError::OverLimit);
         }
         if self.reserved < Some(size) {
+            // Each reservation is a commit, so a body of unknown size reserves more than it needs so far.
             let spare = if expected_bytes == Some(size) { 0 } else { SPARE_BYTES_MIN.max(size / 4) };
             let room = BlobRoom { needed: size, spare };
             let is_recorded = self.reserved.is_some();
@@ -283,6 +291,8 @@ impl Writer<'_> {
         let spare = disk.free.checked_sub(reserve_bytes.saturating_add(size - self.written));
         let held = self.other_bytes + size;
         let weight = blobs.store.tenants().directory().weight(tenant);
+        // A tenant may have at most a multiple of the space that then remains free, so it cannot fill the disk for
+        // others.
         if spare.is_some_and(|spare| leaves_spare_capacity(held, weight, spare)) {
             return Ok(());
         }
@@ -338,7 +348,8 @@ impl Writer<'_> {
         }
     }
 
-    /// Stores a body that has only one part. If it cannot be requested again, it waits for a bucket that fails.
+    /// Stores a body that has only one part. If the body cannot be requested again, a failed upload is retried until
+    /// shortly before `wait_until`.
     async fn put(&mut self, bucket: &PrefixStore<AmazonS3>, body: Bytes) -> Result<(), Unavailable> {
         let blobs = self.blobs;
         let path = object_path(self.id);
@@ -360,7 +371,8 @@ impl Writer<'_> {
         counter!(BYTES, "direction" => "written").increment(bytes);
     }
 
-    /// Makes an idempotent write to the database, however long that is away (TL-16). The attempt's timer is paused.
+    /// Makes an idempotent write to the database, and retries for as long as that is unavailable, so that an outage
+    /// does not lose the response (TL-16). The attempt's timeout does not run meanwhile.
     async fn record<T, F>(&self, write: impl Fn() -> F) -> Result<T, Unavailable>
     where
         F: Future<Output = Result<T, StoreError>>,
@@ -377,7 +389,7 @@ impl Writer<'_> {
         }
     }
 
-    /// Cleans up after a failure. The sweeps make up for whatever fails here.
+    /// Cleans up after a failure. Periodic sweeps of the rows and of the object store make up for whatever fails here.
     async fn abandon(self) {
         let Self { blobs, id, reserved, written, file, upload, .. } = self;
         if reserved.is_some() {

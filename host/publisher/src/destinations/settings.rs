@@ -1,6 +1,10 @@
 //! Parsing and validation of [`Destination`]s.
 //!
 //! The same rules apply to `[destinations.NAME]` tables and to destinations set through the admin API.
+//!
+//! A destination is an API, receiver or database that messages are sent to. It is either shared by all tenants, or
+//! *owned* by one, which may set it up itself and so gets stricter limits. A *lane* queues one tenant's messages to one
+//! destination, and a *preset* supplies the defaults for a known provider's API.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -233,6 +237,7 @@ impl RawDestination {
             retry: RetryPolicy { failures_max: self.attempts_max.unwrap_or(retry.failures_max), ..retry },
             uncertain: self.uncertain,
             pack_retries: self.pack_retries,
+            // Changing the ordering rebuilds queues that all tenants share, so it is fixed for an owned destination.
             ordering: match self.ordering {
                 _ if is_owned => OWNED_ORDERING,
                 RawOrdering::None => Ordering::None,
@@ -276,6 +281,7 @@ impl RawDestination {
         }
         let mut redirect_hosts = Vec::new();
         for text in &self.redirect_hosts {
+            // A redirect to these hosts keeps the credential, so a pattern as wide as `*.com` would give it to anyone.
             if text.starts_with('*') && text.trim_end_matches('.').matches('.').count() < 2 {
                 report.reject(&path("redirect_hosts"), "must name the API's own domains, such as `*.api.example`");
             }
@@ -355,6 +361,7 @@ pub fn parse_destination(
 ) -> Result<Destination, Vec<String>> {
     let mut document: Map<String, Value> =
         serde_json::from_str(document).map_err(|error| vec![format!("invalid JSON: {error}")])?;
+    // This key is no setting. It only records which of the others the tenant has set, as opposed to an operator.
     document.retain(|key, _| key != forebay_tenants::TENANT_KEYS);
     let mut document = Value::Object(document);
     let mut report = Report::default();
@@ -366,6 +373,7 @@ pub fn parse_destination(
     let raw = report.deserialize::<RawDestination>(document);
     let destination = raw.and_then(|raw| {
         if name.is_owned() {
+            // `check` is skipped, because it accepts only the names that a configuration may use, which have no owner.
             raw.build(name.as_str(), Some(name.clone()), limits, &mut report)
         } else {
             raw.check(name.as_str(), limits, &mut report)
@@ -392,6 +400,8 @@ pub fn expand_preset(name: &str, document: &mut Value, report: &mut Report) {
 }
 
 /// Returns the limits of a destination's lanes. Unless `messages` is configured, it adapts within the `host`'s limit.
+///
+/// An adaptive limit stays within a fraction of the host's, because no tenant is given all of that.
 fn lane_limits(messages: Option<u32>, initial: u32, bytes: u64, host: InFlightMax) -> LaneLimits {
     if let Some(messages) = messages {
         return LaneLimits::exact(messages, bytes);
@@ -408,6 +418,7 @@ fn restrict_owned(name: &DestinationName, document: &mut Value, limits: InFlight
             report.reject(&format!("destinations.{name}.{key}"), "cannot be set for a tenant's own destination");
         }
     }
+    // Very short retry delays would let a failing receiver keep the host busy with attempts.
     let retry_min = DEFAULT_DELIVERY_POLICY.retry.initial.as_millis();
     for key in ["retry_initial_ms", "retry_max_ms"] {
         if document[key].as_f64().is_some_and(|value| value < retry_min as f64) {
@@ -418,6 +429,8 @@ fn restrict_owned(name: &DestinationName, document: &mut Value, limits: InFlight
         }
     }
     let LaneLimits { messages, bytes, .. } = DEFAULT_DELIVERY_POLICY.limits;
+    // These bound how much of the host's capacity one destination can take, and for how long. An unset key gets the
+    // maximum, so an owned destination has a fixed concurrency limit instead of an adaptive one.
     let share = |limit: usize| (limit / DESTINATION_SHARE_DIVISOR).max(1) as u64;
     for (key, max) in [
         ("in_flight_messages", share(limits.messages).min(messages.into())),
@@ -452,6 +465,9 @@ pub fn parse_destination_value(key: &str, text: &str) -> Value {
 }
 
 /// Extracts the ordering mode from a destination document, even if its other keys are invalid.
+///
+/// The ordering decides which lanes the pending messages are in, and they must stay there while the destination is
+/// invalid.
 ///
 /// Returns `None` if the ordering keys are invalid or unknown to this version.
 pub(super) fn parse_ordering(document: &str) -> Option<Ordering> {
@@ -527,6 +543,7 @@ fn parse_header(name: &str, value: &str) -> Result<(HeaderName, HeaderValue), In
         return Err(InvalidHeader::TooLong);
     }
     let name: HeaderName = name.parse().map_err(|_| InvalidHeader::Name)?;
+    // Some servers treat all punctuation in a header name alike, so the rules compare names in that form (ACC-12).
     let folded = fold_header(name.as_str());
     if matches!(&*folded, "authorization" | "cookie") {
         return Err(InvalidHeader::Sensitive);

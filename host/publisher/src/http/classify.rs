@@ -3,6 +3,10 @@
 //! The table shows what each result means for the message, and for the destination's circuit breaker. A *refunded*
 //! attempt does not count against the message's retries.
 //!
+//! An *unknown* outcome means that the receiver may have processed the request. In the last column, `failed` means that
+//! the destination is at fault, `invalid` that the status blames the message, and `rejected` that either may be the
+//! cause. The *lane* is the tenant's queue for the destination, and the *guard* refuses private addresses.
+//!
 //! | result                                 | outcome             | circuit      |
 //! |----------------------------------------|---------------------|--------------|
 //! | 2xx                                    | published           | healthy      |
@@ -23,7 +27,8 @@
 //! The message itself may cause the results marked `*`, so after its first attempt they count as `repeated`.
 //! Otherwise the retries of a few poison messages would open the circuit of a healthy destination.
 //!
-//! A failure of a host outside the base URL is inconclusive, and delays only its own step.
+//! A *step* is a request whose response a flow awaits, and it may go to a server outside the destination's base URL. A
+//! failure there is inconclusive, and delays only that step.
 //!
 //! A response that matches one of the destination's `response_rules` has the rule's verdict, even with a 2xx status.
 //! Otherwise only the head matters, and a slow, truncated or endless body does not change the result. Steps differ; see
@@ -37,12 +42,18 @@ use crate::attempt_result::{AttemptReport, AttemptResult, GONE, describe_failure
 
 impl AttemptReport {
     /// Returns the report for a request that has probably been carried out, but has no complete response (HTP-5).
+    ///
+    /// A step's write is marked as such, because it gets only a few attempts that end in this way, with long waits
+    /// between them.
     pub(crate) fn unfinished(call: Option<&StepCall>, status: Option<u16>, error: String) -> Self {
         let is_unfinished_write = call.is_some_and(|call| !call.method.is_safe());
         Self { is_unfinished_write, ..AttemptResult::Unknown { status, error }.into() }
     }
 
-    /// Attributes a failure to `hop`.
+    /// Attributes a failure to `hop`, which is one request in a chain of redirects.
+    ///
+    /// A hop outside the base URL says nothing about the destination's health. A *retrieval* is the `GET` to which a
+    /// write was redirected, so that write has already happened.
     pub(crate) fn at(self, hop: &Hop) -> Self {
         let report = Self { is_unrelated: hop.is_outside, ..self };
         if hop.is_retrieval { report.after_write() } else { report }
@@ -71,6 +82,7 @@ impl AttemptResult {
             (Verdict::Refused, _) => {
                 AttemptResult::Permanent { status: Some(status), error: format!("{} and forbids a retry", error()) }
             }
+            // The receiver wants no more messages, so the lane is paused until an operator resumes it.
             (_, GONE) => AttemptResult::Gone,
             // Includes non-standard status codes.
             _ => AttemptResult::Failed { status: Some(status), error: error() },

@@ -1,5 +1,8 @@
 //! Limits how much of a Destination Lane the requests to one outside origin may occupy (HTP-10).
 //!
+//! A Destination Lane is one tenant's queue for one destination, and allows a limited number of requests in flight. An
+//! *origin* is the scheme, host and port of a URL.
+//!
 //! A pack may call the `hosts` that it declares, which are outside its destination's base URL. Such requests use the
 //! destination's lane, but their failures do not open its circuit breaker, because they say nothing about the
 //! destination. An origin that hangs could therefore fill the lane with its retries.
@@ -16,7 +19,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-/// A request waits for its share for up to this long after the origin's last response. It holds its lane's permit
+/// A request waits for its share for up to this long after the origin's last response. It occupies a place in its lane
 /// meanwhile, which is cheaper than a retry as long as the origin answers.
 const PATIENCE: Duration = Duration::from_secs(1);
 
@@ -53,6 +56,7 @@ impl OriginShares {
                 let origins = lanes.entry(lane.clone()).or_default();
                 let free = limit.saturating_sub(origins.values().map(|origin| origin.requests).sum());
                 let own = origins.entry(origin.clone()).or_insert(Origin { requests: 0, silent_at: deadline });
+                // An origin with nothing in flight may always start one request.
                 if own.requests < free.max(1) {
                     own.requests += 1;
                     return Some(OriginPermit { shares: self, lane, origin });

@@ -29,6 +29,7 @@ impl Client {
     pub(super) fn new(ca_file: Option<&Path>) -> Result<Self, TlsConfigError> {
         let tls = outbound::client_config("publish.ca_file", ca_file)?;
         let mut dialer = Dialer::new();
+        // The TLS connector wraps this dialer, and passes it `https` URLs too.
         dialer.enforce_http(false);
         dialer.set_connect_timeout(Some(CONNECT_TIMEOUT));
         dialer.set_nodelay(true);

@@ -1,4 +1,4 @@
-//! A minimal in-memory S3 server on loopback.
+//! A minimal in-memory S3 server on loopback, for the tests of the object store.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Write as _;
@@ -25,6 +25,7 @@ const LAST_MODIFIED: &str = "2026-01-01T00:00:00.000Z";
 #[derive(Default)]
 struct Content {
     objects: BTreeMap<String, Bytes>,
+    /// The parts of the current multipart upload, by number. Only one such upload can be open at a time.
     parts: BTreeMap<u32, Bytes>,
 }
 
@@ -62,6 +63,7 @@ async fn handle(
 ) -> Response {
     let authorization = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let has_key = |id: &str| authorization.starts_with(&format!("AWS4-HMAC-SHA256 Credential={id}/"));
+    // Signatures are not verified. The second key lets a test use a bucket that it can read but not write.
     if !(has_key("test-key") || has_key("read-only-key") && method.is_safe()) {
         return StatusCode::FORBIDDEN.into_response();
     }

@@ -1,4 +1,5 @@
-//! Tries the statements of packs on their databases, at an activation and when a destination is set (DST-8).
+//! Tries the SQL statements that packs declare on their databases (DST-8). This happens at an *activation*, when a
+//! version of a pack is chosen to handle new events, and when an operator sets a destination.
 //!
 //! Only a rejection counts against a statement. A database that is missing, down or slow gives a note, because an outage
 //! must hold up neither a rollback nor a fix. A call that its database rejects later just waits.
@@ -19,7 +20,7 @@ use super::{CHECK_TIMEOUT, SqlDestination, statements};
 use crate::Publisher;
 use crate::destinations::DestinationRegistry;
 
-/// The SQL destinations of a host, as a rollout sees them.
+/// The SQL destinations of a host, for the code that activates packs.
 #[derive(Clone)]
 pub struct Databases {
     /// Has their settings and logins.
@@ -81,6 +82,7 @@ impl Databases {
             }
         }
         let context = Arc::clone(&self.publisher.sql);
+        // A detached adapter opens a connection of its own, so the check does not wait behind the destination's calls.
         let adapter =
             SqlDestination::detached(context, self.registry.tenants().clone(), Arc::clone(destination), target);
         let tried = timeout_at(env::deadline(CHECK_TIMEOUT), adapter.try_all(&parsed, &mut rejections)).await;
@@ -105,6 +107,7 @@ impl SqlDestination {
         for (name, statement) in statements {
             match pooled.session.check(statement).await {
                 Ok(()) => {}
+                // Only this error is the server's verdict on the statement. Any other one leaves the question open.
                 Err(error @ CallError::Misconfigured(_)) => rejections.push(format!("statement `{name}`: {error}")),
                 Err(error) => obstacle = obstacle.or(Some(format!("statement `{name}`: {error}"))),
             }
@@ -122,6 +125,8 @@ impl SqlDestination {
         let mut problems = Vec::new();
         for statement in statements.on(&self.pool.destination.name) {
             let name = &statement.name;
+            // A statement runs with the destination's login, so an admin must approve its text, unless the destination
+            // trusts the whole pack.
             if !self.target.trusted_packs.contains(pack) && !statements.approved().contains(statement) {
                 problems.push(format!("in pack `{pack}`, statement `{name}` is not approved"));
                 continue;

@@ -1,6 +1,6 @@
 //! The connections of one host to a SQL destination, which its tenants share.
 //!
-//! Nothing waits here. A call arrives with a [`ConnectionPermit`], which its lane has taken before Publish Admission. It
+//! Nothing waits here. A call arrives with a [`ConnectionPermit`], which it was given before it left its queue. It
 //! opens a connection only if none is idle, so the permits also bound the connections that are open.
 //!
 //! Each pool also has a background task that looks after the destination's *receipts*. These are rows in the
@@ -64,8 +64,10 @@ pub(crate) struct Pools {
 type PoolKey = (DestinationName, String, u16);
 
 impl Pools {
-    /// Returns the problems of all destinations' receipts. Their table being published for replication may be intended,
-    /// so that is only logged.
+    /// Returns the problems of all destinations' receipts, for the host's health report.
+    ///
+    /// Lost receipts are a failure, and access by other database roles is a warning. Their table being published for
+    /// replication may be intended, so that is only logged.
     pub(crate) fn findings(&self) -> Vec<Finding> {
         let pools = Vec::from_iter(self.latest.lock().values().filter_map(Weak::upgrade));
         let mut findings = Vec::new();
@@ -86,8 +88,10 @@ impl Pools {
 /// An open connection.
 pub(super) struct Pooled {
     pub(super) session: Session,
+    /// The login that it has used. It is not reused once the destination's credential has changed.
     account: Option<Account>,
     retire_at: Instant,
+    /// Counts it among the host's open connections until it is dropped.
     channel: Counted,
 }
 
@@ -166,6 +170,7 @@ impl Pool {
     /// Returns what endangers the receipts.
     pub(super) async fn inspect_receipts(&self, session: &mut Session) -> Result<Vec<ReceiptProblem>, CallError> {
         let name = &self.destination.name;
+        // Missing receipts count as lost only if the host's own store says that the destination has had some.
         session.inspect_receipts(self.tenants.resources().has_had_receipts(name).then_some(name)).await
     }
 
@@ -240,6 +245,8 @@ impl Drop for Reservation<'_> {
             self.pool.idle.lock().push(pooled);
             return;
         }
+        // The call was interrupted, and the server may still be executing it. Keep the permit until that has ended, so
+        // that the destination's `connections` also bounds the work on the server.
         let permit = self.permit.take();
         let destination = self.pool.destination.name.clone();
         env::spawn("abandoned SQL session", async move {
@@ -255,7 +262,9 @@ async fn maintain(pool: Weak<Pool>) {
     let mut purge_at = env::instant();
     while let Some(pool) = pool.upgrade() {
         drop(pool.close_outdated());
-        // After a restore, receipts are what keeps the held work from being applied again.
+        // After the host's own database is restored from a backup, all work is on hold until an operator releases it.
+        // The runs may then repeat writes that the backup does not know of, and only the receipts keep those from being
+        // applied again. No receipt is therefore deleted during a hold.
         let is_held = pool.tenants.resources().tenants().is_on_hold();
         // A problem that has been put right should not be reported for another hour.
         let is_due = env::has_passed(purge_at) || pool.has_finding();

@@ -1,4 +1,5 @@
-//! Repeats the doctor's checks of the encryption key, the object store and replication on a running host.
+//! Repeats the checks that `forebay doctor` makes of the encryption key, the object store and the database's
+//! replication, on a running host.
 //!
 //! They are too costly for each request to `/readyz`, which shows their latest results. A healthy host sends about one
 //! statement a minute for them.
@@ -42,7 +43,10 @@ pub(crate) struct RepeatedChecks {
 }
 
 impl RepeatedChecks {
-    /// Starts the checks, and waits briefly for their first results. This must precede the host's first heartbeat.
+    /// Starts the checks, and waits briefly for their first results.
+    ///
+    /// This must precede the host's first heartbeat, which announces it to the other hosts. They then look for its
+    /// marker, which the check of the object store writes.
     pub(crate) async fn start(store: Store, tenants: Tenants, blobs: Arc<Blobs>, host: HostId) -> Self {
         let (sender, mut results) = watch::channel(Results::new());
         let task = AbortOnDropHandle::new(env::spawn("checks", async move {
@@ -78,6 +82,7 @@ async fn keys(results: &watch::Sender<Results>, tenants: &Tenants) {
     let mut check = EncryptionCheck::default();
     loop {
         report(results, "keys", check.run(tenants).await);
+        // The key file is then noticed as soon as any other secret file that has changed.
         env::sleep(RECHECK_AFTER).await;
     }
 }
@@ -94,6 +99,7 @@ async fn replication(results: &watch::Sender<Results>, store: &Store) {
 
 /// Checks the object store again whenever the set of hosts changes, this host's marker is missing, or a delay ends.
 async fn objects(results: &watch::Sender<Results>, store: &Store, blobs: &Blobs, host: HostId) {
+    // The hosts that are alive, according to their heartbeats. The object store is shared if it has all their markers.
     let mut hosts = store.shards().subscribe_hosts();
     let mut retry_delay = RETRY_DELAY_MIN;
     loop {

@@ -50,6 +50,8 @@ pub struct TraceExport(SdkTracerProvider);
 impl TraceExport {
     /// Starts the export thread, if an endpoint is configured. Fails if an `OTEL_*` variable is invalid.
     pub(super) fn start() -> Result<Option<Self>, TraceError> {
+        // The host only knows W3C's `traceparent` header. If the variable leaves that format out, the header is neither
+        // read nor sent, whether or not spans are exported.
         if Variable::get("OTEL_PROPAGATORS").is_some_and(|names| !names.value.contains("tracecontext")) {
             trace::disable_propagation();
         }
@@ -64,7 +66,8 @@ impl TraceExport {
         Ok(Some(Self(provider)))
     }
 
-    /// Returns the layer that passes spans to the export. It sees no events (A13).
+    /// Returns the layer that passes spans to the export. It sees no log events, because a pack's code can put payload
+    /// data into those (A13).
     pub(super) fn layer(&self) -> Box<dyn Layer<Registry> + Send + Sync> {
         tracing_opentelemetry::layer()
             .with_tracer(self.0.tracer("forebay"))

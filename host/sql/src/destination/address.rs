@@ -18,7 +18,8 @@ use crate::meter::Meter;
 use crate::url::{Address, Options};
 use crate::{Class, DatabaseUrl, SqlError};
 
-/// The parameters of the store's URL that can neither hold a secret nor name another server.
+/// The URL parameters that a destination may have. Of those that the host's own database allows, these can neither hold
+/// a secret nor name another server.
 const PARAMETERS: [&str; 9] = [
     "application_name",
     "channel_binding",
@@ -130,9 +131,11 @@ impl ServerAddress {
                 let Some(socket) = url.socket_address(address).filter(|socket| guard.check(*socket).is_ok()) else {
                     return Err(ConnectError::Denied);
                 };
+                // The server is not trusted, so the meter bounds what it may send, from the login on.
                 let meter = Meter::new();
                 match timeout_at(env::deadline(url.connect_timeout()), self.log_in(address, socket, &meter)).await {
                     Ok(Ok(server)) => {
+                        // The next connection tries this address first.
                         url.prefer(address);
                         return Ok(Session {
                             server,
@@ -190,6 +193,7 @@ fn is_refused_login(error: &SqlError) -> bool {
         // The server does not accept this address, this method of authentication, or a connection without TLS.
         Some("1130" | "1251" | "3159") => true,
         Some(_) => false,
+        // The host itself has given up, for example over a method of authentication that it does not support.
         None => error.class() == Class::Unusable,
     }
 }

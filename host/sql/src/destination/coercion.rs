@@ -2,8 +2,9 @@
 //!
 //! A value gets the meaning that it would have with the Node.js drivers node-postgres and mysql2, so that `"7"` is
 //! accepted for an integer. It is refused if the conversion would silently change it (DST-4). The strict counterpart is
-//! [`convert`]. Only that applies to `:tenant`, and the parameters by which rows are deduplicated must pass both. An
-//! `Err` says what was expected instead, for the flow's error message.
+//! [`convert`]. Only that applies to `:tenant`, the tenant's name, because leniency could make two tenants the same
+//! value. The parameters by which rows are deduplicated must pass both. An `Err` says what was expected instead, for
+//! the flow's error message.
 //!
 //! The TypeScript SDK writes what JSON cannot hold as an object with one of the [`TAGS`] as its only key. The host
 //! decides whether to accept such a value, because only the host knows the parameter's type, and so that all refusals
@@ -185,6 +186,7 @@ fn to_integer(input: &Input<'_>, family: Family) -> Result<Bound, &'static str> 
         return Err(MAY_BE_ROUNDED);
     }
     let text = input.numeral(family);
+    // `7.0` is an integer too. A longer number with a point is not accepted, because it may be a rounded double.
     let digits = match text.split_once('.') {
         Some((whole, zeros)) if whole.len() <= EXACT_DIGITS_MAX && zeros.bytes().all(|byte| byte == b'0') => whole,
         _ => text,
@@ -299,7 +301,8 @@ fn with_distant_year(text: &str) -> Option<String> {
     }
 }
 
-/// Returns `true` if a document has a number that neither a 64-bit integer nor a double holds.
+/// Returns `true` if a JSON document has a number that neither a 64-bit integer nor a double holds. MySQL would
+/// silently round such a number in a JSON column.
 pub(super) fn has_long_number(json: &str) -> bool {
     // Without escapes, every other part between quotation marks is outside a string.
     let unescaped = json.replace(r"\\", "").replace("\\\"", "");

@@ -3,6 +3,11 @@
 //!
 //! It has its own implementation of the wire protocol, in the submodules, so that it can bound what the server sends.
 //! The protocol has no pipelining, so each row of parameters takes a round trip.
+//!
+//! A receipt belongs either to a whole call or, if it has a `key_count`, to the *business key* of one row, such as an
+//! order number. The table also has a permanent *mark* for each destination, whose absence shows that it has been
+//! emptied. The parameter `:tenant` is the tenant's name, which the host binds so that a flow cannot act as another
+//! tenant.
 
 mod connection;
 mod errors;
@@ -111,7 +116,8 @@ impl MySql {
         values: &[Bound],
         budget: &mut usize,
     ) -> Result<Output, CallError> {
-        // Every execution describes the columns again, so each has an allowance of its own.
+        // The connection may receive only a limited number of bytes. Every execution describes the columns again, which
+        // takes some of those, so the allowance is renewed for each.
         self.connection.allow(*budget);
         let mut reply = self.connection.execute(&statement.sql, values).await?;
         let mut output = Output::default();
@@ -196,7 +202,9 @@ impl Driver for MySql {
             for id in ids {
                 values.extend([Bound::Bytes(id.to_vec()), Bound::Integer(expire_at.as_millis().into())]);
             }
+            // Inserting a receipt locks it. If it exists, the update changes nothing, but still takes the lock.
             self.execute(&insert, &values).await?;
+            // A rollback would not remove a receipt from such a table, for example a MyISAM table.
             if self.connection.has_unsafe_write {
                 return Err(CallError::Misconfigured(format!(
                     "the table {table} has no transactions: convert it to InnoDB"
@@ -242,6 +250,8 @@ impl Driver for MySql {
         if let Some(conversions) = self.conversions.get(&key) {
             return Ok(conversions.clone());
         }
+        // MySQL silently converts a string where it expects a number or a time, and takes `7-up` for 7. This finds the
+        // parameters to which that would happen, so that `bind` can refuse such values.
         let conversions = inference::infer(&mut self.connection, statement).await?;
         inference::check_transactional(&mut self.connection, statement).await?;
         self.conversions.insert(key, conversions.clone());
@@ -322,6 +332,9 @@ impl Driver for MySql {
 }
 
 /// Returns the value of a placeholder. It must fit the `declared` type, and any to which the server would convert it.
+///
+/// `check_tenant` affects only `:tenant`. It refuses a name that is not the canonical spelling of its value, because
+/// the tenants `7` and `07` would otherwise match each other's rows.
 fn bind(row: &Row, name: &str, declared: ValueType, conversion: Option<Conversion>) -> Result<Bound, CallError> {
     row.check_tenant(name, Some(declared))?;
     let value = row.bind(name, |json| {
@@ -330,7 +343,7 @@ fn bind(row: &Row, name: &str, declared: ValueType, conversion: Option<Conversio
     })?;
     match (conversion, value) {
         // Only the server knows which spellings of a time are equal, so `:tenant` is checked as a value of an unknown
-        // type.
+        // type, which refuses it.
         (Some(Conversion::Temporal), value) => {
             row.check_tenant(name, None)?;
             Ok(value)

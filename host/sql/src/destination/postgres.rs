@@ -4,6 +4,9 @@
 //! It uses tokio-postgres, and logs in with the same code as the store. No setting or prepared statement outlives a
 //! transaction. A transaction pooler can therefore be in between, and a parameter always has the current type of its
 //! column.
+//!
+//! The table of receipts also has a permanent *mark* for each destination, whose absence shows that the table has been
+//! emptied. The server is not trusted, so a `Meter` bounds the bytes that it may send.
 
 mod preparation;
 mod receipts;
@@ -152,6 +155,7 @@ impl Driver for Postgres {
         rows: &[&Row],
         budget: usize,
     ) -> Result<Vec<Output>, CallError> {
+        // The budget is in bytes of JSON, and an array can take far more than that on the wire.
         let has_array = prepared.columns().iter().any(|column| is_array(column.type_()));
         self.meter.allow(if has_array { budget * ARRAY_BYTES_PER_JSON_BYTE } else { budget });
         self.connection.run_until(run_pipeline(&self.client, statement, prepared, rows, budget)).await
@@ -212,6 +216,8 @@ async fn run_pipeline(
     for row in rows {
         let mut values = Vec::new();
         for (name, kind) in statement.parameters.iter().zip(prepared.params()) {
+            // The host binds the tenant's name to `:tenant`. It must be the exact spelling of its value and is never
+            // coerced, because the tenants `7` and `07` would otherwise match each other's rows.
             row.check_tenant(name, value_type(kind))?;
             let convert = if name == TENANT { Parameter::tenant } else { Parameter::new };
             values.push(row.bind(name, |json| convert(json, kind))?);
@@ -284,6 +290,9 @@ impl From<tokio_postgres::Error> for CallError {
 }
 
 /// Classifies an error by its SQLSTATE (<https://www.postgresql.org/docs/current/errcodes-appendix.html>).
+///
+/// `Conflict` and `Disconnected` are retried, `Misconfigured` waits for an operator, and `by_server` returns a refusal
+/// of the values, which goes to the flow.
 fn classify(error: tokio_postgres::Error, bindings: Option<Bindings<'_>>) -> CallError {
     let Some(reported) = error.as_db_error() else { return CallError::Disconnected(error.into()) };
     let code = reported.code().code();
@@ -296,14 +305,17 @@ fn classify(error: tokio_postgres::Error, bindings: Option<Bindings<'_>>) -> Cal
         // The outcome of the statement is unknown.
         _ if code == "40003" => CallError::Disconnected(error.into()),
         "40" => CallError::Conflict(code.to_owned()),
+        // A lock was not available, or the statement has timed out.
         _ if matches!(code, "55P03" | "57014") => CallError::Conflict(code.to_owned()),
         // A trigger can raise any code, and put a value into any field.
         _ if matches!(reported.routine(), Some("exec_stmt_raise" | "exec_stmt_assert")) => {
             by_server(code, RAISED, &[], reported.message())
         }
+        // These are faults of the connection, the session's state or the server, and not of the statement.
         "08" | "25" | "26" | "53" | "57" | "58" => CallError::Disconnected(error.into()),
         // An extension's type, such as a geometry, reports a wrong value as an internal error.
         "XX" if !is_about_value => CallError::Disconnected(error.into()),
+        // The statement does not fit the schema, or the role lacks a privilege.
         "0A" | "3F" | "42" | "55" if !is_about_value => {
             CallError::Misconfigured(format!("{} (error {code})", reported.message()))
         }

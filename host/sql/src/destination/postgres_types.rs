@@ -69,7 +69,8 @@ impl Parameter {
         }
     }
 
-    /// Like [`Self::new`] for `:tenant`, which is never coerced (DST-7).
+    /// Like [`Self::new`] for `:tenant`, the tenant's name. It must have the exact form of its type, because a lenient
+    /// conversion could make two tenants the same value (DST-7).
     pub(super) fn tenant(json: &str, kind: &Type) -> Result<Self, &'static str> {
         convert(json, value_type(kind).unwrap_or(ValueType::Text)).map(Self::from)
     }
@@ -94,6 +95,7 @@ fn array_literal(json: &str, member: &Type, dimension: usize) -> Result<String, 
     if dimension > DIMENSIONS_MAX {
         return Err("an array of at most six dimensions");
     }
+    // A nested array is a further dimension, unless a single item can itself be written as a JSON array.
     let takes_arrays = is_array(member) || matches!(value_type(member), Some(ValueType::Json | ValueType::Bytes));
     let mut items = Vec::new();
     for item in serde_json::from_str::<Vec<&RawValue>>(json).map_err(|_| "an array")? {
@@ -235,7 +237,8 @@ fn array(mut raw: &[u8], member: &Type, bytes_max: usize) -> Result<String, Conv
 
 /// Formats a time in UTC, given its day since the epoch, and its microseconds within that day.
 ///
-/// A year beyond 0 to 9999 gets a sign, as in JavaScript. jiff has no such years, but .NET's last time rounds to one.
+/// A year beyond 0 to 9999 gets a sign, as in JavaScript. Such years do occur, because .NET's maximum time rounds up to
+/// the year 10000. jiff cannot represent them, so the date is computed within one 400-year cycle and then shifted.
 fn time(days: i64, micros: i64) -> Result<String, ConversionError> {
     let in_cycle = jiff::SignedDuration::from_micros(days.rem_euclid(CYCLE_DAYS) * DAY_MICROS + micros);
     let time = EPOCH.checked_add(in_cycle)?;

@@ -17,7 +17,10 @@
 //! emptied, dropped or left behind in a migration, and no longer shows what has been applied.
 //!
 //! A `result` is encrypted with a key that derives from the same parts as the ID. So dumps, replicas and other roles
-//! cannot read it, and a call's result is lost for good when its run is erased.
+//! cannot read it. A call's idempotency key is known only from its run, so its result is lost for good when that run is
+//! erased.
+//!
+//! The *scope* of a business key names what it identifies, and statements with the same scope share their keys.
 
 use data_encoding::HEXLOWER;
 use forebay_core::model::keys::digest_parts;
@@ -40,7 +43,7 @@ pub(super) type ReceiptId = [u8; 32];
 /// What the receipts of a write depend on, besides its tenant and its values.
 #[derive(Clone, Copy)]
 pub struct ReceiptTerms<'a> {
-    /// The step's idempotency key.
+    /// The call's idempotency key, which is the same for all of its attempts.
     pub key: &'a str,
     /// When the results may be deleted.
     pub expire_at: Timestamp,
@@ -142,7 +145,8 @@ impl Receipt {
     }
 
     fn encrypt(&self, text: &str) -> Vec<u8> {
-        // An attempt that was rolled back has used the same key, but never the same nonce for another text.
+        // An attempt that was rolled back may have used the same key for another text, and AES-GCM must not repeat a
+        // nonce then. Deriving the nonce from the text rules that out.
         let digest = digest_parts([b"nonce".as_slice(), &self.secret, text.as_bytes()]);
         let nonce: [u8; NONCE_LEN] = std::array::from_fn(|index| digest[index]);
         let mut data = text.as_bytes().to_vec();
@@ -190,7 +194,8 @@ pub(super) async fn ensure_table(driver: &mut impl Driver) -> Result<(), CallErr
     }
 }
 
-/// Locks the receipts with these sorted IDs, and returns their rows.
+/// Locks the receipts with these sorted IDs, and returns their rows. Fails if the destination's mark is missing,
+/// because the lack of a receipt then no longer proves that a write is new.
 pub(super) async fn lock(
     driver: &mut impl Driver,
     terms: &ReceiptTerms<'_>,

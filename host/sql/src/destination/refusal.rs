@@ -35,7 +35,8 @@ impl Refusal {
         (if self.is_violation() { 409 } else { 422 }, body.to_string())
     }
 
-    /// Returns `true` if the values are valid, but violate a constraint or the statement's `must_change`.
+    /// Returns `true` if the values are valid, but violate a constraint (SQLSTATE class 23), or change no row although
+    /// the statement declares `must_change`.
     pub fn is_violation(&self) -> bool {
         self.code.starts_with("23") || self.code == NO_DATA
     }

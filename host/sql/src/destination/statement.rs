@@ -40,6 +40,7 @@ pub struct Statement {
     pub(super) key_scope: Option<String>,
     /// Whether the call is refused if a row of parameters changes nothing.
     pub(super) must_change: bool,
+    /// For MySQL, the declared types of parameters and result columns. PostgreSQL infers them.
     pub(super) types: BTreeMap<String, ValueType>,
 }
 
@@ -113,9 +114,11 @@ impl Statement {
             (token, rest) = rest.split_at(token_bytes(rest, family).ok_or(InvalidStatement::Unterminated)?);
             match token.as_bytes() {
                 b";" => return Err(InvalidStatement::Verb),
+                // MySQL, MariaDB and TiDB execute what is in such comments, so it would escape these checks.
                 [b'/', b'*', b'!', ..] | [b'/', b'*', b'M' | b'T', b'!', ..] => {
                     return Err(InvalidStatement::ActiveComment);
                 }
+                // PostgreSQL nests comments and MySQL does not, so they would disagree about where this one ends.
                 [b'/', b'*', ..] if token[2..].contains("/*") => return Err(InvalidStatement::ActiveComment),
                 b"?" if family == Family::MySql => return Err(InvalidStatement::Positional),
                 [b'$', b'0'..=b'9', ..] => return Err(InvalidStatement::Positional),
@@ -141,6 +144,7 @@ impl Statement {
     }
 
     fn push_parameter(&mut self, name: &str, family: Family) -> Result<(), InvalidStatement> {
+        // A name such as `:Tenant` looks as if the host bound it, but the flow would choose its value.
         if name != TENANT && name.trim_matches('_').eq_ignore_ascii_case(TENANT) {
             return Err(InvalidStatement::FalseTenant(name.to_owned()));
         }

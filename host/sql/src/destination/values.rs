@@ -6,6 +6,7 @@
 //!
 //! Values that serve as identities, namely `:tenant` and the *business key* by which rows are deduplicated, also have a
 //! canonical text, so that two spellings of one value cannot count as different.
+//! The host itself binds `:tenant` to the tenant's name, so that a flow cannot act as another tenant.
 
 use std::collections::BTreeMap;
 
@@ -103,6 +104,7 @@ impl Row {
         }
         self.bind(name, |json| match kind {
             None => Err("text, an integer or a UUID, because only the server knows which values of its type are equal"),
+            // As JSON, the name stays a string, so different names are different values.
             Some(ValueType::Json) => Ok(()),
             Some(kind) if quote(&canonical_text(json, kind)?) == json => Ok(()),
             Some(ValueType::Uuid) => Err("a UUID with hyphens"),
@@ -124,8 +126,10 @@ impl Row {
     }
 }
 
-/// Returns the one spelling that all equal values share. It does not name the type, so that receipts stay valid when a
-/// column is widened from an integer or a UUID to text.
+/// Returns the one spelling that all equal values share.
+///
+/// The *receipts* that record which business keys have been applied derive from this text. It does not name the type,
+/// so that they stay valid when a column is widened from an integer or a UUID to text.
 fn canonical_text(json: &str, kind: ValueType) -> Result<String, &'static str> {
     Ok(match convert(json, kind)? {
         Bound::Null | Bound::Float(_) => return Err("a value other than null"),

@@ -16,7 +16,8 @@ use tokio_postgres::AsyncMessage;
 use super::login::Connection;
 use crate::error::{Class, SqlError};
 
-/// Maximum number of notifications that are kept during a request. They are hints, so further ones are dropped.
+/// Maximum number of `NOTIFY` payloads that are kept during a request. Hosts send them to wake each other early, and
+/// also poll, so further ones can be dropped.
 const NOTIFICATIONS_MAX: usize = 1_024;
 
 /// Bounds an orderly close. tokio-postgres first waits for outstanding replies, which a hung server never sends.
@@ -41,6 +42,7 @@ impl PolledConnection {
         request: impl Future<Output = Result<T, tokio_postgres::Error>>,
     ) -> Result<T, SqlError> {
         let result = self.run_until(request).await;
+        // The client reports only that the connection is closed, whereas `state` knows why.
         result.map_err(|error| match &self.state {
             Err(cause) if error.is_closed() => cause.clone(),
             _ => error.into(),

@@ -1,4 +1,5 @@
-//! Finds the message boundaries in what a destination's PostgreSQL server sends, in order to limit its size.
+//! Finds the message boundaries in what a PostgreSQL server sends, in order to limit its size. This applies to
+//! *destinations*, which are other applications' databases that flows call, and whose servers are not trusted.
 //!
 //! tokio-postgres would buffer a message of up to 2 GiB. The socket therefore passes all received bytes through
 //! [`Frames::scan`] first, which charges each message to the connection's byte allowance, its [`Meter`], as soon as the
@@ -45,7 +46,8 @@ impl Frames {
             self.body_bytes_left = (u32::from_be_bytes([a, b, c, d]) as usize).saturating_sub(4);
             let bytes_min = if matches!(tag, b'N' | b'A' | b'S') { ASYNC_MESSAGE_BYTES_MIN } else { MESSAGE_BYTES_MIN };
             self.meter.charge(bytes_min.max(HEADER_BYTES + self.body_bytes_left))?;
-            // `ReadyForQuery`
+            // `ReadyForQuery` ends a reply. The meter counts replies too, to bound the round trips of preparing a
+            // statement.
             if tag == b'Z' {
                 self.meter.end_reply();
             }

@@ -1,4 +1,5 @@
-//! Connects and logs in to PostgreSQL, for both the store and SQL destinations.
+//! Connects and logs in to PostgreSQL, for both the host's own database and *SQL destinations*, which are other
+//! applications' databases that flows call.
 //!
 //! This module opens the socket and negotiates TLS itself, following libpq's `sslmode`. It then has tokio-postgres log
 //! in on that socket, wrapped in a [`StartupSocket`] that inspects the server's messages.
@@ -55,7 +56,7 @@ pub(crate) struct Login {
 pub(crate) struct LoggedIn {
     pub(crate) client: tokio_postgres::Client,
     pub(crate) connection: Connection,
-    /// The process ID that the server, or a pooler, has reported.
+    /// The process ID that the server, or a pooler, has reported. A pooler invents it, which is how one is detected.
     pub(crate) process_id: i32,
 }
 
@@ -85,7 +86,8 @@ impl Login {
             Some("require") => ChannelBinding::Require,
             _ => ChannelBinding::Prefer,
         });
-        // With these two, tokio-postgres goes straight to `Negotiated`, and sends no request for TLS of its own.
+        // TLS has been negotiated before tokio-postgres gets the socket. With these two settings, it sends no request
+        // for TLS of its own, and goes straight to `Negotiated`, a connector that does nothing.
         config.ssl_mode(SslMode::Require).ssl_negotiation(SslNegotiation::Direct);
 
         let tls = Tls::new(parameters, mode)?;
@@ -110,6 +112,7 @@ impl Login {
             TlsMode::Prefer => (Transport::Tls, Transport::Plain),
             _ => return self.attempt(address, Transport::Tls).await,
         };
+        // As in libpq, these two modes try the other transport if the server's rules reject the first.
         match self.attempt(address, first).await {
             Err(error) if error.code() == Some(REJECTED) => self.attempt(address, second).await.map_err(|_| error),
             result => result,

@@ -22,8 +22,8 @@ enum Support {
     Refused(&'static str),
 }
 
-/// Each parameter, with the variable that sets it if the URL does not. Those that [`Login`](super::Login) does not read
-/// describe what Forebay does anyway.
+/// Each parameter, with the environment variable that sets it if the URL does not, or an empty string. Those that
+/// [`Login`](super::Login) does not read describe what Forebay does anyway.
 const PARAMETERS: [(&str, &str, Support); 39] = [
     ("host", "", Any),
     ("hostaddr", "PGHOSTADDR", Any),
@@ -63,6 +63,7 @@ const PARAMETERS: [(&str, &str, Support); 39] = [
     ("sslcompression", "", Any),
     ("ssl_min_protocol_version", "PGSSLMINPROTOCOLVERSION", OneOf(&["TLSv1", "TLSv1.1", "TLSv1.2", "TLSv1.3"])),
     ("ssl_max_protocol_version", "PGSSLMAXPROTOCOLVERSION", OneOf(&["TLSv1.3"])),
+    // This one is Forebay's own. It lists unsafe server settings, such as `fsync` being off, that the operator accepts.
     ("allow_unsafe", "", Any),
 ];
 

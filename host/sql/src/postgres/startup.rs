@@ -2,8 +2,10 @@
 //!
 //! - **`require_auth`.** The server chooses the method of authentication, so an impostor would ask for the password in
 //!   clear text. A request for a forbidden method becomes a read error, and tokio-postgres never sees it.
-//! - **The process ID** that the server reports at login, which reveals a pooler. tokio-postgres keeps it private.
-//! - **A limit** on what the server of a destination sends.
+//! - **The process ID** that the server reports at login. A pooler invents one, so comparing it with `pg_backend_pid()`
+//!   reveals the pooler. tokio-postgres keeps it private.
+//! - **A limit** on what the server sends, if it is a *destination*: another application's database, which is not
+//!   trusted. `Frames` charges each message to a `Meter`, which has the allowance of bytes.
 
 use std::convert::Infallible;
 use std::error::Error;
@@ -91,7 +93,8 @@ impl<S: AsyncRead + AsyncWrite + Send + Sync + Unpin + 'static> Socket for S {}
 /// A socket that inspects the server's messages until the login is complete, and then at most meters them.
 pub struct StartupSocket {
     socket: Box<dyn Socket>,
-    /// The hash of the server's certificate.
+    /// The hash of the server's certificate. SCRAM's channel binding includes it in the login, so that a man in the
+    /// middle cannot relay that.
     end_point: Option<Vec<u8>>,
     inspection: Option<Inspection>,
     frames: Option<Frames>,

@@ -1,4 +1,5 @@
-//! TLS for PostgreSQL and for SQL destinations, with libpq's parameters and rustls's verification.
+//! TLS for PostgreSQL, and for the MySQL servers that flows call as *SQL destinations*, with libpq's parameters and
+//! rustls's verification.
 //!
 //! rustls follows the rules of the web, which are narrower than libpq's. It does not verify a certificate that is of
 //! version 1, that is itself an authority, or that has its host's name only as its common name.
@@ -24,7 +25,8 @@ use tokio_rustls::client::TlsStream;
 use super::parameters::{Parameters, file};
 use crate::url::DatabaseUrlError;
 
-/// How to protect a connection, under the names that either kind of server's own client uses.
+/// How to protect a connection, under the names that either kind of server's own client uses. The variants are ordered
+/// from the weakest to the strictest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, strum::EnumString)]
 #[strum(ascii_case_insensitive)]
 pub(crate) enum TlsMode {
@@ -56,6 +58,7 @@ pub(crate) struct Tls {
 impl Tls {
     pub(super) fn new(parameters: &Parameters, mode: TlsMode) -> Result<Self, DatabaseUrlError> {
         let is = |name: &str, value: &str| parameters.get(name).is_some_and(|found| found == value);
+        // As in libpq, even `require` verifies the certificate's issuer if there is a file of authorities.
         let authorities = if mode >= TlsMode::Require && !is("sslrootcert", "system") {
             file(parameters, "sslrootcert", ".postgresql/root.crt")
         } else {
@@ -64,6 +67,7 @@ impl Tls {
         if mode == TlsMode::VerifyCa && authorities.is_none() {
             return Err(DatabaseUrlError::MissingAuthority);
         }
+        // libpq would check this revocation list, even at its default path. Ignoring it would silently be less secure.
         if let Some(list) = file(parameters, "sslcrl", ".postgresql/root.crl")
             && authorities.is_some()
         {

@@ -1,7 +1,9 @@
 //! Encodes the store's parameters, and decodes its rows, in PostgreSQL's binary format.
 //!
-//! The store uses only integers, text and blobs. A batched statement receives each column of its batch as one array
-//! parameter. SQL destinations have their own conversions, in `destination::postgres_types`.
+//! The store uses only integers, text and blobs. It merges repetitions of a statement into a *batch*, which has one row
+//! of values for each. The statement then receives each column of the batch as one array parameter, so its text is the
+//! same for any number of rows. The databases that flows call have their own conversions, in
+//! `destination::postgres_types`.
 
 use std::borrow::Cow;
 use std::error::Error;

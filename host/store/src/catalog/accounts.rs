@@ -1,5 +1,9 @@
 //! Stores which *account* (a customer's identity at a provider) each tenant has at each app (APP-24).
 //!
+//! An *app* is the operator's definition of how tenants connect to one provider. A *grant* is the tokens or the key
+//! that a customer gives there, and a *connection* is the stored credential that contains it. A new grant is
+//! *undecided* while the packs' connect flows try it out, and is then kept or refused.
+//!
 //! A tenant's grants at an app are numbered, and an account is the range of grants that belong to one identity. Runs
 //! and messages record the grant number at which they began, so work from a replaced account can be refused.
 //!
@@ -58,12 +62,13 @@ pub(super) async fn save(
         return Ok(false);
     }
     if stored.as_ref() != Some(account) {
-        // This write may keep or refuse a grant that was on trial, which decides what becomes of the records that its
-        // runs have displaced.
+        // This write may keep or refuse the undecided grant. Its connect flows have left copies of the pack's stored
+        // records that they overwrote. Those copies are now put back if the grant is refused, and otherwise dropped.
         if stored.as_ref().is_some_and(Account::is_undecided) {
             displaced::settle_for_decision(tx, tenant, &accounts, now).await?;
         }
         tx.connection.buffer(query!(UPDATE, accounts = &accounts, tenant));
+        // The writer caches a tenant's accounts, to record them in new runs and messages.
         tx.authority.forget(tenant);
     }
     Ok(true)

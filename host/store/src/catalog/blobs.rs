@@ -1,5 +1,8 @@
 //! The catalog of blobs: response bodies that are too large for a journal, and whose contents are in the object store.
 //!
+//! A *step* is a request that a run makes, and the run's *journal* records the outcomes of its steps. A step may need
+//! several *attempts*, each of which downloads into a blob of its own.
+//!
 //! The publisher adds a row before it writes an object, and completes the row afterwards. Retention discards the blobs
 //! that nothing can use any more, and their objects are deleted later.
 //!
@@ -33,6 +36,7 @@ use crate::{StoreError, UsageByTenant};
 /// Maximum number of blobs that one statement scans or lists.
 const PAGE_ROWS: usize = 128;
 
+/// A restore gives the store a new ID, but the objects stay under the first one, which is then kept in `original_id`.
 pub(crate) const ORIGINAL_IDENTITY: &str = "SELECT coalesce(original_id, id) AS id FROM store_identity";
 
 const LIVE_HOSTS: &str = "SELECT id FROM host WHERE live_until > {now} ORDER BY id";
@@ -40,6 +44,7 @@ const LIVE_HOSTS: &str = "SELECT id FROM host WHERE live_until > {now} ORDER BY 
 const OLDEST: &str = "SELECT id, bytes FROM stored_blob WHERE state = {blob_stored} ORDER BY id LIMIT :limit";
 const NEWEST: &str = "SELECT id, bytes FROM stored_blob WHERE state = {blob_stored} ORDER BY id DESC LIMIT :limit";
 
+/// A run that names no group, such as the run of a webhook, begins one. The ID of its Event identifies that group.
 const OWNER: &str = "
     SELECT run.tenant, run.pack, coalesce(run.blob_group_id, run.event_id) AS blob_group_id
     FROM work_item AS run {join} tenant ON tenant.name = run.tenant AND tenant.deleted_at IS NULL
@@ -61,15 +66,20 @@ const BY_ID: &str = "SELECT id, tenant, pack, state, bytes FROM {batch} {join} s
 const UPDATE: &str =
     "UPDATE stored_blob {index:PRIMARY} SET state = :state, bytes = :bytes FROM {batch} WHERE id = :id";
 
-/// A run that was cancelled by force keeps its row in `wind_down` for as long as one of its requests is in flight.
+/// `wind_down` lists the runs whose outstanding steps are still being ended, and why. A run that was cancelled by force
+/// keeps its row there for as long as one of its requests is in flight, so a download can rely on finding it.
 const WANTED: &str = "
     SELECT id FROM stored_blob WHERE id = :id AND state = {blob_writing} AND NOT EXISTS (
         SELECT 1 FROM wind_down WHERE wind_down.work_item_id = stored_blob.work_item_id AND wind_down.cause = :cause)";
 
 const SET_UPLOAD: &str = "UPDATE stored_blob SET upload_id = :upload_id WHERE id = :id";
 
-/// A blob is unused if its group and its references are gone, if the attempt that was writing it has ended, or if its step has ended with
-/// another outcome.
+/// A blob is unused in three cases, one for each `WHEN`:
+/// - Its group and its references are gone.
+/// - It is incomplete, and the attempt that was writing it has ended. An attempt in flight is either a `publishing`
+///   message that has not failed again since, or a step that was sent without being queued as a message. Such a step
+///   has its `shard` set until the attempt ends.
+/// - Its step has ended with another outcome.
 const SCAN: &str = "
     SELECT id, state, CASE
         WHEN NOT EXISTS (SELECT 1 FROM event WHERE event.id = candidate.blob_group_id)
@@ -106,7 +116,8 @@ const ANY_OF_TENANT: &str =
 pub struct BlobCatalog {
     /// See [`Blobs::original_identity`].
     pub prefix: [u8; 16],
-    /// The live hosts on a database server. Empty on SQLite.
+    /// The live hosts on a database server. Empty on SQLite. Each host writes a marker object beside the blobs, so a
+    /// missing marker shows that the hosts do not use the same object store.
     pub hosts: Vec<HostId>,
     /// The oldest and the newest stored blobs.
     pub blobs: Vec<Blob>,
@@ -154,7 +165,7 @@ pub enum BlobReservation {
     Granted {
         /// The size that it may reach.
         bytes: u64,
-        /// Total size of the tenant's other blobs.
+        /// Total size of the tenant's other blobs, by which the caller limits the tenant's share of a disk.
         other_bytes: u64,
     },
     /// The tenant's storage quota does not allow it.
@@ -414,7 +425,7 @@ async fn reserve(tx: &mut Transaction<'_>, id: BlobId, room: BlobRoom) -> Result
     Ok(BlobReservation::Granted { bytes, other_bytes: u64::try_from(others.blob_bytes).unwrap_or(0) })
 }
 
-/// Discards up to `limit` blobs of each tenant, and returns the tenant of each.
+/// Discards up to `limit` blobs of each tenant whose data is being erased, and returns the tenant of each.
 pub(crate) async fn erase(
     tx: &mut Transaction<'_>,
     tenants: Vec<TenantName>,
@@ -447,6 +458,8 @@ async fn discard(tx: &mut Transaction<'_>, ids: Vec<BlobId>) -> Result<(), SqlEr
 }
 
 /// Discards the blobs that are still in the state in which they were found unused.
+///
+/// The scan took no locks, so a blob that was incomplete then may have been completed since.
 async fn discard_unchanged(tx: &mut Transaction<'_>, unused: Vec<(BlobId, BlobState)>) -> Result<(), SqlError> {
     for row in lock(tx, unused.iter().map(|(id, _)| *id).collect()).await? {
         if unused.contains(&(row.id, row.state)) {
@@ -457,6 +470,7 @@ async fn discard_unchanged(tx: &mut Transaction<'_>, unused: Vec<(BlobId, BlobSt
 }
 
 async fn lock(tx: &mut Transaction<'_>, mut ids: Vec<BlobId>) -> Result<Vec<BlobRow>, SqlError> {
+    // All transactions lock in the same order, which avoids deadlocks.
     ids.sort_unstable();
     tx.connection.query_all(ids.into_iter().map(|id| query!(LOCK, id))).await
 }

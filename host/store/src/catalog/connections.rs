@@ -1,9 +1,11 @@
 //! Notifies the application when a connection (a tenant's grant at a provider) becomes ready, is rejected or is removed
 //! (APP-29).
 //!
-//! A connection is stored as a resource, and `resources::apply` calls [`notify`] in the transaction that changes it.
-//! The store cannot read the encrypted document, so the caller passes a [`ConnectionChange`] when it has become ready
-//! or rejected. A removal needs none, because the tenant's `accounts` tell which of its credentials are connections.
+//! A connection is stored as a credential *resource* (a versioned configuration document) with the name of its *app*,
+//! the operator's definition of how tenants connect to that provider. `resources::apply` calls [`notify`] in the
+//! transaction that changes it. The store cannot read the encrypted document, so the caller passes a
+//! [`ConnectionChange`] when it has become ready or rejected. A removal needs none, because the tenant's `accounts`
+//! tell which of its credentials are connections.
 //!
 //! Invariant: the deletion of a tenant reports the removal of its connections, and nothing is reported after that.
 
@@ -28,7 +30,8 @@ pub enum ConnectionChange {
     Rejected(ConnectionCause),
 }
 
-/// Adds the notifications that applying `op` causes. All resources must be locked, and the change must be committed.
+/// Adds the notifications that applying `op` causes. The caller must hold the lock on all resources, and must go on to
+/// apply `op` in this transaction. `version` is the one that the change gets, and makes the notifications' IDs unique.
 pub(super) async fn notify(
     tx: &mut Transaction<'_>,
     key: &ResourceKey,
@@ -52,6 +55,7 @@ pub(super) async fn notify(
             };
             tx.notifications.add(notification, version);
         }
+        // The row of one credential is deleted. If it is a connection, the tenant has disconnected.
         ResourceOp::Purge if key.kind == CREDENTIAL_KIND => {
             if is_deleted(tx, tenant).await? {
                 return Ok(());
@@ -61,6 +65,7 @@ pub(super) async fn notify(
                 tx.notifications.add(Notification::ConnectionRemoved { timestamp, data }, version);
             }
         }
+        // The tenant is marked as deleted. Its credentials are only erased later, but are reported now.
         ResourceOp::Remove if key.kind == TENANT_KIND => {
             let names: Vec<String> = tx.connection.query_all(query!(NAMES, kind = CREDENTIAL_KIND, tenant)).await?;
             for app in connections_among(tx, tenant, &names).await? {
@@ -79,6 +84,9 @@ async fn is_deleted(tx: &mut Transaction<'_>, tenant: &TenantName) -> Result<boo
 }
 
 /// Returns those of a tenant's existing credentials that are connections.
+///
+/// A tenant's account at an app outlasts its connection, so an account alone does not show that there is one. It also
+/// exists for an ordinary credential that has the app's name, and `is_connection` is then `false`.
 async fn connections_among(
     tx: &mut Transaction<'_>,
     tenant: &TenantName,

@@ -4,6 +4,8 @@
 //! stored in chunks. At most one generation of a pack is *active* and gets new events. Older ones are still needed
 //! while they have unfinished runs or pending *actions*, which are the messages that carry a flow's timers. The
 //! supervisor polls these reads to decide what to route and load.
+//!
+//! A *WorkItem* is the queue row of a run. `work_item_counter` has the number of those rows in each state.
 
 pub(crate) mod install;
 pub(crate) mod statements;
@@ -39,9 +41,10 @@ pub struct ServingGeneration {
     pub active: bool,
     /// Time of its most recent activation.
     pub activated_at: Option<Timestamp>,
-    /// Whether it has a run that is ready, delayed or leased.
+    /// Whether it has a run that is ready, delayed or leased. A leased one can be claimed again if its lease expires.
     pub has_claimable: bool,
-    /// Whether its pack has any run, even a finished one.
+    /// Whether its pack has any run, even a finished one. A host that has just started uses this to guess which packs
+    /// are worth loading in advance.
     pub pack_has_runs: bool,
 }
 
@@ -81,7 +84,7 @@ pub struct GenerationStatus {
     pub generation: Generation,
     /// Number of unfinished WorkItems.
     pub unfinished: u64,
-    /// Number of actions that have not been handed off yet.
+    /// Number of actions (timers) that have yet to start their runs.
     pub actions: u64,
 }
 
@@ -92,7 +95,8 @@ pub struct StoredManifest {
     pub text: String,
     /// Its routes, flows and schedules, which decide whether runs can move to it from another generation.
     pub entry_points: EntryPoints,
-    /// Its SQL statements, with the approvals that it inherits.
+    /// The SQL statements that its flows can run on the operator's databases, each of which an admin may have to
+    /// approve. Approvals that were given for earlier generations are carried over.
     pub statements: GenerationStatements,
 }
 
@@ -163,7 +167,11 @@ impl Packs<'_> {
         self.store.query_all(packs.iter().map(|pack| query!(WITHOUT_GENERATIONS, pack))).await
     }
 
-    /// Looks up a generation by number. The read is witnessed, because a number is reused after a rewind.
+    /// Looks up a generation by number.
+    ///
+    /// If the database loses its latest commits, as when a lagging replica is promoted, the number can go to another
+    /// pack file. The read is therefore *witnessed*: the host notices if what it has read is lost, and drops its
+    /// caches.
     ///
     /// # Errors
     ///
@@ -173,8 +181,8 @@ impl Packs<'_> {
         Ok(self.store.query_witnessed("generation", vec![query!(GENERATION, pack, number)]).await?.pop())
     }
 
-    /// Looks up a generation number by the digest of its pack file. A [startup file](Self::record_startup_file) is found
-    /// even if its generation has been deleted.
+    /// Looks up a generation number by the digest of its pack file. A [startup file](Self::record_startup_file) is
+    /// found even if its generation has been deleted, so that a restart with that old file does not deploy it again.
     ///
     /// # Errors
     ///
@@ -255,7 +263,8 @@ fn by_generation(counts: Rows) -> Result<BTreeMap<(PackName, GenerationNumber), 
     Ok(counts.into_iter().map(|(pack, generation, Sum(count))| ((pack, generation), count)).collect())
 }
 
-/// Counts pending actions by pack and generation.
+/// Counts pending actions by pack and generation. `open_action` is an action's generation until the action has ended,
+/// and NULL for all other messages.
 const ACTIONS: &str = "
     SELECT action_pack AS pack, open_action AS generation, count(*) AS count FROM message
     WHERE open_action IS NOT NULL GROUP BY action_pack, open_action";
@@ -263,8 +272,9 @@ const ACTIONS: &str = "
 /// Selects generations that are active, or have claimable or waiting WorkItems or pending actions.
 ///
 /// Reads the rows and not the counters, because a wrong counter would strand work on an unloaded generation. Blocked
-/// rows can be ignored, since each waits behind the first run of its ordering lane.
-/// Waiting rows have no index, so their counter is used. That is safe, because they become claimable before they run.
+/// rows can be ignored, since each waits behind the first run of its *ordering lane*, a queue of runs that execute one
+/// after another. Waiting rows, whose runs are suspended until a request or a timer ends, have no index, so their
+/// counter is used. That is safe, because they become claimable before they run.
 pub(crate) const SERVING: &str = "
     SELECT generation.pack, generation.number, generation.number = pack.active_generation AS active, activated_at,
         {has_claimable} AS has_claimable,
@@ -286,6 +296,7 @@ const GENERATION: &str = "
     FROM generation JOIN pack ON name = generation.pack
     WHERE generation.pack = :pack AND number = :number";
 
+/// `:pack IS NOT NULL` leaves out the rows of NULLs with which a batch is padded on SQLite.
 const WITHOUT_GENERATIONS: &str = "
     SELECT :pack AS pack FROM {batch} WHERE :pack IS NOT NULL AND NOT EXISTS (SELECT 1 FROM generation WHERE pack = :pack)";
 

@@ -15,7 +15,8 @@ use crate::{StoreError, UsageByTenant};
 const CREATED_AT: &str = "SELECT created_at FROM tenant WHERE name = :tenant";
 
 impl Tenants<'_> {
-    /// Returns when a tenant was created, which tells it from earlier ones of its name.
+    /// Returns when a tenant was created. A name can be used again after its tenant has been erased, and this time
+    /// tells the two apart.
     ///
     /// # Errors
     ///

@@ -29,16 +29,18 @@ use crate::handles::Resources;
 
 /// Resource kind of tenants. Each tenant has at most one.
 pub const TENANT_KIND: &str = "tenant";
-/// Resource kind of credentials, apps and connections.
+/// Resource kind of credentials, *apps* (definitions of how tenants connect to a provider) and *connections* (the
+/// tokens or the key that one tenant has given for an app).
 pub const CREDENTIAL_KIND: &str = "credential";
 /// Resource kind of API tokens.
 pub const TOKEN_KIND: &str = "token";
-/// Kind and name of the resource that records rewinds.
+/// Kind and name of the resource that records *rewinds*, in which the database has lost its latest commits.
 pub const REWINDS_KIND: &str = "rewinds";
 
 const PAGE_ROWS: u32 = 1_000;
 /// The number of rows to declare for the removal of a tenant, which notifies the application of each of its
-/// connections. A write may store two notifications per row, and a tenant has at most 1,024 connections.
+/// connections. The writer reserves the keys of new rows in advance, enough for two notifications per declared row, and
+/// a tenant has at most 1,024 connections.
 const TENANT_REMOVAL_ROWS: usize = 512;
 /// Number of versions for which purges stay in their log. A host that is further behind reads all resources again.
 const PURGE_LOG_VERSIONS: u64 = 1 << 16;
@@ -97,13 +99,15 @@ pub enum ResourceOp {
         /// A key of at most 64 bytes.
         unique_key: String,
     },
-    /// Like `Set` or `SetUnique`, and also stores the tenant's account at the app that has the resource's name.
+    /// Like `Set` or `SetUnique`, and also stores the tenant's *account*, its identity at the provider of the app that
+    /// has the resource's name. Both change together, so that work which began under one account never uses the
+    /// credential of another (APP-24).
     SetConnection {
         /// Contents, as JSON.
         document: String,
         /// A key of at most 64 bytes.
         unique_key: Option<String>,
-        /// It stays when the resource is deleted.
+        /// The account. It stays when the resource is deleted, so that the next connection can be compared with it.
         account: Box<Account>,
         /// What to tell the application.
         change: Option<ConnectionChange>,
@@ -113,6 +117,8 @@ pub enum ResourceOp {
     /// Deletes the row entirely.
     Purge,
     /// Like `Purge`, and also deletes every tenant's resource that has this kind and the same name.
+    ///
+    /// This is how a shared destination is deleted together with the tenants' overrides for it.
     PurgeWith(&'static str),
 }
 
@@ -161,6 +167,7 @@ pub struct ResourceDelta {
     pub is_snapshot: bool,
 }
 
+/// `mark` is a table of named counters. `last_purge` tells a poll whether it has to read the log of purges.
 const HEAD: &str = "
     SELECT value AS version, coalesce((SELECT {max}(version) FROM resource_purge), 0) AS last_purge
     FROM mark WHERE name = 'resources'";
@@ -224,9 +231,14 @@ impl Resources<'_> {
         self.store.write_rows("change_resource", rows, move |tx| Box::pin(apply(tx, change))).await
     }
 
-    /// Returns the changes after version `after`. With 0, returns all resources. Any change is read witnessed.
+    /// Returns the changes after version `after`. With 0, returns all resources.
     ///
-    /// If the hold that follows a rewind has begun or ended, this applies it to [`Tenants::directory`](crate::handles::Tenants::directory).
+    /// The caller caches the result, and versions are used again if the database loses commits (a *rewind*). Any change
+    /// is therefore read *witnessed*, which means that the host notices if what it has read is lost. That costs a write
+    /// transaction on a server, so a plain read first checks whether anything has changed.
+    ///
+    /// After a rewind, all work can be on *hold* until an operator releases it. That is stored in a resource too. If
+    /// the hold has begun or ended, this applies it to [`Tenants::directory`](crate::handles::Tenants::directory).
     ///
     /// # Errors
     ///
@@ -259,7 +271,8 @@ impl Resources<'_> {
                     .read_witnessed("resources_since", move |connection| connection.query(query!(PURGES, after)));
                 purges = rows.await?.all(columns!(version, resource_id))?;
             }
-            // If the log was trimmed beyond `after`, it contains the purge that did so, or a later one.
+            // Each purge trims the entries that are `PURGE_LOG_VERSIONS` older than itself. If no purge is that far
+            // beyond `after`, the log still has all that the caller has missed. Otherwise the caller gets a snapshot.
             if purges.iter().all(|(version, _)| *version <= after + PURGE_LOG_VERSIONS) {
                 let purged = purges.into_iter().map(|(_, id)| id).collect();
                 return Ok(ResourceDelta { version, changed, purged, is_snapshot: false });
@@ -350,6 +363,7 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>, change: ResourceChange) -> R
             (None, Set(_)) if kind == TENANT_KIND => tx.connection.buffer(query!(CREATE_TENANT, tenant, now)),
             (Some(None), ResourceOp::Remove) if row.is_some() => {
                 tx.connection.buffer(query!(DELETE_TENANT, tenant, now));
+                // The writer caches which tenants exist.
                 tx.authority.forget(tenant);
             }
             (Some(None), _) => {}
@@ -375,11 +389,14 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>, change: ResourceChange) -> R
             return Ok(ResourceOutcome::TooMany);
         }
     }
+    // The save fails if another connection has been created since the caller read the account.
     if let SetConnection { account, .. } = &op
         && !accounts::save(tx, &key, current, account, now).await?
     {
         return Ok(ResourceOutcome::Stale(current));
     }
+    // A new connection is on trial until its tokens are kept or refused. If it is deleted before that, they count as
+    // refused, or the runs that wait for the decision would never end.
     if op == ResourceOp::Purge && kind == CREDENTIAL_KIND && current > 0 {
         accounts::refuse_undecided(tx, &key, current, now).await?;
     }
@@ -422,6 +439,9 @@ pub(crate) async fn purge_tenants(tx: &mut Transaction<'_>, tenants: &[TenantNam
 }
 
 /// Like [`purge_tenants`], but leaves the resources that stand for the tenants themselves.
+///
+/// On SQLite, an erasure calls this before it removes the deleted rows from the WAL. The tenants must remain until that
+/// has succeeded, so that the erasure is otherwise tried again.
 pub(crate) async fn empty_tenants(tx: &mut Transaction<'_>, tenants: &[TenantName]) -> Result<(), SqlError> {
     let head = lock_all(tx).await?;
     let ids =

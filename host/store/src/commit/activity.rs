@@ -38,7 +38,8 @@ const TICK_MAX: Duration = Duration::from_secs(3);
 /// Interval at which a quiet host asks for the changes of hosts that cannot notify it.
 const PEER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A writer that has not beaten for a minute has stopped, and its last changes have been seen.
+/// `commit_witness` has a row for each write connection of a writer, and `seen_at` is the time of its last beat. A
+/// writer that has not beaten for a minute has stopped, and its last changes have been seen.
 const CHANGE_COUNTS: &str = "
     SELECT id,
         (SELECT coalesce(sum(change_count), 0) FROM commit_witness WHERE commit_witness.writer = writer.id) AS total
@@ -102,6 +103,8 @@ impl Activity {
             let tick_ends_at = env::deadline(TICK);
             let was_noticed = timeout_at(tick_ends_at, self.noticed.notified()).await.is_ok();
             let has_jumped = !(before..before + TICK_MAX).contains(&env.now());
+            // A jump of the wall clock can make work due without any commit. So can the host's later decision to
+            // believe the new time, which is *pending* until then. Services keep polling in both cases.
             if was_noticed || has_jumped || !env.guard.pending().is_empty() {
                 quiet_at = env::deadline(QUIET_AFTER);
             }
@@ -112,6 +115,7 @@ impl Activity {
             if self.has_news.swap(false, Ordering::Relaxed) {
                 peers.wake(Wakeup::Change);
             }
+            // A busy store is noticed with every commit. This limits the loop, and its wakeups, to one per tick.
             if !is_quiet && was_noticed {
                 env::sleep(TICK).await;
             }
@@ -145,6 +149,7 @@ impl Store {
         let was_quiet = *is_quiet.borrow_and_update();
         let ends_at = env::deadline(longest.min(Self::QUIET_POLL_INTERVAL));
         env::sleep(shortest.min(longest)).await;
+        // The pause is only extended if the store was quiet before it, so a poll follows every change.
         if was_quiet {
             _ = timeout_at(ends_at, is_quiet.changed()).await;
         }
@@ -153,9 +158,12 @@ impl Store {
     /// Looks for the changes of other hosts where there are no notifications, for as long as it is polled.
     pub async fn poll_peers(&self) {
         let notifiers = &self.writer.notifiers;
+        // The ID of this writer, whose own changes are known already.
         let own = self.guard.witness.get().writer;
         loop {
             env::sleep(PEER_POLL_INTERVAL).await;
+            // There is no need to ask if the services are polling anyway, if there is no other host, or if the others
+            // send PostgreSQL notifications.
             if !self.is_quiet() || notifiers.hosts.borrow().len() < 2 || notifiers.peers.are_present() {
                 continue;
             }

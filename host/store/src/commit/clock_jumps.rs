@@ -4,6 +4,9 @@
 //! `core::clock` has approved the jump, it is *accepted* here: retries, sleeps and timeouts are shifted, so that they
 //! keep their remaining length. The writer calls [`begin`] and [`end`] around the requests of every transaction.
 //!
+//! A jump is approved once it has lasted long enough, a second clock or another host agrees with it, or an operator
+//! says so. `env.guard` has this host's view of the jumps, and the table `clock_jump` has the accepted ones.
+//!
 //! Invariants:
 //! - One transaction moves the delays and records the jump. A host trusts the new time only once it has seen that record,
 //!   so the delays move once, and a crash leaves nothing to repair.
@@ -29,6 +32,7 @@ use crate::{ShardId, Store, StoreError};
 /// Number of accepted jumps that are kept.
 const HISTORY_MAX: u64 = 64;
 
+/// This row has the number of the latest accepted jump, and also serves as the lock.
 const SHARE: &str = "SELECT value FROM mark WHERE name = 'clock_jumps' FOR SHARE";
 const LOCK: &str = "SELECT value FROM mark WHERE name = 'clock_jumps' FOR UPDATE";
 const COUNT: &str = "UPDATE mark SET value = :number WHERE name = 'clock_jumps'";
@@ -38,8 +42,11 @@ const HISTORY: &str = "
 const INSERT: &str = "INSERT INTO clock_jump (number, jump_ms, accepted_at, moves_from, includes_host) VALUES {batch}";
 const PRUNE: &str = "DELETE FROM clock_jump WHERE number <= :number";
 
+/// Moves the delays of unfinished messages. `delayed_at` is NULL if the sender has named the due time, which then
+/// stays. `expire_at` moves only for the message of a run's step, because no other expiry is relative. The present
+/// delay began at `queued_at`, or else at `delayed_at`.
+///
 /// MySQL's assignments see the ones before them, so no expression reads a column that has already been assigned.
-/// `expire_at` moves only for the message of a run's step, because no other expiry is relative.
 const MOVE_MESSAGES: &str = "
     UPDATE message
     SET due_at = CASE WHEN delayed_at IS NULL THEN due_at ELSE due_at + :jump_ms END,
@@ -49,10 +56,12 @@ const MOVE_MESSAGES: &str = "
     WHERE state < {message_published}
         AND coalesce(queued_at, delayed_at) >= :moves_from AND coalesce(queued_at, delayed_at) <= :until";
 
+/// Moves the pauses of message queues, which a destination or a flow has asked for.
 const MOVE_BACKOFFS: &str = "
     UPDATE lane_backoff SET started_at = started_at + :jump_ms, ends_at = ends_at + :jump_ms
     WHERE started_at >= :moves_from AND started_at <= :until";
 
+/// Moves the timeouts of the steps that wait for a signal. One without `delay_ms` has no relative timeout to move.
 const MOVE_WAITS: &str = "
     UPDATE signal_wait
     SET started_at = started_at + :jump_ms,
@@ -62,19 +71,25 @@ const MOVE_WAITS: &str = "
         THEN due_at ELSE due_at + :jump_ms END
     WHERE started_at >= :moves_from AND started_at <= :until";
 
+/// Moves the expiry of signals that no run has consumed. A row has no time of arrival, but expires `SIGNAL_LIFETIME`
+/// after it, so the caller adds that to the bounds.
 const MOVE_SIGNALS: &str = "
     UPDATE signal_event SET expire_at = expire_at + :jump_ms
     WHERE is_consumed = 0 AND expire_at >= :moves_from AND expire_at <= :until";
 
+/// Moves the expiry of the key-value records that packs store, unless they have expired already.
 const MOVE_RECORDS: &str = "
     UPDATE pack_record SET expire_at = expire_at + :jump_ms, updated_at = updated_at + :jump_ms
     WHERE expire_at > :accepted_at AND updated_at >= :moves_from AND updated_at <= :until";
 
+/// Lists the prefixes of the claim index that may have runs in a state, so that `MOVE_RUNS` need not scan the table.
 const SCOPES: &str = "SELECT DISTINCT pack, work_type, generation FROM work_item_counter WHERE state = :state";
 
-/// Leaves out two kinds of rows. The `sort_key` of a run that is postponed until further notice is not a time, and must
-/// keep its exact value to be found again. A delayed *mirror*, whose Event a legacy worker can also claim, has its time
-/// from that worker.
+/// Moves `sort_key`, which is the end of a delayed run's delay, or of a processing run's lease.
+///
+/// Leaves out two kinds of rows. The `sort_key` of a run that is postponed until further notice (`{held_from}` or more)
+/// is not a time, and must keep its exact value to be found again. A *mirror* is a run whose Event can also be claimed
+/// by a legacy worker, an older program that polls an inbox table. If it is delayed, it has its time from that worker.
 const MOVE_RUNS: &str = "
     UPDATE work_item {index:work_item_claim}
     SET sort_key = sort_key + :jump_ms,
@@ -83,7 +98,9 @@ const MOVE_RUNS: &str = "
         AND state IN ({claimable}) AND state = :state AND sort_key < {held_from}
         AND (mirror = 0 OR state <> {delayed})";
 
+/// `wake_at` is when a waiting run is next checked for a timer that has run out.
 const MOVE_WAKES: &str = "UPDATE work_item SET wake_at = wake_at + :jump_ms WHERE wake_at IS NOT NULL";
+/// `due_at` is when a host next tries to end the outstanding steps of a run that has ended or is being cancelled.
 const MOVE_WIND_DOWNS: &str = "UPDATE wind_down SET due_at = due_at + :jump_ms WHERE due_at > :now";
 
 const SKIP_SEQUENCE: &str = "UPDATE shard SET last_seq = last_seq + 1 WHERE id >= 0";
@@ -136,6 +153,7 @@ impl Store {
             return Ok(());
         }
         self.write("clock_jump", |tx| {
+            // The caller keeps nothing from this request, so on its own it needs no record of its commit.
             tx.inspections += 1;
             Box::pin(async { Ok(()) })
         })
@@ -143,6 +161,8 @@ impl Store {
     }
 
     /// Returns the time since a stored moment that no acceptance moves, such as the start of an attempt.
+    ///
+    /// The jumps that have been accepted since that moment do not count as time that has passed.
     pub fn age_of(&self, past: Timestamp, now: Timestamp) -> Duration {
         now.since(self.env.guard.update(|jumps| jumps.history().convert(past, now)).unwrap_or(past))
     }
@@ -163,6 +183,7 @@ pub(crate) async fn begin(tx: &mut Transaction<'_>, env: &Env) -> Result<JumpRol
         let is_due = env.guard.update(|jumps| jumps.try_acceptance(env.clock.monotonic())) == Some(true);
         role = if is_due { JumpRole::Accepting } else { JumpRole::Sharing };
         lock(tx, role, env).await?;
+        // Taking the lock may have revealed an acceptance, after which the jump is no longer pending.
         if let TxClock::Host { jump_ms } = &mut tx.context.clock {
             *jump_ms = env.time().jump_ms();
         }
@@ -180,6 +201,8 @@ pub(crate) async fn end(tx: &mut Transaction<'_>, role: JumpRole, env: &Env) -> 
         if needs_lock(env) {
             lock(tx, JumpRole::Sharing, env).await?;
         }
+        // The requests have used the old time, and their delays would never be moved. A conflict makes the writer run
+        // them again.
         if last_number(env) != tx.latest_jump.map_or(0, |latest| latest.jump.number) {
             return Err(SqlError::new(Class::Conflict, "a jump of the clock was accepted meanwhile".to_owned()));
         }
@@ -193,7 +216,8 @@ pub(crate) async fn end(tx: &mut Transaction<'_>, role: JumpRole, env: &Env) -> 
     move_delays(tx, jump);
     move_runs(tx, WorkState::Delayed, jump_ms).await?;
     if matches!(tx.context.clock, TxClock::Host { .. }) {
-        // Only the leases of a host that uses its own clock go by the trusted time.
+        // A host that uses its own clock computes leases from the old time, so they have to move too. Leases that use
+        // the database's clock follow whatever it shows, and have the new time already.
         move_runs(tx, WorkState::Processing, jump_ms).await?;
     }
     outdate_indexes(tx).await?;
@@ -233,8 +257,11 @@ async fn read_history(connection: &mut Connection<'_>) -> Result<JumpHistory, Sq
 
 fn move_delays(tx: &mut Transaction<'_>, jump: AcceptedJump) {
     let AcceptedJump { jump_ms, accepted_at, moves_from, includes_host, .. } = jump;
-    // A delay that begins in the old time's future was not computed from it, as after a boot with an old date.
+    // Only the delays that began between `moves_from` and `until` were certainly computed from the old time. Earlier
+    // ones may date from before the error that the jump corrects. Later ones begin in the old time's future, as when a
+    // host has booted with an old date.
     let until = accepted_at + CLOCK_TOLERANCE;
+    // Hosts cache the pauses of message queues together with their gates. This makes them reload both.
     gates::begin_change(tx);
     tx.connection.buffer(query!(MOVE_BACKOFFS, jump_ms, moves_from, until));
     tx.connection.buffer(query!(MOVE_MESSAGES, jump_ms, moves_from, until));
@@ -245,11 +272,11 @@ fn move_delays(tx: &mut Transaction<'_>, jump: AcceptedJump) {
         moves_from = moves_from + SIGNAL_LIFETIME,
         until = until + SIGNAL_LIFETIME
     ));
-    // Records expire by the hosts' clocks.
+    // Records expire by the hosts' clocks, so a jump of only the database's clock does not affect them.
     if includes_host {
         tx.connection.buffer(query!(MOVE_RECORDS, jump_ms, accepted_at, moves_from, until));
     }
-    // These only say when to look again, which does no harm if it is early.
+    // These only say when to look again. A jump forward makes that early, which does no harm.
     if jump_ms < 0 {
         tx.connection.buffer(query!(MOVE_WAKES, jump_ms));
         tx.connection.buffer(query!(MOVE_WIND_DOWNS, jump_ms, now = accepted_at.shifted(jump_ms)));
@@ -261,12 +288,16 @@ async fn move_runs(tx: &mut Transaction<'_>, state: WorkState, jump_ms: i64) -> 
     for Scope { pack, work_type, generation } in scopes {
         tx.connection.buffer(query!(MOVE_RUNS, jump_ms, pack = &pack, work_type, generation, state));
     }
+    // No run has changed its state, but the schedulers must learn of the new times.
     tx.uncounted_work_changed = true;
     Ok(())
 }
 
-/// Skips a number in every shard's *feed*, the numbered sequence of its message changes. The gap makes the shard's
-/// owner rebuild its index, so that no index or checkpoint with the old times is used again.
+/// Makes hosts drop their copies of the messages' old due times.
+///
+/// Pending messages are partitioned into *shards*. A shard's owner keeps a local index of them, with checkpoints, and
+/// updates it from the shard's *feed*, the numbered sequence of its message changes. This skips a number in every feed,
+/// and marks the feed as trimmed up to there. Any index then seems to have missed a change, and is rebuilt.
 async fn outdate_indexes(tx: &mut Transaction<'_>) -> Result<(), SqlError> {
     tx.uses_shards = true;
     tx.connection.buffer(query!(SKIP_SEQUENCE));

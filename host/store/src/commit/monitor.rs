@@ -42,6 +42,9 @@ const NOTIFY: &str = "SELECT FROM pg_notify('forebay', :payload)";
 
 /// The server executes the statements of a request as they arrive, and none of its timeouts runs while it waits for the
 /// next. A host that is cut off at that point would keep its locks.
+///
+/// Hosts' sessions are recognized by their application name. `OFFSET 0` keeps the planner from merging the subquery,
+/// which could let it terminate a session before it has checked the other conditions.
 const END_STALLED: &str = "
     SELECT pid FROM (
         SELECT pid FROM pg_stat_activity
@@ -63,6 +66,8 @@ pub(crate) struct Monitor {
 impl Monitor {
     /// Runs for as long as it is polled. Failures of the server are reported by those who depend on it.
     pub(crate) async fn run(self) {
+        // The route says whether a connection pooler is in between. It is logged when it changes, and a direct one is
+        // not worth a message.
         let mut reported = Some(Route::Direct);
         loop {
             if let Ok(connection) = SideConnection::open(&self.primary).await {
@@ -93,8 +98,8 @@ impl Monitor {
         let mut has_warned = false;
         loop {
             if env::has_passed(check_at) {
-                // An idle host looks for peers and old snapshots less often: new hosts announce themselves, and an old
-                // snapshot does no harm while nothing changes.
+                // A *survey* looks for other listening hosts (*peers*) and for old snapshots. An idle host surveys less
+                // often: new hosts announce themselves, and an old snapshot does no harm while nothing changes.
                 let surveys = !self.notifiers.activity.is_quiet() || env::has_passed(survey_at);
                 if surveys {
                     survey_at = env::deadline(Store::QUIET_POLL_INTERVAL);
@@ -127,6 +132,7 @@ impl Monitor {
                 }
                 peers.pending().await;
             };
+            // Waits for another host's notification, but only until a check is due or this host has one to send.
             let interruption = async { _ = tokio::time::timeout_at(check_at, may_notify).await };
             if let Some(payload) = connection.notification(interruption).await?
                 && listens

@@ -1,8 +1,8 @@
 //! Limits on what tenants' API requests take of the read pool and the write queues (ACC-8).
 //!
-//! Executors and intake use the same connections and commits. Without a limit, searches would hold every connection,
-//! and batches of cancellations would fill every group. The tenant is attached to the task, so that the limits cover
-//! every store method that a handler calls.
+//! Running flows and incoming webhooks use the same connections and commits. Without a limit, searches would hold every
+//! connection, and batches of cancellations would fill every *group*, the writes that share one transaction. The tenant
+//! is attached to the task, so that the limits cover every store method that a handler calls.
 
 use std::sync::Arc;
 
@@ -35,7 +35,10 @@ impl RequestShares {
         }
     }
 
-    /// Counts the reads and writes of `request` against `tenant`. It must not hold two connections at once.
+    /// Counts the reads and writes of `request` against `tenant`.
+    ///
+    /// The request must not hold two connections at once. Requests that each held one slot and waited for a second
+    /// could deadlock.
     pub fn scope<F: Future>(&self, tenant: TenantName, request: F) -> impl Future<Output = F::Output> + use<F> {
         REQUEST.scope((tenant, self.clone()), request)
     }

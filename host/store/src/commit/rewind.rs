@@ -8,6 +8,9 @@
 //! This module checks the witnesses of earlier stores, keeps the current one in a file, and commits *beats*: small
 //! regular writes that advance the witness and record when the writer was last alive.
 //!
+//! A writer has a row in the table `writer` for its last beat, and a *slot* for each of its write connections: a row in
+//! `commit_witness` with the number of that connection's last commit.
+//!
 //! Invariants:
 //! - Whatever a host keeps of the database was committed by it or read with [`Store::read_witnessed`]. It is therefore
 //!   valid for as long as the database contains the host's [`Witness`].
@@ -61,7 +64,8 @@ pub(crate) const WRITERS_MAX: u32 = 4_096;
 /// Maximum number of writers that one start deletes.
 const PRUNED_MAX: u32 = 16;
 
-/// Size of a witnessed read, in the rows that fill a group. Sequencing then shares a commit with few of them.
+/// Number of rows that a witnessed read declares to the writer, which puts about a thousand rows in one transaction.
+/// These reads share their queue with the numbering of new messages, which must not wait for many of them.
 const READ_ROWS: usize = 256;
 
 const BEAT: &str = "UPDATE writer SET beat = :beat, seen_at = :seen_at WHERE id = :writer";
@@ -80,7 +84,8 @@ pub(crate) fn describe() {
 pub(crate) struct RewindGuard {
     pub(crate) witness: Arc<LiveWitness>,
     file: PathBuf,
-    /// The end of a SQLite database before the store wrote to it.
+    /// The latest times in a SQLite database before the store wrote to it. If a rewind is found, they tell from when on
+    /// commits may be lost, which the store's own writes would hide.
     tail: Option<Tail>,
     url: Option<DatabaseUrl>,
     env: Env,
@@ -93,6 +98,7 @@ pub(crate) struct Beat {
     rewinds: u64,
     /// The database's time.
     seen_at: Timestamp,
+    /// How many changes the other hosts have committed, from which an idle host learns that it must poll again.
     changes: ChangeCounts,
 }
 
@@ -100,7 +106,7 @@ pub(crate) struct Beat {
 #[derive(Debug, Clone, PartialEq)]
 enum Verdict {
     Present,
-    /// The writer's rows are too old to have been kept.
+    /// The writer's rows are too old to have been kept, so their absence is no evidence of a rewind.
     Forgotten,
     /// They were lost in a rewind that is already recorded.
     Lost,
@@ -138,7 +144,8 @@ impl RewindGuard {
         Ok(Arc::new(Self { witness: Arc::new(witness), file, tail, url, env: env.clone(), saves_since_beat }))
     }
 
-    /// Writes the witness to the data directory. It is not synced, because only the operational event depends on it.
+    /// Writes the witness to the data directory. It is not synced, because the file only serves to report a rewind to
+    /// the operator. State on disk, such as an index of messages, stores a witness of its own.
     pub(crate) fn save(&self) {
         if let Err(error) = overwrite(&self.file, &self.witness.get().encode()) {
             tracing::debug!(%error, "failed to save the witness");
@@ -215,6 +222,8 @@ impl RewindLog<'_> {
             () = self.beat() => {}
         }
         self.save_witness().await;
+        // A server may still be loading a dump, and a new store must not start on half of the tables. SQLite has no
+        // URL, and is only restored while it is closed.
         let Some(url) = &self.store.guard.url else { return };
         let log = RateLimitedLog::default();
         loop {
@@ -245,13 +254,16 @@ impl RewindLog<'_> {
                 self.save_witness().await;
             }
             env::sleep(SAVE_INTERVAL).await;
+            // Without beats, an idle host would not notice that a server has lost commits. The heartbeat that renews
+            // its leases usually includes one, and then resets the count.
             let witness = Arc::clone(own);
             if self.store.is_shared()
                 && self.store.guard.saves_since_beat.fetch_add(1, Ordering::Relaxed) >= BEAT_AFTER_SAVES
                 && let Ok(beat) = self.store.write_urgent("beat", move |tx| Box::pin(beat(tx, witness))).await
             {
                 self.record_beat(beat);
-                // A whole interval has yet to pass, whereas a heartbeat ends in the middle of one.
+                // The count restarts at 1 here, because a whole interval passes before the next check. A heartbeat
+                // restarts it at 0, because it commits in the middle of an interval.
                 self.store.guard.saves_since_beat.store(1, Ordering::Relaxed);
             }
         }
@@ -282,8 +294,10 @@ impl RewindLog<'_> {
 impl Store {
     /// Runs a read whose result the caller keeps, so that the witness must cover it.
     ///
-    /// On a server, it may see another host's commit, or an unconfirmed one. It therefore runs in a write transaction,
-    /// whose commit cannot survive without them. On SQLite, it is enough to wait until what it has seen is durable.
+    /// On a server, a plain read may see another host's commit, or an unconfirmed one, whose loss this store's witness
+    /// would not show. The read therefore runs in a write transaction. A rewind loses only the latest commits, so if it
+    /// loses what was read, it loses that transaction too. On SQLite, it is enough to wait until what the read has seen
+    /// is durable.
     pub(crate) async fn read_witnessed<T: Send + 'static>(
         &self,
         operation: &'static str,
@@ -317,6 +331,7 @@ async fn judge(tx: &mut Transaction<'_>, witness: Witness, guard: Arc<RewindGuar
     }
     let (writers, oldest): (u32, Timestamp) =
         tx.connection.query(query!(WRITERS)).await?.one(columns!(writers, oldest))?;
+    // If the table is full of writers that were all seen later, pruning explains why this one is missing.
     if stored.latest().is_none() && writers >= WRITERS_MAX && oldest >= witness.seen_at {
         return Ok(Verdict::Forgotten);
     }
@@ -324,7 +339,8 @@ async fn judge(tx: &mut Transaction<'_>, witness: Witness, guard: Arc<RewindGuar
     if record.covers(tx, &witness) {
         return Ok(Verdict::Lost);
     }
-    // A host that was seen later than the witness has run since the rewind.
+    // `complete_at` is a time up to which the database has all commits. The tail gives that time, unless a host was
+    // seen later than the witness. That host has run since the rewind, so the tail is from its writes.
     let complete_at = match guard.tail.filter(|tail| tail.host_seen_at <= witness.seen_at) {
         Some(tail) => tail.complete_at,
         None => record::complete_at(&mut tx.connection, &witness, guard.witness.get().writer).await?,
@@ -338,6 +354,7 @@ pub(crate) async fn beat(tx: &mut Transaction<'_>, witness: Arc<LiveWitness>) ->
     let writer = witness.get().writer;
     let (rewinds, seen_at) = tx.connection.query(query!(REWINDS)).await?.one(columns!(rewinds, seen_at))?;
     let changes = ChangeCounts::decode(tx.connection.query(ChangeCounts::query(writer)).await?)?;
+    // As `upkeep`, the beat does not count as a change, which would keep idle hosts polling.
     tx.connection.buffer(query!(BEAT, beat = witness.next_number(), seen_at, writer).upkeep());
     Ok(Beat { rewinds, seen_at, changes })
 }

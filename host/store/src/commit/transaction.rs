@@ -48,9 +48,10 @@ use crate::time::{DatabaseTime, StoreTime};
 /// Settings that are fixed for the duration of a transaction.
 #[derive(Clone)]
 pub(crate) struct TxContext {
-    /// Number of Delay Shards.
+    /// Number of Delay Shards, the partitions of the pending messages. Each is owned by one host.
     pub(crate) shard_count: u16,
-    /// Counter stripe that this writer updates, to avoid contending with other writers.
+    /// A counter is the sum of several rows, called *stripes*. This writer updates only this one, to avoid contending
+    /// with other writers.
     pub(crate) stripe: i64,
     pub(crate) clock: TxClock,
 }
@@ -58,7 +59,8 @@ pub(crate) struct TxContext {
 /// Where a transaction gets its time.
 #[derive(Clone)]
 pub(crate) enum TxClock {
-    /// From each request. While a clock jump is pending, the host's clock shows `jump_ms` more than that.
+    /// From each request. After a sudden change of the host's clock, requests go on using the old time until the jump
+    /// is *accepted*. While it is pending, the clock shows `jump_ms` more than that.
     Host { jump_ms: i64 },
     /// From the database, of which it has been requested at this monotonic time.
     Database { env: Env, sent_at: Duration },
@@ -67,7 +69,8 @@ pub(crate) enum TxClock {
 /// One result per request, in request order.
 pub(crate) type Results<A> = Vec<Result<A, StoreError>>;
 
-/// The key that, together with the state, partitions WorkItems for claiming and counting.
+/// The key that, together with the state, partitions WorkItems (the queue rows of runs) for claiming and counting. A
+/// generation is an installed version of a pack.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Scope {
     pub(crate) pack: PackName,
@@ -81,21 +84,24 @@ from_row!(Scope { pack, work_type, generation });
 pub(crate) struct Transaction<'c> {
     /// Connection on which the transaction is open.
     pub(crate) connection: Connection<'c>,
-    /// Ordinal allocators. A rollback leaves gaps.
+    /// Allocators of *ordinals*, the integer keys of new rows. A rollback leaves gaps.
     pub(crate) sequences: Sequences,
     /// Tenants and generations known to exist. Discarded on rollback.
     pub(crate) authority: Authority,
     /// Number of earlier attempts that failed with a conflict.
     pub(crate) attempt: u32,
     pub(crate) context: TxContext,
+    /// What decides the shard of a new message.
     pub(crate) partitions: Partitions,
     /// The states and quotas of the tenants, as this host knows them.
     pub(crate) tenants: TenantDirectory,
-    /// When the database was recently unavailable to this host. `None` unless the writer has begun the transaction.
+    /// When the database was recently unavailable to this host, so that a lease which expired then is not blamed on its
+    /// run. `None` unless the writer has begun the transaction.
     pub(crate) outages: Option<Outages>,
     /// Whether work became claimable, or the time at which it does changed.
     pub(crate) work_changed: bool,
-    /// Like `work_changed`, for rows that have kept their state, so that no counter tells their generation.
+    /// Like `work_changed`, for rows that have kept their state. No counter shows which generations those belong to, so
+    /// the commit wakes the schedulers of all.
     pub(crate) uncounted_work_changed: bool,
     /// The generations whose counts of ready or delayed rows have changed, once the counters have been written.
     changed_generations: BTreeSet<(PackName, GenerationNumber)>,
@@ -103,11 +109,12 @@ pub(crate) struct Transaction<'c> {
     pub(crate) ready_rows: i64,
     /// The runs that have responded or ended, for which callers may be waiting.
     pub(crate) milestones: Vec<(WorkItemId, Milestone)>,
-    /// Entries appended to the shards' feeds.
+    /// Entries appended to the shards' *feeds*, the sequences of message changes that their owners follow.
     pub(crate) feeds: FeedUpdates,
     /// Locked messages that the transaction has yet to cancel, with the time of cancellation.
     pub(crate) obsolete_messages: Vec<(MessageId, Timestamp)>,
-    /// Locked requests of runs that no longer want them, with the time. They end even after an uncertain attempt.
+    /// Locked requests of runs that no longer want them, with the time. Unlike `obsolete_messages`, they are cancelled
+    /// even if an earlier attempt may have reached the receiver.
     pub(crate) abandoned_steps: Vec<(MessageId, Timestamp)>,
     /// What the transaction has yet to do for runs that affect each other.
     pub(crate) effects: Effects,
@@ -115,11 +122,12 @@ pub(crate) struct Transaction<'c> {
     pub(crate) sent_messages: Vec<EmittedMessage>,
     /// Whether a shard's lease or its messages may have changed.
     pub(crate) uses_shards: bool,
-    /// Number of requests that only looked, and whose callers keep nothing of what they saw.
+    /// Number of requests that only looked, and whose callers keep nothing of what they saw, such as a claim that found
+    /// no work. See `needs_witness`.
     pub(crate) inspections: usize,
-    /// Whether a gate changed.
+    /// Whether a *gate* changed, which says if a queue of messages is open, paused or closed.
     pub(crate) gates_changed: bool,
-    /// Whether a resource changed.
+    /// Whether a *resource* changed, which is a document of the configuration that all hosts cache.
     pub(crate) resources_changed: bool,
     /// Failures to report to the operator.
     pub(crate) incidents: IncidentDeltas,
@@ -193,8 +201,8 @@ impl<'c> Transaction<'c> {
         }
     }
 
-    /// Returns the milliseconds to add to a request's time, which may have been read before a clock jump was accepted
-    /// (TL-15).
+    /// Returns the milliseconds to add to a request's time. Accepting a clock jump shifts the stored delays to the new
+    /// time, so a time that the caller read before the acceptance must be shifted too (TL-15).
     pub(crate) fn correction(&self, recent: Timestamp) -> i64 {
         LatestJump::correction(self.latest_jump, recent)
     }
@@ -219,8 +227,9 @@ impl<'c> Transaction<'c> {
     /// Returns `true` if the commit of this many requests must advance the store's *witness*, the commit numbers by
     /// which a host notices that the database has lost commits.
     ///
-    /// On SQLite, only the timeline's indexes can outlive such a loss. They derive nothing from webhooks and claims,
-    /// which are therefore exempt.
+    /// On a server, that is every commit of which the host keeps anything, even if it has only read. A SQLite database
+    /// can only lose commits while it is closed, so all that can outlive the loss is the shards' indexes on disk. Those
+    /// derive from messages, gates and resources, so commits of only webhooks and claims are exempt.
     pub(crate) fn needs_witness(&self, requests: usize) -> bool {
         if self.connection.engine().is_server() {
             return self.inspections < requests || self.connection.has_changes();
@@ -233,7 +242,8 @@ impl<'c> Transaction<'c> {
         self.count_concluded(scope, from, to, Conclusion::Returned);
     }
 
-    /// Like [`Self::count_work_item`], for a transition that also sets the item's conclusion.
+    /// Like [`Self::count_work_item`], for a transition that also sets the item's *conclusion*, the way in which it has
+    /// ended, such as by cancellation. Items are counted under `Returned` until they have another.
     pub(crate) fn count_concluded(&mut self, scope: &Scope, from: Option<WorkState>, to: WorkState, why: Conclusion) {
         if let Some(from) = from {
             self.uncount_work_item(scope, from, Conclusion::Returned);

@@ -70,20 +70,29 @@ pub(crate) struct Writer {
     /// Set to stop the tasks, each of which holds a receiver until it has exited.
     closing: watch::Sender<bool>,
     queued_bytes: Level,
+    /// Limits the total size of the webhooks that are queued or being committed.
     bytes: Arc<Semaphore>,
     bytes_max: u32,
     pub(crate) notifiers: Notifiers,
+    /// What decides the *shard* of a new message, which is the partition of the pending messages that it joins.
     pub(crate) partitions: watch::Sender<Partitions>,
+    /// The tenants' states and quotas, by which writes refuse or postpone work.
     pub(crate) tenants: watch::Sender<TenantDirectory>,
+    /// Where the application is told of changes to runs and connections, if anywhere.
     pub(crate) notification_destination: watch::Sender<Option<DestinationName>>,
+    /// This host's place among the live hosts, which divide the deletion of expired rows between them.
     pub(crate) host_share: parking_lot::Mutex<HostShare>,
-    /// [`Membership::confirmed_epochs`](crate::Membership::confirmed_epochs), as of the latest heartbeat.
+    /// [`Membership::confirmed_epochs`](crate::Membership::confirmed_epochs), as of the latest heartbeat. These are the
+    /// shard leases under which other live hosts may still have requests in flight.
     pub(crate) peer_epochs: parking_lot::Mutex<BTreeSet<ShardEpoch>>,
     intake_count: AtomicU64,
     pub(crate) health: Health,
     outages: Outages,
+    /// Raised while SQLite's WAL stays too large, as when a long read keeps it from restarting.
     pub(crate) wal_alarm: wal_checkpoint::Alarm,
+    /// Set once an `fsync` has failed inside SQLite, after which no commit counts as durable.
     pub(crate) sync_failure: SyncFailure,
+    /// Tracks the old snapshot, if any, that keeps PostgreSQL from removing dead row versions.
     pub(crate) horizon: Arc<Horizon>,
     /// SQLite only.
     barrier: Option<SyncBarrier>,
@@ -98,7 +107,8 @@ pub(crate) struct WriterDeps {
     pub(crate) dir: DataDir,
     pub(crate) shards: u16,
     pub(crate) read_pool: Arc<ReadPool>,
-    /// Has a slot for each write connection.
+    /// The numbers of this host's latest commits, by which it notices if the database loses some. Each write connection
+    /// records its own in a separate row, called its *slot*.
     pub(crate) witness: Arc<LiveWitness>,
     pub(crate) env: Env,
 }
@@ -139,6 +149,8 @@ impl Writer {
         let deps = writer.task_deps(deps, connector(WriteClass::Lease), options);
         let mut tasks = Vec::new();
         let mut slot = 0;
+        // A counter is the sum of several rows, called stripes. Each task gets one of its own, so that no transaction
+        // waits for another's counter row. The random start keeps them apart from those of other hosts.
         let mut stripe = counter_stripes::random(&deps.env);
         for &class in WriteClass::VARIANTS {
             let inbox = writer.add_queues(&[class], options);
@@ -218,6 +230,9 @@ impl Writer {
     }
 
     /// Submits a webhook and waits for the result. Fails with [`StoreError::Busy`] if the queue is full.
+    ///
+    /// The result can also be that the webhook was deferred, because another transaction had locked a queue of runs
+    /// that it joins. The caller then submits the returned attempt.
     pub(crate) async fn enqueue(
         &self,
         attempt: Attempt<EncodedWebhook>,
@@ -232,7 +247,8 @@ impl Writer {
         self.intake_count.fetch_add(1, Ordering::Relaxed);
         self.queue(request.class()).try_send(request)?;
         let result = response.await.unwrap_or_else(|_| Err(no_reply_error()));
-        // A sender must not be able to make the host unready with the content of its requests.
+        // Failed writes make the host's readiness check fail. A sender must not be able to cause that with the content
+        // of its requests, so those errors are left out.
         if !matches!(result, Err(StoreError::Unstorable(_) | StoreError::InvalidState(_))) {
             self.health.record("enqueue", result.as_ref().err());
         }
@@ -243,7 +259,7 @@ impl Writer {
         &self.queues[class as usize]
     }
 
-    /// Returns the number of webhooks and sends that have been submitted.
+    /// Returns the number of webhooks and sends that have been submitted. Retention paces itself by whether it grows.
     pub(crate) fn intake_count(&self) -> u64 {
         self.intake_count.load(Ordering::Relaxed)
     }
@@ -268,7 +284,10 @@ impl Writer {
         if request.class() == WriteClass::Intake {
             self.intake_count.fetch_add(1, Ordering::Relaxed);
         }
+        // If these writes fail or stall, leases expire through no fault of their runs. `outages` remembers that, so
+        // that those runs are not suspected of having crashed a host.
         let watched = matches!(request, Request::Heartbeat(..) | Request::Renew(..)).then(|| self.outages.watch());
+        // A write for a tenant's API request waits for its share of the queues. Other writes pass at once.
         let _share = request_shares::write_share(request.rows()).await;
         self.queue(request.class()).send(request).await?;
         let result = response.await.unwrap_or_else(|_| Err(no_reply_error()));

@@ -3,6 +3,10 @@
 //! The module of each subject (`queue`, `delivery` and so on) defines its batched requests and applies them to a
 //! transaction. The writer calls those modules, so they must not depend on it. Rare writes need no request type. They
 //! live with their subject, and pass a closure to [`Store::write`] or [`Store::command`].
+//!
+//! Pending outgoing messages are partitioned into *shards*. A host sends a shard's messages only while it has the
+//! shard's lease, and each acquisition of that lease has a new number, its *epoch*. The owner keeps a local index of
+//! the messages, which it updates from the shard's *feed*, the numbered sequence of their changes.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -40,7 +44,8 @@ use crate::{
 /// Number of rows that [`Store::write`] assumes.
 const PAGE_ROWS: usize = 256;
 
-/// A heartbeat that takes this long may be the first sign of an outage, which readiness must follow.
+/// A heartbeat that takes this long may be the first sign of an outage. An idle host then resumes its polls, whose
+/// failures make it report that it is not ready.
 const HEARTBEAT_SLOW: Duration = Duration::from_secs(1);
 
 fn downcast<A: 'static>(output: Output) -> A {
@@ -58,7 +63,7 @@ impl Store {
     }
 
     /// Like [`Store::write`], for up to `rows` rows. The number decides how many writes share a commit, and how many
-    /// ordinals this one may allocate.
+    /// *ordinals* (integer keys of new rows) the writer reserves for this one.
     pub(crate) async fn write_rows<A: Send + 'static>(
         &self,
         name: &'static str,
@@ -122,6 +127,8 @@ impl Work<'_> {
     ///
     /// Fails immediately with [`StoreError::Busy`] if the writer's queue is full.
     pub async fn enqueue(self, webhook: Webhook) -> Result<EnqueueOutcome, StoreError> {
+        // The writer defers a webhook instead of waiting for a queue of runs that another transaction has locked.
+        // `until_done` then submits it again.
         until_done(EncodedWebhook::encode(webhook).await?, |attempt| self.store.writer.enqueue(attempt)).await
     }
 }
@@ -139,7 +146,10 @@ impl Messages<'_> {
         self.store.writer.submit(Request::Send, request).await
     }
 
-    /// Moves up to `rows_max` messages from a shard's outbox to its feed. Returns them, unless one was deleted.
+    /// Moves up to `rows_max` messages from a shard's outbox to its feed. On a server, new messages wait in the
+    /// *outbox* for their numbers, so that the transactions which store them need not take turns.
+    ///
+    /// Returns the new entries, or `None` if retention has already deleted one of the messages, which leaves a gap.
     ///
     /// # Errors
     ///
@@ -178,10 +188,12 @@ impl Messages<'_> {
         self.store.writer.submit(Request::Record, OwnerRequest { lease, items: outcomes, now }).await
     }
 
-    /// Records the outcomes of direct attempts that were admitted under `lease`. Idempotent.
+    /// Records the outcomes of direct attempts that were admitted under `lease`. Idempotent. A *direct attempt* is a
+    /// run's request that was sent at once, without being queued as a message.
     ///
-    /// A step that has no response becomes a message. Without an outcome, that message is left `publishing`. Only the
-    /// shard's owner can ask for this, for the attempts of any epoch.
+    /// A request that has got no response for its run becomes a message, so that the ordinary rules for retries apply.
+    /// If an attempt is given without an outcome, that message is left `publishing`. This is how a shard's new owner
+    /// takes over the attempts of earlier epochs, and only the owner may do it.
     ///
     /// # Errors
     ///
@@ -211,10 +223,11 @@ impl Messages<'_> {
 }
 
 impl Leases<'_> {
-    /// Claims and leases eligible WorkItems, each of which is first in its ordering lanes.
+    /// Claims and leases eligible WorkItems (the queue rows of runs). Each is first in its *ordering lanes*, the queues
+    /// of runs that must execute one after another.
     ///
-    /// Rows with an expired lease come first, then ready rows of the preferred classes, then other ready rows. Each
-    /// tier is ordered by lane ordinal, `run_after`, creation time and id. A bounded number of due delayed rows is
+    /// Rows with an expired lease come first, then ready rows of the preferred priority classes, then other ready rows.
+    /// Each tier is ordered by lane ordinal, `run_after`, creation time and id. A bounded number of due delayed rows is
     /// promoted to ready beforehand.
     ///
     /// # Errors
@@ -255,13 +268,15 @@ impl Leases<'_> {
     pub async fn finish(self, finish: Finish) -> Result<FinishOutcome, StoreError> {
         let wake_after = finish.changes().filter_map(|changes| changes.journal.as_ref()?.wake_after).min();
         let outcome = until_done(finish, |attempt| self.store.writer.submit(Request::Finish, attempt)).await;
+        // The run has suspended with a timer that runs out before the next poll for timers, so that poll is woken now.
         if wake_after.is_some_and(|delay| delay < Journals::WAKE_POLL_INTERVAL) {
             self.store.short_timers.notify_one();
         }
         outcome
     }
 
-    /// Waits until `tenant` may submit a large finish, and returns the permit to keep meanwhile. A small one needs none.
+    /// Waits until `tenant` may submit a large finish (the result of an execution), and returns the permit to keep
+    /// meanwhile. A small one needs none.
     ///
     /// Finishes precede webhooks in a commit, so a queue of large ones would hold up every tenant's intake (SHR-10).
     pub async fn share_for(self, tenant: &TenantName, finish: &Finish) -> Option<FairPermit> {
@@ -329,17 +344,22 @@ impl Shards<'_> {
                 response.await?
             }
         };
+        // On a server, the heartbeat doubles as the regular write by which the host notices lost commits and the
+        // activity of other hosts.
         if let Some(beat) = beat {
             self.store.rewinds().record_beat(beat);
         }
+        // These are the epochs in which other live hosts may still have requests in flight.
         self.store.writer.peer_epochs.lock().clone_from(&membership.confirmed_epochs);
         let live = &membership.live;
         if let Some(own) = own
             && live.contains(&own)
         {
+            // The live hosts divide the deletion of expired rows between them by their position in this list.
             let index = live.iter().filter(|host| **host < own).count();
             *self.store.writer.host_share.lock() = HostShare { index: index as u32, hosts: live.len() as u32 };
         }
+        // Only a host that takes shards is in `live` itself, so the list of any other is not passed on.
         if is_listed {
             self.store.writer.notifiers.hosts.send_if_modified(|known| {
                 let has_changed = *known != *live;
@@ -355,7 +375,9 @@ impl Shards<'_> {
         self.store.writer.notifiers.hosts.subscribe()
     }
 
-    /// Records a checkpoint and prunes all but the shard's newest `retained_max`.
+    /// Records a checkpoint and prunes all but the shard's newest `retained_max`. A *checkpoint* is a copy of the
+    /// shard's index in the object store, which spares the next owner a rebuild. It is valid only once it is recorded
+    /// here.
     ///
     /// Returns the retained checkpoints, newest first, or `None` without making changes if the lease was lost.
     ///

@@ -1,12 +1,15 @@
 //! The types and reads of messages (queued outgoing requests), and the commands with which operators change them.
 //!
-//! A message belongs to a shard, whose owner learns of it from the shard's `feed` and keeps a [`MessageEntry`] for it
-//! in a local index. When the message is due, the publisher asks for *Publish Admission*, which durably records that an
-//! attempt is starting. It then sends the [`Payload`] and stores an [`OutcomeRecord`]. `transitions` applies these
-//! changes.
+//! A message belongs to a *shard*, a partition of the pending messages that one host leases. That *owner* learns of it
+//! from the shard's `feed` of changes, and keeps a [`MessageEntry`] for it in a local index. When the message is due,
+//! the publisher asks for *Publish Admission*, which durably records that an attempt is starting. It then sends the
+//! [`Payload`] and stores an [`OutcomeRecord`]. `transitions` applies these changes.
 //!
 //! A message's *generation* counts how often it has been scheduled anew, so that a claim from before a reschedule can
 //! be recognized as stale. It is unrelated to the generation of a pack.
+//!
+//! Some messages carry a *step*: a request or a timer that a run is waiting for. An attempt is *uncertain* if the
+//! receiver may or may not have processed it, as after a timeout.
 
 pub(crate) mod actions;
 pub(crate) mod attempts;
@@ -62,8 +65,8 @@ pub enum Admission {
     Fenced,
     /// The lease has expired, but no other host has acquired the shard, so it may yet be renewed. Nothing changed.
     LeaseExpired,
-    /// The store's clock has been set back, and has not reached the due time (TL-3).
-    /// Nothing changed.
+    /// The store's clock has been set back, and has not reached the due time (TL-3). The index went by the time from
+    /// before that jump, but a time that the sender has named must be reached by both. Nothing changed.
     NotDue,
 }
 
@@ -80,18 +83,21 @@ pub struct OutcomeRecord {
     pub after: AfterAttempt,
     /// Whether the outcome of the attempt is unknown.
     pub uncertain: bool,
-    /// Whether the attempt does not count towards the limit, so that the next one reuses its number.
+    /// Whether the attempt does not count towards the limit on attempts, as when the host's own storage has failed. The
+    /// next one then reuses its number.
     pub refunded: bool,
     /// HTTP status, if the destination responded.
     pub status: Option<u16>,
     /// Error message of at most [`forebay_core::model::failure::FAILURE_MESSAGE_BYTES_MAX`] bytes. Must not contain
     /// payload data.
     pub error: Option<String>,
-    /// Details for the attempt log, or `None` if the attempt is being recovered.
+    /// Details for the attempt log. `None` if the attempt is being *recovered*: its host has died or lost track of it,
+    /// so the shard's owner records it as uncertain.
     pub trace: Option<AttemptTrace>,
     /// The outcome passed to the flow, if the destination responded to a step.
     pub step_outcome: Option<StepOutcome>,
-    /// The fingerprint of the attempt's credential, if another one might have been accepted (CRD-23).
+    /// A hash of the credential that the destination has rejected, if another one might have been accepted. Once the
+    /// credential is replaced, its hash differs, and the message is retried without waiting for its backoff (CRD-23).
     pub rejected_with: Option<u64>,
     /// The time at which the attempt ended, from which a retry's delay counts.
     pub ended_at: Timestamp,
@@ -114,7 +120,8 @@ pub struct Payload {
     pub failed_attempts: u32,
     /// Number of those attempts that may have taken effect.
     pub uncertain_attempts: u32,
-    /// Number of those that were [unfinished writes](crate::AttemptTrace::is_unfinished_write).
+    /// Number of those that were [unfinished writes](crate::AttemptTrace::is_unfinished_write): a step's writes that
+    /// timed out, or whose response was cut off. It determines the wait after the next one.
     pub unfinished_writes: u32,
     /// The start of the first unsuccessful attempt.
     pub failing_since: Option<Timestamp>,
@@ -122,7 +129,8 @@ pub struct Payload {
     pub step: Option<StepCall>,
     /// The WorkItem that emitted the message, if any.
     pub work_item_id: Option<WorkItemId>,
-    /// The tenant's accounts at the time when it, or the work that has caused it, began.
+    /// The tenant's accounts at providers when the message, or the work that has caused it, began. If the tenant has
+    /// since connected another account, the message must not be sent with that one's credential (APP-24).
     pub accounts: AccountStamp,
     /// Parent span of the request.
     pub trace: Option<TraceContext>,
@@ -130,6 +138,8 @@ pub struct Payload {
 
 impl Payload {
     /// Returns what [`Messages::payloads`] will return once the WorkItem has stored `message`.
+    ///
+    /// This lets a run's request be sent without reading it back from the database.
     pub fn of_new(
         tenant: &TenantName,
         work_item_id: WorkItemId,
@@ -153,7 +163,8 @@ impl Payload {
         }
     }
 
-    /// Returns `true` if an uncertain attempt goes to the flow, whatever the destination's policy.
+    /// Returns `true` if an uncertain attempt ends the step, so that the flow decides what to do. Otherwise the
+    /// destination's policy decides, for example to retry or to wait for an operator.
     pub fn reports_uncertain(&self) -> bool {
         self.step.as_ref().is_some_and(|step| step.tag.report_uncertain)
     }
@@ -199,7 +210,7 @@ pub enum RedriveOutcome {
         /// The new generation.
         generation: u32,
     },
-    /// The message is not dead. Contains its current state.
+    /// The message is not *dead*, which means failed for good. Contains its current state.
     NotDead(MessageState),
     /// The message expired at this time.
     Expired(Timestamp),
@@ -251,7 +262,8 @@ impl Messages<'_> {
     /// Like [`Messages::entries`], but witnessed: the host notices if the database later loses what was read. An index
     /// may therefore be changed to match the result.
     ///
-    /// Omits the messages that have moved out of `shard`.
+    /// Omits the messages that have moved out of `shard`, as a step does if its destination gets a limit that only one
+    /// shard can enforce.
     ///
     /// # Errors
     ///
@@ -259,12 +271,15 @@ impl Messages<'_> {
     /// the read.
     pub async fn witnessed_entries(self, shard: ShardId, ids: &[MessageId]) -> Result<Vec<MessageEntry>, StoreError> {
         let queries = ids.iter().map(|&id| query!(ENTRIES, id)).collect();
-        // With the shard in the statement, a planner could choose the index of the feed.
+        // The shard is checked here. With it in the statement, a planner could scan the shard's feed instead of looking
+        // up the IDs.
         let rows: Vec<PlacedEntry> = self.store.query_witnessed("message_entries", queries).await?;
         Ok(rows.into_iter().filter(|row| row.shard == shard).map(|row| row.entry).collect())
     }
 
-    /// Returns a page of `publishing` entries, ordered by id. These are the attempts that a new owner inherits.
+    /// Returns a page of `publishing` entries, ordered by id. These are the attempts that earlier owners of the shard
+    /// have left open. A new owner waits for the outcomes of those whose hosts are still sending, and recovers the
+    /// others.
     ///
     /// # Errors
     ///
@@ -283,7 +298,11 @@ impl Messages<'_> {
             .await
     }
 
-    /// Returns those of `ids` that are requests of runs which are postponed because their tenant is far over its quota (QUO-4).
+    /// Returns those of `ids` that are requests of runs which are postponed because their tenant is far over its quota
+    /// (QUO-4). Their responses would be stored too, so they wait with their runs.
+    ///
+    /// How far over depends on the run's origin. Runs that can cause others without end, such as those of timers, are
+    /// postponed first.
     ///
     /// # Errors
     ///
@@ -311,6 +330,7 @@ impl Messages<'_> {
                 let mut payloads: Vec<Payload> =
                     connection.query_all(ids.iter().map(|&id| query!(PAYLOADS, id))).await?;
                 for payload in &mut payloads {
+                    // The row has only the first part of a large body.
                     bodies::complete(connection, payload.id, &mut payload.body).await?;
                 }
                 Ok(payloads)
@@ -354,7 +374,7 @@ impl Messages<'_> {
             .await
     }
 
-    /// Makes dead messages due again. Returns one result per id, in order.
+    /// Makes dead messages (those that have failed for good) due again. Returns one result per id, in order.
     ///
     /// # Errors
     ///
@@ -413,7 +433,8 @@ const PAYLOADS: &str = "
         accounts
     FROM {batch} {join} message ON id = :id {join} message_payload AS payload ON payload.ordinal = message.ordinal";
 
-/// Decodes a sequence number. A negative one is the placeholder of a message that is not in the feed.
+/// Decodes a message's sequence number in its shard's feed. On a server, a new message gets that only later, from the
+/// shard's owner. Until then it has a negative placeholder, which is decoded as a position after all others.
 pub(crate) fn feed_position(stored: i64) -> u64 {
     u64::try_from(stored).unwrap_or(sequencer::UNSEQUENCED)
 }

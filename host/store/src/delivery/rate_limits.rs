@@ -47,7 +47,8 @@ const ENSURE: &str = "
 
 const LOCK: &str = "SELECT id, debt, updated_at FROM {batch} {join} rate_bucket ON id = :id FOR UPDATE OF rate_bucket";
 
-/// A compare-and-swap, so that a limit stays exact on an engine that loses a lock.
+/// The rows are locked, but this is still a compare-and-swap. If the engine has lost a lock, the transaction then fails
+/// instead of overwriting another host's reservation.
 const SAVE: &str = "
     UPDATE rate_bucket SET debt = :debt, updated_at = :updated_at
     FROM {batch} WHERE id = :id AND debt = :old_debt AND updated_at = :old_updated_at";
@@ -87,6 +88,7 @@ pub(crate) async fn apply(
     let mut buckets = loaded.clone();
     let mut reserve = |reservation: RateReservation| {
         let bucket = buckets.entry(reservation.bucket_id()).or_default();
+        // `tx.time` prefers the database's clock, so a host whose own is ahead cannot refill a bucket early.
         bucket.reserve(reservation.limit, reservation.requests, tx.time(reservation.now).now)
     };
     let waits = batches.into_iter().map(|batch| Ok(batch.into_iter().map(&mut reserve).collect())).collect();

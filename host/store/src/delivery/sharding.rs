@@ -3,6 +3,11 @@
 //! The messages of one tenant and destination form a Destination Lane, and have a *home* shard, which is a hash of the
 //! two names. The destination's [`Spread`] can let them leave it in two ways: a message's ID may choose among several
 //! consecutive shards, and a run's step may go to a shard of the host that executes the run.
+//!
+//! Ordering and in-flight limits are enforced only within a shard, which is why a lane stays in one by default. An
+//! operator can partition a busy destination instead. A *step* is a request that a flow waits for. Sending it from the
+//! run's own host lets the response reach the run while that is still in memory, so steps stay local unless the
+//! destination is ordered or has a configured limit (STP-17).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,7 +36,7 @@ pub(crate) fn shard_of(tenant: &TenantName, destination: &DestinationName, shard
 pub(crate) struct Partitions {
     /// Only the destinations whose messages can leave their home shard.
     spreads: Arc<BTreeMap<DestinationName, Spread>>,
-    /// The shards that are publishing from this host.
+    /// The shards that this host owns, and whose messages it is sending at the moment.
     local: Arc<BTreeSet<ShardId>>,
 }
 
@@ -54,6 +59,7 @@ impl Partitions {
     }
 
     /// Returns the home shard of a step that is stored in `shard`, if its destination no longer allows it to be there.
+    /// That happens when an operator sets a limit while steps are queued.
     ///
     /// Every spread allows the home shard, so hosts with different settings cannot pass a step back and forth.
     pub(crate) fn home_if_misplaced(
@@ -79,7 +85,8 @@ impl Partitions {
         if !spread.keeps_steps_local || message.step.is_none() || self.local.is_empty() || self.local.contains(&shard) {
             return shard;
         }
-        // All steps of a lane get the same substitute, so that they have one queue and one limit on each host.
+        // Another host owns `shard`, so the step goes to a local one. All steps of a lane get the same substitute, so
+        // that they have one queue and one limit on each host.
         self.local.iter().copied().nth(usize::from(shard.0) % self.local.len()).unwrap_or(shard)
     }
 }

@@ -7,7 +7,7 @@
 //!
 //! A lease is lost when the shard is acquired again or released. Expiry alone does not lose it, so a slow owner can
 //! still renew it. Starting an attempt (Publish Admission) requires an unexpired lease, whereas recording its outcome
-//! needs none.
+//! needs none. An attempt stays with the host that has started it, even if the shard moves meanwhile.
 
 pub(crate) mod checkpoints;
 pub(crate) mod destinations;
@@ -44,7 +44,8 @@ pub struct ShardRow {
     pub epoch: u64,
     /// Lease expiry, unless renewed.
     pub lease_until: Timestamp,
-    /// Last sequence number in the shard's feed.
+    /// Last sequence number in the shard's *feed*, the numbered sequence of changes to its messages that the owner
+    /// follows.
     pub last_seq: u64,
 }
 
@@ -74,7 +75,8 @@ impl Store {
         self.shards
     }
 
-    /// Returns the shard for messages from `tenant` to `destination`, or the first one if it is partitioned.
+    /// Returns the shard for messages from `tenant` to `destination`. If the destination spreads them over several
+    /// consecutive shards, this is the first of those.
     pub fn shard_of(&self, tenant: &TenantName, destination: &DestinationName) -> ShardId {
         shard_of(tenant, destination, self.shards)
     }
@@ -91,9 +93,11 @@ impl Shards<'_> {
         self.store.writer.partitions.send_modify(|partitions| partitions.set_spreads(spreads));
     }
 
-    /// Says whether `shard` is publishing from this host, so that the steps of its runs can go there.
+    /// Says whether this host is sending the messages of `shard`. The requests of its runs are preferably stored in
+    /// such a shard, so that their responses arrive on the host that has the run in memory.
     pub fn set_local(self, shard: ShardId, is_local: bool) {
-        // The only host has every shard, even one that is recovering at the moment.
+        // With an unshared store, there is no other host to prefer. The only one has every shard, even one that is
+        // recovering at the moment.
         if self.store.is_shared() {
             self.store.writer.partitions.send_modify(|partitions| partitions.set_local(shard, is_local));
         }
@@ -143,8 +147,9 @@ impl ShardRow {
 
     /// Applies a request and returns the granted lease, if any.
     ///
-    /// The stored expiry uses the transaction's time. The returned expiry uses the caller's clock, read before the
-    /// request.
+    /// The stored expiry uses the transaction's time, which is the database's if hosts share it, so that a host with a
+    /// wrong clock cannot steal a lease. The returned expiry uses the caller's clock, read before the request, so the
+    /// owner never overestimates how long its lease lasts.
     fn apply(&mut self, request: ShardRequest, tx: &Transaction<'_>) -> Option<ShardLease> {
         let until = match request {
             ShardRequest::Acquire { host, lease_duration, now, .. } => {
@@ -209,12 +214,14 @@ struct StoredShard {
 #[derive(Default)]
 pub(crate) struct ShardSet {
     rows: BTreeMap<ShardId, StoredShard>,
-    /// After [`ShardSet::presume_leases`], the shards and epochs that have admitted something, and the time of that.
+    /// Set by [`ShardSet::presume_leases`]. Has each shard and epoch under which an attempt was started without reading
+    /// the shard, and the latest time at which that lease must still have been unexpired.
     presumed: Option<BTreeMap<(ShardId, u64), Timestamp>>,
 }
 
 impl ShardSet {
-    /// Lets every lease admit without reading its shard, and leaves the whole check to the compare-and-swap.
+    /// Lets every lease admit without reading its shard, and leaves the whole check to the compare-and-swap. This saves
+    /// the commits of runs a read, and leases are rarely lost.
     ///
     /// A lost or expired lease then fails the transaction with a conflict, so its next attempt must load the shards.
     pub(crate) fn presume_leases(&mut self) {
@@ -299,6 +306,7 @@ impl ShardSet {
             if (owner, epoch) != (loaded.owner, old_epoch) {
                 writes.push((shard, query!(SET_OWNER, shard, owner, epoch, until, old_epoch, old_until)));
             } else if until != old_until {
+                // `upkeep` says that a renewal creates no work, so that it does not keep idle hosts polling.
                 writes.push((shard, query!(EXTEND, shard, until, old_epoch, old_until).upkeep()));
             } else if needs_fence && tx.connection.engine().is_server() {
                 // The writes above compare the epoch too, and on SQLite no other transaction can have changed it.

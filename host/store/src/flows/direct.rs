@@ -1,16 +1,18 @@
 //! Direct attempts: requests of a flow that are sent at once, without being queued as messages. The step's row is their
 //! only record (STP-10).
 //!
-//! A step is attempted directly if its Destination Lane, the tenant's queue for that destination, has room. The commit
-//! that stores the step sets `step.shard`. That is its Publish Admission, the durable record that an attempt is
-//! starting, and the response clears it again. If the attempt ends in any other way, the step becomes a message that is
-//! `publishing`, to which the ordinary rules for outcomes and recovery apply.
+//! A step is attempted directly if its Destination Lane, the tenant's queue for that destination, has room. The lane
+//! belongs to a *shard*, a partition of the pending messages that one host at a time leases. The commit that stores the
+//! step sets `step.shard`. That is its Publish Admission, the durable record that an attempt is starting, and the
+//! response clears it again. If the attempt ends in any other way, the step becomes a message that is `publishing`, to
+//! which the ordinary rules for outcomes and recovery apply.
 //!
 //! The run asks the lane through `publisher::step_lanes`, `queue::finalize` commits the admission, and
 //! `publisher::step_path` sends the request. The outcome comes back to `queue::finalize` if the run records it with its
 //! next steps, and to [`end`] otherwise.
 //!
 //! A shard's new owner also turns the direct attempts that it inherits into messages, while they are still in flight.
+//! It can then wait for them, or retry them if their host has died, in the same way as for any message.
 //!
 //! The lock on the WorkItem protects the row. An outcome must name the *epoch* that has admitted its attempt, which
 //! identifies one host's lease of the shard.
@@ -52,14 +54,17 @@ const MESSAGE: &str = "
     FROM {batch} {join} step {index:PRIMARY} ON work_item_id = :run AND number = :number
     {join} work_item {index:work_item_id} ON work_item.id = work_item_id";
 
-/// A message that was queued from the start can be `publishing` in the same epoch too, but its step names no epoch.
+/// Selects the shard and epoch of each step's direct attempt, if that has no outcome yet. The shard is in the step's
+/// row, or in its message if it has been given one since. A message that was queued from the start can be `publishing`
+/// in the same epoch too, but its step names no epoch, so the join leaves it out.
 const ADMITTED: &str = "
     SELECT step.message_id AS id, coalesce(step.shard, message.shard) AS shard, step.admitted_epoch AS admitted_epoch
     FROM {batch} {join} step {index:PRIMARY} ON step.work_item_id = :run AND step.number = :number
     LEFT JOIN message ON message.id = step.message_id AND message.state = {message_publishing}
         AND message.admitted_epoch = step.admitted_epoch";
 
-/// The step keeps its `admitted_epoch` for [`ADMITTED`].
+/// Clears the columns that only a direct attempt needs, because its new message has them now. The step keeps its
+/// `admitted_epoch` for [`ADMITTED`].
 const HAND_OVER: &str = "
     UPDATE step {index:PRIMARY}
     SET is_direct = 0, shard = NULL, expire_at = NULL, response_max = NULL, blob_max = NULL, call_options = NULL,
@@ -96,7 +101,8 @@ impl InFlight {
         Ok(Self(attempts.into_iter().collect()))
     }
 
-    /// Returns `true` if `attempt` is in flight under `lease`, but only the first time that it is asked.
+    /// Returns `true` if `attempt` is in flight under `lease`, but only the first time that it is asked. A transaction
+    /// that gets the same outcome twice thus records it once.
     pub(crate) fn take(&mut self, attempt: &DirectAttempt, lease: &ShardLease) -> bool {
         self.take_if(attempt, |epoch| epoch == lease.shard_epoch())
     }
@@ -122,9 +128,13 @@ impl Journals<'_> {
     }
 
     /// Returns those of `attempts` that are durably admitted under their leases and have no outcome, even if the next
-    /// owner has made them messages. Only the holder of their permits may ask.
+    /// owner has made them messages. The publisher asks this when the commit of an admission was not confirmed.
     ///
-    /// The caller sends requests because of the result, so what the read sees must be durable (see `read_witnessed`).
+    /// Only the holder of their permits (their reserved places among the requests in flight) may ask, because only it
+    /// knows that they have not been sent yet.
+    ///
+    /// The caller sends requests because of the result, so what the read sees must be durable. `read_witnessed` ensures
+    /// that.
     ///
     /// # Errors
     ///
@@ -175,6 +185,8 @@ pub(crate) async fn end(
         let mut records = Vec::new();
         for (attempt, record) in items {
             let Some(record) = record else {
+                // Without an outcome, the caller is taking over the attempt. Only the shard's current owner may do
+                // that, but for an attempt of any epoch.
                 if shards.fence(&lease).is_some() && in_flight.take_if(&attempt, |epoch| epoch.shard == lease.shard) {
                     unfinished.push(attempt);
                 }
@@ -233,6 +245,7 @@ fn decode_message(row: &Row) -> Result<EmittedMessage, SqlError> {
         headers,
         idempotency_key: Some(row.get::<MessageId>("idempotency_key")?.to_string()),
         due_after: Some(Duration::ZERO),
+        // A lane serves the steps of older runs first, and this keeps the step's rank.
         head_start: Duration::from_millis(row.get::<Option<u64>>("turn_age_ms")?.unwrap_or(0)),
         expire_at: row.get("expire_at")?,
         step: Some(call),

@@ -1,9 +1,11 @@
 //! Deletes journals, the recorded steps of runs, together with the runs' inputs and logs. Retention calls this when it
-//! deletes a run, or *prunes* it: keeps the run, but at most one of its steps.
+//! deletes a run, or *prunes* it: keeps the run, but at most one of its steps. That step has the flow's response to its
+//! webhook, which a duplicate of the webhook must still get.
 //!
 //! A journal can have 100,000 steps, so this works in pages. The transaction that deletes or prunes a run handles a
-//! short journal completely. A long one stays behind, and `deleted_journal` lists it until its last step is gone. Nothing reads
-//! it in the meantime, so no replay can inherit a part of a journal.
+//! short journal completely. A long one stays behind, and `deleted_journal` lists it until its last step is gone.
+//! Nothing reads it in the meantime. In particular, an operator's replay of the run cannot take over half of the steps,
+//! and then send the other half again.
 
 use std::collections::BTreeSet;
 
@@ -25,6 +27,7 @@ const SHORT_BYTES_MAX: u64 = 1 << 20;
 
 const HAS_STEP: &str = "SELECT work_item_id FROM {batch} {join} step ON work_item_id = :id AND number = :number";
 
+/// `signal_wait` has a row for each step that waits for a signal.
 const DELETE_WAITS: &str = "DELETE FROM signal_wait WHERE work_item_id IN {batch}";
 
 const DELETE_LOGS: &str = "DELETE FROM run_log WHERE work_item_id IN {batch}";
@@ -33,7 +36,8 @@ const DELETE_INPUTS: &str = "DELETE FROM flow_input WHERE work_item_id IN {batch
 
 const DELETE_STEPS: &str = "DELETE FROM step WHERE work_item_id IN {batch}";
 
-/// A run can be deleted while its pruned journal is still listed.
+/// A run can be deleted while its pruned journal is still listed, and the kept step must then go too. A `kept_step` of
+/// -1 matches no step.
 const LIST: &str = "
     INSERT INTO deleted_journal (work_item_id, kept_step) VALUES {batch}
     ON CONFLICT (work_item_id) DO UPDATE SET kept_step = excluded.kept_step";
@@ -88,6 +92,7 @@ pub(crate) fn weight(bytes: u64) -> u64 {
 pub(crate) async fn delete(tx: &mut Transaction<'_>, journals: Vec<Disposal>) -> Result<(), SqlError> {
     let connection = &mut tx.connection;
     let with_content = Vec::from_iter(journals.iter().filter(|journal| journal.bytes > 0).map(|journal| journal.id));
+    // Steps are numbered from 0, so a journal that has a step with this number is long.
     let probes = Vec::from_iter(with_content.iter().map(|&id| query!(HAS_STEP, id, number = SHORT_STEPS_MAX)));
     let long = BTreeSet::from_iter(connection.query_all::<WorkItemId, _>(probes).await?);
     let mut listed = Vec::new();

@@ -35,6 +35,7 @@ const SIZES: &str = "
     SELECT number, length(request_body) + outcome_bytes AS bytes FROM step
     WHERE work_item_id = :parent AND number >= :start AND number < :end ORDER BY number LIMIT :limit";
 
+/// The literals reset `retries` and set `inherited`.
 const COPY: &str = "
     INSERT INTO step (work_item_id, number, retries, inherited, started_after, completion, received_at, elapsed_ms,
         digest, message_id, idempotency_key, kind, is_write, is_shielded, started_at, sent_at, target, method, path, delay_ms, due_at, answer_status, content_type,
@@ -55,10 +56,16 @@ pub(crate) struct Inheritance {
     pub(crate) steps: u32,
     /// The number of the parent's steps, unless some of those have yet to be copied themselves.
     pub(crate) stored_steps: Option<u32>,
-    /// The size of the parent's whole journal. The replay's first suspension corrects it.
+    /// The size of the parent's whole journal, which counts against the tenant's storage quota. When the replay first
+    /// waits for a step, it discards the steps that it has not reused, and corrects this.
     pub(crate) bytes: u64,
+    /// Whether the parent has started a step that has a timer, such as a sleep. The end of such a run must look for
+    /// steps that are still outstanding.
     pub(crate) has_timers: bool,
+    /// What the flow's clock showed when the parent began. The replay must see the same time to make the same requests.
     pub(crate) began_at: Option<Timestamp>,
+    /// Below this step number, an operator has allowed a changed write to count as the recorded one if it has the same
+    /// target (STP-18).
     pub(crate) same_writes_below: u32,
 }
 
@@ -77,7 +84,8 @@ pub(crate) fn begin(tx: &mut Transaction<'_>, replays: Vec<Inheritance>) {
         let Inheritance { parent, child, steps, bytes, has_timers, began_at, same_writes_below, .. } = replay;
         tx.usage.add(&replay.tenant, Usage::bytes(bytes));
         let mut uncopied_step = Some(0_u32);
-        // The sum counts, because one commit of a parent can replay a thousand children.
+        // The limits apply to the whole transaction. When the replay of a flow comes to the runs that it had started,
+        // it replays those that have failed, which can be a thousand in one commit.
         if let Some(count) = replay.stored_steps
             && tx.effects.copied_steps + count <= PAGE_STEPS
             && tx.effects.copied_bytes + bytes <= PAGE_BYTES
@@ -95,7 +103,8 @@ pub(crate) fn begin(tx: &mut Transaction<'_>, replays: Vec<Inheritance>) {
 impl Journals<'_> {
     /// Copies all steps that a replay still lacks.
     pub(crate) async fn complete_inheritance(self, mut id: WorkItemId) -> Result<(), StoreError> {
-        // The replayed run may be a replay that has ended before it was ever read.
+        // The replayed run may itself be a replay that has ended before it was ever read, and so still lack its steps.
+        // The oldest of such runs must be completed first.
         let mut incomplete = Vec::new();
         while let Some(Progress { replay_of, .. }) =
             self.store.query_optional(query!(PROGRESS, id).with_lock(Lock::None)).await?

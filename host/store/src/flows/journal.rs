@@ -5,6 +5,13 @@
 //! input and the first page of *entries* (steps without their requests), and then further pages. A step's *reception*
 //! is the position and time at which the flow received its outcome, which a journal replay must reproduce.
 //!
+//! An *operator's replay* is something else: a new WorkItem that runs an ended one again. It *inherits* a copy of that
+//! one's steps, reuses the outcomes that it can, and replaces the other steps.
+//!
+//! A request is either queued as a message, or *attempted directly*, which means that it is sent at once and the step's
+//! row is its only record. `step.shard` is set while such an attempt is in flight, and several other columns keep what
+//! a message would need if it fails.
+//!
 //! A step that has a message keeps its own copy of the request, because the message may be deleted before the WorkItem.
 //! `work_item.journal_bytes` is nonzero exactly if the item has steps, so a claim reveals whether to load them.
 
@@ -44,6 +51,9 @@ pub(crate) const STEPS: &str = "
         response_body
     FROM step WHERE work_item_id = :id AND number >= :start AND number < :end ORDER BY number";
 
+/// Leaves out the responses above `:bytes_max`, which bounds the size of a page. The executor reads those when the flow
+/// needs them. For a step that has waited for a signal, `signal_event` says when that arrived, which decides the order
+/// in which the flow receives outcomes.
 pub(crate) const ENTRIES: &str = "
     SELECT work_item_id, number, completion, received_at, elapsed_ms, message_id, idempotency_key, kind, is_write,
         is_shielded, inherited, digest, finished_at, sent_at, outcome_bytes, error_kind, error, status, blob_id, blob_bytes,
@@ -53,7 +63,8 @@ pub(crate) const ENTRIES: &str = "
     FROM step LEFT JOIN signal_event ON signal_event.event_id = step.signal_id
     WHERE work_item_id = :id AND number >= :start AND number < :end {union_all}";
 
-/// Selects the start and the epoch of each request's attempt, if one is in flight.
+/// Selects the start of each request's attempt, if one is in flight. Also selects its shard and epoch, which identify
+/// the lease under which one host is sending it.
 const ATTEMPTS: &str = "
     SELECT CASE WHEN step.shard IS NOT NULL THEN step.sent_at
         WHEN message.state = {message_publishing} THEN message.admitted_at END AS sent_at,
@@ -62,12 +73,21 @@ const ATTEMPTS: &str = "
     FROM {batch} {join} step {index:PRIMARY} ON step.work_item_id = :id AND step.number = :number
     LEFT JOIN message ON message.id = step.message_id";
 
+/// `changed_epoch` is the WorkItem's epoch, which each claim increments, at the time when the step last changed. It is
+/// set only for retried steps and those beyond the first page, because that page is always read.
 const CHANGED: &str = "
     SELECT number, retries FROM step {indexed_by:step_changes} WHERE work_item_id = :id AND changed_epoch >= :epoch";
 
 const WAITING: &str = "SELECT id FROM work_item WHERE id = :id AND state = {waiting}";
 
-/// `last_write` follows [`StepEntry::has_written`].
+/// `handled` and `last_write` matter only to an operator's replay that has not suspended yet, and so has no
+/// `flow_input`.
+///
+/// `handled` is the number of outcomes that the flow had received when it started its last successful step. The flow
+/// has coped with any failures among those, so the replay reuses them instead of trying again.
+///
+/// `last_write` is the last write that may have taken effect, as [`StepEntry::has_written`] defines it. The replay
+/// fails rather than repeat such a write, unless the operator has set `allows_repeats`.
 pub(crate) const HEADS: &str = "
     SELECT work_item.id, work_item.began_at, flow_input.started_at, flow_input.document, flow_input.settings, work_item_read.total,
         work_item_read.bytes, work_item_read.records, work_item.same_writes_below, work_item.uncopied_step,
@@ -99,6 +119,8 @@ const INSERT_STEP: &str = "
         expire_at, response_max, blob_max, turn_age_ms, call_options, traceparent)
     VALUES {batch}";
 
+/// Stores a step's outcome, and clears the columns of a direct attempt. The condition on `message_id` ignores a late
+/// outcome of a step that has been replaced by another with the same number.
 pub(crate) const RECORD: &str = "
     UPDATE step {index:PRIMARY}
     SET finished_at = :finished_at, sent_at = :sent_at, completion = :completion, received_at = :received_at,
@@ -130,13 +152,16 @@ const MARK_CHANGED: &str =
 pub(crate) type Admissions = HashMap<MessageId, DirectAdmission>;
 
 pub(crate) struct DirectAdmission {
+    /// The shard lease under which this host sends the request.
     pub(crate) epoch: ShardEpoch,
-    /// Later than the start of the step if the run has waited for its lane. Timers run from here on (SLP-2).
+    /// When the attempt begins. That is later than the start of the step if the run has waited for room in the
+    /// destination's queue. A flow's timeouts should measure only the API, so they run from here on (SLP-2).
     pub(crate) at: Timestamp,
     pub(crate) message: NewMessage,
 }
 
-/// What a run would pass on to a replay that takes over its steps.
+/// What a run would pass on to an operator's replay that takes over its steps. It is used to rehearse a replay without
+/// creating one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplayBasis {
     /// See [`JournalHead::handled`].
@@ -198,7 +223,9 @@ impl Journals<'_> {
     }
 
     /// Returns the steps beyond the first page that have got an outcome or a position since the run was claimed with
-    /// `epoch`. Returns `None` if a step has been sent again since, which may have deleted others.
+    /// `epoch`. A flow that is still in memory can thus catch up without reading all its outstanding steps again.
+    ///
+    /// Returns `None` if the flow has had a step sent again since, which may have deleted others.
     ///
     /// # Errors
     ///
@@ -214,10 +241,13 @@ impl Journals<'_> {
 
     /// Returns the latest start of the attempts of a run's requests `numbers`, or [`NOT_IN_FLIGHT`] if any is not in flight.
     ///
-    /// The executor uses this to decide whether a flow's timer may fire while these requests are outstanding. An
-    /// attempt that is older than this process has probably died with the previous one, unless a peer reports it. Just
-    /// after the database has failed, any attempt may have ended without being recorded yet. Postponing the timer is
-    /// then safe, because the recorded times still decide whether it precedes the response.
+    /// The executor uses this to decide whether a flow's timer may fire while these requests are outstanding. A timeout
+    /// should measure the API and not the host's queues, so the timer stands still while any of them is not in flight.
+    ///
+    /// An attempt that is older than this process has probably died with the previous one, unless another host's
+    /// heartbeat still lists its epoch. Just after the database has failed, any attempt may have ended without being
+    /// recorded yet. Both count as not in flight. Postponing the timer is safe, because the recorded times still decide
+    /// whether it precedes the response.
     ///
     /// # Errors
     ///
@@ -306,6 +336,8 @@ pub(super) fn write(
     let mut receptions = BTreeMap::new();
     let mut afterwards = Vec::new();
     for (id, update) in updates {
+        // An operator's replay can have more inherited steps to replace than fit into one commit. It records the rest
+        // as deferred. This and `MARK_CHANGED` update rows that may only be inserted below, so they come last.
         if !update.deferred.0.is_empty() {
             afterwards.push(query!(SET_DEFERRALS, id, deferrals = serde_json::json!(update.deferred).to_string()));
         }
@@ -364,6 +396,8 @@ fn decode_head(row: &Row) -> Result<(WorkItemId, JournalHead), SqlError> {
     let settings = settings.map(|settings| Arc::new(settings.into_iter().map(pair).collect()));
     let started_at: Option<Timestamp> = row.get("started_at")?;
     let input = started_at.map(|started_at| RecordedInput { started_at, state, settings });
+    // Readings are the responses that the host has fetched for the flow before it ran, which a journal replay must see
+    // again. They are not kept if they are too large.
     let readings = match row.read()? {
         RecordedReads::Retained(readings) => readings,
         RecordedReads::TooLarge { .. } => Vec::new(),
@@ -371,6 +405,8 @@ fn decode_head(row: &Row) -> Result<(WorkItemId, JournalHead), SqlError> {
     let handled = row.get::<Option<u32>>("handled")?.unwrap_or(0);
     let began_at = row.get("began_at")?;
     let last_write = row.get("last_write")?;
+    // These are the exceptions to the rule that a flow must repeat its stored steps exactly. An operator's replay
+    // causes them, and so does moving a run to another version of its pack.
     let amendments = Amendments {
         same_writes_below: row.get("same_writes_below")?,
         deferred: row.get::<Option<_>>("deferrals")?.unwrap_or_default(),
@@ -643,9 +679,11 @@ fn decode_finished(row: &Row) -> Result<Option<Finished>, SqlError> {
     let Some(at) = row.get("finished_at")? else { return Ok(None) };
     let outcome = match decode_error(row)? {
         Some(error) => Some(Err(error)),
+        // `ENTRIES` selects no headers for a response that is too large for a page.
         None if row.get::<Option<Bytes>>("response_headers")?.is_some() => Some(Ok(row.read()?)),
         None => None,
     };
+    // A signal expires a fixed time after its arrival, so the arrival can be computed from that.
     let arrived_at = row.get::<Option<Timestamp>>("signal_expire_at")?.map(|expire_at| expire_at - SIGNAL_LIFETIME);
     let signal = arrived_at.zip(row.get("signal_ordinal")?);
     let sent_at = row.get("sent_at")?;

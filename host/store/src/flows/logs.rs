@@ -2,7 +2,12 @@
 //! `run_log` has a row for each of a run's latest segments that has lines. `queue::finalize` writes them, and the admin
 //! API reads them.
 //!
-//! Their size is part of `work_item.input_bytes`. A run that logs nothing causes no statement here.
+//! A segment is numbered by how many steps had completed before it. It can execute more than once, as after a retry, so
+//! its row is replaced rather than appended to.
+//!
+//! The size of the lines is part of `work_item.input_bytes`, and counts against the tenant's storage quota. A
+//! transaction therefore reads the sizes of the rows that it may replace or drop. A run that logs nothing causes no
+//! statement here.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -63,6 +68,7 @@ impl Journals<'_> {
                 lines.push(LogLine { at: logged_at, completed_steps: segment, level, message });
             }
         }
+        // `withheld` is for the admin API to set, if its caller may not see the lines.
         Ok(Logs { lines, truncated: excess > 0, withheld: false })
     }
 }

@@ -3,8 +3,13 @@
 //! *Shared* records are read and written by a flow's steps. The *state* of a source (the object that an event is about)
 //! is a record that is loaded before its flow and stored with the result. Changes to shared records are numbered in a
 //! *feed* that applications can follow, in which a deleted record leaves a *tombstone*. A *round* is a pass over a
-//! provider's data, after which a flow can delete the records that it has not written again. Each record has the
-//! *stamp* of its writer, which says under which provider accounts that run began.
+//! provider's data, after which a flow can delete the records that it has not written again.
+//!
+//! A tenant connects its *account* at a provider by giving a *grant* (tokens or a key) through an *app*, the operator's
+//! definition of that provider. It can later connect another account, whose data must not mix with the first one's
+//! (APP-26). Each record therefore has the *stamp* of its writer, which says under which grants that run began, and is
+//! hidden from the runs of other accounts. A new grant is tried out by flows before it is kept or refused. What they
+//! overwrite meanwhile is copied to a *displaced* record, so that a refusal can restore it.
 //!
 //! A step's call runs in the transaction that stores the step, under a lock for the records' *owner*, which is their
 //! tenant and pack. That also covers records which do not exist yet. A state needs no such lock, because the runs of a
@@ -50,6 +55,8 @@ const SELECT_STATE: &str = "
         (SELECT current_accounts FROM tenant WHERE tenant.name = pack_record.tenant) AS current_accounts
     FROM {batch} {join} pack_record ON tenant = :tenant AND pack = :pack AND kind = :kind AND record_key = :key";
 
+/// `first_number` is left alone on an update. It remains the number of the change that created the record, by which the
+/// feed tells an added record from a changed one.
 const SET: &str = "
     INSERT INTO pack_record
         (tenant, pack, kind, record_key, version, updated_at, expire_at, change_number, first_number, seen_round, digest,
@@ -60,7 +67,8 @@ const SET: &str = "
         change_number = excluded.change_number, seen_round = excluded.seen_round, digest = excluded.digest,
         document = excluded.document, accounts = excluded.accounts";
 
-/// The row exists and is locked, so nothing is inserted. A batched `UPDATE` cannot have a key of four columns.
+/// Updates a record that was written with the value that it already has. The row exists and is locked, so nothing is
+/// inserted. This is an upsert only because a batched `UPDATE` cannot have a key of four columns.
 const MARK_SEEN: &str = "
     INSERT INTO pack_record (tenant, pack, kind, record_key, version, seen_round, updated_at, document, accounts)
     VALUES {batch}
@@ -97,8 +105,11 @@ row_struct! {
         version: u64,
         bytes: u64,
         expire_at: Option<Timestamp>,
+        /// The number of its last change in the feed.
         change_number: Option<u64>,
+        /// The latest round that had begun when it was last written.
         seen_round: Option<u64>,
+        /// The hash of its value, which reveals an unchanged write without reading the value.
         digest: Option<Bytes>,
         /// The stamp of the run that has last written it.
         accounts: AccountStamp,
@@ -202,6 +213,9 @@ impl Records<'_> {
 
     /// Deletes up to `limit` expired states and tombstones, or settles displaced records. Returns how many it found.
     ///
+    /// A displaced record expires when it is due for a review. To *settle* it is to restore it if the grant that has
+    /// overwritten it was refused, to review it again later if that grant is undecided, and otherwise to drop it.
+    ///
     /// # Errors
     ///
     /// A [read](StoreError#reads) or [write error](StoreError#writes). After [`StoreError::Unknown`], the change may
@@ -249,8 +263,8 @@ fn count_fitting(sizes: impl Iterator<Item = u64>) -> usize {
     count
 }
 
-/// Takes the locks under which the shared records and the feeds of these owners change. They reuse the rows of
-/// `signal_lock`.
+/// Takes the locks under which the shared records and the feeds of these owners change. `signal_lock` is a table of
+/// rows to lock by hash. It was made for signals, but serves any key.
 pub(crate) fn lock<'a>(tx: &mut Transaction<'_>, owners: impl Iterator<Item = (&'a TenantName, &'a PackName)>) {
     signals::lock(tx, owners.map(|(tenant, pack)| digest_parts([tenant.as_str(), pack.as_str()].map(str::as_bytes))));
 }
@@ -370,6 +384,9 @@ impl LockedRecords {
         }
         let RecordId { ref tenant, ref pack, kind, key: record_key } = id.clone();
         let Record { value: document, version, updated_at, expire_at } = record;
+        // When the store adopts a jump of the clock, it shifts the stored expiries by as much. One that was computed
+        // just before that must be shifted here. Records expire by the hosts' clocks, so a jump of the database's alone
+        // does not count (TL-15).
         let has_host_jumped = tx.latest_jump.is_some_and(|latest| latest.jump.includes_host);
         let correction = if has_host_jumped { tx.correction(updated_at) } else { 0 };
         let expire_at = expire_at.map(|at| at.shifted(correction));
@@ -409,7 +426,8 @@ fn tombstone_of(id: &RecordId) -> RecordId {
 /// Deletes the rows of a tenant or pack that is going away together with its feed.
 pub(crate) async fn erase(tx: &mut Transaction<'_>, ids: Vec<RecordId>) -> Result<(), SqlError> {
     let locked = LockedRecords::load(tx, ids).await?;
-    // A pack can be installed again before all of its rows are gone. No cursor may then go on without these.
+    // A pack can be installed again before all of its rows are gone. These deletions leave no tombstones, so the
+    // readers of its feed would never learn of them, and must start again.
     let changes = locked.0.iter().filter(|(_, record)| record.change_number.is_some());
     feed::invalidate(tx, changes.map(|(id, _)| (&id.tenant, &id.pack)).collect());
     locked.0.keys().for_each(|id| locked.remove(tx, id));
@@ -434,6 +452,8 @@ async fn delete(
             RecordKind::Shared => shared.entry(owner).or_default().push((id.clone(), None)),
             RecordKind::State | RecordKind::Displaced | RecordKind::DisplacedState => locked.remove(tx, id),
             RecordKind::Deleted => {
+                // A reader of the feed that has not got this far would miss the deletion. The feed remembers the
+                // number, so that it can refuse such a reader.
                 let highest = pruned.entry(owner).or_insert(0);
                 *highest = record.change_number.unwrap_or(0).max(*highest);
                 locked.remove(tx, id);
@@ -453,7 +473,10 @@ pub(crate) struct StepOnRecords<'a> {
     pub(crate) tenant: &'a TenantName,
     pub(crate) pack: &'a PackName,
     pub(crate) accounts: &'a AccountStamp,
+    /// The apps that the pack uses. A run that no app has caused may be handling the data of any of them.
     pub(crate) pack_apps: &'a [CredentialName],
+    /// The step's ID, from which the version of a record that it writes derives. A counter would repeat after a
+    /// deletion.
     pub(crate) message: MessageId,
     /// A [`RecordCall`], as JSON.
     pub(crate) call: Bytes,
@@ -464,7 +487,9 @@ impl StepOnRecords<'_> {
     /// Carries out the call, and returns the step's outcome.
     pub(crate) async fn carry_out(&self, tx: &mut Transaction<'_>, now: Timestamp) -> Result<StepOutcome, SqlError> {
         let call = serde_json::from_slice(&self.call).map_err(|error| corrupt("call on records", error))?;
-        // This is read under the owner's lock, so no old run can write after a run of the new account has.
+        // A run is *outdated*, and may no longer use records, if the tenant has replaced the account that it began
+        // under, or its grant was refused. The accounts are read under the owner's lock, so no such run can write after
+        // a run of the new account has.
         let uses_apps = self.accounts.app.is_some() || !self.pack_apps.is_empty();
         let current = if uses_apps { accounts::load(tx, self.tenant).await? } else { Accounts::default() };
         if current.is_outdated(self.accounts, self.pack_apps) {
@@ -489,6 +514,7 @@ impl StepOnRecords<'_> {
                 let ids =
                     writes.iter().map(|write| self.id(&write.key)).flat_map(|id| [tombstone_of(&id), id]).collect();
                 let (mut feed, locked) = Feed::load_with(tx, self.tenant, self.pack, ids, now).await?;
+                // A write can require a version. For that check, another account's record does not exist.
                 let version_of = |key: &str| Some(locked.0.get(&self.id(key)).filter(|old| is_shown(old))?.version);
                 let (response, changes) = decide_writes(writes.clone(), version_of, self.message, now);
                 let changes = Vec::from_iter(changes.into_iter().map(|(key, record)| (self.id(&key), record)));
@@ -505,7 +531,8 @@ impl StepOnRecords<'_> {
             RecordCall::Delete { range, round } => {
                 let mut found = Vec::new();
                 for record in self.page(tx, range).await? {
-                    // Another account's record counts as seen in every round.
+                    // Another account's record counts as seen in every round, so that this run's round cannot delete
+                    // it.
                     let is_own = current.sweeps(&record.accounts, self.accounts, self.pack_apps);
                     found.push((record.record_key, if is_own { record.seen_round.unwrap_or(0) } else { u64::MAX }));
                 }
@@ -536,7 +563,8 @@ impl StepOnRecords<'_> {
         Ok(Ok(read_response(&records, next)))
     }
 
-    /// Keeps what `changes` replace, if they may have to be undone.
+    /// Copies the records that `changes` replace, if the run is `Provisional`: its grant has yet to be kept or refused,
+    /// and may be another account's. A refusal must then bring back the present account's records.
     async fn preserve(
         &self,
         tx: &mut Transaction<'_>,

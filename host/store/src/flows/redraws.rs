@@ -5,8 +5,13 @@
 //! match the journal. But an API may answer the idempotency key of a rejected write with the same error forever. The
 //! values that went into such writes must therefore change, and a [`Redraw`] describes them.
 //!
+//! A *completion* is the delivery of one step's outcome to the flow. A step's `completion` is its position in that
+//! order, and `started_after` is the number of completions before it was started. A failure counts as *handled* if the
+//! flow started a successful step after receiving it, as when it creates a resource after a 404. A replay reuses such a
+//! failure from the journal instead of sending the request again, so its values must stay.
+//!
 //! Nothing is stored for this. The predecessors have ended and are retained with their Event, and outcomes that arrived
-//! after a replay was created are ignored, so every execution gets the same result.
+//! after a replay was created are ignored. Every execution of the replay therefore gets the same result.
 
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::keys::spends_key;
@@ -17,6 +22,8 @@ use forebay_sql::{columns, query, row_struct};
 use crate::StoreError;
 use crate::handles::Journals;
 
+/// `inherited_steps` is the number of steps that the replay takes over from its predecessor. Only those can show that a
+/// failure was handled.
 const PREDECESSOR: &str = "
     SELECT replay_of AS id, created_at AS replayed_at,
         CASE WHEN inherited_steps > 0 THEN (
@@ -28,7 +35,8 @@ const PREDECESSOR: &str = "
 
 const ORIGIN: &str = "SELECT replay_of, created_at FROM work_item WHERE id = :id";
 
-/// A write with a 5xx may have taken effect, so it keeps its values.
+/// Selects the writes that got a 4xx which the flow has not handled. A write with a 5xx may have taken effect, so it
+/// keeps its values.
 const REFUSED: &str = "
     SELECT number, status FROM step
     WHERE work_item_id = :id AND is_write = 1 AND status >= 400 AND status < 500 AND finished_at <= :replayed_at
@@ -46,7 +54,10 @@ row_struct! {
 }
 
 impl Journals<'_> {
-    /// Returns when the original run was created, of which the run `id` is the last replay, unless they have been deleted.
+    /// Follows the predecessors of the run `id` back to the original run, and returns when that was created. Returns
+    /// `None` if any of them has been deleted.
+    ///
+    /// A write that a replay sends again may have first taken effect as early as that.
     ///
     /// # Errors
     ///
@@ -88,6 +99,8 @@ impl Journals<'_> {
     pub async fn redraw(self, id: WorkItemId, replayed_at: Timestamp, handled: u32) -> Result<Redraw, StoreError> {
         let refused: Vec<(u32, u16)> =
             self.store.query(query!(REFUSED, id, replayed_at, handled)).await?.all(columns!(number, status))?;
+        // Some statuses, such as 409 and 429, say that the API has not looked at the request, or is still processing an
+        // earlier attempt. Their keys must stay.
         let rejected = refused.into_iter().filter(|(_, status)| spends_key(*status));
         let rejected = Vec::from_iter(rejected.map(|(number, _)| number));
         let mut redraw = Redraw::default();
@@ -95,7 +108,7 @@ impl Journals<'_> {
             return Ok(redraw);
         }
         // The first pass includes the values of the rejected writes. The second excludes those that other steps use
-        // too.
+        // too, because those steps would no longer match the journal.
         for wants_rejected in [true, false] {
             let mut page = self.step_page(id, 0).await?;
             while let Some(next) = page.last().map(|last| last.number + 1) {

@@ -4,13 +4,17 @@
 //! so it is marked as `woken`, which makes it ready again if it suspends. A run in any other state has yet to read its
 //! journal.
 //!
-//! A run that waits with a timer has a `wake_at`, and `supervisor::wind_down` wakes it in the same way at that time.
-//! Its next execution decides whether the timer fires.
+//! There are two kinds of timer. A sleep, a wait for a signal and a call to a child run each have a message that ends
+//! the step when it is due. A timeout in the flow's own code has no message. Its run has a `wake_at` instead, and
+//! `supervisor::wind_down` wakes it in the same way at that time. Its next execution decides whether that timer fires.
 //!
 //! Only its attempt or its message can end a request. Several things can end any other step, and the first to lock its WorkItem wins.
 //!
-//! The WorkItem is locked after the message, against the usual order, so a finish that cancels messages skips those
-//! that are locked. A group with both direct and queued outcomes locks WorkItems twice. It can deadlock, and is retried.
+//! The WorkItem is locked after the message, against the usual order. To avoid a deadlock, a transaction that holds a
+//! WorkItem and cancels messages therefore skips those that are locked.
+//!
+//! A request can also be sent *directly*, without a message. A group commit with the outcomes of both kinds locks
+//! WorkItems in two batches. It can deadlock, and is then retried.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
@@ -36,7 +40,8 @@ pub(crate) type StepKey = (WorkItemId, u32);
 
 /// The timer of a step, which has just become terminal.
 pub(crate) struct EndedTimer {
-    /// With the outcome that applies unless the timer has fired.
+    /// The end of the step, with the outcome that applies if the timer has ended without firing, as when it was
+    /// cancelled.
     pub(crate) step: FinishedStep,
     pub(crate) has_fired: bool,
 }
@@ -92,7 +97,8 @@ pub(crate) struct LockedRuns {
 }
 
 impl Journals<'_> {
-    /// Every host must call [`Self::wake_runs`] at least this often, unless the store is quiet.
+    /// Every host must call [`Self::wake_runs`] at least this often, unless the store is *quiet*: nothing has been
+    /// written for some seconds, so no run can have got a new `wake_at`.
     pub const WAKE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
     /// Wakes a page of the runs whose timers may have run out. Returns the time until that is due again, if any waits.
@@ -141,7 +147,8 @@ pub(crate) async fn finish_messages(
     let mut waits = Vec::new();
     for timer in timers {
         let Some(&OpenStep { kind, message_id }) = open.steps.get(&key(&timer)) else { continue };
-        // After a drain, another step can have the number of the one that this timer was for.
+        // Moving a run to another version of its pack (a *drain*) can truncate its journal. Another step can then have
+        // the number of the one that this timer was for.
         if message_id != timer.step.message {
             continue;
         }
@@ -211,6 +218,8 @@ impl LockedRuns {
             if let (StepKind::Call | StepKind::Wait, Ok(response), Some(run)) =
                 (kind, &outcome, self.runs.get(&work_item))
             {
+                // A child's result or a signal can name *blobs*, large bodies in the object store. They must now be
+                // kept for as long as the receiving run's Event.
                 references::add(tx, run.event_id.as_bytes(), &run.tenant, &response.body).await?;
             }
             timers.extend(kind.has_timer().then_some(message_id));
@@ -228,6 +237,7 @@ impl LockedRuns {
             if let Err(error) = &mut step.outcome
                 && self.runs.get(&step.work_item).is_some_and(|run| run.cancellation != Cancellation::None)
             {
+                // This lets the flow tell the cancellation of its own run from that of a single step.
                 error.within_cancelled_run();
             }
             *totals.entry(step.work_item).or_default() += outcome_bytes(&step.outcome);

@@ -4,6 +4,12 @@
 //! here, once per transaction and after the requests, so a signal can meet a wait of the same group, and a child its
 //! parent. A transaction without effects executes no statement here (STP-9).
 //!
+//! A *signal* is an event that ends a step which *waits* at the same *address* (a name and key within a tenant and
+//! pack). A flow *withdraws* a wait that has lost a race, so that it consumes no signal. *Records* are a pack's
+//! key-value data. A *child* is a run that another has started. A *wind-down* ends the outstanding steps of a run that
+//! has ended or is cancelled, a page per transaction. An *ordering lane* is a queue of runs that execute one after
+//! another, such as those with the same source key.
+//!
 //! Invariant: a step that has a timer is ended by whoever first finds it outstanding while holding the lock on its
 //! WorkItem. That may be the timer, a signal, the child, a withdrawal or a cancellation.
 //!
@@ -50,8 +56,9 @@ use crate::queue::kinship::Relative;
 use crate::queue::materialize;
 use crate::{NewEvent, StoreError, Webhook, WebhookKind};
 
-/// `source_key` is NULL for a run in a projection lane, because such a run does not block a child in the source's
-/// ordinary lane.
+/// `source_key` is used to refuse a child that would queue behind the run that waits for it, and so could never start.
+/// It is NULL for a run in a *projection lane*, the separate queue of a route on which only a source's latest event
+/// matters. Such a run does not block a child in the source's ordinary lane.
 const SOURCES: &str = "
     SELECT work_item.id, ordinal, event_id, state, route_lane_id, source_lane_id, seed_key, accounts, tags, progress,
         {kinship}, work_item.tenant, work_item.pack, work_type, generation, queue_class, allows_repeats,
@@ -63,13 +70,16 @@ const SET_RESPONSE: &str = "
     UPDATE work_item {index:work_item_id} SET response_step = :number FROM {batch} WHERE id = :id";
 
 row_struct! {
-    /// A run whose steps have effects.
+    /// A run whose steps have effects. The name has nothing to do with the source of an event.
     struct Source {
         run: Relative,
         tenant: TenantName,
         scope: Scope,
         queue_class: QueueClass,
+        /// If the run is an operator's replay, whether it may repeat writes. The replays of its failed children inherit
+        /// this and `same_writes`.
         allows_repeats: bool,
+        /// Whether a changed write counts as the recorded one if it has the same target.
         same_writes: bool,
         /// The key of the source lane that it heads.
         source_key: Option<String>,
@@ -118,7 +128,8 @@ pub(crate) async fn cancel_chains(
     mode: CancelMode,
     now: Timestamp,
 ) -> Result<Vec<CancelRunOutcome>, SqlError> {
-    // The successors and children that runs have started in this very transaction do not exist yet.
+    // The successors and children that runs have started in this very transaction do not exist yet. They are created
+    // first, or they would escape the cancellation.
     if tx.effects.steps.iter().any(|(_, effect)| matches!(effect, Effect::Child { .. })) {
         apply(tx).await?;
     }
@@ -133,12 +144,14 @@ pub(crate) async fn cancel_chains(
             chains.extend(runs.get(id).map(Relative::chain));
         }
     }
-    // This waits for replays that have not seen the mark, so that their runs are among the descendants.
+    // The mark keeps an operator's replay from bringing back the chain's failed runs. A replay in progress has a shared
+    // lock on it, so this waits for that replay, whose new run is then among the descendants below.
     cancelled_chains::mark(tx, chains.clone(), mode);
     let sorted = BTreeSet::from_iter(&ids).into_iter().filter_map(|id| runs.get(id)).collect();
     let ancestors = descendants::begin(tx, sorted, &chains, mode, now).await?;
     let mut chains = BTreeSet::new();
     for (id, outcome) in ids.iter().zip(&mut outcomes) {
+        // The run has ended, but it has unfinished descendants, so there is still something to cancel.
         if *outcome == CancelRunOutcome::TooLate && ancestors.contains(id) {
             *outcome = CancelRunOutcome::Cancelling;
             chains.insert(runs[id].chain());
@@ -157,6 +170,7 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>) -> Result<(), SqlError> {
     let mut rendezvous = Rendezvous::default();
     apply_steps(tx, &mut rendezvous, now).await?;
     end_runs(tx, now).await?;
+    // Cancellations of descendants are queued among the wind-downs, but are carried out by `descendants`.
     let families = descendants::take_cancellations(tx);
     wind_down::advance(tx, &mut rendezvous, now).await?;
     descendants::advance(tx, families, now).await?;
@@ -217,11 +231,14 @@ async fn apply_steps(tx: &mut Transaction<'_>, rendezvous: &mut Rendezvous, now:
                 source: &sources[&run],
             }),
             Effect::Respond(number) => {
+                // The step has the flow's response to its webhook. The milestone wakes the request that waits for it.
                 responses.push(query!(SET_RESPONSE, id = run, number));
                 tx.milestones.push((run, Milestone::Responded));
             }
             Effect::Withdraw(number) => withdrawn.push((run, number)),
             Effect::Abort(number) => aborted.push((run, number)),
+            // The journal is full, so the run will fail. Its outstanding steps end like those of a run that was marked
+            // dead.
             Effect::Abandon => abandoned.push((run, Ending::DeadLettered)),
             Effect::Records { number, id: message, call, bytes_max, .. } => {
                 let Source { run: Relative { accounts, .. }, tenant, scope: Scope { pack, .. }, .. } = &sources[&run];
@@ -239,6 +256,7 @@ async fn apply_steps(tx: &mut Transaction<'_>, rendezvous: &mut Rendezvous, now:
     wind_down::abort(tx, aborted);
     WindDown::begin(tx, abandoned).await?;
     rendezvous.withdraw(tx, withdrawn, now).await?;
+    // A family may be in the middle of a cancellation, which must not miss the runs that have just joined it.
     descendants::cancel_growth(tx, growth, now).await
 }
 
@@ -272,6 +290,8 @@ async fn end_runs(tx: &mut Transaction<'_>, now: Timestamp) -> Result<(), SqlErr
 async fn store_events(tx: &mut Transaction<'_>, webhooks: Vec<EncodedWebhook>) -> Result<(), SqlError> {
     for EncodedWebhook { webhook, .. } in &webhooks {
         for event in &webhook.events {
+            // A child's input or a signal can name *blobs*, large bodies in the object store. They must be kept for as
+            // long as the new Event.
             references::add(tx, event.id.as_bytes(), &webhook.tenant, &event.body).await?;
         }
     }
@@ -279,8 +299,12 @@ async fn store_events(tx: &mut Transaction<'_>, webhooks: Vec<EncodedWebhook>) -
 }
 
 impl RunEvent<'_> {
+    /// Presents the Event as a webhook, so that the code for webhooks stores it. Its ID derives from its step and is
+    /// also its dedup key, so storing it twice starts no second run.
     fn encode(self, now: Timestamp) -> EncodedWebhook {
         let work_item_id = WorkItemId::from_bytes(self.id);
+        // A signal's key is part of its address, and must not put it in an ordering lane. The run that waits for it is
+        // often the head of that very lane.
         let is_ordered = self.kind == WebhookKind::Start && self.source_key.is_some();
         EncodedWebhook::from_run(
             &self.source.run,

@@ -31,7 +31,7 @@ pub struct ScheduleId {
 pub struct RecordedTick {
     /// Time of the tick.
     pub at: Timestamp,
-    /// The schedule's cadence at that time, as text.
+    /// The schedule's period or cron expression at that time, as text.
     pub cadence: String,
 }
 
@@ -40,12 +40,17 @@ pub struct RecordedTick {
 pub struct ScheduleStatus {
     /// The last recorded tick.
     pub last: RecordedTick,
-    /// Activation time of the pack's active generation.
+    /// When the pack's present version (its active generation) was activated. If the cadence differs from the recorded
+    /// one, only ticks after this time fire, because earlier ticks of the new cadence were never due.
     pub activated_at: Option<Timestamp>,
-    /// Whether an earlier tick is still blocked behind an unfinished run.
+    /// Whether an earlier tick is still blocked behind an unfinished run. The next tick is then skipped, because that
+    /// one has yet to start and can stand in for it. This bounds the queue of a slow schedule.
     pub has_blocked_tick: bool,
 }
 
+/// The runs of a schedule execute one after another, in a queue (`lane`) whose key is the schedule's name.
+/// `waiting_source` is set while a run is blocked in that queue, and `coalesces` has the schedule's name if it is the
+/// run of a tick.
 const SELECT: &str = "
     SELECT saved.tenant, saved.pack, saved.name, saved.tick, saved.cadence,
         (SELECT generation.activated_at
@@ -84,12 +89,14 @@ impl Schedules<'_> {
     ///
     /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn record_ticks(self, mut ticks: Vec<(ScheduleId, RecordedTick)>) -> Result<(), StoreError> {
+        // Hosts then lock the rows in the same order.
         ticks.sort_unstable();
         self.store.write("record_ticks", move |tx| Box::pin(record(tx, ticks))).await
     }
 }
 
 async fn record(tx: &mut Transaction<'_>, mut ticks: Vec<(ScheduleId, RecordedTick)>) -> Result<(), SqlError> {
+    // A tenant may have been deleted since its tick was handled, and must not get a new row.
     retain_existing(&mut tx.connection, &mut ticks, |(id, _)| &id.tenant).await?;
     tx.connection.buffer(ticks.into_iter().map(|(id, RecordedTick { at, cadence })| {
         query!(SET, tenant = &id.tenant, pack = &id.pack, name = &id.name, tick = at, cadence)

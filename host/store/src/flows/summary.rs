@@ -2,6 +2,9 @@
 //!
 //! This turns the rows of a run's journal into the types of the admin API. It adds the state of each step's message,
 //! its failed attempts and the child that it has started. `operations::query` uses it for run details and listings.
+//!
+//! A step's *message* is the queued row that carries its request or its timer. A request that could be sent at once is
+//! a *direct attempt* (`is_direct`), and has no message: the step's own row records it.
 
 use std::collections::HashMap;
 
@@ -31,6 +34,7 @@ const STEP_ATTEMPTS_MAX: u32 = 5;
 /// Maximum number of steps in one response whose failed attempts are listed.
 const STEPS_WITH_ATTEMPTS_MAX: usize = 2 * PAGE_STEPS_MAX as usize;
 
+/// `step.shard` is set only while a direct attempt is in flight, which is shown like a message that is being sent.
 const SELECT: &str = "
     SELECT step.work_item_id, step.number, step.kind, step.message_id, step.idempotency_key, step.target, step.method,
         step.path, step.inherited, step.retries, step.started_at, step.finished_at, step.status, step.answer_status,
@@ -47,6 +51,10 @@ const SELECT: &str = "
     ORDER BY step.number LIMIT :limit {union_all}";
 
 /// Has a row for each destination, and one for all steps that have none.
+///
+/// A child step that the host has refused has started no child. The column `refused` counts something else: the steps
+/// that were not carried out because the flow started them after its run was cancelled. Only the text of their error
+/// tells them from steps that were under way at that time.
 const TOTALS: &str = "
     SELECT work_item_id, CASE WHEN kind = {step_request} AND target <> '' THEN target END AS destination,
         count(*) AS steps, count(finished_at) AS finished,
@@ -64,12 +72,14 @@ const AWAITED: &str = "
     SELECT work_item_id, coalesce(min(CASE WHEN kind = {step_request} THEN number END), min(number)) AS awaited
     FROM step WHERE work_item_id = :id AND number >= :start AND finished_at IS NULL GROUP BY work_item_id {union_all}";
 
+/// The lowest slots of a message's log of attempts hold its earliest failures.
 const FAILED_ATTEMPTS: &str = "
     SELECT message.id, logged.number, logged.started_at, logged.status, logged.error, logged.duration_ms, logged.response
     FROM message {join} message_attempt AS logged ON logged.ordinal = message.ordinal
     WHERE message.id = :id AND logged.slot < :limit {union_all}";
 
-/// Selects the latest run of a child's Event.
+/// Selects the latest run of a child's Event: the original one, or else the last of an operator's replays, which is the
+/// one that has not been replayed itself.
 pub(crate) const CHILD: &str = "
     SELECT event.id AS event_id, work_item.id, {run_status} AS status
     FROM event {join} work_item AS original ON original.ordinal = {original_item}
@@ -175,7 +185,7 @@ async fn load(connection: &mut Connection<'_>, selects: Vec<Query>) -> Result<Ve
     let children = reads.add(rows.iter().filter_map(StepRow::child_event).map(|id| query!(CHILD, id)));
     let retried = rows.iter().filter(|row| row.failed_attempts > Some(0)).take(STEPS_WITH_ATTEMPTS_MAX);
     let mut retried = Vec::from_iter(retried.filter_map(|row| row.step.message_id));
-    // A replay shares the messages of the steps that it has taken over.
+    // An operator's replay shares the messages of the steps that it has taken over, so two runs can name the same one.
     retried.sort_unstable();
     retried.dedup();
     let attempts = reads.add(retried.into_iter().map(|id| query!(FAILED_ATTEMPTS, id, limit = STEP_ATTEMPTS_MAX)));
@@ -205,7 +215,7 @@ async fn load(connection: &mut Connection<'_>, selects: Vec<Query>) -> Result<Ve
 }
 
 impl StepRow {
-    /// A child's Event has the ID of its first run.
+    /// A child's Event has the ID of its first run, which in turn derives from the key of the step that has started it.
     fn child_event(&self) -> Option<EventId> {
         self.step.kind.is_child().then(|| EventId::from_bytes(*journal::child_id(self.idempotency_key).as_bytes()))
     }
@@ -215,7 +225,8 @@ impl StepRow {
 /// that it still waits for.
 pub(crate) async fn attach(connection: &mut Connection<'_>, runs: &mut [Execution]) -> Result<(), SqlError> {
     let refusal = StepError::after_cancellation().message;
-    // What is left of a pruned journal is its response, and steps that are about to be deleted.
+    // Retention prunes the journal of a successful run before it deletes the run. What is left is the step with its
+    // response, and steps that are about to be deleted, so counting them would mislead.
     let with_journals = runs.iter().filter(|run| !run.journal_pruned);
     let totals = Vec::from_iter(with_journals.map(|run| query!(TOTALS, id = run.id, refusal = refusal.as_str())));
     let mut runs: HashMap<WorkItemId, &mut Execution> = runs.iter_mut().map(|run| (run.id, run)).collect();
@@ -242,6 +253,7 @@ pub(crate) async fn attach(connection: &mut Connection<'_>, runs: &mut [Executio
         if !run.state.is_terminal() && run.waiting_for.len() < WAITS_MAX {
             run.waiting_for.extend(Wait::of(&step));
         }
+        // The "child" of this step is the successor, in which the flow goes on with an empty journal.
         if step.kind == StepKind::Continue {
             run.continued_as = step.child.as_ref().map(|successor| successor.id);
         }
@@ -308,19 +320,23 @@ fn is_request(row: &Row) -> Result<bool, SqlError> {
     Ok(row.get::<StepKind>("kind")? == StepKind::Request)
 }
 
+/// Returns the HTTP status to show. `answer_status` is that of the response which a step gives to the run's webhook.
 fn status(row: &Row) -> Result<Option<u16>, SqlError> {
     match row.get("kind")? {
         StepKind::Request => row.get("status"),
+        // A step on the pack's key-value records sends no request. Its status matters only if it reports a conflict.
         StepKind::Records => Ok(row.get::<Option<u16>>("status")?.filter(|status| *status != 200)),
         _ => row.get("answer_status"),
     }
 }
 
-/// The error of an aborted request says whether it may have taken effect.
+/// Returns `true` if the step's error is shown. That of a request always is, even if the flow has aborted it, because
+/// it says whether the request may have taken effect.
 fn has_error(row: &Row) -> Result<bool, SqlError> {
     Ok(is_request(row)? || matches!(state(row)?, StepState::Failed | StepState::Cancelled))
 }
 
+/// Returns the idempotency key as the receiver of the request sees it, with the tenant's name in front.
 fn sent_key(row: &Row) -> Result<Option<String>, SqlError> {
     let (true, Some(tenant)) = (is_request(row)?, row.get("tenant")?) else { return Ok(None) };
     Ok(Some(outbox::scoped_key(&tenant, row.get::<MessageId>("idempotency_key")?)))
@@ -330,6 +346,7 @@ fn state(row: &Row) -> Result<StepState, SqlError> {
     Ok(match row.get("error_kind")? {
         None if row.get::<Option<i64>>("finished_at")?.is_none() => StepState::Pending,
         None => StepState::Completed,
+        // A timer that has fired is stored with an error, only so that an operator's replay waits anew.
         Some(_) if row.get::<StepKind>("kind")? == StepKind::Timer => StepState::Completed,
         Some(StepErrorKind::TimedOut) => StepState::TimedOut,
         Some(StepErrorKind::Withdrawn) => StepState::Withdrawn,
@@ -338,7 +355,8 @@ fn state(row: &Row) -> Result<StepState, SqlError> {
     })
 }
 
-/// Each retry that the flow has requested is a message of its own, which counts as one attempt.
+/// Counts the attempts of a request. A retry that the flow itself has requested gives the step a new message, so the
+/// row only has the attempts of the latest. Each earlier one counts as one attempt.
 fn attempts(row: &Row) -> Result<Option<u32>, SqlError> {
     if row.get("is_direct")? {
         return Ok(Some(row.get::<u32>("retries")? + 1));

@@ -3,13 +3,18 @@
 //! Setting a timer stores an *action*: a message that becomes a WorkItem when it is due. A row of `timer` points to the
 //! action that a name currently stands for, so setting the name again replaces the timer.
 //!
-//! That row alone decides whether a timer runs. It is checked once the timer's WorkItem is first in its source's
-//! ordering lane, when all earlier flows of the source have committed. Cancelling the action's message only avoids an
-//! unnecessary WorkItem.
+//! That row alone decides whether a timer runs, because a replaced action may have become a WorkItem already. The row
+//! is checked once that WorkItem is first in its source's *ordering lane*, the queue in which the runs of a source
+//! execute one after another. All earlier flows of the source have then committed. Cancelling the action's message only
+//! avoids an unnecessary WorkItem.
 //!
 //! A timer is a descendant of the run that has set it, and is cancelled with that run (CAN-3). Its *ancestry*, the list
 //! of the runs above it, is in the timer's row until it fires, and in the new run's row from then on. The lock on its
 //! message decides between the firing and a cancellation.
+//!
+//! A cancelled flow may *compensate*, that is, undo its work, and the cancellation must spare what it starts for that.
+//! A timer's `shielded_depth` is the number of its ancestors, from the root down, for which it is part of a
+//! compensation.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
@@ -24,10 +29,12 @@ use forebay_sql::{Lock, SqlError, columns, query, row_struct};
 use super::runs::cancelled_chains;
 use crate::commit::transaction::Transaction;
 
-/// Maximum number of ancestors of a timer's run. Timers and children can start each other without end, whereas the key
-/// of an ancestry has room only for these, the deepest `limits.child_depth` and one more timer.
+/// Maximum number of ancestors that a timer's run keeps, from the root down. Timers and children can start each other
+/// without end, but an ancestry is an index key of limited length. It has room only for this many ancestors, followed
+/// by the most levels of children that `limits.child_depth` allows, and one more timer.
 const RUN_DEPTH_MAX: u32 = 16;
 
+/// Selects those of some actions whose timers have been neither replaced nor cancelled.
 pub(super) const CURRENT: &str = "SELECT message_id FROM {batch} {join} timer ON message_id = :message_id";
 
 const SELECT: &str = "SELECT message_id FROM {batch} {join} timer ON id = :id";
@@ -41,6 +48,7 @@ const SET: &str = "
     ON CONFLICT (id) DO UPDATE SET message_id = excluded.message_id, ancestry = excluded.ancestry,
         shielded_depth = excluded.shielded_depth, run_depth = excluded.run_depth";
 
+/// A timer without an ancestry is no longer pending. From then on, a cancellation finds its run instead.
 pub(crate) const MARK_FIRED: &str = "
     UPDATE timer {index:timer_message} SET ancestry = NULL FROM {batch} WHERE message_id = :message_id";
 
@@ -54,7 +62,8 @@ const TRY_LOCK_PENDING: &str = "
 
 const DELETE: &str = "DELETE FROM timer WHERE id IN {batch}";
 
-/// A timer that has fired keeps its row, for replays, until retention deletes its action.
+/// A timer that has fired keeps its row until retention deletes its action, because an operator's replay of its run
+/// checks the row too.
 pub(crate) const DELETE_BY_MESSAGE: &str = "DELETE FROM timer WHERE message_id IN {batch}";
 
 /// A timer that a run sets.
@@ -67,10 +76,12 @@ pub(super) struct NewTimer {
 row_struct! {
     /// A run that sets a timer.
     struct Setter {
+        /// The ID of its first WorkItem, by which ancestries name it even after it has continued in another.
         chain: WorkItemId,
         ancestry: Option<Ancestry>,
         shielded_depth: u32,
         cancellation: Cancellation,
+        /// Whether it was itself started by a timer.
         is_timer: bool,
     }
 }
@@ -86,7 +97,8 @@ pub(super) async fn write(
     let ids = BTreeSet::from_iter(timers.values().flatten().map(|timer| timer.setter));
     let rows = tx.connection.query(Vec::from_iter(ids.into_iter().map(|id| query!(SETTERS, id)))).await?;
     let setters = HashMap::<WorkItemId, Setter>::from_iter(rows.all(columns!(id, setter))?);
-    // These have succeeded without noticing a cancellation, which may have gone through their family's timers already.
+    // A run whose cancellation is still only `Requested` has succeeded without noticing it. If that cancellation came
+    // from an ancestor, it may have gone through the descendants' timers already, and would miss one that is set now.
     let unaware = setters.iter().filter(|(_, setter)| setter.cancellation == Cancellation::Requested);
     let unaware = BTreeSet::from_iter(unaware.map(|(id, _)| *id));
     let cancelled = cancelled_chains::find(&mut tx.connection, &unaware, Lock::None).await?;
@@ -99,6 +111,7 @@ pub(super) async fn write(
             continue;
         };
         let setter = &setters[&id];
+        // The cancellation came from an ancestor, so the new timer is cancelled here, together with its action.
         if cancelled.get(&id).is_some_and(|chain| *chain != setter.chain) {
             deletes.push(query!(DELETE, id = key.0));
             tx.obsolete_messages.push((message_id, now));
@@ -106,9 +119,10 @@ pub(super) async fn write(
         }
         let ancestry = setter.ancestry.clone().unwrap_or_default().below(setter.chain);
         let depth = ancestry.chains().len() as u32;
-        // A flow that knows of its cancellation sets a timer in order to compensate.
+        // A flow that has ended as cancelled knew of its cancellation, so it has set the timer in order to compensate.
         let shielded_depth = if setter.cancellation == Cancellation::Completed { depth } else { setter.shielded_depth };
-        // The runs of a timer that repeats are siblings, so that retention need not keep the earlier ones.
+        // If a timer's run sets a timer, it is left out of the next run's ancestors. The runs of a timer that repeats
+        // are thus siblings, and retention need not keep the earlier ones.
         let run_depth = RUN_DEPTH_MAX.min(depth - u32::from(setter.is_timer));
         sets.push(query!(SET, id = key.0, message_id, ancestry = ancestry.encode(), shielded_depth, run_depth));
     }

@@ -1,7 +1,8 @@
 //! The audit log of the admin API.
 //!
-//! An entry counts towards the usage of the tenant whose token caused it. Entries outlive their tenant, so the
-//! column `charged_to` stores the tenant's creation time. A later tenant of the same name is then not charged for them.
+//! An entry counts towards the storage usage, and so the quota, of the tenant whose token caused it. Entries outlive
+//! their tenant, so the column `charged_to` stores the tenant's creation time. A later tenant of the same name is then
+//! not charged for them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -46,7 +47,8 @@ const SAVE: &str = "
     SET path = excluded.path, details = excluded.details, status = excluded.status, charged_to = excluded.charged_to,
         bytes = excluded.bytes";
 
-/// The lock keeps an erasure from deleting the tenant's counters before this transaction has written to them.
+/// The lock keeps the erasure of a deleted tenant from removing its usage counters before this transaction has written
+/// to them.
 const LOCK_TENANT: &str = "SELECT name, created_at FROM {batch} {join} tenant ON name = :name FOR SHARE OF tenant";
 
 const LOCK_CHARGED: &str = "
@@ -62,6 +64,7 @@ impl Audit<'_> {
     ///
     /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn save(self, entry: AuditEntry, caller: Option<TenantName>) -> Result<(), StoreError> {
+        // The row names only the tenant that the entry concerns, so a charge to any other could not be undone later.
         let payer = caller.filter(|caller| entry.tenant.as_ref() == Some(caller));
         self.store.write_rows("save_audit", 1, move |tx| Box::pin(save(tx, entry, payer))).await
     }
@@ -79,6 +82,8 @@ impl Audit<'_> {
         let AuditFilter { tenant, actor, operation, since, until } = filter;
         let end = until.map(first_id_at).into_iter().chain(page.after).min();
         let bounds = first_id_at(since.unwrap_or_default())..end.unwrap_or(AuditId::from_bytes([u8::MAX; 16]));
+        // Each filter offers the range of an index. `scan` follows the most selective one, or else `everything`, and
+        // `load` checks all filters on the rows.
         let mut sources = Vec::new();
         for (table, column, value) in [
             ("audit_entry {indexed_by:audit_by_tenant}", "tenant", tenant.as_ref().map(TenantName::as_str)),
@@ -102,6 +107,7 @@ impl Audit<'_> {
     /// A [read](StoreError#reads) or [write error](StoreError#writes). After [`StoreError::Unknown`], the change may
     /// have been committed.
     pub async fn purge(self, period: Duration, limit: u32, now: Timestamp) -> Result<usize, StoreError> {
+        // This is the earliest time that the host's or the database's clock shows, so a fast one deletes nothing early.
         let before = first_id_at(self.store.retention_time(now).await? - period);
         let ids: Vec<AuditId> = self.store.query_all(query!(EXPIRED, before, limit)).await?;
         let found = ids.len();
@@ -188,6 +194,7 @@ async fn lock_tenants(
     Ok(BTreeMap::from_iter(tx.connection.query(locks).await?.all(columns!(name, created_at))?))
 }
 
+/// An ID begins with its time, so a period is a range of IDs.
 fn first_id_at(time: Timestamp) -> AuditId {
     AuditId::new(time, [0; 10])
 }

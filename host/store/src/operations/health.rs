@@ -29,11 +29,13 @@ const FAILING_AFTER: Duration = Duration::from_secs(5);
 /// Failures are reported for this long after the last one. An unready host gets no traffic to prove that it recovered.
 const REPORT_FOR: Duration = Duration::from_secs(15);
 
-/// Failures are forgotten after this long without another. A rejected finish recurs only once its lease has expired.
+/// Failures are forgotten after this long without another. Some recur only slowly: if the result of a run cannot be
+/// stored, it is tried again only once the run's lease has expired.
 const FORGET_AFTER: Duration = Duration::from_secs(60);
 
-/// For this long after the database has failed, writes may still be waiting for their next attempt. It must outlast
-/// the backoff of an executor's finish followed by that of the publisher.
+/// For this long after the database has failed, writes may still be waiting for their next attempt. It must outlast two
+/// backoffs in a row: that of an executor which tries to store the response to a request, and that of the publisher,
+/// which sent the request and then stores the response itself.
 pub(crate) const RECOVERY: Duration = Duration::from_secs(5);
 
 pub(crate) fn describe() {
@@ -89,6 +91,8 @@ pub(crate) async fn follow_primary(primary: Arc<Primary>) {
     let mut inspected = primary.changes();
     loop {
         env::sleep(CHECK_INTERVAL).await;
+        // Whenever the primary has changed, its settings are checked as at startup. This host goes on regardless, but
+        // the operator should learn of a problem before the next restart.
         if primary.check().await && primary.changes() != inspected {
             inspected = primary.changes();
             let inspection = tokio::time::timeout(PROBE_TIMEOUT, settings::require_usable(primary.url()));
@@ -159,6 +163,8 @@ impl Health {
     }
 
     /// Returns `true` if the database has failed within the last [`RECOVERY`].
+    ///
+    /// A response may then have arrived in time without being recorded yet, so the timeouts of flows are postponed.
     pub(crate) fn is_recovering(&self) -> bool {
         self.has_failed_within(RECOVERY)
     }

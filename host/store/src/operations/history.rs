@@ -102,6 +102,7 @@ impl History<'_> {
         let mut intervals: BTreeMap<_, _> =
             (0..range.intervals()).map(|index| (oldest + interval * index, SeriesCounts::new())).collect();
         for (started_at, series, total) in rows {
+            // A host whose clock is ahead may have written an interval after the last one.
             if let Some(counts) = intervals.get_mut(&started_at) {
                 counts.insert(series, total);
             }

@@ -32,13 +32,15 @@ const REPORT_ROWS_MAX: u32 = 10_000;
 pub struct PendingIncidents {
     /// The incidents, ordered by key.
     pub incidents: BTreeMap<IncidentKey, Occurrences>,
+    /// The time of the last report at that moment. If it has changed since, another report has covered these incidents.
     last_report: Timestamp,
 }
 
 const PENDING: &str = "
     SELECT kind, tenant, subject, count, since, example FROM incident WHERE count > 0 ORDER BY since LIMIT :limit";
 
-/// While reports are being made, an old row counts recent failures too.
+/// Rows expire only if the last report is old too. While reports are being made, even an old row may be counting recent
+/// failures. `mark` is a table of numbers that all hosts share, and this one is the time of the last report.
 const HAS_EXPIRED: &str = "
     SELECT EXISTS (SELECT 1 FROM incident WHERE since < :before) AND value < :before
     FROM mark WHERE name = 'incident_report'";
@@ -63,12 +65,14 @@ impl Incidents<'_> {
         self.store.write("raise_incidents", move |tx| Box::pin(raise(tx, keys, repeat, now))).await
     }
 
-    /// Deletes the incidents that nothing has reported within `period`, as happens without operational events.
+    /// Deletes the incidents that nothing has reported within `period`, as happens if operational events are not
+    /// configured.
     ///
     /// # Errors
     ///
     /// Fails if the database does.
     pub async fn purge(self, period: Duration, now: Timestamp) -> Result<(), StoreError> {
+        // This is the earliest time that the host's or the database's clock shows, so a fast one deletes nothing early.
         let before = self.store.retention_time(now).await? - period;
         if self.store.query_one(query!(HAS_EXPIRED, before)).await? {
             self.store.write_queries("purge_incidents", vec![query!(DELETE_EXPIRED, before)]).await?;
@@ -125,6 +129,7 @@ async fn raise(
     let mut existing: Vec<TenantName> = keys.iter().filter_map(|key| key.tenant.parse().ok()).collect();
     retain_existing(&mut tx.connection, &mut existing, |tenant| tenant).await?;
     let existing: HashSet<&str> = existing.iter().map(TenantName::as_str).collect();
+    // An incident without a tenant concerns something that tenants share, such as a shared credential.
     keys.retain(|key| key.tenant.is_empty() || existing.contains(key.tenant.as_str()));
     incidents::raise(&mut tx.connection, keys, now, now + repeat);
     Ok(())
@@ -136,6 +141,7 @@ async fn report(
     messages: SendRequest,
     interval: Duration,
 ) -> Result<bool, SqlError> {
+    // On a shared database, this is normally the database's time, so that all hosts measure the interval alike.
     let now = tx.time(messages.now).now;
     let last: Timestamp = tx.connection.query_one(query!(LAST_REPORT)).await?;
     // A report from the future means that the clock was set back, which must not silence later ones.

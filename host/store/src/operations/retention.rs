@@ -8,16 +8,18 @@
 //!
 //! Rows are deleted in groups:
 //! - a terminal message and its payload
-//! - a fired timer (a handed-off action), its WorkItem and any replays
-//! - an Event, its WorkItem, any replays and their recorded reads, plus the receipt if this is its last Event
+//! - the message of a timer that has fired, the WorkItem that it has started, and any replays of that by an operator
+//! - an Event, its WorkItem, any replays and the reads that they have recorded, plus the receipt (the row of the
+//!   webhook) if this is its last Event
 //!
 //! Invariants:
 //! - Eligibility is decided under row locks. The initial scan only selects candidates.
 //! - An Event is retained as long as any of its messages is, so references to Events never dangle.
-//! - A run is retained as long as its chain or its family needs it (see `items`).
+//! - A run is retained as long as the runs that continue it, or its parent or descendants, need it (see `items`).
 //! - A group is deleted atomically, together with its counter updates. Only the steps of a long journal follow later
 //!   (see `flows::disposal`).
-//! - Ordinals are not reused. SQLite continues from the largest stored one, so a deletion saves the counters.
+//! - Ordinals are not reused. SQLite continues from the largest stored one, so a deletion records how far they have
+//!   come.
 //! - The scan reads an index range no longer than the pages of all hosts.
 
 pub(crate) mod erasure;
@@ -67,7 +69,7 @@ pub enum RetentionCategory {
     Events,
     /// Events whose WorkItem is dead.
     DeadEvents,
-    /// Journals of successful runs.
+    /// Journals (the recorded steps) of successful runs, which can be deleted long before the runs themselves.
     Journals,
 }
 
@@ -94,6 +96,7 @@ impl HostShare {
     pub const ALL: Self = Self { index: 0, hosts: 1 };
 
     fn contains(self, category: RetentionCategory, ordinal: i64) -> bool {
+        // The other categories scan WorkItems, whose ordinals are those of their Events times `WORK_TYPES_PER_EVENT`.
         let block = if category.is_message() { SHARE_BLOCK } else { SHARE_BLOCK * WORK_TYPES_PER_EVENT };
         ordinal.div_euclid(block).rem_euclid(self.hosts.into()) == i64::from(self.index)
     }
@@ -251,6 +254,7 @@ pub(crate) async fn find_candidates(
     scan: PurgeScan,
 ) -> Result<(PurgePage, Vec<PurgeRequest>), SqlError> {
     let Some((low, high)) = category.key_range(&cutoffs) else { return Ok(Default::default()) };
+    // The index cannot select a host's share. This reads a page for every host, and then keeps this host's rows.
     let limit = (scan.limit * scan.share.hosts) as usize;
     let after = scan.from.map_or(low, |cursor| cursor.retention_key.max(low));
     let at_cursor = scan.from.map(|cursor| category.rows_at(cursor, limit));
@@ -307,6 +311,7 @@ fn split<K, Part>(keys: Vec<(K, u64)>, part: fn(Vec<K>) -> Part) -> Vec<Part> {
 
 /// Deletes the candidates that are still eligible.
 pub(crate) async fn apply(tx: &mut Transaction<'_>, request: PurgeRequest) -> Result<DeletedRows, SqlError> {
+    // This may delete the row with the largest ordinal, which SQLite would reuse after a restart.
     tx.sequences.persist(&mut tx.connection);
     match request.candidates {
         Candidates::Events(ordinals) => events::remove(tx, ordinals, &request.cutoffs).await,

@@ -2,7 +2,8 @@
 //! that were stored while a clock was ahead (OBS-9).
 //!
 //! This module has the view of the store as a whole. `runs` has that of the queue and the schedules, `messages` that of
-//! the shards, and `stuck` reports the runs whose requests keep failing.
+//! the shards, and `stuck` reports the runs whose requests keep failing. A *shard* is a partition of the messages,
+//! which one host at a time leases and sends. A host's *heartbeat* says until when the others count it as alive.
 //!
 //! Invariants:
 //! - On a server, every read is part of a write transaction. A connection that only reads could stay on a former
@@ -33,7 +34,8 @@ const LAST_HEARTBEAT: &str = "SELECT live_until FROM host ORDER BY live_until DE
 const LAST_SHARD_LEASE: &str = "
     SELECT lease_until FROM shard WHERE owner IS NOT NULL ORDER BY lease_until DESC LIMIT 1";
 
-/// The versions of what hosts poll through their read connections.
+/// Selects two counters, which hosts poll through their read connections to learn of changes. One is for the *gates*,
+/// which pause or close destinations, and one for the *resources*, the configuration that is stored in the database.
 const VERSIONS: &str = "SELECT value FROM mark WHERE name IN ('gates', 'resources')";
 
 const SHORTEN_HEARTBEATS: &str = "UPDATE host SET live_until = :until WHERE live_until > :latest";
@@ -47,7 +49,8 @@ const RELEASE_SHARDS: &str = "UPDATE shard SET owner = NULL";
 pub struct Overview {
     /// The store's time.
     pub time: StoreTime,
-    /// When the newest webhook or message was stored, on the clock of the host that stored it.
+    /// When the newest webhook or message was stored, on the clock of the host that stored it. A time in the future
+    /// shows that a clock was ahead.
     pub stored_at: Option<Timestamp>,
     /// The last expiry of a heartbeat or shard lease.
     pub leased_until: Option<Timestamp>,
@@ -94,7 +97,8 @@ impl Watchdog<'_> {
         })
     }
 
-    /// Returns [`Overview::version`] as a read connection sees it.
+    /// Returns [`Overview::version`] as a read connection sees it. If that stays below the primary's, the read
+    /// connections lead to a server that no longer gets the changes.
     ///
     /// # Errors
     ///
@@ -105,7 +109,7 @@ impl Watchdog<'_> {
 
     /// Renews the heartbeats and shard leases that were written while the clock was ahead, so that they expire after
     /// `lease`. Their holders may be alive, so they are not ended at once. Also ends the withdrawals that last longer
-    /// than `withdrawal`.
+    /// than `withdrawal`. A *withdrawal* is a period for which a host that cannot open a shard leaves it to others.
     ///
     /// # Errors
     ///
@@ -119,6 +123,7 @@ impl Watchdog<'_> {
         self.store
             .write("shorten_shard_leases", move |tx| {
                 let until = tx.time(now).lease + lease;
+                // No correct clock can have written an expiry beyond `until`. The tolerance allows for small errors.
                 let latest = until + CLOCK_TOLERANCE;
                 tx.connection.buffer(query!(END_WITHDRAWALS, latest = latest + withdrawal));
                 tx.connection.buffer(query!(SHORTEN_HEARTBEATS, until, latest));
@@ -150,6 +155,8 @@ impl Watchdog<'_> {
         }
         self.store
             .write("watchdog", move |tx| {
+                // This request only looks. Marked like this, its commit need not write the numbers by which hosts
+                // detect lost commits, and does not count as activity that keeps idle hosts polling quickly.
                 tx.inspections += 1;
                 tx.connection.buffer(query!(REQUIRE_PRIMARY).upkeep());
                 Box::pin(async move {

@@ -10,11 +10,13 @@ use forebay_sql::{ReadBatch, ReadHandle, ReadResults, SqlError, columns, query};
 
 use crate::commit::transaction::Transaction;
 
+/// Locks the pack's row, and creates it if necessary. The update adds 0, and is there only for its lock.
 const LOCK: &str = "
     INSERT INTO claim_budget (pack, claims) VALUES (:pack, 0)
     ON CONFLICT (pack) DO UPDATE SET claims = claim_budget.claims + excluded.claims";
 
-/// One statement, so that the version is that of the count.
+/// Reads the version and the count in one statement, so that both are from the same snapshot. `work_item_counter` has
+/// the numbers of WorkItems by state, spread over several rows.
 const READ: &str = "
     SELECT coalesce((SELECT claims FROM claim_budget WHERE pack = :pack), -1) AS version,
         coalesce(sum(count), 0) AS processing
@@ -41,8 +43,11 @@ impl<'a> BudgetRead<'a> {
         let Self { pack, rows_max, handle } = self;
         let (version, processing): (i64, i64) =
             results.read_with(handle, columns!(version, processing))?.pop().unwrap_or_default();
+        // The counters are written only at the commit, so they lack what earlier requests of this transaction have
+        // done.
         let free = usize::try_from(i64::from(rows_max) - processing - tx.uncounted_processing_rows(pack)).unwrap_or(0);
         if free > 0 {
+            // A claim that finds nothing makes this write too. As upkeep, it does not keep idle hosts polling quickly.
             tx.connection.buffer_exact(query!(ADVANCE, pack, version).upkeep());
         }
         Ok(free)

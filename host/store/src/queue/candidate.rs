@@ -5,7 +5,12 @@
 //! and the lease expiry of a processing one. `ready_tenant` is the tenant of a ready row, and otherwise empty.
 //!
 //! The statements repeat `state IN ({claimable})`, which lets the planner use the partial index `work_item_claim`.
-//! Their subquery reads the item's ordering lane without locking it.
+//! Their subquery reads the item's *ordering lane*, the queue of runs that must execute one after another, without
+//! locking it. `lane_ordinal` is the item's position there.
+//!
+//! A *projection* is an ordering lane that keeps only one active item of a source, and the latest one that has arrived
+//! since. Its items have a `projection_key`, and only the active one has a `projection_active_key`. The statements
+//! check those columns, so that the queued item is never claimed.
 
 use forebay_core::model::account::AccountStamp;
 use forebay_core::model::cancellation::Cancellation;
@@ -166,7 +171,8 @@ row_struct! {
     }
 }
 
-/// Makes delayed rows ready. They are then claimed by lane ordinal and not by due time.
+/// Makes delayed rows ready. They are then claimed by lane ordinal, which approximates their order of arrival, and not
+/// by due time.
 pub(super) fn make_ready(tx: &mut Transaction<'_>, rows: Vec<DelayedRow>) {
     for row in &rows {
         tx.count_work_item(&row.scope, Some(WorkState::Delayed), WorkState::Ready);
@@ -195,20 +201,27 @@ row_struct! {
         pub(crate) epoch: u32,
         pub(crate) attempt: u32,
         pub(crate) failures: u32,
+        /// Number of consecutive executions that have ended with an expired lease, as when the host has died.
         pub(crate) crashes: u32,
         pub(crate) origin: RunOrigin,
+        /// Number of the secret key from which the run's random values derive.
         pub(crate) seed_key: u32,
+        /// The tenant's accounts at providers under which the run began.
         pub(crate) accounts: AccountStamp,
-        /// Whether its pack moves unstarted runs to another generation than this one.
+        /// Whether its generation (the version of its pack) is no longer the active one, and the pack moves unstarted
+        /// runs to that.
         pub(crate) is_outdated: bool,
         pub(crate) journal_bytes: u64,
         pub(crate) cancellation: Cancellation,
-        /// Whether its Event was offered to legacy workers (see `compat`).
+        /// Whether it is a *mirror*: its Event was also offered to legacy workers, external programs that the pack is
+        /// replacing. The claim must then win the Event first (see `compat`).
         pub(crate) is_mirror: bool,
         pub(crate) lanes: LaneIds,
         /// Positive if a later item was appended to its ordering lane. The executor may then run a *streak*: several
-        /// items of the lane that finish in one commit. `None` if the item cannot be part of one, because it has no
-        /// lane, coalesces, belongs to a projection or is a mirror.
+        /// items of the lane that finish in one commit, of which only the first is claimed.
+        ///
+        /// `None` if the item cannot be part of one. It has no lane, or is a mirror, whose Event only a claim can win.
+        /// Or it coalesces or belongs to a projection, where all but the latest waiting item are to be skipped.
         pub(super) distance_to_tail: Option<i64>,
     }
 }

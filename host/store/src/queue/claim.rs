@@ -2,6 +2,9 @@
 //!
 //! A claim leases WorkItems to one host for a limited time. It also increments each item's *epoch*, which later writes
 //! must name, so that a previous owner can no longer change the item.
+//!
+//! A leased item is *processing*, and its `sort_key` is the expiry of its lease. A *scope* is a pack, a work type and a
+//! *generation*, an installed version of the pack. A *queue class* is a priority.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -33,7 +36,8 @@ pub struct ClaimRequest {
     pub work_types: Vec<WorkType>,
     /// Queue classes to claim.
     pub classes: QueueClasses,
-    /// Classes whose ready rows are claimed first. Does not override lane order or apply to expired leases.
+    /// Classes whose ready rows are claimed first. Does not apply to expired leases, and lets no item overtake an
+    /// earlier one of its ordering lane, the queue of runs that must execute one after another.
     pub preference: QueueClasses,
     /// Divides ready rows between tenants. Pass the same one to all claims for the same executors.
     pub shares: TenantShares,
@@ -43,7 +47,8 @@ pub struct ClaimRequest {
     pub rows_max: u32,
     /// Maximum number of the pack's processing rows across all hosts (PRS-2). Claims with a budget run one at a time.
     pub budget: Option<u32>,
-    /// Whether to claim only rows with an expired lease.
+    /// Whether to claim only rows with an expired lease. A scheduler that must not take on new work sets this, because
+    /// taking over a lease adds no processing row.
     pub stale_only: bool,
     /// Lease token for the claimed rows. Must be unique per claim; reusing one never yields the earlier claim's rows.
     pub lease: LeaseToken,
@@ -87,8 +92,8 @@ pub(crate) const fn lease_expired(until: i64, now: i64) -> bool {
 }
 
 impl Leases<'_> {
-    /// Returns the id and epoch of the rows leased with the request's token. Used to recover from a claim with an
-    /// unknown outcome.
+    /// Returns the id and epoch of the rows leased with the request's token. If the commit of a claim was not
+    /// confirmed, this tells the caller which rows it holds.
     ///
     /// # Errors
     ///
@@ -109,6 +114,7 @@ impl Leases<'_> {
     pub async fn processing_rows(self, pack: &PackName, now: Timestamp) -> Result<ProcessingRows, StoreError> {
         let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
+        // Leases are compared with the clock that all hosts share, which can be the database's and not the caller's.
         let now = self.store.time(&mut connection, now).await?.lease;
         let (Sum(rows), stale) =
             connection.query(query!(PROCESSING_ROWS, pack, now)).await?.one(columns!(total, stale))?;
@@ -122,8 +128,12 @@ const BY_LEASE_TOKEN: &str = "
     WHERE pack = :pack AND work_type = :work_type AND generation = :generation AND state IN ({claimable})
         AND state = {processing} AND queue_class IN ({any_class}) AND lease_token = :lease";
 
-/// Sums the counter stripes, and counts expired leases with one short range of the claim index per scope and queue
-/// class. A lease is valid through its last millisecond.
+/// Sums the counters of processing rows, which are spread over several rows so that writers do not contend. Counts
+/// expired leases with one short range of the claim index per scope and queue class. A lease is valid through its last
+/// millisecond.
+///
+/// The counters also supply the scopes. `state IN ({claimable})` and `ready_tenant = ''` are true of every processing
+/// row, and are only there to match that partial index.
 const PROCESSING_ROWS: &str = "
     SELECT coalesce(sum(count), 0) AS total, (
         SELECT coalesce(sum((

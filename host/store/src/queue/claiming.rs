@@ -9,8 +9,10 @@
 //! consecutive parts of the queue. The second leases them and commits. Expired leases, due retries and competing
 //! tenants add round trips only when there are some.
 //!
-//! `sort_key` is the lane ordinal of a ready row, the due time of a delayed one, and the lease expiry of a processing
-//! one. A run that waits for a step becomes claimable when `flows::resume` makes it ready.
+//! An *ordering lane* is a queue of runs that execute one after another, and a *generation* is an installed version of
+//! a pack. `sort_key` is a ready row's position in its lane, which approximates its time of arrival. It is the due time
+//! of a delayed row, and the lease expiry of a processing one. A run that waits for a step becomes claimable when
+//! `flows::resume` makes it ready.
 
 use std::time::Duration;
 
@@ -34,6 +36,10 @@ use crate::commit::transaction::{Results, Scope, Transaction};
 /// many rows are due at once.
 const DUE_ROWS_MAX: usize = 2 * CLAIM_ROWS_MAX as usize;
 
+/// Leases a row if it is as it was read. The new `epoch` fences the writes of a previous owner.
+///
+/// The last condition concerns *projections*, ordering lanes that keep one active item of a source and the latest one
+/// that has arrived since. Only the active item, which has a `projection_active_key`, may be leased.
 pub(crate) const ACQUIRE: &str = "
     UPDATE work_item {index:PRIMARY}
     SET state = {processing}, sort_key = :until, lease_token = :lease, epoch = epoch + 1, attempt = attempt + 1,
@@ -68,8 +74,10 @@ pub(crate) async fn claim(tx: &mut Transaction<'_>, request: ClaimRequest) -> Re
         Some(id) => Vec::from_iter(find_by_id(tx, &request, id).await?),
         None => find_next(tx, &request).await?,
     };
-    // Each stage removes the candidates that must not run now: those whose tenant has to wait, those that move to the
-    // active generation, and all but one of those that are suspected of crashing hosts.
+    // Each stage removes the candidates that must not run now. First, those whose tenant has to wait, for example
+    // because it is disabled or far over its quota. Then unstarted runs of an old generation, which are moved to the
+    // active one instead. Last, all but one of those that are suspected of crashing hosts, so that the next crash shows
+    // which is the cause.
     let candidates = postponements::apply(tx, candidates).await?;
     let candidates = rebind::before_claim(tx, candidates, request.now).await?;
     let candidates = crashes::isolate(tx, candidates, grant).await?;
@@ -82,11 +90,12 @@ async fn find_by_id(
     request: &ClaimRequest,
     id: WorkItemId,
 ) -> Result<Option<Candidate>, SqlError> {
+    // Without ranges, this only applies the request's limits, such as the pack's budget of processing rows.
     let new_claims_max = ClaimCandidates::read(tx, request, Vec::new()).await?.new_claims_max;
     let Some(mut candidate) = tx.connection.query_optional::<Candidate, _>(query!(BY_ID, id)).await? else {
         return Ok(None);
     };
-    // The operator asked for this item alone.
+    // The operator asked for this item alone, so its executor must not go on with the next items of its lane.
     candidate.distance_to_tail = None;
     let time = tx.time(request.now);
     let is_eligible = match candidate.state {
@@ -110,13 +119,15 @@ async fn find_next(tx: &mut Transaction<'_>, request: &ClaimRequest) -> Result<V
         ranges.extend(classes.map(|class| Range { scope: scope.clone(), class }));
     }
     if ranges.is_empty() {
-        // Nothing would be sent, so the transaction would not learn the time.
+        // The database's time arrives with the transaction's first query. There would be none, and `tx.time` below
+        // would panic.
         request.shares.set_contended(false);
         return Ok(Vec::new());
     }
     let mut found = ClaimCandidates::read(tx, request, ranges.clone()).await?;
     let time = tx.time(request.now);
-    // A lease is valid through its last millisecond.
+    // A lease is valid through its last millisecond. `time.lease` is the clock as all hosts see it. `time.now`, which
+    // is for delays, differs from it only while this host has not yet accepted a jump of that clock.
     let expired_by = time.lease.as_millis() - 1;
     let stale = found.stale.iter().map(|range| range.lock_expired(WorkState::Processing, expired_by, request.rows()));
     let mut candidates: Vec<Candidate> = tx.connection.query_all(stale).await?;
@@ -171,6 +182,7 @@ impl ClaimCandidates {
     async fn read(tx: &mut Transaction<'_>, request: &ClaimRequest, ranges: Vec<Range>) -> Result<Self, SqlError> {
         let mut found = Self { new_claims_max: if request.stale_only { 0 } else { request.rows() }, ..Self::default() };
         let mut reads = ReadBatch::default();
+        // The budget limits the pack's processing rows across all hosts. Taking over expired leases adds none.
         let budget = match request.budget {
             Some(rows_max) if !request.stale_only => Some(BudgetRead::request(&mut reads, &request.pack, rows_max)),
             Some(_) | None => None,
@@ -207,6 +219,8 @@ pub(crate) async fn acquire(
     grant: LeaseGrant,
     candidates: Vec<Candidate>,
 ) -> Result<Vec<ClaimedWorkItem>, SqlError> {
+    // While a pack is replacing an external legacy worker, both can claim the same Events. This takes such Events for
+    // the pack, and drops the candidates whose Events the worker holds or has finished.
     let candidates = ownership::arbitrate(tx, candidates, grant.now).await?;
     if candidates.is_empty() {
         return Ok(Vec::new());

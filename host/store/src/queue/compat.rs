@@ -4,8 +4,12 @@
 //! over gradually, and each Event must run on only one of the two sides. To *fence* an Event is to mark it as the
 //! pack's, so that legacy workers leave it alone.
 //!
-//! An Event's executor fields are a row of `legacy_event`, which exists only if the Event was offered to legacy
-//! workers. The WorkItem of such an Event is its *mirror*. Other WorkItems never reach this module.
+//! The status and lease that legacy workers use for an Event are in a row of `legacy_event`, which exists only if the
+//! Event was offered to them. The WorkItem of such an Event is its *mirror*. Other WorkItems never reach this module.
+//!
+//! A cutover begins in `legacy` mode, in which only legacy workers run and new Events get no WorkItem. The *backfill*
+//! creates the missing ones before the pack starts to claim. A mirror can also end without a claim: it is *superseded*
+//! if it is skipped for a later event of its source, and *dead-lettered* if an operator ends it as failed.
 //!
 //! Invariants:
 //! - A mirror is claimed, superseded or dead-lettered only while its Event is locked, and is fenced by the same commit.
@@ -30,6 +34,9 @@ use crate::Store;
 
 impl Store {
     /// Returns `true` if both handles refer to the same open store.
+    ///
+    /// A program that embeds Forebay can supply its own service for claiming runs. `executor::compat` checks with this
+    /// that such a service uses the store in which the results are recorded (OWN-9).
     pub fn is_clone_of(&self, other: &Self) -> bool {
         std::sync::Arc::ptr_eq(&self.writer, &other.writer)
     }

@@ -1,10 +1,12 @@
 //! Keeps a locked ordering lane from delaying the other requests of a transaction. An *ordering lane* is a queue of
 //! runs that execute one after another, and adding or finishing a run locks the lane's row.
 //!
-//! A group of webhooks or finishes touches dozens of lanes, so almost any two groups overlap. If they waited for each
-//! other's locks, the whole cluster would commit one group at a time. A group therefore skips locked lanes. It
-//! *defers* the requests that need them, commits the rest, and the deferred requests are submitted again. The same applies to
-//! the parents of children that end.
+//! A *group* is the requests that share one transaction. A group of webhooks or of finished runs touches dozens of
+//! lanes, so almost any two groups overlap. If they waited for each other's locks, the whole cluster would commit one
+//! group at a time. A group therefore skips locked lanes. It *defers* the requests that need them, commits the rest,
+//! and the deferred requests are submitted again.
+//!
+//! A child run that ends must lock the row of the parent that waits for it, and is deferred in the same way.
 
 use forebay_sql::Engine;
 
@@ -57,6 +59,7 @@ impl OnBusy {
     /// Chooses the behaviour for a group. A lone request waits, since it delays no other.
     pub(super) fn for_group<Q>(engine: Engine, group: &[Attempt<Q>]) -> Self {
         let may_defer = group.len() > 1 && group.iter().all(|attempt| attempt.deferrals < DEFERRALS_MAX);
+        // SQLite has only one writer, so no lane is ever busy. Some servers, such as TiDB, cannot skip locked rows.
         if may_defer && engine.is_server() && engine.skips_locked() { OnBusy::Skip } else { OnBusy::Wait }
     }
 }

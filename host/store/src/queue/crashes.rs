@@ -22,6 +22,9 @@ use crate::commit::transaction::Transaction;
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// The suspects of all packs count, because they share their hosts.
+///
+/// The counters supply the packs and generations that have leased runs, so that only those ranges of the claim index
+/// are read. The `sort_key` of a leased run is the expiry of its lease.
 const HAS_LEASED_SUSPECT: &str = "
     SELECT EXISTS (
         SELECT 1 FROM (
@@ -54,6 +57,7 @@ pub(super) async fn isolate(
     let select = query!(HAS_LEASED_SUSPECT, now = time.lease, suspect = SUSPECT_CRASHES);
     let has_leased_suspect: bool = tx.connection.query_one(select).await?;
     if !has_leased_suspect {
+        // No suspect is executing, so one may start. The one with the fewest crashes is the least likely cause.
         suspects.sort_by_key(|suspect| suspect.crashes);
         candidates.push(suspects.remove(0));
     }
@@ -69,6 +73,7 @@ pub(super) async fn isolate(
 
 /// Returns `true` if the database has been away since the last renewal of the candidate's expired lease.
 fn expired_in_outage(tx: &Transaction<'_>, candidate: &Candidate, grant: LeaseGrant) -> bool {
+    // `sort_key` is the expiry of the lease, so its last renewal was one lease duration before that.
     let expired_for = tx.time(grant.now).lease.since(Timestamp::from_millis(candidate.sort_key));
     tx.outages.as_ref().is_some_and(|outages| outages.any_within(expired_for + grant.lease_duration))
 }

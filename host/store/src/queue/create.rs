@@ -6,6 +6,14 @@
 //! [`NewRun::inherit`] decides what a run takes over from whatever has caused it. The rules that apply later read its
 //! stored origin: `postponements` and `rebind`. The end-to-end test `runs::origins` has a cell for each origin and
 //! rule.
+//!
+//! A *successor* is the execution in which a flow continues with an empty journal, and a *replay* is a further
+//! execution of an Event that an operator has asked for. A *chain* is a run with its successors, and the replays of
+//! those that have failed. A *family* is a chain with the children that it has started, and their descendants.
+//!
+//! On a *coalescing* route, only the latest event of a source matters, and it *supersedes* the waiting ones, which end
+//! without executing. A *projection* is the form of this that has a lane of its own for each route and source, with one
+//! active run and at most one queued behind it.
 
 use std::collections::BTreeMap;
 
@@ -37,6 +45,8 @@ const INSERT: &str = "
         action, projection_key, projection_active_key, mirror, origin, seed_key, accounts, progress, input_bytes)
     VALUES {batch}";
 
+/// Marks a run as having a successor. That has inherited `parent_step`, so a waiting parent gets the outcome of the
+/// successor and not this run's.
 const MARK_CONTINUED: &str = "
     UPDATE work_item {index:PRIMARY} SET is_continued = 1, parent_step = NULL FROM {batch} WHERE ordinal = :ordinal";
 
@@ -48,13 +58,14 @@ pub(crate) struct NewRun {
     pub(crate) event_id: EventId,
     pub(crate) event_ordinal: i64,
     pub(crate) tenant: TenantName,
-    /// Has the generation of whatever has caused the run, which may move to a newer one before it starts (GEN-1).
+    /// Has the generation (the version of the pack) of whatever has caused the run. The run may move to a newer one
+    /// before it starts (GEN-1).
     pub(crate) scope: Scope,
     pub(crate) queue_class: QueueClass,
     pub(crate) ordering: EventOrdering,
     pub(crate) origin: Origin,
-    /// The provider accounts that the run may use: those of whatever has caused it, or else the tenant's present ones
-    /// (APP-24).
+    /// The provider accounts that the run may use: those of whatever has caused it, or else the tenant's present ones.
+    /// If the tenant later connects another account, the run does not get that one's credentials (APP-24).
     pub(crate) accounts: AccountStamp,
     pub(crate) created_at: Timestamp,
 }
@@ -62,7 +73,8 @@ pub(crate) struct NewRun {
 /// A [`RunOrigin`], with what the new run derives from.
 #[derive(Debug, Clone)]
 pub(crate) enum Origin {
-    /// A mirror is the run of an Event that was offered to legacy workers (see `compat`).
+    /// A webhook. A mirror is the run of an Event that was also offered to legacy workers, external programs that the
+    /// pack is replacing. Its claim must first win the Event (see `compat`).
     Route {
         is_mirror: bool,
     },
@@ -72,7 +84,9 @@ pub(crate) enum Origin {
     Api,
     Schedule,
     Connection,
-    /// With the ordinal of the timer's message, and its place in the family of the run that has set it.
+    /// With the ordinal of the timer's message, and its place in the family of the run that has set it. `ancestry`
+    /// lists the chains whose cancellation reaches it. It survives an ordinary cancellation of the first
+    /// `shielded_depth` of them, because it is part of their cleanup.
     Timer {
         action: i64,
         ancestry: Option<Ancestry>,
@@ -121,8 +135,10 @@ struct Inherited {
     is_original: bool,
     /// The lanes at whose ends it queues.
     lanes: Vec<LaneKey>,
+    /// Its chain, its parent and its ancestors.
     kinship: Kinship,
     tags: Option<Tags>,
+    /// What the flow has last reported about its progress, for callers to read.
     progress: Option<Bytes>,
     seed_key: u32,
     action: Option<i64>,
@@ -161,8 +177,10 @@ pub(crate) async fn create_runs(tx: &mut Transaction<'_>, mut lanes: Lanes, runs
         }
         let state = WorkState::with_blockers(position.blockers);
         tx.count_work_item(&run.scope, None, state);
+        // The row counts towards its tenant's storage quota.
         tx.usage.add(&run.tenant, Usage::row(inherited.progress_bytes()));
         tx.work_changed |= state == WorkState::Ready;
+        // The run is queued in a projection, so it supersedes the one that was queued there before, if any.
         if inherited.is_original && run.ordering.projection_key().is_some() && state == WorkState::Blocked {
             queued_projections.extend(position.lanes.source.map(|lane_id| (lane_id, run.created_at)));
         }
@@ -207,7 +225,8 @@ impl NewRun {
             Origin::Timer { action, ref ancestry, shielded_depth } => Inherited {
                 is_original: false,
                 action: Some(action),
-                // A timer that keeps setting itself would otherwise keep the blobs of all its runs.
+                // Blobs (stored response bodies) are kept while any run of their group is. This run begins a new group,
+                // or a timer that keeps setting itself would keep the blobs of all its runs.
                 kinship: Kinship {
                     blob_group_id: Some(EventId::from_bytes(*self.id.as_bytes())),
                     ancestry: ancestry.clone(),
@@ -220,6 +239,7 @@ impl NewRun {
                 Inherited { kinship: parent.child(link.clone()), ..original(RunOrigin::Child) }
             }
             Origin::Successor { ref predecessor } => Inherited {
+                // It does not queue at the end of any lane. `create_runs` puts it in its predecessor's place.
                 lanes: Vec::new(),
                 kinship: predecessor.successor(self.id),
                 tags: predecessor.tags.clone(),
@@ -234,7 +254,8 @@ impl NewRun {
                 tags: replayed.tags.clone(),
                 // The replay of a run that is done begins another chain, which has made no progress yet.
                 progress: if replayed.state == WorkState::Dead { replayed.progress.clone() } else { None },
-                // It must draw the values that are in the journal.
+                // A replay takes over recorded steps, whose requests may contain random values. It must draw the same
+                // ones, even if the key has been rotated since.
                 seed_key: replayed.seed_key,
                 ..original(RunOrigin::Replay)
             },
@@ -273,6 +294,7 @@ impl NewRun {
             coalesces = coalesces.then_some(&self.ordering.route),
             action,
             projection_key,
+            // Claims take only a projection's active run. One that nothing blocks is active at once.
             projection_active_key = if position.blockers == Blockers::NONE { projection_key } else { None },
             mirror = is_mirror,
             origin,

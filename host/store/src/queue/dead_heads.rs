@@ -18,8 +18,11 @@ const LOCK: &str = "
     SELECT ordinal, state, route_lane_id, source_lane_id
     FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
 
+/// Records the operator's decision. The API then refuses to let a tenant replay the run.
 const MARK_SKIPPED: &str = "UPDATE work_item SET is_skipped = 1 WHERE ordinal = :ordinal";
 
+/// `projection_active_key` marks the one active item of a lane that keeps only a source's latest event. It is cleared,
+/// so that the next item can get it.
 const LEAVE_LANES: &str = "
     UPDATE work_item {index:PRIMARY} SET source_lane_id = NULL, route_lane_id = NULL, projection_active_key = NULL
     FROM {batch} WHERE ordinal = :ordinal AND state = {dead}";
@@ -45,13 +48,15 @@ impl Work<'_> {
 
 async fn skip(tx: &mut Transaction<'_>, id: WorkItemId) -> Result<bool, SqlError> {
     let row: Option<LockedItem> = tx.connection.query_optional(query!(LOCK, id)).await?;
+    // A dead item keeps its lane IDs only for as long as it blocks those lanes.
     let Some(head) = row.filter(|row| row.state == WorkState::Dead && !row.lanes.is_empty()) else { return Ok(false) };
     tx.connection.buffer(query!(MARK_SKIPPED, ordinal = head.ordinal));
     leave_lanes(tx, vec![(head.ordinal, head.lanes)]).await?;
     Ok(true)
 }
 
-/// Removes dead WorkItems, given by ordinal, from their lanes and advances those lanes.
+/// Removes dead WorkItems, given by ordinal (their primary key), from their lanes. The next item of each lane becomes
+/// its head, and is made ready unless another lane still blocks it.
 pub(crate) async fn leave_lanes(tx: &mut Transaction<'_>, dead_heads: Vec<(i64, LaneIds)>) -> Result<(), SqlError> {
     tx.connection.buffer_exact(dead_heads.iter().map(|&(ordinal, _)| query!(LEAVE_LANES, ordinal)));
     promotion::leave(tx, dead_heads).await

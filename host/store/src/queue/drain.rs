@@ -12,7 +12,8 @@
 //! - Nothing here looks at a run's steps. `moves` is for runs that the caller has checked against the new code.
 //! - Each transaction and each call processes a bounded number of rows.
 //!
-//! Lock order: WorkItem, lane, shard, message.
+//! Lock order: WorkItem, lane, shard, message. A *lane* here is an ordering lane, a queue of runs that execute one
+//! after another, and a *shard* is a partition of the messages.
 
 use forebay_api::DrainOutcome;
 use forebay_core::model::failure::FailureClass;
@@ -41,6 +42,8 @@ pub(crate) const MOVE: &str = "
     UPDATE work_item {index:PRIMARY} SET generation = :to
     FROM {batch} WHERE ordinal = :ordinal AND generation = :generation AND state = :state AND epoch = :epoch";
 
+/// Fails a run for good. It also gives up its place in its lanes, wherever it is in them, so that it blocks no other
+/// run. `projection_active_key` marks that place in a lane that keeps only a source's latest event.
 pub(crate) const MARK_DEAD: &str = "
     UPDATE work_item {index:PRIMARY}
     SET state = {dead}, sort_key = lane_ordinal, blockers = 0, route_lane_id = NULL,
@@ -89,7 +92,8 @@ impl Work<'_> {
         Ok(DrainOutcome { rows, remaining: self.undrained(pack, from).await? })
     }
 
-    /// Checks the timers of generation `from` against the entry points of another, until at least `limit` can move.
+    /// Checks the timers of generation `from` against the entry points (routes, schedules and flows) of another, until
+    /// at least `limit` can move. A timer runs the entry point of the Event whose run has set it.
     ///
     /// # Errors
     ///
@@ -153,6 +157,8 @@ async fn apply(
     match target {
         DrainTarget::Generation(to) => move_to(tx, &rows, to),
         DrainTarget::DeadLetter => {
+            // A *mirror* is a run whose Event an external legacy worker can also claim. It may be failed only if the
+            // pack can take that Event, so that the two sides never both record an outcome. The others stay.
             let mirrors = rows.iter().filter(|row| row.is_mirror).map(|row| (row.run.ordinal, row.epoch)).collect();
             let verdicts = ownership::take(tx, mirrors, now).await?;
             rows.retain(|row| verdicts.grants(row.run.ordinal));
@@ -178,6 +184,8 @@ pub(super) fn move_to(tx: &mut Transaction<'_>, rows: &[UnfinishedRun], to: Gene
 async fn mark_dead(tx: &mut Transaction<'_>, rows: &[UnfinishedRun], now: Timestamp) -> Result<(), SqlError> {
     for row in rows {
         tx.count_work_item(&row.scope, Some(row.run.state), WorkState::Dead);
+        // Before the commit, the run's outstanding steps are ended and a waiting parent is told. Callers that wait for
+        // the run are woken, and the application may be notified.
         tx.effects.end(row.id(), Ending::DeadLettered, now);
         tx.milestones.push((row.id(), Milestone::Ended));
         tx.notifications.end(row.id());
@@ -188,5 +196,6 @@ async fn mark_dead(tx: &mut Transaction<'_>, rows: &[UnfinishedRun], now: Timest
         let message = format!("ended as failed when an operator drained generation {generation}");
         query!(MARK_DEAD, ordinal, generation, state, epoch = row.epoch, now, class = FailureClass::Host, message)
     }));
+    // The runs behind these in their lanes may go ahead now.
     promotion::leave(tx, rows.iter().map(|row| (row.run.ordinal, row.run.lanes)).collect()).await
 }

@@ -5,6 +5,9 @@
 //!
 //! Events are immutable, so their duplicates are counted in a separate table. A webhook with a new key never
 //! touches it.
+//!
+//! Rows refer to an Event by its *ordinal*, its integer primary key. A large body is stored in several rows, called
+//! *parts*. Part 0 always exists, and has the count.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -42,6 +45,8 @@ const COUNTS: &str = "
     SELECT ordinal, fingerprint, count
     FROM {batch} {join} event_duplicate ON ordinal = :ordinal AND fingerprint = :fingerprint AND part = 0";
 
+/// A variant that differs only in its event type stores no body, and shows the Event's instead. Only the first part of
+/// either is read. That of an Event has the ID `ordinal * {body_parts}`.
 const VARIANTS: &str = "
     SELECT variant.received_at, variant.count, variant.event_type, variant.body_bytes,
         coalesce(variant.codec, event_body.codec) AS codec, coalesce(variant.bytes, event_body.bytes) AS bytes
@@ -72,7 +77,8 @@ struct Duplicate {
     body: Option<EncodedBody>,
 }
 
-/// A variant that this transaction has written. It adds to its tenant's usage only if its row is new.
+/// A variant that this transaction has written. It adds to the usage that its tenant's storage quota limits, but only
+/// if its row is new.
 struct WrittenVariant {
     key: DuplicateKey,
     tenant: TenantName,
@@ -131,7 +137,8 @@ impl Duplicates {
             }
         }
         connection.buffer(rows);
-        // Another transaction may be storing the same variant, so only the result tells which of them created it.
+        // Another transaction may be storing the same variant, so only the result tells which of them created it. If
+        // the stored count is just what this one has added, the row is new.
         let totals = counts(connection, variants.iter().map(|variant| variant.key).collect()).await?;
         for WrittenVariant { key, tenant, count, body_bytes } in variants {
             if totals.get(&key) == Some(&count) {
@@ -157,12 +164,13 @@ pub(super) async fn counts(
     Ok(rows.into_iter().map(|(ordinal, fingerprint, count)| ((ordinal, fingerprint), count)).collect())
 }
 
-/// Returns the key for an event whose own key belongs to another Event. It is deterministic, so that retries of the
-/// event are still deduplicated.
+/// Returns the key for an event whose own key belongs to an Event with other content, and which is stored as a new
+/// Event instead of a variant. It is deterministic, so that retries of the event are still deduplicated.
 pub(super) fn derived_key(event: &NewEvent) -> String {
     let key = &event.dedup_key;
     let digest =
         Sha256::new().chain_update(fingerprint(event, event.source_key.as_deref())).chain_update(key).finalize();
+    // The stem is the original key, shortened if the suffix would not fit otherwise.
     format!("{}#{:032x}", reused_key_stem(key), u128::from_be_bytes(std::array::from_fn(|index| digest[index])))
 }
 

@@ -2,6 +2,9 @@
 //!
 //! Everything that creates an Event is described as a [`Webhook`]: also a schedule's tick, the start of a flow, a child
 //! run and a signal. One request has a *receipt*, the row with its headers, and one or more Events.
+//!
+//! A *source* is the object that an event is about, and a *lane* is a queue of runs that execute one after another. A
+//! *signal* starts no flow, but ends the wait of a run. A tenant's *quota* limits the rows and bytes that it stores.
 
 use bytes::Bytes;
 use forebay_core::model::account::{AccountStamp, AppLink};
@@ -31,7 +34,7 @@ pub struct Webhook {
     pub tenant: TenantName,
     /// Pack that defines the route.
     pub pack: PackName,
-    /// The generation whose rules were applied.
+    /// The generation (installed version of the pack) whose rules were applied.
     pub generation: GenerationNumber,
     /// Route on which the request was received.
     pub route: RouteName,
@@ -50,7 +53,8 @@ pub struct Webhook {
     pub reused_key: ReusedKey,
     /// What its events are.
     pub kind: WebhookKind,
-    /// The app that its events belong to, if any.
+    /// The app that its events belong to, if any. An *app* defines how tenants connect their accounts at one provider.
+    /// The runs are tied to the tenant's account there, so that they cannot use one that replaces it.
     pub app: Option<AppLink>,
     /// Span that admitted the request.
     pub trace: Option<TraceContext>,
@@ -58,19 +62,20 @@ pub struct Webhook {
     pub events: Vec<NewEvent>,
 }
 
-/// What the events of a [`Webhook`] are. Only those of a provider are offered to legacy workers.
+/// What the events of a [`Webhook`] are. Only those of a provider are offered to legacy workers, the external programs
+/// that a pack may be replacing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WebhookKind {
     /// A provider's events, which the pack's flow handles.
     Provider,
-    /// The same, from the route of an app.
+    /// The same, from the route of an app, which all tenants share.
     App,
     /// A tick of the pack's own schedule. No quota refuses it.
     Tick,
     /// The input of the flow that the route names.
     Start,
-    /// The input of a flow that runs on connecting or disconnecting. No quota refuses it, because a tenant may need a
-    /// new grant before its messages can leave.
+    /// The input of a flow that runs when a tenant connects or disconnects an account. No quota refuses it: a tenant
+    /// may need new tokens before its pending messages, which use up that quota, can be sent.
     Connection,
     /// Signals with this name, whose keys are the source keys. They start no flow and join no lane.
     Signal(SignalName),
@@ -89,7 +94,7 @@ pub struct NewEvent {
     pub source_key: Option<String>,
     /// The provider's name for this kind of event: at most 128 bytes.
     pub event_type: Option<String>,
-    /// Anomalies that intake found.
+    /// Anomalies that intake found. They are recorded with the Event, and do not keep it from being stored.
     pub anomalies: Anomalies,
     /// Queue class of the WorkItem.
     pub queue_class: QueueClass,
@@ -129,7 +134,7 @@ pub enum EnqueueOutcome {
 pub struct EnqueueCounts {
     /// Exact duplicates.
     pub duplicates: u32,
-    /// Duplicates that were kept as variants.
+    /// Duplicates that were kept as *variants*: they differ from the Event, and are stored but not executed.
     pub variants: u32,
     /// New Events with each of [`Anomaly::ALL`].
     pub anomalies: [u32; Anomaly::ALL.len()],
@@ -167,13 +172,14 @@ pub(crate) struct EncodedWebhook {
     pub(super) bodies: Vec<EncodedBody>,
     /// Whether it is a consequence of work that was already accepted, so that no quota refuses it (QUO-3).
     pub(super) is_accepted: bool,
-    /// The run that has created it, if it is a child, a successor or a signal.
+    /// The run that has created it, if it is a child, a signal or a *successor*, the execution in which a flow
+    /// continues with an empty journal.
     pub(super) sender: Option<WorkItemId>,
     /// The provider accounts that the sender may use, which the new run inherits.
     pub(super) accounts: Option<AccountStamp>,
     /// The origin of its run, if another run has caused that.
     pub(crate) cause: Option<Origin>,
-    /// For a successor, the route whose ordering applies to its chain.
+    /// For a successor, the route of the run's first execution, whose ordering applies to all later ones.
     pub(crate) chain_route: Option<RouteName>,
 }
 
@@ -181,7 +187,8 @@ impl EncodedWebhook {
     /// Compresses `webhook` on the current thread.
     pub(crate) fn new(webhook: Webhook) -> Self {
         let bodies = webhook.events.iter().map(|event| EncodedBody::new(&event.body)).collect();
-        // A tick that the API asks for is new input, so the quota applies to it.
+        // A tick that the API asks for is new input, so the quota applies to it. It is recognized by its policy for
+        // reused keys: only a caller can act on a refusal, so a schedule's own ticks never have `Refuse`.
         let is_requested = webhook.reused_key == ReusedKey::Refuse;
         let is_accepted = !is_requested && matches!(webhook.kind, WebhookKind::Tick | WebhookKind::Connection);
         let headers = headers::encode_compressed(&webhook.headers).into();
@@ -199,11 +206,14 @@ impl EncodedWebhook {
     }
 
     /// Returns the origin of the runs of its events. A signal has none, and the result is then not stored.
+    ///
+    /// `is_mirror` says that the Event is also offered to legacy workers.
     pub(super) fn origin(&self, is_mirror: bool) -> Origin {
         self.cause.clone().unwrap_or(match self.webhook.kind {
             WebhookKind::Provider | WebhookKind::Signal(_) => Origin::Route { is_mirror },
             WebhookKind::App => Origin::App { is_mirror },
-            // The API has asked for this tick, so the application is told of its end (NTF-2).
+            // `Refuse` shows that the API has asked for this tick. With that origin, the application is notified when
+            // the run ends (NTF-2).
             WebhookKind::Tick if self.webhook.reused_key == ReusedKey::Refuse => Origin::Api,
             WebhookKind::Tick => Origin::Schedule,
             WebhookKind::Start => Origin::Api,

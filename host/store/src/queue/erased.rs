@@ -4,6 +4,9 @@
 //! If a provider sends the event again, it must neither run twice nor bring the data back. A tombstone lasts for the
 //! retention period of Events. The period counts from the erasure, because a pending message or a failed run may have
 //! kept the Event beyond its own.
+//!
+//! Deduplication compares an event's dedup key, the digest of its payload, and its *source key*, which names the object
+//! that it is about. The hashes are keyed with a secret, so that the database alone cannot confirm a guess of these.
 
 use std::time::Duration;
 
@@ -31,6 +34,8 @@ const INSERT: &str = "
         erased_at)
     VALUES {batch} ON CONFLICT (key_hash) DO NOTHING";
 
+/// The tombstone of a child run stays for as long as its parent does. If an operator replayed that parent, it would
+/// otherwise start the child again.
 const EXPIRED: &str = "
     SELECT key_hash FROM erased_event WHERE erased_at < :before
         AND (SELECT ordinal FROM work_item WHERE work_item.id = erased_event.parent_id) IS NULL
@@ -90,7 +95,8 @@ impl Hashes {
     }
 }
 
-/// With the key's hash in it, the result does not reveal which rows have the same source.
+/// Hashes a payload digest or a source key. The hash of the dedup key is part of the input, so that the result does not
+/// reveal which rows have the same source.
 fn hash(secret: &ErasureKey, key_hash: &[u8; 32], value: Option<&[u8]>) -> [u8; 32] {
     secret.hash([key_hash.as_slice()].into_iter().chain(value))
 }
@@ -133,7 +139,8 @@ impl Retention<'_> {
         Ok(hashes.len())
     }
 
-    /// Returns `true` if the Event has been erased, and still owns its dedup key.
+    /// Returns `true` if the Event has been erased, and its tombstone still makes later events with its dedup key
+    /// duplicates.
     ///
     /// # Errors
     ///

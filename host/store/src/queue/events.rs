@@ -1,7 +1,7 @@
 //! Loads Events with their bodies.
 //!
-//! Executors read the Events of claimed WorkItems here, and signals are read when a run receives them. A large body is
-//! stored in several rows. The first comes with the Event, and the others take a further query.
+//! Executors read the Events of claimed WorkItems here. So does a run that receives a *signal*, an Event that ends its
+//! wait. A large body is stored in several rows. The first comes with the Event, and the others take a further query.
 
 use std::collections::HashMap;
 
@@ -13,6 +13,8 @@ use crate::StoreError;
 use crate::body::{BodyTable, Part};
 use crate::handles::Work;
 
+/// The `receipt` has what all Events of one request share, such as its headers. The parts of a body have consecutive
+/// IDs, which begin at its Event's `ordinal` (its primary key) times `{body_parts}`.
 const EVENTS: &str = "
     SELECT event.ordinal, event.body_bytes, event.id, receipt.id AS receipt_id, tenant, pack, generation, route,
         source_key, dedup_key, event_type, payload_digest, content_type, headers, codec, bytes, received_at,

@@ -3,6 +3,10 @@
 //! The claim index sorts each range of ready rows by tenant, so a plain `LIMIT` would always favour the first tenants.
 //! Instead, a deficit round robin (DRR) picks the tenant of each row, separately for each [`Tier`] of queue classes.
 //!
+//! A *range* is the part of the index for one version of a pack, work type and queue class (priority). There are two
+//! tiers: the classes that the claim prefers, and the others. The DRR lasts from claim to claim in the scheduler's
+//! `TenantShares`. It picks only among tenants with a *backlog*, the number of ready rows that claims have reported.
+//!
 //! A claim has already read the first page of every range. If each range fits in its page or has a single tenant, the
 //! pages show every tenant with ready rows, and nothing else is read. Otherwise the claim
 //!
@@ -103,6 +107,7 @@ impl Selection<'_> {
         pages: Vec<Page>,
         page_rows: usize,
     ) -> Result<Vec<Candidate>, SqlError> {
+        // A full page of a range with several tenants may hide some of them.
         let needs_search = pages.iter().any(|page| page.rows.len() == page_rows && page.last_tenant.is_some());
         let last = pages.iter().map(|page| page.last_tenant.as_ref().unwrap_or(&page.rows[0].tenant)).max().cloned();
         let mut rows = sorted(pages.into_iter().flat_map(|page| page.rows).collect());
@@ -112,6 +117,7 @@ impl Selection<'_> {
             let first_page = rows.iter().map(|row| row.tenant.clone()).collect();
             self.search(tx, first_page, last).await?;
         } else {
+            // The pages show every tenant. One that has filled a page may have more rows than it shows.
             for group in rows.chunk_by(|a, b| a.tenant == b.tenant) {
                 self.set_backlog(&group[0].tenant, if group.len() < page_rows { group.len() } else { UNKNOWN_BACKLOG });
             }
@@ -199,6 +205,9 @@ impl Selection<'_> {
     }
 
     /// Takes the next row of `tenant`, or reports that it has none.
+    ///
+    /// A tenant that has reached its limit for this claim is reported as empty too, so that the DRR picks others. A
+    /// scheduler sets such limits when it claims for slots of which each tenant may only use some.
     fn take(&mut self, tenant: &TenantName) {
         let rows_max = self.shares.rows_max(tenant);
         match self.queues.get_mut(tenant).filter(|queue| queue.taken < queue.rows.len().min(rows_max)) {

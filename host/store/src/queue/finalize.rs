@@ -1,8 +1,12 @@
 //! Finalization: records execution results, advances lanes and collects emitted messages in one transaction.
 //!
 //! A [`Finish`] ends an execution, but not always its run: a run that awaits a step finishes with
-//! [`Disposition::Wait`]. Each new request is then admitted directly (see `flows::direct`) or emitted as a message. The
-//! caller is `executor::finish`.
+//! [`Disposition::Wait`]. Each new request is then emitted as a message, or *admitted* as a *direct attempt*: the
+//! commit records in its step that it is being sent, and the caller sends it without a message (see `flows::direct`).
+//! The caller is `executor::finish`.
+//!
+//! Requests are partitioned into *shards*, each of which one host leases. Only that host may admit an attempt or record
+//! its outcome, so a finish that does either must check the lease of the shard as well as that of the run.
 //!
 //! An *ordering lane* is a queue of runs that execute one after another. When its *head* ends, the next item becomes
 //! ready. A *follower* is an item that was executed right after the head, without a claim. A *resident* run has kept
@@ -81,7 +85,9 @@ row_struct! {
         tenant: TenantName,
         scope: Scope,
         origin: RunOrigin,
+        /// The tenant's accounts at providers under which the run began.
         accounts: AccountStamp,
+        /// The tenant's accounts now. It may have connected another one since.
         current_accounts: Accounts,
         state: WorkState,
         lanes: LaneIds,
@@ -92,18 +98,21 @@ row_struct! {
         attempt: u32,
         failures: u32,
         queue_class: QueueClass,
+        /// Its route, if that *coalesces*: only the latest waiting event of a source is executed there.
         coalesces: Option<String>,
         tags: Option<Tags>,
         progress_bytes: u64,
         journal_bytes: u64,
         /// Whether a step has finished that the execution may not have seen.
         is_woken: bool,
+        /// When a waiting run is to be woken, because its timer may have run out.
         wake_at: Option<Timestamp>,
         /// Whether it has ever started a step that has a timer.
         has_timers: bool,
         /// Its parent, if that waits for it.
         awaited_by: Option<WorkItemId>,
-        /// Whether the item is in a projection lane, as a generation or an operator's replay.
+        /// Whether the item is in a *projection*: an ordering lane that keeps only one active item of a source and the
+        /// latest one that has arrived since, besides an operator's replays.
         is_projected: bool,
     }
 }
@@ -168,8 +177,9 @@ pub(crate) async fn finish(
     if attempts.is_empty() {
         return Ok((Vec::new(), Vec::new()));
     }
-    // On a server, finishes need the shards only to check leases, which are rarely lost. The first attempt leaves that to
-    // the commit.
+    // On a server, finishes need the shards only to check their leases, which are rarely lost. The transaction's first
+    // attempt therefore does not read them, and leaves the check to a compare-and-swap at the commit. If that fails,
+    // the transaction is retried, and then reads them.
     let presumes_leases = tx.connection.engine().is_server() && tx.attempt == 0;
     if presumes_leases {
         shards.presume_leases();
@@ -186,6 +196,9 @@ pub(crate) async fn finish(
     let logs = StoredLogs::receive(&locked, handles.logs)?;
     let items: Vec<LockedItem> = locked.read(handles.items)?;
     let rows: HashMap<_, _> = items.into_iter().map(|row| (row.id, row)).collect();
+    // A source has one stored state and one set of timers, whichever account has written them. If a run would change
+    // those although its account has been replaced, or is not yet confirmed, this turns its result into a failure or a
+    // postponement (APP-26).
     for attempt in &mut attempts {
         accounts::fence(tx, &mut attempt.request, &rows, &states).await?;
     }
@@ -204,7 +217,8 @@ pub(crate) async fn finish(
 
     // Every finish is decided in memory first, so that the whole group shares its writes.
     let mut database_now = tx.database_time().map(|time| time.now);
-    // A finish that was submitted before a clock jump was accepted has the old time, so its delays need the new one.
+    // A host ignores a sudden change of its clock for a while, and then *accepts* it. A finish that was submitted
+    // before that has the old time, so its delays must be counted from the new one.
     if database_now.is_none() && finishes().any(|finish| tx.correction(finish.now) != 0) {
         database_now = tx.latest_jump.map(|latest| latest.now);
     }
@@ -236,6 +250,8 @@ pub(crate) async fn finish(
         results[index] = Ok(Attempted::Done(FinishOutcome::Continued(Box::new(item))));
     }
     plan.messages.save(tx).await?;
+    // A message with an action is a timer. The blobs (stored response bodies) that its input names must be kept for the
+    // run that it will start.
     for timer in plan.emitted.iter().filter(|emitted| emitted.message.action.is_some()) {
         references::add(tx, timer.message.id.as_bytes(), &timer.tenant, &timer.message.body).await?;
     }
@@ -259,7 +275,7 @@ async fn lock_parents(
     if !tx.connection.engine().is_server() {
         return Ok(BTreeSet::new());
     }
-    // Siblings could not proceed without each other.
+    // If all items are children of one parent, skipping it would defer the whole group, so it waits instead.
     let are_siblings = parents.len() == 1 && rows.values().all(|row| row.awaited_by.as_ref() == parents.first());
     let lock = if on_busy == OnBusy::Wait || are_siblings { Lock::Update } else { Lock::SkipLocked };
     let mut reads = ReadBatch::default();
@@ -299,15 +315,17 @@ impl Plan<'_> {
         };
         let Some(head) = head else { return Ok(FinishOutcome::NotRecorded) };
         if !finish.admissions.is_empty() {
-            // The quota may have begun to postpone the run since its claim. Its requests then become messages, and wait
-            // in their Destination Lanes (QUO-4).
+            // The tenant may have gone so far over its storage quota since the claim that its runs must wait. The
+            // requests are then not sent directly, but become messages, which wait in their queues until there is room
+            // (QUO-4).
             let is_postponed = tx.tenants.quota_postpones_runs(&head.tenant, head.origin);
             let admitted = if is_postponed { Vec::new() } else { self.admit(tx, &head.tenant, &mut finish) };
             self.update(head, finish.disposition, finish.now);
             return Ok(FinishOutcome::Admitted(admitted));
         }
         if let Some(handoff) = head.handoff(index, &finish) {
-            // The handoff advances the lanes, once it knows which item is next.
+            // A *handoff* claims the source's latest waiting item for the same caller, and skips those in between. It
+            // advances the lanes itself, once it knows which item is next.
             self.handoffs.push(handoff);
             self.update(head, finish.disposition, finish.now);
             return Ok(FinishOutcome::Applied);
@@ -338,6 +356,8 @@ impl Plan<'_> {
             }
         }
         let last = self.updates.last().expect("the head has been added");
+        // The store may have replaced the last result (see `accounts::fence`), which the caller must learn. An item
+        // that is delayed without a failure has been postponed.
         Ok(match &last.failure {
             Some(failure) if failure.class == FailureClass::AccountChanged => FinishOutcome::AccountChanged(taken),
             None if last.state == WorkState::Delayed => FinishOutcome::Postponed(taken),
@@ -363,6 +383,9 @@ impl Plan<'_> {
     ) -> Option<LockedItem> {
         let id = finish.work_item_id;
         let row = self.rows.get(&id)?;
+        // The continuation stands in for a claim, and is refused where the run has moved on without it: another host
+        // has claimed it, or an operator has moved it to another generation (version of its pack). It is also refused
+        // if a claim would make the run wait, for example because its tenant is disabled or far over its quota.
         let is_current = matches!(row.state, WorkState::Waiting | WorkState::Ready)
             && (row.epoch, row.scope.generation) == (finish.epoch, *generation)
             && !tx.tenants.postpones_runs(&row.tenant, &row.scope.pack, row.origin);
@@ -416,6 +439,8 @@ impl Plan<'_> {
         let leases: HashMap<_, _> = finish.admissions.iter().copied().collect();
         let mut admitted = Vec::new();
         for message in std::mem::take(messages) {
+            // The caller must have reserved capacity for the request, which must be due at once and not expired. It
+            // must also belong to the shard whose lease the caller has named, and that lease must still be valid.
             if let Some(lease) = leases.get(&message.id)
                 && message.due_after == Some(Duration::ZERO)
                 && message.expire_at.is_none_or(|expire_at| tx.time(finish.now).now < expire_at)
@@ -432,7 +457,8 @@ impl Plan<'_> {
         admitted
     }
 
-    /// Takes a follower's row as if it had been claimed, provided that it now heads its lanes and was not drained.
+    /// Takes a follower's row as if it had been claimed, provided that it now heads its lanes and has not been moved to
+    /// another generation than the head's. The items of a projection are never followers.
     fn take_follower(&mut self, id: WorkItemId, scope: &Scope) -> Option<LockedItem> {
         let row = self.rows.get(&id)?;
         if row.scope != *scope || row.is_projected || !self.lanes.take_promoted(row.ordinal) {
@@ -479,7 +505,8 @@ fn write_logs(tx: &mut Transaction<'_>, mut logs: StoredLogs, updates: &mut [Ite
     logs.write(tx);
 }
 
-/// Writes the updates and the lanes. Returns each claimed successor with the index of its finish request.
+/// Writes the updates and the lanes. Returns each item that a handoff has claimed, with the index of its finish
+/// request.
 async fn write(
     tx: &mut Transaction<'_>,
     mut updates: Vec<ItemUpdate>,
@@ -499,6 +526,8 @@ async fn write(
             tx.milestones.push((update.row.id, Milestone::Ended));
         }
         tx.work_changed |= matches!(update.state, WorkState::Ready | WorkState::Delayed);
+        // Ending a run needs further work only if a parent waits for its outcome, or if it may have left the timer of a
+        // step behind, such as a sleep that has lost a race.
         if let Some(at) = update.finished_at
             && (update.row.awaited_by.is_some() || update.has_timers())
         {
@@ -510,6 +539,7 @@ async fn write(
     let changes = updates.iter_mut().filter_map(|update| update.changes.take()).collect();
     flows::write(tx, changes, finished, admissions, &states).await?;
     let records: Vec<_> = updates.iter_mut().filter_map(ItemUpdate::take_reads).collect();
+    // A resident run that was waiting, and now waits again, keeps its state. It needs only a smaller update.
     let (waiting, updates): (Vec<_>, Vec<_>) = updates.into_iter().partition(ItemUpdate::goes_on_waiting);
     tx.connection.buffer_exact(waiting.iter().map(ItemUpdate::resize_journal));
     tx.connection.buffer_exact(updates.into_iter().map(ItemUpdate::into_query));
@@ -520,6 +550,8 @@ async fn write(
 }
 
 impl LockedItem {
+    /// Says where to look for the items that follow this one. A follower is still stored as blocked, so the search must
+    /// begin after its own position.
     fn departure(&self) -> Departure {
         if self.state == WorkState::Blocked {
             Departure { lanes: self.lanes, after: self.lane_ordinal }
@@ -529,6 +561,8 @@ impl LockedItem {
     }
 
     fn run_changes(&self, changes: Box<FlowChanges>, now: Timestamp) -> RunChanges {
+        // A newly connected account is on trial until the pack's flow for that has succeeded. If it is then refused,
+        // what its runs have overwritten must be restored, so `flows::write` has to keep copies (APP-26).
         let is_provisional = self.current_accounts.standing(&self.accounts) == Standing::Provisional;
         let on_trial = is_provisional.then(|| self.current_accounts.clone());
         RunChanges { work_item: self.id, accounts: self.accounts.clone(), on_trial, changes, now }
@@ -539,6 +573,9 @@ impl LockedItem {
     }
 
     /// Returns a handoff if the item succeeded, coalesces, and the caller asked for a successor.
+    ///
+    /// "Successor" has two meanings here. `finish.successor` asks for the next item of the lane. `has_successor` says
+    /// that the flow continues in a new execution, which takes this item's place, so there is nothing to hand off.
     fn handoff(&self, index: usize, finish: &Finish) -> Option<Handoff> {
         let succeeded = matches!(finish.disposition, Disposition::Done { .. })
             && !finish.disposition.changes().is_some_and(FlowChanges::has_successor);

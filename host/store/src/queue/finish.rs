@@ -3,6 +3,10 @@
 //!
 //! The *lanes* here are ordering lanes: queues of runs that execute one after another. A *suspension* is an execution
 //! that ends because the flow awaits steps, and a *resident* run is a suspended one whose guest is still in memory.
+//!
+//! A step that is a request normally becomes a queued *message*. If the destination has room, it is instead attempted
+//! *directly*: it is sent right after the commit, and its step's row is the only record. Messages are partitioned into
+//! *shards*, and only the host that has the lease on a shard may start and record the attempts that belong to it.
 
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::tags::Tags;
@@ -30,19 +34,22 @@ pub struct Finish {
     pub work_item_id: WorkItemId,
     /// What entitles the caller to finish it.
     pub authority: FinishAuthority,
-    /// Epoch from the claim.
+    /// Epoch from the claim. Each claim increments the item's epoch, so an old one shows that the caller has lost it.
     pub epoch: u32,
     /// Result of the execution.
     pub disposition: Disposition,
     /// Results of the [followers](crate::handles::Work::followers) that were executed after this item, in order.
     ///
-    /// Each is applied as if it had been claimed, provided that all before it are done and it is next in its lanes.
-    /// Otherwise it and the rest are discarded, and stay queued.
+    /// These are the items behind it in its lanes, which the executor has run without claims to save commits. Each is
+    /// applied as if it had been claimed, provided that all before it are done and it is next in its lanes. Otherwise
+    /// it and the rest are discarded, and stay queued.
     pub followers: Vec<(WorkItemId, Disposition)>,
-    /// Lease for claiming a coalescing item's successor in the same transaction.
+    /// Lease for claiming the source's latest waiting item in the same transaction. It applies on a *coalescing* route,
+    /// where only the latest event of a source matters.
     pub successor: Option<SuccessorLease>,
-    /// The new steps of a suspension that have permits. Each is attempted directly if its shard's lease still allows
-    /// Publish Admission, and otherwise becomes a message.
+    /// The new steps of a suspension for which capacity to send has been reserved, with the leases of their shards. If
+    /// that lease is still valid, the commit *admits* the step: it records that a direct attempt is starting (Publish
+    /// Admission). Otherwise the step becomes a message.
     pub admissions: Vec<(MessageId, ShardLease)>,
     /// For how long the commit may wait for further requests to share it.
     pub delay_max: Duration,
@@ -61,8 +68,9 @@ pub enum FinishAuthority {
 
 /// The responses with which a resident run went on, and which its [`Finish`] records (STP-10).
 ///
-/// Such a run has no lease. The finish applies only if the WorkItem is waiting or ready, has not been claimed or drained
-/// since it suspended, and all of the outcomes apply.
+/// Such a run has no lease, which saves the commits that would wake and claim it. The finish applies only if the
+/// WorkItem is waiting or ready, has been neither claimed nor moved to another generation (version of its pack) since
+/// it suspended, and all of the outcomes apply.
 #[derive(Debug, Clone)]
 pub struct Continuation {
     /// The generation of the run's instance.
@@ -111,12 +119,13 @@ pub enum Disposition {
     Wait {
         /// The messages of its new steps. The item is ready again when any outstanding step finishes.
         messages: Vec<NewMessage>,
-        /// Batch reads, if this is the first suspension.
+        /// The results of the lookups that the host has made before the flow ran, if this is the first suspension.
         reads: RecordedReads,
         /// The steps' journal rows and, on the first suspension, the flow's input.
         changes: Box<FlowChanges>,
     },
-    /// The execution failed and will be retried. Only this and [`Disposition::Dead`] consume the failure budget.
+    /// The execution failed and will be retried. Only this and [`Disposition::Dead`] count towards the limit on an
+    /// item's failures.
     Retry {
         /// Cause of the failure.
         failure: Failure,
@@ -154,10 +163,12 @@ pub enum FinishOutcome {
     /// The result was committed, but only with this number of its followers. The others stay queued.
     Truncated(usize),
     /// Like `Truncated`, but the last item that was committed has failed as `account_changed`, whatever its result was
-    /// (APP-26).
+    /// (APP-26). That happens if the tenant has connected another account at the provider since the run began, so that
+    /// the run would change the state or timers of that account.
     AccountChanged(usize),
-    /// Like `Truncated`, but the last item was postponed. The store does that by itself to one that would change its
-    /// source under a grant that is undecided (APP-26).
+    /// Like `Truncated`, but the last item was postponed. The store does that by itself to one that would change the
+    /// state or timers of its source while it is undecided whether the tenant's new tokens or key are kept, because
+    /// they may be another account's (APP-26).
     Postponed(usize),
     /// The result was committed, and the source's latest waiting item was claimed for the caller.
     Continued(Box<ClaimedWorkItem>),
@@ -260,12 +271,14 @@ impl Finish {
         outcomes.iter()
     }
 
-    /// Returns `true` if this records or admits attempts, which the leases of their shards must fence.
+    /// Returns `true` if this records or admits attempts. The transaction must then check that this host still has the
+    /// leases of their shards.
     pub(crate) fn needs_shards(&self) -> bool {
         matches!(self.authority, FinishAuthority::Continuation(_)) || !self.admissions.is_empty()
     }
 
-    /// Returns the number of items, messages and effects.
+    /// Returns the number of items, messages, outcomes and effects. An *effect* is a step that the store itself carries
+    /// out, such as starting a child.
     pub(crate) fn rows(&self) -> usize {
         let effects = self.changes().flat_map(|changes| &changes.journal).map(|journal| journal.effects.len());
         1 + self.followers.len() + self.messages().count() + self.outcomes().count() + effects.sum::<usize>()

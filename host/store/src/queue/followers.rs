@@ -20,7 +20,8 @@ use super::ordinal::is_replay;
 use crate::StoreError;
 use crate::handles::Work;
 
-/// Selects the first blocked items of a route lane.
+/// Selects the first blocked items of a route lane. `waiting_route` is a generated column, which has the lane's id only
+/// while the item is blocked.
 pub(crate) const IN_ROUTE_LANE: &str = "
     SELECT waiting_route AS lane_id, lane_ordinal, blockers, ordinal, id, event_id, work_type, generation, queue_class,
         attempt, failures, seed_key, accounts, route_lane_id, source_lane_id,
@@ -29,7 +30,8 @@ pub(crate) const IN_ROUTE_LANE: &str = "
     FROM work_item {index:work_item_waiting_route} WHERE waiting_route = :lane_id AND work_type IN ({any_work_type})
     ORDER BY lane_ordinal LIMIT :limit {union_all}";
 
-/// Like [`IN_ROUTE_LANE`]. The head of a projection lane never starts a streak, so these lanes are not read.
+/// Like [`IN_ROUTE_LANE`]. A projection lane, in which a source's later event replaces a queued one, uses the same
+/// column. Its head never starts a streak, so such lanes are not read.
 pub(crate) const IN_SOURCE_LANE: &str = "
     SELECT waiting_source AS lane_id, lane_ordinal, blockers, ordinal, id, event_id, work_type, generation, queue_class,
         attempt, failures, seed_key, accounts, route_lane_id, source_lane_id,
@@ -51,6 +53,7 @@ row_struct! {
     struct WaitingItem {
         lane_id: i64,
         lane_ordinal: i64,
+        /// The number of its lanes, at most two, of which it is not the head.
         blockers: Blockers,
         ordinal: i64,
         id: WorkItemId,
@@ -63,8 +66,12 @@ row_struct! {
         seed_key: u32,
         accounts: AccountStamp,
         lanes: LaneIds,
-        /// Whether it can be part of a streak. Coalescing items, mirrors and items with steps cannot.
+        /// Whether it can be part of a streak. These cannot:
+        /// - An item that `coalesces`, because a later event of its source may replace it.
+        /// - A *mirror*, whose Event an external legacy worker can claim too. Only a claim decides which side runs it.
+        /// - An item that already has steps, because a follower is executed without loading a journal.
         is_eligible: bool,
+        /// `None` if its Event is missing.
         body_bytes: Option<u64>,
     }
 }
@@ -78,6 +85,7 @@ impl Work<'_> {
     pub async fn followers(self, heads: &[&ClaimedWorkItem], limit: u32) -> Result<Vec<Vec<Follower>>, StoreError> {
         let mut route = Vec::new();
         let mut source = Vec::new();
+        // The claim sets `backlog` to the head's lanes if items wait behind it, and it may start a streak.
         for lanes in heads.iter().filter_map(|head| head.backlog) {
             match lanes.route {
                 Some(lane_id) => route.push(query!(IN_ROUTE_LANE, lane_id, limit)),
@@ -109,7 +117,8 @@ fn select(head: &ClaimedWorkItem, queues: &mut HashMap<i64, Vec<WaitingItem>>) -
         }
         let needs = (row.work_type, row.generation, row.queue_class);
         let is_next = row.blockers.0 == blockers_in_streak && needs == (head.work_type, head.generation, head.class);
-        // A streak passes state on in memory, which must not go from one account to the next.
+        // `accounts` names the tenant's accounts at providers under which a run began. A streak passes a source's state
+        // on in memory, which must not go from a replaced account to the next.
         if !is_next || !row.is_eligible || row.accounts != head.accounts {
             break;
         }

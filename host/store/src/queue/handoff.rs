@@ -3,7 +3,9 @@
 //!
 //! On a *coalescing* route, only the latest event of a source matters. The earlier ones that are still waiting in the
 //! source's ordering lane are *superseded*: marked as done without being executed. `finalize` calls
-//! [`supersede`](fn@supersede) and then [`claim`].
+//! [`supersede`](fn@supersede) and then [`claim`]. An *ordering lane* is a queue of runs that execute one after
+//! another, and its *head* is the first. The *successor* here is the item that runs next, and a *generation* is a
+//! pack's version.
 //!
 //! Invariants:
 //! - Finishing, superseding and claiming are atomic. If the successor cannot be claimed, the finish is rolled back.
@@ -68,6 +70,7 @@ row_struct! {
     /// A blocked item in a source lane.
     struct WaitingItem {
         candidate: Candidate,
+        /// Its route, if that is a coalescing one.
         coalesces: Option<String>,
     }
 }
@@ -106,6 +109,9 @@ pub(crate) async fn supersede(
             let in_both = waiting.iter().zip(next).take_while(|(item, next)| item.candidate.ordinal == *next).count();
             waiting.truncate(in_both);
         }
+        // While a pack takes over from an external legacy worker, both can claim the same Event, whose WorkItem is then
+        // a *mirror*. The verdicts say which Events the pack may take. One that the worker holds or has finished must
+        // not be superseded or claimed here.
         let mirrors = waiting.iter().filter_map(|waiting| waiting.candidate.as_mirror()).collect();
         let verdicts = Verdicts::lock(tx, mirrors, handoff.now).await?;
         let can_coalesce = |waiting: &WaitingItem| waiting.can_coalesce(&handoff, &verdicts);
@@ -114,7 +120,9 @@ pub(crate) async fn supersede(
             continue;
         }
         let WaitingItem { candidate, .. } = waiting.remove(count);
+        // Taking the superseded Events keeps the legacy worker from running them. The claim takes the successor's.
         verdicts.transfer(tx, waiting[..count].iter().map(|older| older.candidate.ordinal).collect());
+        // The application is notified of the end of each run that it has started through the API.
         for older in &waiting[..count] {
             if older.candidate.origin == RunOrigin::Api {
                 tx.notifications.end(older.candidate.id);
@@ -128,8 +136,9 @@ pub(crate) async fn supersede(
             at: handoff.now,
         });
         supersede::apply(tx, superseded.collect());
-        // An executor only serves its own classes, so an item of another class is left to the scheduler. So is one that
-        // must be postponed, or that may have to move to another generation.
+        // An executor only serves its own classes, so an item of another class is left to the scheduler. So is one
+        // whose tenant must wait, for example because it is disabled, and one whose generation is no longer the active
+        // one. An ordinary claim postpones the former, and may move the latter to the active generation.
         let is_postponed = tx.tenants.postpones_runs(&candidate.tenant, &candidate.scope.pack, candidate.origin);
         if candidate.class == handoff.queue_class && !is_postponed && !candidate.is_outdated {
             let SuccessorLease { lease, lease_duration } = handoff.successor;
@@ -137,6 +146,7 @@ pub(crate) async fn supersede(
             successors.push(PendingClaim { finish_index: handoff.finish_index, candidate, grant });
         }
     }
+    // The next items were read when the lanes were locked, and may have been superseded since.
     locked.refresh(tx, &departures).await?;
     departures.into_iter().try_for_each(|departure| locked.advance(departure))?;
     Ok(successors)

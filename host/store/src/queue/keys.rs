@@ -9,7 +9,11 @@
 //! | exists with another payload or source, under [`ReusedKey::Refuse`] | a conflict |
 //! | exists with another pack, payload or source | the same rules, with a key derived from the content |
 //!
-//! An Event that has been erased goes on owning its key (see `erased`).
+//! A *source* is the object that an event is about. A *variant* is stored for operators to inspect, but is not run. The
+//! derived key makes the arrival a new Event, while its own retries are still recognized as duplicates.
+//!
+//! An Event that has been *erased*, to remove a person's data, goes on owning its key, so that a retry cannot bring the
+//! data back. Only a *tombstone* of it remains, with hashes that are keyed by a secret of the host (see `erased`).
 //!
 //! On a shared database, the first read can miss a concurrent insert (MAT-3), so the unique index decides. The insert
 //! skips keys that are taken, and the transaction reads back which of its rows exist. The winners of the others are
@@ -64,7 +68,9 @@ pub(super) struct Arrival<'a> {
     pub(super) receipt: i64,
     key: EventKey,
     tenant_created_at: Timestamp,
+    /// If the event continues a run with an empty journal, the route of that run's first Event, whose ordering applies.
     pub(super) chain_route: Option<&'a RouteName>,
+    /// Irregularities of the event, which are stored with it but do not prevent that.
     pub(super) anomalies: Anomalies,
     /// The ordinal of its Event, if this arrival created it.
     pub(super) inserted: Option<i64>,
@@ -93,7 +99,8 @@ impl<'a> Arrival<'a> {
     }
 
     /// Returns a digest of exactly what makes another arrival a duplicate of this one (STP-14). It does not depend on which
-    /// of two payloads got their key first.
+    /// of two payloads got their key first. If the database loses its latest commits and the event is stored again, it
+    /// thus has the same identity, and its run's requests get the same idempotency keys.
     fn identity(&self) -> [u8; 32] {
         let Self { webhook, event, .. } = self;
         let payload: &[u8] = match webhook.reused_key {
@@ -108,6 +115,7 @@ impl<'a> Arrival<'a> {
             webhook.pack.as_str().as_bytes(),
             webhook.route.as_str().as_bytes(),
             event.source_key.as_deref().unwrap_or_default().as_bytes(),
+            // A child run's key is its ID, which begins with a time that would differ the second time. This omits it.
             lasting_key(event.id, &event.dedup_key).as_bytes(),
             payload,
         ])
@@ -146,7 +154,10 @@ pub(super) struct Owner {
     payload_digest: [u8; 32],
     pub(super) source_key: Option<String>,
     event_type: Option<String>,
+    /// `false` for a new Event, and for one that was stored without a run, for example because an external legacy
+    /// worker was to process it. `materialize` then creates the WorkItem.
     pub(super) has_work_item: bool,
+    /// Whether its runs are ordered among all those of its route, and not only among those of its source.
     pub(super) in_route_lane: bool,
     /// If the Event has been erased, this takes the place of its payload digest and source key.
     erased: Option<Hashes>,
@@ -194,7 +205,7 @@ impl Owner {
             payload_digest: [0; 32],
             source_key: None,
             event_type: None,
-            // It must not get another.
+            // Otherwise `materialize` would create a WorkItem, and the erased event would run again.
             has_work_item: true,
             in_route_lane: false,
         }
@@ -219,13 +230,14 @@ impl Owner {
     }
 
     /// Returns `true` if the arrival is a duplicate of this Event (MAT-4). Source keys are only comparable if the same
-    /// generation derived both.
+    /// generation (version of the pack) derived both, because another may have other rules for them.
     fn matches(&self, webhook: &Webhook, event: &NewEvent) -> bool {
         let has_same_source = self.generation != webhook.generation || self.has_source_of(event);
         self.pack == webhook.pack
             && match webhook.reused_key {
                 ReusedKey::NewEvent => has_same_source && self.has_payload_of(event),
                 ReusedKey::Variant => has_same_source,
+                // Other content gets no derived key under this policy. `conflicts_with` refuses it instead.
                 ReusedKey::Refuse => true,
             }
     }
@@ -235,6 +247,8 @@ impl Owner {
         webhook.reused_key == ReusedKey::Refuse && !(self.has_payload_of(event) && self.has_source_of(event))
     }
 
+    /// Returns what makes the arrival a variant of this Event, if anything. Like source keys, event types are only
+    /// comparable within one generation.
     pub(super) fn difference(&self, webhook: &Webhook, event: &NewEvent) -> Difference {
         if self.payload_digest != event.payload_digest {
             Difference::Body
@@ -271,6 +285,7 @@ impl OwnerReads {
             keys_by_hash.extend(keys.into_iter().map(|key| (key.hash(secret), key)));
             reads.add(keys_by_hash.keys().map(|&key_hash| query!(erased::BY_KEY, key_hash)))
         } else {
+            // Without the secret, no tombstone can be looked up. This only finds out which tenants have any.
             let tenants = sorted(keys.iter().map(|key| &key.tenant).collect());
             reads.add(tenants.into_iter().map(|tenant| query!(erased::OF_TENANT, tenant, limit = 1_u32)))
         };
@@ -309,7 +324,9 @@ impl Owners {
         Ok(())
     }
 
-    /// Returns `true` if an event of `webhook` is a duplicate of an erased one, or may turn out to be under a derived key.
+    /// Returns `true` if an event of `webhook` is a duplicate of an erased one, or may turn out to be under a derived
+    /// key. The caller then creates no ordering lane in advance, because its row would store the erased source key
+    /// again.
     pub(super) fn may_be_erased(&self, webhook: &Webhook) -> bool {
         !self.by_key.is_empty()
             && webhook.events.iter().any(|event| {
@@ -319,7 +336,8 @@ impl Owners {
     }
 
     /// Returns, for each of `webhooks`, whether all of its events are stored already, as Events or as variants. Their keys
-    /// must have been looked up. Queries only if a known key has other content.
+    /// must have been looked up. Queries only if a known key has other content. A tenant that is over its quota still
+    /// has such a webhook acknowledged.
     pub(super) async fn are_stored(
         &self,
         tx: &mut Transaction<'_>,
@@ -356,6 +374,7 @@ impl Owners {
         reads: ReadBatch,
     ) -> Result<ReadResults, SqlError> {
         let results = self.insert_unowned(tx, arrivals, reads).await?;
+        // An arrival whose key belongs to a different event gets a second try under a key derived from its content.
         let mut derived = Vec::new();
         for arrival in arrivals.iter_mut() {
             if arrival.inserted.is_none() && !self.get(arrival).matches(arrival.webhook, arrival.event) {
@@ -368,7 +387,8 @@ impl Owners {
             self.by_key.extend(Self::load(tx, derived).await?.by_key);
             self.insert_unowned(tx, arrivals, ReadBatch::default()).await?;
         }
-        // Another transaction may be creating the same missing WorkItem (MAT-6).
+        // An existing Event without a WorkItem is about to get one. It is locked first, because another transaction may
+        // be creating the same missing WorkItem (MAT-6).
         let new: HashSet<i64> = arrivals.iter().filter_map(|arrival| arrival.inserted).collect();
         let is_uncovered = |owner: &Owner| !owner.has_work_item && !new.contains(&owner.ordinal);
         let uncovered = arrivals.iter().map(|arrival| &arrival.key).filter(|key| is_uncovered(&self.by_key[*key]));
@@ -381,7 +401,8 @@ impl Owners {
     async fn lock(&mut self, tx: &mut Transaction<'_>, keys: Vec<EventKey>) -> Result<(), SqlError> {
         let mut reads = ReadBatch::default();
         let expected = keys.len();
-        // After waiting for a lock, PostgreSQL shows the holder's WorkItem only to the next statement.
+        // The rows are read twice. After waiting for a lock, PostgreSQL shows the holder's WorkItem only to the next
+        // statement.
         reads.add(keys.iter().map(|key| select_owner(key.clone(), Lock::Update)));
         let current = reads.add(keys.into_iter().map(|key| select_owner(key, Lock::Update)));
         let owners = reads.fetch(&mut tx.connection).await?.read_with(current, columns!(key, owner))?;

@@ -39,9 +39,12 @@ row_struct! {
         pub(crate) parent_step: Option<u32>,
         pub(crate) lineage: Option<Lineage>,
         pub(crate) ancestry: Option<Ancestry>,
-        /// The number of its ancestors, from the root down, for which it is part of a compensation.
+        /// The number of its ancestors, from the root down, for which it is part of a *compensation*: work that a flow
+        /// does to clean up, and that must survive its cancellation. Cancelling one of those ancestors reaches this run
+        /// only if it is forced.
         pub(crate) shielded_depth: u32,
-        /// The runs with which it shares blobs, unless these are the runs and descendants of its own Event.
+        /// The runs with which it shares blobs, unless these are the runs and descendants of its own Event. A *blob* is
+        /// a response body in the object store. The group is named by the ID of an Event.
         pub(crate) blob_group_id: Option<EventId>,
     }
 }
@@ -55,7 +58,9 @@ row_struct! {
         pub(crate) event_id: EventId,
         pub(crate) state: WorkState,
         pub(crate) lanes: LaneIds,
+        /// The number of the key from which its random values derive. A replay keeps it, to draw the same values.
         pub(crate) seed_key: u32,
+        /// The tenant's accounts at providers under which it began. The runs that it causes may use only those.
         pub(crate) accounts: AccountStamp,
         pub(crate) tags: Option<Tags>,
         pub(crate) progress: Option<Bytes>,
@@ -68,6 +73,7 @@ row_struct! {
 pub(crate) struct ChildLink {
     /// The step, if it waits for the child.
     pub(crate) awaiting_step: Option<u32>,
+    /// Whether the step is part of a compensation, so that the child survives the cancellation of all its ancestors.
     pub(crate) is_shielded: bool,
     pub(crate) lineage: Lineage,
 }
@@ -135,7 +141,7 @@ impl Relative {
         Kinship {
             chain_id: Some(self.chain()),
             lineage: self.kinship.lineage.as_ref().map(|lineage| lineage.successor(id)),
-            // An endless chain would otherwise keep all of its blobs.
+            // The successor begins a group of its own. An endless chain would otherwise keep all of its blobs.
             blob_group_id: None,
             ..self.kinship.clone()
         }

@@ -36,7 +36,7 @@ row_struct! {
         pub(crate) kind: LaneKind,
         pub(crate) tenant: TenantName,
         pub(crate) pack: PackName,
-        /// The source key or route name.
+        /// The source key or route name. A lane that coalesces one source's events on one route has both.
         pub(crate) key: String,
     }
 }
@@ -56,14 +56,14 @@ pub(crate) struct Lanes {
     ids: HashMap<LaneKey, Option<i64>>,
     locked: HashMap<i64, LaneRow>,
     /// The id allocated for each missing lane. On MySQL, a lane that another transaction created first still appears
-    /// to be missing, and allocating again could exceed the transaction's reservation.
+    /// to be missing, and allocating again could use more ids than have been reserved for the transaction.
     allocated: HashMap<LaneKey, i64>,
 }
 
 /// Lane queries that were added to a [`ReadBatch`]. [`Lanes::receive`] takes their results.
 pub(super) struct LaneReads {
     by_key: ReadHandle,
-    /// Whether the rows of `by_key` are safe to change.
+    /// Whether the rows of `by_key` are safe to change, because they were locked or the database has only one writer.
     is_exclusive: bool,
     locks: Option<ReadHandle>,
 }
@@ -72,6 +72,7 @@ pub(super) struct LaneReads {
 pub(crate) struct LanePosition {
     pub(crate) lanes: LaneIds,
     pub(crate) ordinal: i64,
+    /// The number of its lanes of which it is not the head.
     pub(crate) blockers: Blockers,
 }
 
@@ -96,7 +97,8 @@ const CREATE: &str = "
     INSERT INTO lane (id, last_ordinal, tenant, pack, kind, `key`) VALUES {batch}
     ON CONFLICT (tenant, pack, kind, `key`) DO NOTHING";
 
-/// No WorkItem has the ordinal 0.
+/// `head` is the primary key of a WorkItem, or NULL if the lane is empty. No WorkItem has the key 0, so that can stand
+/// for NULL in the comparison. `last_ordinal` is the last position that the lane has given out.
 pub(crate) const SAVE: &str = "
     UPDATE lane {index:PRIMARY} SET head = :head, last_ordinal = :last
     FROM {batch} WHERE id = :id AND coalesce(head, 0) = coalesce(:old_head, 0) AND last_ordinal = :old_last";
@@ -111,6 +113,7 @@ impl Lanes {
         on_busy: OnBusy,
     ) -> LaneReads {
         keys.retain(|key| !self.ids.contains_key(key) && self.ids.insert(key.clone(), None).is_none());
+        // A read that skips locked rows omits both busy and missing lanes. The plain read tells them apart.
         let locks =
             (on_busy == OnBusy::Skip).then(|| reads.add(keys.iter().map(|key| key.select_via_id(Lock::SkipLocked))));
         let by_key = reads.add(keys.iter().map(|key| key.select(Lock::None)));
@@ -199,6 +202,8 @@ impl Lanes {
             lanes = lanes.with(key.kind, row.id);
             last = last.max(row.lane.last);
         }
+        // The position follows the tails of all its lanes. It is based on the time, so that positions in different
+        // lanes roughly keep the order of arrival.
         let ordinal = tx.sequences.lane_ordinal(last, now);
         let mut blockers = Blockers::NONE;
         for id in lanes.ids() {
@@ -207,7 +212,7 @@ impl Lanes {
         Ok(LanePosition { lanes, ordinal, blockers })
     }
 
-    /// Writes back the modified lanes, and counts the ones that this transaction created.
+    /// Writes back the modified lanes, and counts the ones that this transaction created against their tenants' quotas.
     pub(crate) fn save(self, tx: &mut Transaction<'_>) {
         for (key, _) in self.allocated.iter().filter(|(key, id)| self.id(key) == Some(**id)) {
             tx.usage.add(&key.tenant, Usage::rows(1));

@@ -12,6 +12,10 @@
 //! 3. Write everything else and commit.
 //!
 //! If an existing Event has no WorkItem, the next webhook with its key creates one.
+//!
+//! During a *cutover*, a pack takes over from *legacy workers*, external programs that poll a table of Events. The
+//! pack's *mode* then says whether a new Event is *offered* to them (copied into that table), gets a WorkItem, or both.
+//! Outside a cutover it only gets a WorkItem.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -56,7 +60,7 @@ struct Plan<'a> {
     duplicates: Duplicates,
     offers: Offers,
     work_items: Vec<NewRun>,
-    /// The inserts of the WorkItems of signals.
+    /// The inserts of the WorkItems of signals. A *signal* is an event that starts no flow, but ends the wait of one.
     signals: Vec<Query>,
 }
 
@@ -141,7 +145,9 @@ pub(crate) async fn apply(
         let first_arrival = arrivals.len();
         arrivals.extend(webhook.events.iter().map(|event| Arrival::new(encoded, event, receipt, tenant_created_at)));
         admissions.push(Admission::Admitted(first_arrival..arrivals.len()));
-        // A lane would store the source key of an erased Event again. `create_runs` adds any that is needed after all.
+        // Lanes are created before it is certain which events are new. For the duplicate of an Event that was erased to
+        // remove personal data, the lane's row would store its source key again, so none is created in advance.
+        // `create_runs` adds any that is needed after all.
         if offers.mode(webhook).creates_work_items() && !owners.may_be_erased(webhook) {
             needed_lanes.extend(keys);
         }
@@ -166,11 +172,13 @@ pub(crate) async fn apply(
     Ok(results)
 }
 
-/// Checks that the tenant and the generation can take a webhook.
+/// Checks that the tenant and the generation (the installed version of the pack) can take a webhook.
 fn authorize(tx: &Transaction<'_>, owners: &Owners, encoded: &EncodedWebhook) -> Result<(), StoreError> {
     let Webhook { tenant, pack, generation, .. } = &encoded.webhook;
     tx.authority.check(tenant, pack, *generation)?;
-    // A run keeps its generation from being deleted, and nobody would send its child or signal again.
+    // The remaining checks refuse a generation that is about to be deleted, and a tenant whose erased Events this host
+    // cannot recognize. Neither applies to what a run sends: the run keeps its generation from being deleted, and
+    // nobody would send its child or signal again.
     if encoded.sender.is_some() {
         return Ok(());
     }
@@ -190,6 +198,8 @@ async fn over_quota(
     for (position, EncodedWebhook { webhook, is_accepted, .. }) in group.iter().enumerate() {
         let tenant = &webhook.tenant;
         let quota = tx.tenants.quota(&webhook.tenant);
+        // `is_accepted` marks the consequences of work that is already accepted, such as a child run or a schedule's
+        // tick. No quota refuses those.
         if *is_accepted || quota.admits(usage.get(tenant) + tx.usage.get(tenant)) {
             // Assumes that each event is new, and gets a WorkItem.
             for event in &webhook.events {
@@ -249,6 +259,7 @@ impl<'a> Plan<'a> {
         arrivals: &[Arrival<'_>],
         owners: &mut Owners,
     ) -> EnqueueOutcome {
+        // Only requests with a single event use the policy that refuses a known key with other content.
         if let [arrival] = arrivals
             && owners.get(arrival).conflicts_with(arrival)
         {
@@ -268,8 +279,10 @@ impl<'a> Plan<'a> {
                 self.bodies.push((owner.ordinal, body.clone()));
                 self.offers.add(owner.ordinal, arrival.webhook, arrival.event);
             } else if owner.is_erased() {
+                // Nothing is stored about the duplicate of an erased Event, because that would bring its data back.
                 counts.duplicates += 1;
             } else {
+                // A *variant* has the Event's key, but another body or type. It is kept for inspection, and not run.
                 let difference = owner.difference(arrival.webhook, arrival.event);
                 match difference {
                     Difference::None => counts.duplicates += 1,
@@ -280,6 +293,8 @@ impl<'a> Plan<'a> {
             if mode.creates_work_items() && !owner.has_work_item {
                 // A later arrival in this group may have the same owner, and must not create a second item.
                 owner.has_work_item = true;
+                // A run records the tenant's accounts at providers under which it began, so that it cannot use an
+                // account that replaces one of them. What a run causes inherits its record.
                 let accounts = match &encoded.accounts {
                     Some(inherited) => inherited.clone(),
                     None => tx.authority.accounts(&encoded.webhook.tenant).stamp(encoded.webhook.app.as_ref()),
@@ -345,7 +360,9 @@ impl NewRun {
         }
     }
 
-    /// Returns the insert of a signal's item, which is done from the start, and leaves the signal to `runs`.
+    /// Returns the insert of a signal's WorkItem. It has no flow to run, so it is done from the start. The signal
+    /// itself is added to the transaction's effects, from which `flows::runs` delivers it to a waiting run before the
+    /// commit.
     fn insert_signal(self, tx: &mut Transaction<'_>, address: SignalAddress, sent_by: Option<WorkItemId>) -> Query {
         let Self { event_ordinal, id, event_id, tenant, scope, accounts, created_at, .. } = self;
         tx.count_concluded(&scope, None, WorkState::Done, Conclusion::Signal);
@@ -382,6 +399,8 @@ impl NewRun {
 
 /// Returns the lanes at whose ends the runs of a webhook's events queue.
 fn lane_keys(EncodedWebhook { webhook, cause, .. }: &EncodedWebhook) -> Vec<LaneKey> {
+    // A signal has no run. A *successor*, in which a flow continues with an empty journal, takes its predecessor's
+    // place at the head of the lanes instead of queueing.
     if matches!(webhook.kind, WebhookKind::Signal(_)) || matches!(cause, Some(Origin::Successor { .. })) {
         return Vec::new();
     }

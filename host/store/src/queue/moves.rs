@@ -1,6 +1,10 @@
 //! Moves a run that has started to another generation of its pack (GEN-3). `supervisor::drain` first checks that the
 //! new code matches the run's journal. The move then applies only if the run is still as it was checked.
 //!
+//! A *generation* is an installed version of a pack, and a *drain* is an operator's request to move all runs off one.
+//! The *journal* records the steps that a run has carried out. A run's *epoch* is a counter that each claim increments,
+//! and a result is stored only under the present one.
+//!
 //! A busy run keeps changing, so the drain *pauses* it first: the run is delayed, and its epoch is incremented. As with
 //! a cancellation, the new epoch makes the store refuse the result of the current execution, which has had no effect
 //! yet. Requests in flight end as usual. A pause is only a delay, so the run goes on by itself if the drain does not
@@ -37,11 +41,14 @@ const INTERRUPT: &str = "
         attempt = greatest(attempt - :refund, 0)
     WHERE ordinal = :ordinal";
 
+/// Lets each step that is stored so far match a request of the new code that has the same target but other content. The
+/// stored result is then used, and the write is not sent again.
 const ACCEPT_CHANGED_WRITES: &str = "
     UPDATE work_item SET same_writes_below = coalesce((SELECT {max}(number) FROM step WHERE work_item_id = :id) + 1, 0)
     WHERE id = :id";
 
-/// Only a replay that has not started asks for this permission.
+/// An operator's replay normally stops rather than repeat a write of the run that it replays, and this lifts that. The
+/// column is consulted only for a replay that has not started.
 const ALLOW_REPEATS: &str = "UPDATE work_item SET allows_repeats = 1 WHERE id = :id AND replay_of IS NOT NULL";
 
 /// A request to move a run.
@@ -53,7 +60,7 @@ pub struct RunMove {
     pub to: GenerationNumber,
     /// The part of its journal that the new code matches, unless that is all of it.
     pub keep: Option<JournalPrefix>,
-    /// Whether the rest may contain writes (RPL-6).
+    /// Whether the rest, which is removed, may contain writes that the new code could then make a second time (RPL-6).
     pub allows_repeats: bool,
     /// Whether a changed write counts as the stored one, if it has the same target (STP-18).
     pub same_writes: bool,
@@ -71,7 +78,10 @@ pub enum MoveOutcome {
 }
 
 impl UnfinishedRun {
-    /// Returns `true` if a drain has paused it. A retry is due at `run_after` instead.
+    /// Returns `true` if a drain has paused it.
+    ///
+    /// No column marks a pause, so it is told from other delays by `sort_key`, the due time. A retry is due at
+    /// `run_after`, and a run that is postponed because its tenant must wait has a due time that never comes.
     pub fn is_paused(&self) -> bool {
         self.run.state == WorkState::Delayed
             && !is_postponed(self.sort_key)
@@ -80,7 +90,8 @@ impl UnfinishedRun {
 
     /// Returns `true` if the run has stored no step since it was `earlier`.
     fn has_steps_of(&self, earlier: &Self) -> bool {
-        // The journal of a delayed run grows only by outcomes.
+        // A new step would make the journal larger. But the journal of a run that has stayed delayed grows only by the
+        // outcomes of requests in flight, which do not invalidate the check.
         let has_stayed_delayed = [self.run.state, earlier.run.state] == [WorkState::Delayed; 2];
         (self.epoch, &self.scope) == (earlier.epoch, &earlier.scope)
             && (has_stayed_delayed || self.journal_bytes == earlier.journal_bytes)
@@ -102,7 +113,8 @@ impl Work<'_> {
     }
 
     /// Keeps the last run of the chain of `id` from storing steps for a while. Returns that run, or `None` if it has ended
-    /// or is not on `generation`.
+    /// or is not on `generation`. A flow can continue with an empty journal in a new WorkItem, its *successor*, and a
+    /// *chain* is such a sequence of WorkItems.
     ///
     /// # Errors
     ///
@@ -144,9 +156,11 @@ async fn move_run(tx: &mut Transaction<'_>, request: RunMove) -> Result<MoveOutc
         if !(Truncation { id, tenant: &row.tenant, keep, allows_repeats, now }).apply(tx).await? {
             return Ok(MoveOutcome::Busy);
         }
-        // A signal that it has given back may have woken it.
+        // A removed wait gives back the signal (an event that ends a wait) that it had received. Delivering that again
+        // may have woken the run, so the row is read again.
         row = UnfinishedRun::lock(tx, vec![row.run.ordinal]).await?.pop().unwrap_or(row);
     }
+    // After a truncation, the run must be executed again from the shorter journal. A pause has served its purpose.
     if keep.is_some() || row.is_paused() {
         interrupt(tx, &mut row, None);
     }
@@ -162,7 +176,7 @@ async fn pause(
     generation: GenerationNumber,
     now: Timestamp,
 ) -> Result<Option<UnfinishedRun>, SqlError> {
-    // The successor of a run that has continued in this very transaction does not exist yet.
+    // The successor of a run that has continued in this very transaction does not exist yet. This creates it.
     runs::apply(tx).await?;
     let mut last = [id];
     let mut row = loop {
@@ -177,6 +191,7 @@ async fn pause(
     if row.scope.generation != generation {
         return Ok(None);
     }
+    // A blocked or delayed run is not storing steps, and keeps its place or due time. An earlier pause is extended.
     if row.is_paused() || !matches!(row.run.state, WorkState::Blocked | WorkState::Delayed) {
         interrupt(tx, &mut row, Some(tx.time(now).now + PAUSE));
     }
@@ -196,7 +211,8 @@ fn interrupt(tx: &mut Transaction<'_>, row: &mut UnfinishedRun, due_at: Option<T
     let refund = matches!(row.run.state, WorkState::Waiting | WorkState::Processing);
     tx.count_work_item(&row.scope, Some(row.run.state), state);
     tx.work_changed = true;
-    // There is nothing to fence before the first claim, which a cutover recognizes by the epoch (OWN-1).
+    // There is nothing to fence before the first claim, and the epoch must then stay 0. While a pack takes over from an
+    // external legacy worker, a higher epoch is taken to mean that the pack has already claimed the Event (OWN-1).
     row.epoch += u32::from(row.epoch > 0);
     row.run.state = state;
     row.sort_key = due_at.map_or(row.sort_key, Timestamp::as_millis);

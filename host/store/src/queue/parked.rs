@@ -4,6 +4,9 @@
 //! there names an *account* at the provider, which may not be connected to a tenant yet. Intake parks such an event
 //! here. The *hand-over* later turns it into an ordinary Event of the tenant.
 //!
+//! An event is also parked if its account has a tenant that cannot take it now, for example because that is disabled or
+//! over its quota. The column `tenant` is empty if the account was unknown. Only those events expire.
+//!
 //! Invariants:
 //! - Every change first locks one row, so ordinals are in commit order, and the totals per account and app are exact.
 //! - One transaction creates an Event and deletes its parked row. Hosts can therefore hand over the same page at once,
@@ -70,9 +73,9 @@ pub struct ParkOutcome {
     pub parked: usize,
     /// Events that were parked already.
     pub duplicates: usize,
-    /// Events that were not stored. See [`Room::Drop`].
+    /// Events of unknown accounts for which there was no room. They are acknowledged anyway. See [`Room::Drop`].
     pub dropped: usize,
-    /// Events that were not stored. See [`Room::Refuse`].
+    /// Events of a tenant for which there was no room. The provider must send them again. See [`Room::Refuse`].
     pub refused: usize,
 }
 
@@ -116,7 +119,7 @@ pub struct ParkedEvent {
 
 from_row!(|row| Amount { events: row.get("event_count")?, bytes: row.get("stored_bytes")? });
 from_row!(ParkedAccount { id, app, account, route, amount, last_at });
-// The body is only the first part.
+// A large body is stored in several parts. This reads only the first, and `events` fetches the rest.
 from_row!(|row| ParkedEvent {
     ordinal,
     route,
@@ -147,6 +150,7 @@ struct EncodedAccount {
     events: Vec<([u8; 32], EncodedBody)>,
 }
 
+/// The one row that every change locks. Its value is the last ordinal that has been given to a parked event.
 const LOCK: &str = "SELECT value FROM mark WHERE name = 'parked' FOR UPDATE";
 const SET_LAST: &str = "UPDATE mark SET value = :last WHERE name = 'parked'";
 
@@ -184,6 +188,7 @@ const OLDEST: &str = "
     WHERE app = :app AND account = :account AND route = :route AND ordinal > :after
     ORDER BY ordinal LIMIT :limit {union_all}";
 
+/// Selects events with the first part of their bodies. The id of that part is computed from the event's ordinal.
 const CONTENTS: &str = "
     SELECT ordinal, route, received_at, dedup_key, anomalies, body_bytes, content_type, headers, codec, bytes
     FROM {batch} {join} parked_event {index:PRIMARY} ON ordinal = :ordinal
@@ -230,7 +235,7 @@ impl ParkRequest {
     }
 
     /// Returns a value that is equal for duplicates. An event with a known key and another payload is parked too, and
-    /// the hand-over applies the route's policy to it (ADM-5).
+    /// the hand-over applies the route's policy for reused keys to it, which decides whether it is a new Event (ADM-5).
     fn fingerprint(&self, account: &str, event: &NewEvent) -> [u8; 32] {
         let source = event.source_key.as_deref().unwrap_or_default();
         let mut hash = Sha256::new();
@@ -377,6 +382,7 @@ impl ParkedEvents<'_> {
     /// A [read](StoreError#reads) or [write error](StoreError#writes). After [`StoreError::Unknown`], the change may
     /// have been committed.
     pub async fn purge(self, period: Duration, limit: u32, now: Timestamp) -> Result<usize, StoreError> {
+        // This is the earliest time of the host's and the database's clocks, so that a fast one deletes nothing early.
         let before = self.store.retention_time(now).await? - period;
         self.delete_parked(self.store.query_all(query!(EXPIRED, before, limit)).await?).await
     }
@@ -419,6 +425,7 @@ async fn park(
     let parked: HashMap<String, Amount> = on_route.map(|parked| (parked.account, parked.amount)).collect();
     let mut known: HashSet<[u8; 32]> = HashSet::from_iter(results.read(known)?);
     // Nothing would ever erase or expire the events of a tenant that has been deleted since the request was admitted.
+    // They are therefore parked like those of an unknown account.
     let tenants = request.accounts.iter().filter_map(|(tenant, _)| tenant.clone()).collect();
     let existing = Authority::load(&mut tx.connection, tenants, HashSet::new()).await?;
 
@@ -429,9 +436,11 @@ async fn park(
     let mut counters = Vec::new();
     for ((tenant, new), encoded) in request.accounts.iter().zip(encoded) {
         let tenant = tenant.as_ref().filter(|tenant| existing.check_tenant(tenant).is_ok());
+        // This compares the earlier totals with the bounds, once for the account, so its events are all stored or none.
         let room = Room::of(tenant, parked.get(&new.account).copied().unwrap_or_default(), total);
         let header_bytes: usize = new.headers.iter().map(|header| header.name.len() + header.value.len()).sum();
         let account = new.account.as_str();
+        // If the account's row is new, the ordinal of its first event becomes its position in the listing.
         let id = last + 1;
         let mut amount = Amount::default();
         for (event, (fingerprint, body)) in new.events.iter().zip(&encoded.events) {
@@ -500,6 +509,7 @@ async fn hand_over(
                 }
                 outcomes.push(Ok(outcome));
             }
+            // This does not occur, because `OnBusy::Wait` waits for locks.
             Ok(Materialized::LaneBusy) => {}
             Err(error) => outcomes.push(Err(error)),
         }

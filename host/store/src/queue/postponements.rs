@@ -2,6 +2,10 @@
 //! all tenants during an operator's hold (TEN-10, QUO-4, ACC-10, REW-8). `claiming` calls this for its candidates, and
 //! `tenants::quotas` resumes the items when the cause is gone. The schema calls such items *held*, whatever the cause.
 //!
+//! A *hold* stops all work until an operator releases it, for example after the database has been restored. A run's
+//! *origin* is what has caused it, such as a webhook or a timer. It matters because a growing excess over the quota
+//! stops runs that can multiply, such as those of timers, before it stops the others.
+//!
 //! Skipping them would slow down every claim for as long as they wait. Instead, the claim that finds one delays it to a
 //! time that never comes. It keeps its place in its ordering lanes and its attempts, and costs nothing more until it is
 //! resumed. That time is derived from the tenant's name and the run's origin, so that the claim index finds the items
@@ -31,6 +35,8 @@ const HOLD: &str = "
     UPDATE work_item {index:PRIMARY} SET state = {delayed}, sort_key = :held_key, lease_token = NULL
     FROM {batch} WHERE ordinal = :ordinal AND state = :state AND epoch = :epoch";
 
+/// If the row exists, the update locks it. `release` takes the same lock, so it cannot delete the row without seeing
+/// the items that this transaction postpones.
 const RECORD: &str = "
     INSERT INTO work_hold (tenant, pack, origin, claims) VALUES {batch}
     ON CONFLICT (tenant, pack, origin) DO UPDATE SET claims = work_hold.claims + 1";
@@ -40,7 +46,11 @@ const LOCK: &str =
 
 const DELETE: &str = "DELETE FROM work_hold WHERE tenant = :tenant AND pack = :pack AND origin = :origin";
 
-/// One statement reads one snapshot, so it cannot miss items that are being drained to another generation.
+/// Selects postponed items. The claim index is ordered by generation (version of the pack) before the due time, so the
+/// subquery takes the generations with delayed items from the table of counts. The conditions on work type, class and
+/// `ready_tenant` exclude nothing of ours, and let the index be used up to `sort_key`.
+///
+/// One statement reads one snapshot, so it cannot miss items that are being moved to another generation.
 const HELD: &str = "
     SELECT ordinal, epoch, pack, work_type, generation
     FROM (
@@ -89,6 +99,8 @@ pub(crate) const fn is_postponed(sort_key: i64) -> bool {
     sort_key >= HELD_FROM
 }
 
+/// Returns the due time that never comes. `HELD_FROM` is in the year 9892, and 32 bits of a hash are added to it.
+/// Hashes can collide, so `HELD` also compares the tenant and the origin.
 fn held_key(tenant: &TenantName, origin: RunOrigin) -> i64 {
     HELD_FROM + (fnv1a(tenant.as_str().bytes().chain(origin.as_str().bytes())) >> 32).cast_signed()
 }
@@ -124,7 +136,8 @@ pub(super) async fn apply(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) 
     let holds: BTreeSet<_> = held.values().map(|row| (&row.tenant, &row.scope.pack, row.origin)).collect();
     tx.connection
         .buffer(holds.into_iter().map(|(tenant, pack, origin)| query!(RECORD, tenant, pack, origin, claims = 1_i64)));
-    // The claim is short, although other tenants may have ready rows.
+    // The claim returns fewer rows than it asked for, although other tenants may have ready rows. This wakes the
+    // scheduler, which would otherwise conclude that the queue is empty.
     tx.work_changed = true;
     Ok(claimable)
 }

@@ -10,9 +10,10 @@
 //!                               └── a later item arrives ──> superseded (done, ignored)
 //! ```
 //!
-//! Each projection has a dedicated lane. As with other lanes, its row serializes enqueue and finish, and the sweep
-//! repairs a successor that was not activated. A queued item never blocks other projections. This module handles
-//! supersession, and `promotion` activates the successor.
+//! A *source* is the object that an event is about. Each projection has a dedicated ordering lane, which is a queue of
+//! runs that execute one after another. As with other lanes, its row serializes enqueue and finish, and a periodic
+//! check (`sweep`) repairs a successor that was not activated. A queued item never blocks other projections. This
+//! module handles supersession, and `promotion` activates the successor.
 //!
 //! Invariants:
 //! - `projection_key` marks a row as a generation and never changes. `projection_active_key` is set when the row
@@ -38,7 +39,8 @@ pub(crate) fn lane_key(tenant: &TenantName, pack: &PackName, route: &RouteName, 
     LaneKey { kind: LaneKind::Projection, tenant: tenant.clone(), pack: pack.clone(), key: format!("{route}:{source}") }
 }
 
-/// Selects the queued items of locked lanes. Uses a locking read, because the snapshot may miss some.
+/// Selects the queued items of locked lanes. Uses a locking read, because the snapshot may miss some. `waiting_source`
+/// has the lane's id only while an item is blocked, and the test of `projection_key` leaves out replays.
 pub(crate) const QUEUED: &str = "
     SELECT waiting_source AS lane_id, lane_ordinal, ordinal, id, pack, work_type, generation, mirror AS is_mirror
     FROM {batch} {join} work_item {index:work_item_waiting_source}
@@ -65,7 +67,9 @@ pub(crate) async fn supersede(tx: &mut Transaction<'_>, lanes: BTreeMap<i64, Tim
     queued.sort_unstable_by_key(|queued| (queued.lane_id, queued.lane_ordinal));
     let last: BTreeMap<i64, WorkItemId> = queued.iter().map(|queued| (queued.lane_id, queued.id)).collect();
     queued.retain(|queued| last[&queued.lane_id] != queued.id);
-    // A queued item has never been claimed. If a legacy worker has its Event, it stays in the lane.
+    // While a pack takes over from an external legacy worker, both can claim the same Event, whose WorkItem is then a
+    // *mirror*. The pack must take such an Event before superseding it, or the worker would still run it. If the worker
+    // has it already, the item stays in the lane. The 0 is the item's number of claims: a queued one has had none.
     let mirrors = queued.iter().filter(|queued| queued.is_mirror).map(|queued| (queued.ordinal, 0)).collect();
     let verdicts = ownership::take(tx, mirrors, now).await?;
     queued.retain(|queued| verdicts.grants(queued.ordinal));

@@ -1,13 +1,13 @@
 //! Advances ordering lanes when their first item, the *head*, leaves. An *ordering lane* is a queue of runs that
-//! execute one after another. Whatever ends a run calls this: a finish, a cancellation, a drain. One round trip locks
-//! the lanes and reads the items that are next. The lanes then advance in memory, any number of times, and are written
-//! once.
+//! execute one after another. Whatever ends a run calls this: a finish, a cancellation, or an operator's drain of a
+//! pack's old version. One round trip locks the lanes and reads the items that are next, the *successors*. The lanes
+//! then advance in memory, any number of times, and are written once.
 //!
 //! An item can be in a route's lane and a source's lane. It has a *blocker* for each of them that it does not head, and
 //! is *promoted* to ready when it has none left. Waking a suspended run is in `flows::resume`.
 //!
 //! Every write is a compare-and-swap on what was read. That covers a successor that another transaction promotes in its
-//! other lane or drains, and a server that loses a lock.
+//! other lane or moves to another version of its pack, and a server that loses a lock, as TiDB can.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -20,7 +20,8 @@ use super::lane::{LaneRow, lock_by_id, save_lanes};
 use crate::commit::transaction::{Scope, Transaction};
 
 /// Selects the first blocked item after a position in each lane. Items of other programs' work types are ignored
-/// (CLM-4). MySQL only reads the index in order if the sort key includes the lane.
+/// (CLM-4). MySQL only reads the index in order if the sort key includes the lane. `waiting_route` is a generated
+/// column, which has the lane's id only while the item is blocked.
 pub(crate) const ROUTE_SUCCESSORS: &str = "
     SELECT :lane_id AS lane_id, :after AS after_ordinal, ordinal, blockers, pack, work_type, generation
     FROM {batch} {join} work_item {index:PRIMARY} ON work_item.ordinal = (
@@ -37,7 +38,11 @@ pub(crate) const SOURCE_SUCCESSORS: &str = "
             AND waiting.work_type IN ({any_work_type})
         ORDER BY waiting.waiting_source, waiting.lane_ordinal LIMIT 1)";
 
-/// Updates blocker counts and states. A projection item is activated when it becomes ready.
+/// Updates blocker counts and states.
+///
+/// An item has a `projection_key` if its route keeps only the latest event of a source. Such an item can be claimed,
+/// and can no longer be replaced by a later one, once `projection_active_key` is set. That happens when it becomes
+/// ready.
 pub(crate) const SET_BLOCKERS: &str = "
     UPDATE work_item {index:PRIMARY}
     SET blockers = :blockers, state = :state, sort_key = lane_ordinal,
@@ -48,12 +53,15 @@ pub(crate) const SET_BLOCKERS: &str = "
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Departure {
     pub(crate) lanes: LaneIds,
-    /// The item's successors are the first blocked items after this position.
+    /// The item's successors are the first blocked items after this position. An executor may run several items of a
+    /// lane and finish them together. All but the first are then still stored as blocked, and must not be found as
+    /// their own successors.
     pub(crate) after: i64,
 }
 
 impl Departure {
-    /// The departure of a head that is not blocked.
+    /// The departure of a head that is not blocked. Its successors are the first blocked items, and -1 precedes them
+    /// all.
     pub(crate) fn of_head(lanes: LaneIds) -> Self {
         Self { lanes, after: -1 }
     }
@@ -62,6 +70,7 @@ impl Departure {
 /// A blocked item that may become a head. It is not in [`WorkState::Waiting`], which is for suspended runs.
 pub(crate) struct Waiting {
     pub(crate) scope: Scope,
+    /// The count that was read, which the write compares. `blockers` is the new one.
     pub(crate) stored: Blockers,
     pub(crate) blockers: Blockers,
 }
@@ -78,7 +87,8 @@ pub(crate) struct LockedLanes {
 }
 
 impl LockedLanes {
-    /// Locks the lanes of `departures` until the transaction ends, which must use `READ COMMITTED`.
+    /// Locks the lanes of `departures` until the transaction ends. It must use `READ COMMITTED`, so that the read of
+    /// the successors sees the items that the previous holder of a lock has added.
     pub(crate) async fn lock(
         tx: &mut Transaction<'_>,
         departures: &[Departure],
@@ -161,6 +171,8 @@ impl LockedLanes {
     }
 
     /// Returns `true` if `item` has become the head of all its lanes. Its row is then left to the caller to update.
+    /// This is for an item that has already been executed together with the head, and so gets its result instead of
+    /// becoming ready.
     pub(crate) fn take_promoted(&mut self, item: i64) -> bool {
         let Some(waiting) = self.waiting.get(&item) else { return false };
         let is_promoted = waiting.blockers == Blockers::NONE && waiting.stored != Blockers::NONE;
@@ -176,7 +188,8 @@ impl LockedLanes {
         self.write(tx);
     }
 
-    /// Overwrites the head of the lane `lane_id`, and the blocker count of the item with the ordinal `item`.
+    /// Overwrites the head of the lane `lane_id`, and the blocker count of the item with the ordinal `item`. `sweep`
+    /// calls this for a lane that it has found stuck.
     pub(crate) fn repair(mut self, tx: &mut Transaction<'_>, lane_id: i64, head: i64, item: i64, waiting: Waiting) {
         self.lanes.entry(lane_id).and_modify(|row| row.lane.head = Some(head));
         Self { waiting: BTreeMap::from([(item, waiting)]), ..self }.write(tx);

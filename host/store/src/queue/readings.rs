@@ -16,7 +16,8 @@ const NO_RECORD: u32 = u32::MAX;
 
 const INSERT: &str = "INSERT INTO work_item_read (ordinal, total, bytes, records) VALUES {batch}";
 
-/// Returns the size of the keys and records that are stored.
+/// Returns the size of the keys and records that are stored, which counts against the tenant's quota. A *record* here
+/// is the value that a lookup has found.
 pub(super) fn bytes(reads: &RecordedReads) -> usize {
     let RecordedReads::Retained(entries) = reads else { return 0 };
     entries.iter().map(|entry| entry.key.len() + entry.value.as_ref().map_or(0, Bytes::len)).sum()
@@ -35,7 +36,7 @@ pub(super) fn insert(ordinal: i64, reads: RecordedReads) -> Query {
     query!(INSERT, ordinal, total, bytes, records)
 }
 
-/// The marker of [`FromRow`] for a type of another crate.
+/// The marker of [`FromRow`] for a type of another crate. The orphan rule allows the impl only with a local parameter.
 pub(crate) enum Local {}
 
 /// All three columns are NULL if the run read nothing.

@@ -35,8 +35,10 @@ row_struct! {
     /// The active generation, compared with an outdated one.
     struct Target {
         number: GenerationNumber,
+        /// Its routes, schedules and flows, each with what a queued run relies on, such as its keys and ordering.
         entry_points: EntryPoints,
         old_entry_points: EntryPoints,
+        /// `false` if the operator has asked the activation to move nothing.
         moves_runs: bool,
     }
 }
@@ -44,7 +46,9 @@ row_struct! {
 /// What decides whether the runs of one outdated generation move.
 struct Rule {
     target: Target,
-    /// The end of the latest rewind that nobody has acknowledged.
+    /// When the latest rewind that no operator has acknowledged was noticed. In a *rewind*, the database loses its
+    /// latest commits. A run from before it may look unstarted although it has made writes, and other code might not
+    /// repeat those with the same idempotency keys.
     rewound_until: Option<Timestamp>,
 }
 
@@ -64,15 +68,18 @@ impl Rule {
     }
 
     fn for_run(&self, row: &UnfinishedRun, now: Timestamp) -> Verdict {
+        // The steps that a run has recorded fit only the code that has made them.
         if row.has_steps() || row.is_executing(now) {
             return Err(StayReason::Started);
         }
         for_origin(row.origin)?;
+        // The origin does not show that a run continues a child, but it keeps the child's parent.
         if row.run.kinship.parent_id.is_some() {
             return Err(StayReason::Child);
         }
-        // The age of the chain's first run counts too. A *rewind*, in which the database loses its latest commits, may
-        // have lost any number of the chain's runs, which are then created again.
+        // A flow can continue with an empty journal in a new run, and such runs form a *chain*. The age of the chain's
+        // first run counts too, because a rewind may have lost any number of the later ones, which are then created
+        // again. IDs contain the time of their creation.
         self.for_event(row.route.as_ref(), row.run.event_id.time().min(row.run.chain().time()))
     }
 
@@ -92,6 +99,8 @@ impl Rule {
     }
 }
 
+/// A replay stays on the generation that was chosen for it. A child stays because its parent's code relies on the form
+/// of its input and result.
 fn for_origin(origin: RunOrigin) -> Verdict {
     match origin {
         RunOrigin::Replay => Err(StayReason::Replay),
@@ -114,6 +123,7 @@ pub(super) async fn before_claim(
 ) -> Result<Vec<Candidate>, SqlError> {
     let mut outdated = BTreeMap::<_, Vec<i64>>::new();
     for row in &candidates {
+        // This only spares the queries for runs that clearly stay. `apply` decides about the others.
         if row.is_outdated && row.journal_bytes == 0 && for_origin(row.origin).is_ok() {
             outdated.entry((row.scope.pack.clone(), row.scope.generation)).or_default().push(row.ordinal);
         }
@@ -151,6 +161,7 @@ impl Work<'_> {
     pub async fn rebind(self, pack: &PackName, now: Timestamp) -> Result<MovedRuns, StoreError> {
         let mut outdated = BTreeSet::new();
         for status in self.store.packs().list_generations(Some(pack)).await? {
+            // `actions` are the generation's pending timers.
             if !status.generation.active && status.unfinished + status.actions > 0 {
                 outdated.insert(status.generation.number);
             }
@@ -161,7 +172,8 @@ impl Work<'_> {
             self.rebind_timers(pack, generation, now, &mut counts).await?;
             self.rebind_runs(pack, generation, now, &mut counts).await?;
             report.moved += counts.remove(&Ok(())).unwrap_or(0);
-            // The runs that wait for steps can be millions, and were not read.
+            // The runs that wait for steps can be millions, and were not read. Whatever remains on the generation for
+            // no other reason therefore counts as started.
             counts.remove(&Err(StayReason::Started));
             let started = self.undrained(pack, generation).await?.saturating_sub(counts.values().sum());
             counts.insert(Err(StayReason::Started), started);

@@ -5,10 +5,15 @@
 //! repeat a write is refused unless the request allows that. None of this concerns a *journal replay*, in which the
 //! executor restores a guest from its journal (see `wasm::run`).
 //!
+//! The *journal* is the record of a run's steps, and a *write* is a step that has changed something outside the run. A
+//! *generation* is an installed version of the pack. *Lanes* are ordering lanes, the queues of runs that execute one
+//! after another. A failed (`dead`) run may stay at the head of its lanes and block them, and is then a *dead head*.
+//!
 //! Invariants:
 //! - The parent's `replayed_at` is set by compare-and-swap in the transaction that inserts the child, so a repeated
 //!   request returns the existing child.
-//! - The Event is never modified. An Event replayed by the legacy protocol cannot be replayed here.
+//! - The Event is never modified. The *legacy protocol*, that of the external workers which a pack replaces, marks its
+//!   replays in the Event's `replayed_at`. Such an Event cannot be replayed here, or it would have two replays.
 //! - A child is an ordinary WorkItem. It joins the end of its lanes and can itself be replayed.
 //!
 //! Lock order: Event, WorkItem, lane.
@@ -54,9 +59,10 @@ pub enum ReplayOutcome {
     WouldRepeat(u32),
     /// Retention has deleted the steps that the replay would take over, or that would show what it repeats (RET-7).
     JournalPruned,
-    /// The WorkItem belongs to this chain or descends from it, and the chain was cancelled (CAN-5).
+    /// The WorkItem belongs to this chain or descends from it, and the chain was cancelled (CAN-5). A *chain* is the
+    /// WorkItems of one run, and has the ID of the first.
     Cancelled(WorkItemId),
-    /// The Event is a signal, which has no flow to run.
+    /// The Event is a signal, which only ends the wait of another run, and has no flow to run.
     Signal,
     /// The WorkItem does not exist, or is being erased.
     NotFound,
@@ -87,7 +93,8 @@ pub struct Replay {
     pub from_step: Option<u32>,
     /// Whether the child may repeat writes that have succeeded (RPL-6).
     pub allows_repeats: bool,
-    /// Whether a changed write counts as the recorded one, if it has the same target (STP-18).
+    /// Whether a changed write counts as the recorded one, if it has the same target (STP-18). It is then answered from
+    /// the journal, and not sent again.
     pub same_writes: bool,
     /// Whether the WorkItem is replayed even if it belongs to a cancelled chain (CAN-5).
     pub includes_cancelled: bool,
@@ -108,6 +115,9 @@ const LOCK_EVENTS: &str = "
         EXISTS (SELECT 1 FROM signal_event WHERE signal_event.event_id = event.id) AS is_signal
     FROM {batch} {join} event ON event.id = :id FOR SHARE OF event";
 
+/// `is_erased` is set while an erasure, which deletes a run with its data on request, is under way for the parent's
+/// run. `has_open_write` leaves out inherited steps, because they are only copies, which the parent itself has not
+/// sent.
 const LOCK_PARENTS: &str = "
     SELECT id, ordinal, event_id, tenant, pack, work_type, generation, state, route_lane_id, source_lane_id, seed_key,
         accounts, tags, progress, {kinship}, queue_class, action, journal_bytes, has_timers, began_at,
@@ -120,6 +130,7 @@ const LOCK_PARENTS: &str = "
         coalesce((SELECT {max}(number) FROM step WHERE work_item_id = work_item.id) + 1, 0) AS step_count
     FROM {batch} {join} work_item ON id = :id FOR UPDATE OF work_item";
 
+/// `{has_written}` matches the writes that have succeeded or may have, and the starts of child runs.
 const FIRST_WRITES: &str = "
     SELECT work_item_id, number FROM step WHERE work_item_id = :id AND number >= :start AND {has_written}
     ORDER BY number LIMIT 1 {union_all}";
@@ -133,7 +144,8 @@ const ALLOW_REPEATS: &str = "UPDATE work_item {index:work_item_id} SET allows_re
 
 const CHILDREN: &str = "SELECT replay_of, id FROM {batch} {join} work_item ON replay_of = :id FOR SHARE OF work_item";
 
-/// Selects the requested generation, or else the active one. It needs no lock (see
+/// Selects the requested generation, or else the active one. A closed generation is about to be deleted, and takes no
+/// new work. This needs no lock, because the deletion waits for open transactions (see
 /// `operations::retention::generations`).
 const SELECT_GENERATION: &str = "
     SELECT generation.number FROM pack JOIN generation ON generation.pack = pack.name
@@ -160,15 +172,19 @@ row_struct! {
         tenant: TenantName,
         scope: Scope,
         queue_class: QueueClass,
-        /// Ordinal of the action message that the item applies.
+        /// Ordinal of the timer's message, if a timer has started the item.
         action: Option<i64>,
         journal_bytes: u64,
         has_timers: bool,
         began_at: Option<Timestamp>,
         step_count: u32,
+        /// Below this step, an operator has already allowed a changed write to count as the recorded one.
         same_writes_below: u32,
+        /// `false` if the parent is itself a replay whose long journal has not been copied in full yet. `step_count` is
+        /// then too low.
         has_all_steps: bool,
         has_open_write: bool,
+        /// Whether retention has deleted its steps, so that nothing shows which writes it has made.
         journal_pruned: bool,
         is_erased: bool,
     }
@@ -193,6 +209,7 @@ struct LockedRows {
 /// Changes to write for a batch of replay requests.
 #[derive(Default)]
 struct Plan {
+    /// The ordinals of the parents, and the times to set as their `replayed_at`.
     reserved: Vec<(i64, Timestamp)>,
     children: Vec<NewRun>,
     inherited: Vec<Inheritance>,
@@ -239,7 +256,9 @@ async fn check(tx: &mut Transaction<'_>, batch: Vec<Replay>) -> Result<Vec<Repla
 }
 
 /// Returns the refusal for each of `runs` that has written from the given step on, or may have because its journal is
-/// pruned. A replay that has ended before it came to such a step no longer has it, so the runs that it replays count too.
+/// pruned. A run may itself be a replay that has ended before it came to such a step, and then lacks that step. The
+/// search therefore goes on through its *predecessors*: the run that it replays, the run that this one replays, and so
+/// on.
 async fn first_writes(
     connection: &mut Connection<'_>,
     runs: BTreeMap<WorkItemId, u32>,
@@ -314,7 +333,7 @@ impl LockedRows {
             Ok(generation) => generation,
             Err(outcome) => return ReplayCheck::Refused(outcome),
         };
-        // For a replay from a step, `first_writes` leaves out the steps that it takes over.
+        // For a replay from a step, `first_writes` leaves out the steps that it takes over, so any may be a write.
         let may_inherit_writes = request.from_step > Some(0) || self.first_writes.contains_key(&request.parent);
         if may_inherit_writes && !request.allows_repeats {
             ReplayCheck::Guarded(generation)
@@ -370,7 +389,9 @@ impl LockedRows {
         {
             return Err(ReplayOutcome::Cancelled(chain));
         }
-        // A replay that takes over all steps finds out itself whether it would repeat one.
+        // A child that leaves steps behind would make their writes again, so it is refused here. One that takes over
+        // all steps (`u32::MAX`) repeats a write only if its code diverges from the journal, and is stopped when that
+        // happens.
         let is_guarded = !request.allows_repeats && parent.steps_passed_on(request) < u32::MAX;
         if is_guarded && let Some(&refusal) = self.first_writes.get(&request.parent) {
             return Err(refusal);
@@ -391,7 +412,7 @@ impl Parent {
     /// Returns the number below which the child takes over the steps.
     fn steps_passed_on(&self, request: &Replay) -> u32 {
         let default = if self.run.state == WorkState::Dead { u32::MAX } else { 0 };
-        // A drain can leave a journal without steps.
+        // Moving a run to another generation can remove all its steps, while its journal keeps a size.
         let has_steps = self.journal_bytes > 0 && (self.step_count > 0 || !self.has_all_steps);
         if has_steps { request.from_step.unwrap_or(default) } else { 0 }
     }
@@ -418,6 +439,7 @@ impl Plan {
                 has_timers: parent.has_timers,
                 began_at: parent.began_at,
                 stored_steps: parent.has_all_steps.then_some(parent.step_count),
+                // The parent's allowance passes on, but covers only the steps that the child takes over.
                 same_writes_below: steps.min(if request.same_writes {
                     parent.step_count
                 } else {
@@ -434,6 +456,7 @@ impl Plan {
             queue_class: parent.queue_class,
             ordering: ordering.clone(),
             origin: Origin::Replay { replayed: Box::new(parent.run.clone()), action: parent.action },
+            // The replay may use only the provider accounts that the parent began under, not ones that replaced them.
             accounts: parent.run.accounts.clone(),
             created_at: request.now,
         });

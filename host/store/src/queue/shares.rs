@@ -3,6 +3,10 @@
 //! The scheduler passes the same [`TenantShares`] to each claim, and charges tenants for their executor time. Inside
 //! the claim, `fairness` asks its deficit round robin whose rows are next. The claim also leaves hints here on whether
 //! it has seen the whole queue.
+//!
+//! A deficit round robin serves tenants in turn, and lets one that has used more than its share wait longer. It can
+//! choose only among the tenants that are known to have ready rows. Each claim therefore also *searches* a bounded part
+//! of the claim index, which is sorted by tenant, for further ones.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -36,7 +40,8 @@ struct State {
     is_search_unfinished: bool,
 }
 
-/// A claim takes rows of its preferred classes before any others (QCL-2), so each tier is scheduled separately.
+/// A run's *class* is its priority, and an executor may prefer some classes. A claim takes rows of its preferred
+/// classes before any others (QCL-2), so each of these two tiers is scheduled separately.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Tier {
     Preferred,
@@ -58,7 +63,9 @@ impl TenantShares {
         Self { state: Arc::new(Mutex::new(state)), limit: None }
     }
 
-    /// Makes each claim take at most `limit(tenant)` ready rows of a tenant from each tier, even if it then falls short.
+    /// Makes each claim take at most `limit(tenant)` ready rows of a tenant from each tier, even if it then falls
+    /// short. This is for the spare executor slots that keep slow flows from occupying all executors, of which a tenant
+    /// may take only its share.
     pub fn with_limit(self, limit: impl Fn(&TenantName) -> usize + Send + Sync + 'static) -> Self {
         Self { limit: Some(Arc::new(limit)), ..self }
     }
@@ -89,8 +96,9 @@ impl TenantShares {
         }
     }
 
-    /// Returns `true` if the last claim left rows because other hosts held their locks or the budget. The queue may
-    /// then have rows even though the claim returned fewer than it asked for.
+    /// Returns `true` if the last claim left rows because other hosts held their locks, or had used up the pack's
+    /// budget of rows in processing. The queue may then have rows even though the claim returned fewer than it asked
+    /// for.
     pub fn was_contended(&self) -> bool {
         self.state.lock().is_contended
     }
@@ -110,7 +118,8 @@ impl TenantShares {
         state.served_by.extend(selected.chunk_by(PartialEq::eq).map(|same| (same[0].clone(), tier)));
         let State { tiers, served_by, .. } = &mut *state;
         if served_by.len() > 2 * tiers.iter().map(|tier| tier.share.tracked().len()).sum::<usize>() {
-            // Most of these tenants were deleted.
+            // Most of these tenants were deleted, and the round robins have forgotten them. Pruning only now keeps the
+            // map bounded at a constant amortized cost.
             let tracked = tiers.iter().flat_map(|tier| tier.share.tracked());
             *served_by = tracked.filter_map(|tenant| served_by.remove_entry(tenant)).collect();
         }

@@ -1,10 +1,11 @@
 //! Ties a signed webhook to the first account that uses it, if its signature does not cover the account (APP-21).
 //!
-//! All tenants share the webhook route of an app, and the request names the provider account that it is for. If that
-//! name is not signed, whoever has one genuine request could send it again for another account. Intake calls this to
-//! refuse that.
+//! An *app* is the definition of how tenants connect to one provider. All tenants share its webhook route, and the
+//! request names the provider account that it is for. If that name is not signed, whoever has one genuine request could
+//! send it again for another account. Intake calls this to refuse that.
 //!
-//! Rows hold only digests and belong to no tenant, so they outlast Events, disconnections and erasure.
+//! Rows hold only digests and belong to no tenant, so they outlast Events, disconnections and erasure. Otherwise,
+//! deleting a tenant's data would make its old requests usable for another account.
 
 use std::time::Duration;
 
@@ -44,6 +45,7 @@ impl Signatures<'_> {
     /// A [read](StoreError#reads) or [write error](StoreError#writes). After [`StoreError::Unknown`], the change may
     /// have been committed.
     pub async fn purge(self, limit: u32, now: Timestamp) -> Result<usize, StoreError> {
+        // This is the earliest time of the host's and the database's clocks, so that a fast one deletes nothing early.
         let before = self.store.retention_time(now).await? - REMEMBERED_FOR;
         let digests: Vec<[u8; 32]> = self.store.query_all(query!(EXPIRED, before, limit)).await?;
         self.store

@@ -14,6 +14,10 @@ use forebay_sql::query;
 use crate::commit::transaction::milestone::Milestone;
 use crate::commit::transaction::{Scope, Transaction};
 
+/// The last condition enforces the invariant. A route can drop events in two ways. If it `coalesces`, `handoff`
+/// supersedes the waiting items when the running one finishes. If it has a `projection_key`, `projection` supersedes
+/// the queued item when a later one arrives. An item with a `projection_active_key` is the one that runs, and is never
+/// replaced.
 pub(crate) const SUPERSEDE: &str = "
     UPDATE work_item {index:PRIMARY}
     SET state = {done}, conclusion = {conclusion_ignored}, blockers = 0, finished_at = :at, note = :note,
@@ -34,6 +38,7 @@ pub(crate) struct SupersededItem {
 pub(crate) fn apply(tx: &mut Transaction<'_>, items: Vec<SupersededItem>) {
     for item in &items {
         tx.count_concluded(&item.scope, Some(WorkState::Blocked), WorkState::Done, Conclusion::Ignored);
+        // After the commit, this wakes any request that waits for the run's response or end.
         tx.milestones.push((item.id, Milestone::Ended));
     }
     tx.connection.buffer_exact(items.into_iter().map(|SupersededItem { ordinal, superseded_by, at, .. }| {

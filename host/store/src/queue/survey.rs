@@ -4,8 +4,12 @@
 //! that need a newer one at the same time share the query. This host's own commits need none: they wake the schedulers of
 //! the packs that they concern, and their generations count as having work until a later survey says otherwise.
 //!
-//! A survey relies on the counters, so it is only a hint (A11). Schedulers also poll with claims, and the loader reads the
-//! rows themselves.
+//! A *generation* is an installed version of a pack, whose code is loaded when it has work. A *class* is a run's
+//! priority. An *announcement* says that there may be work, but not where, and so causes a survey. It comes from
+//! another host, or from a commit of this one that cannot name its generations.
+//!
+//! A survey relies on `work_item_counter`, which has the number of rows in each state. Those counts can be wrong, so it
+//! is only a hint (A11). Schedulers also poll with claims, and the loader reads the rows themselves.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,6 +31,10 @@ use crate::handles::Surveys;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Takes one index seek for each class of the generations that have delayed or leased rows.
+///
+/// `sort_key` is the due time of a delayed row and the lease expiry of a processing one. The index is ordered by class
+/// and `ready_tenant` (empty for such rows) before that, so the minimum is read for each class. Ready rows need no
+/// time, and the last condition keeps only one class for them, so that their total is counted once.
 const SURVEY: &str = "
     SELECT pack, generation, state, total, CASE WHEN state <> {ready} THEN (
         SELECT {min}(sort_key) FROM work_item {index:work_item_claim}
@@ -91,6 +99,7 @@ pub struct Survey {
 #[derive(Debug)]
 pub(crate) enum ChangedWork {
     Of(BTreeSet<GenerationKey>),
+    /// The generations are unknown, for example because it is uncertain whether the commit has taken effect.
     Anywhere,
 }
 
@@ -178,6 +187,7 @@ impl<'s> Surveys<'s> {
         let key = (pack.clone(), generation);
         let state = self.signals().state.lock();
         let survey = self.signals().latest.borrow();
+        // A survey that began before a change to unknown generations cannot rule out work anywhere.
         survey.number <= state.outdated
             || state.changed.contains_key(&key)
             || survey.queues.get(&key).is_some_and(|queue| queue.has_work_by(now))
@@ -249,6 +259,8 @@ impl<'s> Surveys<'s> {
         let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
         let rows: Vec<SurveyRow> = connection.query_all(query!(SURVEY)).await?;
+        // The stored times may be on the database's clock, while callers sleep by the host's, so they are converted.
+        // `trusted` is the database's time without any sudden jump that the host does not believe yet.
         let mut offset_ms = 0;
         if rows.iter().any(|row| row.ends_at.is_some())
             && let Some(time) = self.store.read_database_time(&mut connection).await?
@@ -267,6 +279,7 @@ impl<'s> Surveys<'s> {
         }
         let survey = Arc::new(survey);
         let mut state = signals.state.lock();
+        // This survey began after the other changes were committed, so it includes them.
         state.changed.retain(|_, missed_by| *missed_by >= survey.number);
         signals.latest.send_replace(Arc::clone(&survey));
         Ok(survey)

@@ -3,6 +3,9 @@
 //! An *ordering lane* is a queue of runs that execute one after another. It is stuck if its first blocked item would
 //! never become ready, because the lane's *head* is gone or the item's count of blockers is wrong.
 //!
+//! An item can be in two lanes, that of its route and that of its source. It has a *blocker* for each of them that it
+//! does not head, and becomes ready when it has none.
+//!
 //! A stuck lane can only result from a bug or a manual edit, so repairs are counted and the count should stay at 0.
 //!
 //! Each sweep checks a few lanes with index seeks, continuing from the previous one. Its cost is independent of the
@@ -21,7 +24,8 @@ use crate::handles::Work;
 /// Maximum number of lanes of each kind checked per sweep.
 const SWEEP_LANES_MAX: usize = 32;
 
-/// Projection lanes are swept with the source lanes.
+/// A projection lane, in which a source's later event replaces a queued one, uses the same columns as a source lane,
+/// and is swept with those.
 const KINDS: [LaneKind; 2] = [LaneKind::Route, LaneKind::Source];
 
 /// The result of a sweep.
@@ -62,6 +66,7 @@ impl Work<'_> {
         let mut suspects = Vec::new();
         for (kind, cursor) in KINDS.into_iter().zip(&mut sweep.next.0) {
             let lanes = next_blocked_lanes(&mut pooled.connection(), kind, *cursor).await?;
+            // A short page was the last one, so the next sweep starts from the beginning.
             *cursor = lanes.get(SWEEP_LANES_MAX - 1).copied().unwrap_or(0);
             sweep.lanes += lanes.len() as u64;
             let mut observed = observe(&mut pooled.connection(), kind, lanes).await?;
@@ -88,10 +93,15 @@ struct Observation {
     scope: Scope,
 }
 
+// `waiting_route` and `waiting_source` are generated columns, which have a lane's id only while the item is blocked.
 const NEXT_ROUTE_LANE: &str = "SELECT (SELECT {min}(waiting_route) FROM work_item WHERE waiting_route > :after)";
 const NEXT_SOURCE_LANE: &str = "SELECT (SELECT {min}(waiting_source) FROM work_item WHERE waiting_source > :after)";
 
 /// Selects each lane's first blocked item, the head if it still blocks the lane, and the head of the item's other lane.
+///
+/// The stored head counts only if it is still in the lane, is not done, and does not come after the blocked item. The
+/// exception to that order is a *successor*, in which a flow continues with an empty journal. It takes over the head of
+/// its predecessor's lanes, although it has a new, later position.
 const ROUTE_LANES: &str = "
     SELECT lane.id, first.ordinal, first.blockers, first.pack, first.work_type, first.generation, first.route_lane_id,
         first.source_lane_id, head.ordinal AS head, other.head AS other_head

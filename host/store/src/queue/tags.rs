@@ -26,7 +26,7 @@ pub(super) struct TagChange {
     pub(super) tags: Tags,
 }
 
-/// Returns what tags add to the usage of their tenant.
+/// Returns what tags add to the storage that counts against their tenant's quota.
 pub(crate) fn usage(tags: &Tags) -> Usage {
     Usage::bytes(tags.encode().len() as u64)
 }

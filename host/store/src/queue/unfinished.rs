@@ -3,6 +3,10 @@
 //! A *generation* is an installed version of a pack. `rebind` and `drain` use these lists to move its work to another.
 //! Every activation of a generation does that, so this reads only indexes of unfinished rows, and never the table's
 //! history.
+//!
+//! No one index has all unfinished runs, so a list is merged from up to four. A run is *blocked* behind an earlier run
+//! of its source or route, *claimable* (ready, delayed or leased), or *waiting* for a step. A run's *ordinal*, or
+//! position, is its primary key, and is negative for replays and the runs of timers.
 
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
@@ -36,6 +40,7 @@ const WAITING: &str = "
         AND ordinal + 0 > :after
     ORDER BY ordinal + 0 LIMIT :limit";
 
+/// `waiting_source` and `waiting_route` are generated columns, which are set only while a run is blocked.
 const BLOCKED_BY_SOURCE: &str = "
     SELECT ordinal FROM work_item {indexed_by:work_item_waiting_source}
     WHERE waiting_source IS NOT NULL AND pack = :pack AND work_type IN ({any_work_type}) AND generation = :generation
@@ -54,11 +59,13 @@ pub(crate) const LOAD: &str = "
         progress, {kinship}, (SELECT route FROM event WHERE event.id = work_item.event_id) AS route
     FROM {batch} {join} work_item ON ordinal = :ordinal FOR UPDATE OF work_item";
 
+/// Reads the table of counts by state. The codes of all unfinished states are below that of `done`.
 const COUNT_RUNS: &str = "
     SELECT coalesce(sum(count), 0) FROM work_item_counter
     WHERE pack = :pack AND generation = :generation AND state < {done}";
 
-/// `open_action` is the generation of a non-terminal action, and NULL for all other messages.
+/// A timer is stored as a message, called an *action*, that becomes a run when it is due. `open_action` is the
+/// generation of an action that is still pending, and NULL for all other messages.
 const COUNT_TIMERS: &str = "SELECT count(*) FROM message WHERE action_pack = :pack AND open_action = :generation";
 
 const TIMERS: &str = "
@@ -74,9 +81,12 @@ row_struct! {
         pub(super) tenant: TenantName,
         pub(super) scope: Scope,
         pub(super) origin: RunOrigin,
+        /// The due time of a delayed run, or the end of the lease of a processing one.
         pub(super) sort_key: i64,
         pub(super) run_after: Timestamp,
         pub(super) epoch: u32,
+        /// Whether an external legacy worker can claim its Event too. It must then be taken from that worker before the
+        /// run is ended.
         pub(super) is_mirror: bool,
         pub(super) journal_bytes: u64,
         pub(super) cancellation: Cancellation,
@@ -151,7 +161,8 @@ impl Work<'_> {
     ///
     /// Fails if the database cannot be read.
     pub async fn undrained(self, pack: &PackName, generation: GenerationNumber) -> Result<u64, StoreError> {
-        // A timer that fires between two reads must not be missed, nor one that the last run sets.
+        // Between two reads, a timer can become a run, and the last run can set a timer and end. Counting the runs both
+        // before and after the timers misses neither.
         let Sum(before) = self.store.query_one(query!(COUNT_RUNS, pack, generation)).await?;
         let timers: u64 = self.store.query_one(query!(COUNT_TIMERS, pack, generation)).await?;
         let Sum(after) = self.store.query_one(query!(COUNT_RUNS, pack, generation)).await?;

@@ -31,7 +31,7 @@ pub(super) struct PageReport {
     pub(super) is_remote: bool,
     /// Whether the host has been given webhooks or sends since the previous page.
     pub(super) has_intake: bool,
-    /// How far retention is behind.
+    /// How long the rows that are being deleted have been overdue, or how long the pass has taken if that is longer.
     pub(super) lag: Duration,
 }
 
@@ -72,6 +72,8 @@ impl Pace {
         let target = (self.overhead * PAGE_TIME_FACTOR).clamp(least, PAGE_TIME_MAX);
         let growth = target.div_duration_f64(cost).min(4.0);
         self.limit = ((f64::from(self.limit) * growth) as u32).clamp(PURGE_PAGE_MIN, PAGE_ROWS_MAX);
+        // A useful page on an idle host needs no pause. Otherwise retention takes a third of the time, and leaves the
+        // rest to other writes. Once it is behind, it takes four fifths for as long as it finds rows to delete.
         let pause = if has_deleted && !has_intake {
             Duration::ZERO
         } else if has_deleted && is_behind {

@@ -19,20 +19,34 @@ const LARGE_ROWS_MAX: u32 = 1_024;
 /// A kind of row, with the position that its scan has reached.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Stage {
+    /// Empty ordering lanes, which are the queues of runs that must execute one after another.
     Lanes { after: i64 },
+    /// Expired entries of the key-value data that packs keep.
     Records,
     AuditEntries,
+    /// Webhooks that were stored for a provider's account which no tenant has connected.
     ParkedEvents,
+    /// The unused token buckets of rate limits.
     RateBuckets,
+    /// The digests of webhook signatures, which keep a signed request from being reused for another account.
     Signatures,
+    /// The problems that are counted for reports to the operator.
     Incidents,
+    /// Finished messages, events with their runs, or journals (the recorded steps of runs).
     Rows { category: RetentionCategory, share: HostShare, from: Option<RetentionCursor> },
+    /// The rest of the journals that were too long to be deleted in the same transaction as their runs.
     LongJournals,
+    /// The hashes of events that an operator has erased, by which a duplicate of one is still recognized.
     ErasedEvents,
+    /// Response bodies in the object store that nothing can use any more.
     Blobs { after: Option<BlobId> },
+    /// The counter rows of inactive generations (installed versions of packs), which would slow down claims.
     Counters,
+    /// Generations that nothing refers to.
     Generations,
+    /// WebAssembly components that no generation has.
     Components,
+    /// Packs that an operator has removed and that have no generation left, with their records.
     Packs,
 }
 
@@ -59,6 +73,7 @@ impl Stage {
             Self::Incidents,
         ]);
         for category in RetentionCategory::ALL {
+            // *Dead* means failed. Without a period for them, such rows are kept forever.
             if policy.failed.is_none()
                 && matches!(category, RetentionCategory::DeadEvents | RetentionCategory::DeadMessages)
             {
@@ -129,6 +144,7 @@ impl RetentionTask {
                 let next = rows.next.map(|cursor| Stage::Rows { category, share, from: Some(cursor) });
                 StagePage { next, has_deleted: rows.deleted != Default::default(), rows }
             }
+            // This limit counts journals, each of which loses a whole page of steps.
             Stage::LongJournals => stage.repeated(store.journals().purge(limit / PURGE_PAGE_MIN).await?),
             Stage::ErasedEvents => {
                 stage.counted("erased_events", store.retention().purge_erased(period, limit, now).await?, limit)
@@ -144,7 +160,10 @@ impl RetentionTask {
         })
     }
 
-    /// Returns `true` if it has closed, opened or deleted a generation.
+    /// Returns `true` if it has closed, reopened or deleted a generation.
+    ///
+    /// An unused generation is first *closed* to new work, and deleted only after a grace period, because a transaction
+    /// may still be adding work to it. If one has, it is reopened. `closed` remembers when each wait began.
     async fn purge_generations(&self, period: Duration) -> Result<bool, StoreError> {
         let mut closed = self.state.lock().closed.clone();
         let deleted =

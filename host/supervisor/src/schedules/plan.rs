@@ -66,6 +66,7 @@ impl SchedulePlanner {
         } else {
             ScheduleState::NotConnected
         };
+        // The manifest's spread may not suit a tenant's own period, so one is derived from that period instead.
         let (cadence, spread) = match own.every_seconds.map(|seconds| Duration::from_secs(seconds.into())) {
             None => (declared.cadence.clone(), declared.spread),
             Some(period) if declared.spread.is_zero() => (Cadence::Every(period), Duration::ZERO),
@@ -80,6 +81,9 @@ impl SchedulePlanner {
     }
 
     /// Returns `false` if the schedule names an app to which the tenant is not connected.
+    ///
+    /// An *app* defines how tenants connect their accounts at one provider. A schedule that names one works with the
+    /// tenant's account there, and so has nothing to do without it.
     pub fn is_connected(&self, tenant: &TenantName, declared: &Schedule) -> bool {
         let Some(app) = &declared.app else { return true };
         self.credentials.is_connected(tenant, app)
@@ -100,6 +104,8 @@ impl SchedulePlanner {
 }
 
 /// Returns `true` if the schedules of `pack` run for a tenant.
+///
+/// They do not while an operator has put all work on hold, as after the database has lost commits.
 ///
 /// Like timers, schedules add stored data without any input, so they stop while the tenant is far over its storage
 /// quota (QUO-4).

@@ -2,7 +2,8 @@
 //!
 //! An *app* is an operator's definition of how tenants connect to one provider. It is either an OAuth2 client that asks
 //! the customer for consent, or a form in which the customer enters a key. The result of both is called a *grant*.
-//! [`AppKeys`] lets the code for links, validation and accounts treat the two kinds alike.
+//! [`AppKeys`] lets the code for links, validation and accounts treat the two kinds alike. A *link* is the single-use
+//! URL at which a customer gives a grant.
 
 use forebay_api::{CredentialSpec, FormSpec, OAuth2Spec};
 use forebay_core::model::url::HostPattern;
@@ -48,7 +49,9 @@ pub(super) struct AppKeys<'a> {
     pub(super) api_url: Option<&'a str>,
     /// The hosts that a provider's response may name in `api_url`.
     pub(super) api_hosts: &'a [HostPattern],
+    /// The URLs of the application to which a link may send the customer's browser afterwards.
     pub(super) return_urls: &'a [String],
+    /// The secrets that verify the provider's webhooks. If there are none, the client secret does.
     pub(super) webhook_secrets: &'a [String],
 }
 
@@ -93,6 +96,9 @@ impl<'a> From<&'a FormSpec> for AppKeys<'a> {
 }
 
 /// Returns the template of the URL that checks a key, or of its base.
+///
+/// A form's `check` is a request that shows whether the entered key works. Without one, the form may describe an OAuth2
+/// client, which is tried by requesting a token.
 pub(super) fn proof_url(form: &FormSpec) -> Option<&str> {
     match &form.check {
         Some(path) if path.starts_with('/') => form.api_url.as_deref(),

@@ -6,6 +6,9 @@
 //! [`Credentials::seal`] encrypts it for the store. Intake asks this module for an app's webhook secrets, and for the
 //! tenant that has connected the *account* (the customer's identity at the provider) that an event names.
 //!
+//! *Variables* are the values that differ per customer in an app's URLs and headers, such as `{shop}`. They are stored
+//! with the grant. Most come with the *link*, the single-use URL at which the customer connects.
+//!
 //! Invariant: a connection's account is a unique key in the store, so an account has at most one tenant per app.
 
 use std::collections::BTreeMap;
@@ -82,6 +85,9 @@ impl Credentials {
     }
 
     /// Checks that the webhooks of `app` are not verified with its client secret, which also signs tokens and proofs.
+    ///
+    /// This is for routes with a *handshake*, in which a provider tests the URL by having the host sign a challenge.
+    /// Anyone can send a challenge, and so could have a value of their choice signed with the client secret.
     ///
     /// # Errors
     ///
@@ -169,6 +175,7 @@ impl Credentials {
         let (client, app_version) = match &document.spec {
             CredentialSpec::Connection(_) => {
                 let (app, version) = self.app(name)?;
+                // The client ID is stored with a grant, so it is missing only if no grant has been kept.
                 if document.client_id.is_none() {
                     return Err(TenantError::Conflict(format!(
                         "the connection to `{name}` has no grant: connect again"
@@ -178,6 +185,7 @@ impl Credentials {
                     let message = format!("app `{name}` has another `client_id` than this grant: connect again");
                     return Err(TenantError::Conflict(message));
                 }
+                // The API URL that the provider has named must still be one that the app allows.
                 document.revealed.adapt(app.keys(), &document.variables).map_err(|refusal| {
                     TenantError::Conflict(format!("{refusal}: change app `{name}`, or connect again"))
                 })?;
@@ -196,6 +204,8 @@ impl Credentials {
             _ => return Ok(()),
         };
 
+        // These variables came with the provider's redirect after the consent. If the client has begun to use another
+        // one since, only a new consent can supply it.
         if let Some(missing) = callback_names(&client).into_iter().find(|name| !document.variables.contains_key(name)) {
             return Err(needs_variable(name, &missing));
         }
@@ -216,6 +226,9 @@ impl Credentials {
     pub(super) fn seal(&self, key: &ResourceKey, document: &Document) -> Result<ResourceOp, TenantError> {
         let account = if document.is_connection() { document.revealed.account.as_ref() } else { None };
         let unique_key = account.map(|account| account_key(&key.name, account));
+        // This `account` is the record of which grants belong to the customer's present account, which keeps older work
+        // away from a new one. The store keeps a copy that outlasts the connection, and writes it in the same commit as
+        // the document and any notification for the application.
         let Some(mut account) = document.account.clone() else {
             return self.keyring.seal_unique(key, document, unique_key);
         };
@@ -259,6 +272,7 @@ pub(super) fn public_keys(spec: &CredentialSpec) -> BTreeMap<String, Value> {
         return BTreeMap::new();
     }
     let mut keys = serde_json::json!(spec);
+    // A query may hold a secret.
     for key in ["token_url", "authorize_url", "refresh_url", "revoke_url", "api_url", "check"] {
         if let Value::String(text) = &mut keys[key]
             && let Some((base, _)) = text.split_once('?')

@@ -155,6 +155,8 @@ impl AwsSigner {
 
     /// Signs the request. Signature headers that it already has, such as an SDK's dummy values, are removed first.
     pub(crate) fn sign(&self, hop: &mut Hop, headers: &mut HeaderMap, body: SignedBody<'_>) -> Result<(), SignError> {
+        // A retrieval is a redirect that has turned the request into a `GET` without a body, so what the guest has
+        // declared about its body no longer applies.
         let declared = if hop.is_retrieval { None } else { headers.get(CONTENT_SHA256).cloned() };
         let is_replaced = |name: &&HeaderName| Self::is_signature_header(name) || *name == header::HOST;
         for name in Vec::from_iter(headers.keys().filter(is_replaced).cloned()) {
@@ -214,6 +216,7 @@ impl AwsSigner {
                 return Err(SignError::ChunkedSigning);
             }
             (Some(b"UNSIGNED-PAYLOAD"), _) | (_, SignedBody::Streamed) => SignableBody::UnsignedPayload,
+            // VPC Lattice does not support signed payloads.
             _ if self.service == "vpc-lattice-svcs" => SignableBody::UnsignedPayload,
             (_, SignedBody::Bytes(bytes)) => SignableBody::Bytes(bytes),
             (_, SignedBody::Digest(digest)) => SignableBody::Precomputed(HEXLOWER.encode(&digest)),
@@ -222,11 +225,14 @@ impl AwsSigner {
 
     fn settings(&self, body: &SignableBody<'_>) -> SigningSettings {
         let mut settings = SigningSettings::default();
+        // An S3 path is an object's key, so it is signed without being normalized or encoded a second time.
         if self.is_s3() {
             settings.percent_encoding_mode = PercentEncodingMode::Single;
             settings.uri_path_normalization_mode = UriPathNormalizationMode::Disabled;
         }
         let is_hashed = matches!(body, SignableBody::Bytes(_) | SignableBody::Precomputed(_));
+        // The `x-amz-content-sha256` header is how a server learns that the body is unsigned. S3, OpenSearch Serverless
+        // and Glacier require it in any case.
         if !is_hashed || self.is_s3() || matches!(&*self.service, "aoss" | "glacier") {
             settings.payload_checksum_kind = PayloadChecksumKind::XAmzSha256;
         }

@@ -7,6 +7,10 @@
 //! A change may also give a new *grant* (a customer's tokens or key) to a *connection*, which is a tenant's credential
 //! that takes its other keys from the operator's *app* of the same name. Grants that an operator imports and grants
 //! that a customer gives through a link both pass [`Credentials::with_grant`].
+//!
+//! A tenant can connect again with another of the customer's accounts at the provider, which work that began earlier
+//! must not reach. Grants are therefore numbered, and a document's `account` records which numbers belong to the
+//! present account. `revealed` has the account's name and API URL, as the provider has stated them.
 
 use forebay_api::{ConnectionGrant, CredentialSpec, FormField, OAuth2Spec};
 use forebay_core::model::account::{Account, Succession};
@@ -79,6 +83,8 @@ impl Credentials {
     /// account. After [`TenantError::Store`], the change may have been stored anyway.
     pub async fn submit(&self, id: &CredentialId, change: Change<'_>, author: Author) -> Result<(), TenantError> {
         self.resources.generate_key_if_missing();
+        // These are the answers to an app's form, which the application has collected itself. They are tried at the
+        // provider as if the customer had entered them through a link.
         if let Change::Replace(CredentialSpec::Connection(grant)) = change
             && !grant.fields.is_empty()
         {
@@ -89,6 +95,7 @@ impl Credentials {
         self.resources
             .update(&key, |entry| {
                 let mut document = self.changed_document(id, entry, change, author, last_account.as_ref())?;
+                // No connect flows try a grant that is set here, so it is accepted at once.
                 document.keep_grant(&key.name);
                 self.seal(&key, &document).map(Some)
             })
@@ -155,7 +162,8 @@ impl Credentials {
         Ok(document)
     }
 
-    /// Reports an endpoint that the address guard would deny, so that the mistake shows before the first token request.
+    /// Reports an endpoint that the address guard (the SSRF filter) would deny, so that the mistake shows before the
+    /// first token request. `authorize_url` is exempt, because only the customer's browser goes there.
     fn check_addresses(&self, key: &ResourceKey, client: &OAuth2Spec) -> Result<(), TenantError> {
         for (name, text) in endpoints(&mut client.clone()).filter(|(name, _)| *name != "authorize_url") {
             let (origin, _) = url::split_origin(text);
@@ -179,6 +187,7 @@ impl Credentials {
         if old.is_connection() {
             return Err(id.not_a_credential());
         }
+        // A credential that is no connection is busy only while its grant is being revoked.
         old.check_idle().map_err(|_| TenantError::Conflict(format!("`{name}` is being deleted: retry shortly")))?;
         let app_id = |spec| AppKeys::of(spec).map(|keys| keys.client_id);
         let ends_app = id.tenant.is_none() && app_id(&old.spec).is_some() && app_id(&old.spec) != app_id(spec);
@@ -216,12 +225,16 @@ impl Credentials {
             return Document { previous_secret, ..Document::new(spec, session) };
         };
         document.session.failures = 0;
+        // The API URL that the provider has named is dropped if the new keys no longer allow it or no longer ask for
+        // one.
         let is_outdated =
             spec.oauth2().is_some_and(|client| document.revealed.adapt(client.into(), &document.variables).is_err());
         if is_outdated || spec.oauth2().is_some_and(|client| client.api_url.is_none()) {
             document.revealed.api_url = None;
         }
-        // The next token response is judged by the new keys, and nothing is sent before it.
+        // The provider's last response had an account or API URL that was refused, or has one that is no longer
+        // allowed. Dropping the token forces a refresh, whose response is judged by the new keys, and nothing is sent
+        // before it.
         if document.refusal.take().is_some() || is_outdated {
             document.session.access_token = None;
         }
@@ -252,6 +265,8 @@ impl Credentials {
         let mut session = Session {
             id: random_token(&self.env),
             refresh_token: grant.refresh_token.clone().filter(|token| !token.is_empty()),
+            // For an app such as a GitHub App, the account is an installation, whose ID takes the place of a refresh
+            // token.
             installation: if client.installation_token_url.is_some() { account.clone() } else { None },
             ..Session::default()
         };
@@ -272,6 +287,9 @@ impl Credentials {
     }
 
     /// Returns `old` with a new grant. The caller must either keep the grant, or start the connect flows that decide.
+    ///
+    /// *Connect flows* are the packs' flows that try a grant when a tenant connects. This fails while those or the
+    /// disconnect flows are running, or while the old grant is being revoked.
     pub(super) fn with_grant(
         &self,
         key: &ResourceKey,
@@ -283,6 +301,8 @@ impl Credentials {
         let client_id = old.is_connection().then(|| client.client_id.to_owned());
         // A variable names the customer's site or company, so another value is more than a new key.
         let has_moved = old.variables.iter().any(|(name, old)| variables.get(name).is_some_and(|new| new != old));
+        // If the provider names no account, this decides whether the grant continues the old account or begins a new
+        // one.
         let succession = if old.client_id.is_some() && !has_moved { Succession::Renewal } else { Succession::Fresh };
         // Another client may have other IDs for the same accounts.
         let account = if old.client_id == client_id { old.revealed.account } else { None };
@@ -296,6 +316,7 @@ impl Credentials {
         if expires && account.is_some() && account == revealed.account && !old.session.is_revoked {
             session.refresh_token = session.refresh_token.or(old.session.refresh_token);
         }
+        // A connection never changes its named account. Keeping the old name makes `reveal` refuse a grant for another.
         let kept = Revealed { account: if client_id.is_some() { account } else { None }, api_url: None };
         let authorized_at = Some(self.env.now().as_millis());
         let mut document = Document {
@@ -340,6 +361,8 @@ fn imported_variables(client: &OAuth2Spec, given: &Variables) -> Result<Variable
     Ok(variables)
 }
 
+/// Refuses what only an operator may set. An imported grant can claim any account, and with it that account's webhooks.
+/// `return_urls` are the targets of redirects from the public listener.
 fn check_may_set(author: Author, spec: &CredentialSpec) -> Result<(), TenantError> {
     match spec {
         _ if author != Author::Tenant => Ok(()),

@@ -5,6 +5,9 @@
 //! that record with the present status, and stores a notification in the same commit if they differ. Writes are
 //! compare-and-swaps, so only one host reports each change. The store itself reports removals.
 //!
+//! A *grant* is the tokens or key that the customer has given. A document has a *phase* while the packs' flows try a
+//! new grant or clean up after a disconnection, and while its grant is being revoked.
+//!
 //! A token that expires and an app that changes alter the status without any write. Every host therefore scans for such
 //! connections, and rewrites their documents. A crash loses nothing, because the next scan finds the same difference.
 
@@ -39,7 +42,8 @@ impl Credentials {
         let key = id.key();
         let Some(tenant) = &id.tenant else { return Err(TenantError::NotFound("a shared connection".to_owned())) };
         let not_found = || TenantError::NotFound(format!("the connection of tenant `{tenant}` to `{}`", id.name));
-        // Its removal has been reported with the deletion, although the erasure comes later.
+        // The connection's removal was reported when its tenant was deleted, so it must not be shown, although a
+        // background task erases the tenant's data only later.
         if self.resources.tenants().get(tenant).is_some_and(|tenant| tenant.state == TenantState::Deleting) {
             return Err(not_found());
         }
@@ -91,6 +95,7 @@ impl Credentials {
 
     /// Returns why the customer has to connect again, or `None` if the connection works.
     fn rejection(&self, key: &ResourceKey, document: &Document) -> Option<ConnectionCause> {
+        // The client ID is stored with a grant. Without one, the connect flows have refused the only grant.
         if document.client_id.is_none() {
             return Some(ConnectionCause::NotKept);
         }
@@ -112,6 +117,7 @@ impl Credentials {
         if document.reported_rejection == Some(ConnectionCause::Expired) && document.grant_outcome.is_none() {
             return Some(ConnectionCause::Expired);
         }
+        // This is set once the provider's API has rejected the key or token several times in a row.
         document.session.is_rejected.then_some(ConnectionCause::KeyRejected)
     }
 
@@ -123,6 +129,7 @@ impl Credentials {
         }
         let rejection = self.rejection(key, document);
         let outcome = document.grant_outcome.take();
+        // The outcome of a new grant is always reported. Otherwise only a change between ready and rejected is.
         if outcome.is_none() && rejection.is_some() == document.reported_rejection.is_some() {
             return None;
         }

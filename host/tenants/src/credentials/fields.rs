@@ -20,9 +20,11 @@ use crate::TenantError;
 
 /// Maximum size of all values of a form. Every host keeps them in memory.
 const VALUES_BYTES_MAX: usize = 16 * 1_024;
-/// The keys of a `template` that it fills in itself, with the encoding that each needs.
+/// The keys of a credential of the type `template` that are left alone here. That type fills in their placeholders
+/// itself, because a value needs another encoding in each of them.
 const TEMPLATE_KEYS: [&str; 3] = ["headers", "query", "path"];
-/// The keys of an OAuth2 client that it fills in again, after the fields have been put into them.
+/// The keys of an OAuth2 client that are expanded twice: here with the fields, and later with the client's own
+/// placeholders, such as `{client_secret}`.
 const OAUTH2_TEMPLATE_KEYS: [&str; 7] = [
     "authorize_params",
     "token_params",
@@ -46,7 +48,8 @@ pub(super) fn check_target(form: &FormSpec, subdomains: &Variables) -> Option<(H
     Some((HttpTarget::new(base), path))
 }
 
-/// Returns those of `values` that may be part of a URL.
+/// Returns those of `values` that may be part of a URL. A subdomain is one label of a host name, so unlike other fields
+/// it cannot lead a request to another domain.
 pub(super) fn subdomains(form: &FormSpec, values: &Variables) -> Variables {
     let fields = form.fields.iter().filter(|field| field.kind == FieldKind::Subdomain);
     fields.filter_map(|field| Some((field.name.clone(), values.get(&field.name)?.clone()))).collect()
@@ -84,7 +87,8 @@ pub(super) fn check_fields(form: &FormSpec, given: &BTreeMap<String, String>) ->
     Ok(values)
 }
 
-/// Returns the fields that a link fixes, normalized. The form shows them, so none may be a secret.
+/// Returns the fields that the application fills in when it creates a *link*, the URL at which the customer gets the
+/// form. They are normalized. The form shows them to the customer, so none may be a secret.
 pub(super) fn check_variables(form: &FormSpec, given: &BTreeMap<String, String>) -> Result<Variables, TenantError> {
     match form.fields.iter().find(|field| field.kind.is_secret() && given.contains_key(&field.name)) {
         Some(field) => Err(invalid(format!("`variables` cannot have `{}`, which is a secret", field.name))),
@@ -112,9 +116,12 @@ pub(super) fn resolve(form: &FormSpec, stored: &Variables) -> Result<Resolved, T
     if let (Some(name), None) = (unknown.first(), spec.oauth2()) {
         return Err(invalid(format!("`credential` uses `{{{}}}`, which is not among the `fields`", quotable(name))));
     }
+    // The host masks secrets wherever a response repeats them. The operator's are listed apart from the customer's
+    // because they must be masked first: a field that overlaps one of them could otherwise hide it from the search.
     let mut app_secrets = Vec::new();
     if let CredentialSpec::Template(template) = &mut spec {
         app_secrets.extend(template.secrets.values().flat_map(|secret| render::spellings(secret)));
+        // The `TEMPLATE_KEYS` still have their placeholders, so the template gets the values that it needs for them.
         let used = render::used_names(template);
         for field in form.fields.iter().filter(|field| used.contains(&field.name)) {
             let entries = if field.kind.is_secret() { &mut template.secrets } else { &mut template.variables };
@@ -126,7 +133,8 @@ pub(super) fn resolve(form: &FormSpec, stored: &Variables) -> Result<Resolved, T
     Ok(Resolved { spec, app_version: None, secrets, app_secrets })
 }
 
-/// Fails if a value would be taken for a template, with which a customer could quote the operator's secrets.
+/// Fails if a value with a `{` would be put into one of the `OAUTH2_TEMPLATE_KEYS`. The second expansion would take it
+/// for a placeholder, so a customer could enter `{client_secret}` to have the operator's secret filled in.
 fn check_placeholders(form: &FormSpec, values: &Variables) -> Result<(), TenantError> {
     for (name, _) in values.iter().filter(|(_, value)| value.contains('{')) {
         let placeholder = format!("{{{name}}}");

@@ -5,6 +5,10 @@
 //! connection is loaded, which then works like any credential of that type. Before the fields are stored,
 //! [`Credentials::try_fields`] sends the form's `check`, a GET request that succeeds only with a valid key.
 //!
+//! An *app* is an operator's definition of how tenants connect to a provider, and a *connection* is one tenant's
+//! credential for it. *Connect flows* are the `on_connect` functions of packs, which run with a new grant and refuse it
+//! by failing.
+//!
 //! Invariants:
 //! - Fields replace a working grant only after the check and the connect flows have accepted them.
 //! - No field can choose the domain that a secret is sent to.
@@ -63,7 +67,8 @@ impl Credentials {
     }
 
     /// Copies the headers, response rules and protocol of the destination that uses `app` to `check`, so that the check
-    /// is sent like a flow's request.
+    /// is sent like a flow's request. A *destination* is a configured API that flows call, and its response rules say
+    /// which responses are failures despite their status.
     ///
     /// If several destinations use the app, the one whose URL has the longest common prefix with the check's is taken.
     /// An exact match is not required, because the customer's own host may take the place of a destination's.
@@ -81,6 +86,8 @@ impl Credentials {
 
     /// Fails if nothing would try a key for `id` before it replaces a working one.
     pub(super) fn require_check(&self, id: &CredentialId, form: &FormSpec) -> Result<(), TenantError> {
+        // A key is tried by the form's `check`, by the token endpoint if it belongs to an OAuth2 client, or by a
+        // connect flow.
         if proof_url(form).is_some() || (self.flow_check.read())(id, PhaseKind::Connecting) {
             return Ok(());
         }
@@ -90,7 +97,10 @@ impl Credentials {
         )))
     }
 
-    /// Tries the fields of a form at the provider. Returns the grant, unless what the provider has revealed is refused.
+    /// Tries the fields of a form at the provider, and returns the grant.
+    ///
+    /// The provider's response may *reveal* the customer's account and API URL. The inner error means that the key
+    /// works, but the response lacks a value that the form needs for those.
     pub(super) async fn try_fields(
         &self,
         id: &CredentialId,
@@ -101,13 +111,16 @@ impl Credentials {
         let resolved = resolve(form, &fields)?;
         spec::validate(&resolved.spec)?;
         let variables = subdomains(form, &fields);
+        // This connection exists only in memory, so that the key can be sent like a stored credential.
         let mut document = Document { resolved: Some(resolved), ..Document::connection() };
         document.session.id = random_token(&self.env);
 
         let key = id.key();
         let caller = Caller { deadline: env::deadline(CHECK_TIMEOUT), ..self.caller(&key, &document) };
+        // Checks share the host's limit on concurrent token requests, which is divided fairly among the tenants.
         let _permit = timeout_at(caller.deadline, self.permits.acquire(id.tenant.as_ref(), 1)).await.map_err(failed)?;
         let mut response = Value::Null;
+        // If the fields make an OAuth2 client, getting a token is the first test, and the check needs that token.
         if let Some(client) = document.oauth2() {
             let requested_at = self.env.now();
             let grant = document.session.grant(client).unwrap_or(Grant::Client);
@@ -137,7 +150,8 @@ fn failed(cause: impl ToString) -> FormError {
     FormError::CheckFailed(cause.to_string())
 }
 
-/// Sends the check like a step, and returns its masked response. That is null if it is not JSON, or is large.
+/// Sends the check like a flow's request, and returns the response with all copies of the key overwritten. The result
+/// is null if the body is neither JSON nor form-encoded, or is large.
 async fn check(caller: Caller<'_>, target: &HttpTarget, path: String, access: &Access) -> Result<Value, FormError> {
     let send = |mut hop: Hop, mut headers| async move {
         access
@@ -157,6 +171,7 @@ async fn check(caller: Caller<'_>, target: &HttpTarget, path: String, access: &A
         ExchangeError::Invalid(reason) => failed(reason),
         ExchangeError::Send(failure) => failed(failure),
     })?;
+    // A response rule may look at the start of the body, as for an API that reports errors with the status 200.
     if reply.needs_prefix() {
         reply.read_prefix().await.map_err(failed)?;
     }

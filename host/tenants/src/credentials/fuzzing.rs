@@ -24,7 +24,8 @@ pub struct Granted {
     pub access: String,
     /// Its lifetime, if known.
     pub lifetime: Option<Duration>,
-    /// The destination's new base URL, if the response reveals one that the client allows.
+    /// The base URL for this customer's requests, if the response names an API URL that the client allows. Some
+    /// providers have a separate host for each customer or region.
     pub base_url: Option<Uri>,
 }
 
@@ -32,7 +33,7 @@ pub struct Granted {
 pub struct Denied {
     /// The message for logs and the API.
     pub message: String,
-    /// Whether the response says that the grant has ended.
+    /// Whether the response says that the customer's consent has ended, so that the customer has to connect again.
     pub is_revoked: bool,
 }
 
@@ -76,7 +77,8 @@ pub fn build_token_request(
     oauth::token_request(&provider, grant).map_err(|error| error.to_string())
 }
 
-/// Gives `value` to every variable of an endpoint's URL, if the template and the value are allowed.
+/// Gives `value` to every variable of an endpoint's URL, such as `{shop}` in `https://{shop}.example.com`, if the
+/// template and the value are allowed.
 pub fn expand_endpoint(url: &str, value: &str) -> Option<String> {
     if template::check(url).is_err() || !template::has_fixed_domain(url) {
         return None;
@@ -86,7 +88,7 @@ pub fn expand_endpoint(url: &str, value: &str) -> Option<String> {
     template::expand(url, &variables, &Value::Null).ok()
 }
 
-/// Signs the first hop of a request to AWS. Returns `None` if it cannot be signed.
+/// Signs a request to AWS before any redirect. Returns `None` if it cannot be signed.
 pub fn sign_for_aws(key: &AwsSpec, hop: &mut Hop, headers: &mut HeaderMap, body: &[u8], env: Env) -> Option<()> {
     let signer = AwsSigner::new(&Arc::new(AwsKey::new(key).ok()?), &hop.url, env).ok()?;
     signer.sign(hop, headers, SignedBody::Bytes(body)).ok()

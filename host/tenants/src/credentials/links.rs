@@ -11,8 +11,11 @@
 //!
 //! The link of a form leads straight to its callback, which shows the form. That stays open for a few attempts.
 //!
-//! The unfinished links of a credential are one resource, apart from the credential itself, so any host can continue
-//! them and none affects the current grant.
+//! The unfinished links of a credential are one *resource* (a versioned document in the store), apart from the
+//! credential itself, so any host can continue them and none affects the current grant.
+//!
+//! Packs can have *connect flows*, which run with a newly stored grant and refuse it by failing. A link waits briefly
+//! for them, so that it can tell the customer the result.
 //!
 //! Invariants:
 //! - Each transition is a compare-and-swap, so a link is opened once and a code is exchanged once.
@@ -138,8 +141,12 @@ struct Link {
     attempts_left: u32,
     provider: Provider,
     redirect_uri: String,
+    /// The application's page to which the browser is sent with the result.
     return_url: Option<String>,
+    /// If set, the link opens only from a page at this origin. Otherwise, an attacker could send a link for its own
+    /// tenant to a victim, whose account would then be connected to that tenant.
     origin: Option<String>,
+    /// The application's values for placeholders in the provider's URLs, such as `{shop}`, or for fields of the form.
     variables: Variables,
 }
 
@@ -164,7 +171,8 @@ struct Provider {
     token_url: String,
     /// `None` for a form.
     authorize_url: Option<String>,
-    /// Whether a tenant has set the client. Its other keys could send the grant of an operator's link anywhere.
+    /// Whether a tenant, and not an operator, has set the client. A tenant could replace the operator's client with one
+    /// that has the same ID and URLs, but whose other options send the grant elsewhere. This makes the link fail then.
     is_tenant_defined: bool,
 }
 
@@ -357,14 +365,17 @@ impl Credentials {
             LinkError::ProviderError(format!("the redirect has no valid value for `{{{}}}`", missing.name))
         })?;
         variables.extend(link.variables.clone());
+        // The grant cannot be replaced while an earlier one is being set up or removed, so the code is not exchanged.
         target.document.check_idle().map_err(LinkError::Refused)?;
         let (tokens, requested_at) = {
+            // The host limits its concurrent token requests, and divides that limit fairly among the tenants.
             let _permit = self.permits.acquire(id.tenant.as_ref(), 1).await;
             let caller = self.caller(&key, &target.document);
             let now = self.env.now();
             let tokens = oauth::exchange(caller, client, Grant::Code { code, pending, query }).await;
             (tokens.map_err(|error| LinkError::TokenRequestFailed(error.to_string()))?, now)
         };
+        // The token response may name the customer's account and the base URL of its API.
         let revealed = Revealed::from_tokens(client, &variables, &tokens).map_err(LinkError::Refused)?;
         let session = self.next_session(Session::default(), Ok(tokens), requested_at);
         self.store_grant(id, &link.provider, NewGrant { session, variables, fields: Variables::new(), revealed }).await
@@ -378,6 +389,9 @@ impl Credentials {
         grant: NewGrant,
     ) -> Result<Progress, LinkError> {
         let key = id.key();
+        // The store remembers which of the customer's accounts a tenant had connected, even after it has disconnected.
+        // A new connection continues that record, so that work which began for an earlier account cannot use this
+        // grant.
         let last_account = self.last_account(id).await?;
         self.resources
             .try_update(&key, |entry| {
@@ -410,6 +424,8 @@ impl Credentials {
         }
     }
 
+    /// Returns `true` if a resource has not been written for `CONSENT_TIMEOUT`. No link or count of attempts lasts
+    /// longer than that after its last write, so the resource need not be decrypted.
     fn has_expired(&self, entry: &Entry) -> bool {
         self.env.now().since(entry.resource.changed_at) >= CONSENT_TIMEOUT
     }
@@ -462,6 +478,7 @@ impl Credentials {
             segment,
             tenant_id: id.tenant.as_ref().and_then(|tenant| self.connectable_tenant(tenant).ok()),
             client_id: app.keys().client_id.to_owned(),
+            // For a form, this is the URL at which the key is tried.
             token_url: app.keys().proof_url.to_owned(),
             authorize_url: if let AppSpec::Consent(client) = &app { client.authorize_url.clone() } else { None },
             is_tenant_defined: document.is_tenant_defined,
@@ -488,6 +505,7 @@ impl Credentials {
         let tenant = self.resources.tenants().get(name);
         let tenant = tenant.ok_or_else(|| TenantError::NotFound(format!("tenant `{name}`")))?;
         match tenant.state {
+            // A suspended tenant still accepts input, and only its outgoing work waits. The other states refuse input.
             TenantState::Active | TenantState::Suspended => Ok(tenant.id),
             state => Err(TenantError::Conflict(format!("tenant `{name}` is in the state `{state}`"))),
         }
@@ -521,6 +539,7 @@ fn is_same_secret(left: &str, right: &str) -> bool {
 
 /// Returns the code in a provider's redirect.
 fn authorization_code<'a>(client: &OAuth2Spec, query: &'a BTreeMap<String, String>) -> Result<&'a str, LinkError> {
+    // `iss` shows which provider has issued the code, so that it is not sent to another one (RFC 9207).
     if client.issuer.is_some() && client.issuer.as_ref() != query.get("iss") {
         return Err(LinkError::WrongIssuer);
     }

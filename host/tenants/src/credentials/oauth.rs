@@ -53,7 +53,9 @@ const JWT_BEARER_GRANT: &str = "urn:ietf:params:oauth:grant-type:jwt-bearer";
 /// An authorization that awaits the user's consent.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct PendingAuthorization {
+    /// A random value that the provider's redirect repeats, and by which the host finds this authorization.
     pub(super) state: String,
+    /// The secret of PKCE (RFC 7636). The consent URL has its digest, so a stolen code is useless without it.
     pub(super) verifier: String,
     pub(super) redirect_uri: String,
 }
@@ -64,7 +66,9 @@ pub(super) enum Grant<'a> {
     /// The client's own secret or key. No user is involved.
     Client,
     RefreshToken(&'a str),
-    /// The ID of an installation, which the operator has fixed or a user has proved access to.
+    /// The ID of an *installation*, which is a customer's copy of an app at a provider such as GitHub. The provider
+    /// issues its tokens in exchange for a JWT that the app has signed. Either the operator has fixed the ID, or a user
+    /// has proved access to it.
     Installation(&'a str),
     /// An authorization code, and all query parameters of the callback that brought it.
     Code {
@@ -91,7 +95,8 @@ pub(super) struct Tokens {
 pub(super) struct TokenError {
     reason: String,
     pub(super) cause: Cause,
-    /// Whether the provider has refused the client's ID or secret.
+    /// Whether the provider has refused the client's ID or secret. If a customer has entered those into a form, the
+    /// caller takes that for the end of the grant.
     pub(super) blames_client: bool,
     /// The time for which the provider has asked to be left alone.
     pub(super) retry_after: Option<Duration>,
@@ -131,6 +136,7 @@ pub(super) fn authorize_url(spec: &OAuth2Spec, pending: &PendingAuthorization) -
     parameters.suggest("scope", placeholders.get("scope"));
     parameters.set("redirect_uri", &pending.redirect_uri);
     parameters.apply(&placeholders.expand("authorize_params", &spec.authorize_params).map_err(conflict)?);
+    // These come after the operator's options, which must not be able to replace them.
     parameters.set("state", &pending.state);
     if uses_pkce(spec) {
         parameters
@@ -167,10 +173,12 @@ async fn request_tokens(caller: Caller<'_>, spec: &OAuth2Spec, grant: Grant<'_>)
     let response = caller.call(request, RESPONSE_BYTES_MAX).await?;
     let mut tokens = tokens(spec, &response, grant, caller.env.now())?;
     if spec.refresh_params.values().any(|value| value.contains("{access_token}")) {
-        // Such a provider renews an access token in exchange for itself.
+        // Such a provider has no refresh tokens, and issues the next access token in exchange for the current one. That
+        // is therefore stored as the refresh token too.
         tokens.refresh = Some(tokens.access.clone());
     }
     match grant {
+        // The user's token only proves access to an installation. The tokens to keep are the installation's.
         Grant::Code { query, .. } if spec.installation_token_url.is_some() => {
             installation::connect(caller, &provider, &tokens.access, query).await
         }
@@ -182,13 +190,16 @@ async fn request_tokens(caller: Caller<'_>, spec: &OAuth2Spec, grant: Grant<'_>)
 pub(super) fn token_request(provider: &Provider<'_>, grant: Grant<'_>) -> Result<Request<Bytes>, TokenError> {
     let spec = provider.spec;
     let mut placeholders = provider.placeholders().map_err(failed)?;
+    // `suggest` gives way to a parameter in the query of the configured URL, whereas `set` replaces it.
     let mut parameters = Parameters::new(provider.token_url());
     match grant {
         Grant::Installation(_) => return Err(failed("an installation has no token request")),
+        // Unless the key is meant to authenticate the client, the JWT that it signs is itself the grant (RFC 7523).
         Grant::Client if spec.private_key.is_some() && spec.client_auth != ClientAuth::PrivateKeyJwt => {
             parameters.suggest("grant_type", JWT_BEARER_GRANT);
             parameters.set("assertion", placeholders.get("jwt"));
-            // The issuer of a key file reads the scopes from the JWT.
+            // A provider that hands out JSON key files for service accounts, as Google does, reads the scopes from the
+            // JWT.
             if !provider.has_key_file() {
                 parameters.suggest("scope", placeholders.get("scope"));
             }
@@ -254,6 +265,7 @@ async fn request_revocation(
     }
     let mut parameters = Parameters::new(url);
     parameters.set("token", token);
+    // If the options choose the token to send, the hint could describe the wrong one.
     if !spec.revoke_params.contains_key("token") {
         parameters.suggest("token_type_hint", kind);
     }

@@ -11,6 +11,10 @@
 //! A phase with nothing to do is skipped. The phase is part of the credential's document, so it changes atomically with
 //! the grant and the account. `supervisor::connections` runs the flows.
 //!
+//! The *account* is the customer's identity at the provider, such as a Slack workspace, and only one tenant can have
+//! it. A tenant's grants are numbered, and each run records one of those numbers, so that work which began for one
+//! account cannot use the grant of another. A new grant is on trial until it is *kept* or *refused*.
+//!
 //! Invariants:
 //! - Phases do not overlap. A consent is refused during one, and disconnecting waits for connecting to end.
 //! - A new grant is kept only if all of its flows succeed and their results are accepted.
@@ -90,11 +94,12 @@ pub struct PendingPhase {
     pub is_ending: bool,
     /// The runs of its flows, once they are recorded.
     pub runs: Option<Vec<WorkItemId>>,
-    /// The number of the grant that its flows belong to.
+    /// The grant number with which its runs are created, so that they may use the grant that the phase is about.
     pub grant: u32,
-    /// The input of its flows, without the routes.
+    /// The input of its flows. The supervisor adds the webhook routes of each pack.
     pub input: ConnectionInput,
-    /// Monotonic time at which this host last failed to reach the store.
+    /// Monotonic time at which this host last failed to reach the store. The supervisor's time limit for the phase
+    /// starts again then, so that an outage does not make the flows fail.
     pub store_failed_at: Duration,
 }
 
@@ -212,14 +217,16 @@ impl Document {
             Some(_) => {
                 Err(Postponement { retry_in: Postponement::CONNECTING_WAIT, reason: PostponementReason::Connecting })
             }
-            // No request can use the grant yet, so whole lanes may wait, as they do for any new token.
+            // The runs are not recorded yet, so no request can use the grant. The reason `Refresh` lets the tenant's
+            // whole queue for the destination wait, whereas `Connecting` must let the flows' requests pass.
             None => Err(Postponement { retry_in: RECORD_WAIT, reason: PostponementReason::Refresh }),
         }
     }
 
     /// Stores the result of refreshing the session `id`, and returns `true` if that is the one in use.
     ///
-    /// A consent may have set the session aside meanwhile. It must not be restored with a spent refresh token.
+    /// A *session* is the OAuth2 tokens of a grant. If a consent has replaced it during the refresh, the saved copy is
+    /// updated instead. A refusal of the new grant would otherwise restore a refresh token that has been used up.
     pub(super) fn replace_session(&mut self, id: &str, next: &Session) -> bool {
         if self.session.id == id {
             self.session = next.clone();
@@ -259,6 +266,7 @@ impl Document {
         }
         self.route_secrets.push(name.clone());
         if let Some(account) = &mut self.account {
+            // If a grant is on trial, the secret is deleted in case that grant is refused.
             account.add_trial_secret(name);
         }
         Decision::Save
@@ -301,12 +309,15 @@ impl Credentials {
         let Some(entry) = self.resources.get(&key) else { return Ok(None) };
         let mut document: Document = self.keyring.open(&entry)?;
         let Some(phase) = document.phase.take() else { return Ok(None) };
+        // The flows are told if the grant no longer works, because it does not fit the app or has no usable token.
         let revoked = self.resolve(&key, &mut document).is_err()
             || document.state(self.env.now()) == CredentialState::NeedsAuthorization;
+        // `client_id` is stored with each grant, so it shows whether there was an earlier one.
         let reconnected = matches!(&phase.stage, Stage::Connecting { previous, .. } if previous.client_id.is_some());
         let grant = match &document.account {
             // The connect flows belong to the new grant, which has not been kept yet.
             Some(account) if phase.kind() == PhaseKind::Connecting => account.last_grant(),
+            // The disconnect flows get the number that all other work for the present account has.
             Some(account) => account.first_grant(),
             None => 0,
         };
@@ -322,7 +333,8 @@ impl Credentials {
         }))
     }
 
-    /// Returns `true` if a tenant has a grant for `app` that has been accepted, and has not ended.
+    /// Returns `true` if a tenant has a grant for `app` that has been accepted, and has not ended. Schedules that need
+    /// the app run only then.
     ///
     /// A key that the API rejects still counts, because only a further request can show that it works again.
     pub fn is_connected(&self, tenant: &TenantName, app: &CredentialName) -> bool {
@@ -337,6 +349,8 @@ impl Credentials {
     }
 
     /// Returns `true` if a connection would lose its account if its flows failed, or has just lost it.
+    ///
+    /// Intake does not give the account's webhooks to the tenant meanwhile, because they may not be its own.
     pub fn is_account_provisional(&self, id: &CredentialId) -> bool {
         let Some(entry) = self.resources.get(&id.key()) else { return true };
         match self.active(&entry) {
@@ -478,7 +492,8 @@ impl Credentials {
             account: agreed(results, "account").map_err(Refusal::InvalidAccount)?,
             api_url: agreed(results, "api_url").map_err(Refusal::InvalidApiUrl)?,
         };
-        // As with an account in the token response, a provider may issue a refresh token only at the first consent.
+        // Some providers issue a refresh token only at the first consent. Now that the flows have shown that the
+        // account is the same, the earlier token can be kept if the new grant has none.
         if revealed.account.is_some() && revealed.account == previous.revealed.account && !previous.session.is_revoked {
             let token = &mut document.session.refresh_token;
             *token = token.take().or_else(|| previous.session.refresh_token.clone());
@@ -490,7 +505,8 @@ impl Credentials {
     /// Makes a connection that has just been given a grant run its flows, if it has any. It must be idle.
     pub(super) fn begin_connecting(&self, id: &CredentialId, document: &mut Document, previous: SavedGrant) {
         if document.is_connection() && (self.flow_check.read())(id, PhaseKind::Connecting) {
-            // The grant of another client no longer works, and its account has been released.
+            // If the app's client ID has changed, the earlier grant no longer works and its account has been released,
+            // so there is nothing to restore.
             let previous = if previous.client_id == document.client_id { previous } else { SavedGrant::default() };
             let stage = Stage::Connecting { previous: Box::new(previous), then_disconnect: false };
             document.phase = Some(self.new_phase(stage));
@@ -528,6 +544,7 @@ impl Credentials {
     /// failure to revoke the grant is not an error.
     pub async fn remove(&self, id: &CredentialId, removal: Removal) -> Result<(), TenantError> {
         self.resources.sync().await?;
+        // Without its plaintext, a credential can be neither used by flows nor revoked, so it is just deleted.
         if self.keyring.open::<Document>(&*self.entry(id)?).is_err() {
             return self.resources.purge(&id.key()).await;
         }
@@ -548,6 +565,7 @@ impl Credentials {
                 Decision::Save
             }
             (Some(Stage::Connecting { previous, .. }), Removal::Forced) => {
+                // The new grant has not been kept, so it is the previous one that gets revoked.
                 std::mem::take(previous).restore(document);
                 document.refuse_grant();
                 Decision::Remove
@@ -614,6 +632,8 @@ impl Credentials {
                 Decision::Save => {}
                 Decision::Remove => {
                     let runs = document.phase.take().and_then(|phase| phase.runs);
+                    // `Stage::Revoking` is skipped if there is no run to cancel, no secret to delete and no token to
+                    // revoke.
                     let needs_cleanup = runs.is_some() || !document.route_secrets.is_empty();
                     if !needs_cleanup && !self.prepare_revocation(&key, &mut document) {
                         return Ok(Some(ResourceOp::Purge));
@@ -625,7 +645,8 @@ impl Credentials {
             self.seal(&key, &document).map(Some)
         };
         self.resources.update(&key, apply).await?;
-        // During an operator's hold, the credential stays in `Stage::Revoking`, and `resume_revoking` continues later.
+        // An operator's *hold* stops all outgoing work, for example after the database has been restored. The
+        // credential then stays in `Stage::Revoking`, and `resume_revoking` continues after the release.
         if let Some(document) = marked
             && !self.resources.tenants().is_on_hold()
         {
@@ -747,9 +768,11 @@ fn agreed(results: &[Value], key: &str) -> Result<Option<String>, String> {
 /// Reports the credentials that are in a phase. It decrypts each version of a credential once, and keeps none.
 pub struct PhaseWatch {
     credentials: Arc<Credentials>,
+    /// The position up to which the cache's log of changed credentials has been read.
     revision: u64,
     /// The credentials that have changed, and have not been looked at yet.
     backlog: Vec<ResourceKey>,
+    /// The credentials that could not be decrypted. The operator may add their key without changing them.
     unreadable: BTreeSet<ResourceKey>,
     /// The monotonic time at which `unreadable` is tried again.
     retry_at: Duration,
@@ -777,6 +800,7 @@ impl PhaseWatch {
     async fn refill(&mut self) {
         let resources = &self.credentials.resources;
         let all = || resources.list(CREDENTIAL_KIND).iter().map(|entry| entry.resource.key.clone()).collect();
+        // If the log of changes no longer reaches back to `revision`, every credential has to be looked at.
         self.backlog = resources.changed_credentials(&mut self.revision).unwrap_or_else(all);
         let now = self.credentials.env.clock.monotonic();
         if now >= self.retry_at {

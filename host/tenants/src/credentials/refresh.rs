@@ -9,6 +9,9 @@
 //! from. No lock is held during the call, but a slow call renews the mark. If that host dies, another takes over after
 //! it has seen the mark unchanged for [`LEASE`] on its own clock.
 //!
+//! A credential may be a *connection*: one tenant's grant for an *app*, which an operator has defined for all tenants.
+//! The app is an OAuth2 client, or a *form* into whose fields the customer enters a key or a client of its own.
+//!
 //! Invariants:
 //! - A new access token is used only after its refresh token is durable.
 //! - A failure never erases the refresh token, and a response without one keeps the old one.
@@ -63,9 +66,9 @@ const RENEWABLE_AGE_MIN: Duration = Duration::from_secs(10);
 /// Age at which an unused grant is refreshed, because providers expire idle refresh tokens.
 const IDLE_AGE_MAX: Duration = Duration::from_secs(86_400);
 const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(3_600);
-/// Time after which a failed token request is repeated early in an outage, as is an unanswered one if that is safe. A
-/// lane's postponements add up to 4 s to this, and delivery must resume within 10 s of the provider's recovery
-/// (CRD-24).
+/// Longest pause between failed token requests early in an outage. An unanswered request is also repeated after this
+/// time, if that is safe. Waiting messages may take another 4 s to ask for the token, and delivery must resume within
+/// 10 s of the provider's recovery (CRD-24).
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Later, the interval is this much for each failure so far, which stays near or below a twentieth of the outage.
 const RETRY_GROWTH: Duration = Duration::from_millis(250);
@@ -89,7 +92,8 @@ pub(super) struct Session {
     /// Changes whenever the tokens do.
     pub(super) id: String,
     pub(super) refresh_token: Option<String>,
-    /// The installation that a user has proved access to. It takes the place of a refresh token.
+    /// The customer's installation of an app at a provider such as GitHub, to which a user has proved access. Its ID
+    /// takes the place of a refresh token, because the app's private key can get tokens for it.
     pub(super) installation: Option<String>,
     pub(super) access_token: Option<AccessToken>,
     pub(super) phase: Phase,
@@ -97,7 +101,8 @@ pub(super) struct Session {
     pub(super) is_revoked: bool,
     /// Whether the API keeps rejecting an access token that cannot be refreshed. It is still sent.
     pub(super) is_rejected: bool,
-    /// How often the token has recently worked again after being rejected.
+    /// How often the token has recently worked again after being rejected, which limits how often `is_rejected`
+    /// changes.
     pub(super) recoveries: Option<Recoveries>,
     /// Number of consecutive refreshes without a usable token. It starts again when the grant is found revoked.
     pub(super) failures: u32,
@@ -143,7 +148,8 @@ impl Session {
         let backoff = match self.failures {
             _ if self.phase == Phase::Refreshing => return LEASE,
             0 => return Duration::ZERO,
-            // The operator may have corrected the app's secret (CRD-23).
+            // The app has changed since the failure. The operator may have corrected its secret, so there is no reason
+            // to wait (CRD-23).
             _ if self.failed_app_version.is_some_and(|failed| app_version > Some(failed)) => Duration::ZERO,
             failures if self.is_revoked => {
                 PROBE_INTERVAL_MIN.saturating_mul(2_u32.saturating_pow(failures - 1)).min(PROBE_INTERVAL_MAX)
@@ -253,7 +259,7 @@ impl AccessToken {
 /// One decrypted version of a credential.
 pub(crate) struct ActiveCredential {
     pub(super) document: Document,
-    /// The base URL that the grant has revealed.
+    /// The base URL of this customer's API, if the provider has named one with the grant.
     pub(crate) api_url: Option<Uri>,
     /// Empty while there is no access token.
     pub(crate) rendered: Rendered,
@@ -271,9 +277,10 @@ impl ActiveCredential {
         let token = document.session.access_token.as_ref().map(|token| token.value.as_str());
         let mut rendered = render(document.effective_spec(), token, &document.variables)?;
         if let Some(resolved) = &document.resolved {
-            // The operator's secrets are masked first, for the reason that `Access::secrets` gives.
+            // Secrets are *masked* (overwritten) in this order wherever a response repeats them. The operator's come
+            // first. A customer's value that overlaps one of them would otherwise hide it from the search.
             rendered.secrets.sort_by_key(|secret| !resolved.app_secrets.contains(secret));
-            // A field may be only a part of what is sent.
+            // A secret field may be only a part of what is sent, and a response could repeat that part alone.
             for secret in &resolved.secrets {
                 if !rendered.secrets.contains(secret) {
                     rendered.secrets.push(secret.clone());
@@ -296,17 +303,19 @@ impl ActiveCredential {
         })
     }
 
-    /// Returns `true` if a tenant, or a server that it chose, has named the base URL or a part of it.
+    /// Returns `true` if a tenant, or a server that it chose, has named the base URL or a part of it. Such a credential
+    /// must not decide where the requests to an operator's destination go.
     pub(crate) fn has_tenant_url(&self) -> bool {
         self.document.is_tenant_defined && (self.api_url.is_some() || !self.rendered.url_suffix.is_empty())
     }
 
-    /// Returns `true` if a tenant's token has defined it, and not only rotated its secrets.
+    /// Returns `true` if a tenant has defined it with its API token, and has not only rotated its secrets.
     pub(crate) fn is_tenant_defined(&self) -> bool {
         self.document.is_tenant_defined
     }
 
-    /// Returns `true` if a tenant has chosen its secrets, which may then be any text.
+    /// Returns `true` if a tenant has chosen its secrets. They may then be any text, so by having them masked the
+    /// tenant could edit the responses that flows see.
     pub(crate) fn has_tenant_secrets(&self) -> bool {
         self.document.has_tenant_secrets
     }
@@ -317,7 +326,8 @@ impl ActiveCredential {
         Some((username.clone(), password.clone()))
     }
 
-    /// Returns `true` for the key of a form while its connect or disconnect flows run. Nobody can replace it then.
+    /// Returns `true` for the key of a form while a pack's `on_connect` or `on_disconnect` flows run with it. Nobody
+    /// can replace it then, so a request that it fails to authenticate is not worth retrying.
     pub(crate) fn is_on_trial(&self) -> bool {
         self.document.phase.is_some() && !self.document.fields.is_empty() && self.is_unrefreshable()
     }
@@ -326,12 +336,14 @@ impl ActiveCredential {
         self.document.is_connection()
     }
 
-    /// Fails if the credential is reserved for other runs than `run`.
+    /// Fails if the credential is reserved for other runs than `run`. Until a new grant has been accepted, only the
+    /// `on_connect` flows that try it may use it.
     pub(crate) fn check_user(&self, run: Option<WorkItemId>) -> Result<(), Postponement> {
         self.document.check_user(run)
     }
 
-    /// Returns the account that it belongs to, if that decides which work may use it.
+    /// Returns the record of which of the customer's accounts at the provider it belongs to, if there is one. Work that
+    /// began for an earlier account may not use it.
     pub(crate) fn app_account(&self) -> Option<&Account> {
         self.document.account.as_ref()
     }
@@ -382,7 +394,7 @@ impl Credentials {
         Ok(reloaded)
     }
 
-    /// Returns the base URL that the credential's grant has revealed.
+    /// Returns the base URL that the provider has named with the credential's grant.
     pub(crate) fn api_url(&self, id: &CredentialId) -> Option<Uri> {
         self.active(&*self.resources.get(&id.key())?).ok()?.api_url.clone()
     }
@@ -399,6 +411,7 @@ impl Credentials {
         let active = self.active(&entry)?;
         let document = &active.document;
         let now = self.env.now();
+        // This is the app itself, which has no key. Only a connection to it has one.
         if document.spec.form().is_some() {
             return Err(Postponement::unusable(format!(
                 "the tenant is not connected to `{name}`: give the customer a link"
@@ -426,6 +439,7 @@ impl Credentials {
             return Ok(active);
         }
         if document.is_connection() && !document.can_refresh() {
+            // A token expires without any write, so the application may not have been notified yet.
             self.report_expiry(&active);
             return Err(needs_command(id, &format!("connection `{name}` is rejected"), "connection link"));
         }
@@ -500,6 +514,8 @@ impl Credentials {
         let is_allowed = has_grant && self.resources.unchanged_for(entry) >= session.backoff(active.app_version());
         let tenants = self.resources.tenants();
         let is_disabled = entry.resource.key.tenant.as_ref().is_some_and(|name| tenants.is_disabled(name));
+        // An operator's *hold* stops the outgoing work of all tenants, for example after the database has been
+        // restored.
         if !is_allowed || is_disabled || tenants.is_on_hold() {
             return;
         }
@@ -537,6 +553,7 @@ impl Credentials {
         let started_at = self.env.clock.monotonic();
         let mut marked = active.document.clone();
         marked.session.phase = Phase::Refreshing;
+        // This drops a token that the API has rejected, so that the other hosts stop sending it too.
         marked.session.access_token = active.access_token().cloned();
         let is_won = self.resources.compare_and_swap(key, entry.resource.version, self.seal(key, &marked)?).await?;
         // If setting the mark was slow, another host could take over before it is renewed, so this host gives up.
@@ -554,9 +571,11 @@ impl Credentials {
         };
         if let Err(error) = &mut result {
             if error.blames_client && active.has_customers_client() {
+                // The refused secret is the customer's, so only connecting again can help.
                 error.cause = Cause::Revoked;
             } else if !spec.needs_grant() && active.document.fields.is_empty() {
-                // There is no grant that a user could give again.
+                // The client gets tokens with its own secret or key. There is no grant that a user could give again, so
+                // it never counts as revoked.
                 error.cause = Cause::Unrelated;
             }
             if !session.is_revoked {
@@ -591,6 +610,7 @@ impl Credentials {
             if document.replace_session(old_id, next)
                 && let Some(response) = response
             {
+                // The response may name a new API URL, because providers move customers between hosts.
                 self.reveal_again(key, spec, document, response);
             }
             Ok(())

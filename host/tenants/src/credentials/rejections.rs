@@ -81,6 +81,7 @@ pub(super) struct Rejections {
 
 impl Rejections {
     pub(super) fn new(key: ResourceKey, is_rejected: bool) -> Self {
+        // A stored mark starts at the limit, so that only a success removes it, and a further rejection does not.
         let count = if is_rejected { REJECTIONS_MAX } else { 0 };
         Self { key, count: count.into(), is_saving: false.into() }
     }
@@ -91,7 +92,8 @@ impl Rejections {
 }
 
 impl ActiveCredential {
-    /// Returns what only a user changes: the keys, and the time of the grant.
+    /// Returns what only a user changes: the keys, and the time of the grant. A rejected message stores a digest of
+    /// this, and is retried at once when it changes.
     ///
     /// Tokens are left out. A rejection causes a refresh, which must not look like a new credential to retry with.
     pub(crate) fn definition(&self) -> (&CredentialSpec, Option<i64>) {
@@ -105,7 +107,8 @@ impl ActiveCredential {
 }
 
 impl Credentials {
-    /// Returns a credential unless it is missing, unreadable or reserved for connect flows. Starts no refresh.
+    /// Returns a credential unless it is missing, unreadable, or so new that only the `on_connect` flows which try it
+    /// may use it. Starts no refresh.
     pub(crate) fn peek(&self, id: &CredentialId) -> Option<Arc<ActiveCredential>> {
         let entry = self.resources.get(&id.key())?;
         self.active(&entry).ok().filter(|active| active.check_user(None).is_ok())
@@ -129,9 +132,11 @@ impl Credentials {
         env::spawn_on(&self.runtime, "credential rejections", self.tasks.track_future(task));
     }
 
-    /// Reports that a connection has no token left, unless that has been done. Never waits.
+    /// Notifies the application that a *connection* (a tenant's credential for an operator's app) has no token left,
+    /// unless that has been done. Never waits.
     pub(super) fn report_expiry(self: &Arc<Self>, active: &Arc<ActiveCredential>) {
         let document = &active.document;
+        // During a *phase*, the connection is being set up or removed, and only the result of that is reported.
         let is_due = document.reported_rejection.is_none() && document.phase.is_none();
         if !is_due || active.rejections.is_saving.swap(true, Ordering::Relaxed) {
             return;

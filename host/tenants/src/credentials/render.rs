@@ -65,6 +65,8 @@ pub(super) fn render(
             rendered.add_template(template)?;
         }
         (CredentialSpec::Oauth2(client), Some(token)) => rendered.add_oauth2(client, token, variables)?,
+        // An AWS key signs each request instead. A form or a connection only describes how a tenant gets its
+        // credential, and is replaced by that before it is used.
         (CredentialSpec::Oauth2(_), None)
         | (CredentialSpec::AwsSigv4(_) | CredentialSpec::Form(_) | CredentialSpec::Connection(_), _) => {}
     }
@@ -97,7 +99,8 @@ pub(super) fn used_names(spec: &TemplateSpec) -> BTreeSet<String> {
 fn check_entries(spec: &TemplateSpec) -> Result<(), TenantError> {
     let used = used_names(spec);
     for (name, value) in &spec.secrets {
-        // A tenant may rotate secrets, and must not replace an operator's variable in that way.
+        // A tenant may set the `secrets` of an operator's credential. One with the name of a variable would override
+        // the operator's value.
         if value.is_empty() || !used.contains(name) || spec.variables.contains_key(name) {
             let name = quotable(name);
             return Err(invalid(format!(
@@ -131,6 +134,8 @@ impl Rendered {
         spec.secrets.insert("access_token".to_owned(), token.to_owned());
         spec.secrets.extend(client.client_secret.clone().map(|secret| ("client_secret".to_owned(), secret)));
         let used = used_names(&spec);
+        // Values that no template uses are not sent this way, so they need no masking and must not count against the
+        // limit.
         spec.secrets.retain(|name, _| used.contains(name));
         spec.variables.retain(|name, _| used.contains(name));
         self.add_template(&spec)
@@ -160,7 +165,9 @@ impl Rendered {
             let value = expand(text, &values, &format!("`query.{}`", quotable(name)))?;
             self.url_suffix.push(if index == 0 { '?' } else { '&' });
             self.url_suffix.push_str(&format!("{}={}", encode_parameter(name), encode_parameter(&value)));
-            // Links to further pages repeat the parameter. If its name is masked too, they can be followed (CRD-9).
+            // Links to further pages repeat the parameter. Its name is masked too, so that it becomes nothing but
+            // asterisks. When a flow follows such a link, the host drops that part and adds the real parameter again
+            // (CRD-9).
             self.secrets.push(format!("{name}={value}"));
         }
         for secret in spec.secrets.values() {
@@ -219,6 +226,7 @@ fn encode_segment(text: &str) -> String {
 }
 
 fn header_name(text: &str) -> Result<HeaderName, TenantError> {
+    // A tenant can define a credential, so it must not set the headers that are reserved for the host and the operator.
     let name = text.parse().ok().filter(|name: &HeaderName| !is_privileged_header(name.as_str()));
     name.ok_or_else(|| invalid("a `header` is not a valid name, or is reserved"))
 }

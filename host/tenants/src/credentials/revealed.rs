@@ -4,6 +4,11 @@
 //! The values come from a token response, the response to a form's check, the result of a connect flow, or an
 //! operator's import. The account decides which tenant gets an app's webhooks, and the URL where the tokens are sent,
 //! so [`Credentials::reveal`] checks all of them before they are stored.
+//!
+//! An *app* is an operator's OAuth2 client or form, and a *connection* is one tenant's grant for it. The app's
+//! `account` and `api_url` are templates, filled in from the response and from *variables* such as `{shop}`, which are
+//! given when the tenant connects. An API URL is *fixed* if it needs only variables. Otherwise, it must be at one of
+//! the app's `api_hosts`.
 
 use forebay_api::OAuth2Spec;
 use forebay_core::model::url::{self, UrlError};
@@ -64,12 +69,14 @@ impl Revealed {
             Some(Err(problem)) if fixed.is_none() && !client.api_hosts.is_empty() => {
                 return Err(Refusal::InvalidApiUrl(problem.to_string()));
             }
+            // There is no stored URL, or the app no longer takes it from responses, so the app's own applies, if any.
             Some(Err(_)) | None => self.api_url = fixed,
         }
         Ok(())
     }
 
-    /// Like [`Self::from_response`], for a token response, which may have proved an installation instead of an account.
+    /// Like [`Self::from_response`], for a token response. If the tokens are for an *installation* (a customer's copy
+    /// of an app at a provider such as GitHub), its verified ID is the account, and the template is not used.
     pub(super) fn from_tokens(client: &OAuth2Spec, variables: &Variables, tokens: &Tokens) -> Result<Self, Refusal> {
         let Some(installation) = &tokens.account else {
             return Self::from_response(client.into(), variables, &tokens.response);
@@ -121,7 +128,8 @@ impl Credentials {
             if is_secret(account) {
                 return Err(Refusal::InvalidAccount("must not contain a token".to_owned()));
             }
-            // The response to a check is masked, so all accounts that are named by their keys would look the same.
+            // In the response to a form's check, the key has been overwritten with asterisks. If a provider names
+            // accounts by their keys, all of them would therefore look the same.
             if account.contains(&"*".repeat(Access::MASKED_WORD_BYTES_MIN)) {
                 return Err(Refusal::InvalidAccount("must not contain a key, or asterisks in its place".to_owned()));
             }
@@ -135,6 +143,7 @@ impl Credentials {
             }
             let url = check_api_url(client, &document.variables, text)
                 .map_err(|problem| Refusal::InvalidApiUrl(problem.to_string()))?;
+            // The HTTP client refuses URLs in private networks that the operator has not allowed.
             let allowed = self.caller(key, document).client.check(&url);
             allowed.map_err(|reason| Refusal::InvalidApiUrl(format!("is not allowed: {reason}")))?;
         }
@@ -208,6 +217,7 @@ pub(super) fn check_api_url(client: AppKeys<'_>, variables: &Variables, text: &s
         return Err(ApiUrlError::UnlistedHost { origin: url::origin(&url) });
     }
     // The rules for the scheme and port do not apply to a provider that is itself called without TLS.
+    // `proof_url` is where the grant was tried: the token endpoint, or a form's check.
     if client.proof_url.starts_with("http://") {
         return Ok(url);
     }

@@ -27,7 +27,8 @@ const SPEC_BYTES_MAX: usize = 32 * 1_024;
 const DEPTH_MAX: usize = 16;
 /// Maximum number of fields in a form.
 const FIELDS_MAX: usize = 12;
-/// The keys of an OAuth2 client that belong to consent, or that the form has itself.
+/// The keys that an OAuth2 client inside a form must not have, because they belong to a user's consent, or because the
+/// form has them itself.
 const CONSENT_KEYS: [&str; 6] =
     ["authorize_url", "refresh_token", "account", "api_url", "return_urls", "webhook_secrets"];
 
@@ -113,6 +114,8 @@ fn validate_form_urls(form: &FormSpec, subdomains: &Variables) -> Result<(), Ten
         let Some((_, path)) = check_target(form, subdomains) else {
             return Err(invalid("`check` must be a URL, or a path that starts with `/` if there is an `api_url`"));
         };
+        // `credential.path` goes between the base URL and the request's path. An absolute `check` with several path
+        // segments does not show where its base ends.
         if form.credential.contains_key("path") && !check.starts_with('/') && path.matches('/').count() > 1 {
             return Err(invalid(
                 "it is unclear where `credential.path` goes in `check`: set `api_url`, and make `check` a path below it",
@@ -126,10 +129,13 @@ fn validate_form_urls(form: &FormSpec, subdomains: &Variables) -> Result<(), Ten
     Ok(())
 }
 
-/// Validates the keys that concern links and what a grant reveals. Returns the client with examples for its variables.
+/// Validates the keys that concern *links* (the URLs at which customers connect), and the templates for a customer's
+/// `account` and `api_url`. Returns the client with examples for its variables.
 fn validate_client(client: &OAuth2Spec) -> Result<OAuth2Spec, TenantError> {
     for (key, url) in endpoints(&mut client.clone()).chain(client.issuer.clone().as_mut().map(|url| ("issuer", url))) {
         check_fixed(key, url)?;
+        // These come from the query of the provider's redirect, which the browser can change. They must not decide
+        // where the client's secret is sent.
         if template::variables(url).any(|name| name.starts_with(CALLBACK_PREFIX)) {
             return Err(invalid_key(key, "cannot use the callback's parameters: only `api_url` and `api_headers` can"));
         }
@@ -191,11 +197,13 @@ fn validate_keys(client: AppKeys<'_>, examples: &Variables) -> Result<(), Tenant
     }
     if let Some(account) = client.account {
         check_template("account", account)?;
-        // The provider vouches for a variable only by accepting the grant at the URL that contains it.
+        // The account decides which tenant gets a webhook, so it must not be freely chosen. The provider confirms a
+        // variable only by accepting the customer's code or key at a URL that contains it, which is `proof_url`.
         let proven: Vec<_> = template::variables(client.proof_url).collect();
         if template::variables(account).any(|name| !proven.contains(&name)) {
             return Err(invalid_key("account", "may only use the variables of `token_url`, or of a form's `check`"));
         }
+        // A constant would give all customers the same account, which only one tenant can have.
         if !account.contains('{') {
             return Err(invalid_key("account", "must have a placeholder, such as `{/team/id}`"));
         }

@@ -3,6 +3,9 @@
 //! `{shop}` is a variable, whose value the application passes when it creates a customer's link to connect.
 //! `{/team/id}` is a JSON pointer into the token response. `{/a|/b}` takes the first pointer that has a value.
 //! `{callback.realmId}` is a variable that the provider's redirect supplies.
+//!
+//! With these, one OAuth2 client serves all customers of a provider. `account` names the customer's identity there, and
+//! `api_url` the base URL of that customer's API.
 
 use std::collections::BTreeMap;
 
@@ -90,6 +93,8 @@ pub(super) fn has_fixed_domain(url: &str) -> bool {
     let Some((scheme, rest)) = url.split_once("://") else { return false };
     let authority = rest.split(['/', '?']).next().unwrap_or_default();
     let is_fixed = authority.rsplit_once('}').is_none_or(|(_, suffix)| {
+        // The label that has the last variable is skipped. A domain of two labels must follow it, and must not end in a
+        // number, because the host could then be an IP address.
         let labels: Vec<_> = suffix.split(':').next().unwrap_or_default().split('.').skip(1).collect();
         let is_name = |label: &&str| label.starts_with(|first: char| first.is_ascii_alphabetic());
         labels.len() >= 2 && labels.last().is_some_and(is_name)
@@ -99,7 +104,7 @@ pub(super) fn has_fixed_domain(url: &str) -> bool {
 
 /// Returns a variable's value in lowercase, if it is one DNS label.
 ///
-/// Hosts ignore case, so two spellings would otherwise be two accounts for one customer.
+/// Host names ignore case, so two spellings would otherwise be two accounts for one customer.
 pub(super) fn normalize_value(value: &str) -> Option<String> {
     let is_label = (1..=VALUE_BYTES_MAX).contains(&value.len())
         && value.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')

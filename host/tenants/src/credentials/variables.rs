@@ -1,8 +1,9 @@
 //! The variables of an OAuth2 client, such as `{shop}` in its `token_url`.
 //!
-//! Their values differ per customer. They come with a link (the URL at which the customer gives consent), or with a
-//! grant that an operator imports. Those whose names start with [`CALLBACK_PREFIX`] come from the query of the
-//! provider's redirect instead. The values are stored with the grant, and filled in whenever the credential is loaded.
+//! Their values differ per customer. They come with a link (the URL at which the customer gives consent), or with
+//! existing tokens that an operator imports. Those whose names start with [`CALLBACK_PREFIX`] come from the query of
+//! the provider's redirect instead. The values are stored with the tokens, and filled in whenever the credential is
+//! loaded.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,7 +38,8 @@ pub(super) fn variable_names(client: &OAuth2Spec) -> BTreeSet<String> {
     names.filter(|name| !name.starts_with(CALLBACK_PREFIX)).map(str::to_owned).collect()
 }
 
-/// Returns the variables that the provider's redirect must supply, with their prefix.
+/// Returns the variables that the provider's redirect must supply, with their prefix. The browser can change them, so
+/// they are allowed only in requests to the API, and not in the endpoints that get the client's secret.
 pub(super) fn callback_names(client: &OAuth2Spec) -> BTreeSet<String> {
     let names = client.api_headers.values().chain(&client.api_url).flat_map(|text| template::variables(text));
     names.filter(|name| name.starts_with(CALLBACK_PREFIX)).map(str::to_owned).collect()

@@ -1,4 +1,8 @@
 //! Errors from creating and restoring checkpoints.
+//!
+//! A checkpoint is a copy, in an object store, of the RocksDB index of a shard (a partition of the pending messages).
+//! It consists of the index's files and a manifest that lists them. If one is rejected, the shard tries an older one,
+//! or rebuilds its index from SQL.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,7 +59,8 @@ pub(crate) enum CheckpointRejection {
     Foreign,
     /// The index has a different format version.
     Outdated,
-    /// Retention deleted feed rows that the checkpoint has not applied.
+    /// A restored index catches up by applying the shard's feed of changed message rows. Retention has deleted some
+    /// that the checkpoint has not applied, so it cannot catch up.
     Trimmed,
     /// An object store request or a local write failed.
     Unreachable,

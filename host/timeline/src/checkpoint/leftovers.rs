@@ -1,8 +1,9 @@
 //! Finds the checkpoint files that a shard's ordinary cleanup cannot see: interrupted uploads, and the objects of
 //! shards that no longer exist.
 //!
-//! [`Checkpoints`] calls both functions whenever it creates a checkpoint. An *epoch* numbers one period of ownership of
-//! a shard, and each epoch's files have their own directory.
+//! A checkpoint is a copy of the index of a shard (a partition of the pending messages), in a bucket or a local
+//! directory. [`Checkpoints`] calls both functions whenever it creates one. An *epoch* numbers one period of ownership
+//! of a shard, and each epoch's files have their own directory.
 
 use std::path::Path;
 
@@ -13,7 +14,8 @@ use super::{CheckpointError, Checkpoints};
 use crate::directory;
 
 impl Checkpoints {
-    /// Lists the objects of shards that a resize has removed, which have no owner to delete them.
+    /// Lists the objects of shards that were removed when an operator lowered the number of shards. They have no owner
+    /// to delete them.
     pub(super) async fn list_removed_shards(&self) -> Result<Vec<ObjectPath>, CheckpointError> {
         let root = ObjectPath::from(self.root.as_str());
         let listing = self.limiter.backup.run(self.objects.list_with_delimiter(Some(&root))).await?;

@@ -1,4 +1,6 @@
 //! Checkpoint manifests, which identify a checkpoint and list the name, size and digest of each file.
+//!
+//! A checkpoint is a copy, in an object store, of the RocksDB index of a shard (a partition of the pending messages).
 
 use forebay_store::ShardId;
 use serde::{Deserialize, Serialize};
@@ -16,13 +18,18 @@ const NAME_BYTES_MAX: usize = 64;
 #[serde(deny_unknown_fields)]
 pub(super) struct Manifest {
     pub(super) format: u32,
-    /// The store's identity in hexadecimal, without the prefix of the location.
+    /// The ID of the SQL database in hexadecimal, without the prefix of the location. It keeps a host from restoring a
+    /// checkpoint of another database.
     pub(super) store: String,
     pub(super) shard: ShardId,
+    /// The period of ownership of the shard in which the checkpoint was made.
     pub(super) epoch: u64,
+    /// Counts the checkpoints within that epoch.
     pub(super) number: u64,
-    /// Lower bound on the checkpoint's applied feed position.
+    /// Position up to which the index had applied the shard's feed of changed message rows. It is a lower bound,
+    /// because it is read just before the snapshot is taken.
     pub(super) applied: u64,
+    /// Format version of the index itself. A host restores only its own version.
     pub(super) index_version: u8,
     pub(super) files: Vec<ManifestFile>,
 }
@@ -35,7 +42,8 @@ pub(super) struct ManifestFile {
     pub(super) bytes: u64,
     /// Hexadecimal digest of the contents, which also names the object.
     pub(super) sha256: String,
-    /// Epoch under which the file was uploaded.
+    /// Epoch under which the file was uploaded, which is part of its path. It is earlier than the manifest's if the
+    /// file is reused from a previous owner's checkpoint.
     pub(super) epoch: u64,
 }
 

@@ -1,9 +1,11 @@
 //! Direct claims, which let a flow's step be sent at once instead of being queued as a message (STP-10).
 //!
-//! A run asks the shard for permits before it stores its new steps, and the session answers with
-//! [`Claims::claim_direct`]. A direct claim takes the same lane and in-flight permits as any other, but never enters
-//! the index. It is made only if its lane could send a message now, and the step would be the next one to be sent if it
-//! were queued. A step that gets no claim is stored as an ordinary message.
+//! A *step* is a request that a run makes, and a *lane* queues one tenant's messages to one destination. Before a run
+//! stores its new steps, it asks the shard that has their lanes for permits, and the shard answers with
+//! [`Claims::claim_direct`]. Like any other claim, a direct one takes a permit of its lane's limit and one of the
+//! host's in-flight limit, but it never enters the shard's index of queued messages. It is made only if its lane could
+//! send a message now, and the step would be the next one to be sent if it were queued. A step that gets no claim is
+//! stored as an ordinary message.
 
 use std::time::Duration;
 
@@ -24,23 +26,29 @@ impl ClaimTurn<'_, '_> {
             return None;
         }
         let mode = destinations.ordering_of(&step.destination);
+        // A step has no ordering key. The unordered steps of bulk runs get a separate lane, so that their backlog does
+        // not delay other work.
         let ordering = mode.domain(None).for_class(class);
         let name = LaneName { tenant: step.tenant.clone(), destination: step.destination.clone(), ordering };
         let lane = self.schedule.open_lane(self.batch, &name, mode, destinations);
+        // The destination may have asked another shard for a pause, which a lane that has just been opened does not
+        // know yet.
         self.schedule.adopt_backoff(self.batch, lane, self.now.earliest);
         self.batch.mark_dirty(lane);
         Some(lane)
     }
 
     /// Returns `true` if a queued message is ahead of a step with this head start, or waits for a probe of the circuit.
+    /// While the circuit breaker allows only a few trial requests, those go to the messages that are already waiting.
     ///
     /// So that older runs go first, a step ranks as if it had already been due for `head_start` (STP-16).
     fn is_behind_queue(&self, lane: LaneNumber, head_start: Duration) -> bool {
         self.batch.lane(lane).has_rank_up_to(self.now.latest - head_start) || self.schedule.is_circuit_contended(lane)
     }
 
-    /// Returns `true` if the next permit is for a message in the lane's sibling: the other unordered lane of the same
-    /// tenant and destination, with which it shares its limits.
+    /// Returns `true` if the next permit is for a message in the lane's *sibling*. A tenant can have two unordered
+    /// lanes to one destination, one of them for bulk runs. These siblings share their limits, and the one with fewer
+    /// requests in flight goes first, provided that it has a due message and waits for nothing but a permit.
     fn is_behind_sibling(&self, lane: LaneNumber) -> bool {
         self.schedule.preferred_sibling(lane).is_some_and(|sibling| {
             self.batch.lane(sibling).has_rank_up_to(self.now.latest)
@@ -50,8 +58,12 @@ impl ClaimTurn<'_, '_> {
 }
 
 impl Claims {
-    /// Claims those of a run's `steps` that their lanes admit now. Each may take over one of the `reusable` permits,
-    /// which belong to the run's previous steps that have been answered but not settled yet.
+    /// Claims those of a run's `steps` that their lanes admit now.
+    ///
+    /// A run receives a response before the publisher *settles* the claim, which is its report to the shard that
+    /// releases the permits. The `reusable` permits are those of the run's previous steps in that state. A new step may
+    /// take one over, because a lane whose permits all belong to answered steps would otherwise look full to their own
+    /// runs.
     pub(crate) fn claim_direct(
         &mut self,
         turn: &mut ClaimTurn<'_, '_>,
@@ -77,6 +89,8 @@ impl Claims {
             if matches!(reason, None | Some(BlockReason::LaneFull | BlockReason::CircuitOpen)) {
                 for previous in reusable {
                     if let Some(permit) = self.take_over(previous, lane) {
+                        // Only a step that ends with the destination's response offers its permit, so the circuit
+                        // breaker counts it as healthy.
                         turn.schedule.settle(lane, permit, AttemptHealth::Healthy, previous.load, now);
                         break;
                     }
@@ -91,6 +105,7 @@ impl Claims {
                 continue;
             };
             let claim = NewClaim::Direct(DirectClaim { lane, permit: Some(permit) });
+            // The service gap is how long the lane has waited to be served. The host measures it to check its fairness.
             let message = ClaimedMessage { service_gap: turn.schedule.record_service(lane, now), ..message };
             turn.pending.push(PendingClaim { message, in_flight_permit, claim });
         }

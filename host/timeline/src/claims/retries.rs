@@ -1,11 +1,13 @@
 //! Keeps the retry of a step ahead of the steps of younger runs (STP-16).
 //!
-//! A lane's queue is sorted by *rank*: a message's due time, less a head start that reflects its run's seniority. A
-//! lane sends only its first message, so a retry must give up its head start during its backoff, or it would block the
-//! lane. [`RetryRanks`] remembers the former rank, and [`Claims::restore_ranks`] gives it back once the retry is due.
+//! A lane queues one tenant's messages to one destination, including the requests (*steps*) of runs. Its queue is
+//! sorted by *rank*: a message's due time, less a head start that grows with the age of its run. Older runs thus finish
+//! first, instead of all runs of a burst advancing together. A lane sends only its first message, so a retry must give
+//! up its head start during its backoff, or it would block the lane. [`RetryRanks`] remembers the former rank, and
+//! [`Claims::restore_ranks`] gives it back once the retry is due.
 //!
 //! The remembered rank is only a hint in memory. Without it, the retry is sent in the order of its due time. Restoring
-//! needs no timer, because the session does it before it claims anything.
+//! needs no timer, because the shard's event loop does it before it claims anything.
 
 use std::collections::BTreeMap;
 
@@ -43,11 +45,14 @@ impl RetryRanks {
 
     /// Remembers the rank of a queued entry, if it is a retry that may keep one.
     pub(super) fn remember(&mut self, batch: &IndexBatch<'_>, entry: &Entry, rank: Timestamp) {
+        // A step keeps its rank only for its first few attempts, so that steps that always fail cannot fill the lane.
+        // `ranked_attempts` counts those that are left, and is zero for other messages.
         if !entry.retried || entry.ranked_attempts == 0 {
             return;
         }
         let key = (entry.eligible_at, entry.claim_key());
         let tenant = &batch.lane(entry.lane).name.tenant;
+        // A tenant that has used up its share of the hints goes without, which affects only the order of its retries.
         if !self.shares.try_take(tenant, 1, 1) {
             return;
         }
@@ -63,7 +68,8 @@ impl Claims {
         self.retry_ranks.by_due_time.first_key_value().is_some_and(|((due_at, _), _)| *due_at <= now)
     }
 
-    /// Moves retries that are due to their runs' ranks. The batch must contain nothing else.
+    /// Gives the retries that have become due their former ranks back. The batch must contain nothing else, because its
+    /// lookups do not see uncommitted changes.
     pub(crate) fn restore_ranks(&mut self, batch: &mut IndexBatch<'_>, now: Timestamp) -> Result<(), IndexError> {
         for _ in 0..RESTORED_MAX {
             let Some(first) = self.retry_ranks.by_due_time.first_entry().filter(|first| first.key().0 <= now) else {

@@ -1,11 +1,13 @@
 //! Collects the waits of lanes and the host's load for up to a minute, and summarizes them in service windows.
 //!
-//! The parent module stores the windows, and compares them with the *envelope*: a configured load, and the bounds on
-//! the waits that apply under it. A window has the load of the host, and the figures of the tenant whose lane waited
-//! longest.
+//! A *lane* queues one tenant's messages to one destination, within a *shard* (a partition of the pending messages). A
+//! *window* is a row with the longest waits of a shard's lanes, the load of the host, and the figures of the tenant
+//! whose lane waited longest. The parent module stores the windows, and compares them with the *envelope*: a configured
+//! load, and the bounds on the waits that apply under it. A longer wait is a *breach*.
 //!
-//! A shard gets separate windows for the tenants whose load is within the envelope and for those beyond it. Otherwise
-//! the long waits of one tenant with thousands of ordering keys would hide every breach of the other tenants' bound.
+//! A shard gets separate windows for the tenants whose load is within the envelope and for those beyond it. Each
+//! ordering key has its own lane, so a tenant with thousands of keys waits long by its own doing. In a single window,
+//! that would hide every breach of the other tenants' bound.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -34,17 +36,21 @@ pub(super) struct Period {
     tenants_max: usize,
     /// The highest sum of the weights of busy tenants.
     weights_max: u64,
+    /// How many of the finished requests were made by flows, rather than for ordinary messages.
     steps: u64,
-    /// The monotonic times of the first and the last Publish Admission.
+    /// The monotonic times of the first and the last Publish Admission, which is the commit that starts an attempt.
     admitted_between: Option<(Duration, Duration)>,
 }
 
 #[derive(Clone, Copy, Default)]
 struct TenantLoad {
-    /// The highest [`BusyTenant::turns`].
+    /// The highest [`BusyTenant::turns`]: how many messages the tenant had to send for each of its lanes to send one.
     turns_max: u32,
+    /// The highest mean duration of its requests in any one sample.
     latency_max: Duration,
     admissions: u64,
+    /// The total cost of the admitted messages in the scheduler's round robin, which is their size with a small
+    /// minimum.
     cost: u64,
     cost_max: u64,
 }
@@ -164,7 +170,8 @@ impl Period {
         }
     }
 
-    /// Adds the figures of `tenant` to the load of the host.
+    /// Adds the figures of `tenant` to the load of the host. They determine how long one of its lanes can wait: the
+    /// tenant's lanes take turns with its permits to send, each of which is in use for about the latency.
     fn with_tenant(
         &self,
         host_load: HostLoad,
@@ -178,6 +185,8 @@ impl Period {
         let other_turns = u64::from(load.turns_max.saturating_sub(1)) * load.cost_max.max(cost_mean) / cost_mean;
         let weight = directory.weight(tenant);
         let weights = self.weights_max.max(weight.into());
+        // Whatever other tenants do, this one is guaranteed a weighted part of the host's limits on messages and on
+        // bytes in flight. The stricter of the two gives its number of permits.
         let by_messages = guarantee(limits.messages as u64, weight, weights);
         let by_bytes = guarantee(limits.bytes, weight, weights) / cost_mean;
         HostLoad {

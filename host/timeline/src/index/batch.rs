@@ -1,5 +1,10 @@
 //! Every change to a shard's index, as part of an [`IndexBatch`] that RocksDB writes atomically.
 //!
+//! The index is the local database in which the owner of a shard (a partition of the pending messages) queues them in
+//! *lanes*. It follows SQL through the *feed*, the shard's stream of changed message rows. A message has an *entry*,
+//! and also a *claim* while the publisher has it. One that is too close to its expiry to be sent is *expiring*: it is
+//! in no queue, and keeps its entry only so that it can be recorded as expired.
+//!
 //! A batch also updates the in-memory state of the lanes, and remembers which are *dirty*, so that the caller can
 //! reschedule them before it commits. An *endpoint* is one destination as used by one tenant, and an *epoch* numbers
 //! one period of ownership of the shard. Ordering keys that get no lane of their own share their endpoint's *overflow*
@@ -70,6 +75,8 @@ impl<'a> IndexBatch<'a> {
             {
                 return lane;
             }
+            // A vacant lane is one whose ordering key has gone idle. It still counts against its tenant's share, so
+            // reusing it takes no more of that.
             if let Some(number) = self.reuse_vacant(name, name) {
                 return number;
             }
@@ -77,6 +84,7 @@ impl<'a> IndexBatch<'a> {
                 return self.get_or_create_lane(&overflow);
             }
         }
+        // The numbers that `release` has freed for all endpoints are listed under the placeholder name `RELEASED`.
         if let Some(number) = self.reuse_vacant(name, &RELEASED) {
             return number;
         }
@@ -166,7 +174,8 @@ impl<'a> IndexBatch<'a> {
         Ok(())
     }
 
-    /// Marks a queued or expiring message as in flight.
+    /// Marks a queued or expiring message as in flight. This is for a message whose attempt turns out to have been
+    /// started in SQL, although the confirmation of that commit was lost.
     pub(crate) fn adopt_admitted(&mut self, entry: &Entry) -> Result<(), IndexError> {
         self.remove(entry)?;
         self.insert_claimed(&Entry { state: EntryState::Queued, ..*entry });
@@ -187,7 +196,8 @@ impl<'a> IndexBatch<'a> {
         Ok(())
     }
 
-    /// Deletes a superseded claim without touching the message's entry.
+    /// Deletes a claim without touching the message's entry. That suits a *superseded* claim: the feed has delivered a
+    /// newer row of the message, for example after a reschedule, and any entry now belongs to that row.
     pub(crate) fn delete_claim(&mut self, epoch: u64, claim: ClaimKey) {
         self.delete(ColumnFamily::InFlight, &keys::in_flight(epoch, claim));
         if let Some(key) = self.lanes.key_claims.remove(claim) {
@@ -229,7 +239,9 @@ impl<'a> IndexBatch<'a> {
         }
     }
 
-    /// Records the ordering mode used to assign a destination's messages to lanes, unless the mode is fixed.
+    /// Records the ordering mode used to assign a destination's messages to lanes, so that a change of the mode, which
+    /// requires a rebuild of the index, can be detected. A destination that a tenant owns has a fixed mode, and needs
+    /// no record.
     ///
     /// The mode must be consistent with the lanes of all messages already in the index.
     pub(crate) fn set_ordering(&mut self, destination: &DestinationName, ordering: Ordering) {
@@ -263,7 +275,8 @@ impl<'a> IndexBatch<'a> {
         self.dirty_lanes.clone()
     }
 
-    /// Sets a lane's ready time. `None` removes the lane from the ready set.
+    /// Sets the time at which a lane may next have a message to send. The scheduler finds lanes in the ready set, which
+    /// is sorted by that time. `None` removes the lane from the set.
     pub(crate) fn set_ready(&mut self, number: LaneNumber, at: Option<Timestamp>) {
         let previous = std::mem::replace(&mut self.lanes.get_mut(number).ready_at, at);
         if previous == at {
@@ -285,6 +298,7 @@ impl<'a> IndexBatch<'a> {
 
     /// Writes the batch, with changed queue lengths and the witness. Does nothing if the batch is empty.
     pub(crate) fn commit(mut self) -> Result<(), IndexError> {
+        // Of each key in an overflow lane, only the first member is queued. The batch may have changed which that is.
         self.update_offers()?;
         for number in std::mem::take(&mut self.dirty_lanes) {
             let lane = self.lanes.get_mut(number);
@@ -298,6 +312,8 @@ impl<'a> IndexBatch<'a> {
         if self.writes.is_empty() {
             return Ok(());
         }
+        // The witness identifies the latest SQL commits that this host has seen. Storing it in the same batch lets a
+        // later owner discard the index if the database has lost those commits, as in a failover or a restore.
         if let Some(witness) = self.witness.map(|witness| witness.borrow_and_update())
             && witness.has_changed()
         {
@@ -308,6 +324,7 @@ impl<'a> IndexBatch<'a> {
 
     fn enqueue(&mut self, entry: &Entry) {
         let lane = self.lanes.get_mut(entry.lane);
+        // The bounds on the lane's eligibility times never narrow on removal, so they start afresh when it is empty.
         if lane.pending() == 0 {
             lane.eligibility = Eligibility::NONE;
         }
@@ -345,6 +362,8 @@ impl<'a> IndexBatch<'a> {
     }
 
     fn put_claim(&mut self, entry: &Entry) {
+        // A member's claim names its ordering key, so that the key still waits for the claim after the index is
+        // reopened.
         let value = entry.overflow_key().map(OverflowKey::encode).unwrap_or_default();
         let key = keys::in_flight(self.state.epoch, entry.claim_key());
         self.database.put(&mut self.writes, ColumnFamily::InFlight, &key, &value);

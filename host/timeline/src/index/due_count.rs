@@ -1,5 +1,9 @@
 //! Counts the due messages of a lane, for the gauges.
 //!
+//! A lane is a queue of one tenant's messages to one destination. An unordered lane is sorted by *rank*, which is never
+//! later than the time at which a message is eligible, so its count can stop at the first rank in the future. An
+//! ordered lane is sorted by the order of emission, and any of its messages may be due.
+//!
 //! Nothing is written when a message becomes due, so there is no counter. Each lane keeps bounds on the times at which
 //! its messages are eligible, and these usually show that all of them are due, or none. Only a lane that has both kinds
 //! is read from RocksDB, a limited number of entries per call.
@@ -58,6 +62,8 @@ impl Index {
         now: Interval,
         entries_max: usize,
     ) -> Result<usize, IndexError> {
+        // After the wall clock has jumped, and until the host knows which time is right, a message that depends on the
+        // answer is put off by up to `EXPIRY_RECHECK` at a time. The count looks that far ahead to find those.
         let horizon = if now.jump_ms == 0 { now.earliest } else { now.earliest + EXPIRY_RECHECK };
         let lane = self.lanes.get_mut(number);
         let is_ordered = lane.name.ordering.is_ordered();
@@ -84,6 +90,8 @@ impl Index {
         let mut read = 0;
         while read < entries_max && !count.is_complete {
             let limit = PAGE_ENTRIES_MAX.min(entries_max - read);
+            // An overflow lane is shared by many ordering keys, and its queue has only the first message of each. Its
+            // members are all of its messages.
             let page = if is_overflow {
                 self.members_after(number, count.after, limit)?
             } else {

@@ -6,6 +6,9 @@
 //!
 //! Lanes are identified by dense numbers, which are recycled. An unused lane is *vacant* if its number can be reused
 //! within its endpoint, and *released* if any endpoint may reuse it.
+//!
+//! A *shard* is a partition of the pending messages, and its *index* is the RocksDB database that holds their queues.
+//! It is changed in atomic *batches*.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::LazyLock;
@@ -39,9 +42,10 @@ pub(crate) struct Lane {
     /// All messages of an overflow lane. Its queue has only the first of each ordering key.
     pub(super) members: Backlog,
     pub(super) eligibility: Eligibility,
-    /// The lane's key in the ready set.
+    /// The time at which the lane may next have a message to send, under which it is in `Lanes::ready`.
     pub(super) ready_at: Option<Timestamp>,
-    /// The backlogs stored in the LANE key. `None` if that key is missing or still has a previous name.
+    /// The backlogs as last written to the lane's record in RocksDB, so that a batch writes it only after a change.
+    /// `None` if the record is missing or still has a previous name.
     pub(super) persisted: Option<[Backlog; 2]>,
     /// Whether the current batch has changed the lane.
     pub(super) is_dirty: bool,
@@ -98,6 +102,7 @@ impl Lane {
 
     /// Returns the number of queued messages.
     pub(crate) fn pending(&self) -> u64 {
+        // In an overflow lane, the members include the queue. Any other lane has no members.
         self.queue.backlog.messages.max(self.members.messages)
     }
 
@@ -106,7 +111,9 @@ impl Lane {
         self.queue.backlog.bytes.max(self.members.bytes)
     }
 
-    /// Returns `true` if the head's outcome is unknown, which blocks the rest of the queue.
+    /// Returns `true` if the head's outcome is unknown, which blocks the rest of the queue. In an ordered lane, a
+    /// message that the receiver may or may not have processed stays at the front until an operator resolves it. It is
+    /// marked by never being eligible.
     pub(crate) fn is_head_unresolved(&self) -> bool {
         self.eligible_from() == Some(Timestamp::MAX)
     }
@@ -118,6 +125,7 @@ impl Lane {
 
     /// Returns an upper bound on the number of eligible messages that wait for no earlier one.
     pub(crate) fn eligible_heads_max(&self, now: Timestamp) -> u64 {
+        // A serial lane may send only its head.
         if self.name.ordering.is_serial() {
             u64::from(self.eligible_from().is_some_and(|from| from <= now))
         } else {
@@ -130,7 +138,8 @@ impl Lane {
         self.queue.eligible_from()
     }
 
-    /// Returns `true` if a queued message may have this [rank](crate::keys::Position::at), or an earlier one.
+    /// Returns `true` if a queued message may have this [rank](crate::keys::Position::at), or an earlier one. The queue
+    /// is sorted by rank, which is the eligibility time less a head start for the requests of older runs.
     pub(crate) fn has_rank_up_to(&self, rank: Timestamp) -> bool {
         self.queue.rank_from().is_some_and(|first| first <= rank)
     }
@@ -157,7 +166,8 @@ pub(super) struct Lanes {
     pub(super) numbers: HashMap<LaneName, LaneNumber>,
     /// The ready set: lanes ordered by the time of their next visit.
     pub(super) ready: BTreeSet<(Timestamp, LaneNumber)>,
-    /// Ordering mode of each destination when a message was last enqueued for it.
+    /// Ordering mode of each destination when a message was last enqueued for it. The mode decides which lane a message
+    /// belongs in, so a change of it can require a rebuild of the index.
     pub(super) orderings: BTreeMap<DestinationName, Ordering>,
     /// Reusable lane numbers. Unless it is [`RELEASED`], a number is reused only within its tenant and destination.
     pub(super) vacant: HashMap<(TenantName, DestinationName), Vec<LaneNumber>>,
@@ -181,7 +191,11 @@ impl Lanes {
     }
 }
 
-/// The claims on members of overflow lanes, including superseded ones.
+/// The members of overflow lanes that have been handed to the publisher (*claimed*). To keep its order, an ordering key
+/// sends nothing else until all its claims have ended.
+///
+/// That includes a claim whose message has been changed since, for example by a reschedule, because its request may
+/// still be in flight.
 #[derive(Debug, Default)]
 pub(super) struct KeyClaims {
     keys: HashMap<ClaimKey, OverflowKey>,

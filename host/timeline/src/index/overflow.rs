@@ -1,10 +1,13 @@
 //! Keeps the messages of each ordering key in order within an overflow lane, at no cost in memory (LAN-7).
 //!
-//! A shard gives each ordering key its own lane only up to a limit. The further keys of a tenant and destination share
-//! one *overflow* lane.
+//! A *lane* queues one tenant's messages to one destination, and messages with the same *ordering key* must be sent one
+//! at a time, in order. Each lane takes memory, so a shard (a partition of the pending messages) gives each key its own
+//! lane only up to a limit. The further keys of a tenant and destination share one *overflow* lane.
 //!
 //! Each key has a queue of *members* on disk. Only its first member is *offered*: it is in the lane's queue, which is
 //! sorted by eligibility like that of an unordered lane. A head that is not due therefore blocks only its own key.
+//! Nothing is offered while the key has a *claim*, which is a message that has been handed to the publisher and has no
+//! outcome yet. The key's KEY record in RocksDB names its first member, and counts them all.
 //!
 //! Invariants, which hold whenever a batch has committed:
 //! - A key has a KEY record if and only if it has members.
@@ -45,6 +48,7 @@ impl IndexBatch<'_> {
         let members = &mut self.lanes.get_mut(key.lane).members;
         *members = members.without(entry).ok_or(CORRUPT)?;
         let changes = self.changed_keys.entry(key).or_default();
+        // A member that this same batch has added is neither in the record nor offered yet.
         if changes.added.remove(&position).is_some() {
             return Ok(());
         }

@@ -1,5 +1,9 @@
 //! In-memory state of a lane's queue: its length, its start position and a cache of its first entries.
 //!
+//! A lane queues one tenant's messages to one destination, as DUE keys in RocksDB. They are sorted by *rank*: the time
+//! at which a message is eligible, less a head start for the requests of older runs. In a *serial* lane, which sends
+//! strictly in order, all ranks are the lowest possible time, and the order of emission decides.
+//!
 //! A RocksDB scan costs as much as several claims, mostly for the seek. Scans therefore read ahead, and the next few
 //! claims are served from the cache.
 //!
@@ -47,7 +51,8 @@ impl ScanStart {
     }
 
     fn exclusive(entry: &Entry) -> Self {
-        // The next entry has at least this rank, and is not eligible before its rank. In a serial lane, that is any time.
+        // The next entry has at least this rank, and no entry is eligible before its rank. In a serial lane, the rank
+        // is the lowest possible time, so the bound says nothing.
         let position = entry.position();
         Self { position, exclusive: true, eligible_at: position.at }
     }
@@ -101,6 +106,7 @@ impl LaneQueue {
             Some(_) | None => Some(start),
         };
         let index = self.cache.partition_point(|other| other.position() < entry.position());
+        // An entry beyond the end of a partial cache is left out, because uncached entries may come before it.
         if is_fully_cached || index < self.cache.len() {
             self.cache.insert(index, *entry);
             self.cache.truncate(CACHED_MAX);
@@ -139,6 +145,10 @@ impl LaneQueue {
 }
 
 /// The positions from which searches for untried messages continue, both inclusive.
+///
+/// When a destination keeps failing, its oldest messages may be *poison*, which always fails. The scheduler then also
+/// sends messages that have never been attempted, from behind the head. The cursors move outwards past the retries, so
+/// that each of those is skipped only once.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Cursors {
     /// When the scheduler began to suspect poison messages in the backlog. Both cursors start here.

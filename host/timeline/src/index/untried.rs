@@ -1,5 +1,7 @@
 //! Finds the messages of a lane that have never been attempted (LAN-8).
 //!
+//! A lane queues one tenant's messages to one destination, in RocksDB and in the order in which they become due.
+//!
 //! After repeated failures, the scheduler *doubts* a destination's backlog: the oldest messages may be poison, which
 //! always fails. It then also sends untried messages from behind the head of the queue (`schedule::doubt`).
 //!
@@ -30,7 +32,9 @@ pub(crate) enum Search {
 impl IndexBatch<'_> {
     /// Returns the first untried message that became due between `since` and `now`, or else the last one before that.
     ///
-    /// The batch must not have enqueued anything. In a serial lane, only the head qualifies.
+    /// A message that became due after `since` is preferred, because it is not part of the doubted backlog. The batch
+    /// must not have enqueued anything, since scans see only committed keys. A serial lane sends strictly in order, so
+    /// only its head qualifies.
     pub(crate) fn untried(
         &mut self,
         number: LaneNumber,
@@ -81,6 +85,8 @@ impl IndexBatch<'_> {
     ) -> Result<(Search, Option<Position>), IndexError> {
         let mut skips = 0;
         while let Some(entry) = scan.peek(|key, value| Entry::decode_due(number, keys::decode_due(key)?.id, value))? {
+            // The scan still sees the messages that this batch has taken from behind the head. They are in
+            // `dequeued_early`, and are skipped like retries.
             let search = if entry.eligible_at > now {
                 Search::Exhausted
             } else if !entry.retried && !self.dequeued_early.contains(&entry.id) {

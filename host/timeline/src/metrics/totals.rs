@@ -1,5 +1,8 @@
 //! Sums up a shard's lanes for its gauges: what is queued and in flight, and why due messages wait.
 //!
+//! A shard is a partition of the pending messages. A lane queues one tenant's messages to one destination, and all
+//! lanes of such a pair form an *endpoint*.
+//!
 //! A shard can have thousands of lanes, and its one thread must keep delivering. The session (the shard's event loop)
 //! therefore calls [`LaneTotals::advance`] with a budget until the totals are complete. A *service gap* is the time for
 //! which a lane that could send has gone without being served.
@@ -24,7 +27,7 @@ pub(crate) struct LaneTotals {
     /// What has been counted of the next lane so far.
     counted: DueCount,
     pub(super) endpoints: BTreeMap<EndpointNumber, EndpointReport>,
-    /// The messages that are due and not admitted.
+    /// The number of messages that are due and have not been handed to the publisher, by the reason why they wait.
     pub(super) reasons: BTreeMap<BlockReason, u64>,
     pub(super) circuits: BTreeMap<&'static str, u32>,
     /// The longest service gap that has not ended.
@@ -67,8 +70,11 @@ impl LaneTotals {
             self.next_lane = LaneNumber(number.0 + 1);
             let count = std::mem::take(&mut self.counted);
             let lane = index.lane(number);
+            // A vacant lane is only an unused number that awaits reuse.
             if !lane.is_vacant {
                 let reason = schedule.reported_reason(number, lane, now.earliest).into_iter().chain(blocked).min();
+                // A lane that nothing blocks waits only because others are served first, which is reported as
+                // `Fairness`.
                 let reason = self.add_due(lane, &count, reason.unwrap_or(BlockReason::Fairness), now);
                 let lag = count.oldest.map(|oldest| (now.earliest.since(oldest), reason));
                 self.add_lane(number, lane, schedule, lag, now);
@@ -85,6 +91,9 @@ impl LaneTotals {
     /// Adds each due message of a lane under the reason that `message show` gives for it (OBS-4). Returns the reason of
     /// the first that is eligible.
     fn add_due(&mut self, lane: &Lane, count: &DueCount, lane_reason: BlockReason, now: Interval) -> BlockReason {
+        // In an ordered lane, only the first message of each ordering key could be sent, and the others wait for it.
+        // Two further groups are not eligible yet: the messages that are put off until the host knows whether a jump of
+        // the clock was right, and the retries in backoff.
         let first_in_order = count.eligible.min(lane.eligible_heads_max(now.earliest));
         let groups = [
             (first_in_order, BlockReason::Fairness),
@@ -114,6 +123,8 @@ impl LaneTotals {
             self.open_healthy_gap = Some((gap.while_healthy, lane.name.clone()));
         }
         let in_flight = schedule.lane(number).in_flight_messages();
+        // Tenants and destinations that are created at runtime are not limited in number, so their lanes are reported
+        // only while they have messages. Configured ones are also reported when idle.
         if lane.pending() == 0 && in_flight == 0 && schedule.is_transient(&lane.name) {
             return;
         }

@@ -1,7 +1,10 @@
 //! Applies changes of destinations, gates and tenants to a running schedule.
 //!
-//! A *gate* opens, pauses or closes a lane, and an *endpoint* groups the lanes of one tenant and destination. One
-//! change can affect thousands of lanes, so the affected endpoints are first collected in [`PendingChanges`]. The
+//! The schedule decides which *lane* of a shard sends next. A lane queues one tenant's messages to one destination, and
+//! a shard is a partition of the pending messages. A *gate* opens, pauses or closes a lane, and an *endpoint* groups
+//! the lanes of one tenant and destination, which share a circuit breaker.
+//!
+//! One change can affect thousands of lanes, so the affected endpoints are first collected in [`PendingChanges`]. The
 //! session (the shard's event loop) then calls [`Schedule::apply_changes`] with a budget, between its other work, until
 //! none is left.
 
@@ -42,6 +45,9 @@ impl PendingChanges {
 /// resumes them. Messages never move between lanes here: a change that requires that triggers an index rebuild.
 impl Schedule {
     /// In-memory equivalent of [`Index::has_ordering_conflict`].
+    ///
+    /// A destination's ordering mode decides which lanes its messages go to. If it has changed while messages are
+    /// queued or in flight, they are in the wrong lanes, and the shard must rebuild its index from SQL.
     pub(crate) fn has_ordering_conflict(&self, index: &Index, destinations: &Destinations) -> bool {
         let has_messages = |number| index.lane(number).pending() > 0 || !self.is_idle_lane(number);
         index.changed_orderings(destinations).any(|(destination, previous_ordering)| {
@@ -78,7 +84,8 @@ impl Schedule {
     ) -> usize {
         let mut updates = 0;
         while updates < updates_max {
-            // Between two turns, the feed can reuse released lanes, which shrinks or removes their endpoint.
+            // Between two calls, a new message can reuse the number of a lane that had been freed. That shrinks or
+            // removes the endpoint which listed the number.
             let (endpoint, from) = match changes.cursor.take() {
                 Some((endpoint, from)) if from >= self.endpoints.lanes(endpoint).len() => continue,
                 Some(cursor) => cursor,
@@ -113,6 +120,8 @@ impl Schedule {
             updates += end - from;
             changes.cursor = (end < lanes.len()).then_some((endpoint, end));
             let first_lane = lanes[0];
+            // Messages that the publisher has been given, but has not started to send, are taken back, so that the gate
+            // stops them too.
             if is_newly_gated {
                 self.endpoints.request_recall(endpoint);
             }
@@ -120,6 +129,7 @@ impl Schedule {
             if is_new_tenant {
                 self.endpoints.update(endpoint, now, Endpoint::reset);
             }
+            // The change may be that another shard has stored a pause for this tenant and destination.
             self.adopt_backoff(batch, first_lane, now);
         }
         updates
@@ -133,12 +143,14 @@ impl Schedule {
         now: Timestamp,
     ) {
         let policy = delivery_policy(destinations, self.endpoints.destination(endpoint));
+        // The destination has been removed, so its messages that have not started are taken back from the publisher.
         if policy.is_none() {
             self.endpoints.request_recall(endpoint);
         }
         self.endpoints.update(endpoint, now, |endpoint| {
             endpoint.set_limits(policy.map_or(LaneLimits::ZERO, |policy| policy.limits));
             endpoint.set_policy(circuit_policy(policy.as_ref()));
+            // The failures and pauses of the old server say nothing about the new one.
             if url_changed {
                 endpoint.reset();
             }
@@ -155,6 +167,7 @@ impl Schedule {
         }
         match self.tenants.catch_up(&mut self.revision) {
             Some(changed) => changes.extend(changed.iter().flat_map(|name| self.endpoints.of_tenant(name))),
+            // The log of changed tenants does not reach back far enough, so any of them may have changed.
             None => changes.extend(self.endpoints.all()),
         }
         self.gates = gates;

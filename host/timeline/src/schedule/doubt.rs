@@ -1,6 +1,9 @@
 //! Chooses what to send after repeated failures, so that poison messages, which always fail, do not delay good ones
 //! (LAN-8).
 //!
+//! A *lane* queues one tenant's messages to one destination, and the schedule visits the lanes round robin. A series of
+//! poison messages looks like an outage, and only trying other messages tells the two apart.
+//!
 //! An *endpoint* (the lanes of one tenant and destination) whose messages keep failing *doubts* its backlog, which is
 //! everything that was due by then. It then gives separate concurrency, or *room*, to three kinds of [`Pick`]: the
 //! oldest messages, the newest untried ones in the backlog, and the *arrivals* that have become due since.
@@ -43,6 +46,7 @@ impl Schedule {
         let endpoint = self.lane_endpoint(head.lane);
         let state = self.endpoints.endpoint(endpoint);
         let Some(since) = state.in_doubt_since() else { return Ok(Choice::Send(head, Pick::Oldest)) };
+        // The endpoint alternates between its oldest message and an untried one. This says that an untried one is next.
         let prefers_newest = state.prefers_newest();
         if self.park_if_blocked(head.lane, now) {
             return Ok(Choice::Wait);
@@ -63,6 +67,8 @@ impl Schedule {
             return Ok(self.defer(&head));
         }
         let can_send_head = has_room(self, head_pick) && (is_next || head_pick == Pick::Arrival);
+        // Look for an untried message if the head has to wait, or if the alternation calls for one. A head that is an
+        // arrival is untried itself.
         if !can_send_head || (head_pick == Pick::Oldest && prefers_newest) {
             match self.untried(batch, head.lane, since, now)? {
                 Search::Found(entry) => {
@@ -81,7 +87,8 @@ impl Schedule {
         Ok(self.defer(&head))
     }
 
-    /// Takes the lane of `head` out of the round robin.
+    /// Takes the lane of `head` out of the round robin. Only a serial lane is remembered for `resume_deferred`. Any
+    /// other rejoins when its state is next recomputed.
     fn defer(&mut self, head: &Entry) -> Choice {
         self.deactivate(head.lane);
         if head.is_serial() {
@@ -114,7 +121,8 @@ impl Schedule {
         batch.untried(current, since, now)
     }
 
-    /// Notes that a lane probably has a new message to send.
+    /// Notes that a lane probably has a new message to send. An endpoint can have thousands of lanes, so the search for
+    /// an untried message covers only these.
     pub(crate) fn mark_recent(&mut self, number: LaneNumber) {
         let recent = self.endpoints.recent_lanes(self.lanes[number].endpoint);
         if recent.back() != Some(&number) {

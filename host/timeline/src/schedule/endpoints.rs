@@ -1,5 +1,10 @@
 //! Scheduling state per *endpoint* (one destination as used by one tenant), and the shard's deficit round robin.
 //!
+//! A shard is a partition of the pending messages, and queues each endpoint's messages in one or more *lanes*. A lane
+//! is *active* while it is in the round robin. A *claim* is a message that has been handed to the publisher. When an
+//! endpoint becomes blocked, its claims are *recalled*: those that have not started return to their queues, and lose no
+//! attempt.
+//!
 //! Every request needs an in-flight permit from an allocator that all shards of the host share. An endpoint registers
 //! there as a *stream*, and queues a request if no permit is free. [`Endpoints::poll_permits`] collects the grants.
 //!
@@ -44,16 +49,19 @@ struct ScheduledEndpoint {
     is_waiting_for_permit: bool,
     /// Whether the circuit or a requested backoff prevents further claims.
     is_suspended: bool,
-    /// End of the last suspension.
+    /// End of the last suspension. The time in a suspension does not count as waiting for the scheduler.
     resumed_at: Timestamp,
-    /// When it was last seen to wait for its destination: for a connection, or for a permit while it had a slow request.
+    /// When it was last seen to wait because of its own destination: for a connection, or for a permit while it had a
+    /// slow request. Only the wait since then is held against the host's scheduling.
     saturated_at: Timestamp,
-    /// End of the latest stored backoff that was applied. A change of URL lifts that for good.
+    /// End of the latest backoff that was taken over from SQL, where shards store them for each other. Each is applied
+    /// only once, so that one which a change of URL has lifted does not come back.
     adopted_backoff: Option<Timestamp>,
     lanes: Vec<LaneNumber>,
-    /// Those of them that are unordered, indexed by class.
+    /// Those of them that are unordered, indexed by class: one for ordinary work and one for bulk runs.
     unordered_lanes: [Option<LaneNumber>; 2],
-    /// Lanes that have lately received a message, latest last.
+    /// Lanes that have lately received a message, latest last. While the destination keeps failing, they are searched
+    /// for messages that have not been tried.
     recent_lanes: VecDeque<LaneNumber>,
 }
 
@@ -81,6 +89,7 @@ pub(crate) struct Endpoints {
 impl Endpoints {
     pub(super) fn new() -> Self {
         Self {
+            // The deficits of the shard's previous owner are lost, so every key first gets to send one message.
             drr: Drr::new(MESSAGE_DRR_OPTIONS, DrrStart::FirstPass),
             endpoints: Slab::new(),
             tenants: HashMap::new(),
@@ -248,6 +257,7 @@ impl Endpoints {
     ) -> Option<InFlightPermit> {
         let state = &mut self.endpoints[number.0];
         let stream = *state.stream.get_or_insert_with(|| permits.register(&state.spec));
+        // If no permit is free, this many are requested. Each active lane of the endpoint probably needs at least one.
         let backlog = lane_backlog.max(self.drr.active_children(Key::Endpoint(number)));
         let permit = permits.try_acquire(stream, bytes, backlog);
         if permit.is_none() {
@@ -342,6 +352,8 @@ impl Endpoints {
             if let Some(resume_at) = state.endpoint.reopens_at(now) {
                 self.resume_times.insert((resume_at, number));
             }
+            // An endpoint is also suspended while its circuit merely limits it to a few requests. Its claims are then
+            // those very requests, and must not be recalled.
             let is_backing_off = matches!(state.endpoint.circuit(), Circuit::Open { .. })
                 || state.endpoint.throttled_until(now).is_some();
             if !was_suspended && is_backing_off {

@@ -1,5 +1,8 @@
 //! Measures how long a lane that could send a message has to wait for the scheduler (DRR-3).
 //!
+//! A lane queues one tenant's messages to one destination. The scheduler of its shard (a partition of the pending
+//! messages) serves the lanes round robin, and *claims* a message to hand it to the publisher.
+//!
 //! The *discovery delay* lasts until the lane joins the round robin, and a *service gap* from then until its next
 //! claim. Both go to the metrics and to `evidence`, which compares them with the configured bounds.
 //!
@@ -26,8 +29,12 @@ impl Schedule {
     pub(crate) fn open_gap(&self, number: LaneNumber, now: Timestamp) -> ServiceGap {
         let lane = &self.lanes[number];
         let Some(unserved_since) = lane.unserved_since else { return ServiceGap::default() };
+        // A lane is not ready while a circuit breaker or a backoff suspends its destination, so the gap starts after
+        // that.
         let Some(resumed_at) = self.endpoints.open_since(lane.endpoint) else { return ServiceGap::default() };
         let since = unserved_since.max(resumed_at).max(self.measured_from);
+        // Waiting for permits or connections that the destination's own slowness ties up is not the host's fault. Only
+        // the time since the last such wait is compared with the bound.
         let healthy_since = since.max(self.endpoints.saturated_at(lane.endpoint));
         ServiceGap { total: now.since(since), while_healthy: now.since(healthy_since) }
     }
@@ -35,7 +42,8 @@ impl Schedule {
     /// Records a claim, and returns the lane's gap until then.
     pub(crate) fn record_service(&mut self, number: LaneNumber, now: Timestamp) -> ServiceGap {
         let gap = self.open_gap(number, now);
-        // A direct step does not put its lane into the round robin.
+        // A flow's request can be claimed without being queued. Its lane may then not be in the round robin, and must
+        // not begin a gap.
         if let Some(since) = &mut self.lanes[number].unserved_since {
             *since = now;
         }
@@ -47,7 +55,8 @@ impl Schedule {
     /// The lane must be refreshed afterwards, which ends the gap if the lane is no longer ready.
     pub(crate) fn reopen_gap(&mut self, number: LaneNumber, since: Timestamp) {
         let lane = &mut self.lanes[number];
-        // A refresh would not put a deferred lane into the round robin, although it would then count as active.
+        // A deferred lane is kept out of the round robin while its destination keeps failing. A refresh would not put
+        // it back, but setting `unserved_since` would make it count as being there.
         if lane.deferred_head.is_none() {
             lane.unserved_since = Some(lane.unserved_since.map_or(since, |later| later.min(since)));
         }
@@ -73,7 +82,8 @@ impl Schedule {
     pub(super) fn record_ready_time(&mut self, number: LaneNumber, at: Option<Timestamp>, now: Timestamp) {
         let since = &mut self.lanes[number].ready_since;
         *since = match at {
-            // A due time may be long before its message arrives, or before its lane is opened.
+            // A due time may be long before its message arrives, or before its lane is unpaused. That is no delay of
+            // the scheduler, so the wait counts only from when the lane was first seen to be ready.
             Some(at) if at <= now => Some(since.map_or(now, |since| since.min(now))),
             later => later,
         };

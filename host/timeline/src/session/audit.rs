@@ -3,6 +3,9 @@
 //! The watchdog periodically reads such rows, and sends them to the session (the shard's event loop), which calls
 //! [`verdict`] for each. A message that stays [`Verdict::Unknown`] shows that the shard's index has lost track of it,
 //! and makes the watchdog rebuild the index.
+//!
+//! The *index* is the shard's local copy of its pending messages, queued by lane. A message is *claimed* from when it
+//! leaves its queue to be sent until its outcome is known.
 
 use forebay_core::lanes::BlockReason;
 use forebay_core::model::message::{MessageEntry, MessageState};
@@ -25,20 +28,24 @@ pub(super) fn verdict(
     if queues.claims.contains(&entry.claim_key()) {
         return Ok(Verdict::Claimed);
     }
-    // An entry may be due earlier than its row, because a restored index learns of past outcomes lazily. It may be due
-    // later only by a postponement, which is not stored in SQL.
+    // The index contradicts the row in three cases. A `publishing` row must have a claim, and this one has none. A
+    // different generation means that the index has missed a reschedule or a resend. And an entry may be due later than
+    // its row only by a postponement, a short wait that the host imposes without storing it in SQL. It may well be due
+    // earlier, because an index that was restored from an older copy learns of past attempts lazily.
     if row.state == MessageState::Publishing
         || entry.generation != row.generation
         || entry.eligible_at > row.eligible_at.max(now + POSTPONEMENT_MAX)
     {
         return Ok(Verdict::Unknown);
     }
+    // Both are good reasons not to send: the message is too close to its expiry, or it is postponed.
     if entry.state == EntryState::Expiring || entry.eligible_at > row.eligible_at.max(now) {
         return Ok(Verdict::Blocked);
     }
     let reason = blocked.or(queues.schedule.block_reason(entry.lane, now));
-    // A restored lane counts as recovering until it is reconciled with SQL, which happens only once its head is due.
-    // Until then, the message really waits for that head.
+    // An ordered lane sends nothing past its first message, the *head*. If that is not due, it is named, so that the
+    // watchdog can check in SQL that it is really unfinished. This also applies to a `Recovering` lane, whose restored
+    // entries have yet to be compared with SQL, because that happens only once its head is due.
     if entry.order.is_some()
         && matches!(reason, None | Some(BlockReason::Recovering))
         && let Some(head) = queues.index.head_id(&entry)?

@@ -1,6 +1,10 @@
 //! Per-shard backpressure from host resources, the index write backlog and unresolved attempts.
 //!
 //! Backpressure limits claims and feed ingestion. It never delays outcomes, control changes or lease renewal.
+//!
+//! A *shard* is a partition of the pending messages. It queues them in a RocksDB *index*, which it fills from the
+//! *feed* of changed message rows, and *claims* them from there to send them. Holding back that new work lets running
+//! attempts finish when a resource is short.
 
 use std::time::Duration;
 
@@ -35,6 +39,8 @@ impl Backpressure {
             self.next_sample_at = monotonic + SAMPLE_INTERVAL;
             self.stats = IndexStats::read(&queues.index.database())?;
         }
+        // These claims ended without a known outcome, as when the store fails. Each keeps its place among the shard's
+        // `claimed_max` claims until its row has been read, so claiming slows down before they fill all places.
         let unresolved_level = unrecorded_attempts_level(queues.claims.unrecorded(), claimed_max);
         self.pressure = host_pressure
             .with(Resource::Index, self.stats.level())
@@ -42,8 +48,8 @@ impl Backpressure {
         Ok(())
     }
 
-    /// Returns `true` if there is enough disk space for a periodic checkpoint, which pins obsolete files while it
-    /// uploads.
+    /// Returns `true` if there is enough disk space for a periodic checkpoint. That is a copy of the index for the
+    /// shard's next owner, and it keeps RocksDB from deleting obsolete files while it uploads.
     pub(super) fn has_disk_for_checkpoints(&self) -> bool {
         self.pressure.level(Resource::Disk) < PressureLevel::Exhausted
     }

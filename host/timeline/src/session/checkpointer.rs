@@ -27,15 +27,17 @@ pub(crate) struct Checkpointer {
     checkpoints: Arc<Checkpoints>,
     /// Directory that holds the index snapshot during upload.
     staging: PathBuf,
-    /// Most recent recorded checkpoint.
+    /// Most recent checkpoint that is recorded in SQL. An upload counts only once it is recorded there under the
+    /// shard's lease, because the object store cannot refuse a former owner.
     pub(super) newest: Option<CheckpointRow>,
-    /// Number of the next checkpoint within this epoch.
+    /// Number of the next checkpoint within this epoch, which is one period of ownership of the shard.
     next_number: u64,
     /// Monotonic time at which the next periodic checkpoint is due.
     due_at: Duration,
-    /// The index's batch count when the last checkpoint started. Used to skip unchanged indexes.
+    /// The number of write batches that the index had committed when the last checkpoint started. If it has not grown,
+    /// the index is unchanged, and needs no periodic checkpoint.
     checkpointed_batches: u64,
-    /// Requests waiting for the next checkpoint.
+    /// Requests waiting for the next checkpoint. They do not join a running one, which may lack the latest changes.
     waiters: Vec<CheckpointReply>,
     running: Option<RunningCheckpoint>,
     /// The shard's task tracker, which is awaited even if the session panics.

@@ -3,6 +3,11 @@
 //! The session (the shard's event loop) calls [`Claimer::turn`] when queued messages may be due, and
 //! [`Claimer::claim_steps`] when runs ask to send new steps without queueing them. Claiming backs off while *admission*
 //! fails, which is the publisher's write to the store before each attempt.
+//!
+//! A *step* is a request that a flow makes. A *lane* queues one tenant's messages to one destination, and is *active*
+//! while it is in the round robin that chooses the next lane. An *endpoint* groups the lanes of a tenant and
+//! destination. `now` is an interval that contains the true time. Due times are compared with its earlier bound, so
+//! that nothing is sent early, and the publisher gets the later one, so that nothing is sent after its expiry.
 
 use std::time::Duration;
 
@@ -32,8 +37,9 @@ const ADMISSION_BACKOFF_MAX: Duration = Duration::from_secs(2);
 pub(super) struct Claimer<'s> {
     ctx: &'s ShardContext,
     settlement_tx: mpsc::Sender<Settlement>,
+    /// This shard's access to the host's limit on messages in flight, which all shards share.
     pub(super) permits: ShardPermits,
-    /// Whether the last turn left requests for in-flight permits.
+    /// Whether the last turn left an endpoint waiting for one of those permits.
     has_waiters: bool,
     /// Schedules the next turn. Deferred while admissions fail.
     pub(super) timer: WorkTimer,
@@ -64,6 +70,8 @@ impl<'s> Claimer<'s> {
         send_deadline: SendDeadline,
         now: Interval,
     ) -> Result<Amount, IndexError> {
+        // A step's retry gives up its place in the queue during its backoff. It gets the place back here, before
+        // anything is claimed, so that the steps of younger runs do not overtake it.
         queues.restore_ranks(now)?;
         self.activate_due_lanes(queues, now);
         queues.claims.set_limit(self.limit(&queues.claims, pressure));
@@ -84,12 +92,14 @@ impl<'s> Claimer<'s> {
             let end = claims.pick(&mut turn, is_timed_out)?;
             Ok((end, turn.pending))
         })?;
+        // The turn's budget ran out with lanes left to serve. They continue after the session's other work.
         if end == TurnEnd::Preempted {
             self.timer.wake_now();
         }
         self.has_waiters = queues.schedule.endpoints.has_waiters();
         if self.has_waiters {
-            // Releases notify the shard, but cancelled requests and expired grants are only detected by polling.
+            // The shard is notified when a permit is released. A permit also becomes available if another shard cancels
+            // its request, or leaves a granted permit unused for too long, and only polling detects that.
             self.timer.wake_by(now.earliest + POLL_INTERVAL);
         }
         let bytes = pending.iter().map(|pending| pending.message.bytes as usize).sum();
@@ -103,6 +113,10 @@ impl<'s> Claimer<'s> {
     }
 
     /// Replies to the runs that have `arrived` with new steps. Returns the number of claims.
+    ///
+    /// A step is claimed only if its lane could send it right now. A run that gets no reply stores its steps as
+    /// ordinary messages. `reusable` names the permits of the run's previous steps, which have been answered, so that
+    /// the new steps can take them over.
     pub(super) fn claim_steps(
         &mut self,
         queues: &mut Queues,
@@ -114,7 +128,8 @@ impl<'s> Claimer<'s> {
     ) -> Result<usize, IndexError> {
         let publisher = &self.ctx.publisher;
         if queues.restore_ranks(now)? {
-            // A lane with a new head has to be discovered again.
+            // A retry that has got its place back may now be first in its lane, so the next turn must look at that lane
+            // again.
             self.timer.wake_now();
         }
         queues.claims.set_limit(self.limit(&queues.claims, pressure));
@@ -157,6 +172,8 @@ impl<'s> Claimer<'s> {
     }
 
     /// Backs off while the store fails to admit messages.
+    ///
+    /// `summary` covers a batch of *settlements*, which are the publisher's reports on what became of claims.
     pub(super) fn record_settlements(&mut self, summary: &SettlementSummary, monotonic: Duration) {
         if summary.admission_failed {
             self.timer.defer(monotonic + self.admission_backoff.next_delay());
@@ -182,6 +199,9 @@ impl<'s> Claimer<'s> {
     }
 
     /// Returns the number of active claims that the work plan and backpressure allow.
+    ///
+    /// The work plan gives claiming a fixed part of the shard's memory. Claims that ended without a known outcome stay
+    /// in memory until their rows have been read, so they are subtracted from it.
     fn limit(&self, claims: &Claims, pressure: &ResourcePressure) -> usize {
         let unresolved = Amount::from_records(claims.unrecorded(), CLAIM_BYTES);
         let available = self.ctx.work.available(WorkClass::DueScheduler, unresolved);

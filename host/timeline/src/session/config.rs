@@ -2,6 +2,9 @@
 //!
 //! The session (the shard's event loop) calls [`LiveConfig::turn`] while [`LiveConfig::has_changes`]. Each call updates
 //! a limited number of lanes. Nothing is claimed until the first snapshot of the gates has reached all of them.
+//!
+//! A *lane* queues one tenant's messages to one destination, and an *endpoint* groups the lanes of a tenant and
+//! destination. Without that first snapshot, a lane that an operator has paused would look open.
 
 use std::sync::Arc;
 
@@ -53,13 +56,15 @@ impl LiveConfig {
         *self.subscriptions.pressure.borrow()
     }
 
-    /// Returns `true` while all watchers are running. Their values must not be used afterwards.
+    /// Returns `true` while all the background tasks that feed these channels are running. A watch channel keeps its
+    /// last value after its task has died, so the session must then end instead of acting on stale values.
     pub(super) fn is_live(&self) -> bool {
         let Subscriptions { gates, pressure, feed_poller, .. } = &self.subscriptions;
         gates.has_changed().is_ok() && pressure.has_changed().is_ok() && feed_poller.has_changed().is_ok()
     }
 
-    /// Waits for a wakeup or for a gate or destination change. Changes remain marked as unseen.
+    /// Waits for a gate or destination change, or for a *wakeup*, which says that there may be new message rows or that
+    /// the clock may have advanced. Changes remain marked as unseen, so that `has_changes` still finds them.
     pub(super) async fn changed(&mut self) {
         let Subscriptions { wake, gates, destinations, .. } = &mut self.subscriptions;
         tokio::select! {
@@ -80,8 +85,8 @@ impl LiveConfig {
     ///
     /// # Errors
     ///
-    /// [`SessionEnd::OrderingChanged`] if indexed messages now belong in different lanes. The next session rebuilds the
-    /// index.
+    /// [`SessionEnd::OrderingChanged`] if a destination that has queued messages has changed its ordering mode. That
+    /// mode decides which lane a message is in, so the next session rebuilds the shard's index of queued messages.
     pub(super) fn turn(&mut self, queues: &mut Queues, now: Timestamp) -> Result<usize, SessionEnd> {
         let LiveConfig { subscriptions, destinations, changes, .. } = self;
         if subscriptions.gates.has_changed().unwrap_or(false)

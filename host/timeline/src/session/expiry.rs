@@ -2,6 +2,9 @@
 //!
 //! The session (the shard's event loop) calls [`Expirer::turn`] for one batch whenever the expirer's timer fires.
 //!
+//! The *index* is the shard's local copy of its pending messages, and follows the *feed* of changed message rows. The
+//! start of an attempt (its *admission*) and its outcome do not appear in that feed.
+//!
 //! The store rejects an expiry if the message has changed or the shard's lease is lost. A rejection alone must not
 //! remove the entry, because a later session may reuse this index. The row is reread and the index updated to match.
 
@@ -45,10 +48,13 @@ impl<'s> Expirer<'s> {
         now: Interval,
     ) -> Result<usize, IndexError> {
         if self.store.tenants().directory().is_on_hold() {
-            // Nothing expires during a hold, which only an operator can release.
+            // A hold stops all delivery, as after a restore of the database, until an operator releases it. Nothing
+            // expires meanwhile (REW-8).
             self.schedule_retry(clock.monotonic());
             return Ok(0);
         }
+        // After a jump of the wall clock that the host has not accepted yet, either time may turn out to be right. An
+        // expiry cannot be undone, so it waits until the earlier of the two has reached it.
         let page = queues.index.expiring(now.certainly_reached(), EXPIRY_BATCH_MAX)?;
         if page.has_more {
             self.timer.wake_now();
@@ -74,16 +80,20 @@ impl<'s> Expirer<'s> {
         };
         queues.update(now.earliest, |batch, schedule, claims| {
             for entry in &entries {
+                // A command such as a reschedule gives the row a new sequence number or generation.
                 let is_unchanged = |row: &&MessageEntry| (row.seq, row.generation) == (entry.seq, entry.generation);
                 match rejected.get(&entry.id).filter(is_unchanged) {
+                    // The message is still pending, so the entry stays, and a later turn tries again.
                     Some(row) if matches!(row.state, MessageState::Scheduled | MessageState::RetryWait) => {
                         self.schedule_retry(clock.monotonic());
                     }
-                    // The message was admitted, but the admission response was lost.
+                    // The message was admitted, but the response to that commit was lost. It becomes a claim without an
+                    // outcome, which makes the session look up what became of the attempt.
                     Some(row) if row.state == MessageState::Publishing => {
                         claims.adopt_admitted(batch, schedule, entry)?;
                     }
-                    // In an ordered lane, the message blocks its successors.
+                    // An attempt may or may not have arrived, and an operator has to decide. In an ordered lane, the
+                    // message must stay in the index meanwhile, to block those behind it.
                     Some(row) if row.state == MessageState::Uncertain => {
                         let lane = schedule.assign_lane(batch, row, destinations);
                         claims.apply(batch, schedule, row, lane)?;
@@ -112,6 +122,8 @@ impl<'s> Expirer<'s> {
         let rows = if rejected.is_empty() {
             Vec::new()
         } else {
+            // The index will be changed to match these rows. A *witnessed* read lets the host notice if the database
+            // later loses the commits that it has seen, as in a failover.
             store.messages().witnessed_entries(lease.shard, &rejected).await?
         };
         Ok(rows.into_iter().map(|row| (row.id, row)).collect())

@@ -14,7 +14,8 @@ use forebay_publisher::{PermitRequest, Settlement};
 
 /// Maximum number of settlements applied per turn.
 pub(super) const SETTLEMENTS_MAX: usize = 256;
-/// Number of runs that can wait for their steps to be claimed. The steps of further runs are queued as messages.
+/// Number of runs that can wait for permits to send their new *steps* (the requests of their flows) at once. The steps
+/// of further runs take the slower path, and are queued as messages.
 const STEP_REQUESTS_MAX: usize = 1_024;
 
 /// A channel whose next item can be awaited without being taken.
@@ -46,7 +47,7 @@ impl<T> Peekable<T> {
         self.front.take().or_else(|| self.receiver.try_recv().ok())
     }
 
-    /// Returns the item that was just taken to the front of the queue.
+    /// Puts the item that was just taken back at the front of the queue, for a later turn.
     pub(super) fn put_back(&mut self, item: T) {
         self.front = Some(item);
     }
@@ -83,7 +84,9 @@ pub(crate) struct Inbox {
 impl Inbox {
     /// Creates an inbox and the senders for its pages and requests.
     ///
-    /// The settlement channel has a slot for every possible claim, so the publisher never blocks on it.
+    /// The settlement channel has a slot for every possible claim, so the publisher never finds it full. A tenant may
+    /// take its guaranteed share even when the shard already has `claimed_max` claims, which can raise their number to
+    /// `OVERDRAFT_MAX` times that.
     pub(crate) fn new(claimed_max: usize) -> (Self, mpsc::Sender<Page>, mpsc::Sender<ShardRequest>) {
         let (page_tx, page_rx) = mpsc::channel(PAGES_MAX);
         let (request_tx, request_rx) = mpsc::channel(REQUESTS_MAX);

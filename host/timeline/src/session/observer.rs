@@ -3,6 +3,10 @@
 //!
 //! The session (the shard's event loop) calls [`Observer::tick`] in every iteration. Summing up all lanes takes longer,
 //! so [`Observer::advance_totals`] does that in bounded parts. An *endpoint* is one destination as used by one tenant.
+//!
+//! A *lane* is a queue of an endpoint's messages, and the lanes are served round robin. Two waits show whether the host
+//! serves them in time. The *discovery delay* lasts from when a lane has a due message until it joins the round robin.
+//! A *service gap* lasts from then, or from its previous message, until its next attempt starts.
 
 use std::time::Duration;
 
@@ -18,7 +22,8 @@ use crate::metrics::{LaneTotals, ShardMetrics};
 
 /// Interval between gauge updates.
 pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// After summing up the lanes, the session pauses for this many times as long as that took.
+/// After summing up the lanes, the session waits this many times as long as that took before it does so again. This
+/// keeps the cost to a small part of its time, even with many lanes.
 const PAUSE_FACTOR: u32 = 20;
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// Interval at which slow requests are looked for, while any endpoint waits for a permit.
@@ -53,6 +58,9 @@ impl<'s> Observer<'s> {
     }
 
     /// Runs before every turn. `serving` is the time if the clock is trusted and the shard has caught up.
+    ///
+    /// Otherwise the whole shard is blocked, which says nothing about how fairly it serves its lanes. No waits are
+    /// measured then, and all of them start afresh afterwards.
     pub(super) fn tick(&mut self, queues: &mut Queues, permits: &ShardPermits, serving: Option<Interval>) {
         let Queues { index, schedule, .. } = queues;
         let Some(now) = serving else {
@@ -70,7 +78,8 @@ impl<'s> Observer<'s> {
                 self.evidence.record_wait(self.shard, &index.lane(number).name, Wait::Discovery(delay), now.earliest);
             }
         }
-        // A wait that the destination causes, by slow responses or a lack of connections, is not held against the host.
+        // An endpoint may lack permits only because its own slow requests have them, or because its destination has no
+        // free connection. Such endpoints are marked, so that this part of their gaps is not held against the host.
         if now.at >= self.slow_check_at && schedule.endpoints.has_waiters() {
             self.slow_check_at = now.at + SLOW_CHECK_INTERVAL;
             schedule.endpoints.record_connection_waits(permits, now.earliest);
@@ -102,9 +111,13 @@ impl<'s> Observer<'s> {
         if self.totals.is_complete(&queues.index) {
             self.totals_at = now.at + (self.totals_time * PAUSE_FACTOR).clamp(REPORT_INTERVAL, PAUSE_MAX);
             self.totals_time = Duration::ZERO;
+            // A gap is normally recorded when it ends, so a lane that is never served would go unnoticed. This records
+            // the longest gap that is still open, without the part that the destination has caused.
             if let Some((gap, lane)) = &self.totals.open_healthy_gap {
                 self.evidence.record_wait(self.shard, lane, Wait::ServiceGap(*gap), now.earliest);
             }
+            // A message that has left its lane is still waiting until the publisher has recorded the start of its
+            // attempt.
             self.totals.open_gap = self.totals.open_gap.max(self.evidence.open_gap_of_claims(self.shard));
             self.metrics.set_lane_totals(std::mem::take(&mut self.totals));
         }

@@ -45,6 +45,7 @@ impl Queues {
         }
         queues.claims.inherit(&mut queues.index, &mut queues.schedule)?;
         queues.update(now, |batch, _, _| {
+            // The schedule is not stored. Marking every lane as changed makes `update` compute when each is next due.
             numbers.into_iter().for_each(|number| batch.mark_dirty(number));
             Ok(())
         })?;
@@ -73,15 +74,19 @@ impl Queues {
         now: Timestamp,
     ) -> Result<(), IndexError> {
         self.update(now, |batch, schedule, claims| {
-            // A row without a sequence number was read by id. It is skipped, because its entry would look newer than
-            // the one that the feed is going to deliver.
+            // On a database server, a changed row may get its sequence number only after its commit. A row that has
+            // none yet can only have been read by id. It is skipped, because its entry would look newer than the one
+            // that the feed is going to deliver.
             for row in rows.iter().filter(|row| row.seq != UNSEQUENCED) {
                 let lane = schedule.assign_lane(batch, row, destinations);
                 claims.apply(batch, schedule, row, lane)?;
                 let Some(lane) = lane else { continue };
+                // The destination may have asked another shard for a pause, as with `Retry-After`. That applies here
+                // too, even to a lane that has only just been created.
                 schedule.adopt_backoff(batch, lane, now);
-                // A flow that has seen a rate limit may have run on another host, so its step's row carries the request
-                // to throttle. In a later generation, the due time is an operator's, and throttles nothing.
+                // A flow that has seen a rate limit can ask to pause the whole lane until its next step (a request) is
+                // due. The flow may have run on another host, so the step's row carries that wish. A later generation
+                // means that an operator has set the due time, which must not pause the lane.
                 if row.generation == 1 && row.step.is_some_and(|step| step.throttles_lane) {
                     schedule.throttle(lane, row.due_at, now);
                 }
@@ -94,6 +99,9 @@ impl Queues {
     }
 
     /// Moves retries that are due to their runs' ranks. Returns `true` if that may have changed a lane.
+    ///
+    /// A *rank* is a message's place in its lane, where the steps of older runs go first. A retry gives it up during
+    /// its backoff, because a lane sends nothing past a first message that is not due.
     pub(super) fn restore_ranks(&mut self, now: Interval) -> Result<bool, IndexError> {
         if !self.claims.has_ranks_to_restore(now.earliest) {
             return Ok(false);
@@ -102,7 +110,8 @@ impl Queues {
         Ok(true)
     }
 
-    /// Releases the unused lanes among up to `lanes_max` starting at `from`. See [`Schedule::release_if_unused`].
+    /// Releases the unused lanes among up to `lanes_max` starting at `from`, so that any new lane can reuse their
+    /// numbers. See [`Schedule::release_if_unused`].
     pub(super) fn release(
         &mut self,
         from: LaneNumber,
@@ -111,7 +120,8 @@ impl Queues {
         permits: &ShardPermits,
         now: Interval,
     ) -> Result<(), IndexError> {
-        // Expiring entries have left their queues, but still refer to their lanes.
+        // A message that is too close to its expiry to be sent has left its queue. Its entry still refers to its lane,
+        // which must therefore be kept although it looks empty.
         let expiring = self.index.expiring(now.latest, lanes_max)?;
         if expiring.has_more {
             // Any lane may be in use by the entries that were not read.
@@ -130,12 +140,16 @@ impl Queues {
         })
     }
 
-    /// Vacates idle lanes. See [`Index::vacate`].
+    /// Vacates the idle lanes of single ordering keys, so that other keys of the same tenant and destination can reuse
+    /// them. See [`Index::vacate`].
     pub(super) fn vacate(&mut self, from: LaneNumber, lanes_max: usize) -> Result<(usize, LaneNumber), IndexError> {
         self.index.vacate(from, lanes_max, |number| self.schedule.is_idle_lane(number))
     }
 
     /// Flushes the index and marks it clean if it is fully reconciled.
+    ///
+    /// An index that was restored from an older copy may lack the outcomes of attempts until it is *reconciled*, which
+    /// compares it with SQL. The clean mark lets the next owner skip that comparison.
     ///
     /// Outstanding claims stay in the index for the next owner to resolve.
     pub(super) fn close(&self) -> Result<(), IndexError> {

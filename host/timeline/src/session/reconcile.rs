@@ -78,6 +78,10 @@ impl<'s> Reconciler<'s> {
     }
 
     /// Marks the queues that may be stale as needing reconciliation.
+    ///
+    /// The *horizon* is the latest time that a previous owner can have seen. A message that becomes eligible after it
+    /// cannot have been attempted. Both clocks are read, so that a local clock that is behind cannot hide stale
+    /// entries.
     pub(super) async fn start(&self, queues: &mut Queues, env: &Env) -> Result<(), StoreError> {
         let horizon = env.now().max(self.database_now(env).await?) + CLOCK_SKEW_MARGIN;
         let stale_flags = queues.index.lanes().iter().map(|lane| {
@@ -116,6 +120,8 @@ impl<'s> Reconciler<'s> {
             pages.push(page);
         }
         let ids: Vec<MessageId> = pages.iter().flat_map(|page| &page.entries).map(|entry| entry.id).collect();
+        // A *witnessed* read lets the host notice if the database later loses the commits that it has seen, as in a
+        // failover. The index may therefore be changed to match the rows.
         let rows = match with_timeout(self.store.messages().witnessed_entries(self.shard, &ids)).await {
             Ok(rows) => rows,
             Err(error) => {
@@ -140,11 +146,13 @@ impl<'s> Reconciler<'s> {
             for entry in &diff.deleted {
                 batch.remove(entry)?;
             }
+            // Even a lane without corrections must be scheduled again, because it has been waiting for this page.
             pages.iter().for_each(|page| batch.mark_dirty(page.number));
             Ok(RECONCILE_BATCH_MAX - budget)
         })
     }
 
+    /// Returns an upper bound on the database's time, by which hosts that share it decide what is due.
     async fn database_now(&self, env: &Env) -> Result<Timestamp, StoreError> {
         if !self.store.uses_database_clock() {
             return Ok(env.now());
@@ -167,6 +175,8 @@ fn read_queue_page(
         let mut entries = queues.index.members_after(number, after, budget)?;
         let last_member = entries.last().map(Entry::member_position);
         let is_last = entries.len() < budget;
+        // An *unresolved* entry blocks its key after an attempt with an unknown outcome. It has been attempted,
+        // although its time is set beyond any horizon, so it is compared too.
         entries.retain(|entry| entry.eligible_at <= horizon || *entry == entry.as_unresolved());
         return Ok(QueuePage { number, ordered: true, entries, last_member, is_last });
     }
@@ -188,7 +198,8 @@ fn diff_page(queues: &mut Queues, page: &QueuePage, rows: &mut HashMap<MessageId
             None => diff.deleted.push(*entry),
             // The feed will deliver this change.
             Some(row) if row.seq > queues.index.applied() => {}
-            // Admission will be rejected, after which the claim is resolved against the store.
+            // An attempt is open, so the entry rightly keeps its place. If the message is claimed, its admission will
+            // be rejected, and the session then looks up the attempt's outcome in the store.
             Some(row) if row.state == MessageState::Publishing => all_differ = false,
             Some(row) if matches_row(&queues.index, entry, &row) => all_differ = false,
             Some(row) => diff.changed.push(row),
@@ -201,6 +212,8 @@ fn diff_page(queues: &mut Queues, page: &QueuePage, rows: &mut HashMap<MessageId
         progress.resume_after(page.number, position);
         return;
     }
+    // An ordered lane needs its next page first if every entry was stale, because its real head may lie further on. An
+    // unordered lane can be served up to the end of this page, and asks for the next one when it gets there.
     match page.entries.last().map(Entry::position) {
         Some(position) if page.ordered && all_differ && !page.is_last => progress.resume_after(page.number, position),
         Some(position) if !page.ordered && !page.is_last => progress.mark_through(page.number, position),

@@ -8,6 +8,9 @@
 //!
 //! A *direct* attempt sends a flow's step without a message row. If it has no claim, it is an *orphan*. An orphan is
 //! converted to a message, which the feed then delivers as `publishing`, so that it is resolved like any other.
+//!
+//! A *claim* is the session's record, in memory, of a message or step that is being sent. It begins before the
+//! attempt's *admission*, the commit that records its start.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -59,7 +62,9 @@ impl<'s> Resolver<'s> {
             if rows.is_empty() {
                 return Ok(attempts);
             }
-            // The index cannot hold a message that is still in the outbox, so its lane would not count it.
+            // A new message waits in the *outbox* table until it gets its sequence number in the feed. Before that, the
+            // shard's index cannot hold it, so its attempt would not count against its lane's limits. Such messages are
+            // therefore numbered first, and the page is read again.
             if rows.iter().any(|row| row.seq == UNSEQUENCED) && messages.outbox_len(lease.shard).await? > 0 {
                 messages.sequence(lease.shard, feed::PAGE_ROWS_MAX).await?;
             } else {
@@ -88,6 +93,9 @@ impl<'s> Resolver<'s> {
     }
 
     /// Resolves one batch unless the clock is untrusted, and returns its size.
+    ///
+    /// The clock is *untrusted* while it is unstable or too imprecise. Recovery decides whether a message has expired,
+    /// which must not rest on a wrong time.
     pub(super) async fn turn(
         &mut self,
         queues: &mut Queues,
@@ -108,6 +116,7 @@ impl<'s> Resolver<'s> {
                 Err(error) => tracing::warn!(%error, "failed to recover direct attempts"),
             }
         }
+        // An *inherited* attempt was started before this session, and may end at any moment on its host.
         let delay = if queues.claims.inherited() > 0 { INHERITED_POLL_INTERVAL } else { RETRY_DELAY };
         self.retry_at = clock.monotonic() + delay;
         let records = queues.claims.unresolved().min(recovery::ROWS_MAX as usize);
@@ -143,10 +152,14 @@ impl<'s> Resolver<'s> {
         let keys = queues.claims.next_unresolved(recovery::ROWS_MAX as usize);
         let ids = Vec::from_iter(keys.iter().map(|key| key.id).collect::<BTreeSet<_>>());
         let live = self.epochs.live();
-        // A command can give a message a second claim while the first is still being sent.
+        // An operator's command can requeue a message while it is being sent, which gives it a second claim. If that
+        // one is unresolved, the `publishing` row still belongs to the first, and must not be recovered.
         let active = queues.claims.active();
         let request = async {
             let mut rows = self.store.messages().witnessed_entries(lease.shard, &ids).await?;
+            // Nobody will record these outcomes: the attempt's epoch is an earlier one that is no longer live, or it is
+            // this session's own and nothing is sending the message. Recovery ends them as attempts whose outcome is
+            // unknown.
             let abandoned = rows.iter_mut().filter(|row| {
                 row.state == MessageState::Publishing
                     && lease.shard_epoch().may_recover(row.admitted_epoch, &live)

@@ -14,7 +14,10 @@ use forebay_publisher::SendDeadline;
 pub(crate) struct SessionLease {
     /// Latest renewal result. Closed when the renewal task exits.
     state: watch::Receiver<LeaseState>,
-    /// Each claim gets a clone, so that its attempt can outlast the session without being recovered by the next owner.
+    /// The time after which no request may start, because other hosts may then consider this one dead.
+    ///
+    /// Each message that is being sent has a clone. While any clone exists, the heartbeat tells the shard's next owner
+    /// that this host will still record the outcomes, so an attempt can outlast the session without being repeated.
     pub(super) send_deadline: SendDeadline,
     /// The lease as it was acquired.
     lease: ShardLease,
@@ -25,7 +28,8 @@ impl SessionLease {
         Self { state, send_deadline, lease }
     }
 
-    /// Returns the lease used for claims.
+    /// Returns the lease as it was acquired, which identifies this period of ownership in writes to the store. Use
+    /// `current` to find out whether it is still valid.
     pub(crate) fn lease(&self) -> ShardLease {
         self.lease
     }
@@ -39,6 +43,9 @@ impl SessionLease {
     }
 
     /// Waits until a heartbeat has renewed the lease at least once.
+    ///
+    /// The deadline is zero until then. That heartbeat also reports which earlier owners are still sending, which the
+    /// session must know before it gives up on their attempts.
     pub(super) async fn first_renewal(&mut self) -> Result<(), SessionEnd> {
         while self.current()?.deadline.is_zero() {
             self.state.changed().await.map_err(|_| SessionEnd::TaskExited)?;
@@ -60,7 +67,8 @@ impl SessionLease {
         self.state.mark_unchanged();
     }
 
-    /// Waits for the lease to be renewed or lost, without marking the change as seen.
+    /// Waits for the lease to be renewed or lost. The change stays unseen, so that `has_changed` still reports it. If
+    /// the renewal task has exited, this never completes, and the session finds out through `is_renewing`.
     pub(super) async fn changed(&mut self) {
         match self.state.changed().await {
             Ok(()) => self.state.mark_changed(),

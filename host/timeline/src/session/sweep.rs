@@ -3,6 +3,10 @@
 //! Lanes are created on demand and their number is limited, so unused ones must be recycled. The session (the shard's
 //! event loop) calls [`Sweep::turn`] for one batch of lanes at a time. A *released* lane's number can be reused by any
 //! lane, and a *vacated* one's by another ordering key of the same tenant and destination.
+//!
+//! A *lane* queues one tenant's messages to one destination. If the destination is ordered, there is a lane for each
+//! *ordering key*, whose messages are sent one after another. Without recycling, the first keys would keep those lanes
+//! forever, and all later ones would share a slower lane.
 
 use std::time::Duration;
 
@@ -46,6 +50,7 @@ impl Sweep {
         queues.release(self.cursor, SWEEP_BATCH_MAX, destinations, permits, now)?;
         let (visited, next) = queues.vacate(self.cursor, SWEEP_BATCH_MAX)?;
         self.cursor = next;
+        // The cursor has wrapped around, so the sweep is complete. Until then, the next batch is due at once.
         if next == LaneNumber(0) {
             self.due_at = monotonic + SWEEP_INTERVAL;
         }

@@ -49,6 +49,9 @@ impl WorkTimer {
     }
 
     /// Returns the time until work may be ready, or `None` if nothing is scheduled.
+    ///
+    /// `earliest` is a lower bound on the wall-clock time, so that nothing is done early. The failure backoff is
+    /// measured by the `monotonic` clock instead.
     pub(super) fn ready_in(&self, earliest: Timestamp, monotonic: Duration) -> Option<Duration> {
         let backoff = self.not_before.saturating_sub(monotonic);
         match self.wakeup {

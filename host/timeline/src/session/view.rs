@@ -2,6 +2,9 @@
 //!
 //! The session (the shard's event loop) computes the answers between its other work. An [`Inspection`] covers all
 //! lanes, so it proceeds in bounded parts, and replies at the end.
+//!
+//! A *lane* queues one tenant's messages to one destination, and its first message is its *head*. `blocked` is a reason
+//! that stops the entire shard, such as an unstable clock.
 
 use forebay_api::{LaneView, ShardView};
 use forebay_core::lanes::{BlockReason, Circuit};
@@ -73,7 +76,8 @@ impl Inspection {
     }
 }
 
-/// Visits up to `lanes_max` lanes starting at `from`, calling `visit` for those that are not vacant.
+/// Visits up to `lanes_max` lanes starting at `from`, calling `visit` for those that are not vacant. A vacant lane is
+/// only a number that waits to be reused.
 ///
 /// Returns the number of lanes visited and the lane to resume from, if any.
 fn visit_lanes(
@@ -106,6 +110,8 @@ fn lane_view(
 ) -> LaneView {
     let state = schedule.lane(number);
     let circuit = schedule.circuit(number);
+    // An *unresolved* head has had an attempt with an unknown outcome, and blocks its ordered lane until an operator
+    // decides. Its time is only a placeholder for "never", so `eligible_from` omits it.
     let head_reason = lane.is_head_unresolved().then_some(BlockReason::OrderingHead);
     let (limit, limit_reason) = schedule.limit(number);
     LaneView {
@@ -128,6 +134,7 @@ fn lane_view(
         limit,
         limit_reason,
         eligible_from: if lane.is_head_unresolved() { None } else { lane.eligible_from() },
+        // Reasons are ordered by priority, so the least one is reported.
         blocked_by: [schedule.reported_reason(number, lane, now), head_reason, blocked].into_iter().flatten().min(),
     }
 }
@@ -141,11 +148,12 @@ pub(super) fn block_reason(
 ) -> Result<BlockReason, IndexError> {
     let now = time.earliest;
     let Some(entry) = queues.index.entry(message.id)? else {
-        // The message has not arrived through the feed yet.
+        // The shard's index follows a feed of changed rows, and has not reached this one yet.
         return Ok(blocked.unwrap_or(BlockReason::Recovering));
     };
     if queues.claims.contains(&entry.claim_key()) {
-        // A claimed message is waiting for admission or resolution, not for its lane.
+        // A claimed message has left its lane. It waits for the store, to record the start of its attempt or to tell
+        // what became of one.
         return Ok(blocked.unwrap_or(BlockReason::Capacity));
     }
     let lane_reason = queues.schedule.reported_reason(entry.lane, queues.index.lane(entry.lane), now);
@@ -156,8 +164,11 @@ pub(super) fn block_reason(
         lane_reason,
         is_behind_head.then_some(BlockReason::OrderingHead),
         blocked,
+        // The wall clock has jumped, and the host has not accepted the new time yet. A message waits if it would be
+        // expired, or not yet due, by one of the two times.
         time.holds_back(entry.eligible_at, entry.expire_at).then_some(BlockReason::ClockUntrusted),
         is_in_backoff.then_some(BlockReason::RetryBackoff),
     ];
+    // If nothing blocks the message, it only waits while other lanes have their turns.
     Ok(reasons.into_iter().flatten().min().unwrap_or(BlockReason::Fairness))
 }

@@ -49,7 +49,8 @@ impl ArtifactCache {
         Ok(Self { directory, compatibility_hash: engine::compatibility_hash(engine), env })
     }
 
-    /// Returns the file name for the component with this SHA-256 digest.
+    /// Returns the file name for the component with this SHA-256 digest. The name includes the engine's hash, so that
+    /// code from another version or configuration of wasmtime is never looked up.
     fn key(&self, digest: &[u8; 32]) -> String {
         format!("{}-{:016x}{SUFFIX}", HEXLOWER.encode(digest), self.compatibility_hash)
     }

@@ -75,6 +75,7 @@ pub fn compiler_entry_point() -> Option<ExitCode> {
             eprintln!("{error}");
             Exit::Aborted
         }),
+        // The parent is this same program, so a job that cannot be parsed means that the binary has been replaced.
         None => Exit::WrongVersion,
     };
     Some(ExitCode::from(exit as u8))
@@ -121,6 +122,7 @@ fn watch(job: &Job) -> Exit {
         if memory_bytes > job.limits.memory_bytes {
             return Exit::MemoryLimit;
         }
+        // A process that is itself smaller than the reserve goes on, since ending it would free little.
         if memory_bytes > MEMORY_RESERVE_BYTES && env::memory().is_some_and(|memory| memory.free < MEMORY_RESERVE_BYTES)
         {
             return Exit::MemoryShortage;

@@ -47,6 +47,7 @@ impl FunctionCache {
         if outline.origin != Origin::QuickJs {
             return None;
         }
+        // The component's largest code section is that of the engine, so its digest identifies the engine's build.
         let file = directory.join(HEXLOWER.encode(&Sha256::digest(outline.main_code))).with_extension(EXTENSION);
         let stored = std::fs::read(&file).ok().and_then(|bytes| decode(bytes.into())).unwrap_or_default();
         Some(Self { file, stored, used: Mutex::default() })

@@ -107,6 +107,7 @@ fn interpret(job: &Job, Output { status, stdout, stderr }: Output) -> Result<Cod
         Some(Exit::WrongVersion) => {
             interrupted("the `forebay` binary has been replaced, so the host must be restarted")
         }
+        // Rust aborts with this message if an allocation fails, which can happen before the child checks its limit.
         None if stderr.starts_with("memory allocation of") => memory_exceeded(),
         None if status.code() == Some(PANIC_EXIT_CODE) || (status.signal().is_some() && !was_killed(status)) => {
             LoadError(format!(

@@ -1,7 +1,8 @@
 //! Validates the manifest's `destinations`, which are the APIs that a pack may call.
 //!
 //! An operator creates each destination, with its real URL and credential. The manifest only names it, and may add
-//! defaults for the requests that its flows make to it.
+//! defaults for the requests that its flows make to it. Such a request is a *step*: the host sends and retries it, and
+//! the flow awaits the result.
 
 use std::time::Duration;
 
@@ -61,6 +62,8 @@ impl DestinationEntry {
             Self::Table(table) => table,
         };
         let url = url.as_deref().map(check_url).transpose()?;
+        // A flow can request a full URL instead of naming a destination. The host then finds the destination by this
+        // key, which must therefore be unambiguous.
         if let Some(url) = &url {
             let text = url.to_string().trim_end_matches('/').to_owned();
             if let Some((other, _)) = urls.iter().find(|(_, other)| *other == text) {
@@ -80,7 +83,9 @@ fn check_url(text: &str) -> Result<Uri, Invalid> {
     if text.contains(['?', '#']) {
         return invalid("url", "must not contain a query or a fragment: the operator can add parameters");
     }
-    // Operators copy it into a shell.
+    // Operators copy the URL into a shell to create the destination, so it must not contain the shell's special
+    // characters. A URL that differs between tenants belongs in their bindings, which override a destination's
+    // settings.
     if text.contains(|character: char| "*{}<>$'\"`;&|()!".contains(character)) {
         return invalid("url", "must be one literal URL: omit it if each tenant has its own, and let them bind that");
     }

@@ -3,6 +3,9 @@
 //! A preset is a file in `presets/`. Its `[route]` table has the keys of `[[routes]]` and supplies their defaults, so a
 //! manifest can express anything that a preset can. Its `[app]` table adds the defaults of a route that has an `app`.
 //! The rest of the file holds sources and test cases.
+//!
+//! A route with an `app` receives the webhooks of all tenants at one URL, and finds the tenant by the provider's
+//! `account` that each event names.
 
 use forebay_toml_schema::Report;
 use serde_json::{Map, Value, json};
@@ -24,13 +27,15 @@ pub(super) fn expand(manifest: &mut Value) {
     let routes = manifest.get_mut("routes").and_then(Value::as_array_mut);
     for route in routes.into_iter().flatten().filter_map(Value::as_object_mut) {
         let Some(mut merged) = defaults(route) else { continue };
-        // The preset's `reused_key` is right only for the preset's own `dedup_key`.
+        // `reused_key` says what becomes of a webhook with a known `dedup_key` but another payload. The preset's choice
+        // may leave it unprocessed, which is right only for the preset's own `dedup_key`.
         if route.get("dedup_key").is_some_and(|key| Some(key) != merged.get("dedup_key")) {
             merged.remove("reused_key");
         }
         if let Some((response, constant)) = route.get_mut("response").zip(merged.get("response")) {
             add_fallback(response, constant);
         }
+        // The route's `verify` is only the preset's name, and must give way to the preset's scheme.
         route.remove("verify");
         merged.append(route);
         *route = merged;
@@ -38,6 +43,8 @@ pub(super) fn expand(manifest: &mut Value) {
 }
 
 /// Makes a flow's response fall back to the constant that the provider expects, unless it has a fallback of its own.
+///
+/// The fallback answers the webhook if the flow has not responded by the route's deadline, or ends without a response.
 fn add_fallback(response: &mut Value, constant: &Value) {
     if response == "flow" {
         *response = json!({ "flow": {} });

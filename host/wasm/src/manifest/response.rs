@@ -68,6 +68,7 @@ impl RawResponse {
             Self::Name(ResponseName::Flow) => {
                 RawFlowResponse { deadline_ms: DEADLINE_MS_DEFAULT, fallback: None }.check()
             }
+            // The host has stored the event by the time it answers, so a constant must report success.
             Self::Constant(RawConstant { status: 300.., .. }) => {
                 invalid("response.status", "must be from 200 to 299, or the provider would send the event again")
             }

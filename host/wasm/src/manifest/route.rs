@@ -24,7 +24,8 @@ use super::response::RawResponse;
 use super::values::{Invalid, NameOr, Parsed, Pointer, default, forbid, invalid, unique};
 use super::verification::{RawHandshake, RawVerify, check_handshake, check_verify, is_plain};
 
-/// Headers that carry credentials, whatever a route declares. A new generation could drop the `verify` that names one.
+/// Headers that carry credentials, whatever a route declares. Checking only the header that `verify` names would not
+/// do, because a later version of the pack could drop that `verify` while the provider still sends the secret.
 const SECRET_HEADERS: [&str; 5] = ["authorization", "cookie", "proxy-authorization", "x-api-key", "x-gitlab-token"];
 
 #[derive(Deserialize, JsonSchema)]
@@ -201,6 +202,9 @@ impl RawRoute {
     }
 
     /// Gives a registered route the name of its secret.
+    ///
+    /// A route is *registered* if a flow subscribes it to the provider's webhooks. The host then stores the secret of
+    /// that subscription for the tenant, under a name that derives from the route's path.
     fn check_registered(&mut self) -> Result<(), Invalid> {
         if !self.registered {
             return Ok(());
@@ -238,6 +242,8 @@ impl RawRoute {
             Some(account) => account.into_rule(),
             None => return invalid("account", "is missing: add e.g. `account = { pointer = \"/account_id\" }`"),
         };
+        // The *companion* is the JSON around a request's event list, which each event normally gets too. If the list
+        // can mix accounts, that JSON may describe the accounts of other tenants, so it is withheld by default.
         let mixes_accounts = self.event_list.is_some() && matches!(account, AccountRule::PerEvent(_));
         if !mixes_accounts && self.share_companion.is_some() {
             return invalid(
@@ -248,8 +254,10 @@ impl RawRoute {
         Ok(Some(AppRoute { name, account, shares_companion: self.share_companion.unwrap_or(!mixes_accounts) }))
     }
 
+    /// Checks a route whose events are *signals*. A signal starts no flow, but ends the wait of a running one.
     fn check_signal(&self) -> Result<(), Invalid> {
         let Some(Parsed(name)) = &self.signal else { return Ok(()) };
+        // A flow can hand out a secret callback URL, and a request to it arrives as a signal of this name.
         if name.as_str() == CALLBACK_SIGNAL {
             return invalid("signal", format!("cannot be `{name}`, which is reserved for callback URLs"));
         }
@@ -262,6 +270,12 @@ impl RawRoute {
         forbid(&queue_keys, "has no effect on a signal, which starts no flow and is not queued: remove it")
     }
 
+    /// Checks that the keys on ordering and coalescing fit together.
+    ///
+    /// *Coalescing* lets later events of a source supersede those that are still waiting. With `latest_by_source`, the
+    /// latest one runs next when an event finishes, which presupposes an order. `source_projection` keeps one active
+    /// and at most one queued event per source, which is an order of its own. `failed_head` says whether the events
+    /// behind a failed one wait for it (`block`) or overtake it (`skip`).
     fn check_ordering(&self) -> Result<QueueRules, Invalid> {
         const UNORDERED: &str = "has no effect on an unordered route: remove it or add `ordering = \"source\"`";
         let ordering = self.ordering.unwrap_or(Ordering::None);
@@ -274,6 +288,7 @@ impl RawRoute {
             (Ordering::None, Coalescing::LatestBySource) => {
                 invalid("coalescing", "requires `ordering = \"source\"` or `\"route\"`")
             }
+            // A signal needs no ordering to make use of `source_key`, which is the key that a wait must match.
             (Ordering::None, Coalescing::None) if self.source_key.is_some() && self.signal.is_none() => {
                 invalid("source_key", UNORDERED)
             }
@@ -377,6 +392,7 @@ fn check_aliases(
         let Ok(header) = alias.parse::<HeaderName>() else {
             return invalid(KEY, format!("contains `{alias}`, which is not a header name"));
         };
+        // Under another name, the secret would get past `check_secrets` and could be stored with the event.
         if is_secret(&header, verification) {
             return invalid(KEY, format!("cannot rename `{alias}`: it carries a secret"));
         }
@@ -396,6 +412,8 @@ fn check_secrets(route: &Route) -> Result<(), Invalid> {
     if route.registered_secret().is_some() && matches!(route.verification, Verification::Basic { .. }) {
         return invalid("verify", "cannot be `basic` with `registered`: use a signature or a shared token");
     }
+    // A handshake is the challenge with which a provider tests the URL. An app's route is exempt, because it is
+    // verified with the app's own secrets, whatever their name.
     let token = route.handshake.as_ref().and_then(Handshake::secret);
     if route.app.is_none() && token.is_some() && token == route.verification.secret() {
         return invalid("handshake.secret", "must differ from `secret`, because the provider sends it in a URL");

@@ -1,4 +1,7 @@
 //! The `[[schedules]]` tables, and the times of their ticks.
+//!
+//! A schedule starts a flow periodically for each tenant, and a *tick* is one of those times. With `app`, it does so
+//! only for the tenants that have connected their account at that provider.
 
 use std::time::Duration;
 
@@ -60,6 +63,8 @@ impl RawSchedule {
         let Some(first) = next_tick(&cadence, Timestamp::from_millis(0)) else {
             return invalid("cron", "matches no date");
         };
+        // Each tenant's ticks are late by a fixed part of the spread, so that the tenants do not all start together. A
+        // cron expression has no fixed period, so the gap between its first two ticks stands in for one.
         let mut spread = Duration::ZERO;
         if self.spread.unwrap_or(self.app.is_some())
             && let Some(second) = next_tick(&cadence, first)
@@ -74,6 +79,7 @@ impl RawSchedule {
 pub fn latest_tick(cadence: &Cadence, now: Timestamp) -> Option<Timestamp> {
     let millis = match cadence {
         Cadence::Every(interval) => {
+            // Ticks are multiples of the interval since the Unix epoch, so all hosts compute the same ones.
             now.as_millis() - now.as_millis().checked_rem(interval.as_millis().try_into().ok()?)?
         }
         Cadence::Cron { expression, time_zone } => {

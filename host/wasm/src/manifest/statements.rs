@@ -64,10 +64,13 @@ fn check(name: &str, statement: &StatementSpec) -> Result<(), InvalidStatement> 
     if statement.sql.len() > SQL_BYTES_MAX {
         return Err(InvalidStatement::TooLong { bytes: statement.sql.len() });
     }
+    // `key` lists the parameters that form a business key, such as a payment's ID. A row with the same key is applied
+    // only once among all statements with the same `key_scope`.
     if statement.key.is_empty() != statement.key_scope.is_none() {
         return Err(InvalidStatement::IncompleteKey);
     }
-    // Control characters could make the text that an admin reads differ from the text that runs.
+    // An admin approves the statements before they run. Control characters could make the text that the admin reads
+    // differ from the text that runs.
     let is_hidden = |character: &char| is_control(*character) && !matches!(character, '\n' | '\t');
     match statement.sql.chars().find(is_hidden) {
         Some(character) => Err(InvalidStatement::ControlCharacter { code_point: u32::from(character) }),

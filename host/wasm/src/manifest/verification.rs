@@ -123,6 +123,9 @@ pub(super) fn is_plain(verify: &RawVerify) -> bool {
 }
 
 /// Returns a route's verification. Presets must already be expanded.
+///
+/// A *preset* is the built-in definition of a provider's webhooks. Expanding it replaces its name in `verify` with its
+/// scheme, so only `plain` and `basic` remain as names.
 pub(super) fn check_verify(verify: RawVerify, secret: Option<SecretName>) -> Result<Verification, Invalid> {
     let is_plain = is_plain(&verify);
     match (verify, secret) {
@@ -190,6 +193,8 @@ fn check_coverage(signed: &[SignedPart], timestamp: Option<&TimestampRule>) -> R
     if !signed.iter().any(SignedPart::covers_body) {
         return invalid(KEY, "must contain \"body\": an unsigned body can be forged");
     }
+    // `form` is Twilio's scheme, which signs the fields of a form. Any other body is covered only by its hash in a
+    // query parameter.
     if signed.contains(&SignedPart::Form) && !signed.iter().any(|part| matches!(part, SignedPart::Uri(_))) {
         return invalid(KEY, "must contain \"uri\" with \"form\": the URI carries the hash of non-form bodies");
     }
@@ -243,6 +248,7 @@ pub(super) fn check_handshake(
         NameOr::Name(HandshakeName::Discord) => Handshake::Discord,
         NameOr::Name(HandshakeName::Head) => Handshake::Head,
     };
+    // Some providers expect the answer to their challenge to be signed with the route's secret.
     if handshake.uses_route_secret() && verification.secret().is_none() {
         return invalid("handshake", "requires the route's secret: choose a `verify` that has one");
     }

@@ -191,8 +191,11 @@ impl Ledger {
     }
 }
 
-/// Checks `received` against the rate-latency bound with rate `Q / F`. Both sides are multiplied by `F` to stay in
-/// integers.
+/// Checks that `key` has `received` its share of the total `work`, apart from a bounded delay.
+///
+/// The bound is `received >= Q / F * (work - T)`, where `Q` is the key's quantum and `F` the sum of all quanta. The
+/// latency `T` is `(F - Q)(1 + d / Q)` plus the `d` of the other keys, where `d` is the most credit that a key can
+/// carry over between visits. Both sides are multiplied by `F` to stay in integers, so `latency` below is `Q * T`.
 pub(in crate::lanes) fn meets_rate_latency_bound(shares: &[Share], key: usize, work: u64, received: u64) -> bool {
     let quantum_sum: u64 = shares.iter().map(|share| share.quantum).sum();
     let Share { quantum, .. } = shares[key];

@@ -1,8 +1,14 @@
 //! Exhaustive model of two hosts, the database and one ordered lane with two messages.
 //!
-//! An action is one transaction, or one event of a request. A host may give up the shard, crash, or pause for longer than
-//! its lease. The database may be away, or commit without confirming it. The protocol must hold with all of its rules,
-//! and break without any one.
+//! The lane's messages must be sent one after another. They belong to a *shard*, which one host owns at a time under a
+//! lease, and each acquisition has a new *epoch*. The owner *admits* an attempt by recording it with that epoch, sends
+//! it, and records the outcome even if the shard has moved meanwhile. Each host's heartbeat lists the epochs that it
+//! still works in, which are *live*. An owner *recovers* the open attempts of other epochs: it ends them with an
+//! unknown outcome, so that the message can be sent again.
+//!
+//! An action is one transaction, or one event of a request. A host may give up the shard, crash, or pause for longer
+//! than its lease. The database may be away, or commit without confirming it. The protocol must hold with all of its
+//! rules, and break without any one.
 
 use stateright::{Checker, HasDiscoveries, Model, Property};
 use strum::VariantArray;
@@ -21,14 +27,24 @@ const LIVE: &str = "the lane is never stuck";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
 enum Rule {
+    /// The database admits an attempt only for the shard's owner, while its lease lasts.
     AdmissionIsFenced,
+    /// A new owner admits nothing until its heartbeat has listed its epoch.
     HeartbeatPrecedesAdmission,
+    /// An open attempt of an earlier owner blocks the lane, as one of the present owner does.
     OwnerCountsInheritedAttempts,
+    /// An epoch stays live while its host has attempts in it, even after the shard has moved.
     HeartbeatListsEpochsWithClaims,
+    /// A heartbeat stops listing an epoch that its host has finished with or forgotten.
     HeartbeatDropsOtherEpochs,
+    /// A host that has lost the shard without noticing recovers no attempt of a later owner.
     LaterEpochsAreLeftAlone,
+    /// Heartbeats that expire during an outage of the database do not make their hosts count as dead.
     OutageIsNoDeath,
+    /// Once its heartbeat may have expired, a host sends again only in an epoch whose lease it has renewed. Its other
+    /// attempts may have been recovered.
     LapseIsFinalWithoutTheShard,
+    /// An outcome must match the attempt's epoch as well as its number, because a refunded number is used again.
     OutcomeNamesItsEpoch,
 }
 
@@ -45,7 +61,8 @@ enum Stage {
     Admitted,
     Sent,
     Answered,
-    /// The attempt was throttled or not sent, so the next one gets its number.
+    /// The attempt was throttled or not sent. It does not count towards the message's limit on attempts, so the next
+    /// one gets its number.
     Refunded,
 }
 
@@ -61,8 +78,9 @@ struct Claim {
 struct Host {
     /// The epoch in which it believes to own the shard.
     session: Option<ShardEpoch>,
+    /// The attempts that it has admitted, and whose outcomes it has yet to record.
     claims: Vec<Claim>,
-    /// The epochs whose send deadline has not passed.
+    /// The epochs in which it may start a request, because the heartbeat that listed them cannot have expired yet.
     may_send: BTreeSet<ShardEpoch>,
     /// The live epochs as of its latest heartbeat, if that was in this session.
     view: Option<BTreeSet<ShardEpoch>>,
@@ -101,7 +119,8 @@ enum Action {
 enum Change {
     Release,
     Pause,
-    /// A rewind has the same effect on what the host remembers.
+    /// The host forgets its session and claims. It does the same after a rewind, in which the database loses its latest
+    /// commits.
     Crash,
     Outage,
     /// The destination throttles a request, and the commit of that outcome is not confirmed.
@@ -193,7 +212,8 @@ impl Protocol {
     fn admit(&self, state: &mut State, index: usize) -> Option<()> {
         let host = &state.hosts[index];
         let epoch = host.session?;
-        // The request may have been on its way since before the host's deadline passed.
+        // `view` is set by the session's first heartbeat. It suffices even if `may_send` has lapsed since, because the
+        // admission may already have been on its way to the database by then.
         let has_begun = host.view.is_some() || host.may_send.contains(&epoch);
         let is_fenced = self.has(Rule::AdmissionIsFenced) && (!state.owns(index) || state.is_lease_expired);
         if !has_begun || is_fenced || host.claims.iter().any(|claim| claim.epoch == epoch) {
@@ -213,7 +233,8 @@ impl Protocol {
         Some(())
     }
 
-    /// The store does not check that the host still owns the shard.
+    /// Ends an open attempt with an unknown outcome. As in the real store, nothing checks that the host still owns the
+    /// shard.
     fn recover(&self, state: &mut State, index: usize) -> Option<()> {
         let host = &state.hosts[index];
         let session = host.session?;
@@ -285,6 +306,8 @@ impl Protocol {
                     state.listed = Default::default();
                 }
             }
+            // The commit applies, but the host keeps its claim and will repeat it. By then, another attempt may have
+            // the same number.
             Change::UnconfirmedRefund => {
                 let claim = state.hosts[host].claims.iter_mut().find(|claim| claim.stage == Stage::Sent)?;
                 claim.stage = Stage::Refunded;

@@ -3,9 +3,10 @@
 //! A *stream* is the traffic of one tenant to the destination on one shard. The permit allocator takes a connection
 //! here before it gives such a stream a permit to send.
 //!
-//! The database's limit cannot be overdrawn, so a share consists of what the others have to leave free. A tenant that
-//! holds nothing gets any free connection. One that holds some gets another only if that leaves
-//! [spare capacity](crate::share).
+//! Unlike permits, connections cannot be handed out beyond their limit to give a newcomer its share. Busy tenants must
+//! leave some free instead. A tenant that holds nothing gets any free connection. One that holds some gets another only
+//! if that leaves [spare capacity](crate::share), which means that it then holds at most three times its weight for
+//! each connection that stays free.
 //!
 //! Invariant: the allocator calls [`Connections::grant_next`] after each release, so no waiting tenant is admissible,
 //! and a request that is admissible overtakes nobody.
@@ -17,7 +18,7 @@ use crate::lanes::drr::WEIGHT_MAX;
 use crate::model::names::TenantName;
 use crate::share::{Ledger, leaves_spare_capacity};
 
-/// A tenant, or the host itself.
+/// A tenant, or `None` for the host itself, which needs a connection for its upkeep of the database.
 pub(super) type Holder = Option<TenantName>;
 
 #[derive(Debug)]
@@ -69,7 +70,8 @@ impl Connections {
 
     /// Takes a connection for the waiting tenant that holds least for its weight. Ties go in round robin order.
     pub(super) fn grant_next(&mut self) -> Option<StreamId> {
-        // At least one of this many tenants holds nothing, so no later one can come first.
+        // Only `total` connections are held, so one of the first `total + 1` waiters holds none. No later waiter can
+        // rank before that one.
         let candidates = self.waiters.iter().enumerate().take(self.ledger.total() as usize + 1);
         let admitted = candidates.filter(|(_, waiter)| self.admits(&waiter.tenant, waiter.weight));
         let (index, _) = admitted.min_by_key(|(_, waiter)| {

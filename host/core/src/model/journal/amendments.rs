@@ -1,5 +1,6 @@
-//! Exceptions to the rule that a guest must repeat its stored steps exactly. They are stored with the run, and the
-//! cursor applies them in every execution.
+//! Exceptions to the rule that a guest (a flow's code) must repeat the steps in its journal exactly when it is executed
+//! again. They are stored with the run, and the cursor, which matches the guest's steps against the journal, applies
+//! them in every execution.
 //!
 //! Two operations cause them. A *drain* moves an unfinished run to another version of its pack, and may truncate the
 //! journal where the new code differs. An operator's *replay* is a new run that *inherits* the steps of an ended one,
@@ -15,7 +16,8 @@ use crate::model::time::Timestamp;
 /// Corrections that every execution of a run applies to its journal. Most runs have none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Amendments {
-    /// Below this number, a step matches the stored one if it has the same target, as an operator has decided (STP-18).
+    /// Below this number, a request matches the stored one if it has the same target, even if its headers, query or
+    /// body differ. An operator sets this to declare that the new code's writes are those already made (STP-18).
     pub same_writes_below: u32,
     /// The inherited steps that a replay has decided to replace.
     pub deferred: DeferredSteps,
@@ -25,7 +27,9 @@ pub struct Amendments {
 
 /// The inherited steps whose replacements did not fit into a replay's first commit, by number.
 ///
-/// Their rows stay until later commits replace them, because steps that the replay has reused follow them.
+/// A transaction stores only so many steps. The old rows cannot be removed by truncating the journal, because steps
+/// that the replay has reused follow them. They stay until later commits replace them, and this list tells a guest that
+/// is rebuilt meanwhile not to take them for its own.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeferredSteps(pub BTreeMap<u32, KeyChoice>);
 
@@ -33,9 +37,9 @@ pub struct DeferredSteps(pub BTreeMap<u32, KeyChoice>);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum KeyChoice {
-    /// That of the inherited step, which may have taken effect.
+    /// That of the inherited step. It may have taken effect, so the provider must be able to recognize the repetition.
     Kept,
-    /// A new one.
+    /// A new one, because the request differs, or the provider would answer the old key with the same rejection.
     New,
 }
 
@@ -55,6 +59,8 @@ impl StartTimes {
         self.0.get(&Self::key(step)).copied()
     }
 
+    /// Identifies a step by its content and the number of identical steps before it. Unlike a step's number, that stays
+    /// valid if the new code inserts or removes other steps.
     fn key(Occurrence { digest, earlier }: Occurrence) -> String {
         format!("{:x}.{earlier}", u64::from_be_bytes(digest.as_chunks().0[0]))
     }

@@ -1,16 +1,25 @@
 //! An execution's place in its journal, which is the stored list of its steps. `forebay_wasm::Run` drives the cursor.
 //!
-//! The guest starts steps, and asks for *completions*, each of which hands it the outcome of one step. The cursor
-//! matches the starts against the stored steps, chooses each completion, and collects what has to be stored. It works
-//! the same during a journal replay and after it, so a guest cannot tell whether it has stayed in memory. The `commit`
-//! module turns what the cursor has collected into updates for the store, `refresh` catches up with the store, and
-//! `retry` takes back a response.
+//! The guest (a flow's code) starts steps, and asks for *completions*, each of which hands it the outcome of one step.
+//! The cursor matches the starts against the stored steps, chooses each completion, and collects what has to be stored.
+//! A guest that has left memory is rebuilt by a *journal replay*, which executes it from the start against the stored
+//! steps. The cursor works the same during a journal replay and after it, so a guest cannot tell whether it has stayed
+//! in memory. The `commit` module turns what the cursor has collected into updates for the store, `refresh` catches up
+//! with the store, and `retry` takes back a response.
 //!
 //! A step's *number* is its place in the order of starts, and its *position* is its place in the order of completions.
 //! A step is *unsent* until it is stored, then *open* until the guest receives it. An open step without an outcome is
 //! *outstanding*. The guest *withdraws* a step by no longer waiting for it, which for a request is called an *abort*. A
 //! completion is *settled* once something may depend on it, so that its *reception* (its position and times) has to be
 //! stored. A *shielded* step is carried out even if the run is cancelled.
+//!
+//! The guest can wait with a *timer*, which is a timeout that becomes a step only if it fires. It is meant to measure
+//! the API and not the host's queues, so it runs only from the start of the latest attempt of the awaited requests
+//! (`sent_at`), and stands still while one of them is not in flight.
+//!
+//! Two operations give stored steps to code that may differ from the code that made them. An *operator's replay* is a
+//! new run that *inherits* the steps of an ended one, and a *drain* moves an unfinished run to another version of its
+//! pack.
 //!
 //! Invariants:
 //! - The stored positions are `0..n` without gaps. They include every completion that preceded a stored step,
@@ -56,7 +65,8 @@ const STEP_BYTES_MAX: u64 = 5 << 20;
 pub(super) const COMMIT_STEPS_MAX: usize = 1_024;
 /// Size at which a transaction is full, counting the new requests and the records that the steps can read.
 const COMMIT_BYTES_MAX: u64 = 4 << 20;
-/// Number of steps on records at which a transaction is full. Each has its own SQL statements.
+/// Number of steps on records (the pack's key-value data) at which a transaction is full. Each has its own SQL
+/// statements.
 const COMMIT_RECORD_CALLS_MAX: usize = 16;
 /// Number of outstanding requests that a timer looks at. They are the newest, which are the last to be sent.
 const CHECKED_REQUESTS_MAX: usize = 64;
@@ -147,11 +157,12 @@ pub struct Cursor {
     /// The time of the latest completion. It equals `clock`, except after the host's clock has jumped back, because
     /// `clock` then stands still.
     received_at: Timestamp,
-    /// The accepted jumps of the host's clock, none of which counts as time that has passed (TL-15).
+    /// The sudden changes of the host's wall clock that the host has accepted as the new time. None counts as time that
+    /// has passed, and the times in a journal are never rewritten, so they are converted before use (TL-15).
     clock_jumps: JumpHistory,
     /// The [`Finished::sent_at`] that was added last. After a clock jump back, it can be less than `finished_sent_at`.
     last_sent_at: Timestamp,
-    /// Decides where the guest's next requests wait in their Destination Lanes.
+    /// Decides where the guest's next requests wait in their destinations' queues, which serve older runs first.
     seniority: Seniority,
     /// Whether the guest has ever waited with a timer.
     has_timers: bool,
@@ -175,7 +186,7 @@ pub struct Cursor {
     reversal: Option<Reversal>,
     /// Steps that the guest has started, and that are not stored.
     unsent: VecDeque<Unsent>,
-    /// How often the guest has started each operation.
+    /// How often the guest has started each operation. The count gives identical requests different idempotency keys.
     occurrences: Occurrences,
     /// Size of the requests that the guest has started and of the outcomes that it has received.
     total_bytes: u64,
@@ -294,7 +305,8 @@ impl Cursor {
         self.refused_segments.len() > REFUSED_SEGMENTS_MAX as usize
     }
 
-    /// Returns the part of the journal from which a guest that has diverged could go on.
+    /// Returns the part of the journal from which a guest that has diverged could go on. A drain truncates the journal
+    /// there.
     pub fn matching_prefix(&self) -> JournalPrefix {
         // The prefix ends before the first withdrawn step. The old code withdrew that step later on, for a reason that
         // the new code may not have.
@@ -302,7 +314,8 @@ impl Cursor {
         JournalPrefix { steps: withdrawn.map_or(self.started, |entry| entry.number), completions: self.received }
     }
 
-    /// Returns the stored progress of the cancellation. A cursor is outdated if a claim reports another.
+    /// Returns the stored progress of the cancellation. If the run's row shows another when it is next claimed, the
+    /// guest in memory has missed the cancellation and is outdated.
     pub fn cancellation(&self) -> Cancellation {
         self.cancellation
     }
@@ -365,7 +378,7 @@ impl Cursor {
     }
 
     /// Returns the number of the stored step that [`Self::start_as`] needs, if `operation` may match it although their
-    /// digests differ.
+    /// digests differ. The cursor has only the digest, so the caller must load the stored operation.
     pub fn step_to_compare(&self, operation: &Operation) -> Option<u32> {
         let entry = self.ahead.front()?;
         let may_match = entry.kind == StepKind::Request || entry.number < self.amendments.same_writes_below;
@@ -400,7 +413,8 @@ impl Cursor {
         if let Some(entry) = self.ahead.pop_front() {
             let is_same = entry.digest == digest || stored.is_some_and(|stored| self.is_equivalent(stored, operation));
             match self.match_stored(&entry, is_same)? {
-                // Sizes and later keys must not depend on the generation that executes the run.
+                // The stored operation is counted, because sizes and later keys must not depend on which version of the
+                // pack executes the run.
                 Match::Reuse => return self.reuse(entry, stored.unwrap_or(operation), limits),
                 Match::Replace(choice) => {
                     is_unanswered = choice == KeyChoice::Kept && entry.finished.is_none_or(|end| end.status.is_none());
@@ -410,7 +424,8 @@ impl Cursor {
         }
         let occurrence = self.count_step(operation, digest, limits)?;
         let is_refused = self.refuses(operation);
-        // The guest has ended, so it will not receive the refusal of its successor.
+        // `Continue` starts the run's successor, a new execution with an empty journal, and ends the guest. The guest
+        // never receives that refusal, so it is noted here that the cancellation has affected the run.
         self.knows_cancellation |= is_refused && operation.kind() == StepKind::Continue;
         self.unsent.push_back(Unsent {
             number,
@@ -434,6 +449,9 @@ impl Cursor {
     }
 
     /// Returns `true` if `new` counts as the `stored` operation although their digests differ (STP-18).
+    ///
+    /// Headers that only describe the client or the attempt may always differ. Below `same_writes_below`, an operator
+    /// has also allowed other headers, the query and the body to differ.
     fn is_equivalent(&self, stored: &Operation, new: &Operation) -> bool {
         is_same_request(stored, new) || self.started < self.amendments.same_writes_below && has_same_target(stored, new)
     }
@@ -441,6 +459,8 @@ impl Cursor {
     /// Decides whether the guest's step is the stored `entry`, or takes its place.
     fn match_stored(&mut self, entry: &StepEntry, is_same: bool) -> Result<Match, StartError> {
         let Origin::Inherited { handled, .. } = self.origin else {
+            // The run's own steps must match. The exception is inherited steps that an operator's replay has decided to
+            // replace, but whose replacements did not fit in its first commit.
             return match self.amendments.deferred.0.get(&entry.number) {
                 Some(&choice) if entry.inherited => Ok(Match::Replace(if is_same { choice } else { KeyChoice::New })),
                 _ if is_same => Ok(Match::Reuse),
@@ -495,17 +515,21 @@ impl Cursor {
         self.seniority = self.seniority.of_step(self.started, self.clock);
         self.started += 1;
         self.settle();
-        // A run has one successor, which keeps its keys after a rewind even if its input differs (STP-14).
+        // The successor's ID, and so its idempotency keys, derive from this identity. They must stay the same if the
+        // database loses its latest commits and the run passes another input the second time (STP-14). A run has only
+        // one successor, so no digest is needed to tell it from others.
         let identity = if operation.kind() == StepKind::Continue { [0; 32] } else { digest };
         Ok(self.occurrences.add(identity))
     }
 
-    /// Returns `true` if the run's cancellation prevents a new step with this operation.
+    /// Returns `true` if the run's cancellation prevents a new step with this operation. A timer has no effect, and
+    /// only records that a timeout has fired.
     fn refuses(&self, operation: &Operation) -> bool {
         self.cancellation == Cancellation::Requested && operation.kind() != StepKind::Timer && !self.is_shielded
     }
 
-    /// Records that a step is stored. Unless it only lets time pass, it may depend on what was received before it.
+    /// Records that a step is stored. Unless it only lets time pass, its effect may depend on what was received before
+    /// it, so a retry can no longer take those completions back.
     fn forget_reversible(&mut self, number: u32, kind: StepKind) {
         if !matches!(kind, StepKind::Sleep | StepKind::Timer) {
             self.reversible.drain(..self.reversible.partition_point(|completion| completion.started <= number));
@@ -519,6 +543,7 @@ impl Cursor {
         let unsent_kind = unsent.map(|index| self.unsent[index].operation.kind());
         match self.open.entries().get(&number).map(|entry| entry.kind).or(unsent_kind) {
             Some(StepKind::Request) => self.abort(number, unsent),
+            // These are sleeps, waits for a signal and calls of a child. Other kinds end as soon as they are stored.
             Some(kind) if kind.has_timer() => {
                 let removed = self.open.remove(number);
                 if removed.is_some_and(|entry| entry.error_kind() == Some(StepErrorKind::Withdrawn)) {
@@ -538,8 +563,10 @@ impl Cursor {
 
     /// Withdraws a request, which is either open or has the index `unsent`.
     fn abort(&mut self, number: u32, unsent: Option<usize>) {
+        // The timer no longer depends on this request, so the attempts of the others must be checked again.
         self.outstanding_sent_at = None;
         if let Some(index) = unsent {
+            // The request is never sent, but is still stored, because it has taken a number.
             self.unsent[index].error = Some(StepError::aborted(0));
             self.settle();
         } else if self.open.entries()[&number].finished.is_some() {
@@ -593,7 +620,8 @@ impl Cursor {
     ///
     /// # Errors
     ///
-    /// [`FailureClass::FlowLimit`] if `stored_bytes` exceed the limit. An inherited journal is not checked.
+    /// [`FailureClass::FlowLimit`] if `stored_bytes` exceed the limit. An inherited journal is not checked, because it
+    /// still contains the steps that will be discarded.
     pub fn check_stored_size(&self, stored_bytes: u64, limits: &GuestLimits) -> Result<(), Failure> {
         if self.origin == Origin::Own {
             check_size(stored_bytes, limits)?;
@@ -612,7 +640,9 @@ impl Cursor {
             return self.fire(delay, reception.at, limits);
         }
         let first = self.open.first_available();
-        // Stored steps remain, so the earlier execution received something here, or else started them before it waited.
+        // Stored steps remain that the guest has not started. The earlier execution got to them either through a
+        // completion that is recorded for this position, or without waiting here. If there is no such completion, the
+        // guest has diverged.
         if let Some(number) = self.replaying()
             && first.is_none_or(|first| first.position != self.received)
         {
@@ -687,11 +717,13 @@ impl Cursor {
             Some(stored) => self.receive(stored.at, stored.elapsed.min(delay.unwrap_or_default())),
             None => {
                 let at = self.convert(at, now);
+                // Steps such as those on records end in the transaction that stores them. See `IMMEDIATE_STEP_MAX`.
                 let is_immediate = entry.kind != StepKind::Request && !entry.kind.has_timer();
                 let end = if is_immediate { now.clamp(at, at + IMMEDIATE_STEP_MAX) } else { at };
                 self.receive(now.max(at), timer.map_or(Duration::ZERO, |timer| timer.elapsed(end)))
             }
         };
+        // A run that has slept or waited queues behind the runs that have started meanwhile.
         if entry.kind.has_timer() {
             self.seniority = Seniority::new(self.started, self.clock);
         }
@@ -706,7 +738,8 @@ impl Cursor {
 
     /// Returns `true` unless an available outcome has to wait for the store.
     fn can_receive(&self, first: &CompletionOrder) -> bool {
-        // A new wait may find a signal that has arrived earlier than this one.
+        // A signal is an event that ends a wait, and signals are received in the order of their arrival. A wait that is
+        // not stored yet may find one that has arrived before this one.
         if first.signal.is_some() && self.unsent().any(|(_, operation)| operation.kind() == StepKind::Wait) {
             return false;
         }
@@ -717,8 +750,9 @@ impl Cursor {
         if reveals_cancellation && self.open.entries().values().any(|entry| self.is_under_way(entry)) {
             return false;
         }
-        // An operator's replay must reach every step that it reuses before its first commit, which discards the rest.
-        // Any other run first stores its new steps if they exceed one transaction.
+        // If the new steps exceed one transaction, the run stores them before it receives more. An operator's replay
+        // cannot stop for that: it must reach every step that it reuses before its first commit, which discards the
+        // rest.
         self.origin != Origin::Own || self.commit_len() == self.unsent.len()
     }
 
@@ -731,6 +765,8 @@ impl Cursor {
     fn recorded_timer(&self) -> Option<Reception> {
         let entry = self.ahead.front().filter(|entry| entry.kind == StepKind::Timer)?;
         let reception = entry.reception?;
+        // An inherited timer fires as recorded only if the original run went on to a successful step. Otherwise it may
+        // be why that run failed, so the operator's replay waits anew.
         let is_kept = match self.origin {
             Origin::Own => !(entry.inherited && self.amendments.deferred.0.contains_key(&entry.number)),
             Origin::Inherited { handled, .. } => reception.position < handled,
@@ -755,6 +791,7 @@ impl Cursor {
     }
 
     fn new_timer(&self, delay: Duration, sent_at: Timestamp, now: Timestamp) -> Timer {
+        // Requests that have finished count too, because the timer stood still until their last attempts began.
         let finished = self.convert(self.finished_sent_at, now).max(self.convert(self.last_sent_at, now));
         Timer { delay, set_at: self.convert(self.received_at, now), sent_at: self.convert(sent_at, now).max(finished) }
     }
@@ -764,7 +801,8 @@ impl Cursor {
         self.clock_jumps = jumps;
     }
 
-    /// Makes a recorded time comparable with `now`. See [`JumpHistory::convert`].
+    /// Makes a recorded time comparable with `now`, by allowing for the clock's jumps in between. See
+    /// [`JumpHistory::convert`].
     pub fn convert(&self, past: Timestamp, now: Timestamp) -> Timestamp {
         self.clock_jumps.convert(past, now)
     }
@@ -811,6 +849,8 @@ impl Cursor {
     /// Gives a completion the next position, and advances the guest's clock to `at`.
     fn receive(&mut self, at: Timestamp, elapsed: Duration) -> Reception {
         self.clock = self.clock.max(at);
+        // The guest's clock never goes back, so after a jump back it is ahead of the host's. Timers that counted from
+        // it would stand still until the host's clock had caught up, so they count from `at` instead.
         let was_set_back = self.clock_jumps.0.iter().any(|jump| jump.jump_ms < 0);
         self.received_at = if was_set_back { at } else { self.clock };
         self.received += 1;

@@ -1,9 +1,10 @@
 //! The stored steps that a guest has started and not received, and the order in which it will receive them.
 //!
-//! The cursor keeps these *open* steps here. An open step is *outstanding* until it has an outcome, and *available*
-//! from then on. A step that an earlier execution has received has a stored *position* in the order of completions,
-//! which a journal replay must repeat. Large responses are dropped from memory, and are read again when the guest needs
-//! them.
+//! The guest is a flow's code, and a step is an operation that it awaits, such as a request. The cursor keeps these
+//! *open* steps here. An open step is *outstanding* until it has an outcome, and *available* from then on. A step that
+//! an earlier execution has received has a stored *position* in the order of completions. A guest that is rebuilt by
+//! executing it again must receive it at that position, or it might take another path. Large responses are dropped from
+//! memory, and are read again when the guest needs them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,8 +32,11 @@ pub(super) struct OpenSteps {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct CompletionOrder {
     pub(super) position: u32,
+    /// Whether the run's cancellation has ended the step. The flow gets the real outcomes first, so that it knows what
+    /// it has to undo.
     pub(super) is_cancelled: bool,
-    /// For a wait, this is the arrival of its signal, which may precede the step.
+    /// When the outcome arrived. For a step that waits for a signal (an event addressed to it), this is the arrival of
+    /// the signal, which may have been queued before the step began.
     pub(super) at: Timestamp,
     /// For a wait, the place of its signal among the signals of the same millisecond.
     pub(super) signal: Option<i64>,
@@ -85,7 +89,7 @@ impl OpenSteps {
         Some(entry)
     }
 
-    /// Sets the reception of an outstanding step.
+    /// Gives an outstanding step the position and times that it had in a past run, for a rerun of a recorded journal.
     pub(super) fn place(&mut self, number: u32, reception: Option<Reception>) {
         if let Some(entry) = self.entries.get_mut(&number).filter(|entry| entry.finished.is_none()) {
             entry.reception = reception;

@@ -1,16 +1,19 @@
-//! The timeout that a guest can set while it waits for its steps (SLP-2). The cursor asks whether it has run out.
+//! The timeout that a guest (a flow's code) can set while it waits for its steps, such as requests (SLP-2). The cursor
+//! asks whether it has run out.
 //!
 //! The timer measures how long the destination takes, and not how long the host makes a request queue, or retries it.
 //! It therefore counts only a request's last attempt, and stands still while any awaited request is not in flight.
-//! Every open request has started before the guest began to wait, so the timer runs without a break from the latest
-//! start of such an attempt. It does not run while the run waits for an executor, so a slow host never causes a
+//! The guest starts no request while it waits, so the timer runs without a break from the latest start of an attempt of
+//! an *open* request, which is one whose outcome the guest has yet to receive. The cursor compares the timer with the
+//! time at which an outcome arrived, and not with the time at which the run resumes, so a slow host never causes a
 //! timeout.
 
 use std::time::Duration;
 
 use crate::model::time::Timestamp;
 
-/// Stands for the start of the attempt of a request that is not in flight.
+/// Stands for the start of the attempt of a request that is not in flight. It is later than any time, so no time counts
+/// as elapsed.
 pub const NOT_IN_FLIGHT: Timestamp = Timestamp::MAX;
 
 /// Nothing notifies a run when its queued request is sent, so the run polls. The time between two polls is at least the
@@ -22,7 +25,7 @@ const CHECKS_PER_AGE: u32 = 4;
 pub(super) struct Timer {
     /// How long the timer must run.
     pub(super) delay: Duration,
-    /// The time of the guest's latest completion.
+    /// When the guest last received an outcome, and so began this wait.
     pub(super) set_at: Timestamp,
     /// The latest start of an attempt of the run's open requests, or [`NOT_IN_FLIGHT`].
     pub(super) sent_at: Timestamp,

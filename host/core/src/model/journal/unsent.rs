@@ -1,9 +1,10 @@
 //! Turns a step that the guest has started into what is stored for it: its row, its message and its effect.
 //!
-//! The cursor keeps new steps as [`Unsent`] until the run suspends or ends, and then calls [`Unsent::add_to`] for each.
-//! Every step gets a row in the journal. A request also gets a message that carries it, and a sleep, wait or call gets
-//! a message that serves as its timer. An [`Effect`] is anything else that the store does in the same transaction, such
-//! as starting a child. An *inherited* step is one that an operator's replay has copied from the original run.
+//! The guest is a flow's code. The cursor keeps its new steps as [`Unsent`] until the run suspends or ends, and then
+//! calls [`Unsent::add_to`] for each. Every step gets a row in the journal. A request also gets a message that carries
+//! it. A sleep, a wait for a signal and a call of a child run each get a message that serves as its timer. An
+//! [`Effect`] is anything else that the store does in the same transaction, such as starting a child. An *inherited*
+//! step is one that an operator's replay has copied from the original run.
 
 use std::time::Duration;
 
@@ -40,7 +41,8 @@ pub(super) struct Unsent {
     pub(super) is_shielded: bool,
     /// Set if the step ends without being sent.
     pub(super) error: Option<StepError>,
-    /// Set for a timer, which the guest receives as it becomes a step.
+    /// The position and time at which the guest has received the step. Set only for the guest's own timeout, which
+    /// becomes a step in the moment in which it fires.
     pub(super) reception: Option<Reception>,
     /// How many bytes of records the step can read in the transaction that stores it.
     pub(super) read_bytes_max: u64,
@@ -48,7 +50,8 @@ pub(super) struct Unsent {
     pub(super) replaces_row: bool,
     /// Whether the step keeps the key of an inherited step that has had no response.
     pub(super) is_unanswered: bool,
-    /// For a sleep or wait, when the run first started it, if that was before the run was drained to a new generation.
+    /// For a sleep or wait, when the run first started it, if a *drain* has since removed that step while moving the
+    /// run to another version of its pack. The step keeps its due time by counting from then.
     pub(super) first_started_at: Option<Timestamp>,
 }
 
@@ -73,7 +76,8 @@ impl Key {
 /// When a step's request is due, and where it waits in its lane.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Pacing {
-    /// At once. The lane ranks the request by its run's seniority, as if it had been due since `began_at`.
+    /// At once. The lane, which is the destination's queue, ranks the request as if it had been due since `began_at`.
+    /// Older runs thus go first, and finish instead of all advancing together.
     BySeniority { began_at: Timestamp },
     /// After a delay, behind everything that is due by then.
     Delayed {
@@ -124,6 +128,9 @@ impl Unsent {
         if takes_effect {
             message = context.message(&step, self.pacing);
             if let Some(NewMessage { step: Some(StepCall { options, .. }), .. }) = &mut message {
+                // A SQL destination skips a repeated write by its receipt, which it keeps only for a while. The mark
+                // tells the sender that the original run may have made this write, so that its receipt may have
+                // expired.
                 options.is_unanswered = self.is_unanswered && options.receipts.is_some();
             }
             update.effects.extend(context.effect(&step, self.read_bytes_max));
@@ -138,6 +145,8 @@ impl Unsent {
         match self.key {
             Key::Kept(key) => (message, key),
             Key::New(occurrence) if self.operation.request().is_some() => (message, context.keys.key(occurrence)),
+            // Apart from its time, a child's ID derives from the operation and not from the step's number. It thus
+            // stays the same if the database loses its latest commits, and the steps start again in another order.
             Key::New(occurrence) if self.operation.kind().is_child() => {
                 let id = context.keys.id(occurrence, context.now);
                 (id, id)
@@ -159,6 +168,9 @@ impl StepContext<'_> {
     }
 
     /// Gives a request for an absolute URL its destination, or else returns the error that ends its step.
+    ///
+    /// The choice depends on base URLs that an operator can change. It is made only now, and recorded with the step, so
+    /// that a guest which is executed again does not depend on it.
     fn resolve(self, operation: &mut Operation) -> Result<(), StepError> {
         if let Operation::Request(StepRequest { destination, path, .. }) = operation
             && url::is_absolute(path)
@@ -205,6 +217,8 @@ impl StepContext<'_> {
             Operation::Child(child) => Effect::Child {
                 number,
                 id: child_id(step.idempotency_key),
+                // A step that keeps an inherited key names the original run's child. If that has failed, it is replayed
+                // under the ID of this step's message, which is new.
                 replay_id: child_id(step.message),
                 child: child.clone(),
                 is_shielded: step.is_shielded,
@@ -251,13 +265,15 @@ impl StepContext<'_> {
             options.hosts.clone_from(&declared.hosts);
         }
         if options.registers.is_some() {
-            // The route's secret must not leave the base URL, even by a redirect (APP-23).
+            // The request subscribes a route to the provider's webhooks, and may carry the secret that will verify
+            // them. That must not reach the other hosts that the manifest allows, even by a redirect (APP-23).
             options.hosts.clear();
         }
         if let Some((_, terms)) = self.terms.iter().find(|(name, _)| *name == destination) {
             if !terms.pack_retries {
                 options.retries = Retries::default();
             }
+            // Only a write needs a receipt, by which a SQL destination recognizes a repeated attempt.
             if !method.is_safe() {
                 options.receipts = terms.receipts;
             }

@@ -1,8 +1,10 @@
 //! State machine of a single message.
 //!
-//! A message's *generation* counts its reschedules and redrives, so that a claim or an outcome from before one has no
-//! effect. *Publish Admission* is the durable record that an attempt is starting. An attempt is *uncertain* if the
-//! receiver may or may not have processed it.
+//! A host first *claims* a due message, which only reserves capacity in memory. *Publish Admission* is the durable
+//! record that the attempt is starting. An attempt is *uncertain* if the receiver may or may not have processed it.
+//!
+//! A message's *generation* counts its reschedules and *redrives*, in which an operator sends a dead (failed) message
+//! again. A claim or an outcome from an earlier generation has no effect.
 //!
 //! The store locks the message's row, applies a transition to its [`Lifecycle`] and writes the result back. The tests
 //! run the same transitions through every interleaving of claims, admissions, outcomes, commands and crashes.
@@ -47,7 +49,8 @@ pub struct AttemptCompletion {
     pub after: AfterAttempt,
     /// Whether the attempt's effect on the destination is unknown.
     pub uncertain: bool,
-    /// Whether the attempt is refunded: it does not count against the limit, and its number is reused.
+    /// Whether the attempt is refunded: it does not count against the limit, and its number is reused. This is for
+    /// failures that are not the message's fault, such as throttling or a missing secret.
     pub refunded: bool,
 }
 
@@ -175,8 +178,10 @@ impl Lifecycle {
         Ok(self.start_generation(due_at))
     }
 
-    /// Makes a dead message due again and returns its new generation. One that was ended before it was due, as by a
-    /// drain, keeps its due time (TL-3).
+    /// Makes a dead message due again and returns its new generation.
+    ///
+    /// A message can be dead before it was ever due, for example if an operator has ended the remaining work of an old
+    /// version of its pack. It then keeps its due time, because nothing may be sent early (TL-3).
     ///
     /// # Errors
     ///

@@ -3,6 +3,7 @@
 //! The store uses sqlx, but a destination's server is not trusted. sqlx reads a message of up to 1 GiB before it
 //! returns any of it, and offers no way to limit the decrypted stream. It also discards the types of parameters and the
 //! number of warnings, which we need to notice silent conversions.
+//! Here, a *meter* counts each packet against an allowance of bytes before it is read.
 //!
 //! A request fails if the previous reply has not been read to its end. Only [`Connection::close`] works then.
 
@@ -45,7 +46,8 @@ pub(super) struct Connection {
     is_in_reply: bool,
     /// Whether the server reports [`Self::has_unsafe_write`].
     pub(super) tracks_transactions: bool,
-    /// Whether the open transaction has opened a table without transactions for writing.
+    /// Whether the open transaction has opened a non-transactional table, such as a MyISAM table, for writing. A
+    /// rollback would not undo that write, so a retry would repeat it.
     pub(super) has_unsafe_write: bool,
     /// The ID of each prepared statement, by its text.
     prepared: HashMap<String, u32>,
@@ -107,7 +109,8 @@ impl Connection {
         Ok(())
     }
 
-    /// See [`Meter::allow`](crate::meter::Meter::allow).
+    /// Renews the allowance of bytes, for a result whose JSON has up to `result_bytes`. See
+    /// [`Meter::allow`](crate::meter::Meter::allow).
     pub(super) fn allow(&self, result_bytes: usize) {
         self.packets.meter.allow(result_bytes);
     }
@@ -171,7 +174,8 @@ impl Connection {
     }
 
     async fn request(&mut self, command: u8, arguments: &[u8]) -> Result<(), Error> {
-        // The server would reset the connection, which looks like an outage, and would do so for every retry.
+        // The server would reset the connection for such a large request. That looks like an outage, and would recur
+        // with every retry, so the server's error for it is returned without sending anything.
         if 1 + arguments.len() >= self.request_bytes_max {
             let message = format!("`max_allowed_packet` is {} bytes", self.request_bytes_max);
             return Err(Error::Server { number: PACKET_TOO_LARGE, state: "08S01".to_owned(), message });

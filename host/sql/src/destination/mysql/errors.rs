@@ -1,5 +1,6 @@
 //! Converts the errors and warnings of a SQL destination on the MySQL family to a [`CallError`], which decides whether
 //! the call is retried, fails in the flow, or waits for an operator.
+//! `Conflict` and `Disconnected` are retried, a *refusal* blames the flow's values, and `Misconfigured` waits.
 //!
 //! A refusal is described with the texts that `refusal` has for PostgreSQL's SQLSTATEs, and never with the server's own
 //! message, which can quote a value. The error numbers are listed at
@@ -40,6 +41,7 @@ pub(super) fn check_warning(level: &str, number: u16, message: &str) -> Result<(
         TRUNCATED if names_number(message) => return Err(not_a_number()),
         // A column has rounded to its scale, or dropped trailing spaces.
         _ if level == "Note" => return Ok(()),
+        // These are a null in a NOT NULL column, a number out of range, a cut or invalid value, and a cut result.
         1048 | 1263 => "23502",
         1264 => "22003",
         1265 | 1366 | 1406 => "22000",
@@ -79,7 +81,7 @@ impl From<Error> for CallError {
             // A function's `SELECT INTO` has found several rows.
             (1172, _) => refused("21000"),
             (_, "02" | "20" | "21" | "22" | "23" | "44") => refused(&state),
-            // The message names the host's address (ACC-11).
+            // The server's message names the host's address, which tenants must not learn, so it is left out (ACC-11).
             (1044 | 1142 | 1143, _) => Self::Misconfigured(format!("the account lacks a privilege (error {number})")),
             // A column without a default has the number 1364.
             (1364, _) | (_, "0A" | "42") => Self::Misconfigured(format!("{message} (error {number})")),

@@ -1,9 +1,9 @@
 //! Asks a destination's MySQL or MariaDB server which string parameters of a statement it would convert to another type
 //! (DST-7). This runs once for each statement and connection.
 //!
-//! The conversion is silent, and takes `7-up`, `07` and `7e0` all for 7. With `:tenant`, that would let one tenant
-//! match another's rows. Such a parameter may therefore only have values of the type that the server converts to,
-//! whatever type the operator has declared.
+//! The conversion is silent, and takes `7-up`, `07` and `7e0` all for 7. The parameter `:tenant` is the tenant's name,
+//! so this would let one tenant match another's rows. Such a parameter may therefore only have values of the type that
+//! the server converts to, whatever type the operator has declared.
 //!
 //! MySQL reports the types when it prepares a statement. MariaDB does not, so we *probe* it: we replace a placeholder
 //! with a geometry, which MariaDB refuses wherever it would convert a string, with an error that names the other type.
@@ -51,7 +51,8 @@ pub(super) async fn infer(connection: &mut Connection, statement: &Statement) ->
     } else if !strings.is_empty() {
         // The planner calls functions that claim to be deterministic, and those could write.
         connection.query("SAVEPOINT forebay_probe").await?;
-        // An error does not say which placeholder has caused it, but usually there is none.
+        // An error does not say which placeholder has caused it. Usually there is no error, so all are probed at once,
+        // and one by one only if that fails.
         if probe(connection, statement, &strings).await?.is_some() {
             for index in strings {
                 if let Some((ILLEGAL_TYPES, message)) = probe(connection, statement, &[index]).await? {
@@ -68,6 +69,8 @@ pub(super) async fn infer(connection: &mut Connection, statement: &Statement) ->
 ///
 /// To plan a statement, the server opens every table that it may write to, also through views, triggers and functions.
 pub(super) async fn check_transactional(connection: &mut Connection, statement: &Statement) -> Result<(), CallError> {
+    // The check relies on the server's report of what the transaction has opened, which not every server or proxy
+    // gives.
     if !connection.tracks_transactions {
         return Ok(());
     }

@@ -76,6 +76,7 @@ impl Greeting {
         let _protocol = payload.try_get_u8()?;
         let _version = take_terminated(&mut payload);
         let _session_id = payload.try_get_u32_le()?;
+        // The nonce comes in two parts. The first has 8 bytes and a filler, and the rest follows the reserved bytes.
         let mut nonce = take_bytes(&mut payload, 9)?[..8].to_vec();
         let low = payload.try_get_u16_le()?;
         let _collation_and_status = take_bytes(&mut payload, 3)?;
@@ -102,6 +103,8 @@ impl Login {
         let mut response = [capabilities.to_le_bytes(), PACKET_BYTES_MAX.to_le_bytes()].concat();
         response.push(COLLATION);
         response.extend_from_slice(&[0; 23]);
+        // To ask for TLS, the client sends this start of its response in the clear, and later repeats it encrypted.
+        // Without TLS, `upgrade` only boxes the socket.
         let mut packets = if is_encrypted {
             plain.send(&response).await?;
             plain.upgrade(|socket| self.tls.handshake(&self.host, socket)).await?

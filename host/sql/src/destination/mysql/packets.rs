@@ -138,7 +138,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Packets<S> {
         let length = header as usize & PAYLOAD_BYTES_MAX;
         self.sequence = header.to_le_bytes()[3].wrapping_add(1);
         self.meter.charge(PACKET_BYTES_MIN.max(4 + length))?;
-        // No allowance is large enough for a payload that continues.
+        // A payload of the maximum length would continue in another packet. The meter never allows that much, so
+        // continuations are not implemented.
         if length == 0 || length == PAYLOAD_BYTES_MAX {
             return Err(Error::malformed());
         }

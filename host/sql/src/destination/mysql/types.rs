@@ -76,7 +76,8 @@ impl Column {
         }
     }
 
-    /// Returns what a string becomes if it is bound to this parameter.
+    /// Returns the type to which the server would silently convert a string that is bound to this parameter. The caller
+    /// refuses strings that are not of that type, since MySQL would take `7-up` for 7.
     pub(super) fn conversion(&self) -> Option<Conversion> {
         match self.kind {
             DATE | TIME | DATETIME | TIMESTAMP | YEAR => Some(Conversion::Temporal),
@@ -98,6 +99,8 @@ impl Column {
     /// text, so those have to be `declared`.
     pub(super) fn to_json(&self, raw: Option<&[u8]>, declared: Option<ValueType>) -> Result<String, CallError> {
         let Some(raw) = raw else { return Ok("null".to_owned()) };
+        // If only this value is at fault, the flow's call is refused. If the column's whole type is unsupported, the
+        // call waits for an operator to correct the statement.
         self.convert(raw, declared).ok_or_else(|| match self.kind {
             // Such as the date 0000-00-00, or a text that is not JSON.
             DATE | DATETIME | TIMESTAMP | VARCHAR | JSON | ENUM..=STRING => CallError::unreadable_value(&self.name),
@@ -150,7 +153,8 @@ fn date_time(raw: &[u8]) -> Option<jiff::civil::DateTime> {
 /// Returns a value of the type `kind` if it is within the range of MySQL's types.
 pub(super) fn check_range(value: Bound, kind: ValueType) -> Result<Bound, &'static str> {
     match value {
-        // The cast rounds to 30 places, which is as many as a column of MySQL can have.
+        // The statement casts a decimal parameter to `DECIMAL(65, 30)`, which leaves 35 digits before the point. It
+        // rounds to 30 places, which is as many as a column of MySQL can have.
         Bound::Text(text) if kind == ValueType::Decimal && !matches!(decimal_digits(&text), Some((..=35, _))) => {
             Err("a decimal with at most 35 digits before the point")
         }

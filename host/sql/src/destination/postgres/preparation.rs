@@ -33,7 +33,8 @@ pub(super) struct TypeCache {
     lookups: BTreeMap<String, String>,
     /// Number of round trips that have added to the cache.
     round_trips: usize,
-    /// Whether the server may have prepared statements that nothing will close.
+    /// Whether the server may have prepared statements that nothing will close. It stays set if preparing fails or is
+    /// cancelled. The session then ends without a rollback, which makes a pooler discard the server's connection.
     pub(super) has_residue: bool,
 }
 
@@ -52,6 +53,7 @@ impl Postgres {
             self.tidy(&script).await?;
         }
 
+        // The meter, which bounds what the server sends, fails the connection after this many replies.
         self.meter.replace_replies(ROUND_TRIPS_MAX);
         let prepared = self.connection.run_until(self.client.prepare(sql)).await;
         // One round trip prepares the statement itself. Any others have looked up types.

@@ -57,6 +57,9 @@ pub(super) fn insert_mark(hex: &str) -> String {
 }
 
 /// Returns statements that delete the receipts of calls, and the results of business keys, that have expired.
+///
+/// The row of a business key stays, because that key must never be applied again. Both the host's and the server's
+/// clock must have passed the expiry, so that one wrong clock cannot remove a receipt early.
 pub(super) fn purge(now_ms: i64) -> String {
     let expired = |kind: &str| {
         format!(
@@ -77,6 +80,9 @@ pub(super) fn purge(now_ms: i64) -> String {
 
 /// Returns a query for the other roles that can change the receipts or were granted anything on them, and for the
 /// publications that have them. Superusers and the members of the login can act as the host anyway.
+///
+/// Such a role could delete a receipt, and so make a write apply twice. A publication would stop a logical replica that
+/// lacks the table. The grantee 0 stands for `PUBLIC`.
 pub(super) fn exposure() -> String {
     format!(
         "SET LOCAL search_path = pg_catalog;

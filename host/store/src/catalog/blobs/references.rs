@@ -1,6 +1,7 @@
 //! Keeps the blobs that one run passes to another, for as long as the receiver is retained (BLB-5).
 //!
-//! A blob is normally deleted with the group of runs that has created it. A *successor* (the execution in which a flow
+//! A *blob* is a large response body in the object store. It is normally deleted with the *group* of runs that has
+//! created it: a top-level run, its replays and all their descendants. A *successor* (the execution in which a flow
 //! continues with an empty journal) and a timer each begin a new group, so that a flow which continues forever does not
 //! keep all its blobs. The transaction that creates one calls [`add`] with its input. Only the pack knows what that
 //! JSON means, so a blob counts as passed on if its ID appears anywhere in it.
@@ -15,11 +16,13 @@ use crate::commit::transaction::Transaction;
 const INSERT: &str = "
     INSERT INTO blob_reference (holder_id, blob_id) VALUES {batch} ON CONFLICT (holder_id, blob_id) DO NOTHING";
 
+/// The input can contain any ID, so this finds only the tenant's own blobs. A deleted tenant gets no new references.
 const OWNED: &str = "
     SELECT stored_blob.id FROM {batch} {join} stored_blob ON stored_blob.id = :id AND stored_blob.tenant = :tenant
     {join} tenant ON tenant.name = stored_blob.tenant AND tenant.deleted_at IS NULL";
 
-/// Deletes the references of an Event or a timer's action.
+/// Deletes the references of a *holder*, the row that has the receiver's input. That is an Event, or for a timer its
+/// *action*, the delayed message that will start its run.
 pub(crate) const DELETE: &str = "DELETE FROM blob_reference WHERE holder_id IN {batch}";
 
 /// Makes the Event or action with the ID `holder` keep those of the tenant's blobs that `body` names.

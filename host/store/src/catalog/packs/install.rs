@@ -75,6 +75,7 @@ const INSERT_GENERATION: &str = "
         component_bytes)
     VALUES {batch}";
 
+/// The last number is stored with the pack, so that the number of a deleted generation is not given out again.
 const SET_LAST: &str = "UPDATE pack SET last_generation = :number WHERE name = :pack";
 
 const KEEP_PACK: &str = "UPDATE pack SET removed_at = NULL WHERE name = :pack";
@@ -82,6 +83,7 @@ const KEEP_PACK: &str = "UPDATE pack SET removed_at = NULL WHERE name = :pack";
 const KEEP_GENERATION: &str =
     "UPDATE generation SET used_at = :now, closed_at = NULL WHERE pack = :pack AND number = :number";
 
+/// Retention deletes an inactive generation some time after its `used_at`, so that period starts when it is replaced.
 const RETIRE_ACTIVE: &str = "
     UPDATE generation SET used_at = :now WHERE pack = :pack AND number = (SELECT active_generation FROM pack WHERE name = :pack)";
 
@@ -92,6 +94,8 @@ const EXISTS: &str = "SELECT EXISTS (SELECT 1 FROM generation WHERE pack = :pack
 
 const SET_ACTIVE: &str = "UPDATE pack SET active_generation = :number WHERE name = :pack";
 
+/// While `moves_runs` is set, the runs and timers of other generations that have not started yet switch to the active
+/// one, if that is safe. `queue::rebind` does that.
 const SET_MOVES_RUNS: &str = "UPDATE pack SET moves_runs = :moves_runs WHERE name = :pack";
 
 const SET_ACTIVATED_AT: &str = "UPDATE generation SET activated_at = :now WHERE pack = :pack AND number = :number";
@@ -134,7 +138,8 @@ impl Packs<'_> {
 
     /// Sets the generation that new events of `pack` use, or deactivates the pack if `number` is `None`.
     ///
-    /// If `expected` is set, the change only applies while that generation is active.
+    /// If `expected` is set, the change only applies while that generation is active. `runs` decides whether the runs
+    /// that have not started yet switch to the new generation.
     ///
     /// # Errors
     ///
@@ -186,6 +191,8 @@ impl Packs<'_> {
     ///
     /// Fails if the database does.
     pub async fn purge_component(self, now: Timestamp) -> Result<bool, StoreError> {
+        // This is the earliest time that any clock shows, so a fast clock cannot delete the chunks of an installation
+        // in progress.
         let before = self.store.retention_time(now).await? - ORPHAN_TTL;
         let Some(digest) = self.store.query_optional::<[u8; 32], _>(query!(ORPHAN, before)).await? else {
             return Ok(false);
@@ -293,7 +300,10 @@ fn set_active(tx: &mut Transaction<'_>, pack: &PackName, number: Option<Generati
 
 /// Protects a generation from retention: reopens it if it was closed for deletion, restarts its retention period and
 /// calls off the removal of its pack. The pack's row must be locked.
+///
+/// Retention first *closes* a generation, which then takes no new work, and deletes it only after a grace period.
 pub(crate) fn keep(tx: &mut Transaction<'_>, pack: &PackName, number: GenerationNumber, now: Timestamp) {
     tx.connection.buffer([query!(KEEP_PACK, pack), query!(KEEP_GENERATION, pack, number, now)]);
+    // The writer caches which generations are open.
     tx.authority.forget_generations();
 }

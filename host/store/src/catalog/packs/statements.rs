@@ -1,6 +1,9 @@
 //! Stores the SQL statements that each generation of a pack declares for database destinations, and which of them an
 //! admin has approved (DST-1).
 //!
+//! A *generation* is one installed version of a pack. Its flows call these statements by name, to run them on the
+//! operator's own databases.
+//!
 //! The supervisor writes the approvals during a rollout, and the publisher reads them before it runs a statement. They
 //! are stored as JSON apart from the manifest, so that the publisher needs no manifest parser. Only the approvals ever
 //! change.
@@ -37,7 +40,8 @@ row_struct! {
         pub pack: PackName,
         /// Generation number.
         pub number: GenerationNumber,
-        /// SHA-256 of the pack file. Unlike a number, it never comes to mean other statements.
+        /// SHA-256 of the pack file, by which hosts cache the statements. A number would not do, because it can go to
+        /// another file after the database has lost commits.
         pub digest: [u8; 32],
     }
 }
@@ -78,7 +82,10 @@ impl Packs<'_> {
             .await
     }
 
-    /// Returns the statements of the generation with this `digest`. The read is witnessed, because hosts keep approvals.
+    /// Returns the statements of the generation with this `digest`.
+    ///
+    /// The caller caches the approvals, which must not outlive a database that loses them, as in a failover to a
+    /// lagging replica. The read is therefore *witnessed*: the host notices such a loss, and drops its caches.
     ///
     /// # Errors
     ///

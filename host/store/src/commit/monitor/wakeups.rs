@@ -1,7 +1,8 @@
 //! Tells other hosts of commits that they would otherwise find by polling.
 //!
-//! `NOTIFY` holds a server-wide lock until its transaction has committed, which would serialize the flushes of durable
-//! transactions. Wakeups are therefore collected after the commit, and sent by the monitor. They may be lost (A11).
+//! PostgreSQL's `NOTIFY` holds a server-wide lock until its transaction has committed, which would serialize the
+//! flushes of durable transactions. Wakeups are therefore collected after the commit, and sent by the monitor task on
+//! its own connection. They may be lost, which only delays the other hosts until their next poll (A11).
 //!
 //! The host that makes work ready usually claims it at once, and a wakeup would cost every other host a futile claim.
 //! Ready rows are therefore announced only if this host has not claimed as many within [`LOCAL_CLAIM_TIME`]. A host that
@@ -28,11 +29,15 @@ const LOCAL_CLAIM_TIME: Duration = Duration::from_millis(25);
 /// Something that a host may be waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Wakeup {
-    /// Any change. It is sent at most once a second.
+    /// Any change. It makes an idle host resume its polls, and is sent at most once a second.
     Change,
+    /// Runs may have become claimable.
     Work,
+    /// A queue of outgoing messages has been opened, paused or closed.
     Gates,
+    /// The configuration that is stored in the database, such as a tenant or a credential, has changed.
     Resources,
+    /// The messages of this shard (a partition of the pending messages) have changed, which its owner must read.
     Feed(ShardId),
 }
 

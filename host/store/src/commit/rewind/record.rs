@@ -7,6 +7,11 @@
 //! The record is one row of `resource`, the table of runtime configuration that every host already follows, so it needs
 //! no poll of its own.
 //!
+//! The start of an interval comes from the table `writer`, which has a row for each time that a host has opened the
+//! store. Its `seen_at` is the time of that opening. On a server, the host then advances it every few seconds with a
+//! small commit, called a *beat*. If a beat has survived, so have all commits before it. `CLOCK_TOLERANCE` is the
+//! difference between clocks that the intervals allow for.
+//!
 //! Invariants:
 //! - An interval starts before a commit that is known to have survived. A row that was written after the rewind proves
 //!   nothing, and hosts that saw none of the lost commits may have written for days.
@@ -36,15 +41,19 @@ const DOCUMENT: &str = "SELECT document FROM resource WHERE kind = :kind AND ten
 const ANY_OF_KIND: &str = "SELECT id FROM resource WHERE kind = :kind LIMIT 1";
 const SET_COUNT: &str = "UPDATE mark SET value = :number WHERE name = 'rewinds'";
 const IDENTITY: &str = "SELECT id FROM store_identity";
+/// The longest time that any host lets a webhook take from its start until it is stored.
 const REQUEST_MS: &str = "SELECT value FROM mark WHERE name = 'request_ms'";
 const RAISE_REQUEST_MS: &str = "UPDATE mark SET value = greatest(value, :millis) WHERE name = 'request_ms'";
 
 const OTHER_WRITERS: &str = "SELECT id, seen_at FROM writer WHERE id <> :writer";
 const LAST_WRITER: &str = "SELECT id, seen_at FROM writer WHERE seen_at <= :latest ORDER BY seen_at DESC LIMIT 1";
 
+/// Selects the counters of the runs that events have started, and that have neither succeeded nor failed for good.
 const UNFINISHED_RUNS: &str = "
     SELECT count FROM work_item_counter WHERE work_type = {connector_event} AND state NOT IN ({done}, {dead})";
 
+/// Leaves out two kinds of rows. One that an operator has replayed is not the end of its run, which went on in the
+/// replay. A signal (an event that ends a run's wait) is stored with a finished row too, although it is not a run.
 const FINISHED_RUNS: &str = "
     SELECT count(*) FROM (
         SELECT ordinal FROM work_item {index:work_item_retention}
@@ -68,6 +77,8 @@ impl Tail {
         let latest = now + CLOCK_TOLERANCE;
         let last = connection.query(query!(LAST_WRITER, latest)).await?.optional(columns!(id, seen_at))?;
         let (writer, seen_at): (i64, Timestamp) = last.unwrap_or_default();
+        // A backup of a running SQLite host contains a row with this ID, which is no host's. It has the time at which
+        // the backup was taken.
         if writer == BACKUP_WRITER {
             return Ok(Self { complete_at: seen_at, ..Self::default() });
         }
@@ -102,11 +113,15 @@ impl Record {
 
     /// Returns `true` if the rewind that lost the commits of `witness` has been recorded.
     pub(super) fn covers(&self, tx: &Transaction<'_>, witness: &Witness) -> bool {
+        // `witness.rewinds` is the number of the last rewind that its host knew of, so only a later one can be meant.
         let mut later = self.rewinds.items.iter().filter(|rewind| rewind.number > witness.rewinds);
         if !tx.connection.engine().is_server() {
             return later.next().is_some();
         }
-        // With several hosts, the next number may have gone to a rewind that lost other commits.
+        // With several hosts, the next number may have gone to a rewind that lost other commits. The witness's last
+        // beat must therefore lie in the interval. It may be a little after `noticed_at`, since clocks differ. The
+        // interval ends a whole tolerance after that, so half of one leaves room for the commits that followed the
+        // beat.
         later.any(|rewind| (rewind.since..=rewind.noticed_at + CLOCK_TOLERANCE / 2).contains(&witness.seen_at))
     }
 
@@ -118,11 +133,15 @@ impl Record {
         witness: Option<&Witness>,
     ) -> Result<(), SqlError> {
         let request_ms: u64 = tx.connection.query_one(query!(REQUEST_MS)).await?;
-        // Either clock may be the one that agrees with the senders'.
+        // The interval is in the senders' time. A lost request may have been sent `request_ms` before its commit, by a
+        // clock that differs from ours. If the database's clock is ahead of the host's, the start moves back by that
+        // too, because either may be the one that agrees with the senders'.
         let margin = Duration::from_millis(request_ms) + CLOCK_TOLERANCE + self.database_now.since(self.host_now);
         let mut since = (complete_at.min(self.database_now) - margin).max(Timestamp::default());
         let mut noticed_at = self.host_now.max(self.database_now);
         if let Some(witness) = witness {
+            // This rewind may have lost the record of earlier ones. The witness remembers where their intervals began,
+            // so the new interval can cover them too.
             let is_known = |rewind: &Rewind| rewind.since == witness.lost_since;
             let has_lost_record = witness.rewinds > self.count || !self.rewinds.items.iter().any(is_known);
             if has_lost_record {
@@ -131,7 +150,8 @@ impl Record {
             noticed_at = noticed_at.max(witness.seen_at);
             self.count = self.count.max(witness.rewinds);
             if witness.is_held && !self.rewinds.held {
-                // The record that was lost may have been that of a restore.
+                // The database has lost a hold. That may have been set by a restore, whose suspension of the API tokens
+                // is then lost as well.
                 self.suspend_tokens(tx).await?;
             }
             self.rewinds.held |= witness.is_held;
@@ -149,6 +169,7 @@ impl Record {
         let runs = count_runs(&mut tx.connection, since).await?;
         self.rewinds.items.push(Rewind { number, since, until, noticed_at, runs, acknowledged: false });
 
+        // The incident is later reported to the operator, in a message that names this store.
         let identity: [u8; 16] = tx.connection.query_one(query!(IDENTITY)).await?;
         let key = IncidentKey::new(IncidentKind::Rewind, "", data_encoding::HEXLOWER.encode(&identity));
         tx.incidents.count_without_example(key, tx.time(self.host_now).now);
@@ -157,6 +178,8 @@ impl Record {
     }
 
     /// Refuses the API tokens, if there are any, until an operator has reviewed them (REW-9).
+    ///
+    /// A restore needs this, because the backup brings back the tokens that were revoked after it was taken.
     pub(super) async fn suspend_tokens(&mut self, tx: &mut Transaction<'_>) -> Result<(), SqlError> {
         let token: Option<u64> = tx.connection.query_optional(query!(ANY_OF_KIND, kind = TOKEN_KIND)).await?;
         self.rewinds.tokens_suspended = token.is_some();
@@ -206,6 +229,8 @@ impl RewindLog<'_> {
     }
 
     /// Applies the record to the witness and the tenants, if it is among the resources that have `changed`.
+    ///
+    /// The hold is a flag of the directory of tenants, which runs and deliveries already consult before they start.
     pub(crate) fn follow_rewinds(self, changed: &[Resource]) -> Result<(), StoreError> {
         if let Some(resource) = changed.iter().rfind(|resource| resource.key.kind == REWINDS_KIND) {
             let rewinds = parse(&resource.document)?;
@@ -262,7 +287,7 @@ pub(super) async fn complete_at(
 ) -> Result<Timestamp, SqlError> {
     let writers: Vec<(i64, Timestamp)> =
         connection.query(query!(OTHER_WRITERS, writer = own)).await?.all(columns!(id, seen_at))?;
-    // A writer that has lost a commit makes no further one.
+    // A writer that has lost a commit makes no further one, so its last beat in the table is from before the loss.
     if let Some((_, seen_at)) = writers.iter().find(|(id, _)| *id == lost.writer) {
         return Ok(*seen_at);
     }
@@ -278,8 +303,7 @@ pub(super) async fn complete_at(
 async fn count_runs(connection: &mut Connection<'_>, since: Timestamp) -> Result<u64, SqlError> {
     let since = since.as_millis();
     let mut counts: Vec<i64> = connection.query_all(query!(UNFINISHED_RUNS)).await?;
-    // `retention_key` is the time at which a run ended, with a sign that depends on how it ended, so there are two
-    // ranges to count.
+    // `retention_key` is the time at which a run ended, negated if it has failed, so there are two ranges to count.
     for (low, high) in [(since - 1, i64::MAX), (-i64::MAX, (1 - since).min(0))] {
         counts.push(connection.query_one(query!(FINISHED_RUNS, low, high, limit = Rewind::RUNS_MAX)).await?);
     }

@@ -40,6 +40,8 @@ pub enum AfterRestore {
 
 /// Replaces the store in `data` with the backup `source`, as [`backup::restore`] does, and records the rewind in it.
 ///
+/// `derived` names the subdirectories whose contents were built from the old database, and are set aside with it.
+///
 /// # Errors
 ///
 /// Fails as [`backup::restore`] does, or with [`Class::Unusable`] if the rewind cannot be recorded.
@@ -79,6 +81,7 @@ pub async fn record_restore(
         if migrations::pending(&mut connection, MIGRATIONS).await.map_err(SqlError::from)?.from == 0 {
             return Err(empty());
         }
+        // This is only a check. It fails if a move from SQLite into this database has not finished.
         layout::load(&mut connection).await?;
         require_no_host(&mut connection).await?;
     }
@@ -87,7 +90,8 @@ pub async fn record_restore(
     Ok(rewinds)
 }
 
-/// A recent backup contains heartbeats that have yet to expire, so only a renewal shows that a host is running.
+/// Fails if a host is running. Each host keeps extending `live_until` in its row, which is its *heartbeat*. A recent
+/// backup contains heartbeats that have yet to expire, so only a renewal shows that a host is running.
 async fn require_no_host(connection: &mut Connection<'_>) -> Result<(), StoreError> {
     let first: Option<Timestamp> = connection.query_optional(query!(LAST_HEARTBEAT)).await?;
     for _ in 0..HEARTBEAT_POLLS_MAX {
@@ -111,13 +115,19 @@ async fn add_rewind(
     after: AfterRestore,
     env: &Env,
 ) -> Result<Rewinds, StoreError> {
+    // A host that has used this data directory has left its *witness* there. That remembers earlier rewinds and a hold,
+    // which the backup may be too old to contain.
     let witness = record::saved_witness(&data.join(WITNESS_FILE));
     in_transaction(connection, &mut Sequences::default(), async |tx| {
         let mut record = Record::lock(tx, env.now()).await?;
+        // Nothing has been written since the restore, so the newest times in the database show where the backup ended.
         let tail = Tail::read(&mut tx.connection, record.database_now).await?;
         record.rewinds.held |= after == AfterRestore::Hold;
+        // The backup brings back API tokens that have been revoked since, so all are refused until an operator has
+        // reviewed them (REW-9).
         record.suspend_tokens(tx).await?;
         record.add(tx, tail.complete_at, witness.as_ref()).await?;
+        // This also writes the incident by which the operator is told of the rewind.
         tx.write_counters();
         Ok(record.rewinds)
     })

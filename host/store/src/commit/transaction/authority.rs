@@ -3,6 +3,8 @@
 //! A request is validated against a host's cached configuration, which may be out of date by the time it commits.
 //! Writes such as `queue::materialize` therefore check again inside their transaction, against the `tenant` and
 //! `generation` rows, which are the *authority*.
+//!
+//! A *generation* is an installed version of a pack. Before retention deletes one, it *closes* it to new work (RET-9).
 
 use std::collections::{HashMap, HashSet};
 
@@ -37,6 +39,7 @@ pub(crate) struct Authority {
 
 struct KnownTenant {
     created_at: Timestamp,
+    /// Its identities at providers. New work records them, so that it cannot use an account that replaces one later.
     accounts: Accounts,
 }
 
@@ -101,7 +104,8 @@ impl Authority {
         self.tenants.remove(tenant);
     }
 
-    /// Returns when a tenant that has passed [`Self::check_tenant`] was created.
+    /// Returns when a tenant that has passed [`Self::check_tenant`] was created. The time tells it from an erased
+    /// tenant that had the same name.
     pub(crate) fn created_at(&self, tenant: &TenantName) -> Timestamp {
         self.tenants[tenant].created_at
     }
@@ -134,6 +138,7 @@ impl Authority {
         Ok(authority)
     }
 
+    /// Checks that the tenant and the generation exist. The generation may be closed, which `check_open` refuses.
     pub(crate) fn check(
         &self,
         tenant: &TenantName,

@@ -5,8 +5,9 @@
 //! Every write connection has a stripe of its own, so no transaction waits for another's counter row. Stripes are not
 //! reused after a restart. To bound their number, a host that starts folds all of them into stripe 0.
 //!
-//! Each generation of a pack has counters of its own, and claims read those of the whole pack. Retention therefore
-//! folds the counters of inactive generations too, and removes those that are zero.
+//! Each *generation* (installed version) of a pack has counters of its own, and claims read those of the whole pack, so
+//! every rollout would make them slower. Retention therefore folds the counters of inactive generations too, and
+//! removes those that are zero.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,6 +32,8 @@ const WORK_ITEMS: &str = "
 const MESSAGES: &str = "
     SELECT state, kind, stripe, count FROM message_counter WHERE stripe <> 0 ORDER BY state, kind, stripe LIMIT :limit";
 
+/// Leaves out the stripes below `:shared_stripes`. All connections share those for the tenants that were created at
+/// runtime, so restarts add none, and there can be too many such tenants to fold them.
 const USAGE: &str = "
     SELECT tenant, stripe, stored_rows, stored_bytes, backlog, blob_bytes
     FROM usage_counter WHERE stripe >= :shared_stripes
@@ -54,6 +57,7 @@ const DELETE_MESSAGES: &str =
 
 /// Returns the start of a range of stripes that no other host is likely to use. A collision would only cause waiting.
 pub(crate) fn random(env: &Env) -> i64 {
+    // Seven bytes keep the number positive, and leave room to count up from it for each connection.
     env.id_entropy().into_iter().take(7).fold(0, |stripe, byte| stripe << 8 | i64::from(byte))
 }
 
@@ -128,7 +132,9 @@ pub(crate) async fn remove_emptied(tx: &mut Transaction<'_>, notifiers: BTreeSet
         if amounts.values().map(|amount| amount.rows).sum::<i64>() + tx.usage.get(tenant).rows != 0 {
             continue;
         }
-        // The amounts move into the transaction's own change, which they cancel. A stripe that is in use stays correct.
+        // The stripes add up to what this transaction is about to subtract. Moving them into its pending change makes
+        // that zero, so it writes no new row. A stripe that another transaction has added to meanwhile is not zero
+        // afterwards, and so is not deleted.
         for (&stripe, &amount) in amounts {
             tx.usage.add(tenant, amount);
             tx.connection.buffer([usage::add(tenant, stripe, -amount), query!(DELETE_USAGE, tenant, stripe)]);
@@ -137,7 +143,8 @@ pub(crate) async fn remove_emptied(tx: &mut Transaction<'_>, notifiers: BTreeSet
     Ok(())
 }
 
-/// Moves all counts to stripe 0. It only adds and subtracts, so it is correct while the stripes are in use.
+/// Moves a page of each table's counts to stripe 0. It only adds and subtracts, so it is correct while the stripes are
+/// in use.
 pub(crate) async fn fold(tx: &mut Transaction<'_>) -> Result<(), SqlError> {
     let connection = &mut tx.connection;
     let messages = connection.query(query!(MESSAGES, limit = FOLDED_ROWS_MAX)).await?;

@@ -3,6 +3,9 @@
 //!
 //! Requests only record such *effects* here. `flows::runs` carries them out afterwards, for the whole group at once.
 //! One kind is a *wind-down*: ending the steps that are still outstanding when their run ends or is cancelled.
+//!
+//! A *step* is an operation that the host carries out for a run, such as a request, a sleep or a wait. A *signal* is an
+//! event that ends one such wait.
 
 use std::collections::HashMap;
 
@@ -25,7 +28,8 @@ pub(crate) const LAST_STEPS: &str = "
 pub(crate) struct Effects {
     /// The effects of steps, each with its locked run.
     pub(crate) steps: Vec<(WorkItemId, Effect)>,
-    /// The apps of the packs of those runs that have steps on records.
+    /// For each run that has a step on its pack's stored records, the *apps* (providers) that the pack uses. The step
+    /// is refused if the tenant has since replaced the account under which the run began (APP-26).
     pub(crate) pack_apps: HashMap<WorkItemId, Vec<CredentialName>>,
     /// Signals whose Events have been inserted.
     pub(crate) signals: Vec<NewSignal>,
@@ -33,7 +37,8 @@ pub(crate) struct Effects {
     pub(crate) ended: Vec<(WorkItemId, Ending)>,
     /// Runs whose outstanding steps must be ended.
     pub(crate) wind_downs: Vec<WindDown>,
-    /// The number of steps that the transaction has copied into the journals of an operator's new replays.
+    /// The number of steps that the transaction has copied into the journals of an operator's new replays, which
+    /// inherit the steps of the runs that they repeat. Beyond a limit, the copying is left to later transactions.
     pub(crate) copied_steps: u32,
     /// The size of those steps.
     pub(crate) copied_bytes: u64,
@@ -41,20 +46,22 @@ pub(crate) struct Effects {
     now: Option<Timestamp>,
 }
 
-/// A signal that no run can consume yet.
+/// A signal whose Event is stored, but which has yet to be queued and matched with a wait.
 pub(crate) struct NewSignal {
     pub(crate) event_id: EventId,
     pub(crate) ordinal: i64,
     pub(crate) name: SignalName,
+    /// A digest of the tenant, pack, name and key. The signal can end a wait that has the same address.
     pub(crate) address: [u8; 32],
     pub(crate) sent_by: Option<WorkItemId>,
+    /// The tenant's accounts at providers under which the signal was sent.
     pub(crate) accounts: AccountStamp,
 }
 
 /// Why a run no longer needs its outstanding steps. The order of the variants is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, FromRepr)]
 pub(crate) enum Ending {
-    /// Its flow has aborted the request before [`WindDown::end_step`], which is the only step that this concerns.
+    /// Its flow has aborted one request, and goes on. That request is the step just before [`WindDown::end_step`].
     Aborted,
     /// Its flow has returned or failed, so it has no outstanding request. Its children go on.
     Finished,
@@ -62,9 +69,10 @@ pub(crate) enum Ending {
     DeadLettered,
     /// It is being cancelled, and goes on with its *shielded* steps, which are exempt so that it can compensate.
     Cancelled,
-    /// It was cancelled by force.
+    /// It was cancelled by force, which spares no step and also drops the requests in flight.
     Forced,
-    /// The descendants of the chain that it began are being cancelled, except for compensations.
+    /// The descendants of its *chain* (the run and the successors in which its flow has continued) are being cancelled,
+    /// except for the children that are compensating for a cancellation.
     DescendantsCancelled,
     /// They are all being cancelled by force.
     DescendantsForced,
@@ -77,9 +85,11 @@ pub(crate) struct WindDown {
     pub(crate) cause: Ending,
     /// The first step that has not been visited.
     pub(crate) next_step: u32,
-    /// The number of steps that the run had. Later ones are refused or shielded.
+    /// The number of steps that the run had when the wind-down began. Later ones need no visit, because they are either
+    /// refused or shielded.
     pub(crate) end_step: u32,
-    /// Whether a visited step could not be ended yet.
+    /// Whether a visited step could not be ended yet, because its request was in flight or its row was locked. The
+    /// steps are then visited again after a pause.
     pub(crate) has_skipped: bool,
 }
 

@@ -1,7 +1,8 @@
 //! New messages that a transaction has accepted but not stored yet.
 //!
-//! Finishes, direct attempts and the send API produce [`EmittedMessage`]s. `delivery::messages::outbox` inserts them in
-//! batches, before the same transaction commits.
+//! A message is an outgoing request that the host queues and delivers. [`EmittedMessage`]s come from the results of
+//! runs, from the send API, and from requests that a run has sent without queueing them and that now need a row after
+//! all. `delivery::messages::outbox` inserts them in batches, before the same transaction commits.
 
 use forebay_core::lanes::ShardEpoch;
 use forebay_core::model::account::AccountStamp;
@@ -17,15 +18,17 @@ use sha2::{Digest, Sha256};
 pub(crate) struct EmittedMessage {
     pub(crate) event_id: Option<EventId>,
     pub(crate) work_item_id: Option<WorkItemId>,
-    /// The idempotency key of a message that is sent directly, and its position among that key's messages.
+    /// The idempotency key of a message from the send API, and its position among that key's messages.
     pub(crate) key: Option<(SendKey, u32)>,
     pub(crate) tenant: TenantName,
+    /// The tenant's accounts at providers when the work began. The message may not use an account that replaces one.
     pub(crate) accounts: AccountStamp,
-    /// Queue class of the emitting WorkItem, which actions inherit.
+    /// Priority of the emitting run. If the message is a timer, the run that it starts inherits this.
     pub(crate) queue_class: QueueClass,
     pub(crate) message: NewMessage,
-    /// Set if the message stands for a step's request that is already being sent without one (a *direct attempt*). It
-    /// is the epoch of the shard lease under which that attempt began.
+    /// Set if a run has already begun to send this request without queueing it (a *direct attempt*). The message is
+    /// then stored as being in flight. The value identifies the host's lease on a shard of the messages under which the
+    /// attempt began. Its outcome must name the same one.
     pub(crate) admitted_in: Option<ShardEpoch>,
     pub(crate) now: Timestamp,
 }
@@ -37,6 +40,9 @@ impl EmittedMessage {
     }
 
     /// Returns what storing the message adds to its tenant's usage.
+    ///
+    /// A message that no run has emitted, and that therefore has no Event, also counts towards the tenant's *backlog*.
+    /// That has a limit even if the tenant has no quota.
     pub(crate) fn usage(&self) -> Usage {
         Usage::row(self.message.bytes() as u64) + Usage::backlog(self.event_id.is_none().into())
     }

@@ -39,6 +39,7 @@ impl FeedUpdates {
     /// Records the entry that was just given the shard's next sequence number.
     pub(crate) fn append(&mut self, shard: ShardId, entry: MessageEntry) {
         let update = self.0.entry(shard).or_insert_with(|| FeedUpdate::ends_at(entry.seq - 1));
+        // If the shard is marked as `Changed`, its owner reads the database anyway, and finds this entry there.
         if let FeedUpdate::Appended(segment) = update {
             let segment = Arc::make_mut(segment);
             segment.end = entry.seq;
@@ -57,6 +58,7 @@ impl FeedUpdates {
 }
 
 impl FeedUpdate {
+    /// Returns an update without entries, which only says that the feed ends at the sequence number `end`.
     pub(crate) fn ends_at(end: u64) -> Self {
         Self::Appended(Arc::new(FeedSegment { after: end, end, entries: Vec::new() }))
     }

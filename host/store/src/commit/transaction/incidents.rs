@@ -3,6 +3,10 @@
 //! An *incident* is a problem that the operator should hear of, such as the failed messages of one destination. Its row
 //! in `incident` accumulates occurrences until `operations::incidents` reports them in an operational event and
 //! subtracts them.
+//!
+//! An incident is either a *failure*, which is counted each time that it happens, or a *condition*, such as an open
+//! circuit breaker, which hosts raise again and again while it lasts. The row of a condition stays after its report,
+//! until `quiet_until`, so that it is not reported again at once.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Display;
@@ -21,7 +25,7 @@ pub enum IncidentKind {
     /// A message to a destination failed for good.
     #[strum(serialize = "forebay.message.failed")]
     DeadMessage,
-    /// A message to a destination is held until an operator resolves it.
+    /// A message may or may not have reached its destination, and is held until an operator resolves that.
     #[strum(serialize = "forebay.message.uncertain")]
     UncertainMessage,
     /// A destination's circuit is open.
@@ -30,10 +34,10 @@ pub enum IncidentKind {
     /// Messages wait for a destination that is unknown or has returned `410 Gone`.
     #[strum(serialize = "forebay.destination.blocked")]
     BlockedDestination,
-    /// A credential has lost its grant.
+    /// The provider no longer accepts a credential's OAuth2 grant, so someone has to authorize it again.
     #[strum(serialize = "forebay.credential.needs_authorization")]
     LostAuthorization,
-    /// The database has gone back in time.
+    /// The database has gone back in time and lost commits, as when a lagging replica is promoted.
     #[strum(serialize = "forebay.database.rewound")]
     Rewind,
     /// A tenant is near its storage quota, or over it.
@@ -58,7 +62,10 @@ impl IncidentKey {
         Self { kind, tenant: tenant.to_string(), subject: subject.to_string() }
     }
 
-    /// Creates the key of a problem with delivery. All notifications share one, because they share their receiver.
+    /// Creates the key of a problem with delivery.
+    ///
+    /// The notifications that Forebay sends to the application belong to reserved tenants, one for each real one. They
+    /// all share one key, because they share their receiver.
     pub fn of_lane(kind: IncidentKind, tenant: &TenantName, destination: &DestinationName) -> Self {
         Self::new(kind, if tenant.is_reserved() { "" } else { tenant.as_str() }, destination)
     }
@@ -83,7 +90,8 @@ const RAISE: &str = "
     INSERT INTO incident (kind, tenant, subject, count, since, quiet_until) VALUES {batch}
     ON CONFLICT (tenant, kind, subject) DO NOTHING";
 
-/// A row from the future was raised while the clock was ahead, and must not silence its condition until then.
+/// Deletes the rows that have been reported and are no longer quiet. A row from the future was raised while the clock
+/// was ahead, and must not silence its condition until then.
 const PRUNE: &str = "DELETE FROM incident WHERE count <= 0 AND (quiet_until <= :now OR since > :latest)";
 
 const RECIPIENTS: &str = "SELECT id, tenant, destination FROM {batch} {join} message ON id = :id";

@@ -13,8 +13,10 @@ use sha2::{Digest, Sha256};
 /// What a transaction has collected so far.
 #[derive(Default)]
 pub(crate) struct PendingNotifications {
+    /// The configured receiver of notifications, or `None` if this host sends none.
     pub(crate) destination: Option<DestinationName>,
-    /// WorkItems that have ended. Their rows decide whether that is worth a notification.
+    /// The queue rows of executions that have ended. They are read before the commit, to decide whether that is worth a
+    /// notification.
     pub(crate) ended: Vec<WorkItemId>,
     /// Notifications that are complete, with the IDs of their messages.
     pub(crate) complete: Vec<(MessageId, Notification)>,
@@ -33,10 +35,12 @@ impl PendingNotifications {
         }
     }
 
-    /// Adds the notification of a change to a resource, which has got this `version`.
+    /// Adds the notification of a change to a *resource*, the versioned document in which a connection is stored.
+    /// `version` is the one that the change has got.
     pub(crate) fn add(&mut self, notification: Notification, version: u64) {
         if self.is_enabled() {
-            // Versions are used again after a rewind, so one alone does not identify a change.
+            // Versions are used again if the database loses its latest commits, so one alone does not identify a
+            // change.
             let change = format!("{version} {}", serde_json::json!(notification));
             self.complete.push((message_id(notification.timestamp(), &change), notification));
         }
@@ -44,6 +48,8 @@ impl PendingNotifications {
 }
 
 /// Derives the ID of a notification from a text that only its change has.
+///
+/// The same change thus always gets the same ID, by which the receiver can recognize a duplicate (NTF-1).
 pub(crate) fn message_id(time: Timestamp, change: &str) -> MessageId {
     let digest = Sha256::digest(format!("notification {change}"));
     let mut entropy = [0; 10];

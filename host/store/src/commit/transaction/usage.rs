@@ -12,7 +12,10 @@ use forebay_core::model::storage::Usage;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_sql::{Connection, Query, ReadBatch, ReadHandle, ReadResults, SqlError, columns, from_row, query};
 
-/// Rows per tenant that was created at runtime. There can be too many of those to fold their stripes at startup.
+/// Number of stripes of a tenant that was created at runtime, rather than in the configuration file.
+///
+/// Every restart gives the writers new stripes, so a starting host merges the old ones. There can be too many runtime
+/// tenants for that, so the writers share this fixed set for them.
 pub(super) const STRIPES: i64 = 32;
 
 const SELECT: &str = "
@@ -69,7 +72,8 @@ impl UsageByTenant {
 
     /// Adds these changes to the counters, in key order so that writers cannot deadlock.
     ///
-    /// A configured tenant may have all of the traffic, so each writer has a row of its own for it.
+    /// `stripe` is the writer's own. A tenant from the configuration file may have all of the traffic, so it gets that
+    /// one, for which no other writer waits.
     pub(super) fn write(self, connection: &mut Connection<'_>, tenants: &TenantDirectory, stripe: i64) {
         let changes = self.0.into_iter().filter(|(_, change)| *change != Usage::default());
         connection.buffer(changes.map(|(tenant, change)| {

@@ -9,18 +9,20 @@ use strum::{IntoStaticStr, VariantArray};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub(crate) enum WriteClass {
-    /// Leases, heartbeats and gates: what a host needs to keep its work or to stop it.
+    /// Leases, heartbeats and the *gates* that pause or close queues of messages: what a host needs to keep its work or
+    /// to stop it.
     Lease,
     /// The outcomes of attempts to send messages, and the expiry of messages.
     Outcome,
-    /// Moving new messages to their shards, and the reads that must run in a write transaction
-    /// (`Store::read_witnessed`).
+    /// Numbering new messages in the *feed* of changes from which the sending host learns of them. Also the reads whose
+    /// results a host caches. Those run in a write transaction, so that the host notices if the database loses what was
+    /// read (`Store::read_witnessed`).
     Feed,
     /// Publish Admission: the record that an attempt to send a message is starting.
     Admission,
     /// The results of executions.
     Finish,
-    /// Claims of WorkItems.
+    /// Claims, which take runs from their queue in order to execute them.
     Claim,
     /// Retention, repairs and operator commands.
     Maintenance,
@@ -35,6 +37,9 @@ impl WriteClass {
     }
 
     /// Returns the number of transactions that may be in flight on a server.
+    ///
+    /// Only webhooks and results get the configured number of `writers`. Elsewhere one is enough, because a transaction
+    /// takes more requests as the load grows.
     pub(super) fn connections(self, writers: u32) -> u32 {
         if matches!(self, Self::Intake | Self::Finish) { writers.max(1) } else { 1 }
     }

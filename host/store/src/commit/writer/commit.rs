@@ -117,6 +117,8 @@ impl Task {
         }
     }
 
+    /// Decides whether the next group keeps copies of its requests, which a retry or a split needs. SQLite's only
+    /// writer has no conflicts, so it saves that cost unless a request has recently failed a group.
     fn next_retry_mode(&mut self) -> RetryMode {
         match self.deps.connector {
             Connector::Server(..) => RetryMode::Retryable,
@@ -136,6 +138,8 @@ impl Task {
         may_split: bool,
         deadline: Instant,
     ) -> Next {
+        // The server may have closed a connection that was opened earlier. `Unavailable` means that nothing was
+        // committed, so the group can be tried on a new one.
         let may_be_stale = self.conn.is_some() && matches!(self.deps.connector, Connector::Server(..));
         match self.attempt_with_timeout(pending, retry, deadline).await {
             Ok(changes) => Next::Done(Ok(changes)),
@@ -226,9 +230,13 @@ impl Task {
             durability.check()?;
         }
         let witness = self.deps.witness.clone();
+        // The *witness* is the numbers of this host's latest commits. Once the database is known to have lost one, as
+        // in a failover to a lagging replica, the host's state is wrong and it must write nothing more.
         witness.witness.check()?;
         let sync_failure = self.deps.sync_failure.clone();
         let conn = self.connect().await?;
+        // The host allocates the integer keys of new rows itself. Getting more of them from a server takes a
+        // transaction of its own, so enough are reserved before this one begins.
         let _ordinals = conn.reserve_ordinals(pending.group.rows, &witness).await?;
         let sequences = conn.sequences.clone();
         // The cache of tenants and generations is put back only after the commit, so a rollback discards it.
@@ -255,7 +263,8 @@ impl Task {
             Ok(accepted) => accepted,
             Err(error) => return Err(rollback(connection, error).await),
         };
-        // The witness is the number by which this host later notices if the database loses this commit.
+        // Sealing checks that the database still has this host's earlier commits, and writes the number of this one.
+        // The number joins the witness once the commit is durable.
         if needs_witness {
             match witness.seal(&mut connection).await {
                 Ok(commit) => changes.commit = Some(commit),
@@ -284,6 +293,7 @@ impl Task {
         #[cfg(any(test, feature = "test-util"))]
         CommitFault::trigger(fault, CommitFault::AfterCommit)?;
         conn.authority = authority;
+        // The host may switch to the clock's new time only now that the shifted delays are committed.
         if let Some(history) = accepted {
             clock_jumps::follow(&env, history);
         }
@@ -305,7 +315,8 @@ fn take_changes(tx: &mut Transaction<'_>) -> Changes {
     }
 }
 
-/// Chooses the clock of a transaction that has just begun. The database's time arrives with the witness.
+/// Chooses the clock of a transaction that has just begun. Hosts that share a server normally use its clock, so that
+/// one with a wrong clock cannot steal a lease. The query that reads the witness's rows also returns that time.
 fn choose_clock(connection: &Connection<'_>, lease_clock: LeaseClock, env: &Env) -> TxClock {
     if connection.engine().is_server() && lease_clock == LeaseClock::Database {
         return TxClock::Database { sent_at: env.clock.monotonic(), env: env.clone() };
@@ -314,6 +325,9 @@ fn choose_clock(connection: &Connection<'_>, lease_clock: LeaseClock, env: &Env)
 }
 
 /// Applies the requests of `group`. Returns the new history of clock jumps if the transaction also accepts one.
+///
+/// After a sudden change of the wall clock, the host keeps using the old time for a while. To *accept* the jump is to
+/// shift all stored delays to the new time, which whichever transaction comes next does along with its requests.
 async fn apply(
     group: &mut Group,
     tx: &mut Transaction<'_>,

@@ -43,6 +43,8 @@ impl Connector {
                 Ok(conn)
             }
             Connector::Server(server, class, sequences) => {
+                // Storing webhooks is specified to keep the engine's default level, which is `REPEATABLE READ` on MySQL
+                // (MAT-7). All other writes lock or compare-and-swap their rows, and need to see the latest commits.
                 let isolation =
                     if *class == WriteClass::Intake { Isolation::Snapshot } else { Isolation::ReadCommitted };
                 let database = Database::Server(server.connect(isolation).await?);
@@ -56,7 +58,8 @@ impl Connector {
         }
     }
 
-    /// Returns `false` if the connection was retired, or its file is no longer the one at the database path.
+    /// Returns `false` if the connection was retired, as happens after a failover to another server, or if its file is
+    /// no longer the one at the database path.
     pub(crate) fn is_current(&self, conn: &WriterConnection) -> bool {
         match (self, &conn.database) {
             (Connector::File(path), Database::File { file, .. }) => {
@@ -72,6 +75,7 @@ impl Connector {
 pub(crate) struct WriterConnection {
     database: Database,
     pub(crate) sequences: Sequences,
+    /// Whether ordinals come from blocks that the host reserves on a server. SQLite's only writer just counts on.
     reserves_ordinals: bool,
     pub(crate) authority: Authority,
 }
@@ -113,6 +117,9 @@ impl WriterConnection {
     }
 
     /// Reserves ordinals for a transaction of `rows` rows, if it may need any from a server.
+    ///
+    /// A new block takes a commit of its own. That is numbered in `witness` like any other, so the host notices if the
+    /// database loses it and could give the same block to another host.
     pub(crate) async fn reserve_ordinals(
         &mut self,
         rows: usize,

@@ -9,9 +9,9 @@
 //! Invariants:
 //! - No reply or notification is sent until the WAL is on disk up to and including its commit. Recovery replays a
 //!   prefix of the WAL, so all earlier commits are durable too.
-//! - The exception is the start of work. It is announced and claimed without waiting, so that a guest runs while its
-//!   Event is being synced. Whatever the guest causes needs a later commit, whose sync covers both. For batch reads,
-//!   that is `Leases::sync_claims`.
+//! - The exception is the start of work. It is announced and claimed without waiting, so that a pack's code runs while
+//!   its Event is being synced. Whatever that code causes needs a later commit, whose sync covers both. A pack's batch
+//!   reads are the only requests that are sent without one, so `Leases::sync_claims` is called before them.
 //! - After a failed sync, the page cache may differ from the disk. All writes then fail until the store is reopened.
 
 use std::fs::File;
@@ -55,11 +55,12 @@ const FEED_UPDATES_MAX: usize = 16;
 pub(crate) struct Notifiers {
     /// Signalled when work may have become claimable.
     pub(crate) work: Arc<WorkSignals>,
-    /// Updates of each shard's feed.
+    /// Updates of each shard's feed. A *shard* is a partition of the pending messages, and its *feed* is the sequence
+    /// of changes to them, which the host that owns the shard follows.
     pub(crate) feeds: Arc<[broadcast::Sender<FeedUpdate>]>,
-    /// Signalled when a gate has changed.
+    /// Signalled when a *gate* has changed, which says if a queue of messages is open, paused or closed.
     pub(crate) gates: watch::Sender<u64>,
-    /// Signalled when a resource has changed.
+    /// Signalled when a *resource* has changed, which is a document of the configuration that all hosts cache.
     pub(crate) resources: watch::Sender<u64>,
     /// The live hosts, as of this host's latest heartbeat.
     pub(crate) hosts: watch::Sender<Vec<HostId>>,
@@ -107,7 +108,7 @@ impl Notifiers {
         }
         self.runs.wake(&changes.milestones);
         for (shard, update) in changes.feeds.iter() {
-            // Only the owner of a shard subscribes to its feed.
+            // Only the owner of a shard subscribes to its feed. Without a subscriber here, it may be another host.
             if !self.notify_feed(*shard, update.clone()) {
                 self.peers.wake(Wakeup::Feed(*shard));
             }
@@ -115,6 +116,8 @@ impl Notifiers {
         if let Some(work) = &changes.work {
             self.work.record(work);
         }
+        // Other hosts are told of ready runs only if this host does not soon claim as many itself, so `peers` keeps the
+        // balance of both.
         if changes.ready_rows < 0 {
             self.peers.remove_ready(changes.ready_rows.unsigned_abs());
         }
@@ -138,13 +141,16 @@ impl Notifiers {
 /// The [`Notifiers`] to signal when a transaction commits.
 #[derive(Debug)]
 pub(crate) struct Changes {
-    /// The commit to add to the store's witness.
+    /// The commit to add to the store's *witness*, the commit numbers by which the host notices that the database has
+    /// lost some. It is added only once it is durable, so that a power failure does not look like such a loss.
     pub(crate) commit: Option<PendingCommit>,
-    /// Whether the transaction wrote more than upkeep.
+    /// Whether the transaction wrote more than the upkeep that an idle host does too, such as heartbeats. If so, the
+    /// services that have slowed down their polls speed up again.
     pub(crate) any: bool,
     pub(crate) work: Option<ChangedWork>,
     /// The change in the number of ready WorkItems.
     pub(crate) ready_rows: i64,
+    /// The runs that have responded or ended, for which callers may be waiting.
     pub(crate) milestones: Vec<(WorkItemId, Milestone)>,
     pub(crate) feeds: FeedUpdates,
     pub(crate) gates: bool,
@@ -180,10 +186,12 @@ impl Completion {
             // Notify first, so that the notification is visible to a caller when it wakes up.
             notifiers.notify(changes);
         } else {
-            // The commit may have taken effect, and readiness must follow an outage.
+            // The services must poll after a failure too. The commit may have taken effect, and during an outage their
+            // failing polls are what makes the host report that it is not ready.
             notifiers.activity.record_change();
             if matches!(self.outcome, Err(StoreError::Unknown(_))) {
-                // Schedulers poll much less often than the other services.
+                // The commit may have made runs claimable. Schedulers poll much less often than the other services, so
+                // they are woken.
                 notifiers.work.record(&ChangedWork::Anywhere);
             }
         }
@@ -374,6 +382,7 @@ impl SyncThread {
         let result = self.faults.take_sync_error().map_or_else(|| wal.sync(), |error| Err(SyncError::Failed(error)));
         #[cfg(not(any(test, feature = "test-util")))]
         let result = wal.sync();
+        // SQLite syncs the WAL too. If that has failed, the kernel may have dropped pages although this sync succeeded.
         match result.and_then(|()| self.sync_failure.check().map_err(SyncError::Failed)) {
             Ok(()) => Ok(()),
             Err(SyncError::Moved) => Err(StoreError::Unknown("the WAL file was moved or replaced".to_owned())),

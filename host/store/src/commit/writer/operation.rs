@@ -36,8 +36,10 @@ type ErasedApply = dyn for<'t> Fn(&'t mut Transaction<'_>) -> Pending<'t, Output
 /// A rare write. It shares a commit with other requests, but no statements.
 #[derive(Clone)]
 pub(crate) struct Operation {
+    /// The name under which failures are tracked.
     pub(super) name: &'static str,
     pub(super) class: WriteClass,
+    /// The most rows that it writes. This limits how many requests share its commit, and how many keys it may allocate.
     pub(super) rows: usize,
     apply: Arc<ErasedApply>,
 }
@@ -61,13 +63,15 @@ impl Operation {
 pub(super) async fn apply(tx: &mut Transaction<'_>, operations: Vec<Operation>) -> Result<Results<Output>, SqlError> {
     let mut results = Vec::with_capacity(operations.len());
     for operation in operations {
+        // On a server, `tx.time` panics until a query has fetched the database's time. The closure may call it first.
         tx.load_time().await?;
         results.push(Ok((operation.apply)(tx).await?));
     }
     Ok(results)
 }
 
-/// A change to messages that needs no shard lease. The messages of all commands are loaded and saved together.
+/// A change to queued messages, such as a cancellation. Any host may make it, whereas sending a message needs the lease
+/// on its shard (partition). The messages of all commands are loaded and saved together.
 #[derive(Clone)]
 pub(crate) struct Command {
     pub(crate) name: &'static str,

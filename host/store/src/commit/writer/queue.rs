@@ -1,8 +1,8 @@
 //! The writer's bounded queues, one per [`WriteClass`], and how their requests form groups.
 //!
 //! A *group* is the requests that share one transaction, normally whatever has arrived during the previous commit. It
-//! waits for more only if all of its requests allow that. The finishes of runs do so while guests are queueing for the
-//! CPU (see `executor::finish`).
+//! waits for more only if all of its requests allow that. Only the results of runs do, while flows are queueing for the
+//! CPU. A short wait then leaves no core idle, and saves commits (see `executor::finish`).
 
 use std::future::poll_fn;
 use std::task::{Context, Poll};
@@ -44,7 +44,8 @@ pub(super) struct Inbox {
 impl Queued {
     /// Adds the request to `group`, and brings the group's `due_at` forward if the request cannot wait until then.
     fn join(self, group: &mut Group, due_at: &mut Option<Instant>) {
-        // The sender has another runtime, whose clock a test may have advanced.
+        // The sender computed `due_at` on another runtime, whose clock a test may have advanced. The wait is therefore
+        // limited by this runtime's clock too.
         let latest = self.due_at.min(env::deadline(self.request.delay_max()));
         *due_at = Some(due_at.map_or(latest, |earliest| earliest.min(latest)));
         group.push(self.request);

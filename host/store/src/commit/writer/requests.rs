@@ -3,6 +3,11 @@
 //! The `requests!` table below lists each type with its response. A [`Group`] keeps the requests of each type in a
 //! batch, and [`Group::apply`] passes each batch to the module that has its SQL, so that many requests share a few
 //! statements.
+//!
+//! Many requests concern outgoing messages. Those are partitioned into *shards*, each leased by one host, its *owner*.
+//! A new message is *sequenced*, or numbered, in its shard's *feed* of changes, from which the owner learns of it. The
+//! owner records an *admission* before each attempt to send it, and an *outcome* afterwards. A *finish* is the result
+//! of executing a run, and can emit messages.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -218,7 +223,8 @@ impl Request {
             Self::Finish(..) => WriteClass::Finish,
             Self::Claim(..) => WriteClass::Claim,
             Self::Checkpoint(..) | Self::Command(..) => WriteClass::Maintenance,
-            // A signal continues existing work. It must also see the latest waits, which intake's snapshot may not have.
+            // A signal is a webhook that ends a run's wait, so it continues existing work. It must also see the latest
+            // waits, which the snapshot of an intake transaction may not have.
             Self::Enqueue(attempt, _) if matches!(attempt.request.webhook.kind, WebhookKind::Signal(_)) => {
                 WriteClass::Finish
             }
@@ -227,7 +233,8 @@ impl Request {
         }
     }
 
-    /// Returns the approximate number of rows affected, which also bounds the ordinals that the request may allocate.
+    /// Returns the approximate number of rows affected. It also bounds how many *ordinals* (integer keys of new rows)
+    /// the request may allocate, because the writer reserves those before the transaction.
     pub(super) fn rows(&self) -> usize {
         match self {
             Self::Shard(..) | Self::Heartbeat(..) | Self::Checkpoint(..) => 1,
@@ -294,9 +301,11 @@ impl Group {
         self.finishes.results = finish_results;
         self.renewals.results = finalize::renewal::renew(tx, self.renewals.requests(retry)).await?;
         outbox::emit(tx, &mut shards, emitted).await?;
-        // These precede the messages, which they may make obsolete.
+        // The next three can add to `tx.obsolete_messages` or `tx.abandoned_steps`, as when a run is cancelled. They
+        // must therefore precede `apply_to_messages`, which cancels those messages.
         self.operations.results = operation::apply(tx, self.operations.requests(retry)).await?;
         self.webhooks.results = materialize::enqueue(tx, self.webhooks.requests(retry)).await?;
+        // This carries out what the requests so far have noted for other runs, such as signals and new children.
         runs::apply(tx).await?;
         self.apply_to_shards(tx, &mut shards, retry).await?;
         self.apply_to_messages(tx, &mut shards, retry).await?;
@@ -305,18 +314,24 @@ impl Group {
         let sent = std::mem::take(&mut tx.sent_messages);
         outbox::emit(tx, &mut shards, sent).await?;
         self.claims.results = claiming::apply(tx, self.claims.requests(retry)).await?;
+        // The host keeps nothing from a claim that found no work. A group of only those need not number its commit,
+        // which other groups do so that the host notices if the database loses it.
         tx.inspections +=
             self.claims.results.iter().filter(|claimed| claimed.as_ref().is_ok_and(Vec::is_empty)).count();
-        // Even a claim can end a run, by finding that a legacy worker has given it up.
+        // The application is notified of runs that end, so this follows the claims. Even a claim can end a run, by
+        // finding that a legacy worker (an older program that can claim the same events) has given it up.
         notifications::store(tx, &mut shards).await?;
         tx.uses_shards = shards.is_loaded();
-        // No query may follow. It would send these writes ahead of the commit, and a stalled host would hold the rows.
+        // No query may follow. These writes are buffered until the commit, and a query would send them earlier. A host
+        // that stalled after that would keep the rows of the shards and counters locked.
         shards.save(tx);
         tx.write_counters();
         Ok(())
     }
 
     /// Sends the claims their results, and removes them from the group. The transaction must have committed.
+    ///
+    /// On SQLite, claims are answered before the commit is synced, so that their runs can start meanwhile.
     pub(super) fn reply_to_claims(&mut self) {
         std::mem::take(&mut self.claims).reply(&Ok(()));
     }
@@ -330,6 +345,7 @@ impl Group {
         self.sequencings.results = sequencer::apply(tx, shards, self.sequencings.requests(retry)).await?;
         if !self.shards.requests.is_empty() || !self.checkpoints.requests.is_empty() {
             shards.load_with(tx, |_| ()).await?;
+            // This fails the transaction if the number of shards was changed while this host was frozen or cut off.
             layout::verify(tx).await?;
         }
         self.shards.decide(retry, |request| shards.apply(tx, request));
@@ -345,14 +361,16 @@ impl Group {
         shards: &mut ShardSet,
         retry: RetryMode,
     ) -> Result<(), SqlError> {
+        // A *direct attempt* is a run's request that was sent without being queued as a message. One that has ended
+        // without a response becomes a message here, and `direct` has the outcomes to record for such messages.
         let direct = direct::end(tx, shards, self.direct_outcomes.requests(retry)).await?;
         self.direct_outcomes.results = vec![Ok(()); self.direct_outcomes.callers.len()];
         let mut ids = self.message_ids();
         ids.extend(direct.iter().flat_map(|request| &request.items).map(|record| record.id));
         ids.extend(tx.obsolete_messages.iter().chain(&tx.abandoned_steps).map(|(id, _)| *id));
         let mut messages = MessageSet::load(tx, shards, ids).await?;
-        // Outcomes run first because they can make a message reschedulable. Commands run before admissions, so that a
-        // cancel wins over an admission in the same group.
+        // Outcomes run first, because a message in flight can be neither cancelled nor rescheduled until its attempt
+        // has one. Commands run before admissions, so that a cancel wins over an admission in the same group.
         direct.into_iter().for_each(|request| messages.record_direct(request));
         self.outcomes.decide(retry, |request| Ok(messages.record(request)));
         for (id, now) in tx.obsolete_messages.drain(..) {

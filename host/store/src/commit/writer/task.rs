@@ -75,7 +75,8 @@ pub(crate) struct TaskDeps {
 pub(crate) struct Task {
     pub(crate) deps: TaskDeps,
     pub(crate) conn: Option<WriterConnection>,
-    /// The counter stripe that only this task writes to.
+    /// A counter is the sum of several rows, called *stripes*. Only this task writes to this one, so it waits for no
+    /// other's lock.
     pub(crate) stripe: i64,
     in_use: Level,
     /// Handle to the WAL sync thread. SQLite only.
@@ -115,7 +116,10 @@ impl Task {
         loop {
             let mut inbox = inbox.lock().await;
             let Some(group) = collect(&mut inbox, &mut closing).await else { break };
+            // This is SQLite. A background task copies the WAL to the database, but under load it never catches up. It
+            // then asks the writer to copy the rest between two transactions, so that the WAL can restart.
             if let (Some(checkpointer), Some(truncator)) = (&mut checkpointer, &truncator) {
+                // An erasure empties the WAL to remove old row versions, which must not overlap with a transaction.
                 let _write_guard = truncator.lock_writes().await;
                 let rows = group.rows;
                 let body_bytes = group.body_bytes;
@@ -151,11 +155,15 @@ impl Task {
         tracing::error!("transaction panicked; rolling back and reconnecting");
         self.conn = None;
         if self.in_flight {
+            // The panic has dropped the callers, but reads may still be waiting for this transaction to complete.
             self.complete(Group::default(), Err(StoreError::Unknown("transaction panicked".to_owned()))).await;
         }
     }
 
     /// Registers the start of a transaction, unless it takes the place of one that was rolled back.
+    ///
+    /// On SQLite, a read that needs durable data waits until every registered transaction has completed. Each
+    /// registration must therefore be matched by exactly one call of `complete`.
     pub(crate) fn begin(&mut self) {
         if self.in_flight {
             return;
@@ -173,6 +181,8 @@ impl Task {
         let mut completion = Completion { group, outcome, wal };
         match &self.durability {
             Some(durability) => {
+                // Claims are answered before the sync, so that runs start meanwhile. Whatever a run causes needs a
+                // later commit, whose sync covers the claim too.
                 completion.release_work(&self.deps.notifiers);
                 durability.submit(completion).await;
             }
@@ -190,6 +200,8 @@ impl Task {
     }
 
     /// Drops a connection that has failed.
+    ///
+    /// The server may be gone, so the host's other connections stop waiting for reads that have long had no answer.
     pub(crate) fn disconnect(&mut self) {
         if self.conn.take().is_some()
             && let Some(primary) = self.deps.read_pool.primary()
@@ -206,7 +218,8 @@ impl Task {
         match self.deps.connector.connect(self.deps.shard_count, &self.deps.read_pool).await {
             Ok(mut conn) => {
                 self.failed_at = None;
-                // The file may have been replaced. A server is checked by each transaction instead.
+                // The file may have been replaced with an older copy, so check that it still has this host's commits. A
+                // server is checked by each transaction instead.
                 if matches!(self.deps.connector, Connector::File(_)) {
                     self.deps.witness.verify(&mut conn.connection()).await?;
                 }

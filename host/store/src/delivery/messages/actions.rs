@@ -2,7 +2,11 @@
 //!
 //! An action waits in a shard like any other message. When it is due, it is *handed off*: `transitions` marks it as
 //! terminal and calls [`hand_off`], which creates the WorkItem that runs the timer's flow. The executor then loads the
-//! action as that run's input.
+//! action as that run's input. The run belongs to the same Event as the run that has set the timer.
+//!
+//! A pack's *generation* is one installed version of it. An operator can activate another, or *drain* a generation,
+//! which moves its unfinished work to another. A *source* is the object that an Event is about, and its *ordering lane*
+//! is the queue in which its runs execute one after another.
 //!
 //! Invariants:
 //! - The message becomes terminal in the same transaction that creates its WorkItem. A handoff is therefore never
@@ -39,6 +43,7 @@ row_struct! {
     struct ActionRow {
         ordinal: i64,
         id: MessageId,
+        /// The message's own generation, which increases whenever it is scheduled anew. It is unrelated to the pack's.
         generation: u32,
         event_id: EventId,
         tenant: TenantName,
@@ -47,16 +52,24 @@ row_struct! {
         event_ordinal: i64,
         queue_class: QueueClass,
         ordering: EventOrdering,
+        /// The provider accounts under which the emitting run began. The new run may use only those.
         accounts: AccountStamp,
         due_at: Timestamp,
+        /// The runs from which the timer descends, from the root down. Cancelling one of them also cancels the new run.
         /// `None` if its timer has been replaced or cancelled.
         ancestry: Option<Ancestry>,
+        /// For this many of the first ancestors, the timer helps to undo their work, so only a forced cancellation of
+        /// them stops it.
         shielded_depth: Option<u32>,
+        /// The number of ancestors that the new run keeps. Timers can set each other without end, so the list is cut.
         run_depth: Option<u32>,
     }
 }
 
 /// The WorkItem inherits the queue class of the emitting WorkItem.
+///
+/// `receipt` (the stored webhook) and `original` (the Event's first WorkItem) supply the columns of `{event_ordering}`,
+/// which decide the ordering lane.
 const LOAD: &str = "
     SELECT message.ordinal, message.id, message.generation, message.event_id, message.tenant,
         message.action_pack AS pack, message.action_generation AS pack_generation, message.queue_class, message.due_at,
@@ -124,6 +137,7 @@ pub(crate) async fn hand_off(
     let mut actions: Vec<ActionRow> =
         tx.connection.query_all(handoff_times.keys().map(|&ordinal| query!(LOAD, ordinal))).await?;
     actions.sort_unstable_by_key(|action| (action.due_at, action.ordinal));
+    // This clears each timer's ancestry, because a cancellation must from now on find its run instead.
     let fired = Vec::from_iter(actions.iter().map(|action| query!(timers::MARK_FIRED, message_id = action.id)));
     let mut runs = Vec::with_capacity(actions.len());
     for action in actions {

@@ -18,11 +18,13 @@ const LATEST_KEPT: u32 = 90;
 pub(super) struct FailedAttempt {
     /// Ordinal of the message.
     pub(super) ordinal: i64,
-    /// Number of the message's attempts that were logged before it.
+    /// Number of the message's attempts that were logged before it. That can be fewer than have failed, because a
+    /// tenant that is far over its storage quota gets only the first one logged.
     pub(super) index: u32,
-    /// Starts at 1. Counts refunded attempts and continues across generations.
+    /// Starts at 1. Unlike the message's own attempt number, it also counts *refunded* attempts (those that do not
+    /// count towards the retry limit), and does not start again when an operator resends the message.
     pub(super) number: u32,
-    /// Time of the Publish Admission.
+    /// Time of the Publish Admission, the durable record that the attempt was starting.
     pub(super) started_at: Timestamp,
     pub(super) status: Option<u16>,
     pub(super) error: Option<String>,
@@ -37,7 +39,8 @@ pub struct AttemptTrace {
     pub duration_ms: u64,
     /// Start of the response body, at most [`Self::RESPONSE_BYTES_MAX`] bytes.
     pub response: Bytes,
-    /// Whether it was a step's write that timed out, or whose response was cut off (HTP-5).
+    /// Whether it was a flow's write request that timed out, or whose response was cut off. Such a write has probably
+    /// been carried out, so it has a retry limit of its own (HTP-5).
     pub is_unfinished_write: bool,
 }
 
@@ -69,6 +72,7 @@ pub(super) fn append(connection: &mut Connection<'_>, mut attempts: Vec<FailedAt
     attempts.sort_unstable_by_key(|attempt| (attempt.ordinal, attempt.index));
     connection.buffer(attempts.into_iter().map(|attempt| {
         let FailedAttempt { ordinal, index, number, started_at, status, error, trace } = attempt;
+        // The first failures keep their slots. Later ones overwrite each other in a ring.
         let slot = index.checked_sub(FIRST_KEPT).map_or(index, |later| FIRST_KEPT + later % LATEST_KEPT);
         let (duration_ms, response) = trace.map(|trace| (trace.duration_ms, trace.response)).unzip();
         query!(INSERT, ordinal, slot, number, started_at, status, error, duration_ms, response)

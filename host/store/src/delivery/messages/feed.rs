@@ -1,4 +1,5 @@
-//! Reads a shard's *feed*: its message rows in the order of their sequence number, `seq`.
+//! Reads a shard's *feed*: its message rows in the order of their sequence number, `seq`. A shard is a partition of the
+//! pending messages, which one host at a time owns and sends.
 //!
 //! The host that owns the shard follows the feed with a cursor, to keep its local index of pending messages up to date.
 //! `seq` is allocated from the shard's row in the transaction that stores it, so sequence order equals commit order. On
@@ -56,7 +57,10 @@ impl Messages<'_> {
     /// `nonterminal_only`.
     ///
     /// On a server, this first moves up to `rows_max` messages from the outbox to the end of the feed. If more remain,
-    /// subscribers are notified. The read is witnessed.
+    /// the feed's subscribers are notified, so that they read again.
+    ///
+    /// The read is *witnessed*: the host notices if the database later loses the commits that it has seen, as in a
+    /// failover. Otherwise the index could keep messages that no longer exist.
     ///
     /// # Errors
     ///
@@ -117,6 +121,7 @@ impl Messages<'_> {
             .read_with_timeout("poll_feeds", async |connection| Ok(connection.query(query!(POSITIONS)).await?));
         let mut has_work = false;
         for (shard, end, has_outbox) in rows.await?.all(columns!(id, last_seq, has_outbox))? {
+            // Messages in the outbox have not moved the end yet, and only a call of `feed` numbers them.
             let update = if has_outbox { FeedUpdate::Changed } else { FeedUpdate::ends_at(end) };
             has_work |= self.store.writer.notifiers.notify_feed(shard, update) && has_outbox;
         }
@@ -137,6 +142,8 @@ impl Messages<'_> {
     }
 
     /// Returns the last sequence number allocated in a shard.
+    ///
+    /// This waits until that number is durable, so that an index cannot be ahead of the database after a power failure.
     ///
     /// # Errors
     ///

@@ -2,8 +2,12 @@
 //!
 //! A transaction collects its notifications while it applies its requests, and the writer calls [`store`] just before
 //! the commit. A notification about a tenant is an ordinary message of that tenant's [notifier](TenantName::notifier),
-//! a reserved owner such as `_acme`. It therefore has a Destination Lane and a usage counter of its own, and is
-//! unaffected by the tenant's tokens, state, quota and erasure.
+//! a reserved owner such as `_acme`. It therefore has a queue (Destination Lane) and a usage counter of its own, and is
+//! unaffected by the tenant's API tokens, state, quota and erasure.
+//!
+//! The *application* is the operator's own program that uses Forebay's API. A *connection* records that a tenant has
+//! connected its account at a provider. A run can consist of several WorkItems, its *chain*, because a flow can
+//! continue in a new one and an operator can *replay* a failed one.
 //!
 //! Invariants:
 //! - A notification is stored by the transaction that commits its change, and its ID derives from that change (NTF-1).
@@ -41,13 +45,17 @@ use crate::handles::Messages;
 
 pub(crate) const DROPPED: &str = "forebay_notifications_dropped_total";
 
-/// The notifications of a tenant that are dropped within one such period share a report.
+/// The notifications of a tenant that are dropped within one such period share a *report*, the notification which tells
+/// the application that it has missed some.
 const DROP_PERIOD_MS: i64 = 60_000;
-/// Time for which that report waits. It exceeds the period by more than a transaction can last.
+/// Time for which that report waits before it is sent. It exceeds the period by more than a transaction can last, so
+/// every drop of the period has committed by then.
 const DROP_REPORT_DELAY: Duration = Duration::from_secs(120);
 
 /// Selects a [`Subject`]. `started_by` comes from the first WorkItem of the run, which retention keeps for as long as
-/// any other (RET-6). That one may be a replay, so the origin is read from the original WorkItem of its Event.
+/// any other (RET-6). That one may be a replay, so the origin is read from the original WorkItem of its Event. That
+/// WorkItem's ordinal is always its Event's times 16, plus 1. The first WorkItem of a timer's run has another work type
+/// than `{connector_event}`, and so yields no origin.
 const SUBJECTS: &str = "
     SELECT work_item.id, coalesce(work_item.chain_id, work_item.id) AS run_id, work_item.tenant, work_item.pack,
         coalesce(event.chain_route, event.route) AS flow, {run_status} AS status, work_item.failure_class,
@@ -77,6 +85,7 @@ row_struct! {
         status: RunStatus,
         failure_class: Option<FailureClass>,
         finished_at: Option<Timestamp>,
+        /// If other runs have started it, their IDs from the root down.
         ancestry: Option<Ancestry>,
         /// What has started its chain, unless that is a timer.
         started_by: Option<RunOrigin>,
@@ -102,7 +111,8 @@ impl Subject {
     /// Returns the notification that the end of this WorkItem deserves, if any (NTF-2).
     fn into_ending(self) -> Option<(MessageId, Notification)> {
         let timestamp = self.finished_at?;
-        // A run that ends in the same way after a rewind gets the same ID, which the receiver may already know.
+        // If the database loses this commit, as in a failover, and the run ends in the same way again, it gets the same
+        // ID. The receiver can then recognize the duplicate.
         let id = message_id(self.id.time(), &format!("{} {}", self.id, self.status));
         if self.status == RunStatus::Failed {
             // The parent either handles the error, or fails with it.
@@ -112,6 +122,7 @@ impl Subject {
             let cause = self.failure_class.map(FailureClass::as_str);
             return Some((id, Notification::RunFailed { timestamp, data: self.into_notice(cause) }));
         }
+        // Any other end is reported only if the run was started through the API, whose caller may be waiting for it.
         if self.started_by != Some(RunOrigin::Api) {
             return None;
         }
@@ -148,7 +159,8 @@ pub(crate) async fn store(tx: &mut Transaction<'_>, shards: &mut ShardSet) -> Re
     let mut dropped = BTreeMap::new();
     for (id, notification) in notifications {
         let tenant = notification.tenant();
-        // A configured tenant is the operator's own, and may have all of the traffic.
+        // A tenant in the configuration file is the operator's own, and may have all of the traffic. It therefore gets
+        // the larger limit on undelivered notifications.
         let share = if tx.tenants.is_configured(tenant) { BACKLOG_MAX } else { NOTIFICATION_BACKLOG_MAX };
         let message = new_message(id, &notification, &destination);
         if usage.get(&message.tenant).backlog < share.cast_signed() {
@@ -189,7 +201,9 @@ async fn report_drops(
         let id = match states.get(&shared_id) {
             None => shared_id,
             Some(MessageState::Scheduled) => continue,
-            // The clock has been set back, or an operator has sent or cancelled the report.
+            // The period's report has already had an attempt or has ended, because the clock has been set back or an
+            // operator has sent or cancelled it. The new report takes the ID of the dropped notification, which is
+            // unused.
             Some(_) => dropped_id,
         };
         let mut emitted = new_message(id, &report, destination);

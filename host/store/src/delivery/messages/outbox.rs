@@ -1,8 +1,14 @@
 //! The transactional outbox: stores new messages in the transaction that causes them, such as the finish of a WorkItem.
 //!
-//! The writer calls [`emit`] with the messages that the transaction has collected. Each is assigned to a shard, and
-//! appended to that shard's *feed*, the numbered sequence that its owner follows. On SQLite it gets its number at once.
-//! On a server that is deferred (see `sequencer`).
+//! The writer calls [`emit`] with the messages that the transaction has collected. Each is assigned to a shard, a
+//! partition of the pending messages that one host owns and sends. It is appended to that shard's *feed*, the numbered
+//! sequence that the owner follows. On SQLite it gets its number at once. On a server, numbering would serialize the
+//! transactions of all hosts, so the message gets a placeholder and the owner numbers it later (see `sequencer`).
+//!
+//! A message can carry a *step*, which is a request or a timer that a flow waits for, or be an *action*, which starts a
+//! run when it is due. A step's first attempt can be *direct*, which means that it is sent without a message. If such a
+//! step needs a message after all, `admitted_in` has the shard and the lease epoch of that attempt, and the message is
+//! stored with its first attempt already in flight.
 //!
 //! Message ids are derived from the event, so a re-execution emits the same ids and duplicates are skipped.
 
@@ -50,7 +56,8 @@ pub(crate) async fn emit(
     // Duplicates are rare, so a server's first attempt does not look for them, which saves a round trip. A duplicate
     // then violates the unique index, and the retry of the transaction skips it.
     if !is_deferred || tx.attempt > 0 {
-        // A step is stored only by the commit that adds it to its journal.
+        // A step cannot be a duplicate, because it is committed together with its row in the run's journal, from which
+        // a re-execution learns that it exists.
         let repeatable = emitted.iter().filter(|emitted| emitted.message.step.is_none());
         let select = repeatable.map(|emitted| query!(SELECT_EXISTING, id = emitted.message.id)).collect::<Vec<_>>();
         let (results, ids) = shards.load_with(tx, |reads| reads.add(select)).await?;
@@ -73,20 +80,25 @@ pub(crate) async fn emit(
         if let Some(delay) = emitted.message.due_after {
             let time = tx.time(emitted.now);
             if emitted.message.step.is_some() {
+                // A step's expiry is relative too. If the store has adopted a jump of the clock since the run computed
+                // it, it must move by as much.
                 let correction = tx.correction(emitted.message.due_at - delay);
                 emitted.message.expire_at = emitted.message.expire_at.map(|at| at.shifted(correction));
             }
             emitted.message.due_at = time.now + delay;
             if emitted.admitted_in.is_some() {
-                // The step has already had a direct attempt, made without a message. Its run keeps the seniority that
-                // it has gained meanwhile (STP-16).
+                // A queue serves the steps of older runs first, by ranking each as if it had been due `head_start`
+                // earlier. The due time has just been reset, so the time spent on the direct attempt is added to keep
+                // the step's rank (STP-16).
                 emitted.message.head_start += emitted.message.due_at.since(emitted.now);
             }
-            // The delay of a request is the backoff of its retry, which the watchdog may shorten. A sleep is the flow's own
-            // choice, and must never end early (SLP-1).
+            // `queued_at` lets the watchdog notice a wait that was computed from a clock which was ahead, and shorten
+            // it. That is allowed for the delay of a request, which is the backoff of its retry. A sleep is the flow's
+            // own choice, and must never end early (SLP-1).
             let is_backoff = emitted.message.step.as_ref().is_some_and(|step| !step.tag.is_timer);
             queued_at = (delay.is_zero() || is_backoff).then_some(time.now);
         }
+        // The outcome of a direct attempt is accepted only in the shard under whose lease it began.
         let shard = match emitted.admitted_in {
             Some(epoch) => epoch.shard,
             None => tx.partitions.shard_of(&emitted.tenant, &emitted.message, tx.context.shard_count),
@@ -99,7 +111,8 @@ pub(crate) async fn emit(
         } else {
             let seq = shards.next_seq(shard);
             if emitted.admitted_in.is_some() {
-                // The transaction may go on to record the outcome.
+                // The transaction may go on to record the outcome, which would outdate an entry that is built here. So
+                // the owner is told to read the row instead.
                 tx.feeds.mark_changed(shard);
             } else {
                 tx.feeds.append(shard, feed_entry(&emitted, seq, bytes));
@@ -198,6 +211,7 @@ pub(crate) fn scoped_key(tenant: &TenantName, key: impl std::fmt::Display) -> St
 /// Returns the key that the receiver of `message` sees.
 pub(super) fn idempotency_key(tenant: &TenantName, message: &NewMessage) -> String {
     match &message.idempotency_key {
+        // An action never leaves the host, so no receiver could confuse its key with another tenant's.
         Some(key) if message.action.is_some() => key.clone(),
         Some(key) => scoped_key(tenant, key),
         None => message.id.to_string(),

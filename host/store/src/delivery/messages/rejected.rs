@@ -1,9 +1,12 @@
 //! Finds the messages that wait for a retry because a destination rejected their credential, and makes them due
 //! (CRD-23).
 //!
-//! Such a message stores the *fingerprint* (a hash) of the rejected credential. The owner of its shard compares that
-//! with the credential's current fingerprint. If the credential has been replaced, it retries the message at once
-//! instead of waiting for the backoff.
+//! Such a message stores the *fingerprint* (a hash) of the rejected credential. The host that owns its shard, a
+//! partition of the pending messages, compares that with the credential's current fingerprint. If the credential has
+//! been replaced, it retries the message at once instead of waiting for the backoff.
+//!
+//! Many messages can share a fingerprint. They are therefore read in the order of their fingerprints, which lets the
+//! caller skip all those whose credential is still the same.
 
 use forebay_core::model::message::MessageEntry;
 use forebay_core::model::time::Timestamp;
@@ -24,7 +27,8 @@ pub struct RejectedMessage {
     pub entry: MessageEntry,
     /// Its shard.
     pub shard: ShardId,
-    /// See [`OutcomeRecord::rejected_with`](crate::OutcomeRecord::rejected_with).
+    /// The fingerprint of the rejected credential, from
+    /// [`OutcomeRecord::rejected_with`](crate::OutcomeRecord::rejected_with).
     pub rejected_with: u64,
 }
 

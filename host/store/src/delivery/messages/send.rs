@@ -1,7 +1,9 @@
 //! Accepts the messages that no flow has emitted: those of the send API, and the host's own operational events.
 //!
 //! The writer calls [`apply`] with all requests of a group commit. It checks their idempotency keys and the tenants'
-//! quotas, and adds the accepted messages to the transaction, from which `outbox` stores them.
+//! quotas, and adds the accepted messages to the transaction, from which `outbox` stores them. A key's *fingerprint* is
+//! a digest of the content that was sent with it, which tells a repeated request from a different one that reuses the
+//! key.
 //!
 //! Invariants:
 //! - A request is stored completely or not at all, and its messages keep their order (SND-1).
@@ -41,7 +43,7 @@ pub struct SendRequest {
 pub struct SendItem {
     /// Deduplicates the item. It is not recorded if there are no messages.
     pub key: Option<SendKey>,
-    /// Messages with new IDs. They must be neither actions nor steps.
+    /// Messages with new IDs. They must be neither actions nor steps, which carry the timers and requests of flows.
     pub messages: Vec<NewMessage>,
 }
 
@@ -108,7 +110,8 @@ struct SendState {
     usage: UsageByTenant,
 }
 
-/// Decides the requests in order. The writer stores their messages, so a later call in `tx` does not see their keys.
+/// Decides the requests in order. The writer inserts their messages and keys only afterwards, so a second call in `tx`
+/// would not see those keys.
 pub(crate) async fn apply(
     tx: &mut Transaction<'_>,
     requests: Vec<SendRequest>,
@@ -147,6 +150,7 @@ impl SendState {
         let mut reads = ReadBatch::default();
         let rows = reads.add(ids.into_iter().map(|id| query!(SELECT_KEYS, id)));
         let usage = UsageByTenant::look_up(&mut reads, requests.iter().map(|request| &request.tenant));
+        // The caller knows the tenant from a cache, so `tx.authority` reads whether it still exists.
         let tenants =
             tx.authority.look_up(tx.connection.engine(), &mut reads, requests.iter().map(|request| &request.tenant));
         let results = reads.fetch(&mut tx.connection).await?;
@@ -175,6 +179,8 @@ impl SendState {
             Sender::Tenant => Some(tx.tenants.quota(&request.tenant)),
             Sender::Host => None,
         };
+        // The messages record which accounts the tenant has at its providers now. If it connects another account before
+        // they are sent, they cannot use that one by mistake (APP-24).
         let accounts = tx.authority.accounts(&request.tenant).stamp(None);
         Ok(self.decide(request, quota, &accounts, &mut tx.sent_messages))
     }
@@ -223,6 +229,7 @@ impl SendState {
                 now,
             }));
         }
+        // A request of only duplicates stores nothing, so it succeeds even over the quota.
         if !new_messages.is_empty() && quota.is_some_and(|quota| !quota.admits_send(self.usage.get(&tenant))) {
             return SendOutcome::OverQuota;
         }

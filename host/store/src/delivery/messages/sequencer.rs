@@ -1,10 +1,15 @@
 //! Gives messages their sequence number in a shard's *feed*, the ordered list of changes that the shard's owner
-//! follows.
+//! follows. A shard is a partition of the pending messages, which one host at a time owns. The owner builds a local
+//! *index* of them from the feed.
 //!
 //! Sequence order must equal commit order, so transactions that allocate from one shard run one at a time. That costs
 //! SQLite's single writer nothing, and it numbers messages as it stores them. On a server, it would serialize all
 //! hosts. They instead add a row to `message_outbox`, which the shard's owner turns into a sequence number when it
 //! reads the feed.
+//!
+//! A message has two numbers. Its `seq` is its place in the feed, and is renewed by each command that changes it. Its
+//! *position* (`lane_seq`) is its place in its lane, the queue of its tenant and destination. That is the `seq` with
+//! which it entered the lane. A message that is scheduled anew gets a new *generation*, and enters the lane again.
 //!
 //! Invariants:
 //! - If one transaction commits before another starts, its messages come first. The server generates the outbox ids, so
@@ -78,6 +83,8 @@ pub(super) fn placeholder(ordinal: i64) -> i64 {
 /// Adds rows to the outbox, in order.
 pub(super) async fn defer(tx: &mut Transaction<'_>, pending: Vec<Pending>) -> Result<(), SqlError> {
     if !pending.is_empty() {
+        // The shards were chosen by this host's shard count, which an operator may have changed while the host was
+        // frozen or cut off.
         layout::verify(tx).await?;
     }
     pending.iter().for_each(|pending| tx.feeds.mark_changed(pending.shard));
@@ -86,7 +93,8 @@ pub(super) async fn defer(tx: &mut Transaction<'_>, pending: Vec<Pending>) -> Re
     Ok(())
 }
 
-/// Sequences the outboxes of any number of shards with one read. Returns what was appended, unless it has a gap.
+/// Sequences the outboxes of any number of shards with one read. Returns what was appended to each feed, so that the
+/// owner need not read it back, or `None` if one of the messages has been deleted.
 pub(crate) async fn apply(
     tx: &mut Transaction<'_>,
     shards: &mut ShardSet,
@@ -149,7 +157,7 @@ fn number(mut rows: Vec<OutboxRow>, mut next_seq: impl FnMut() -> u64) -> BTreeM
     let mut entries = BTreeMap::new();
     for row in rows {
         let seq = next_seq();
-        // A newer generation has a row of its own.
+        // A row for an outdated generation is skipped, because the newer one has a row of its own.
         if let Some((ordinal, entry)) = row.message.filter(|(_, entry)| entry.generation == row.generation) {
             let entry = entries.entry(ordinal).or_insert(entry);
             entry.seq = seq;

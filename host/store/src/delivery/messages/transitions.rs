@@ -3,10 +3,13 @@
 //! A transaction loads all affected rows once into a [`MessageSet`], applies each request to them in memory, and writes
 //! the changes back with a compare-and-swap on the values that it loaded.
 //!
-//! *Admission* is the durable record that an attempt is starting. It needs the lease on the message's shard, whose
-//! *epoch* is the fencing token. A message's *generation* increases when it is scheduled anew, which makes earlier
-//! claims stale. A message may carry a run's *step*, or be an *action*: a flow's timer, which starts a run. A command
-//! *resequences* a message: it appears again in the feed of changes that its shard's owner follows.
+//! *Admission* is the durable record that an attempt is starting. It needs the lease on the message's shard (a
+//! partition of the pending messages), whose *epoch* is the fencing token. A message's *generation* increases when it
+//! is scheduled anew, which makes earlier claims stale. A message may carry a run's *step* (a request or timer that its
+//! flow waits for), or be an *action*: a flow's timer, which starts a run. A command *resequences* a message: it
+//! appears again in the feed of changes that its shard's owner follows. A *lane* is the queue of one tenant's messages
+//! to one destination. An attempt is *uncertain* if the receiver may or may not have processed it, and *direct* if a
+//! step was sent at once, before it had a message.
 //!
 //! | from | to | trigger |
 //! |---|---|---|
@@ -24,6 +27,11 @@
 //! | `uncertain`; `scheduled`, `retry_wait` after an uncertain attempt | `retry_wait`, `published`, `dead` | operator resolution |
 //!
 //! A step that becomes terminal resumes its flow. It is `handed_off` instead of `dead`, so it cannot be redriven.
+//!
+//! When the wall clock jumps, the host does not believe it at once. While the jump is *pending*, the *trusted* time
+//! continues from before it, and either time may turn out to be right. Once the jump is *accepted*, the clock's time is
+//! trusted, and all stored delays are shifted so that they keep their length. A time that a caller has read before then
+//! must be shifted too.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -63,6 +71,8 @@ pub(crate) struct OwnerRequest<T> {
     pub(crate) now: Timestamp,
 }
 
+/// `message.step` packs the step's number above three flag bits, so `step >> 3` is that number. `lane_seq` is NULL for
+/// a message whose position in its lane is still its `seq` in the feed.
 const LOAD: &str = "
     SELECT id, ordinal, shard, state, generation, attempt, due_at, eligible_at, expire_at, admitted_at, status, error,
         coalesce(lane_seq, seq) AS lane_seq, action_generation, uncertain_attempts, failed_attempts, step,
@@ -101,7 +111,7 @@ const RESEQUENCE: &str = "
     FROM {batch}
     WHERE ordinal = :ordinal AND state = :old_state AND generation = :old_generation AND attempt = :old_attempt";
 
-/// The rows must already be locked.
+/// Changes the version of the pack that will run an action. The rows must already be locked.
 const SET_ACTION_GENERATION: &str = "
     UPDATE message {index:PRIMARY} SET action_generation = :generation
     FROM {batch} WHERE ordinal = :ordinal AND action_generation IS NOT NULL";
@@ -113,30 +123,35 @@ struct Entry {
     /// The lifecycle as loaded, which the compare-and-swap checks.
     original: Lifecycle,
     lifecycle: Lifecycle,
+    /// The epoch of the lease under which the latest attempt was admitted.
     admitted_epoch: u64,
     status: Option<u16>,
     error: Option<String>,
+    /// The attempts of a write that got no complete response. They have a retry limit of their own.
     unfinished_writes: u32,
     failed_attempts: u32,
     logged_attempts: u32,
     /// The value of `logged_attempts` as loaded.
     logged_before: u32,
-    /// The time from which a host computed the present wait, unless the sender chose it (TL-12).
+    /// The time from which a host computed the present wait, unless the sender chose it. If this is in the future, the
+    /// clock was ahead then, and the watchdog ends the wait (TL-12).
     queued_at: Option<Timestamp>,
-    /// The time from which the due time was computed, unless the sender named it (TL-15).
+    /// The time from which the due time was computed as a delay. `None` if the sender named a point in time, which an
+    /// accepted clock jump must not shift (TL-15).
     delayed_at: Option<Timestamp>,
     /// The start of the first attempt that failed, and of the first whose outcome is unknown.
     failing_since: Option<Timestamp>,
     uncertain_since: Option<Timestamp>,
-    /// See [`OutcomeRecord::rejected_with`]. Never loaded, because the next transition ends the wait that it describes.
+    /// The fingerprint of a credential that the destination has rejected, from [`OutcomeRecord::rejected_with`]. Never
+    /// loaded, because the next transition ends the wait that it describes.
     rejected_with: Option<u64>,
     /// The attempt that succeeded in this transaction. Never loaded, because such a row does not change again.
     success: Option<AttemptTrace>,
     /// Position in an ordered lane. Negative until the generation is sequenced.
     lane_seq: i64,
-    /// For an action, the pack generation as loaded.
+    /// For an action, the pack generation (the installed version of the pack) that is to run it, as loaded.
     action_generation: Option<GenerationNumber>,
-    /// For an action, the pack generation that this transaction drained it to.
+    /// For an action, the pack generation that this transaction has moved it to.
     drained_to: Option<GenerationNumber>,
     /// For a step, its place in the journal of a WorkItem.
     step: Option<(StepTag, WorkItemId)>,
@@ -144,7 +159,7 @@ struct Entry {
     is_aborted: bool,
     /// For a step, the response that this transaction records.
     step_outcome: Option<StepEnd>,
-    /// Whether the outcome has been taken for the journal.
+    /// Whether the step's outcome has been taken for the run's journal, which must record it only once.
     is_journaled: bool,
     tenant: TenantName,
     destination: DestinationName,
@@ -165,7 +180,8 @@ struct StepEnd {
 struct AdmissionTimes {
     /// The caller's time, which is recorded as the start of the attempts.
     now: Timestamp,
-    /// The time that has certainly been reached. `None` if the host's own check of the due time can be relied on.
+    /// The time that has certainly been reached, which is the earlier of the trusted time and the clock's. `None` if
+    /// the host's own check of the due time can be relied on.
     reached: Option<Timestamp>,
     /// The store's time without any pending clock jump.
     trusted: Timestamp,
@@ -217,7 +233,8 @@ impl Entry {
         step_error(&self.lifecycle, self.error.as_deref())
     }
 
-    /// Returns the incident, if an attempt in this transaction left the message to an operator.
+    /// Returns the failure to report to the operator, if an attempt in this transaction has left the message dead or
+    /// waiting for their decision.
     fn incident(&self) -> Option<(IncidentKind, Timestamp)> {
         match (self.change, self.lifecycle.state) {
             (Change::Updated, MessageState::Dead) => Some((IncidentKind::DeadMessage, self.lifecycle.finished_at?)),
@@ -235,8 +252,9 @@ impl Entry {
             + Usage::backlog(in_backlog(&self.lifecycle) - in_backlog(&self.original))
     }
 
-    /// Returns `true` if a first attempt would come before the due time. A delay goes by the `trusted` time, whereas a
-    /// named time must have been `reached` even if a pending clock jump turns out to be right.
+    /// Returns `true` if a first attempt would come before the due time. A delay only has to keep its length, so it
+    /// goes by the `trusted` time. A named time must have been `reached` even if a pending clock jump turns out to be
+    /// right.
     fn is_early(&self, reached: Timestamp, trusted: Timestamp) -> bool {
         let now = if self.delayed_at.is_some() { trusted } else { reached };
         self.lifecycle.state == MessageState::Scheduled && now < self.lifecycle.due_at
@@ -314,7 +332,8 @@ impl FromRow<Self> for Entry {
 macro_rules! update {
     ($sql:ident, $entry:ident $(, $name:ident = $value:expr)*) => {{
         let (duration_ms, response) = $entry.success.map(|trace| (trace.duration_ms, trace.response)).unzip();
-        // The indexes on `failing_since` and `uncertain_since` must contain only unfinished messages.
+        // The indexes on `failing_since` and `uncertain_since` must contain only unfinished messages. A held message is
+        // no longer being retried, but waits for an operator, so it does not count as failing.
         let is_finished = $entry.lifecycle.state.is_terminal();
         let is_held = $entry.lifecycle.state == MessageState::Uncertain;
         let failing_since = if is_finished || is_held { None } else { $entry.failing_since };
@@ -433,13 +452,17 @@ impl<'s> MessageSet<'s> {
 
     /// Returns the message if its latest attempt was admitted under `lease`, whoever owns the shard now.
     ///
-    /// The number of an attempt would not identify it, because the next owner reuses one that was refunded.
+    /// An attempt stays with its host when the shard moves, so a former owner may still record it. The number of the
+    /// attempt would not identify it. A *refunded* attempt does not count towards the retry limit, so the next owner
+    /// uses its number again.
     fn get_admitted(&mut self, id: MessageId, lease: &ShardLease) -> Option<&mut Entry> {
         self.entries.get_mut(&id).filter(|entry| entry.shard == lease.shard && entry.admitted_epoch == lease.epoch)
     }
 
     /// Returns `true` if `lease` allows Publish Admission. The transaction then commits only if it is still current.
     pub(crate) fn fence_admission(&mut self, lease: &ShardLease, now: Timestamp) -> bool {
+        // A lease can expire only if another host could take over. It goes by what the database's clock shows, because
+        // hosts accept a jump at different moments.
         let shared_now = self.is_shared.then(|| self.database_time.map_or(now, |time| time.lease));
         self.shards.fence_admission(lease, shared_now)
     }
@@ -467,6 +490,7 @@ impl<'s> MessageSet<'s> {
     pub(crate) fn admit(&mut self, request: OwnerRequest<AdmissionRequest>) -> Vec<Admission> {
         let OwnerRequest { lease, items, now } = request;
         let can_admit = self.fence_admission(&lease, now);
+        // A lease that has only expired can still be renewed, whereas `Fenced` says that the shard is lost.
         let refusal = if self.shards.fence(&lease).is_some() { Admission::LeaseExpired } else { Admission::Fenced };
         if !can_admit {
             return vec![refusal; items.len()];
@@ -497,7 +521,8 @@ impl<'s> MessageSet<'s> {
         let AdmissionTimes { now, reached, trusted } = times;
         let shard_count = self.shard_count;
         let Some(entry) = self.get_owned(item.id, lease) else { return Admission::Stale };
-        // The transaction that aborted the step could not cancel a message that was locked or in flight.
+        // The flow no longer wants this request. The transaction that aborted it could not cancel a message that was
+        // locked or in flight, so that is done here.
         if entry.is_aborted {
             self.abandon(item.id, now);
             return Admission::Stale;
@@ -506,8 +531,9 @@ impl<'s> MessageSet<'s> {
         if is_current && reached.is_some_and(|reached| entry.is_early(reached, trusted)) {
             return Admission::NotDue;
         }
-        // If the destination has been given a limit since the step was queued, each shard would use all of that limit.
-        // So the step moves to the one shard that enforces it (STP-17).
+        // Steps are normally queued in a shard of their run's host, but a configured limit is enforced by each shard
+        // alone. If the destination has been given one since the step was queued, each shard would use all of it. So
+        // the step moves to its lane's *home* shard, the one that enforces the limit (STP-17).
         if is_current
             && entry.step.is_some()
             && let Some(home) =
@@ -531,7 +557,8 @@ impl<'s> MessageSet<'s> {
 
     /// Records the outcomes of direct attempts whose steps have become messages.
     pub(crate) fn record_direct(&mut self, mut request: OwnerRequest<OutcomeRecord>) {
-        // A direct attempt is its step's first. If that has already failed, the request is a repetition.
+        // A direct attempt is its step's first. If the message already has a failure, this outcome has been recorded
+        // before, and the caller is repeating a write whose commit was not confirmed.
         request.items.retain(|outcome| self.entries.get(&outcome.id).is_some_and(|entry| entry.failed_attempts == 0));
         self.record(request);
     }
@@ -629,7 +656,8 @@ impl<'s> MessageSet<'s> {
         }
     }
 
-    /// Cancels messages of a deleted tenant, given by ordinal and id, even if they have been admitted.
+    /// Cancels the messages of a tenant or run that is being erased, given by ordinal and id, even if they have been
+    /// admitted.
     pub(crate) fn discard(&mut self, messages: &[(i64, MessageId)], now: Timestamp) {
         let now = self.time(now);
         for &(ordinal, id) in messages {
@@ -662,7 +690,8 @@ impl<'s> MessageSet<'s> {
         }
     }
 
-    /// Makes a pending message due and feeds it again, unless it has changed since `seen` was read.
+    /// Makes a pending message due and feeds it again, unless it has changed since `seen` was read. The watchdog uses
+    /// this to repair a message that is stuck.
     pub(crate) fn requeue(&mut self, seen: &MessageEntry, now: Timestamp) -> bool {
         let now = self.time(now);
         let Some(Entry { lifecycle, change, .. }) = self.entries.get_mut(&seen.id) else { return false };
@@ -678,7 +707,8 @@ impl<'s> MessageSet<'s> {
 
     /// Like [`Self::requeue`], for a message that its shard may be claiming at this moment.
     pub(super) fn retry_now(&mut self, seen: &MessageEntry, now: Timestamp) -> bool {
-        // A new generation keeps only a position that the sequencer has already assigned.
+        // The sequencer, which numbers the feed on a server, skips the pending entry of an outdated generation. A
+        // message that has no position yet would therefore lose its place in the lane, and is left alone.
         if seen.position == sequencer::UNSEQUENCED || !self.requeue(seen, now) {
             return false;
         }
@@ -700,6 +730,8 @@ impl<'s> MessageSet<'s> {
         }
         match entry.lifecycle.redrive(now) {
             Ok(generation) => {
+                // The host has now chosen the due time, so it counts as a delay of zero. A message that had failed
+                // before it was due keeps its due time.
                 if entry.lifecycle.due_at == now {
                     entry.delayed_at = Some(now);
                 }
@@ -723,7 +755,8 @@ impl<'s> MessageSet<'s> {
         }
     }
 
-    /// Moves pending actions to the generation `to`, or without one marks them dead. Returns their number.
+    /// Carries out a *drain*, in which an operator takes the work off the pack generation `from`. Moves its pending
+    /// actions to the generation `to`, or without one marks them dead. Returns their number.
     pub(crate) fn drain(
         &mut self,
         ids: &[MessageId],
@@ -763,6 +796,8 @@ impl<'s> MessageSet<'s> {
             // This is read first, because `finish_step` also marks a failed step as handed off.
             let has_fired = entry.lifecycle.state == MessageState::HandedOff;
             match entry.finish_step(id) {
+                // A timer is only one of the things that can end its step, so `resume` must first check that the step
+                // is still outstanding.
                 Some(step) if entry.step.is_some_and(|(tag, _)| tag.is_timer) => {
                     timers.push(EndedTimer { step, has_fired })
                 }
@@ -807,6 +842,9 @@ fn in_present_time(mut outcome: OutcomeRecord, latest_jump: Option<LatestJump>) 
     outcome
 }
 
+/// Writes the messages that must appear in the feed again. On SQLite, each gets its shard's next number at once. On a
+/// server, allocating numbers would serialize all hosts, so `sequencer::defer` leaves that to the shard's owner. A
+/// message that moves to the end of its lane has a placeholder until then, which is its negated ordinal.
 async fn write_resequenced(
     tx: &mut Transaction<'_>,
     shards: &mut ShardSet,
@@ -823,7 +861,8 @@ async fn write_resequenced(
         tx.feeds.mark_changed(shard);
         let seq = if tx.connection.engine().is_server() {
             pending.push(Pending { shard, ordinal, generation });
-            // A message that keeps its lane position must stay in the feed, or a rebuild would let others overtake it.
+            // A message that keeps its lane position also keeps its old `seq` for now. With a placeholder, an owner
+            // that rebuilds its index from the feed would miss it, and let others overtake it.
             moves_to_end.then(|| sequencer::placeholder(ordinal))
         } else {
             Some(shards.next_seq(shard).cast_signed())

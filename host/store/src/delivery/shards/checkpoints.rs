@@ -1,5 +1,6 @@
 //! The catalog of valid checkpoints. A checkpoint is a copy of the local index that a shard's owner keeps of its
-//! pending messages, from which the next owner can start instead of reading them all.
+//! pending messages, from which the next owner can start instead of reading them all. A shard is a partition of the
+//! pending messages, which one host at a time owns under a lease.
 //!
 //! The checkpoint data lives in an object store, which former owners of a shard may still be writing to. A checkpoint
 //! is only valid once the current owner has recorded it here under its lease. The recorded digest covers all its data.
@@ -21,11 +22,12 @@ const LISTED_MAX: u32 = 4_096;
 pub struct CheckpointRow {
     /// Shard whose index was checkpointed.
     pub shard: ShardId,
-    /// Epoch of the owner that created the checkpoint.
+    /// Epoch of the owner that created the checkpoint. It increases each time that the shard is acquired.
     pub epoch: u64,
     /// Checkpoint number within the epoch.
     pub number: u64,
-    /// The checkpoint includes the feed up to at least this sequence number.
+    /// The checkpoint includes the shard's feed, its numbered sequence of message changes, up to at least this number.
+    /// The next owner catches up from there.
     pub applied: u64,
     /// The size in bytes.
     pub bytes: u64,
@@ -46,7 +48,8 @@ pub(crate) struct CheckpointRequest {
 }
 
 impl Store {
-    /// Returns the unique id of this store.
+    /// Returns the unique id of this store. Checkpoints are kept under it, so that stores which share an object store
+    /// cannot overwrite each other's. A restored backup gets a new id for that reason.
     ///
     /// # Errors
     ///
@@ -101,6 +104,7 @@ pub(crate) async fn apply(
 ) -> Result<Results<Option<Vec<CheckpointRow>>>, SqlError> {
     let mut results = Vec::new();
     for CheckpointRequest { lease, checkpoint, retained_max } in requests {
+        // `fence` also makes the commit fail if another host acquires the shard before it.
         if shards.fence(&lease).is_none() {
             results.push(Ok(None));
             continue;

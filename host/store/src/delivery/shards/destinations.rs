@@ -2,7 +2,9 @@
 //! the configuration.
 //!
 //! Each is a versioned document in `catalog::resources`, and is either shared or owned by one tenant. Removing one does
-//! not delete its messages, so [`Destinations::count_pending`] lets the caller check for those first.
+//! not delete its messages, so [`Destinations::count_pending`] lets the caller check for those first. If it is removed
+//! nevertheless, it leaves a *tombstone* that keeps its settings, because the pending messages are still queued by its
+//! ordering.
 
 use forebay_api::PendingMessages;
 use forebay_core::model::destination::{API_DESTINATIONS_MAX, OWNED_DESTINATIONS_MAX};
@@ -79,7 +81,8 @@ impl Destinations<'_> {
         self.store.read_durable("destinations", async |connection| Ok(load_all(connection, owner).await?)).await
     }
 
-    /// Like [`Destinations::list`] for the shared ones, but witnessed.
+    /// Like [`Destinations::list`] for the shared ones, but *witnessed*: the host notices if the database later loses
+    /// the commits that it has seen, as in a failover. The caller may therefore cache the result.
     ///
     /// # Errors
     ///
@@ -92,17 +95,22 @@ impl Destinations<'_> {
     /// Counts a destination's direct attempts and non-terminal messages. There is no index by destination, so this scans
     /// all non-terminal messages of the shards that it can use, up to a limit.
     ///
+    /// A *direct attempt* is a flow's request that is being sent without having been queued as a message. A *shard* is
+    /// a partition of the pending messages.
+    ///
     /// # Errors
     ///
     /// A [read error](StoreError#reads).
     pub async fn count_pending(self, destination: &DestinationName) -> Result<PendingMessages, StoreError> {
-        // An attempt that becomes a message in between is then counted twice, rather than not at all.
+        // The attempts are counted first. One that fails and becomes a message before the scan is then counted twice,
+        // rather than not at all.
         let attempts = self.store.query_one(query!(DIRECT_ATTEMPTS, destination)).await?;
         let mut pending = PendingMessages { messages: attempts, has_more: false };
         let mut scanned = 0;
+        // A tenant's own destination has all its messages in one shard. A shared one can have some in any.
         let only = destination.owner().map(|owner| self.store.shard_of(&owner, destination));
         for shard in (0..self.store.shard_count()).map(ShardId).filter(|shard| only.is_none_or(|only| only == *shard)) {
-            // Messages in the outbox have negative numbers.
+            // A new message has a negative `seq` until its shard's owner has numbered it, and must be counted too.
             let mut after = i64::MIN;
             loop {
                 let page = self.scan_open(shard, after).await?;
@@ -135,6 +143,7 @@ const ALL: &str = "
     SELECT tenant, name, document, version, removed, created_at, changed_at FROM resource
     WHERE kind = :kind AND tenant = :tenant ORDER BY name";
 
+/// `step.shard` is NULL unless the step has a direct attempt in flight.
 const DIRECT_ATTEMPTS: &str =
     "SELECT count(*) FROM step {index:step_attempt} WHERE shard >= 0 AND target = :destination";
 
@@ -143,6 +152,7 @@ const OPEN: &str = "
     SELECT seq, destination FROM message WHERE shard = :shard AND seq > :after AND state < {message_published}
     ORDER BY seq LIMIT :limit";
 
+/// MySQL has no partial indexes, so this uses `open_seq`, a generated column that is NULL for terminal messages.
 const OPEN_MYSQL: &str = "
     SELECT open_seq AS seq, destination FROM message WHERE shard = :shard AND open_seq > :after
     ORDER BY open_seq LIMIT :limit";

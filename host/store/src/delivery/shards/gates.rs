@@ -100,7 +100,11 @@ impl Destinations<'_> {
             .await
     }
 
-    /// Like [`Destinations::gates`], but witnessed, and with a version that is not newer than the gates.
+    /// Like [`Destinations::gates`], but *witnessed*: the host notices if the database later loses the commits that it
+    /// has seen, as in a failover. The caller may therefore cache the result.
+    ///
+    /// Also returns the version. It is read before the gates, so a change in between causes another reload instead of
+    /// being missed.
     ///
     /// # Errors
     ///
@@ -159,6 +163,7 @@ const VERSION: &str = "SELECT value FROM mark WHERE name = 'gates'";
 
 const INCREMENT_VERSION: &str = "UPDATE mark SET value = value + 1 WHERE name = 'gates'";
 
+/// In these statements, `origin` is a `GateOrigin::code`, and an empty `tenant` stands for the whole destination.
 const GATES: &str = "
     SELECT destination, tenant, gate, reason, origin = 1 AS gone, changed_at FROM destination_gate
     ORDER BY destination, tenant LIMIT :limit";
@@ -190,7 +195,8 @@ impl Backoff {
     /// Cap on the backoff that a destination can request.
     pub const REQUESTED_MAX: Duration = Duration::from_secs(3_600);
 
-    /// Hosts disagree about the time by less than this, and store a backoff sooner.
+    /// Hosts disagree about the time by less than this, and take less to store a backoff. One that starts further in
+    /// the future was therefore computed from a wrong clock, and is ignored.
     const SKEW_MAX: Duration = Duration::from_secs(10);
 
     /// Returns `true` if no request may be sent at `now`.
@@ -208,14 +214,16 @@ from_row!(|row| GateStatus {
     changed_at
 });
 
-/// Makes all hosts reload the gates after this transaction. The version precedes the gates in the lock order.
+/// Makes all hosts reload the gates after this transaction. Call it before changing any gate, so that all transactions
+/// lock the version's row first and cannot deadlock.
 pub(crate) fn begin_change(tx: &mut Transaction<'_>) {
     tx.gates_changed = true;
     tx.connection.buffer(query!(INCREMENT_VERSION));
 }
 
 async fn set(tx: &mut Transaction<'_>, change: GateChange) -> Result<(), SqlError> {
-    // A response can arrive after its tenant was deleted, and must not leave a row behind then.
+    // A response can arrive after its tenant was deleted, and must not leave a row behind then. A reserved name, such
+    // as `_acme`, owns the notifications about a tenant. It has no row in `tenant`, and is exempt from the check.
     if let (GateOrigin::Destination, Some(tenant)) = (change.origin, &change.tenant)
         && !tenant.is_reserved()
     {
@@ -243,6 +251,7 @@ async fn set(tx: &mut Transaction<'_>, change: GateChange) -> Result<(), SqlErro
 }
 
 async fn back_off(tx: &mut Transaction<'_>, mut backoffs: Vec<Backoff>) -> Result<(), SqlError> {
+    // A response can arrive after its tenant was deleted, and must not leave a row behind then.
     retain_existing(&mut tx.connection, &mut backoffs, |backoff| &backoff.tenant).await?;
     let Some(now) = backoffs.iter().map(|backoff| backoff.started_at).max() else { return Ok(()) };
     begin_change(tx);

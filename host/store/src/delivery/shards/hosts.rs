@@ -1,12 +1,18 @@
-//! Heartbeats: the one periodic write of a host, from which the timeline learns how to divide the shards.
+//! Heartbeats: the one periodic write of a host, from which the hosts learn how to divide the shards. A shard is a
+//! partition of the pending messages, which one host at a time leases and sends. The *timeline* is the component that
+//! does so, and an *epoch* identifies one acquisition of a shard.
 //!
 //! A heartbeat renews the host's shard leases, keeps it in the list of live hosts and returns that list as a
 //! [`Membership`]. On a server it is also the store's *beat*, the regular write by which a host notices lost commits
 //! and other hosts' activity (see `commit::rewind` and `commit::activity`).
 //!
 //! It also tells the other hosts what only this one knows: whether it has seen the database's clock jump, why its lanes
-//! wait, and its *live epochs*. Those are the shard leases, past or present, under which it may still have attempts in
-//! flight. A shard's new owner leaves such attempts to this host instead of recovering them.
+//! (queues of one tenant's messages to one destination) wait, and its *live epochs*. Those are the shard leases, past
+//! or present, under which it may still have attempts in flight. A shard's new owner leaves such attempts to this host
+//! instead of *recovering* them, which would record their outcomes as unknown.
+//!
+//! A host does not believe a jump of the clock at once. While the jump is *pending*, its *trusted* time continues from
+//! before it, and differs from the time that the clock *shows*.
 //!
 //! Membership is not a lease. At worst, a host with an outdated view tries to acquire an owned shard and is rejected.
 
@@ -41,12 +47,13 @@ pub struct Membership {
     /// The live epochs of the other hosts, including those that may only have been cut off together with this one.
     pub epochs: BTreeSet<ShardEpoch>,
     /// Those of them whose hosts have written a heartbeat since this one has started, or has returned from an outage.
+    /// Only their attempts are known to be still in flight.
     pub confirmed_epochs: BTreeSet<ShardEpoch>,
     /// Time until the first of the other hosts' heartbeats expires.
     pub next_expiry: Option<Duration>,
     /// Whether a jump of the database's clock is pending.
     pub has_clock_jump: bool,
-    /// Shards that a host has withdrawn from.
+    /// Each shard that a host cannot open and leaves to the others for now, with that host.
     pub withdrawn: Vec<(ShardId, HostId)>,
     /// For each of [`Heartbeat::leases`], the extended lease, or `None` if it has been lost.
     pub renewed: Vec<Option<ShardLease>>,
@@ -102,9 +109,11 @@ row_struct! {
     struct HostRow {
         id: HostId,
         live_until: Timestamp,
+        /// Since when it has been writing heartbeats without a long gap.
         steady_since: Timestamp,
         is_leaving: bool,
         live_epochs: Option<String>,
+        /// The jump of the database's clock that it has pending, or 0.
         clock_jump_ms: i64,
     }
 }
@@ -156,7 +165,8 @@ impl Shards<'_> {
     }
 }
 
-/// Makes a starting host doubt the database's clock if the latest heartbeats show that it has just jumped (TL-14).
+/// Makes a starting host doubt the database's clock if the latest heartbeats show that it has just jumped (TL-14). It
+/// has no earlier reading of its own to compare with, and would otherwise trust a time that the running hosts do not.
 pub(crate) async fn inherit_clock_jump(
     connection: &mut Connection<'_>,
     lease_clock: LeaseClock,
@@ -184,8 +194,10 @@ pub(crate) async fn apply(
         let Heartbeat { host, ref leases, lease_duration, now, .. } = heartbeat;
         if !leases.is_empty() {
             shards.load_with(tx, |_| ()).await?;
+            // A host that was cut off while an operator changed the number of shards must not renew its leases.
             layout::verify(tx).await?;
         }
+        // SQLite needs no beat. It has no other hosts, and can lose commits only while its file is closed.
         let beat = if tx.connection.engine().is_server() { Some(rewind::beat(tx, witness).await?) } else { None };
         let mut membership = match host {
             Some((id, presence)) => list(tx, id, presence, &heartbeat).await?,
@@ -207,6 +219,8 @@ async fn list(
 ) -> Result<Membership, SqlError> {
     let Heartbeat { ref epochs, lease_duration: lease, ref blocked, now, .. } = *heartbeat;
     let hosts: Vec<HostRow> = tx.connection.query_all(query!(SELECT_ALL, limit = HOSTS_MAX)).await?;
+    // Heartbeats go by the time that the clock shows. Hosts accept a jump at different moments, and would otherwise
+    // take each other for expired.
     let StoreTime { now: trusted, lease: now, .. } = tx.time(now);
     let clock_jump_ms = WallTime { trusted, shown: now }.jump_ms();
     let mut membership = Membership { withdrawn: withdrawals::current(tx, now).await?, ..Membership::default() };
@@ -240,7 +254,8 @@ async fn list(
         env.guard.update(|jumps| jumps.compare_with_peers(heartbeats, live_until, env.clock.monotonic()));
     }
     // An expired heartbeat does not prove that its host is dead, because the database may have been down. It does if
-    // some host was writing heartbeats steadily at a time when that one had expired.
+    // some host was writing heartbeats steadily at a time when that one had expired. `vouched_until` is the latest such
+    // time. One in the future comes from a wrong clock, and proves nothing.
     let all = hosts.iter().map(HostRow::liveness).chain([own]);
     let vouched_until = all.filter_map(|host| host.vouches_until(lease)).filter(|until| *until <= now).max();
     for host in hosts.iter().filter(|host| host.id != id) {
@@ -253,6 +268,7 @@ async fn list(
         let is_dead = vouched_until.is_some_and(|until| host.live_until <= until);
         if !is_dead && host.live_epochs.is_some() {
             let listed = host.epochs()?;
+            // A heartbeat lasts for one lease, so this one was written after this host became steady.
             if host.live_until > own.steady_since + lease {
                 membership.confirmed_epochs.extend(&listed);
             }

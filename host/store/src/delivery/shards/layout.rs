@@ -1,8 +1,11 @@
-//! The single row of `shard_layout`, which has the number of shards that all hosts must agree on.
+//! The single row of `shard_layout`, which has the number of shards that all hosts must agree on. Shards are the
+//! partitions of the pending messages. A message's shard is a hash modulo that number, so a host with another number
+//! would store messages in the wrong shards.
 //!
 //! A store reads it when it opens, and its transactions [`verify`] that it has not changed. Two offline commands use
 //! the row to keep hosts out. `operations::maintenance::resize` sets `resizing` while it changes the number. A *move*,
-//! in which `operations::maintenance::transfer` copies a SQLite store to this database, sets `mover`.
+//! in which `operations::maintenance::transfer` copies a SQLite store to this database, sets `mover`. A finished copy
+//! may be overwritten by another move until the first host *adopts* it, which clears `mover`.
 
 use forebay_core::health::Finding;
 use forebay_sql::migrations::{self, MOVE_MARKER};
@@ -25,7 +28,7 @@ const SELECT: &str = "SELECT shards, resizing, mover FROM shard_layout";
 /// Marks a finished copy as used by a host. From then on, no move may overwrite the database.
 const ADOPT: &str = "UPDATE shard_layout SET mover = NULL WHERE mover = :mover";
 
-/// Matches no row, and so locks none, while the layout is the expected one.
+/// Matches no row, and so locks none, while the layout is the expected one. The transaction fails if it does match.
 const ASSERT: &str = "UPDATE shard_layout SET shards = shards WHERE shards <> :shards OR resizing = 1";
 
 const CREATE: &str =
@@ -65,7 +68,8 @@ impl Layout {
 pub(crate) async fn open(connection: &mut Connection<'_>, configured: Option<u16>) -> Result<u16, StoreError> {
     let initial = check_range(configured.unwrap_or(connection.engine().pick(1, SERVER_SHARDS_DEFAULT)))?;
     let mut layout = load_or_create(connection, initial).await?;
-    // If hosts and moves race for a copy, one wins.
+    // Another move may take the copy before this host has adopted it. Only one of them wins, and reading the row again
+    // shows which.
     while layout.is_unused_copy() {
         connection.modify(query!(ADOPT, mover = MOVE_FINISHED)).await?;
         layout = load(connection).await?.ok_or_else(SqlError::no_row)?;
@@ -75,6 +79,7 @@ pub(crate) async fn open(connection: &mut Connection<'_>, configured: Option<u16
     if finding.is_critical() {
         return Err(StoreError::InvalidState(finding.to_string()));
     }
+    // The rows of the shards are created separately from the layout, by whichever host finds them missing.
     if connection.query_one::<u16, _>(query!("SELECT count(*) FROM shard")).await? < shards {
         create_shards(connection, shards).await?;
     }
@@ -111,6 +116,7 @@ pub(crate) async fn load(connection: &mut Connection<'_>) -> Result<Option<Layou
     let layout: Option<Layout> = connection.query_optional(query!(SELECT)).await?;
     let is_moving = match &layout {
         Some(layout) => layout.mover.is_some_and(|mover| mover != MOVE_FINISHED),
+        // Before a move has stored the layout, only its marker table shows that it is under way.
         None if connection.engine().is_server() => {
             migrations::tables(connection).await?.iter().any(|name| name == MOVE_MARKER)
         }
@@ -137,6 +143,7 @@ pub(crate) async fn verify(tx: &mut Transaction<'_>) -> Result<(), SqlError> {
     if tx.attempt > 0 && !load(&mut tx.connection).await?.is_some_and(|now| now.shards == shards && !now.resizing) {
         return Err(SqlError::new(Class::Other, "the number of shards has changed: restart this host"));
     }
+    // `upkeep` keeps this write from counting as new work, which would make idle hosts resume their polls.
     tx.connection.buffer_expecting(query!(ASSERT, shards).upkeep(), 0);
     Ok(())
 }

@@ -1,5 +1,9 @@
 //! Withdrawals: a host that cannot open a shard temporarily leaves it to other hosts.
 //!
+//! A shard is a partition of the pending messages, whose owner keeps an index of them on its disk. All hosts compute
+//! the same *placement* of shards on the live hosts. Without a withdrawal, a host with a full disk, for example, would
+//! keep being given a shard that it cannot serve.
+//!
 //! A withdrawal neither grants nor revokes a lease. It is visible to all hosts and only affects shard placement.
 
 use std::time::Duration;
@@ -44,6 +48,7 @@ impl Shards<'_> {
         let reason = failure::truncate_message(reason);
         self.store
             .write("withdraw", move |tx| {
+                // This is the clock of leases and heartbeats, on which all hosts agree.
                 let until_time = tx.time(now).lease + duration;
                 tx.connection.buffer(query!(UPSERT, shard, host, until_time, reason));
                 Box::pin(async { Ok(()) })
@@ -64,7 +69,7 @@ const DELETE: &str = "DELETE FROM shard_withdrawal WHERE shard = :shard AND host
 
 from_row!(|row| Withdrawal { shard, host, until: row.get("until_time")?, reason });
 
-/// Returns the withdrawals in effect at `now` and deletes the expired ones.
+/// Returns the withdrawals in effect at `now` and deletes the expired ones. Each heartbeat calls this.
 pub(crate) async fn current(tx: &mut Transaction<'_>, now: Timestamp) -> Result<Vec<(ShardId, HostId)>, SqlError> {
     let rows = tx.connection.query_all(query!(SELECT_ALL, limit = WITHDRAWALS_MAX)).await?;
     let mut current = Vec::with_capacity(rows.len());

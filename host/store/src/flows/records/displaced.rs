@@ -1,9 +1,14 @@
 //! Undoes what a connect flow has done to existing records and to its source's state, if its grant is not kept (APP-26).
 //!
-//! A *connect flow* runs when a tenant has given a new *grant* (tokens or a key) for a provider, and the grant may
-//! still be refused afterwards. Each record has the *stamp* of its writer, which names the grants that the run began
-//! under. The [`Standing`] of a stamp says whether they are kept, undecided or refused. To *settle* a copy is to
-//! restore or drop it accordingly.
+//! A *connect flow* runs when a tenant has given a new *grant* (tokens or a key) for an account at a provider, and the
+//! grant may still be refused afterwards. Each record has the *stamp* of its writer, which names the grants that the
+//! run began under. The [`Standing`] of a stamp is `Provisional` while its grant is undecided and may be another
+//! account's, `Void` once such a grant is refused, and otherwise `Firm`. To *settle* a copy is to restore it after a
+//! refusal, or to drop it once the write over it is firm.
+//!
+//! *Shared* records are a flow's key-value data. Their *owner* is their tenant and pack, whose *feed* numbers their
+//! changes, and a deleted one leaves a *tombstone*. A *state* is the one record of a source, the object that an event
+//! is about.
 //!
 //! A connect flow must be able to replace the present account's records, because only its result may tell whose grant
 //! it has. So the first change of each record leaves a copy of the kind [`RecordKind::Displaced`].
@@ -33,7 +38,8 @@ use crate::commit::transaction::Transaction;
 /// Time after which retention looks at a copy, and at which it looks again if the grant is still undecided.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Every pack that has had a shared record, or a copy of a state, has a feed.
+/// Finds a tenant's packs through their feeds, so that it reads only the copies and not all records. Every pack that
+/// has had a shared record, or a copy of a state, has a feed.
 const OF_TENANT: &str = "
     SELECT pack_record.tenant AS tenant, pack_record.pack AS pack, kind, record_key
     FROM record_feed {join} pack_record
@@ -99,11 +105,14 @@ pub(crate) async fn preserve_state(
     }
     let mut original: Record = tx.connection.query_one(select(if firm_state.is_some() { id } else { &copy })).await?;
     if firm_state.is_some() {
+        // The copy needs `expire_at` for its review, so `version` keeps the state's expiry. An existing copy has that
+        // form already.
         original.version = original.expire_at.map_or(0, |expire_at| expire_at.as_millis().cast_unsigned());
     }
     let content = Record { updated_at: now, expire_at: Some(now + REVIEW_INTERVAL), ..original };
     let upsert = locked.upsert(tx, &copy, content, writer, Tracking::default());
     tx.connection.buffer(upsert);
+    // The feed has not changed, but its row must exist for `OF_TENANT` to find the copy.
     feed.save(tx);
     Ok(())
 }
@@ -158,7 +167,7 @@ async fn settle(
             Standing::Provisional => postpone(tx, copy, now),
         }
     }
-    // Those that do not fit stay for retention.
+    // One transaction restores a limited number of bytes. The other copies stay until retention settles them.
     let count = count_fitting(to_restore.iter().map(|copy| locked.0[*copy].bytes));
     let selects = Vec::from_iter(to_restore.into_iter().take(count).map(select));
     let copies: Vec<(RecordId, Record)> = tx.connection.query(selects).await?.all(columns!(id, record))?;
@@ -166,6 +175,8 @@ async fn settle(
     for (copy, content) in copies {
         locked.remove(tx, &copy);
         let record = Record { updated_at: now, expire_at: None, ..content };
+        // The copy has the original writer's stamp. Restoring it is an ordinary change, of which the feed's readers
+        // learn.
         let writer = locked.0[&copy].accounts.clone();
         changes.entry((copy.pack.clone(), writer)).or_default().push((record_of(&copy), Some(record)));
     }
@@ -210,7 +221,7 @@ fn postpone(tx: &mut Transaction<'_>, copy: &RecordId, now: Timestamp) {
     tx.connection.buffer(query!(POSTPONE, tenant, pack, kind = *kind, key = key.as_str(), expire_at));
 }
 
-/// Returns the stamp of the present account's runs at the app of `connect_flow`.
+/// Returns the stamp that a new run of the tenant's present account would get, at the provider of `connect_flow`.
 fn present_stamp(current: &Accounts, connect_flow: &AccountStamp) -> AccountStamp {
     current.stamp(connect_flow.app.clone().map(AppLink::Current).as_ref())
 }

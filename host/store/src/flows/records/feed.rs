@@ -4,6 +4,9 @@
 //! There is no log. Each record has the number of its last change, and a deleted one leaves a tombstone that has one. A
 //! reader therefore gets each key's latest value, and can start from nothing at any time.
 //!
+//! Tombstones are *pruned* after a while. A *rewind* is the loss of the database's latest commits, as in a failover or
+//! a restore. It can bring back an earlier value at a number that a reader has already passed.
+//!
 //! Invariants:
 //! - Numbers are given out under the owner's lock, so they become visible in their order.
 //! - A cursor is refused if its reader could hold a record whose tombstone is gone, or a value that a rewind has lost.
@@ -41,6 +44,7 @@ const SAVE: &str = "
 const PRUNE: &str =
     "UPDATE record_feed SET pruned_number = greatest(pruned_number, :number) WHERE tenant = :tenant AND pack = :pack";
 
+/// `created_at` is hashed into the `history` of every cursor, so any change of it makes them all invalid.
 const INVALIDATE: &str = "UPDATE record_feed SET created_at = created_at - 1 WHERE tenant = :tenant AND pack = :pack";
 
 const SIZES: &str = "
@@ -60,7 +64,10 @@ row_struct! {
         pack: PackName,
         created_at: Timestamp,
         pub(super) last_number: u64,
+        /// The highest number of a tombstone that has been pruned.
         pruned_number: u64,
+        /// The latest round, a pass after which a flow deletes the records that it has not written again. It is kept
+        /// here only because it changes under the same lock.
         pub(super) last_round: u64,
     }
 }
@@ -69,6 +76,7 @@ row_struct! {
     struct Change {
         kind: RecordKind,
         record_key: String,
+        /// The number of the change that created the record.
         first_number: u64,
         updated_at: Timestamp,
         document: Bytes,
@@ -159,13 +167,16 @@ impl Extent {
     ) -> Result<Self, SqlError> {
         let feed: Option<Feed> = connection.query_optional(query!(SELECT, tenant, pack).with_lock(Lock::None)).await?;
         let Some(Feed { created_at, last_number, pruned_number, .. }) = feed else { return Ok(Self::default()) };
-        // Two restores of one backup give their rewinds the same number, but not the same time.
+        // A rewind is identified by its time. Its number would not do, because two restores of one backup give their
+        // rewinds the same number.
         let rewound_at =
             rewinds::load(connection).await?.items.last().map_or(0, |rewind| rewind.noticed_at.as_millis());
         let history = fnv1a(format!("{tenant}/{pack}/{}/{rewound_at}/{key}", created_at.as_millis()).bytes());
         Ok(Self { history, last_number, pruned_number })
     }
 
+    /// Returns `true` if a reader at `cursor` has missed nothing that it needs. It needs no tombstone that it has
+    /// already read, and none from before its start, because it has never had that record.
     fn continues(&self, cursor: FeedCursor) -> bool {
         let known = cursor.position.max(cursor.start);
         self.history == cursor.history && (self.pruned_number..=self.last_number).contains(&known)
@@ -217,6 +228,8 @@ impl Records<'_> {
         for row in rows.into_iter().filter(|row| row.record_key.starts_with(&prefix.key)) {
             let change = match row.kind {
                 RecordKind::Deleted => RecordChangeKind::Deleted,
+                // The reader is sure to have only the records that existed when it last reached the end. It may have
+                // skipped the creation of a later one that has changed again since.
                 _ if row.first_number > cursor.complete => RecordChangeKind::Added,
                 _ => RecordChangeKind::Changed,
             };

@@ -26,16 +26,22 @@ const LOCK: &str = "
         mirror AS is_mirror, journal_bytes
     FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
 
-/// The steps of a replay are not its own until it has suspended.
+/// A run gets its row in `flow_input` when it first suspends. An operator's replay has steps even before that, but they
+/// are copies from the run that it replays. It has done nothing itself, and so has nothing to compensate.
 const HAVE_SUSPENDED: &str = "SELECT work_item_id FROM {batch} {join} flow_input ON work_item_id = :id";
 
-/// An execution that was interrupted, or would have resumed, does not count as an attempt.
+/// Makes a run ready so that it can compensate. The next claim will increment `attempt`. An execution that was
+/// interrupted, or would have resumed, must not use up an attempt, so `:refund` takes one back.
+///
+/// While a run is delayed or leased, its `sort_key` is a time. `lane_ordinal` is its original place in the queue.
 const REQUEST: &str = "
     UPDATE work_item {index:PRIMARY}
     SET cancellation = {cancellation_requested}, state = {ready}, sort_key = lane_ordinal, lease_token = NULL,
         epoch = epoch + 1, attempt = greatest(attempt - :refund, 0)
     FROM {batch} WHERE ordinal = :ordinal AND state = :state";
 
+/// Also takes the run out of its *ordering lanes*, the queues in which runs execute one after another. `blockers` and
+/// `projection_active_key` describe its place in those, and are cleared with them.
 const END: &str = "
     UPDATE work_item {index:PRIMARY}
     SET cancellation = {cancellation_completed}, state = {done}, conclusion = {conclusion_cancelled},
@@ -70,7 +76,8 @@ pub enum CancelRunOutcome {
     Cancelling,
     /// The run has already ended, and so have its descendants.
     TooLate,
-    /// A legacy worker holds the run's Event, or has finished it.
+    /// A *legacy worker* holds the run's Event, or has finished it, so this host cannot stop it. That is an external
+    /// program which processes the same Events while they are being migrated to a pack.
     Fenced,
     /// The run does not exist.
     NotFound,
@@ -85,12 +92,14 @@ row_struct! {
         lanes: LaneIds,
         epoch: u32,
         cancellation: Cancellation,
+        /// Whether it is a *mirror*: a run whose Event a legacy worker can also claim.
         is_mirror: bool,
         journal_bytes: u64,
     }
 }
 
-/// Cancels exactly these runs, and neither their successors nor their descendants.
+/// Cancels exactly these runs. It affects neither their successors (the runs that they have continued as) nor their
+/// descendants.
 pub(super) async fn apply(
     tx: &mut Transaction<'_>,
     ids: Vec<WorkItemId>,
@@ -106,6 +115,8 @@ pub(super) async fn apply(
     let results = reads.fetch(&mut tx.connection).await?;
     let runs: Vec<LockedRun> = results.read(runs)?;
     let suspended: Vec<WorkItemId> = results.read(suspended)?;
+    // Cancelling a run would not stop a legacy worker from processing its Event. So the Event is first taken away from
+    // such workers, which fails if one has it already. The verdicts grant every run that is not a mirror.
     let mirrors = runs.iter().filter(|run| run.is_mirror && !run.state.is_terminal());
     let verdicts = ownership::take(tx, mirrors.map(|run| (run.ordinal, run.epoch)).collect(), now).await?;
 
@@ -146,6 +157,8 @@ async fn request(tx: &mut Transaction<'_>, runs: Vec<LockedRun>, now: Timestamp)
     tx.connection.buffer_exact(runs.iter().map(|&LockedRun { ordinal, state, .. }| {
         query!(REQUEST, ordinal, state, refund = matches!(state, WorkState::Waiting | WorkState::Processing))
     }));
+    // The *wind-down* ends the steps that are outstanding now, so that the flow need not wait for them. It spares those
+    // with which the flow compensates.
     WindDown::begin(tx, runs.iter().map(|run| (run.id, Ending::Cancelled)).collect()).await
 }
 
@@ -153,10 +166,13 @@ async fn end(tx: &mut Transaction<'_>, runs: Vec<LockedRun>, mode: CancelMode, n
     let ending = mode.ending();
     for run in &runs {
         tx.count_concluded(&run.scope, Some(run.state), WorkState::Done, Conclusion::Cancelled);
+        // These tell the run's parent and end its outstanding steps, wake the callers that wait for it, and notify the
+        // application.
         tx.effects.end(run.id, ending, now);
         tx.milestones.push((run.id, Milestone::Ended));
         tx.notifications.end(run.id);
     }
     tx.connection.buffer_exact(runs.iter().map(|&LockedRun { ordinal, state, .. }| query!(END, ordinal, state, now)));
+    // If a run was first in an ordering lane, the next one in that lane may start now.
     promotion::leave(tx, runs.iter().map(|run| (run.ordinal, run.lanes)).collect()).await
 }

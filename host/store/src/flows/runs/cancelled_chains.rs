@@ -3,6 +3,10 @@
 //!
 //! A cancellation changes only unfinished runs, so a run that had failed before shows no trace of it. The mark is
 //! therefore on the chain's first run, which is kept as long as any later run or failed descendant (RET-6).
+//!
+//! The mark also concerns the chain's descendants, the runs that it has started directly or through others. An ordinary
+//! cancellation lets a flow *compensate*, that is, undo its work, and spares the children that it starts for that. A
+//! *forced* one stops those too.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -16,7 +20,8 @@ use crate::StoreError;
 use crate::commit::transaction::Transaction;
 use crate::handles::Runs;
 
-/// The values of `work_item.chain_cancellation`.
+/// The values of `work_item.chain_cancellation`. A forced cancellation covers more, so it has the greater value and is
+/// never replaced by an ordinary one.
 const CANCELLED: u32 = 1;
 const FORCED: u32 = 2;
 
@@ -39,6 +44,7 @@ row_struct! {
     struct Place {
         run: WorkItemId,
         chain: WorkItemId,
+        /// The chains from which it descends, from the root down.
         ancestry: Option<Ancestry>,
         shielded_depth: u32,
         cancellation: Cancellation,
@@ -46,7 +52,8 @@ row_struct! {
 }
 
 impl Place {
-    /// Returns the chains whose cancellation concerns the run, each with the least mark that does.
+    /// Returns the chains whose cancellation concerns the run, from the root down. Each comes with the lowest mark that
+    /// is strong enough to stop it.
     fn chains(&self) -> Vec<(WorkItemId, u32)> {
         let mut chains = Vec::new();
         for (depth, &ancestor) in self.ancestry.iter().flat_map(Ancestry::chains).enumerate() {
@@ -89,7 +96,8 @@ pub(super) fn mark(tx: &mut Transaction<'_>, chains: BTreeSet<WorkItemId>, mode:
     tx.connection.buffer(chains.into_iter().map(|id| query!(MARK, id, strength)));
 }
 
-/// Returns the topmost cancelled chain that each of `runs` belongs to, if there is one. `lock` applies to the marks.
+/// Returns the topmost cancelled chain that each of `runs` belongs to, if there is one. `lock` applies to the marks. A
+/// replay takes a shared lock, so that a concurrent cancellation waits for it and then finds its new run.
 pub(crate) async fn find(
     connection: &mut Connection<'_>,
     runs: &BTreeSet<WorkItemId>,

@@ -4,8 +4,9 @@
 //! continues with an empty journal. A *chain* is a run with its successors, and a *family* is a chain with all its
 //! descendants, whose number is limited here.
 //!
-//! A child is an ordinary Event with its WorkItem, whose IDs derive from its step. The replay of a failed parent therefore
-//! finds the child that the parent had started, and continues with it instead of repeating its work.
+//! A child is an ordinary Event with its WorkItem, whose IDs derive from its step. An operator can *replay* a failed
+//! run, which creates a new WorkItem that inherits its steps. The replay of a parent therefore finds the child that the
+//! parent had started, and continues with it instead of repeating its work.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -41,13 +42,16 @@ const SET_COUNTS: &str = "
     UPDATE work_item {index:work_item_id} SET family_size = :family_size, live_descendants = :live_descendants
     FROM {batch} WHERE id = :id";
 
+/// Selects what decides the *ordering lanes* of a run, the queues in which the runs of a route or of a source key
+/// execute one after another. `original` is the first WorkItem of its Event.
 const ORDERINGS: &str = "
     SELECT work_item.id, work_item.action IS NOT NULL AS is_timer, {event_ordering}
     FROM {batch} {join} work_item {index:work_item_id} ON work_item.id = :id
     {join} event ON event.id = work_item.event_id {join} receipt ON receipt.ordinal = event.receipt
     LEFT JOIN work_item AS original ON original.ordinal = {original_item}";
 
-/// Selects the last run of a run's chain, if that is another, even if retention has deleted those in between.
+/// Selects the last run of a run's chain, if that is another, even if retention has deleted those in between. The last
+/// run is the one that has neither continued as a successor, nor failed and been replayed.
 const LAST_OF_CHAIN: &str = "
     SELECT own.id AS run, later.id
     FROM {batch} {join} work_item AS own {index:work_item_id} ON own.id = :id
@@ -63,12 +67,18 @@ const ENDS: &str = "
 /// A step that starts a child.
 pub(super) struct NewChild<'a> {
     pub(super) step: StepKey,
+    /// The ID of the child. It derives from the step's idempotency key, which a replay's step can keep from the
+    /// inherited one that it replaces.
     pub(super) id: WorkItemId,
+    /// The ID for a replay of the child, if that exists and has failed. It equals `id` unless the step has kept an
+    /// inherited key.
     pub(super) replay_id: WorkItemId,
     pub(super) child: ChildRun,
+    /// Whether the child helps to undo its parent's work, so that only a forced cancellation stops it.
     pub(super) is_shielded: bool,
     pub(super) limits: FamilyLimits,
     pub(super) trace: Option<TraceContext>,
+    /// The run that has started the step.
     pub(super) source: &'a Source,
 }
 
@@ -157,6 +167,8 @@ pub(super) async fn start(
         } else if let Some(outcome) = end {
             outcomes.push((new.step, outcome));
         }
+        // A cancellation changes the run that it names at once, but reaches its descendants in pages. So only a parent
+        // that is itself a descendant can still be unaware of one.
         if parent.kinship.ancestry.is_some() {
             growth.extend([(parent.id, parent.kinship.clone()), (id, kinship)]);
         }
@@ -167,7 +179,8 @@ pub(super) async fn start(
     Ok(growth)
 }
 
-/// Gives an existing run a new parent. It stays in its chain, and keeps its blobs.
+/// Makes an existing child report to the replay of its parent. It stays in its chain. It also stays in its blob group,
+/// the runs with which it shares large response bodies, so that it keeps access to those.
 async fn adopt(tx: &mut Transaction<'_>, id: WorkItemId, kinship: Kinship) -> Result<(), SqlError> {
     if let Some(child) = Relative::load(&mut tx.connection, BTreeSet::from([id])).await?.remove(&id) {
         let Kinship { chain_id, blob_group_id, .. } = child.kinship;
@@ -185,7 +198,8 @@ async fn resume(
 ) -> Result<Option<EarlierChild>, SqlError> {
     let id = latest_run(tx, new.id).await?;
     let Some(child) = tx.connection.query_optional::<Child, _>(query!(ENDS, id)).await? else {
-        // Starting it again would repeat its writes, and bring its data back.
+        // The child does not exist. If an operator has erased it, starting it again would repeat its writes and bring
+        // its data back.
         if erased::contains(&mut tx.connection, EventId::from_bytes(*id.as_bytes())).await? {
             let error = StepError { kind: StepErrorKind::Cancelled, message: format!("the child {id} was erased") };
             return Ok(Some(EarlierChild { id, outcome: Some(Err(error)) }));
@@ -199,6 +213,8 @@ async fn resume(
             child: new.replay_id,
             generation,
             from_step: None,
+            // What the operator has allowed for the parent's replay applies to the child's too. If the replay is
+            // refused, the parent gets the child's failure.
             allows_repeats: new.source.allows_repeats,
             same_writes: new.source.same_writes,
             includes_cancelled: false,
@@ -214,7 +230,8 @@ async fn resume(
     Ok(Some(EarlierChild { id, outcome: child.outcome() }))
 }
 
-/// Starts the successors of runs that have just ended, and whose lanes are locked (CHD-4).
+/// Starts the successors of runs that have just ended. Each takes its predecessor's place in the ordering lanes, which
+/// must be locked (CHD-4).
 async fn start_successors(
     tx: &mut Transaction<'_>,
     successors: Vec<NewChild<'_>>,
@@ -228,10 +245,12 @@ async fn start_successors(
         let predecessor = Box::new(new.source.run.clone());
         // The Event is missing only while its tenant is being erased.
         let Some(ChainOrdering { is_timer, ordering }) = orderings.get(&predecessor.id) else { continue };
-        // The new Event records the chain's ordering, for its own timers and replays.
+        // The successor's route is only the name of the flow that it continues in. Its Event therefore records the
+        // route and the ordering with which the chain began, for its own timers and replays.
         let mut event = new.event(Origin::Successor { predecessor }, now);
         event.chain_route = Some(ordering.route.clone());
         event.webhook.coalescing = ordering.coalescing;
+        // A run that a timer has started shares the Event of the run that set it, but is not in that route's lane.
         if ordering.in_route_lane && !is_timer {
             event.webhook.ordering = Ordering::Route;
         }
@@ -322,7 +341,9 @@ row_struct! {
     /// What a run counts for its descendants (CHD-2).
     #[derive(Default)]
     struct Counts {
-        /// The children that have been started below it, if it is the root of a [`Lineage`](forebay_core::model::lineage::Lineage).
+        /// If it is the root of a [`Lineage`](forebay_core::model::lineage::Lineage), the children that it and its
+        /// descendants have ever started. A successor is a new root, so a chain can go on starting children without
+        /// end. `live_descendants` is limited too, because it does not start again.
         family_size: u32,
         /// If it is the first run of a family, at least the number of unfinished descendants. Their ends do not lower it,
         /// so they need not lock this row. Instead, they are counted again when it reaches the limit.
@@ -356,7 +377,8 @@ impl Families {
         Ok(Self { counts })
     }
 
-    /// Counts a new child, or returns why it is refused.
+    /// Counts a new child, or returns why it is refused. Besides the counts, its depth is limited, and it must not have
+    /// the source key of an ancestor that waits for it, behind which it would queue forever.
     fn admit(&mut self, new: &NewChild<'_>) -> Result<ChildLink, StepError> {
         let parent = new.source.run.lineage();
         let started = self.counts.entry(parent.root).or_default().family_size;

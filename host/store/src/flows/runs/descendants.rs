@@ -2,12 +2,17 @@
 //! as (CHD-2, CAN-3). A run's *ancestry* lists the chains above it, from the root down. Its `shielded_depth` is the
 //! number of those for which it is part of a compensation, and which can therefore cancel it only by force.
 //!
+//! A *compensation* is the work with which a cancelled flow undoes what it has done. An ordinary cancellation is only
+//! requested of a run that has something to undo, which then goes on in order to compensate. A forced one ends it at
+//! once.
+//!
 //! The descendants are one range of the index `work_item_descendants`, which is sorted by ancestry, so that a parent
 //! precedes its children. Nothing here depends on the finished runs in between, which retention may have deleted.
 //!
-//! A cancellation works in pages, and is a row of `wind_down` until the range has nothing left for it. Meanwhile the range
-//! cannot grow: a descendant that starts another is cancelled, together with that one, in the same transaction.
-//! It also cancels the pending [`timers`] of the chain and its descendants, whose runs would join the range.
+//! A cancellation works in pages. Until the range has nothing left for it, it is a *wind-down*: a row of the table
+//! `wind_down`, from which any host continues. Meanwhile the range cannot grow: a descendant that starts another is
+//! cancelled, together with that one, in the same transaction. It also cancels the pending [`timers`] of the chain and
+//! its descendants, each of which would start a run that joins the range.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -27,12 +32,15 @@ use crate::queue::kinship::{Kinship, Relative};
 const COUNT: &str = "
     SELECT count(*) FROM work_item {indexed_by:work_item_descendants} WHERE live_ancestry >= :start AND live_ancestry < :end";
 
+/// Selects a page of the descendants in a `Reach`. A run that has been cancelled no longer matches, so each page can
+/// start at the beginning of the range. `live_ancestry` is the ancestry of an unfinished run, and otherwise NULL.
 const AFFECTED: &str = "
     SELECT id, parent_id FROM work_item {indexed_by:work_item_descendants}
     WHERE live_ancestry >= :start AND live_ancestry < :end AND cancellation <= :cancellation AND shielded_depth < :depth
     ORDER BY live_ancestry LIMIT :limit";
 
-/// This is one statement, because a timer can become a run, and a run can end with a timer, between two.
+/// This is one statement. Between two statements, a timer could become a run, or a run could set a timer and end, and
+/// both would miss it.
 const REMAINING: &str = "
     SELECT EXISTS (SELECT 1 FROM work_item {indexed_by:work_item_descendants}
             WHERE live_ancestry >= :start AND live_ancestry < :end AND cancellation <= :cancellation
@@ -67,7 +75,10 @@ impl Reach {
     fn new(run: &Relative, mode: CancelMode) -> Self {
         let ancestry = run.child_ancestry();
         let (cancellation, depth) = match mode {
+            // This leaves out the runs that are cancelling already, and the compensations of this chain or of its
+            // descendants.
             CancelMode::Compensate => (Cancellation::None, ancestry.chains().len() as u32),
+            // Force reaches both of those too.
             CancelMode::Force => (Cancellation::Requested, u32::MAX),
         };
         Self { ancestry, cancellation, depth }
@@ -84,7 +95,8 @@ impl Reach {
     }
 }
 
-/// Returns the number of unfinished descendants in a family.
+/// Returns the number of unfinished descendants in a *family*, which is a chain without ancestors and everything below
+/// it. That number is limited, and is checked when a child is started.
 pub(super) async fn count(tx: &mut Transaction<'_>, family: WorkItemId) -> Result<u32, SqlError> {
     let Range { start, end } = Ancestry::default().below(family).key_range();
     tx.connection.query_one(query!(COUNT, start, end)).await
@@ -92,8 +104,9 @@ pub(super) async fn count(tx: &mut Transaction<'_>, family: WorkItemId) -> Resul
 
 /// Begins to cancel the descendants of the chains of these locked runs. Returns those of the runs that have any.
 ///
-/// A chain whose only descendants are pending timers counts only if it is among the `cancelled` ones. Otherwise,
-/// cancelling the results of a search would remove the timers of runs that have succeeded.
+/// `cancelled` has the chains whose own run has been cancelled, as opposed to having ended before. A chain whose only
+/// descendants are pending timers counts only if it is among them. Otherwise, an operator who cancels all results of a
+/// search would remove the timers of runs that have succeeded.
 pub(super) async fn begin(
     tx: &mut Transaction<'_>,
     runs: Vec<&Relative>,
@@ -108,6 +121,8 @@ pub(super) async fn begin(
     for (run, probe) in runs.into_iter().zip(probes) {
         let found: Vec<Remaining> = results.read(probe)?;
         if found.iter().any(|found| found.has_runs || found.has_timers && cancelled.contains(&run.chain())) {
+            // The transaction carries out its `effects` after all its requests, if `touch` has marked that there are
+            // any.
             ancestors.insert(run.id);
             tx.effects.wind_downs.push(pending(run.chain(), mode));
             tx.effects.touch(now);
@@ -117,6 +132,8 @@ pub(super) async fn begin(
 }
 
 /// Takes the cancellations of descendants out of the transaction's wind-downs, and returns their chains and modes.
+///
+/// The other wind-downs end the outstanding steps of one run, and are left to the module `wind_down`.
 pub(super) fn take_cancellations(tx: &mut Transaction<'_>) -> Vec<(WorkItemId, CancelMode)> {
     let taken = tx.effects.wind_downs.extract_if(.., |wind_down| mode_of(wind_down.cause).is_some());
     taken.filter_map(|wind_down| Some((wind_down.run, mode_of(wind_down.cause)?))).collect()
@@ -136,13 +153,15 @@ pub(super) async fn advance(
         let reach = Reach::new(first, mode);
         let page: Vec<(WorkItemId, Option<WorkItemId>)> =
             tx.connection.query(reach.runs(limit)).await?.all(columns!(id, parent_id))?;
-        // The holder of a child's lock may be waiting for its parent, which this transaction holds.
+        // Locked children are skipped, and left for a later page. The holder of a child's lock may be waiting for its
+        // parent, which this transaction holds, so waiting for it could deadlock.
         let locks = Vec::from_iter(page.iter().map(|&(id, _)| query!(TRY_LOCK, id)));
         let locked = BTreeSet::from_iter(tx.connection.query_all::<WorkItemId, _>(locks).await?);
         let mut ready = Vec::new();
         let mut postponed = BTreeSet::new();
         for (id, parent) in page {
-            // A parent must know of its own cancellation when it learns of its child's.
+            // A parent must know of its own cancellation when it learns of its child's. A child is therefore skipped if
+            // its parent was.
             if locked.contains(&id) && parent.is_none_or(|parent| !postponed.contains(&parent)) {
                 ready.push(id);
             } else {
@@ -152,7 +171,8 @@ pub(super) async fn advance(
         let mut has_progressed = !ready.is_empty();
         cancel::apply(tx, ready, mode, now).await?;
         has_progressed |= timers::cancel_below(tx, &reach.ancestry, reach.depth, limit, now).await?;
-        // One of them may have started another before it was locked.
+        // Even a short page need not be the last, because one of its runs may have started a child before it was
+        // locked.
         let rest: Remaining = tx.connection.query_one(reach.remaining()).await?;
         if rest.has_runs || rest.has_timers {
             // Without progress, `next_step` is set to the end. Such a wind-down is visited again after a pause, instead
@@ -164,6 +184,9 @@ pub(super) async fn advance(
 }
 
 /// Cancels those of some locked runs that a cancellation under way has yet to reach.
+///
+/// This is called when runs have just started children, and is what keeps the range from growing. A cancellation is
+/// under way if an ancestor has a wind-down for it, either in the table or in this transaction.
 pub(super) async fn cancel_growth(
     tx: &mut Transaction<'_>,
     runs: Vec<(WorkItemId, Kinship)>,
@@ -176,6 +199,7 @@ pub(super) async fn cancel_growth(
     for mode in [CancelMode::Force, CancelMode::Compensate] {
         let mut cancelled = Vec::new();
         for (id, kinship) in &runs {
+            // The first `shielded_depth` ancestors can cancel the run only by force.
             let spared = if mode == CancelMode::Compensate { kinship.shielded_depth as usize } else { 0 };
             if kinship.ancestors().iter().skip(spared).any(|chain| under_way.contains(&(*chain, cause_of(mode)))) {
                 cancelled.push(*id);
@@ -188,6 +212,8 @@ pub(super) async fn cancel_growth(
     Ok(())
 }
 
+/// Returns the wind-down that stands for the cancellation of a chain's descendants. Other wind-downs visit a range of
+/// steps. This one has no steps, so `0..1` merely says that there is more to do.
 fn pending(chain: WorkItemId, mode: CancelMode) -> WindDown {
     WindDown { run: chain, cause: cause_of(mode), next_step: 0, end_step: 1, has_skipped: false }
 }

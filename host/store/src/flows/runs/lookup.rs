@@ -22,11 +22,16 @@ const ORIGINAL_RUN: &str = "
     WHERE event.id = :event";
 
 /// Selects the WorkItems of the chain that `:id` begins, apart from those that have continued.
+/// That leaves the latest and the failed ones that have been replayed. The first is never among them, because its
+/// `chain_id` is NULL.
 const ENDS_OF_CHAIN: &str = "
     SELECT own.id AS run, own.state AS first_state, later.id, later.state, later.replayed_at IS NOT NULL AS is_replayed
     FROM {batch} {join} work_item AS own {index:work_item_id} ON own.id = :id
     {join} work_item AS later {index:work_item_chain} ON later.chain_id = own.id AND later.is_continued = 0";
 
+/// Selects the step that has created a callback URL, whose recorded response is that URL. A request to the URL is
+/// stored as the Event of a signal, with a dedup key that derives from the URL. If that Event exists, the URL has been
+/// used.
 const CALLBACK: &str = "
     SELECT work_item.tenant, work_item.pack, work_item.generation, work_item.state, step.response_body AS url,
         event.id IS NOT NULL AS is_used
@@ -73,8 +78,10 @@ row_struct! {
 enum TargetReason {
     /// The chain has not ended, so the replay is refused.
     Unfinished,
-    /// A request that is repeated must find the replay that it has created, and not start the chain over.
+    /// It has failed and has been replayed. A client that repeats its request after a lost response must find the
+    /// replay that it has created, and not start the chain over.
     Replayed,
+    /// It has failed, and has not been replayed yet.
     Failed,
 }
 
@@ -84,7 +91,8 @@ impl ChainEnd {
             WorkState::Dead if self.is_replayed => Some(TargetReason::Replayed),
             WorkState::Dead => Some(TargetReason::Failed),
             WorkState::Done => None,
-            // If the first has failed, it has been replayed itself.
+            // If the first WorkItem has failed, the chain goes on only because it has been replayed. It then remains
+            // the target, so that a repeated request finds that replay.
             _ => (self.first_state != WorkState::Dead).then_some(TargetReason::Unfinished),
         }
     }
@@ -112,6 +120,7 @@ impl Runs<'_> {
         ends.retain(|end| end.reason().is_some());
         ends.sort_unstable_by_key(|end| (end.reason(), end.id));
         let mut targets = HashMap::<WorkItemId, WorkItemId>::from_iter(ids.iter().map(|&id| (id, id)));
+        // For each chain the last entry wins, which after the sort is the one whose reason takes precedence.
         targets.extend(ends.into_iter().map(|end| (end.run, end.id)));
         Ok(targets)
     }
@@ -131,7 +140,8 @@ impl Runs<'_> {
         if !CallbackToken::from_url(&String::from_utf8_lossy(&url)).is_ok_and(|issued| issued.matches(token)) {
             return Ok(None);
         }
-        // The replay of a dead run inherits its URLs, unless it has been allowed to create new ones.
+        // The replay of a failed (`Dead`) run takes over its recorded steps, and so its URLs. The state that matters is
+        // therefore that of the last replay.
         let mut run = token.run;
         while callback.state == WorkState::Dead
             && let Some(replay) =
@@ -140,6 +150,8 @@ impl Runs<'_> {
             (run, callback.state, callback.generation) = replay;
         }
         if run != token.run {
+            // A replay may have replaced the step, so the URL is looked up in its own journal. A long journal is copied
+            // to a replay only when it is first read, and that copy must be complete.
             self.store.journals().complete_inheritance(run).await?;
             let has_url: bool = self.store.query_one(query!(HAS_URL, run, number = token.step, url)).await?;
             if !has_url {

@@ -7,6 +7,10 @@
 //! A signal is an Event whose WorkItem is done from the start, so it is deduplicated, counted, retained and erased like any
 //! other, and never waits in a lane. `signal_event` queues the signals of each address, and `signal_wait` its waits.
 //!
+//! An *app* is a provider to which a tenant connects one of its accounts, such as a Slack workspace. The tenant can
+//! later connect another. Signals and runs therefore record in `accounts` which accounts they began under, so that they
+//! do not meet across such a change.
+//!
 //! Invariants:
 //! - After a commit, no address has both an available signal and a live wait. Whoever adds either matches them in the same
 //!   transaction, and holds the address's stripe of `signal_lock` while doing so.
@@ -35,6 +39,8 @@ type Address = [u8; 32];
 /// Number of waits to read at once behind one whose run has ended.
 const DEAD_WAITS_PAGE: u32 = 256;
 
+/// Locks a stripe's row, and creates it on first use. Without the lock, one host could add a signal and another a wait,
+/// and each would miss the other's uncommitted row.
 const LOCK_STRIPE: &str = "
     INSERT INTO signal_lock (stripe, uses) VALUES {batch}
     ON CONFLICT (stripe) DO UPDATE SET uses = signal_lock.uses + 1";
@@ -46,6 +52,7 @@ const INSERT_SIGNAL: &str = "
 const INSERT_WAIT: &str =
     "INSERT INTO signal_wait (work_item_id, number, address, started_at, due_at, bytes_max) VALUES {batch}";
 
+/// All signals have the same lifetime, so the order of `expire_at` is their order of arrival.
 pub(crate) const FIRST_SIGNALS: &str = "
     SELECT address, expire_at, ordinal, event_id, accounts FROM signal_event {index:signal_event_queue}
     WHERE address = :address AND is_consumed = 0 AND expire_at > :now
@@ -65,6 +72,7 @@ const CONSUME: &str = "
     UPDATE signal_event {index:PRIMARY} SET is_consumed = 1, consumed_by = :run
     FROM {batch} WHERE event_id = :event_id AND is_consumed = 0";
 
+/// Records which signal a step has consumed, so that `Rendezvous::withdraw` can give it back.
 const LINK: &str = "
     UPDATE step {index:PRIMARY} SET signal_id = :event_id FROM {batch} WHERE (work_item_id = :run AND number = :number)";
 
@@ -76,7 +84,8 @@ pub(crate) const CONSUMED: &str = "
 const RELEASE: &str = "
     UPDATE signal_event {index:PRIMARY} SET is_consumed = 0, consumed_by = NULL FROM {batch} WHERE event_id = :event_id";
 
-/// The body of a released signal stays in the row, where it is counted.
+/// The body of a released signal stays in the step's row, because the size of the journal still includes it.
+/// `changed_epoch` lets a host that has kept the waiting run in memory find the steps that have changed since.
 const WITHDRAW: &str = "
     UPDATE step {index:PRIMARY}
     SET finished_at = :now, error_kind = :error_kind, error = :error, status = NULL, signal_id = NULL,
@@ -89,6 +98,7 @@ pub(super) struct NewWait {
     pub(super) address: Address,
     /// Its timeout. From then on it is left to its timer.
     pub(super) due_at: Timestamp,
+    /// The size of the largest signal that the step accepts. A larger one ends it with an error.
     pub(super) bytes_max: u64,
 }
 
@@ -103,7 +113,8 @@ row_struct! {
 }
 
 row_struct! {
-    /// A run that waits where an app's signal is queued.
+    /// A run that waits at an address which has a signal of an app. It has the accounts under which it began, and those
+    /// that its tenant has now.
     struct Receiver {
         accounts: AccountStamp,
         current_accounts: Accounts,
@@ -140,7 +151,8 @@ struct Queues {
     waits: Vec<QueuedWait>,
 }
 
-/// The addresses to which a transaction has added signals or waits, with their number. No more pairs than that can form.
+/// The addresses to which a transaction has added signals or waits, each with the number that it has added. No address
+/// had both before, so at most that many pairs can form, and no more entries need to be read.
 #[derive(Default)]
 pub(super) struct Rendezvous(BTreeMap<Address, u32>);
 
@@ -181,7 +193,7 @@ impl Rendezvous {
     }
 
     /// Ends steps of locked runs that will never receive them. The signals that they have consumed become available again,
-    /// in their old places.
+    /// in their old places. This happens when a wait has lost a race, or its run has ended.
     pub(super) async fn withdraw(
         &mut self,
         tx: &mut Transaction<'_>,
@@ -211,9 +223,12 @@ impl Rendezvous {
     /// Pairs the first signals of each address with its first waits, and ends those steps.
     pub(super) async fn complete(mut self, tx: &mut Transaction<'_>, now: Timestamp) -> Result<(), SqlError> {
         lock(tx, self.0.keys().copied());
-        // No wait times out during a hold, so that a signal that was lost can still be resent (REW-8).
+        // An operator holds all work after the database has lost commits. No wait times out during such a hold, so that
+        // a signal that was lost can still be resent (REW-8).
         let is_on_hold = tx.tenants.is_on_hold();
-        // A further round is needed only after one that has removed dead or outdated entries.
+        // A further round is needed only after one that has removed entries without pairing them, since usable ones may
+        // be queued behind those. They are the *dead* waits, which have timed out or whose step or run has ended, and
+        // the *outdated* signals and waits of a replaced account.
         while !self.0.is_empty() {
             let queues = self.read_queues(tx, now).await?;
             let keys = queues.values().flat_map(|queues| &queues.waits).map(QueuedWait::step);
@@ -299,7 +314,8 @@ async fn read_receivers(
 }
 
 /// Keeps the signals and waits of one address from meeting across a change of account, since two accounts can use the
-/// same keys (APP-27). Expires the old account's signals, and returns its waits that would take the new one's.
+/// same keys (APP-27). Expires the signals of a replaced account. Removes and returns the waits of runs that began
+/// under a replaced account and would otherwise take a signal of the new one, so that the caller can fail them.
 fn remove_outdated(
     tx: &mut Transaction<'_>,
     signals: &mut Vec<QueuedSignal>,

@@ -1,8 +1,14 @@
 //! Removes the end of an unfinished run's journal, so that other code can go on from there (GEN-4).
 //!
-//! `queue::moves` calls this when a drain moves a run to a generation whose code matches only a prefix of the journal.
-//! The rest is the *tail*. Unless the operator allows repeats, it is removed only if it has no write that may have
-//! taken effect, and no race with a timer that could end differently the second time.
+//! `queue::moves` calls this when a *drain* moves a run to another generation (version) of its pack, whose code matches
+//! only a prefix of the journal. The rest is the *tail*, whose work the new code does again. Unless the operator allows
+//! repeats, it is removed only if it has no write that may have taken effect, and no race with a timer that could end
+//! differently the second time.
+//!
+//! Besides the steps, a journal records the order in which the flow has received their outcomes. A step's `completion`
+//! is its position in that order, and `started_after` is the number of outcomes that the flow had received when it
+//! started the step. Steps with the same `started_after` form a *segment*. A step is *withdrawn* if the flow has
+//! stopped waiting for it, as it does for the loser of a race.
 //!
 //! The run stays the same WorkItem, so it keeps its ID, its lanes, its family and its keys. The start times of the removed
 //! sleeps and waits are recorded, and apply if the new code starts them again.
@@ -28,7 +34,9 @@ use crate::commit::transaction::Transaction;
 use crate::flows::journal::{STEPS, TRUNCATE};
 use crate::handles::Journals;
 
-/// Unlike a replay, a drain is no decision about one run, so a write whose outcome is open counts as having taken effect.
+/// Measures the tail, and finds its first write that may have taken effect. That includes a response to the run's
+/// webhook, and a writing request with a 5xx status or none, unless the host has refused to send it. An operator who
+/// replays one run can decide to repeat such a request, but a drain moves many runs without a decision about each.
 const TAIL: &str = "
     SELECT count(*) AS steps, coalesce(sum(length(request_body)), 0) AS request_bytes,
         coalesce(sum(outcome_bytes), 0) AS outcome_bytes,
@@ -46,11 +54,13 @@ const DECIDED_TIMERS: &str = "
         AND (finished_at IS NOT NULL OR coalesce(due_at, started_at + delay_ms) < :soon)
     ORDER BY number";
 
+/// Selects the segments in which the steps of the tail were started.
 const SEGMENTS: &str = "SELECT DISTINCT started_after FROM step WHERE work_item_id = :id AND number >= :start";
 
 /// The time that a run is given to repeat its steps, and so to win again a race that it has won.
 const CATCH_UP_TIME: Duration = Duration::from_secs(60);
 
+/// A *wind-down* is background work that cancels steps of a run, for example after its flow has aborted a request.
 const IS_WINDING_DOWN: &str = "SELECT EXISTS (SELECT 1 FROM wind_down WHERE work_item_id = :id)";
 
 const START_TIMES: &str = "SELECT start_times FROM flow_input WHERE work_item_id = :id";
@@ -61,12 +71,17 @@ const EARLIER_TIMERS: &str = "
 
 const SET_START_TIMES: &str = "UPDATE flow_input SET start_times = :start_times WHERE work_item_id = :id";
 
+/// Lets a child go on without reporting its result to the parent's step, whose number is about to be reused.
 const DETACH: &str = "UPDATE work_item {index:work_item_id} SET parent_step = NULL FROM {batch} WHERE id = :id";
 
+/// Makes the outcomes from the position `:completions` on count as not yet received, so that the new code gets them
+/// again.
 const UNRECEIVE: &str = "
     UPDATE step SET completion = NULL, received_at = NULL, elapsed_ms = NULL
     WHERE work_item_id = :id AND completion >= :completions";
 
+/// Also resets what refers to removed steps: `response_step` is the step that has answered the webhook, and
+/// `stuck_steps` the number of steps that the run had when it was last reported as stuck.
 const SHRINK: &str = "
     UPDATE work_item
     SET journal_bytes = journal_bytes - :bytes, response_step = CASE WHEN response_step < :steps THEN response_step END,
@@ -149,7 +164,8 @@ async fn endangered_race(
         if timer.kind == StepKind::Wait && timer.has_ended && timer.number >= start {
             return Ok(Some(timer.number));
         }
-        // The flow went on while the timer was open. This time it would be overdue, unless it was withdrawn and starts afresh.
+        // The timer was overtaken if the flow received another outcome and started further steps while it was open. It
+        // keeps its start time, so this time it would be overdue and could win. A withdrawn one starts afresh.
         let next_segment = segments.range(timer.started_after + 1..).next();
         let was_overtaken = next_segment.is_some_and(|&segment| segment <= timer.completion.unwrap_or(u32::MAX));
         if was_overtaken && !timer.is_withdrawn {
@@ -187,17 +203,22 @@ impl Truncation<'_> {
             return Ok(false);
         }
         self.record_start_times(tx, &steps).await?;
+        // Withdrawing the sleeps, waits and calls cancels their timers, and gives back the signals that they have
+        // consumed.
         let mut rendezvous = Rendezvous::default();
         let timed = steps.iter().filter(|step| step.operation.kind().has_timer());
         rendezvous.withdraw(tx, timed.map(|step| (id, step.number)).collect(), now).await?;
         let mut children = Vec::from_iter(steps.iter().filter(|step| step.finished.is_none()).filter_map(Step::child));
+        // A child may have continued in a new WorkItem, which is then the one that would report to this run.
         follow_chains(tx, &mut children).await?;
         tx.connection.buffer(children.into_iter().map(|id| query!(DETACH, id)));
 
+        // Whatever the flow received after it had started the first removed step must be received again.
         let completions = steps.first().map_or(keep.completions, |first| first.started_after.min(keep.completions));
         let removed = tail.outcome_bytes + steps.iter().map(|step| operation_bytes(&step.operation)).sum::<u64>();
         // One byte remains, because a size of zero would mean that the run has not started.
         let bytes = removed.saturating_sub(u64::from(keep.steps == 0));
+        // The journal counts towards the tenant's storage quota.
         tx.usage.add(self.tenant, -Usage::bytes(bytes));
         tx.connection.buffer(query!(TRUNCATE, id, length = keep.steps));
         tx.connection.buffer(query!(UNRECEIVE, id, completions));
@@ -207,6 +228,11 @@ impl Truncation<'_> {
         Ok(true)
     }
 
+    /// Records when the removed sleeps and waits began, so that they keep their due times if the new code starts them
+    /// again.
+    ///
+    /// Step numbers change when the new code adds or removes steps. Each is therefore identified by the digest of its
+    /// operation, and the number of identical steps before it.
     async fn record_start_times(&self, tx: &mut Transaction<'_>, removed: &[Step]) -> Result<(), SqlError> {
         let id = self.id;
         let stored: Option<StartTimes> = tx.connection.query_one(query!(START_TIMES, id)).await?;
@@ -237,11 +263,13 @@ async fn abandon_requests(tx: &mut Transaction<'_>, steps: &[Step], now: Timesta
     let requests = steps.iter().filter(|step| step.operation.request().is_some() && step.finished.is_none());
     let locks = Vec::from_iter(requests.map(|step| query!(TRY_LOCK_MESSAGE, id = step.message)));
     let expected = locks.len();
-    // A direct attempt has no message, and is in flight.
+    // A request that could be sent at once (a *direct attempt*) has no message, and is in flight. Like a message that
+    // another transaction has locked, it is missing from the result.
     let locked: Vec<(MessageId, MessageState)> = tx.connection.query(locks).await?.all(columns!(id, state))?;
     if locked.len() < expected || locked.iter().any(|(_, state)| *state == MessageState::Publishing) {
         return Ok(false);
     }
+    // The transaction cancels these messages before it commits.
     tx.abandoned_steps.extend(locked.into_iter().map(|(id, _)| (id, now)));
     Ok(true)
 }

@@ -8,7 +8,8 @@
 //!
 //! Invariants:
 //! - A waiter is registered before its first read, so a commit is either visible to that read or causes another.
-//! - What a waiter returns is durable. Commits wake it only once they are. If a read is ahead of that, it waits for the sync.
+//! - What a waiter returns is durable. Commits wake it only once they are. On SQLite, a read can see a commit before
+//!   the WAL has been synced, and the waiter then waits for the sync.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Once};
@@ -40,6 +41,8 @@ const POLL_MS_MAX: u64 = 1_024;
 /// Within that range, the time between polls is about a waiter's age divided by this.
 const POLLS_PER_AGE: u64 = 16;
 
+/// A flow gives its response in a step, whose number is `response_step`. The response is what that step sends, and so
+/// is stored in the step's `request_*` columns.
 const PROGRESS: &str = "
     SELECT work_item.id, state, response_step, answer_status AS status, request_headers AS headers,
         length(request_body) AS body_bytes, CASE WHEN length(request_body) <= :bytes_max THEN request_body END AS body
@@ -183,6 +186,8 @@ impl Waiters {
         let Registry { waiters, schedule, .. } = &mut *self.registry.lock();
         for &(run, reached) in milestones {
             let of_run = waiters.range_mut((run, 0)..=(run, u64::MAX));
+            // `Responded` sorts before `Ended`. An end thus also wakes those who wait for a response, as none will
+            // follow.
             for (&key, waiter) in of_run.filter(|(_, waiter)| waiter.milestone <= reached) {
                 if let Some(committed) = waiter.committed.take() {
                     // The caller may be giving up.
@@ -213,7 +218,7 @@ impl Waiters {
     }
 
     async fn run(self: Arc<Self>, pool: Arc<ReadPool>) {
-        // Nothing else writes to an SQLite database, so polling it is only a precaution (A11).
+        // No other host writes to an SQLite database, so polling it is only a precaution against a lost wakeup (A11).
         let poll_ms_min = if pool.engine().is_server() { POLL_MS_MIN } else { POLL_MS_MAX };
         loop {
             let keys = self.next_batch().await;

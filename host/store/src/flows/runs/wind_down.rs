@@ -8,15 +8,22 @@
 //! | sleep, wait | withdrawn | withdrawn | fails as cancelled | withdrawn |
 //! | call | withdrawn | withdrawn | ends with its child | withdrawn |
 //!
-//! `Cancelled` spares *shielded* steps, with which a run compensates. `Aborted` cancels a single request. It and
-//! `Forced` also make the publisher drop the attempts in flight. Children go on, unless `descendants` cancels them.
+//! A run is `Finished` if its flow has returned or failed, and `DeadLettered` if an operator or a full journal has made
+//! it fail. A `Cancelled` run goes on, so that it can *compensate*, that is, undo its work. The steps that it starts
+//! for that are *shielded*, and are spared. A `Forced` cancellation ends the run at once. `Aborted` cancels a single
+//! request that the flow has given up. It and `Forced` also make the publisher, which sends the requests, drop the
+//! attempts in flight. Children go on, unless `descendants` cancels them.
+//!
+//! A request or the timer of a step is normally a row of `message`, and is cancelled by cancelling that message.
 //!
 //! A run can have 100,000 steps, so this works in pages. The transaction that ends a run does the first page, which is
 //! usually all. The rest is recorded in the table `wind_down`, from which `supervisor::wind_down` on any host
 //! continues. Two kinds of step are also left for later: a request in flight, which is cancelled only if its outcome
 //! would cause a retry, and a step whose message another transaction has locked.
 //!
-//! A run that is done also gives back the signals that it has not received (SIG-3). A dead one keeps them for its replay.
+//! A run that is done also gives back the signals that its waits have consumed but its flow has not received, so that
+//! other runs can have them (SIG-3). A failed (*dead*) run keeps them, because an operator's replay takes over its
+//! steps.
 
 use std::collections::{BTreeSet, HashMap};
 use std::mem::take;
@@ -44,7 +51,12 @@ const REVISIT_AFTER: Duration = Duration::from_millis(250);
 const LOCK_RUN: &str = "
     SELECT id, state FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
 
-/// The message of an inherited request belongs to the run that was replayed.
+/// Selects the steps of a page that may need something done. Sleeps, waits and calls are included even if they have
+/// ended, because they may still have a timer or hold a signal.
+///
+/// A step is `inherited` if an operator's replay has copied it from the run that it replays. The message of such a
+/// request belongs to that run, and is left alone. `step.shard` is set while a request is in flight as a *direct
+/// attempt*, which was sent at once and has no message.
 pub(crate) const STEPS: &str = "
     SELECT work_item_id, number, kind, message_id, is_shielded, finished_at IS NULL AS is_outstanding,
         signal_id IS NOT NULL AND completion IS NULL AS holds_signal,
@@ -73,6 +85,7 @@ const ABORT: &str = "
     UPDATE step {index:PRIMARY} SET is_aborted = 1
     FROM {batch} WHERE (work_item_id = :run AND number = :number) AND finished_at IS NULL";
 
+/// The wind-down of an aborted request covers only that step, which is the one before `end_step`.
 const ABORTED: &str = "
     SELECT step.message_id FROM wind_down
     {join} step {index:PRIMARY} ON step.work_item_id = wind_down.work_item_id AND step.number = wind_down.end_step - 1
@@ -117,7 +130,8 @@ impl Runs<'_> {
         if self.store.query_optional::<WorkItemId, _>(query!(ANY)).await?.is_none() {
             return Ok(false);
         }
-        // A row may become due without another commit.
+        // Hosts poll rarely while nothing is committed. A row may become due without another commit, so this keeps the
+        // polls frequent.
         self.store.wake_pollers();
         self.store.write_rows("wind_down", WindDown::PAGE_STEPS, move |tx| Box::pin(take_due(tx, now))).await
     }
@@ -141,7 +155,7 @@ impl Runs<'_> {
     }
 }
 
-/// Marks requests of locked runs as aborted, which prevents their admission, and begins to end them (STP-15).
+/// Marks requests of locked runs as aborted, which prevents any further attempt, and begins to end them (STP-15).
 pub(super) fn abort(tx: &mut Transaction<'_>, steps: Vec<StepKey>) {
     tx.connection.buffer(steps.iter().map(|&(run, number)| query!(ABORT, run, number)));
     tx.effects.wind_downs.extend(steps.into_iter().map(|(run, number)| WindDown {
@@ -153,6 +167,8 @@ pub(super) fn abort(tx: &mut Transaction<'_>, steps: Vec<StepKey>) {
     }));
 }
 
+/// Moves the due rows of `wind_down` into the transaction's effects. Before it commits, the transaction passes them to
+/// `advance`, and `postpone` stores those that are still unfinished.
 async fn take_due(tx: &mut Transaction<'_>, now: Timestamp) -> Result<bool, SqlError> {
     let due = query!(LOCK_DUE, now = tx.time(now).now, limit = PAGE_RUNS);
     let due: Vec<WindDown> = tx.connection.query_all(due).await?;
@@ -211,6 +227,7 @@ pub(super) fn postpone(tx: &mut Transaction<'_>, now: Timestamp) {
         let mut due_at = now;
         if next_step >= end_step {
             // Every step has been visited, but some could not be ended. Another pass begins after a pause.
+            // That of an aborted request must not touch the run's other steps.
             next_step = if cause == Ending::Aborted { end_step - 1 } else { 0 };
             has_skipped = false;
             due_at = now + REVISIT_AFTER;
@@ -231,7 +248,9 @@ impl Plan {
         }
         match (step.kind, cause) {
             _ if !step.is_outstanding => {}
+            // The child is cancelled too, and its end will end this step. Until then, the step keeps its timer.
             (StepKind::Call, Ending::Cancelled) => return,
+            // Cancelling its message, below, ends a request.
             (StepKind::Request, _) => {}
             (_, Ending::Cancelled) => self.failed.push(key),
             _ => _ = self.withdrawn.insert(key),
@@ -258,6 +277,7 @@ impl Plan {
             .messages
             .into_iter()
             .partition(|(_, id)| states.get(id).is_some_and(|state| *state != MessageState::Publishing));
+        // The transaction cancels these messages before it commits.
         tx.abandoned_steps.extend(idle.into_iter().map(|(_, id)| (id, now)));
         Ok(busy.into_iter().map(|(run, _)| run).collect())
     }

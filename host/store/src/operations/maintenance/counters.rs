@@ -57,7 +57,10 @@ pub(crate) fn finding(mismatches: &[CounterMismatch]) -> Finding {
     )
 }
 
-/// Compares each counter with the rows that it counts. Only covers known work types.
+/// Compares each counter with the rows that it counts. Only covers the work types that this version knows.
+///
+/// Besides its state, a counter has a `variant`. For WorkItems that is the *conclusion*, which says why one is done.
+/// For messages it is the kind: an ordinary message, or the request or timer of a flow's step.
 const MISMATCHES: &str = "
     SELECT 'work_items' AS kind, pack, work_type, generation, state, conclusion AS variant,
         sum(in_counter) AS counted, sum(in_table) AS actual
@@ -75,7 +78,15 @@ const MISMATCHES: &str = "
         SELECT state, {message_kind}, 0, count(*) FROM message GROUP BY 1, 2
     ) AS messages GROUP BY 5, 6 HAVING sum(in_counter) <> sum(in_table)";
 
-/// Defines the usage of a tenant (QUO-1), and compares it with the counters.
+/// Defines the storage usage of a tenant, which its quota limits (QUO-1), and compares it with the counters.
+///
+/// The first part reads the counters, and each of the others counts one table. Some rows are treated specially:
+/// - A duplicate webhook counts only if its content differs from the Event's, because only then is it stored. A large
+///   one continues in further parts, and counts once.
+/// - The *backlog* is the unfinished messages that no flow has emitted, which are those without an Event.
+/// - Blobs, which are response bodies in the object store, count until they are discarded.
+/// - An audit entry outlives its tenant. `charged_to` has the creation time of the tenant that pays for it, so that a
+///   later tenant of the same name does not.
 const USAGE: &str = "
     SELECT tenant, sum(counted_rows) AS counted_rows, sum(counted_bytes) AS counted_bytes,
         sum(counted_backlog) AS counted_backlog, sum(counted_blob_bytes) AS counted_blob_bytes,
@@ -114,7 +125,7 @@ const USAGE: &str = "
         GROUP BY payer.name
     ) AS parts GROUP BY tenant";
 
-/// Serializes repairs. Hosts never lock this row.
+/// Serializes repairs, two of which would otherwise both add the same correction. Hosts never lock this row.
 const LOCK_REPAIRS: &str =
     "INSERT INTO sequence (name, last) VALUES ('recount', 1) ON CONFLICT (name) DO UPDATE SET last = sequence.last + 1";
 
@@ -147,7 +158,8 @@ pub(crate) async fn counter_mismatches(connection: &mut Connection<'_>) -> Resul
 /// Corrects the counters and returns those that were wrong. Safe to run while hosts are using the database.
 ///
 /// A transaction changes rows and their counters together, so the difference between them is the same in every
-/// snapshot, until a repair changes it. Only other repairs need to be excluded. Requires `READ COMMITTED`.
+/// snapshot, until a repair changes it. Only other repairs need to be excluded. Requires `READ COMMITTED`, so that a
+/// repair which has waited for another sees its corrections.
 pub(crate) async fn recount(connection: &mut Connection<'_>) -> Result<Vec<CounterMismatch>, StoreError> {
     let persistent = counter_mismatches(connection).await?;
     if persistent.is_empty() {
@@ -242,6 +254,7 @@ impl Counter {
     fn name(&self) -> String {
         match self {
             Self::WorkItems(Scope { pack, work_type, generation }, state, conclusion) => {
+                // The only WorkItems without a status are the placeholders of signals, which start no run.
                 let status = RunStatus::counted(*state, *conclusion).map_or("signal", RunStatus::as_str);
                 let blocked = if *state == WorkState::Blocked { " and blocked" } else { "" };
                 format!("{status}{blocked} runs ({work_type}) of generation {generation} of pack `{pack}`")

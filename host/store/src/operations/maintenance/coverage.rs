@@ -5,6 +5,10 @@
 //! hosts use the same queries incrementally, in `readiness`. A repair locks the same tenant, generation and Event rows
 //! as the transaction that stores a webhook, and acts on their latest versions, so it is safe to run while hosts are
 //! using the database.
+//!
+//! A *generation* is an installed version of a pack. An Event's *receipt*, the row of the webhook that it came in,
+//! names the generation that has admitted it. The new WorkItem follows the rules that this generation's manifest has
+//! for the Event's *route*, which is the URL at which it arrived.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -39,9 +43,9 @@ const REPAIR_EVENTS_MAX: usize = 500;
 /// Route settings needed to recreate a WorkItem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RouteRules {
-    /// Whether later events of a source supersede earlier ones.
+    /// Whether later events about the same object (their *source*) supersede earlier ones.
     pub coalescing: Coalescing,
-    /// The route's queue class, if it does not depend on the request.
+    /// The priority of the route's runs, if it does not depend on the request.
     pub queue_class: QueueClass,
 }
 
@@ -96,6 +100,9 @@ const MANIFEST: &str = "SELECT manifest FROM generation WHERE pack = :pack AND n
 
 const BOUNDS: &str = "SELECT min(ordinal) AS lowest, max(ordinal) AS highest FROM event";
 
+/// While a pack takes over from a *legacy worker*, an external program that processes the rows of `legacy_event`, some
+/// Events are left to that worker and deliberately have no WorkItem. They have `mirror = 'none'`, and are not repaired
+/// here.
 const GAP: &str = "
     SELECT event.ordinal, event.id FROM event LEFT JOIN work_item ON work_item.ordinal = {original_item}
     WHERE event.ordinal >= :first AND event.ordinal < :end AND work_item.ordinal IS NULL
@@ -119,8 +126,11 @@ pub(crate) struct UncoveredEvent {
     tenant: TenantName,
     route: RouteName,
     source_key: Option<String>,
+    /// Whether its run must wait for the earlier runs of its route.
     in_route_lane: bool,
     pub(crate) scope: Scope,
+    /// Whether a legacy worker can claim the Event too. Its WorkItem must then be marked, so that only one of them runs
+    /// it.
     is_mirror: bool,
 }
 
@@ -150,6 +160,7 @@ pub(crate) async fn repair(
         for batch in missing.chunks(REPAIR_EVENTS_MAX) {
             let ordinals: Vec<i64> = batch.iter().map(|(ordinal, _)| *ordinal).collect();
             rules.load(connection, &ordinals).await?;
+            // The host allocates the keys of new rows itself, and must reserve them before the transaction begins.
             sequences.reserve(connection, ordinals.len(), None).await?;
             let body = async |tx: &mut Transaction<'_>| repair_batch(tx, ordinals.clone(), env, &rules).await;
             let result = in_transaction(connection, &mut sequences, body).await?;
@@ -210,12 +221,15 @@ async fn repair_batch(
         tx.connection.query_all(ordinals.into_iter().map(|ordinal| query!(UNCOVERED, ordinal))).await?;
     current.sort_unstable_by_key(|event| event.ordinal);
     let total = current.len();
+    // An Event whose tenant or generation no longer exists could never run.
     current.retain(|event| authority.check(&event.tenant, &event.scope.pack, event.scope.generation).is_ok());
     let repaired = current.len();
     let now = database_now(&mut tx.connection, crate::LeaseClock::Database).await?.unwrap_or(env.now());
     let mut items = Vec::with_capacity(repaired);
     for event in current {
         let route_rules = rules.get(&event);
+        // A run records which provider accounts its tenant had connected when it began, so that it never uses one that
+        // has replaced them. The original record is lost with the WorkItem, so this takes the present accounts.
         let accounts = authority.accounts(&event.tenant).stamp(None);
         items.push(event.into_work_item(now, env, route_rules, accounts));
     }

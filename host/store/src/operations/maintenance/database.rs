@@ -23,6 +23,7 @@ impl Database {
             let dir = DataDir::lock(data)?;
             return Ok(Self::File(dir.connect_or_create().await?, Some(dir)));
         };
+        // A repair that has waited for a lock must see what was committed meanwhile, which needs `READ COMMITTED`.
         let session = Server::for_repair(url).await?.connect(Isolation::ReadCommitted).await;
         Ok(Self::Server(Box::new(session.map_err(|error| server::connect_error(&error))?)))
     }

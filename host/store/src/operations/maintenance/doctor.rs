@@ -1,7 +1,10 @@
 //! Inspects and repairs a database without opening a [`crate::Store`].
 //!
-//! Inspection writes nothing except the scratch rows of the server probes (see `forebay_sql::probe`) and, on a cluster, the
-//! lease of the writer node.
+//! `forebay doctor` calls `inspect`, and `forebay migrate` calls `repair`.
+//!
+//! Inspection writes nothing except the scratch rows of the *probes*, which test a server's locks (see
+//! `forebay_sql::probe`). On a cluster whose nodes all accept writes, it also writes the lease that makes all hosts use
+//! one of them, the *writer node*.
 
 use std::path::Path;
 
@@ -100,18 +103,20 @@ impl Inspection {
         self.findings.extend(settings.check());
         let mut connections = crate::connections_max(options.writers, options.read_connections);
         if connection.engine() == Engine::Postgres {
-            // The monitor has one of its own.
+            // On PostgreSQL, a host keeps one more connection, on which it watches the server.
             connections += 1;
+            // An old transaction or replication slot keeps PostgreSQL from vacuuming, which slows down the queue.
             let holder: Option<Holder> = connection.query_optional(horizon::holder()).await?;
             self.findings.extend(holder.and_then(|holder| holder.finding()));
         }
         self.findings.extend(settings.check_connections(connections));
         let schema = migrations::pending(&mut connection, MIGRATIONS).await.map_err(SqlError::from)?;
-        // The probes write to a table of ours.
+        // The probes write to a table of ours, and a database at version 0 has no tables yet.
         let can_probe = schema.from > 0 && !self.findings.iter().any(Finding::is_critical);
         let engine = if can_probe { Some(server.probe().await?.engine()) } else { None };
         self.findings.push(check_locks(engine));
         self.check_contents(&mut connection, &schema, options, env).await?;
+        // This reports what a failover could lose.
         self.findings.extend(replication::check(&mut connection).await?);
         drop(connection);
         session.close().await;
@@ -129,16 +134,19 @@ impl Inspection {
         if schema.from == 0 {
             return Ok(());
         }
+        // This fails if the database is an unfinished copy of a SQLite store, whose contents are not worth checking.
         layout::load(connection).await?;
         self.has_store = true;
         self.findings.push(match connection.query_one(query!("SELECT count(*) FROM shard")).await? {
             0 => Finding::ok("shards", "created at the first start"),
             shards => layout::check_count(shards, options.shards),
         });
+        // This looks for Events that have no WorkItem, and so would never be processed.
         self.findings.push(coverage::gap(connection).await?.finding());
         self.findings.push(counters::finding(&counters::counter_mismatches(connection).await?));
         let stored: Vec<Timestamp> = connection.query_all(watchdog::newest_rows()).await?;
         self.findings.extend(check_stored_times(stored.into_iter().max(), env.now()));
+        // This reports what hosts have recorded about *rewinds*, in which the database has lost its latest commits.
         self.findings.extend(crate::commit::rewind::record::load(connection).await?.findings());
         self.destinations = destinations::load_all(connection, None).await?;
         Ok(())
@@ -219,6 +227,7 @@ pub async fn repair(
     rules: RouteRulesParser<'_>,
 ) -> Result<RepairReport, StoreError> {
     let mut database = Database::for_repair(data, url).await?;
+    // An unfinished copy of a SQLite store must not be repaired, and makes this fail.
     layout::load(&mut database.connection()).await?;
     let coverage = coverage::repair(&mut database.connection(), env, rules).await?;
     let corrected_counters = counters::recount(&mut database.connection()).await?;

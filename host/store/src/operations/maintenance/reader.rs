@@ -1,4 +1,5 @@
-//! Reads what the doctor compares with a host's files. It needs no lock, so a host may have the database open.
+//! Reads the rows that `forebay doctor` compares with a host's files, without opening a store. It needs no lock, so a
+//! host may have the database open.
 
 use forebay_sql::schema::FileConnection;
 use forebay_sql::server;
@@ -24,7 +25,7 @@ impl Reader {
         })))
     }
 
-    /// Returns all resources.
+    /// Returns all resources, which are the configuration that is managed at run time, such as tenants and credentials.
     ///
     /// # Errors
     ///
@@ -33,7 +34,8 @@ impl Reader {
         Ok(resources::load_all(&mut self.0.lock().await.connection()).await?)
     }
 
-    /// Like [`Blobs::catalog`](crate::handles::Blobs::catalog).
+    /// Like [`Blobs::catalog`](crate::handles::Blobs::catalog). Blobs are response bodies whose contents are kept
+    /// outside the database, in the object store.
     ///
     /// # Errors
     ///

@@ -114,7 +114,8 @@ impl CoverageScan {
         }
     }
 
-    /// Drops tracked Events that have been repaired. Moves the scan back if a repaired gap also had untracked Events.
+    /// Drops tracked Events that have been repaired. If none of a pack's are left but it had more than were tracked,
+    /// the scan moves back to find the others.
     fn retain_uncovered(&mut self, uncovered: &[UncoveredEvent]) {
         let mut rescan_from = None;
         self.gaps.retain(|_, gap| {
@@ -133,7 +134,9 @@ impl CoverageScan {
     }
 }
 
-/// Empty queries over every column that claims, finishes and webhooks use.
+/// Empty queries over every column that is used to claim runs, to store their results (*finishes*) and to store
+/// webhooks. They fail if a column is missing. The first covers the tables that a claim consults while a pack takes
+/// over from an external worker.
 const COLUMNS: [&str; 8] = [
     "SELECT execution_owner, status, claimed_by, claimed_at, mirror, mode, lease_ms
     FROM legacy_event, cutover WHERE 1 = 0",
@@ -167,7 +170,7 @@ const WRITES: [&str; 5] = [
     SELECT pack, work_type, generation, state, conclusion, stripe, count FROM work_item_counter WHERE pack IS NULL",
 ];
 
-/// Every Event below the watermark is known to have a WorkItem.
+/// Every Event below the watermark is known to have a WorkItem. `mark` is a table of numbers that all hosts share.
 const SELECT_WATERMARK: &str = "SELECT value FROM mark WHERE name = 'coverage'";
 const SAVE_WATERMARK: &str = "UPDATE mark SET value = :watermark WHERE name = 'coverage'";
 
@@ -235,12 +238,14 @@ impl HealthChecks<'_> {
         }
         scan.complete = from > last;
         scan.scanned_to = Some(from);
+        // Each call also checks a few of the older Events again, and cycles through all of them.
         let recheck = scan.recheck_from.max(first);
         let until = (recheck + RECHECKED_ORDINALS).min(last + 1);
         let missing = coverage::missing(&mut connection, recheck, until).await?;
         scan.record_uncovered(coverage::load_uncovered(&mut connection, missing).await?);
         scan.recheck_from = if until > last { first } else { until };
-        // Persist progress even during the scan, so that a restart resumes from here.
+        // Persist progress even during the scan, so that a restart resumes from here. The known gaps are only in
+        // memory, so the watermark stays where it is while there are any.
         if scan.gaps.is_empty() && from - scan.watermark >= MARK_ORDINALS {
             scan.watermark = from;
             return Ok((scan, Some(from)));

@@ -4,10 +4,13 @@
 //! The first transaction marks the layout as resizing, which keeps hosts out until the last one clears the mark. Every
 //! one in between is idempotent, so an interrupted resize can be repeated, even with another count.
 //!
-//! Each message that can still be sent is appended to the *feed* of its new shard, the numbered sequence that the
-//! shard's owner reads. It keeps its position in its Destination Lane. All feeds are first advanced past every existing
-//! position, so later messages still sort after it. A run's request whose attempt began as it was stored has a negative
-//! `seq` and is in no feed. It moves without joining one, and its new owner recovers it.
+//! Each message that can still be sent is appended to the *feed* of its new shard, the sequence that the shard's owner
+//! reads, and gets a new `seq` there. It keeps `lane_seq`, its position in the queue of its tenant and destination (its
+//! Destination Lane). A new message's position is its `seq`, so all feeds are first advanced past every existing
+//! position, and later messages still sort after it.
+//!
+//! A run's request whose attempt began as it was stored has a negative `seq` and is in no feed. It moves without
+//! joining one, and its new owner recovers it like any attempt whose outcome was lost.
 
 use std::path::Path;
 
@@ -26,7 +29,9 @@ use crate::{DatabaseUrl, ShardId, StoreError};
 
 const PAGE_ROWS: u32 = 1_024;
 
-/// A copy that no host has used may be overwritten by another move at any time, which ends the resize.
+/// `mover` is set while a *move* (`forebay migrate --to`) copies a SQLite store to this database, and no resize may
+/// begin then. A finished copy may be resized. Until a host has used it, another move may overwrite it at any time,
+/// which ends the resize.
 const BEGIN: &str = "UPDATE shard_layout SET shards = :shards, resizing = 1 WHERE mover IS NULL OR mover = :finished";
 
 const LIVE_HOSTS: &str = "
@@ -36,7 +41,8 @@ const LIVE_HOSTS: &str = "
         SELECT owner FROM shard WHERE owner IS NOT NULL AND lease_until > {now}
     ) AS live";
 
-/// The messages that can still be sent. The shard of any other no longer matters.
+/// The messages that can still be sent: the unfinished ones, and the failed ones, which an operator can send again. The
+/// shard of any other no longer matters.
 const PAGE: &str = "
     SELECT ordinal, seq, coalesce(lane_seq, seq) AS lane_seq, tenant, destination FROM message
     WHERE shard = :source AND seq > :after AND (state < {message_published} OR state IN ({message_needs_attention}))
@@ -72,6 +78,7 @@ pub async fn resize_shards(
     crate::migrate(data, url).await?;
     let mut database = Database::for_repair(data, url).await?;
     if url.is_some() {
+        // As when a host starts, this fails if using the server would leave work behind in a SQLite store in `data`.
         transfer::check_source(&mut database.connection(), data).await?;
     }
     let moved = resize(&mut database.connection(), shards, progress).await;
@@ -136,7 +143,10 @@ async fn guarded_transaction<T>(
     result.ok_or_else(|| StoreError::InvalidState("another resize or a move has taken over".to_owned()))
 }
 
-/// Sequences one page of the outbox. Returns `false` if it was empty.
+/// Gives one page of the outbox its places in the feeds. Returns `false` if it was empty.
+///
+/// On a server, a new message waits in `message_outbox` until its shard's owner gives it a `seq`. No owner is running,
+/// and those rows name the old shards, so they are dealt with before anything moves.
 async fn drain_outbox(tx: &mut Transaction<'_>) -> Result<bool, SqlError> {
     let Some(shard) = tx.connection.query_optional(query!("SELECT shard FROM message_outbox LIMIT 1")).await? else {
         return Ok(false);
@@ -148,6 +158,8 @@ async fn drain_outbox(tx: &mut Transaction<'_>) -> Result<bool, SqlError> {
 }
 
 /// Creates the new shards, fences all former owners and aligns the feeds. Returns all shards, old and new.
+///
+/// The new epoch is higher than any in use, so the writes of a host that was only frozen fail.
 async fn prepare_shards(tx: &mut Transaction<'_>, shards: u16) -> Result<Vec<ShardId>, SqlError> {
     let connection = &mut tx.connection;
     layout::create_shards(connection, shards).await?;
@@ -182,13 +194,18 @@ async fn move_page(
     Ok(last.map(|last| (last, count)))
 }
 
-/// Drops the surplus shards, and puts every index behind its feed's trim mark, so that the next owner rebuilds it.
+/// Drops the surplus shards, and makes the next owner of each shard rebuild its *index*, the copy of the pending
+/// messages that it keeps outside the database.
+///
+/// An index is rebuilt if it has not read its feed up to the *trim mark* in `shard_trim`, so that mark is put beyond
+/// anything that an index can have read. The checkpoints are saved copies of the old indexes. The withdrawals, which
+/// keep a host from a shard that it could not open, refer to the old shards too.
 fn finish(tx: &mut Transaction<'_>, shards: u16) {
     tx.connection.buffer([
         query!("DELETE FROM shard WHERE id >= :shards", shards),
         query!("UPDATE shard SET last_seq = last_seq + 1"),
-        // These steps have a direct attempt and no message. The owner of shard 0 turns them into messages, each of
-        // which goes to its own shard.
+        // These steps are requests that were in flight without a message (*direct attempts*), and whose outcome is
+        // lost. The owner of shard 0 turns them into messages, each of which goes to its own shard.
         query!("UPDATE step SET shard = 0 WHERE shard > 0"),
         query!("DELETE FROM shard_trim"),
         query!("INSERT INTO shard_trim (shard, seq) SELECT id, last_seq FROM shard"),

@@ -18,10 +18,14 @@ pub(crate) const ATTEMPTS_MAX: u32 = 10;
 /// Delay after the first conflict. Doubles with each further one.
 const CONFLICT_BACKOFF: Duration = Duration::from_millis(20);
 
-/// Repairs emit no messages and can use any counter stripe.
+/// Repairs emit no messages, so they need not know the number of shards over which messages are spread. A counter is
+/// the sum of several rows (*stripes*), of which a repair can use any. `jump_ms: 0` says that no jump of the wall clock
+/// has to be allowed for.
 const CONTEXT: TxContext = TxContext { shard_count: 0, stripe: 0, clock: TxClock::Host { jump_ms: 0 } };
 
 /// Runs `body` in a transaction, retrying on conflicts.
+///
+/// `sequences` allocates the integer keys of new rows. A caller whose `body` needs any must have reserved them.
 pub(crate) async fn in_transaction<T>(
     connection: &mut Connection<'_>,
     sequences: &mut Sequences,

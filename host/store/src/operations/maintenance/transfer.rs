@@ -5,6 +5,9 @@
 //! and then copies everything afresh. Its last transaction lets hosts in, and the first of them shuts moves out.
 //! While that table is still being created, [`migrations::MOVE_MARKER`] keeps hosts out instead.
 //!
+//! A store's *origin* is the ID that it was created with. The target records it in `moved_from`, which tells a copy of
+//! this deployment from any other database.
+//!
 //! The witnesses, by which hosts notice lost commits, are copied like any other rows. A host that keeps its data
 //! directory therefore does not mistake the copy for a database that has gone back in time.
 
@@ -29,18 +32,23 @@ const CREATE: &str = "
     INSERT INTO shard_layout (id, shards, resizing, moved_from, mover) VALUES (1, :shards, 0, :origin, :mover)
     ON CONFLICT (id) DO NOTHING";
 
+/// `mover` is NULL once a host has used the database, which must then never be overwritten.
 const TAKE_OVER: &str = "
     UPDATE shard_layout SET shards = :shards, resizing = 0, mover = :mover
     WHERE moved_from = :origin AND mover IS NOT NULL";
 
+/// Matches no row if another move has taken over. Every transaction of the copy includes it, and so fails in that case.
 const SET_MOVER: &str = "UPDATE shard_layout SET mover = :next WHERE mover = :mover";
 
-/// The copy must not share checkpoint paths with its source, which may be started again. Blobs keep their prefix.
+/// Gives the copy an ID of its own. The ID prefixes the paths of the shards' checkpoints in the object store, and the
+/// copy must not share those with its source, which may be started again. Blobs (stored response bodies) are prefixed
+/// with the origin, and so keep their paths.
 const FORK: &str = "UPDATE store_identity SET original_id = :origin, id = :id";
 
 const IS_COPY: &str = "SELECT count(*) FROM shard_layout WHERE moved_from = :origin";
 
-/// Each start of a host adds a row.
+/// Each start of a host adds a row. If the source and its copy have the same rows, neither has been used since the
+/// move.
 const WRITERS: &str = "SELECT id FROM writer ORDER BY id";
 
 /// The result of [`move_store`].
@@ -99,8 +107,10 @@ pub async fn move_store<E: std::fmt::Display>(
     target.begin();
     target.buffer_exact(query!(SET_MOVER, mover, next = layout::MOVE_FINISHED));
     target.buffer_exact(query!(FORK, origin = &origin[..], id = &id[..]));
+    // The checkpoints belong to the old ID, and the heartbeats and leases to a host that has stopped.
     target.buffer(["DELETE FROM shard_checkpoint", "DELETE FROM host"].map(Query::fragment));
     schema::release_leases(&mut target);
+    // SQLite continues from the largest stored keys, whereas a server allocates keys from a table that must be set.
     sequences.save(&mut target);
     target.commit().await.map_err(|error| unfinished(SqlError::from(error)))?;
     drop(target);
@@ -108,7 +118,8 @@ pub async fn move_store<E: std::fmt::Display>(
     Ok(Moved { rows, shards, blobs: blobs.blobs.len(), missing_blobs, skipped_tables: source.foreign_tables })
 }
 
-/// Keeps hosts out of a target that has no schema yet. A single statement does so, which is atomic on every engine.
+/// Keeps hosts out of a target that has no schema yet, by creating the marker table. A single statement does so, which
+/// is atomic on every engine.
 async fn reserve(url: &DatabaseUrl) -> Result<(), SqlError> {
     let mut session = server::session(url).await?;
     // This fails for the database of another program, which must stay untouched.

@@ -3,6 +3,9 @@
 //! This adapts an [`EventFilter`] to the search in `scan`. Each filter becomes a [`Source`], an index that lists the
 //! Events which may match it, and the loaded rows are then checked against all filters. An Event's ID begins with its
 //! time, so the ID serves as both the sort key and the cursor.
+//!
+//! An Event can have several runs, each with a WorkItem: its *original* one, an operator's *replays*, and those of the
+//! *timers* that its flow has set. A *signal* is an Event that starts no run, but ends a wait in another.
 
 use std::cmp::Reverse;
 use std::collections::btree_map::Entry;
@@ -22,8 +25,9 @@ use super::scan::{self, LOOKUP_ROWS_MAX, Listing, Range, Source, admits};
 use crate::StoreError;
 use crate::handles::Queries;
 
-/// Joins an Event to the WorkItem `:run`, or else to its latest: the end of its chain of replays, or the original. An Event
-/// without a WorkItem is shown as blocked.
+/// Joins an Event to the WorkItem `:run`, or else to its latest: the replay that has not been replayed itself, or the
+/// original. The condition on `work_type` leaves out the runs of timers. An Event without a WorkItem is shown as
+/// blocked.
 const ROWS: &str = "
     SELECT event.ordinal, event.id, event.tenant, receipt.pack, event.route, event.dedup_key, event.source_key,
         event.event_type, event.anomalies, receipt.received_at, event.body_bytes,
@@ -55,7 +59,8 @@ const RUNS_WITH_FAILING_REQUESTS: &str = "
 
 const BY_DEDUP_KEY: &str = "SELECT id FROM event {index:event_webhook} WHERE dedup_key = :key LIMIT :limit {union_all}";
 
-/// Selects the Events that have reused a dedup key, and have had `#` and a digest appended to it.
+/// Selects the Events that have reused a dedup key. A route can store a webhook with a known key but another payload as
+/// a new Event, whose key then has `#` and a digest appended to it.
 const BY_REUSED_KEY: &str = "
     SELECT id FROM event {index:event_webhook} WHERE dedup_key > :start AND dedup_key < :end ORDER BY dedup_key LIMIT :limit";
 
@@ -98,7 +103,8 @@ pub(crate) async fn list(
     let everything = vec![all_events(connection.engine())];
     let limit = page.limit.clamp(1, PAGE_ROWS_MAX) as usize;
     let Page { mut items, next } = scan::search(connection, filter, sources, everything, bounds, limit).await?;
-    // The IDs of one millisecond are in random order, except for those of one webhook.
+    // The IDs of one millisecond are in random order, except for those of one webhook. Within the page, such Events are
+    // therefore sorted by their ordinals, which are allocated as they are stored.
     items.sort_by_key(|row| Reverse((row.summary.id.time(), row.ordinal)));
     Ok(Page { items: items.into_iter().map(|row| row.summary).collect(), next })
 }
@@ -161,6 +167,8 @@ pub(super) fn status_source(status: RunStatus) -> Source {
     let mut source =
         Source::from(references_with("work_item {indexed_by:work_item_status}", "status_key", status_key(status)));
     if status == RunStatus::Retrying {
+        // A run also counts as retrying while it waits for a request that is being retried. Only the request's message
+        // shows that, and `status_key` does not.
         source.ranges.push(failing_requests());
     }
     source
@@ -173,6 +181,7 @@ pub(super) fn failing_requests() -> Range {
 
 /// Returns the source of the Events that have `key` as their source key, dedup key or idempotency key.
 async fn key_source(connection: &mut Connection<'_>, key: &str) -> Result<Source, SqlError> {
+    // An idempotency key is stored as a dedup key that includes the pack's name, so it is looked up once for each pack.
     let packs: Vec<PackName> = connection.query_all(query!("SELECT name FROM pack")).await?;
     let keys = packs.iter().flat_map(|pack| api_keys(pack, key)).chain([key.to_owned()]);
     let stem = reused_key_stem(key);
@@ -186,7 +195,8 @@ async fn key_source(connection: &mut Connection<'_>, key: &str) -> Result<Source
     })
 }
 
-/// Returns the dedup keys of a start and of a signal with this idempotency key. See `Recipient` in the admission crate.
+/// Returns the dedup keys of the Events that the API creates if it starts a run or sends a signal with this idempotency
+/// key. See `Recipient` in the admission crate.
 fn api_keys(pack: &PackName, key: &str) -> [String; 2] {
     ["run", "signal"].map(|kind| format!("{API_KEY_PREFIX}{kind}:{pack}:{key}"))
 }
@@ -206,7 +216,8 @@ pub(crate) fn key_kinds(event: &EventSummary, key: &str, wanted: Option<KeyKind>
     kinds
 }
 
-/// Returns the value of the generated column `work_item.status_key`.
+/// Returns the value of the generated column `work_item.status_key`. The missing 6 is that of a WorkItem that has been
+/// replayed, which no status finds.
 pub(super) const fn status_key(status: RunStatus) -> i64 {
     match status {
         RunStatus::Queued => 0,
@@ -258,6 +269,9 @@ impl Listing for EventFilter {
 }
 
 /// Pairs each Event with the ordinals of the runs that may have `status`.
+///
+/// That is normally its latest run. A timer's run that has failed or is retrying must be found too, so for those two
+/// statuses the indexes are asked for all such runs of the Event.
 async fn runs_to_check(
     connection: &mut Connection<'_>,
     status: Option<RunStatus>,

@@ -1,5 +1,10 @@
 //! The filters with which the admin API searches for Events, runs and messages. A row must match every field that is
 //! set.
+//!
+//! A run consists of one or more WorkItems (queue rows), since its flow can continue in a new one, and an operator can
+//! *replay* it. A *timer* that a flow sets starts another run of the same Event. An Event can have any number of those,
+//! so they are found only by the statuses that need attention. A *signal* is an Event that starts no run, but ends a
+//! wait in another.
 
 use std::str::FromStr;
 use std::sync::Arc;
@@ -28,7 +33,8 @@ pub struct EventFilter {
     pub until: Option<Timestamp>,
     /// Matches events of this type.
     pub event_type: Option<String>,
-    /// Matches the dedup key or the source key.
+    /// Matches the dedup key, the source key (which names the object that the event is about), or the idempotency key
+    /// of an event that came from the API.
     pub key: Option<String>,
     /// Lets `key` match only keys of this kind.
     pub key_kind: Option<KeyKind>,
@@ -37,7 +43,7 @@ pub struct EventFilter {
     /// Matches the status of the event's latest run, and no signals. `Failed` and `Retrying` also match the runs of its
     /// timers that have not been replayed.
     pub status: Option<RunStatus>,
-    /// Matches the most recent failure of that WorkItem.
+    /// Matches the most recent failure of the run that `status` applies to.
     pub failure: Option<FailureClass>,
     /// Matches signals that are in this state at this time.
     pub signal: Option<(SignalState, Timestamp)>,
@@ -54,7 +60,8 @@ pub struct RunFilter {
     pub flow: Option<RouteName>,
     /// Matches the status of the latest WorkItem. Only `Failed` and `Retrying` also match the runs of timers.
     pub status: Option<RunStatus>,
-    /// Matches the runs that are stuck on a request at this time (FND-3), including those of timers.
+    /// Matches the runs that are stuck on a request at this time (FND-3), including those of timers. A run is stuck if
+    /// the request has been failing for a minute, or is a write that has timed out twice.
     pub stuck_at: Option<Timestamp>,
     /// Matches the most recent failure of the latest WorkItem.
     pub failure: Option<FailureClass>,
@@ -66,7 +73,8 @@ pub struct RunFilter {
     pub parent: Option<WorkItemId>,
     /// Matches runs that had not ended before this time.
     pub active_since: Option<Timestamp>,
-    /// Matches the runs that one of these packs offers to applications.
+    /// Matches the runs that one of these packs offers to applications (see `RunStart::is_offered`). A token with the
+    /// role `send` may see no others.
     pub offered_by: Option<Vec<Arc<Manifest>>>,
     /// Matches if the Event of the latest WorkItem was received at or after this time.
     pub since: Option<Timestamp>,

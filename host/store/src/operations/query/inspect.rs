@@ -70,11 +70,11 @@ pub struct EventDetail {
     pub event: Event,
     /// Anomalies found in the webhook.
     pub anomalies: Anomalies,
-    /// Number of duplicates, including variants.
+    /// Number of later webhooks with the same dedup key. It includes the *variants*, whose content differed.
     pub duplicates: u64,
     /// Up to 16 variants, oldest first.
     pub variants: Vec<EventVariant>,
-    /// Set if the Event is a signal.
+    /// Set if the Event is a signal, which starts no run but ends a wait in another.
     pub signal: Option<Signal>,
     /// WorkItems, oldest first. Includes the newest 1,000 replays and actions.
     pub work_items: Vec<Execution>,
@@ -85,7 +85,7 @@ pub struct EventDetail {
 }
 
 row_struct! {
-    /// A message and its place on the timeline, from one snapshot.
+    /// A message and what its shard (the partition of messages that one host schedules) knows of it, from one snapshot.
     #[derive(Debug, Clone)]
     pub struct StoredMessage {
         /// The message as users see it.
@@ -163,7 +163,8 @@ impl Queries<'_> {
         Ok(items)
     }
 
-    /// Returns the reads that a WorkItem recorded when it finished.
+    /// Returns the reads that a WorkItem recorded when it finished. They are the external data that its flow has
+    /// fetched, and are kept so that it can be executed again with the same input.
     ///
     /// # Errors
     ///
@@ -225,13 +226,13 @@ const WORK_ITEM: &str = "
     LEFT JOIN work_item_read ON work_item_read.ordinal = work_item.ordinal
     WHERE work_item.id = :id";
 
-/// An Event's original WorkItems occupy a contiguous ordinal range.
+/// An Event's original WorkItems occupy a contiguous range of *ordinals* (primary keys), which derives from its own.
 const WORK_ITEMS_BY_EVENT: &str = "
     FROM event {join} work_item ON work_item.ordinal BETWEEN {event_items}
     LEFT JOIN work_item_read ON work_item_read.ordinal = work_item.ordinal
     WHERE event.id = :id";
 
-/// Newest first. Replay ordinals are negative and count down.
+/// Selects the replays and the runs of timers, newest first. Their ordinals are negative and count down.
 const REPLAYS_BY_EVENT: &str = "
     FROM event {join} work_item ON work_item.replay_event = event.ordinal
     LEFT JOIN work_item_read ON work_item_read.ordinal = work_item.ordinal
@@ -242,7 +243,8 @@ const RECORDED_READS: &str = "
     SELECT total, bytes, records FROM work_item {join} work_item_read ON work_item_read.ordinal = work_item.ordinal
     WHERE work_item.id = :id";
 
-/// Leaves out the timers of steps. See `forebay_sql::encodings` for the bits of `step`.
+/// A flow's steps have messages too, for a request or for the timer that ends a sleep or wait. `step` is NULL for any
+/// other message, and has the bit 4 set for such a timer, which this leaves out. See `forebay_sql::encodings`.
 const MESSAGES_BY_EVENT: &str = "
     SELECT {message_entry}, created_at, finished_at, {message_type} AS event_type
     FROM message WHERE event_id = :id AND (step IS NULL OR :with_steps = 1 AND (step & 4) = 0)
@@ -258,6 +260,8 @@ const MESSAGE: &str = "
     FROM message {join} message_payload ON message_payload.ordinal = message.ordinal
     WHERE message.id = :id";
 
+// `summary::attach` fills in the fields about steps afterwards. While a WorkItem is being processed, its `sort_key` is
+// the end of its lease.
 from_row!(|row| Execution {
     id,
     event_id,
@@ -320,6 +324,7 @@ pub(super) fn queue_reason(row: &Row) -> Result<Option<QueueReason>, SqlError> {
     Ok(match row.get("state")? {
         WorkState::Ready => Some(QueueReason::Executor),
         WorkState::Blocked => Some(QueueReason::EarlierRun),
+        // The host makes a run wait, for example for a disabled tenant, by delaying it to a time that never comes.
         WorkState::Delayed if is_postponed(row.get("sort_key")?) => Some(QueueReason::Hold),
         _ => None,
     })
@@ -329,13 +334,15 @@ pub(super) fn tags(row: &Row) -> Result<Vec<String>, SqlError> {
     Ok(row.get::<Option<Tags>>("tags")?.unwrap_or_default().as_slice().to_vec())
 }
 
-/// The guest's requested retry delay is not stored here; it is reflected in `run_after`.
+/// The retry delay that the flow has requested is not stored here; it is reflected in `run_after`.
 pub(super) fn failure(row: &Row) -> Result<Option<Failure>, SqlError> {
     let class: Option<FailureClass> = row.get("failure_class")?;
     let message: Option<String> = row.get("failure_message")?;
     Ok(class.map(|class| Failure { class, message: message.unwrap_or_default() }))
 }
 
+/// Returns the WorkItem's role in a *projection*, if it is in one. A route can coalesce the events about one object
+/// into at most two unfinished WorkItems: an active one, and one that is queued behind it.
 fn projection(row: &Row) -> Result<Option<ProjectionStatus>, SqlError> {
     if !row.get::<bool>("is_projected")? {
         return Ok(None);

@@ -1,9 +1,13 @@
 //! Statistics for operators that also say how many WorkItems could be claimed right now, which the counters in `stats`
 //! cannot.
 //!
-//! They follow the rules of a claim. A WorkItem must be due, must not have an unexpired lease, and must be first in its
-//! ordering lanes. If its source's events are coalesced (a *projection*), it must also be the active one. Exact
+//! They follow the rules of a claim. A WorkItem must be due, must not have an unexpired lease, and must be the head of
+//! its *ordering lanes*, the queues of runs that execute one after another. A route can coalesce the events about one
+//! object into an active WorkItem and a queued one (a *projection*), of which only the active one counts. Exact
 //! statistics scan the tables. Cheap ones read the counters and a bounded part of the claim index.
+//!
+//! A WorkItem is *held* if the host makes it wait, for example because its tenant is disabled. It is stored as delayed
+//! to a time that never comes (from `held_from` on), and is counted separately so that it does not look like a retry.
 //!
 //! An Event without its original WorkItem is counted separately, as *uncovered*. Each replay counts as a separate
 //! WorkItem.
@@ -21,6 +25,9 @@ use crate::{StoreError, StoreTime};
 /// A single statement, so that all counts come from one snapshot. A lease is valid through its last millisecond.
 ///
 /// The `sort_key` column holds the due time of a delayed row and the lease expiry of a processing row.
+///
+/// While a pack takes over from a *legacy worker*, an external program that processes the rows of `legacy_event`, the
+/// Events with `mirror = 'none'` are left to that worker. They have no WorkItem on purpose, and are not uncovered.
 const EXACT: &str = "
     SELECT 'work_items' AS kind, state, conclusion AS variant, claimable, count(*) AS total FROM (
         SELECT state, conclusion, CASE
@@ -71,6 +78,9 @@ const CHEAP: &str = "
 
 /// Counts the rows in one state whose `sort_key` is in a range, with one range of the claim index per scope and class.
 /// The caller appends the state and the range, and closes the subquery.
+///
+/// Two conditions look redundant, but are needed to use the index. `state IN ({claimable})` repeats the predicate of
+/// the partial index, and `ready_tenant` precedes `sort_key` in it and is empty unless a row is ready.
 const CHEAP_RANGE: &str = "
     0, 0, count(*) FROM (
         SELECT 1 AS one FROM (
@@ -125,6 +135,8 @@ pub(crate) async fn read(
     precision: Precision,
     StoreTime { now: due_by, lease, .. }: StoreTime,
 ) -> Result<ExactStats, SqlError> {
+    // As in a claim, due times and leases are compared with separate times. These differ only just after the database's
+    // clock has jumped: leases follow it at once, and due times only once the jump has been accepted.
     let query = match precision {
         Precision::Exact => query!(EXACT, pack, due_by, lease),
         Precision::Cheap => {
@@ -137,6 +149,8 @@ pub(crate) async fn read(
                 .then(capped_count(pack, query!("UNION ALL SELECT 'held', {delayed},"), held))
         }
     };
+    // This runs the query. It also recounts the Events that a legacy worker may still run by that worker's status,
+    // which their WorkItems do not show.
     compat::stats::read(connection, query, pack, precision, lease).await
 }
 

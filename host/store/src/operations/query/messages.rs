@@ -32,14 +32,17 @@ const BY_KEY: &str = "
     FROM message_payload {indexed_by:message_payload_key} {join} message ON message.ordinal = message_payload.ordinal
     WHERE idempotency_key = :key LIMIT :limit";
 
-/// A key that a flow has chosen is stored behind the name of its tenant.
+/// A key that a flow has chosen is stored as `tenant:key`, so without a tenant the lookup tries the name of each.
 const BY_KEY_OF_ANY_TENANT: &str = "
     SELECT (SELECT message.created_at FROM message WHERE message.ordinal = payload.ordinal) AS created_at, payload.ordinal
     FROM tenant {join} message_payload AS payload {indexed_by:message_payload_key}
         ON idempotency_key = concat(tenant.name, ':', :key)
     LIMIT :limit";
 
-/// Has a row for each Event without messages too, so that it cannot end early unnoticed.
+/// A message without a type of its own has that of its Event, and is found through that.
+///
+/// `scan` trusts a lookup only if it returns fewer rows than its limit. An Event without messages therefore yields a
+/// row too. Otherwise the inner limit could cut off Events while the result still looked complete.
 const BY_TYPE_OF_EVENT: &str = "
     SELECT message.created_at, message.ordinal
     FROM (SELECT id FROM event {indexed_by:event_by_type} WHERE event_type = :name LIMIT :limit) AS typed
@@ -113,6 +116,7 @@ pub(crate) async fn list(
     let end = filter.until.map(Position::first_at).into_iter().chain(page.after.map(Position::from_cursor)).min();
     let end = end.unwrap_or(Position::first_at(Timestamp::from_millis(i64::MAX)));
     let bounds = Position::first_at(filter.since.unwrap_or_default())..end;
+    // No index orders all messages by time, but the ranges of all kinds together do.
     let everything = Vec::from(MessageKind::ALL.map(of_kind));
     let limit = page.limit.clamp(1, PAGE_ROWS_MAX) as usize;
     let Page { items, next } = scan::search(connection, filter, sources(filter), everything, bounds, limit).await?;
@@ -143,6 +147,7 @@ fn sources(filter: &MessageFilter) -> Vec<Source> {
         since: _,
         until: _,
     } = filter;
+    // The indexed column has only the first digit of the status, or 0 if there was no response.
     let failure_key = failure.map(|failure| match failure {
         AttemptFailure::Status(first, _) => first / 100,
         AttemptFailure::NoResponse => 0,
@@ -177,6 +182,7 @@ impl Listing for MessageFilter {
     type Item = MessageSummary;
 
     fn read(engine: Engine, range: &Range, Position { created_at, ordinal }: Position, limit: usize) -> Query {
+        // The range includes the cursor's own millisecond, within which the ordinal decides.
         sql(["SELECT created_at, ordinal"])
             .then(range.below(engine, created_at.as_millis().saturating_add(1)))
             .then(query!("AND (created_at < :created_at OR ordinal < :ordinal)", created_at, ordinal))

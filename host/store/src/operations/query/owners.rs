@@ -8,6 +8,7 @@ use forebay_sql::{ReadBatch, query};
 use crate::StoreError;
 use crate::handles::Queries;
 
+/// An Event's pack is in its receipt, the row of the webhook that it came in.
 const EVENT_PACK: &str =
     "SELECT pack FROM event {join} receipt ON receipt.ordinal = event.receipt WHERE event.id = :id";
 
@@ -31,7 +32,8 @@ pub enum RowId {
 }
 
 impl Queries<'_> {
-    /// Returns `true` if a run has been skipped or cancelled, even if it has then failed while compensating.
+    /// Returns `true` if an operator has skipped a failed run, or if the run has been cancelled, even if it has then
+    /// failed while undoing its work. A tenant's token may not replay such a run.
     ///
     /// # Errors
     ///

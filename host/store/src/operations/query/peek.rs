@@ -1,8 +1,12 @@
 //! Shows an operator the next WorkItems of a pack in the order in which they would be claimed, without claiming or
 //! locking them.
 //!
-//! The claim index has a separate range for each work type, generation, state and queue class. [`Queries::peek`] reads
-//! the start of each range, and merges them in memory.
+//! The claim index has a separate range for each work type (an event's run or a timer's), generation (version of the
+//! pack), state and queue class (priority). [`Queries::peek`] reads the start of each range, and merges them in memory.
+//!
+//! Runs that must execute one after another form an *ordering lane*. Only its first item is in the index. The others
+//! are *blocked*, and are merely counted. An item's `lane_ordinal` is its position there, which also approximates the
+//! order of arrival across lanes.
 
 use forebay_api::{Queue, QueuedRun, RunStatus};
 use forebay_core::model::ids::WorkItemId;
@@ -42,7 +46,8 @@ const SCOPES: &str = "
     WHERE pack = :pack AND state IN ({claimable}) AND work_type IN ({any_work_type})
     GROUP BY work_type, generation HAVING sum(count) > 0 ORDER BY work_type, generation";
 
-/// Reads one short range of the claim index.
+/// Reads one short range of the claim index. `state IN ({claimable})` repeats the predicate of that partial index,
+/// without which SQLite would not use it.
 const RANGE: &str = "
     SELECT id, event_id, tenant, generation, work_type, queue_class, attempt, failures, state, sort_key, lane_ordinal,
         run_after, created_at
@@ -60,9 +65,9 @@ impl Queries<'_> {
     /// Returns the next WorkItems in claim order. Reads at most `rows_max` rows per generation, state and class,
     /// regardless of the backlog.
     ///
-    /// Class preference is ignored, and claimable items come before delayed and leased ones. Ready items are grouped by
-    /// tenant, because each host decides for itself which tenant is next. On a shared database, times are on the
-    /// database's clock.
+    /// The order ignores that each executor prefers certain queue classes, and claimable items come before delayed and
+    /// leased ones. Ready items are grouped by tenant, because each host decides for itself which tenant is next. On a
+    /// shared database, times are on the database's clock.
     ///
     /// # Errors
     ///
@@ -95,10 +100,16 @@ impl Queries<'_> {
 /// The groups of a queue, in the order in which they are claimed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Tier {
+    /// Its lease has expired.
     Stale,
+    /// It is ready, or its retry delay has elapsed.
     Due,
+    /// It waits for a retry.
     Delayed,
+    /// A host is executing it.
     Leased,
+    /// The host makes it wait, for example because its tenant is disabled. It is delayed to a time that never comes,
+    /// until the cause is gone.
     Held,
 }
 
@@ -121,7 +132,7 @@ struct ClaimOrder {
     id: WorkItemId,
 }
 
-/// Explains what an item waits for that is claimable for this `reason`.
+/// Explains what a claimable item is waiting for. `reason` says why it is claimable.
 fn explain_claimable(reason: &str, generation: GenerationNumber, loaded: &[GenerationNumber]) -> String {
     if loaded.contains(&generation) {
         format!("{reason}; waiting for a free executor")

@@ -6,6 +6,9 @@
 //! A search uses `scan`, for which each filter becomes a [`Source`]: an index of the Events that may match it. A run's
 //! position in the list is therefore the Event of its latest WorkItem. Several runs can share an Event, and are then
 //! ordered by the IDs of their WorkItems.
+//!
+//! That happens because an Event has, besides its *original* WorkItem, those of its replays and of the *timers* that
+//! its flow has set. A successor has an Event of its own.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
@@ -38,7 +41,11 @@ use crate::operations::watchdog::runs::{STUCK_AFTER, STUCK_AFTER_TIMEOUTS};
 use crate::queue::postponements::is_postponed;
 
 /// Selects the run of the WorkItem `:id`. It is one statement, so that a run which continues meanwhile is never seen to have
-/// ended. The chain's first WorkItem is missing only during an erasure.
+/// ended. The chain's first WorkItem is missing only while the run's data is being erased.
+///
+/// `own` is the requested WorkItem. `later` is the latest of its chain, which has neither continued nor been replayed
+/// after a failure, unless that is the first. `work_item` is thus the latest in either case. A successor's Event has
+/// the flow with which the chain began in `chain_route`.
 pub(crate) const RUN: &str = "
     SELECT own.id AS requested_id, coalesce(work_item.chain_id, work_item.id) AS id, work_item.id AS execution_id,
         work_item.event_id, event.ordinal AS event_ordinal, work_item.tenant, work_item.pack,
@@ -61,11 +68,14 @@ const PAYLOADS: &str = "
     SELECT id, progress, CASE WHEN length(result) <= :bytes_max THEN result END AS result
     FROM {batch} {join} work_item {index:work_item_id} ON id = :id";
 
+/// Selects an Event's original WorkItem if that is the latest of its run. A *signal*, which is an Event that only ends
+/// a wait in another run, has a placeholder there and is left out.
 const ORIGINAL: &str = "
     SELECT work_item.id FROM {batch} {join} event {index:event_id} ON event.id = :id
     {join} work_item {index:PRIMARY} ON work_item.ordinal = {original_item}
         AND work_item.conclusion <> {conclusion_signal} AND {is_latest}";
 
+/// Selects those of an Event's replays that are the latest of their runs. The `work_type` leaves out timers.
 const REPLAYS: &str = "
     SELECT work_item.id FROM {batch} {join} event {index:event_id} ON event.id = :id
     {join} work_item AS original {index:PRIMARY} ON original.ordinal = {original_item} AND original.replayed_at IS NOT NULL
@@ -75,12 +85,16 @@ const REPLAYS: &str = "
 const WITH_STATUS: &str = "
     SELECT id FROM {batch} {join} work_item {indexed_by:work_item_status} ON status_key = :status_key AND event_id = :id";
 
+/// Selects the runs with a request that is being retried, and has either been failing since `:failing_before` or is a
+/// write that has timed out `:timeouts` times.
 const WITH_FAILING_REQUEST: &str = "
     SELECT work_item_id FROM {batch} {join} message {indexed_by:message_failing_event} ON failing_event = :id
         AND (failing_since <= :failing_before OR unfinished_writes >= :timeouts)";
 
 /// Selects the runs that are live, failed or replayed, and those that have ended since. It is one statement, so that a run
 /// which ends meanwhile is in one of its parts.
+///
+/// The keys of all those statuses are below that of `succeeded`, and `retention_key` is the finish time.
 const ACTIVE: &str = "
     SELECT id FROM (SELECT event_id AS id FROM work_item {indexed_by:work_item_status}
         WHERE status_key < :succeeded ORDER BY status_key LIMIT :limit) AS unfinished
@@ -119,13 +133,15 @@ impl RunCursor {
 /// A run, with what a caller needs to authorize and to diagnose it.
 #[derive(Debug, Clone)]
 pub struct StoredRun {
-    /// The run. If it waits for a request, the reason is [`WaitReason::Request`], whatever delays that request.
+    /// The run. If it waits for a request, the reason is [`WaitReason::Request`], whatever delays that request. The
+    /// caller can find a more precise reason with `request`.
     pub listed: ListedRun,
     /// How it began.
     pub start: RunStart,
-    /// The origin of its latest WorkItem, which decides whether a quota postpones it.
+    /// What has created its latest WorkItem, such as a webhook or a timer. That decides whether the run has to wait
+    /// while its tenant is over its quota.
     pub origin: RunOrigin,
-    /// The request that it waits for, if that has become a message.
+    /// The request that it waits for, if that has been queued as a message. One that could be sent at once has none.
     pub request: Option<PendingRequest>,
 }
 
@@ -144,6 +160,9 @@ pub struct RunStart {
 
 impl RunStart {
     /// Returns `true` if its Event came from the API.
+    ///
+    /// The host itself starts flows when a tenant connects or disconnects an account. Their keys have a prefix that
+    /// extends the API's, and must be excluded.
     pub fn is_from_api(&self) -> bool {
         self.dedup_key.starts_with(API_KEY_PREFIX) && !self.dedup_key.starts_with(CONNECTION_KEY_PREFIX)
     }
@@ -154,6 +173,10 @@ impl RunStart {
     }
 
     /// Returns `true` if an application could have started it: as an offered flow, or as the schedule of a connection.
+    ///
+    /// An *application* is a client of the API, and with the role `send` it may see only such runs. The schedule of a
+    /// connection is one with an `app`, which ticks only for the tenants that have connected an account at that
+    /// provider.
     pub fn is_offered(&self, manifest: &Manifest) -> bool {
         let is_tick = manifest.name == self.pack
             && matches!(self.origin, RunOrigin::Schedule | RunOrigin::Api)
@@ -166,7 +189,7 @@ row_struct! {
     /// The message of a step that a run waits for.
     #[derive(Debug, Clone)]
     pub struct PendingRequest {
-        /// The message as its shard sees it.
+        /// The message as it is seen by its shard, the partition of messages that one host schedules.
         pub entry: MessageEntry,
         /// The shard that it belongs to.
         pub shard: ShardId,
@@ -180,7 +203,8 @@ row_struct! {
 }
 
 impl PendingRequest {
-    /// Describes the last attempt. If that got a response, its error may quote the provider, and so is left out.
+    /// Describes the last attempt. If that got a response, its error may quote the provider, which not every caller may
+    /// read, and so is left out.
     fn describe_failure(&self) -> String {
         let destination = &self.entry.destination;
         match self.status {
@@ -199,6 +223,7 @@ row_struct! {
         state: WorkState,
         failure_class: Option<FailureClass>,
         parent_id: Option<WorkItemId>,
+        /// The parent of the Event's original WorkItem.
         first_parent_id: Option<WorkItemId>,
     }
 }
@@ -268,7 +293,8 @@ pub(crate) async fn list(
     let search = Search { filter, end };
     let Page { mut items, next } =
         scan::search(connection, &search, sources(filter), everything, start..end, limit).await?;
-    // The IDs of one millisecond are in random order, except for those of one webhook.
+    // The IDs of one millisecond are in random order, except for those of one webhook. Within the page, such Events are
+    // therefore sorted by their ordinals, which are allocated as they are stored.
     items.sort_by_key(|row| Reverse((row.run.listed.event_id.time(), row.event_ordinal)));
     Ok(Page { items: describe(connection, items, LISTED_RESULT_BYTES_MAX).await?, next })
 }
@@ -362,7 +388,8 @@ impl Listing for Search<'_> {
         for row in connection.query_all::<RunRow, _>(lookups).await? {
             let listed = &row.run.listed;
             let position = RunCursor { event: listed.event_id, execution: listed.run.execution_id };
-            // A run that has just continued has moved to another position.
+            // If the latest WorkItem is no longer the candidate, the run has just continued and has moved to another
+            // position.
             if position.execution == row.requested_id && position < self.end && row.matches(self.filter) {
                 matches.push((position, row));
             }
@@ -371,8 +398,8 @@ impl Listing for Search<'_> {
     }
 }
 
-/// Selects the WorkItems of `events` that may match. An Event can have any number of timers, so their runs are found only
-/// by the indexes of failures.
+/// Selects the WorkItems of `events` that may match. An Event can have any number of timers, so their runs are not read
+/// one by one. They are found only if the filter asks for stuck, failed or retrying runs, which have indexes.
 fn candidates(filter: &RunFilter, events: &BTreeSet<EventId>) -> Vec<Query> {
     let mut lookups = Vec::new();
     if let Some(now) = filter.stuck_at {
@@ -382,6 +409,8 @@ fn candidates(filter: &RunFilter, events: &BTreeSet<EventId>) -> Vec<Query> {
     } else if let Some(status @ (RunStatus::Failed | RunStatus::Retrying)) = filter.status {
         lookups.extend(events.iter().map(|&id| query!(WITH_STATUS, id, status_key = status_key(status))));
         if status == RunStatus::Retrying {
+            // A run that waits for a request which is being retried counts as retrying too, however briefly that has
+            // been failing.
             let failing_before = Timestamp::MAX;
             lookups.extend(events.iter().map(|&id| query!(WITH_FAILING_REQUEST, id, failing_before, timeouts = 0_u32)));
         }
@@ -436,7 +465,8 @@ async fn describe(
     }
     let mut reads = ReadBatch::default();
     let payloads = reads.add(payloads);
-    // A failing request comes last, and so replaces the other one of its run.
+    // A run can wait for several requests, and a failing one says the most about it. Those are read last, so that they
+    // replace the other request of their run in the map.
     let requests = reads.add(requests.into_iter().chain(failing));
     let results = reads.fetch(connection).await?;
     let mut payloads = HashMap::<WorkItemId, Payloads>::from_iter(results.read_with(payloads, columns!(id, payloads))?);
@@ -481,6 +511,7 @@ fn waiting_in_queue(row: &Row) -> Result<Option<Waiting>, SqlError> {
     let (reason, until) = match row.get("state")? {
         WorkState::Ready => (WaitReason::Queued, None),
         WorkState::Blocked => (WaitReason::EarlierRun, None),
+        // The host makes a run wait, for example for a disabled tenant, by delaying it to a time that never comes.
         WorkState::Delayed if is_postponed(row.get("sort_key")?) => (WaitReason::Hold, None),
         WorkState::Delayed => (WaitReason::Retry, Some(row.get("run_after")?)),
         WorkState::Waiting | WorkState::Processing | WorkState::Done | WorkState::Dead => return Ok(None),

@@ -83,7 +83,9 @@ impl Range {
         if engine != Engine::Postgres {
             return from.then(sql([column, "="])).then(value).then(sql(["AND", self.key, "<"])).then(end);
         }
-        // PostgreSQL has no hints. Given an equality, it may search for an old value in any index that is ordered by time.
+        // PostgreSQL has no index hints. Given an equality, it may walk any index that is ordered by time and filter
+        // the rows, which is slow for a value that is rare or old. These bounds select the same rows, but they and
+        // their `ORDER BY` fit only the intended index.
         from.then(sql([column, ">="]))
             .then(value.clone())
             .then(sql(["AND (", column, ",", self.key, ") < ("]))
@@ -142,12 +144,14 @@ pub(crate) async fn search<L: Listing>(
             return Ok(Page { items, next: Some(last) });
         }
         bounds.end = last;
+        // The candidates did not fill the page, so matches are sparse, and larger batches save round trips.
         count = (count * 4).min(LOOKUP_ROWS_MAX).min(budget);
     }
     Ok(Page { items, next: None })
 }
 
-/// Makes the lookups, and drops the sources for which one has reached its limit.
+/// Makes the lookups, and drops the sources for which one has reached its limit, since they may be incomplete. Their
+/// filters are still checked on the loaded rows.
 async fn open<L: Listing>(
     connection: &mut Connection<'_>,
     sources: Vec<Source>,

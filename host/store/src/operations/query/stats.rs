@@ -1,8 +1,10 @@
 //! The numbers of WorkItems and messages in each state, for metrics and the admin API. They come from counters that
 //! every transaction updates, so their cost is independent of the backlog.
 //!
-//! Like claims, they ignore unknown work types. `ready` includes only the WorkItems that no earlier run of their
-//! ordering lanes blocks. See `live` for statistics that also account for due times, lease expiry and legacy workers.
+//! Like claims, they ignore the work types that this version does not know. `ready` includes only the WorkItems that no
+//! earlier run blocks in an *ordering lane*, a queue of runs that execute one after another. See `live` for statistics
+//! that also account for due times, lease expiry and *legacy workers*, the external programs from which a pack may be
+//! taking over.
 
 use std::collections::BTreeMap;
 
@@ -22,9 +24,11 @@ pub struct Stats {
     pub work_items: BTreeMap<WorkState, u64>,
     /// Number of messages in each state, including zero counts.
     pub messages: BTreeMap<MessageState, u64>,
-    /// The done WorkItems whose flows have not returned, without zero counts.
+    /// The done WorkItems whose flows have not returned, without zero counts. Their *conclusion* says why they are done
+    /// instead: they were ignored or cancelled, or are only the placeholder of a signal, which is no run.
     conclusions: BTreeMap<Conclusion, u64>,
-    /// The messages that carry steps, without zero counts.
+    /// The messages that carry steps, without zero counts. They are the requests that flows wait for and the timers of
+    /// their sleeps and waits, which `messages` includes but users do not see as messages.
     steps: BTreeMap<(MessageKind, MessageState), u64>,
 }
 
@@ -44,11 +48,13 @@ pub struct ExactStats {
     pub counters: Stats,
     /// WorkItems that are claimable now.
     pub claimable: ClaimableCounts,
-    /// Number of delayed WorkItems that are held.
+    /// Number of delayed WorkItems that are *held*: the host makes them wait, for example because their tenant is
+    /// disabled.
     pub held: u64,
-    /// Number of blocked WorkItems queued behind the active item of their projection.
+    /// Number of blocked WorkItems queued behind the active item of their *projection*, in which a route coalesces the
+    /// events about one object into one active and one queued item.
     pub queued: u64,
-    /// Number of Events without a WorkItem, except those that are counted by their legacy status.
+    /// Number of Events without a WorkItem, except those that are left to a legacy worker and counted by its status.
     pub uncovered: u64,
 }
 
@@ -157,7 +163,8 @@ impl Queries<'_> {
         Ok(stats)
     }
 
-    /// Returns the start of the oldest attempt with an unknown outcome whose message is still held or retried.
+    /// Returns the start of the oldest attempt with an unknown outcome whose message is still being retried, or is held
+    /// until an operator decides.
     ///
     /// # Errors
     ///

@@ -10,6 +10,10 @@
 //! 4. The small tables, the resources and the tenant itself, atomically. On SQLite, the tenant stays until the rest has
 //!    left the database's files too (ERA-6).
 //!
+//! A *shard* is a partition of the pending messages. The host that owns it sends them from a local index, which it
+//! updates by reading the shard's changed rows in order (the *feed*). A message's row must therefore outlast its end
+//! for a moment, or the owner would miss that change.
+//!
 //! Invariants:
 //! - The remaining rows are the only state, so any host can resume an erasure at any point.
 //! - Every page locks its tenants' rows and checks that these are the same deletions. A host that was frozen
@@ -56,6 +60,7 @@ const RECORD_PROGRESS: &str = "
     FROM {batch} WHERE name = :name AND deleted_at = :deleted_at";
 
 /// The tenant is given as a range. With an equality, PostgreSQL might scan the index of all IDs and filter it.
+/// An `ordinal`, here and below, is the integer primary key of a row.
 const EVENTS: &str = "
     SELECT tenant, ordinal FROM event {indexed_by:event_by_tenant} WHERE tenant >= :tenant AND tenant <= :tenant
     ORDER BY tenant DESC, id DESC LIMIT :limit {union_all}";
@@ -122,6 +127,10 @@ enum Stage {
     /// Stage 1: Events and their WorkItems.
     Events,
     /// Stage 3: parked events, ordering lanes, records, blobs and the tombstones of erased runs.
+    ///
+    /// Parked events are webhooks that no tenant could take yet, and ordering lanes are the queues of runs that execute
+    /// one after another. Records are the data that packs store, and blobs are response bodies in the object store. A
+    /// tombstone has the hashes by which the duplicate of an individually erased Event is recognized.
     Sources,
 }
 
@@ -149,7 +158,8 @@ impl Retention<'_> {
     /// Makes one pass over those `tenants` that are deleted, and returns the ones that are now gone. The others need
     /// another pass in a few seconds. Cancel safe.
     ///
-    /// On a server, the caller must first let all transactions end that began before the deletion.
+    /// On a server, the caller must first let all transactions end that began before the deletion. They have checked
+    /// the tenant without locking it, and so may still store rows for it.
     ///
     /// # Errors
     ///
@@ -185,7 +195,8 @@ impl Retention<'_> {
         }
         let unfinished = self.erase_messages(&deletions, allowance, env).await?;
         deletions.retain(|name, _| !unfinished.contains(name) && !allowance.large.contains(name));
-        // Deleting a run with a long journal leaves its steps for later. They must be gone before the tenant is.
+        // Deleting a run with a long journal (its recorded steps) only lists those steps for deletion in pages. They
+        // must be gone before the tenant is, so this works through that list, whichever tenants it concerns.
         while !deletions.is_empty() && paced(env, self.store.journals().purge(1)).await? {}
         let mut emptied = Vec::new();
         for mut batch in batches(&deletions) {
@@ -196,6 +207,8 @@ impl Retention<'_> {
                 continue;
             }
             emptied.push(batch.clone());
+            // On SQLite, the remaining rows must be deleted before the WAL is emptied below. The tenant's own row stays
+            // until that has succeeded, because the erasure counts as complete once it is gone.
             if !self.store.is_shared() {
                 paced(env, self.store.write("empty_tenants", move |tx| Box::pin(empty(tx, batch)))).await?;
             }
@@ -247,6 +260,7 @@ impl Retention<'_> {
             scans.retain(|scan| !allowance.large.contains(&scan.tenant));
             let (settled, mut live): (Vec<_>, Vec<_>) = rows.into_iter().partition(|row| row.is_settled(now));
             unfinished.extend(live.iter().map(|row| row.tenant.clone()));
+            // A message that has only just ended needs no cancellation. A later pass deletes it.
             live.retain(|row| !row.state.is_terminal());
             for rows in live.chunks(PAGE_ROWS) {
                 paced(env, self.discard_live(deletions, rows, env.now())).await?;
@@ -309,6 +323,7 @@ impl Retention<'_> {
 impl MessageRow {
     /// Returns `true` if the message has ended, and its shard's owner has had time to read that from the feed.
     pub(super) fn is_settled(&self, now: Timestamp) -> bool {
+        // The difference is absolute, so that a finish time from a clock that was ahead does not hold up the erasure.
         self.state.is_terminal() && self.finished_at.is_none_or(|at| now.since(at).max(at.since(now)) >= FEED_DELAY)
     }
 }
@@ -362,6 +377,7 @@ async fn delete_page(tx: &mut Transaction<'_>, deletions: Deletions, stage: Stag
             let lanes = tx.connection.query(deletions.keys().map(|tenant| query!(LANES, tenant, limit))).await?;
             let lanes: Vec<(TenantName, i64)> = lanes.all(columns!(tenant, id))?;
             let (mut owners, lanes): (Vec<_>, Vec<_>) = lanes.into_iter().unzip();
+            // Each ordering lane counts as one row towards its tenant's storage quota.
             owners.iter().for_each(|tenant| tx.usage.add(tenant, -Usage::rows(1)));
             let ids = deletions.keys().map(|tenant| query!(RECORDS, tenant, limit));
             let ids: Vec<RecordId> = tx.connection.query_all(ids).await?;
@@ -395,6 +411,7 @@ async fn delete_messages(tx: &mut Transaction<'_>, deletions: Deletions, ordinal
 /// Counts a page's erased rows, given the tenant of each Event and message. The transaction fails unless the deletions
 /// are unchanged.
 fn record_progress(tx: &mut Transaction<'_>, deletions: &Deletions, events: &[TenantName], messages: &[TenantName]) {
+    // On SQLite, this keeps the ordinals of the deleted rows from being allocated again.
     tx.sequences.persist(&mut tx.connection);
     tx.connection.buffer_exact(deletions.iter().map(|(name, &deleted_at)| {
         let count = |owners: &[TenantName]| owners.iter().filter(|owner| *owner == name).count();
@@ -412,7 +429,8 @@ async fn empty(tx: &mut Transaction<'_>, deletions: Deletions) -> Result<(), Sql
     Ok(())
 }
 
-/// Deletes the tenants, with their resources and their rows in the tables that have few per tenant.
+/// Deletes the tenants, with their resources (stored configuration, such as credentials and destinations) and their
+/// rows in the tables that have few per tenant.
 async fn finish(tx: &mut Transaction<'_>, deletions: Deletions) -> Result<Vec<TenantName>, SqlError> {
     let tenants = Vec::from_iter(lock(tx, deletions).await?.into_keys());
     if tenants.is_empty() {
@@ -425,6 +443,7 @@ async fn finish(tx: &mut Transaction<'_>, deletions: Deletions) -> Result<Vec<Te
 }
 
 fn delete_small_rows(tx: &mut Transaction<'_>, tenants: &[TenantName]) {
+    // A gate pauses or closes a destination. Hosts cache the gates, and this makes them reload.
     gates::begin_change(tx);
     let connection = &mut tx.connection;
     let each = || tenants.iter();
@@ -437,7 +456,8 @@ fn delete_small_rows(tx: &mut Transaction<'_>, tenants: &[TenantName]) {
     connection.buffer(each().map(|tenant| query!("DELETE FROM service_window WHERE tenant IN {batch}", tenant)));
     connection.buffer(each().map(|tenant| query!("DELETE FROM usage_counter WHERE tenant IN {batch}", tenant)));
     connection.buffer(each().map(|tenant| query!("DELETE FROM work_hold WHERE tenant IN {batch}", tenant)));
-    // These keys have the form `TENANT.…` or `TENANT/…`. Both sort between `TENANT.` and `TENANT0`.
+    // A tenant's own destinations are named `TENANT.…`, and the buckets of its rate limits can also be keyed
+    // `TENANT/…`. Both forms sort between `TENANT.` and `TENANT0`.
     let ranges = || each().map(|tenant| (format!("{tenant}."), format!("{tenant}0")));
     connection.buffer(ranges().map(|(low, high)| {
         query!("DELETE FROM destination_gate WHERE destination > :low AND destination < :high", low, high)

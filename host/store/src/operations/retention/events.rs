@@ -7,6 +7,9 @@
 //! Rows are identified by their *ordinal*, or integer primary key, and that of an original WorkItem derives from its
 //! Event's. A *receipt* is the record of the webhook that one or more Events came from. A *variant* is a stored
 //! duplicate whose body differs from the Event's.
+//!
+//! Besides its original WorkItem, an Event has one for each *replay* (an operator's request to execute it again) and
+//! for each of its timers that has fired. Those name the Event in `replay_event`.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -30,10 +33,15 @@ const EVENTS: &str = "
     FROM {batch} {join} event ON ordinal = :ordinal FOR UPDATE OF event";
 
 /// Selects the WorkItems that another program has written for an Event, which is then retained.
+///
+/// Each Event has a block of WorkItem ordinals, one for each work type. Forebay uses only the original's, so any other
+/// row in that block is foreign.
 const FOREIGN_ITEMS: &str = "
     SELECT ordinal FROM work_item WHERE ordinal >= :start AND ordinal < :end AND ordinal <> :original {union_all}";
 
 /// Sums up the variants of those Events that have duplicates.
+/// Exact duplicates are left out, because they store no body. A variant can have several rows, of which part 0 has the
+/// size of the whole.
 const VARIANTS: &str = "
     SELECT :tenant AS tenant,
         (SELECT count(*) FROM event_duplicate WHERE ordinal = :ordinal AND fingerprint <> :exact AND part = 0) AS variants,
@@ -48,13 +56,15 @@ pub(super) const HAVE_MESSAGES: &str =
 /// Locking variant of [`HAVE_MESSAGES`]. Rarely returns rows, because the candidates were just checked.
 const LOCK_MESSAGES: &str = "SELECT event_id FROM {batch} {join} message ON event_id = :id FOR SHARE OF message";
 
-/// Selects the runs with a direct attempt: a request in flight that has no message. One can outlast a run that was
-/// ended by force. The index contains only those attempts, so the scan is short.
+/// Selects the runs with a direct attempt: a request in flight whose only record is its step, because it was sent at
+/// once instead of being queued as a message. One can outlast a run that was ended by force, and its outcome still
+/// needs the step. `shard` is set only during such an attempt, and the index contains only those, so the scan is short.
 pub(super) const WITH_DIRECT_ATTEMPTS: &str = "SELECT work_item_id FROM step {index:step_attempt} WHERE shard >= 0";
 
 /// Selects the receipts that still have an Event.
 const RECEIPTS_IN_USE: &str = "SELECT receipt FROM {batch} {join} event ON receipt = :receipt FOR SHARE OF event";
 
+/// A signal, an Event that ends a run's wait instead of starting a flow, has a further row in this table.
 const DELETE_SIGNALS: &str = "DELETE FROM signal_event WHERE event_id IN {batch}";
 
 /// An Event and its WorkItems, which are deleted together.
@@ -111,10 +121,12 @@ async fn delete(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) -> Result<
     let bodies = candidates.iter().map(|event| (event.ordinal, event.body_bytes)).collect();
     BodyTable::Events.delete(&mut tx.connection, bodies);
     tx.connection.buffer(candidates.iter().map(|event| query!(DELETE_SIGNALS, event_id = event.id)));
+    // An Event keeps the blobs (stored response bodies) that other runs have passed to its runs. This releases them.
     tx.connection.buffer(candidates.iter().map(|event| query!(references::DELETE, holder_id = event.id)));
     let runs = items::remove(tx, candidates.into_iter().flat_map(|event| event.items).collect()).await?;
     let connection = &mut tx.connection;
     let each = || ordinals.iter().copied();
+    // `legacy_event` has a copy of each Event that was offered to an external worker which the pack is replacing.
     connection.buffer(each().map(|ordinal| query!("DELETE FROM legacy_event WHERE ordinal IN {batch}", ordinal)));
     connection.buffer(each().map(|ordinal| query!("DELETE FROM event_duplicate WHERE ordinal IN {batch}", ordinal)));
     let deletes = each().map(|ordinal| query!("DELETE FROM event WHERE ordinal IN {batch}", ordinal));
@@ -123,7 +135,7 @@ async fn delete(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) -> Result<
     Ok(DeletedRows { events: ordinals.len() as u64, runs, ..DeletedRows::default() })
 }
 
-/// Subtracts locked Events and their variants from the usage of their tenants.
+/// Subtracts locked Events and their variants from the stored rows and bytes that their tenants' quotas limit.
 async fn uncount(tx: &mut Transaction<'_>, events: &[Candidate]) -> Result<(), SqlError> {
     let sum = |event: &Candidate| query!(VARIANTS, ordinal = event.ordinal, tenant = &event.tenant, exact = EXACT);
     let sums = tx.connection.query(events.iter().map(sum)).await?;
@@ -148,6 +160,9 @@ async fn remove_receipts(connection: &mut Connection<'_>, receipts: BTreeSet<i64
 
 /// Returns the Events that are eligible for deletion. With a `lock`, it locks Events, WorkItems and then messages, the
 /// same order as a replay.
+///
+/// An Event without its original WorkItem is never eligible, because its retention period begins when that has
+/// finished.
 async fn load_eligible(
     connection: &mut Connection<'_>,
     ordinals: Vec<i64>,
@@ -160,7 +175,8 @@ async fn load_eligible(
             && candidate.items.iter().all(|item| item.is_deletable(cutoffs))
     });
     let mut reads = ReadBatch::default();
-    // An attempt that fails becomes a message, so the attempts are read first.
+    // A direct attempt that fails becomes a message. The attempts are read before the messages, so that one which fails
+    // between the two reads is not missed by both.
     let needed = items::needed(candidates.iter().flat_map(|candidate| &candidate.items).collect(), cutoffs);
     let needed = reads.add(needed.into_iter().chain(query!(WITH_DIRECT_ATTEMPTS)));
     let ids = sorted_unique(candidates.iter().map(|candidate| candidate.id)).into_iter();

@@ -9,6 +9,8 @@
 //! at any time. A generation is therefore *closed* first, after which it takes no new work. It is deleted only if
 //! nothing refers to it after a grace period that outlasts every transaction. Every change here locks the pack's row,
 //! as do installations and activations, which reopen a generation.
+//!
+//! A *staged* generation has been installed but not activated, and a *retired* one is no longer active.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -28,6 +30,13 @@ use crate::handles::Packs;
 
 /// Selects the generations that are closed, or have expired. The target of a rollback never expires, and neither does
 /// anything of an inactive pack. It is one statement, so a timer that becomes a run meanwhile is seen as one or the other.
+///
+/// An inactive pack has 0 as its `active_generation`. The target of a rollback is the newest generation below the
+/// active one that has ever been active.
+///
+/// `is_named` is true if the counters show any run of the generation, if it has a claimable run (the counters can be
+/// wrong), or if a timer's message names it. It is also true while the pack is in a *cutover* from a legacy worker, an
+/// external program that still processes its Events. Such an Event may have no run that the counters would show.
 const CANDIDATES: &str = "
     SELECT generation.pack, generation.number, closed_at, removed_at IS NOT NULL AS is_removed,
         (SELECT coalesce(sum(count), 0) FROM work_item_counter AS counter
@@ -49,6 +58,7 @@ const CLOSE_ALL: &str = "UPDATE generation SET closed_at = :now WHERE pack = :pa
 const MARK_REMOVED: &str = "UPDATE pack SET removed_at = :now WHERE name = :pack";
 
 const ENTRY_POINTS: &str = "SELECT number, entry_points FROM generation WHERE pack = :pack";
+/// `schedule_tick` records the time at which each schedule last fired for each tenant.
 const SCHEDULES: &str = "SELECT DISTINCT name FROM schedule_tick WHERE pack = :pack";
 const DELETE_TICKS: &str = "DELETE FROM schedule_tick WHERE pack = :pack AND name = :name";
 
@@ -93,6 +103,7 @@ impl Candidate {
     fn action(&self, settled: &BTreeSet<Closing>) -> Option<Action> {
         match (self.closing.closed_at, self.is_named) {
             (None, false) => Some(Action::Close),
+            // Reopening would call off the removal of a pack, so its generation stays closed until the work is gone.
             (Some(_), true) if !self.is_removed => Some(Action::Reopen),
             (Some(_), false) if settled.contains(&self.closing) => Some(Action::Delete),
             _ => None,
@@ -183,10 +194,12 @@ impl Packs<'_> {
 
 async fn remove(tx: &mut Transaction<'_>, pack: PackName, now: Timestamp) -> Result<bool, SqlError> {
     let pack = &pack;
+    // The locking read returns the number of the pack's active generation.
     if tx.connection.query_optional(query!(LOCK_PACK, pack)).await? != Some(NONE_ACTIVE) {
         return Ok(false);
     }
     tx.connection.buffer([query!(MARK_REMOVED, pack, now), query!(CLOSE_ALL, pack, now)]);
+    // Other requests share this transaction, which caches for them whether a generation takes new work.
     tx.authority.forget_generations();
     Ok(true)
 }
@@ -211,7 +224,8 @@ async fn purge(
                 tx.connection.buffer(query!(DELETE, pack, number));
                 deleted += 1;
                 if candidate.is_removed {
-                    // The period of the pack's row begins with the deletion of its last generation.
+                    // A removed pack's row is kept for one more retention period (see `purge_pack`). Renewing
+                    // `removed_at` makes that period begin with the deletion of its last generation.
                     tx.connection.buffer(query!(MARK_REMOVED, pack, now));
                 }
             }
@@ -235,6 +249,8 @@ async fn delete_unused_ticks(tx: &mut Transaction<'_>, pack: &PackName) -> Resul
     Ok(())
 }
 
+/// Deletes a page of the records (the data that its flows have stored) of a removed pack that has no generation left.
+/// Once there are none, deletes its other rows. Returns `true` if it has deleted records.
 async fn purge_pack(tx: &mut Transaction<'_>, pack: PackName, before: Timestamp, limit: u32) -> Result<bool, SqlError> {
     let pack = &pack;
     tx.connection.query(query!(LOCK_PACK, pack)).await?;
@@ -254,7 +270,8 @@ async fn purge_pack(tx: &mut Transaction<'_>, pack: PackName, before: Timestamp,
         query!("DELETE FROM startup_file WHERE pack = :pack", pack),
         query!("DELETE FROM work_hold WHERE pack = :pack", pack),
     ]);
-    // Until then, the row keeps a new pack of this name from reusing a number whose old code a host may still have loaded.
+    // The pack's row stays for the retention period. It keeps a new pack of this name from reusing a generation number
+    // whose old code a host may still have loaded.
     if removed_at < before {
         tx.connection.buffer(query!("DELETE FROM pack WHERE name = :pack", pack));
     }

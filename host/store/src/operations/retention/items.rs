@@ -5,6 +5,10 @@
 //! run, whose first has the run's ID and whose latest has its status. Or it may be part of a family, in which a parent
 //! and its children refer to each other. A WorkItem's *ancestry* is the path of the chains above it, so a run's
 //! descendants are one range of an index. [`needed`] builds the queries for these cases.
+//!
+//! A chain grows in two ways. A flow can continue with an empty journal (its recorded steps) in a *successor*, which
+//! has a new Event, and an operator can *replay* a failed (`dead`) WorkItem, which reuses the Event. The comments below
+//! call each of these WorkItems a run.
 
 use std::ops::Range;
 
@@ -28,19 +32,22 @@ pub(super) const BY_ORDINAL: &str = "
         journal_bytes + input_bytes AS bytes
     FROM {batch} {join} work_item ON ordinal = :ordinal FOR UPDATE OF work_item";
 
-/// Selects an Event's replays, and the WorkItems that apply its actions.
+/// Selects an Event's replays, and the WorkItems of its fired timers. An *action* is the message of a timer, and such a
+/// WorkItem *applies* it.
 pub(super) const BY_EVENT: &str = "
     SELECT ordinal, id, pack, work_type, generation, state, finished_at, replayed_at, source_lane_id, route_lane_id,
         conclusion, replay_event, action, tenant, ancestry, chain_id, is_continued, tags, journal_pruned,
         journal_bytes + input_bytes AS bytes
     FROM {batch} {join} work_item ON replay_event = :event FOR UPDATE OF work_item";
 
+/// Selects the WorkItem that a timer's message has started, without its replays.
 pub(super) const BY_ACTION: &str = "
     SELECT ordinal, id, pack, work_type, generation, state, finished_at, replayed_at, source_lane_id, route_lane_id,
         conclusion, replay_event, action, tenant, ancestry, chain_id, is_continued, tags, journal_pruned,
         journal_bytes + input_bytes AS bytes
     FROM {batch} {join} work_item ON handoff_action = :message FOR UPDATE OF work_item";
 
+/// Selects the replays of a WorkItem. The "parent" here is the replayed item, and not the parent of a child run.
 pub(super) const BY_PARENT: &str = "
     SELECT ordinal, id, pack, work_type, generation, state, finished_at, replayed_at, source_lane_id, route_lane_id,
         conclusion, replay_event, action, tenant, ancestry, chain_id, is_continued, tags, journal_pruned,
@@ -56,6 +63,14 @@ pub(super) const BY_PARENT: &str = "
 /// 3. A signal whose receiver is not done. It shows that a callback URL has been used.
 /// 4. The latest run of a chain, which has its status, while an earlier one stays. The runs in between therefore go first,
 ///    then the latest, and then the first. The message of a timer stays for its run, and so must not keep that run's chain.
+///
+/// A *start key* is the idempotency key with which a run was started, and `allow_repeats` is an operator's consent that
+/// a replay may repeat writes. A *signal* is an Event that ends the wait of another run, its receiver. A callback URL
+/// sends one, and must work only once.
+///
+/// The four conditions follow this order. Runs with the same `event_id` do not keep each other, because they are
+/// deleted together. Only the journals of successful runs are pruned, so `journal_pruned` stands for success. The work
+/// type `connector_event` excludes the runs of timers.
 const NEEDED: &str = "
     SELECT run.id FROM {batch} {join} work_item AS run {index:work_item_id} ON run.id = :id
     WHERE (SELECT later.ordinal FROM work_item AS later {index:work_item_chain}
@@ -80,6 +95,8 @@ const NEEDED: &str = "
 
 /// Selects a run whose chain has a descendant that is unfinished, or within its own period or that of a message. An erasure
 /// finds such a descendant only by the chain's keys and tags. MySQL uses a range of an index only if its bounds are constants.
+///
+/// A failed descendant that still has a lane ID blocks an ordering lane, and so is kept whatever its age.
 const HAS_KEPT_DESCENDANT: &str = "
     SELECT :id AS id FROM work_item {indexed_by:work_item_ancestry} WHERE ancestry >= :start AND ancestry < :end
         AND (state < {done}
@@ -162,10 +179,12 @@ fn decode_details(row: &Row) -> Result<Option<(Scope, WorkItemRetentionInfo)>, S
 /// Selects the IDs of those `items` that other runs still need.
 pub(super) fn needed(items: Vec<&Item>, cutoffs: &RetentionCutoffs) -> Vec<Query> {
     let RetentionCutoffs { events, messages, failed, .. } = *cutoffs;
+    // Without a period, failed runs are kept forever, which a cutoff at time 0 expresses.
     let failed = failed.unwrap_or(Timestamp::from_millis(0));
     let mut lookups = Vec::from_iter(items.iter().map(|item| query!(NEEDED, id = item.id, cutoff = events)));
     for item in items {
-        // Only a run with steps has children, unless its replay has started them.
+        // A chain's first and latest runs stay for its descendants. The lookup is saved for a first run that never had
+        // steps: only steps start children, so it has none unless its replay has started them.
         let is_replayed = item.details.as_ref().is_some_and(|(_, status)| status.is_replayed);
         let chain = match item.chain_id {
             None if item.bytes > 0 || item.journal_pruned || is_replayed => item.id,
@@ -184,6 +203,7 @@ pub(super) async fn remove(tx: &mut Transaction<'_>, mut items: Vec<Item>) -> Re
     items.sort_unstable_by_key(|item| item.ordinal);
     for item in &items {
         let Some((scope, status)) = &item.details else { continue };
+        // The counters of runs by state, and the usage that the tenant's quota limits, must match the stored rows.
         tx.uncount_work_item(scope, status.state, item.conclusion);
         tx.usage.add(&item.tenant, -Usage::row(item.bytes));
         if let Some(stored) = &item.tags {

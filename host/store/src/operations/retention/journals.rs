@@ -15,8 +15,11 @@ use super::sorted_unique;
 use crate::commit::transaction::Transaction;
 use crate::flows::disposal::{self, Disposal};
 
-/// Skips the runs that have a row in `wind_down`. An aborted request can outlast its run, and its outcome needs its
-/// step.
+/// `journal_key` is a generated column. It is set only for a successful run that still has its journal and has not been
+/// replayed, since a replay may need the steps of the run that it repeats.
+///
+/// A row in `wind_down` says that steps which the run has left outstanding are still being ended. Such a run is
+/// skipped: a request that its flow has aborted can outlast it, and the outcome needs its step.
 const RUNS: &str = "
     SELECT ordinal, id, tenant, response_step, journal_bytes + input_bytes AS bytes,
         coalesce(length(result), 0) + coalesce(length(progress), 0) AS kept_bytes,
@@ -26,6 +29,7 @@ const RUNS: &str = "
         AND (SELECT cause FROM wind_down WHERE wind_down.work_item_id = work_item.id LIMIT 1) IS NULL
     FOR UPDATE OF work_item";
 
+/// The two sizes are reduced to what stays, because the tenant's storage usage is computed from them.
 const MARK: &str = "
     UPDATE work_item {index:PRIMARY}
     SET journal_pruned = 1, journal_bytes = :response_bytes, input_bytes = :kept_bytes

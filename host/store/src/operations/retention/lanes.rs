@@ -17,16 +17,22 @@ use crate::StoreError;
 use crate::commit::transaction::Transaction;
 use crate::handles::Retention;
 
-/// A new lane takes its first position from its host's clock. After this time, that is above the positions of the deleted
-/// lane even if the hosts' clocks differ, so a bulk replay still finds the order of the source.
+/// Time since its last run was added for which an empty lane is kept.
+///
+/// Each run has a *position* in its lane, and a new lane takes the first one from its host's clock. After this time,
+/// that is above the positions of the deleted lane even if the hosts' clocks differ. An operator who replays many runs
+/// of one source, from before and after the deletion, thus still gets them in their order.
 const UNUSED_MIN: Duration = Duration::from_secs(60);
 
+/// `last_ordinal` is the last position that the lane has given to a run.
 const PAGE: &str = "
     SELECT id, head IS NULL AND last_ordinal < :before AS is_unused FROM lane WHERE id > :after ORDER BY id LIMIT :limit";
 
 const LOCK: &str = "SELECT id FROM {batch} {join} lane {index:PRIMARY} ON id = :id FOR UPDATE OF lane";
 
-/// Blocked items without a head are a fault, which the sweep can repair only while the lane exists.
+/// Selects the lanes that have neither a head nor blocked items, which name their lanes in `waiting_source` and
+/// `waiting_route`. Blocked items without a head are a fault. The *sweep*, a periodic check for such lanes, can repair
+/// it only while the lane exists.
 const EMPTY: &str = "
     SELECT id, tenant FROM {batch} {join} lane {index:PRIMARY} ON id = :id AND head IS NULL
         AND (SELECT ordinal FROM work_item WHERE waiting_source = lane.id LIMIT 1) IS NULL
@@ -62,8 +68,10 @@ pub(super) async fn delete_empty(tx: &mut Transaction<'_>, ids: Vec<i64>) -> Res
     let empty: Vec<(i64, TenantName)> =
         reads.fetch(&mut tx.connection).await?.read_with(empty, columns!(id, tenant))?;
     for (_, tenant) in &empty {
+        // Each lane counts as one row towards its tenant's storage quota.
         tx.usage.add(tenant, -Usage::rows(1));
     }
+    // On SQLite, this keeps the IDs of the deleted lanes from being allocated again.
     tx.sequences.persist(&mut tx.connection);
     tx.connection.buffer_exact(empty.iter().map(|&(id, _)| query!("DELETE FROM lane WHERE id IN {batch}", id)));
     Ok(empty.len())

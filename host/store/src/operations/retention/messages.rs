@@ -1,11 +1,12 @@
-//! Deletes expired messages with their payloads and attempt logs. An *action*, the message of a flow's timer, is
-//! deleted together with the WorkItem that it started when it was handed off, and with that one's replays.
+//! Deletes expired messages with their payloads and attempt logs. An *action* is the message of a flow's timer. When it
+//! is due, it is *handed off* to the queue of runs as a WorkItem, which *applies* it. The two are deleted together,
+//! along with that WorkItem's *replays*, the further executions that an operator has asked for.
 //!
 //! Retention calls [`find_candidates`] without locks, and then [`remove`] in a transaction. Erasures call [`erase`].
 //!
-//! The owner of a shard keeps a local index by reading the shard's message rows in sequence order, so `shard_trim`
-//! records the highest deleted sequence number. An index behind that watermark may have missed a terminal state and
-//! must be rebuilt.
+//! A *shard* is a partition of the messages. The host that owns it keeps a local index by reading the shard's message
+//! rows in sequence order, so `shard_trim` records the highest deleted sequence number. An index behind that watermark
+//! may have missed a terminal state and must be rebuilt.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -27,7 +28,8 @@ use crate::delivery::messages::attempts;
 use crate::delivery::messages::sequencer::TRIM;
 use crate::flows::timers;
 
-/// Maximum length of the replay chain that is followed. Actions with longer chains are retained.
+/// Maximum length of the replay chain (a replay of a replay, and so on) that is followed. Actions with longer chains
+/// are retained.
 const REPLAYS_MAX: usize = 64;
 
 const MESSAGES: &str = "
@@ -127,14 +129,15 @@ pub(super) async fn erase(tx: &mut Transaction<'_>, ordinals: Vec<i64>) -> Resul
 async fn delete(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) -> Result<DeletedRows, SqlError> {
     let mut watermarks: BTreeMap<i64, i64> = BTreeMap::new();
     for message in &candidates {
+        // The counters of messages by state, and the usage that the tenant's quota limits, must match the stored rows.
         tx.uncount_message(message.kind, message.status.state);
         tx.usage
             .add(&message.tenant, -(Usage::row(message.bytes) + Usage::rows(attempts::rows(message.logged_attempts))));
         let seq = watermarks.entry(message.shard).or_default();
         *seq = message.seq.max(*seq);
     }
-    // Notifications belong to reserved owners, which no erasure deletes. Their usage counters go with their last
-    // message.
+    // The notifications that Forebay sends about a tenant belong to a *notifier*, a reserved name such as `_acme`. No
+    // erasure deletes a notifier, so its usage counters must go with its last message.
     let notifiers = BTreeSet::from_iter(
         candidates.iter().map(|message| &message.tenant).filter(|name| name.is_reserved()).cloned(),
     );
@@ -143,8 +146,11 @@ async fn delete(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) -> Result<
     let with_failures = candidates.iter().filter(|message| message.logged_attempts > 0);
     let with_failures: Vec<i64> = with_failures.map(|message| message.ordinal).collect();
     let actions = candidates.iter().filter_map(|message| message.action_id);
+    // A timer keeps the blobs (stored response bodies) that its input names, and has a row in `timer` by which a flow
+    // finds it to replace or cancel it.
     tx.connection.buffer(actions.clone().map(|holder_id| query!(references::DELETE, holder_id)));
     tx.connection.buffer(actions.map(|message_id| query!(timers::DELETE_BY_MESSAGE, message_id)));
+    // A body that fits into one part is in `message_payload`. Only a larger one has further rows.
     let large = candidates.iter().filter(|message| message.bytes > PART_BYTES as u64);
     BodyTable::Messages.delete(&mut tx.connection, large.map(|message| (message.ordinal, message.bytes)).collect());
     let runs = items::remove(tx, candidates.into_iter().flat_map(|message| message.items).collect()).await?;
@@ -186,7 +192,7 @@ struct ReplayChains {
     items: HashMap<i64, Vec<Item>>,
     /// Actions whose chain exceeds [`REPLAYS_MAX`].
     too_long: HashSet<i64>,
-    /// The WorkItems that other runs still need.
+    /// The WorkItems that related runs still need, such as a parent whose child is retained (see `items::needed`).
     needed: HashSet<WorkItemId>,
 }
 

@@ -10,6 +10,11 @@
 //! 4. It is replaced with a tombstone (see `queue::erased`), and its empty ordering lanes are deleted.
 //! 5. On SQLite, the WAL is emptied, which is the last place where its rows are (ERA-6).
 //!
+//! What *derives* from a run are its later executions, its children, the signals that it has sent or received, and the
+//! runs that were skipped in its favour. A *blob* is a response body in the object store. A *shard* is a partition of
+//! the messages, whose owning host must have read that a message has ended before the row goes. A *tombstone* has keyed
+//! hashes of an Event, so that a provider's retry is still recognized as a duplicate.
+//!
 //! Invariants:
 //! - The remaining rows are the only state, so an erasure can be interrupted at any point (ERA-2).
 //! - A run is deleted only by a transaction that lists what derives from it, so nothing becomes unreachable.
@@ -51,12 +56,15 @@ const UNLIST: &str = "DELETE FROM erasure WHERE chain_id IN {batch}";
 
 const IS_ERASING: &str = "SELECT EXISTS (SELECT 1 FROM erasure WHERE :tenant IS NULL OR tenant = :tenant)";
 
+/// A discarded blob keeps its row until its object has been deleted. Any such blob of a tenant delays the end of its
+/// erasures.
 const HAS_DISCARDED_BLOB: &str = "
     SELECT tenant FROM stored_blob WHERE tenant = :tenant AND state = {blob_discarded} LIMIT 1 {union_all}";
 
 const EVENT_OF_RUN: &str = "SELECT event_id FROM work_item WHERE id = :id AND (:tenant IS NULL OR tenant = :tenant)";
 
-/// Cancelling an attempt would let the next message of an ordered lane overlap with it.
+/// Selects an Event's unfinished messages, except those that are being sent (`publishing`). Cancelling one of those
+/// would let the next message of an ordered queue start while its request is still in flight.
 const PENDING_MESSAGES: &str = "
     SELECT ordinal, id FROM message {indexed_by:message_by_event}
     WHERE event_id = :id AND state < {message_published} AND state <> {message_publishing} LIMIT :limit {union_all}";
@@ -151,8 +159,10 @@ impl Retention<'_> {
         })
     }
 
-    /// Returns a page of the selected Events, with their summaries if a search has found them. The newest come first, so that
-    /// none starts because one ahead of it is cancelled.
+    /// Returns a page of the selected Events, with their summaries if a search has found them.
+    ///
+    /// The newest come first. Runs can be queued behind each other in an ordering lane, and cancelling an older one
+    /// would let the next start before it is cancelled too.
     async fn select(
         self,
         selector: &ErasureSelector,
@@ -185,6 +195,7 @@ impl Retention<'_> {
             let now = self.store.env.now();
             has_progressed |= self.store.write("erase_runs", move |tx| Box::pin(delete(tx, ids, secret, now))).await?;
         }
+        // A chain for which this visit found Events is looked at again. Only the others can be complete.
         chains.retain(|chain| !found.contains_key(&chain.chain_id));
         Ok(self.finish(chains).await? || has_progressed)
     }
@@ -195,10 +206,12 @@ impl Retention<'_> {
         for page in Vec::from_iter(&chains).chunks(DEPENDENT_ROWS) {
             self.store.write_queries("list_erasures", page.iter().copied().map(Chain::list).collect()).await?;
         }
-        // The cancellation of a finished run reaches its successors and descendants.
+        // A finished run is cancelled too if it has a family, because that reaches the executions in which its flow has
+        // continued, and its descendants.
         let mut ids =
             Vec::from_iter(members.runs().filter(|run| run.has_family || !run.state.is_terminal()).map(|run| run.id));
         ids.sort_unstable();
+        // IDs sort by creation time, so this too cancels the newest first.
         for page in ids.rchunks(PAGE_ROWS) {
             self.store.runs().cancel(page.to_vec(), CancelMode::Force, now).await?;
         }
@@ -218,6 +231,7 @@ impl Retention<'_> {
         if chains.is_empty() {
             return Ok(false);
         }
+        // Deleting a run with a long journal only lists its steps for deletion in pages. That list must be empty.
         if self.store.journals().purge(1).await? {
             return Ok(true);
         }
@@ -241,14 +255,15 @@ async fn delete(
     secret: ErasureKey,
     now: Timestamp,
 ) -> Result<bool, SqlError> {
-    // A run that has ended in this very transaction has yet to start its successor, and to report to its parent.
+    // Other requests share this transaction. A run that one of them has ended has yet to start its next execution and
+    // to report to its parent. That is done now, so that the reads below see everything that derives from it.
     runs::apply(tx).await?;
     // Messages are read before runs, so that the run of every timer that is seen to have fired is seen too.
     let mut settled = settled_messages(tx, &ids, now).await?;
-    // The lock on an Event keeps replays out.
+    // An operator's replay adds a run to an Event. It needs this lock, so none can appear before the deletion.
     let mut members = Members::load(&mut tx.connection, ids, Lock::Update).await?;
     // Each of the following checks drops the Events that cannot be deleted yet. First, those with an unfinished run or
-    // a request in flight.
+    // a direct attempt: a request in flight that has no message, and whose outcome needs the run's step.
     let in_flight =
         BTreeSet::<WorkItemId>::from_iter(tx.connection.query_all(query!(events::WITH_DIRECT_ATTEMPTS)).await?);
     members.events.retain(|event| event.runs.iter().all(|run| run.state.is_terminal() && !in_flight.contains(&run.id)));
@@ -274,7 +289,8 @@ async fn delete(
     Ok(!had_blobs.is_empty() || deleted.messages > 0 || !members.events.is_empty())
 }
 
-/// Returns the ordinals and sizes of some messages of each Event that are no longer in a shard's index.
+/// Returns the ordinals (primary keys) and sizes of some of each Event's *settled* messages: those that ended long
+/// enough ago for the owner of their shard to have dropped them from its index.
 async fn settled_messages(
     tx: &mut Transaction<'_>,
     ids: &[EventId],
@@ -298,9 +314,11 @@ async fn bury(
     secret: &ErasureKey,
     now: Timestamp,
 ) -> Result<(), SqlError> {
+    // On SQLite, this keeps the ordinals of the deleted rows from being allocated again.
     tx.sequences.persist(&mut tx.connection);
     tx.connection.buffer(members.iter().map(|event| event.identity.bury(secret, now)));
     events::erase(tx, members.iter().map(|event| event.ordinal).collect()).await?;
+    // The row of an ordering lane has the source's key, which may identify the subject, so it must not stay behind.
     let keys = members.iter().flat_map(|event| event.ordering.lanes(&event.identity.tenant, &event.identity.pack));
     let lookups = Vec::from_iter(BTreeSet::from_iter(keys).iter().map(|key| key.select(Lock::None)));
     let ids = tx.connection.query(lookups).await?.all(|row| row.get("id"))?;

@@ -1,4 +1,8 @@
 //! Retention status: the number of expired rows and the oldest row in each category.
+//!
+//! The queries use two indexed, generated columns. `retention_key` is the finish time of a row. It is negated for
+//! failed (*dead*) rows, which have their own retention period. `journal_key` is the finish time of a successful run
+//! that still has its journal of recorded steps, which expires before the run does.
 
 use forebay_api::{RetentionCategories, RetentionCategoryStatus};
 use forebay_core::model::retention::{RetentionCutoffs, RetentionPeriods};
@@ -12,6 +16,7 @@ use crate::handles::Retention;
 /// Cap on the number of expired rows counted per category.
 pub const EXPIRED_COUNT_MAX: u32 = 100_000;
 
+/// An Event expires with its first WorkItem. Its other WorkItems have no `retention_key`, so each Event counts once.
 const EXPIRED_EVENTS: &str = "
     SELECT count(*) FROM (
         SELECT ordinal FROM work_item WHERE retention_key > :low AND retention_key < :high LIMIT :limit
@@ -58,6 +63,7 @@ impl Retention<'_> {
                 self.store.query_one(query!(EXPIRED_JOURNALS, low, high, limit)).await?
             }
             Some((low, high)) => self.store.query_one(query!(EXPIRED_EVENTS, low, high, limit)).await?,
+            // This category is kept forever.
             None => 0,
         };
         Ok(RetentionCategoryStatus { overdue, oldest: self.oldest_finished_at(category).await? })

@@ -1,9 +1,13 @@
 //! Reads shards and their unfinished messages for the watchdog.
 //!
-//! The owner of a shard sends messages from a local index, which it fills from the shard's *feed* of message rows. The
-//! watchdog reads the rows themselves, to find what is overdue or missing from that index, and can append such messages
-//! to the feed again. Two kinds of work are in no feed, and are reported separately: the *outbox* rows that await their
-//! sequence number, and *direct attempts*, which are requests of runs that were sent without a message.
+//! A *shard* is a partition of the messages, which one host owns. That host sends them from a local index, which it
+//! fills from the shard's *feed*: its message rows, in the order of a sequence number that is given to each new or
+//! requeued one. The watchdog reads the rows themselves, to find what is overdue or missing from that index, and can
+//! append such messages to the feed again.
+//!
+//! Two kinds of work are in no feed, and are reported separately: the *outbox* rows that await their sequence number,
+//! and *direct attempts*, which are requests of runs that were sent at once, without a message. The row of such a
+//! request's step names its shard until the outcome is recorded.
 
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::MessageEntry;
@@ -21,12 +25,14 @@ const SHARD: &str = "
             AS oldest_attempt
     FROM shard WHERE id = :shard {union_all}";
 
-/// `state < {message_published}` is the predicate of the index `message_open`.
+/// Selects a page of a shard's unfinished messages. `state < {message_published}` means unfinished, and is the
+/// predicate of the partial index `message_open`.
 pub(crate) const OPEN: &str = "
     SELECT {message_entry}, admitted_at, queued_at
     FROM message WHERE shard = :shard AND seq > :after AND state < {message_published}
     ORDER BY seq LIMIT :limit";
 
+/// MySQL has no partial indexes. Its `open_seq` is a generated column, which has `seq` while the message is unfinished.
 pub(super) const OPEN_MYSQL: &str = "
     SELECT {message_entry}, admitted_at, queued_at
     FROM message {index:message_open} WHERE shard = :shard AND open_seq > :after
@@ -69,7 +75,8 @@ pub struct WatchedMessage {
     pub cursor: i64,
     /// Start of the latest attempt.
     pub admitted_at: Option<Timestamp>,
-    /// The time from which a host computed the message's wait, unless its sender chose its due time.
+    /// The time from which a host computed the message's wait, unless its sender chose its due time. If it is in the
+    /// future, that host's clock was ahead, and the wait is too long.
     pub queued_at: Option<Timestamp>,
 }
 

@@ -4,6 +4,10 @@
 //! reads only the *ends* of each range. The first run shows whether the queue is moving, and the last shows a delay or
 //! lease that was written while a clock was ahead. For those two states, `sort_key` is the time at which the wait ends.
 //! The watchdog also cycles through the waiting runs, to find any whose steps have all finished.
+//!
+//! A *generation* is an installed version of a pack, and a *queue class* is a priority. A *waiting* run awaits one of
+//! its steps, such as a request, and a *blocked* one is queued behind another run. `ready_tenant` is the tenant of a
+//! ready run and empty otherwise. The statements name it, and repeat `state IN ({claimable})`, to match the index.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -29,7 +33,9 @@ const WAITING_ROWS_MAX: usize = 32;
 const DORMANT_SCOPES_MAX: usize = 1;
 /// Time for which a request must have been failing before its run counts as stuck.
 pub const STUCK_AFTER: Duration = Duration::from_secs(60);
-/// Number of timeouts of a write after which its run counts as stuck, however soon that is (HTP-5).
+/// Number of timeouts of a write after which its run counts as stuck, however soon that is (HTP-5). A *write* is a
+/// request that may change something at its receiver. `unfinished_writes` counts its attempts that have timed out or
+/// whose response was cut off.
 pub(crate) const STUCK_AFTER_TIMEOUTS: u32 = 2;
 /// Number of failing requests that are read to find the stuck runs.
 const FAILING_REQUESTS_MAX: usize = 1_000;
@@ -51,6 +57,9 @@ pub(crate) const FIRST: &str = "
     ORDER BY ready_tenant, sort_key, run_after, created_at, id LIMIT 1";
 
 /// Selects the delays or leases that end last.
+///
+/// A run that is held, for example because its tenant is disabled, is stored as delayed until `:never` or later. No
+/// clock has computed that time, so it is left out.
 pub(crate) const LAST: &str = "
     SELECT id, epoch, tenant, pack, generation, state, sort_key, mirror AS is_mirror
     FROM work_item {index:work_item_claim}
@@ -81,11 +90,13 @@ const LOCK_ITEM: &str = "
 pub(crate) const OPEN_STEP: &str =
     "SELECT number FROM step WHERE work_item_id = :id AND finished_at IS NULL ORDER BY number DESC LIMIT 1";
 
-/// Like the outcome of a step, this takes back the attempt that the next claim will count.
+/// Every claim counts an attempt, but resuming after a wait is not a new one. Like the outcome of a step, this
+/// therefore subtracts one in advance.
 const RESUME: &str = "
     UPDATE work_item {index:work_item_id}
     SET state = {ready}, attempt = greatest(attempt - 1, 0) WHERE id = :id";
 
+/// `failing_event` is a generated column, which has the run's Event while a request of that run is being retried.
 const FAILING_REQUESTS: &str = "
     SELECT work_item_id, tenant, destination, status, failing_since, unfinished_writes
     FROM message {indexed_by:message_failing_event}
@@ -121,7 +132,8 @@ row_struct! {
         /// Ready, delayed or processing.
         pub state: WorkState,
         sort_key: i64,
-        /// Whether a legacy worker can also claim its Event, and may have done so.
+        /// Whether a legacy worker, an external program that the pack is replacing, can also claim its Event. Such a
+        /// run may have to wait for that worker, so its standing still is not a stall.
         pub is_mirror: bool,
     }
 }
@@ -229,6 +241,8 @@ impl QueueEnd {
 
     /// Returns the time until the run can be claimed, or `None` if it can be now.
     pub fn remaining(&self, time: StoreTime) -> Option<Duration> {
+        // The two times differ only just after the clock has jumped, until the host accepts the jump. Leases follow the
+        // database's clock at once, so that all hosts agree on them, whereas delays still use the time without it.
         let now = if self.state == WorkState::Processing { time.lease } else { time.now };
         let until = self.waits_until()?;
         (until >= now).then(|| until.since(now))
@@ -295,6 +309,7 @@ impl Watchdog<'_> {
         }
         let mut reads = self.read_primary(groups).await?;
         let mut progress = QueueProgress { counts, ends: reads.take()?, stuck: Vec::new() };
+        // A held run is stored as a delay that never ends, and is not evidence of a wrong clock.
         progress.ends.retain(|end| end.state != WorkState::Delayed || end.sort_key < HELD_FROM);
         for range in waiting {
             let page: Vec<WaitingRun> = reads.take()?;
@@ -358,6 +373,8 @@ impl Watchdog<'_> {
             .write("shorten_run_waits", move |tx| {
                 Box::pin(async move {
                     let time = tx.time(now);
+                    // Another host may already have accepted a forward jump of the clock that this one has not, so the
+                    // limit starts from the later of the two times. The tolerance allows for small errors.
                     let latest_retry = time.latest() + retry_max + CLOCK_TOLERANCE;
                     let retries = shorten(tx, WorkState::Delayed, latest_retry, time.now).await?;
                     let until = time.lease + lease;
@@ -379,7 +396,8 @@ impl Watchdog<'_> {
         }
     }
 
-    /// Reads a page of recorded ticks from the primary, for the tenants that sort after `after`.
+    /// Reads a page of recorded ticks from the primary, for the tenants that sort after `after`. A *tick* is one firing
+    /// of a schedule, and the watchdog compares the last one with the latest that was due.
     ///
     /// # Errors
     ///
@@ -414,8 +432,10 @@ async fn shorten(
     let counts: Vec<RunCount> = tx.connection.query_all(query!(COUNTS)).await?;
     let mut rows: Vec<QueueEnd> =
         tx.connection.query_all(last_rows(&counts, state, latest, SHORTENED_ROWS_MAX)).await?;
-    // A legacy worker decides how long a mirror is delayed.
+    // A *mirror* is a run whose Event an external legacy worker can also claim. That worker decides how long it is
+    // delayed.
     rows.retain(|row| !(row.is_mirror && state == WorkState::Delayed));
+    // The rows keep their state, so no counter shows which packs are affected. This wakes the schedulers of all.
     tx.uncounted_work_changed |= !rows.is_empty();
     let update = |QueueEnd { id, epoch, sort_key, .. }| query!(SHORTEN, id, state, epoch, sort_key, until);
     tx.connection.modify(rows.into_iter().map(update)).await

@@ -4,6 +4,9 @@
 //! A run becomes stuck by the passing of time, so no transaction could report it. The supervisor's `stuck_runs` task
 //! cycles through the requests in pages instead.
 //!
+//! A request is a *step* of its run, and is queued as a message. The *application* is the user's own program, which
+//! gets notifications as webhooks.
+//!
 //! Invariant: the transaction that stores the notification also sets `work_item.stuck_steps`, under the lock on that row.
 //! Only a step that the run starts afterwards can cause another, however many requests are stuck and hosts see them.
 
@@ -32,6 +35,8 @@ const PAGE_ROWS: usize = 256;
 
 const TOO_MANY_REQUESTS: u16 = 429;
 
+/// `failing_event` is a generated column, which has the run's Event while a request of that run is being retried.
+/// `unfinished_writes` counts the attempts of a writing request that have timed out or whose response was cut off.
 const FAILING: &str = "
     SELECT failing_event AS event_id, id, work_item_id, step, status, failing_since, unfinished_writes
     FROM message {indexed_by:message_failing_event}
@@ -125,8 +130,9 @@ impl Watchdog<'_> {
         Ok(Some(previous.unwrap_or(last).event_id))
     }
 
-    /// Like [`Self::notify_of_failing_requests`], for a page of the unfinished messages of `shard`. It finds the requests
-    /// that have had no attempt, because nothing can be sent for their tenant and destination, which are among `blocked`.
+    /// Like [`Self::notify_of_failing_requests`], for a page of the unfinished messages of `shard`, one partition of
+    /// the messages. It finds the requests that have had no attempt, and so no failure, because nothing can be sent for
+    /// their tenant and destination. The caller lists those pairs in `blocked`.
     ///
     /// # Errors
     ///
@@ -138,6 +144,7 @@ impl Watchdog<'_> {
         after: Option<i64>,
         now: Timestamp,
     ) -> Result<Option<i64>, StoreError> {
+        // A message has a negative cursor until it has been given its sequence number.
         let after = after.unwrap_or(-i64::MAX);
         let select = match self.store.read_pool.engine() {
             Engine::MySql { .. } => query!(OPEN_MYSQL, shard, after, limit = PAGE_ROWS),
@@ -147,6 +154,7 @@ impl Watchdog<'_> {
         let next = page.get(PAGE_ROWS - 1).map(|last| last.cursor);
         let mut stuck = Vec::new();
         for WatchedMessage { entry, .. } in page {
+            // Only the requests of runs count. A step's timer, such as that of a sleep, is a message too.
             if let (Some(step), Some(run)) = (entry.step, entry.work_item_id)
                 && !step.is_timer
                 && now.since(entry.due_at) >= STUCK_AFTER
@@ -191,6 +199,7 @@ async fn report(tx: &mut Transaction<'_>, requests: Vec<StuckRequest>, now: Time
 
     let mut by_run = BTreeMap::new();
     for request in requests {
+        // The step may have ended since the page was read. One request is enough for a run's notification.
         if request.is_unreported(&stuck_steps) && open.contains(&request.message) {
             by_run.entry(request.run).or_insert(request);
         }
@@ -200,6 +209,7 @@ async fn report(tx: &mut Transaction<'_>, requests: Vec<StuckRequest>, now: Time
         let StuckRequest { message, run, number, cause } = by_run[&subject.id];
         let last_step = last_steps.get(&Some(run)).copied().flatten().unwrap_or(number);
         updates.push(query!(SET_REPORTED, id = run, steps = last_step + 1));
+        // The notification's ID is derived from the run and the request, so it is the same whichever host reports them.
         let id = message_id(run.time(), &format!("{run} stuck {message}"));
         let data = subject.into_notice(Some(cause.into()));
         tx.notifications.complete.push((id, Notification::RunStuck { timestamp: now, data }));

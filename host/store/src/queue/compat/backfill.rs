@@ -4,6 +4,9 @@
 //! A *legacy worker* is an external program that claims rows of `legacy_event`, and the WorkItem of such an Event is
 //! its *mirror*. `cutover` calls this in batches before the pack starts to run. The supervisor also calls it for the
 //! Events that legacy workers have completed.
+//!
+//! The column `mirror` is `none` until the WorkItem exists, `open` while either side may run the Event, and then
+//! `closed`.
 
 use forebay_core::compat::LegacyStatus;
 use forebay_core::model::account::Accounts;
@@ -35,12 +38,13 @@ const COMPLETED: &str = "
     SELECT ordinal FROM legacy_event WHERE mirror = 'none' AND pack = :pack AND status IN ('processed', 'skipped')
     ORDER BY received_at, ordinal LIMIT :limit";
 
-/// Selects the active generation, or else the newest. The generation that admitted an Event is not used: a pack does not
-/// run in `legacy` mode, so that one may be a placeholder.
+/// Selects the active generation (installed version) of the pack, or else the newest. The generation that admitted an
+/// Event is not used: a pack does not run in `legacy` mode, so that one may be a placeholder without the real code.
 const GENERATION: &str = "
     SELECT coalesce(nullif(active_generation, 0), (SELECT max(number) FROM generation WHERE generation.pack = pack.name))
     FROM pack WHERE name = :pack";
 
+/// The row has the ordering rules that the Event's route had at its admission, and the mirror follows those.
 const LOCK: &str = "
     SELECT ordinal, received_at, status, id, tenant, route, source_key, queue_class, in_route_lane, coalesces,
         projection_lane IS NOT NULL AS is_projected, mirror = 'none' AS lacks_mirror,
@@ -102,7 +106,8 @@ pub(super) async fn create(
     let mut finished = Vec::new();
     for Mirror { position: (_, ordinal), status, mut item } in rows {
         if status.work_state().is_terminal() {
-            // A finished Event joins no lane.
+            // A finished Event joins no ordering lane, because its mirror will not execute. That mirror is thus created
+            // ready, and `converge` below ends it with the legacy worker's outcome.
             item.ordering = EventOrdering { source_key: None, in_route_lane: false, ..item.ordering };
             finished.push(Finished {
                 item: item_ordinal(ordinal, WORK_TYPE),
@@ -128,6 +133,7 @@ fn decode(row: &Row, scope: &Scope, env: &Env) -> Result<Option<Mirror>, SqlErro
     let ordinal = row.get("ordinal")?;
     let id: String = row.get("id")?;
     let route: RouteName = row.get("route")?;
+    // Both kinds of coalescing skip a waiting run once a later event of its source has arrived.
     let coalescing = match (row.get::<bool>("is_projected")?, row.get::<Option<RouteName>>("coalesces")?) {
         (true, _) => Coalescing::SourceProjection,
         (false, Some(_)) => Coalescing::LatestBySource,
@@ -147,6 +153,7 @@ fn decode(row: &Row, scope: &Scope, env: &Env) -> Result<Option<Mirror>, SqlErro
             coalescing,
         },
         origin: Origin::Route { is_mirror: true },
+        // A run may use only the provider accounts under which it began. A mirror gets its tenant's present ones.
         accounts: row.get::<Accounts>("current_accounts")?.stamp(None),
         created_at: env.now(),
     };

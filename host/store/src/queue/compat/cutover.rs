@@ -4,6 +4,10 @@
 //! pack. The modes are `legacy` (only they run), `mixed` (either side may claim an Event), `draining` (new Events are
 //! no longer offered to them) and `native`. An offered Event's WorkItem is its *mirror*. The column `mirror` is `none`
 //! until that exists, `open` while either side may run the Event, and then `closed`.
+//!
+//! In `legacy` mode, new Events get no WorkItem. The *backfill* is the step that creates the missing ones and then
+//! changes to `mixed`. A mirror is closed when its Event is *transferred* (the pack has taken it), or when it has
+//! *converged* (it has been given the outcome that a legacy worker has recorded).
 
 use std::time::Duration;
 
@@ -27,6 +31,7 @@ const SETTINGS: &str = "SELECT mode, lease_ms FROM cutover WHERE pack = :pack";
 
 const LOCK_MODE: &str = "SELECT mode FROM cutover WHERE pack = :pack FOR UPDATE";
 
+/// A pack without a row is in `native` mode, so its first step must create one.
 const CREATE: &str =
     "INSERT INTO cutover (pack, mode, lease_ms) VALUES (:pack, :mode, :lease_ms) ON CONFLICT (pack) DO NOTHING";
 
@@ -46,6 +51,8 @@ const OPEN_EVENTS: &str = "
     WHERE mirror IN ('none', 'open') AND pack = :pack AND status NOT IN ('pending', 'processing', 'failed')
     GROUP BY execution_owner, status, mirror";
 
+/// Counts the pack's unfinished runs, and its live scheduler leases. Such a lease is held by a custom claim service
+/// that expects to be the pack's only claimer (see `scheduler_lease`).
 const OTHER_WORK: &str = "
     SELECT
         (SELECT coalesce(sum(count), 0) FROM work_item_counter WHERE pack = :pack AND state NOT IN ({done}, {dead}))
@@ -102,6 +109,8 @@ async fn status(
             _ => {}
         }
     }
+    // Only two steps can be blocked. Starting a cutover stops the pack's executors, and would strand its runs.
+    // Finishing one declares that nothing depends on legacy workers any longer.
     let blockers: &[(u64, &str)] = match mode {
         ExecutionMode::Native => {
             &[(unfinished, "unfinished runs would stop running: send the pack no events until they have finished")]
@@ -208,7 +217,9 @@ async fn apply(tx: &mut Transaction<'_>, Request { pack, step, lease, env }: Req
         CutoverStep::Backfill => {
             let mut batch = backfill::oldest(tx, &pack).await?;
             if batch.len() < BATCH_EVENTS as usize {
-                // Hold up intake for the last batch, so that no new WorkItem gets ahead of an older Event's.
+                // Hold up intake for the last batch. After the change of mode, new Events get WorkItems at once, and
+                // those must not be queued ahead of an older Event's. The second read finds what has arrived until the
+                // lock.
                 lock_mode(&mut tx.connection, &pack).await?;
                 batch = backfill::oldest(tx, &pack).await?;
             }
@@ -228,7 +239,8 @@ async fn apply(tx: &mut Transaction<'_>, Request { pack, step, lease, env }: Req
     Ok(Progress::Complete)
 }
 
-/// Waits for the enqueues that act on the current mode, and holds up new ones.
+/// Waits for the enqueues that act on the current mode, and holds up new ones. During a cutover, each of them takes a
+/// share lock on the pack's row.
 async fn lock_mode(connection: &mut Connection<'_>, pack: &PackName) -> Result<(), SqlError> {
     if connection.engine() == Engine::Postgres {
         // Overlapping share locks can starve a row lock there, whereas table locks are granted in order.

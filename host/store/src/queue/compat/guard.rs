@@ -6,20 +6,29 @@
 //!
 //! They apply to a row of `legacy_event` aliased as `event`, and are always evaluated by the database. They are appended
 //! to a statement's condition, because they depend on which tables exist.
+//!
+//! An *ordering lane* is a queue of runs that execute one after another, such as those of one source or one route, and
+//! its *head* is the one that may execute now. A *projection* is such a lane that keeps only one active WorkItem of a
+//! source and the latest one that has arrived since. Those are its *generations*, unrelated to the versions of a pack.
 
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{Connection, Query, SqlError, query};
 
 /// The Event is waiting and due, or its lease has expired.
+/// The status `failed` means that it awaits a retry.
 const IS_DUE: &str = "
     (event.status IN ('pending', 'failed') AND event.retry_at <= :now
         OR event.status = 'processing'
             AND event.claimed_at + (SELECT lease_ms FROM cutover WHERE pack = event.pack) < :now)";
 
+/// The pack has not taken the Event. When it does, it sets `execution_owner` to `work_item`.
 const IS_LEGACY_OWNED: &str = "AND event.execution_owner = 'event'";
 
-/// Neither the Event nor its source projection has a WorkItem. Once projections record their generations, the mere
-/// existence of the projection's lane shows that it had one. Before that, only the lane's head does.
+/// Neither the Event nor its source's projection has a WorkItem. A projection belongs to the pack as a whole, even
+/// after its WorkItems have finished (OWN-6).
+///
+/// With the complete schema, the mere existence of the projection's lane shows that it has had a WorkItem. Without the
+/// columns for generations, only a head of that lane counts.
 const HAS_NO_WORK_ITEM: &str = "
     AND NOT EXISTS (SELECT 1 FROM work_item WHERE work_item.ordinal = {original_item})
     AND NOT EXISTS (
@@ -40,7 +49,7 @@ const IS_FIRST_EVENT: &str = "
             AND (earlier.received_at < event.received_at OR earlier.ordinal < event.ordinal)
             AND earlier.route = event.route))";
 
-/// No other WorkItem is the head of one of the Event's lanes.
+/// No other WorkItem is the head of one of the Event's lanes. An empty lane has a NULL head, and so passes.
 const IS_LANE_HEAD: &str = "
     AND NOT EXISTS (
         SELECT 1 FROM lane WHERE lane.tenant = event.tenant AND lane.pack = event.pack
@@ -58,6 +67,9 @@ pub(super) fn is_due(now: Timestamp) -> Query {
 }
 
 /// How much of the WorkItem schema exists.
+///
+/// The specification requires the guard to work on a database that is only partly migrated (OWN-7). Forebay's first
+/// migration already has all of it, so the stage is normally `Complete`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SchemaStage {
     Complete,
@@ -69,7 +81,8 @@ pub(crate) enum SchemaStage {
 impl SchemaStage {
     /// Asks the database, starting with the strictest stage. Any error but a missing table or column is returned.
     ///
-    /// The result must not be cached, and the connection must not be in a transaction.
+    /// The result must not be cached, because a migration can change it. The connection must not be in a transaction,
+    /// which a failing probe could abort.
     pub(super) async fn detect(connection: &mut Connection<'_>) -> Result<Self, SqlError> {
         for (stage, probe) in [
             (Self::Complete, query!("SELECT projection_key, projection_active_key FROM work_item WHERE 1 = 0")),

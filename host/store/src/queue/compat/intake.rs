@@ -15,6 +15,7 @@ use forebay_sql::{Connection, Query, ReadBatch, ReadHandle, ReadResults, SqlErro
 use crate::queue::projection::lane_key;
 use crate::{NewEvent, Webhook, WebhookKind};
 
+/// Packs in `native` mode, the one without a cutover, are neither returned nor locked.
 const LOCK_MODES: &str = "
     SELECT pack, mode FROM {batch} {join} cutover {index:PRIMARY} ON pack = :pack AND mode <> 'native'
     FOR SHARE OF cutover";
@@ -35,7 +36,8 @@ impl Offers {
     /// Adds a query that share-locks the modes of packs in a cutover, so that a step of the cutover
     /// waits for this transaction's Events.
     ///
-    /// It must precede the lane locks, which is the order in which a backfill takes them.
+    /// It must precede the locks on ordering lanes, the queues that new runs join. The backfill, which creates the runs
+    /// of Events that only legacy workers had, takes the locks in that order, and would otherwise deadlock with this.
     pub(crate) fn look_up(reads: &mut ReadBatch, webhooks: &[&Webhook]) -> ReadHandle {
         let packs: BTreeSet<&PackName> = webhooks.iter().map(|webhook| &webhook.pack).collect();
         reads.add(packs.into_iter().map(|pack| query!(LOCK_MODES, pack)))
@@ -45,6 +47,8 @@ impl Offers {
         Ok(Self { modes: BTreeMap::from_iter(results.read_with(lookup, columns!(pack, mode))?), inserts: Vec::new() })
     }
 
+    /// Returns the mode that applies to `webhook`. Legacy workers only get the webhooks of providers. Other inputs,
+    /// such as a schedule's tick or a signal, are always handled as in `native` mode.
     pub(crate) fn mode(&self, webhook: &Webhook) -> ExecutionMode {
         match (&webhook.kind, self.modes.get(&webhook.pack)) {
             (WebhookKind::Provider | WebhookKind::App, Some(mode)) => *mode,
@@ -72,7 +76,12 @@ impl Offers {
             source_key,
             event_type = event.event_type.as_deref(),
             received_at = webhook.received_at,
+            // The Event's WorkItem is its *mirror*. `open` means that either side may claim it. `none` means that it
+            // has none yet, because only legacy workers run.
             mirror = if mode.creates_work_items() { "open" } else { "none" },
+            // These four record the route's rules for priority, ordering and coalescing (skipping all but a source's
+            // latest event), so that a WorkItem which is created later follows them. The API for legacy workers applies
+            // the last three too.
             queue_class = event.queue_class,
             in_route_lane = webhook.ordering == Ordering::Route,
             coalesces = (*coalescing == Coalescing::LatestBySource).then_some(route),

@@ -5,6 +5,10 @@
 //! [`Verdict`] from [`LegacyExecution::arbitrate`]. It then *transfers* the Event to the pack, which fences legacy
 //! workers off it, or waits for the worker, or *converges*: ends the mirror with the outcome that the worker has
 //! recorded.
+//!
+//! The fence is the status `skipped`, which legacy workers treat as final. A WorkItem's *epoch* counts its claims, so 0
+//! means that the pack has never run it. The Event's column `mirror` is `open` until it is transferred or has
+//! converged.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -26,6 +30,7 @@ use crate::queue::promotion;
 /// Delay before a mirror is tried again. If it stayed ready, every claim would select it instead of the rows behind it.
 const RECHECK_DELAY: Duration = Duration::from_secs(1);
 
+/// Skips locked rows, so that a frozen legacy worker delays only its own Events.
 const LOCK_EVENTS: &str = "
     SELECT ordinal, execution_owner, status, claimed_at
     FROM {batch} {join} legacy_event {index:PRIMARY} ON ordinal = :ordinal FOR UPDATE OF legacy_event SKIP LOCKED";
@@ -35,6 +40,7 @@ const LEASES: &str = "
     SELECT ordinal, lease_ms FROM {batch} {join} legacy_event {index:PRIMARY} ON ordinal = :ordinal
     {join} cutover ON cutover.pack = legacy_event.pack";
 
+/// Fences an Event, unless a legacy worker has claimed it or renewed its lease since it was read.
 const TRANSFER: &str = "
     UPDATE legacy_event {index:PRIMARY}
     SET execution_owner = 'work_item', status = 'skipped', claimed_by = NULL, claimed_at = NULL, mirror = 'closed'
@@ -49,6 +55,8 @@ const POSTPONE: &str = "
 const LANES: &str =
     "SELECT ordinal, id, route_lane_id, source_lane_id FROM {batch} {join} work_item ON ordinal = :ordinal";
 
+/// Ends a mirror that was never claimed. Clearing the lane IDs and `projection_active_key` gives up its place in its
+/// *ordering lanes*, the queues of runs that execute one after another.
 const CONVERGE: &str = "
     UPDATE work_item {index:PRIMARY}
     SET state = :outcome, conclusion = :conclusion, finished_at = :now, note = :note, failure_class = :failure_class,
@@ -151,6 +159,8 @@ pub(crate) async fn arbitrate(
         match verdicts.get(row.ordinal) {
             Verdict::Transfer | Verdict::Owned => granted.push(row),
             Verdict::Wait => postponed.push((row, "waiting for a legacy worker")),
+            // The pack has taken the Event, but its row no longer says so. Either side may have run it, so the mirror
+            // waits until an operator has repaired the row.
             Verdict::Refuse => postponed.push((row, "the event's fence was overwritten: see `forebay cutover PACK`")),
             Verdict::Converge(status) => {
                 finished.push(Finished { item: row.ordinal, scope: row.scope, state: row.state, status });
@@ -178,7 +188,7 @@ pub(super) struct Finished {
     pub(super) status: LegacyStatus,
 }
 
-/// Copies legacy outcomes to their mirrors, and advances their lanes and projections (OWN-5).
+/// Copies legacy outcomes to their mirrors, and lets the runs behind them in their ordering lanes go ahead (OWN-5).
 pub(super) async fn converge(tx: &mut Transaction<'_>, rows: Vec<Finished>, now: Timestamp) -> Result<(), SqlError> {
     if rows.is_empty() {
         return Ok(());
@@ -186,6 +196,7 @@ pub(super) async fn converge(tx: &mut Transaction<'_>, rows: Vec<Finished>, now:
     let lanes = tx.connection.query(rows.iter().map(|row| query!(LANES, ordinal = row.item))).await?;
     let items: Vec<(i64, WorkItemId, LaneIds)> = lanes.all(columns!(ordinal, id, lanes))?;
     for &(_, id, _) in &items {
+        // As for any run that ends, this wakes the callers that wait for it, and may notify the application.
         tx.milestones.push((id, Milestone::Ended));
         tx.notifications.end(id);
     }
@@ -217,6 +228,7 @@ impl Candidate {
     }
 }
 
+/// Returns the ordinal (primary key) of a mirror's Event, from which the mirror's own is computed.
 fn event_of(item: i64) -> i64 {
     item / WORK_TYPES_PER_EVENT
 }

@@ -1,5 +1,6 @@
-//! One lease per pack, for older schedulers that expect to be the only one claiming its work (OWN-9). Their claims are
-//! called *unmarked*, and succeed only while the lease is live. `executor::compat` makes them.
+//! One lease per pack, for older schedulers that expect to be the only one claiming its work (OWN-9). Such a scheduler
+//! is a custom claim service of a program that embeds Forebay. Its claims are called *unmarked*, because it has not
+//! declared them safe beside other claimers, and succeed only while the lease is live. `executor::compat` makes them.
 //!
 //! An ordinary [`Leases::claim`](crate::handles::Leases::claim) is *distributed*: the row's compare-and-swap decides,
 //! and this lease is never read.
@@ -17,6 +18,7 @@ use crate::handles::Cutovers;
 use crate::queue::claiming;
 use crate::{ClaimRequest, StoreError};
 
+/// Creates an expired lease, so that the first acquisition has a row to lock.
 const CREATE: &str = "
     INSERT INTO scheduler_lease (pack, owner, fence, lease_until) VALUES (:pack, :owner, 0, 0)
     ON CONFLICT (pack) DO NOTHING";
@@ -39,7 +41,8 @@ pub struct SchedulerLease {
     pub pack: PackName,
     /// The holder.
     pub owner: HostId,
-    /// Incremented by every acquisition.
+    /// Incremented by every acquisition. Renewals and claims must name it, so an earlier lease stays lost even if the
+    /// same owner has acquired a new one.
     pub fence: u64,
 }
 
@@ -74,7 +77,8 @@ impl Cutovers<'_> {
         self.store.write("scheduler_lease", move |tx| Box::pin(touch(tx, lease, Some(duration), now))).await
     }
 
-    /// Like [`Leases::claim`](crate::handles::Leases::claim), but claims nothing unless `lease` is live. The lease stays locked until the claim commits.
+    /// Like [`Leases::claim`](crate::handles::Leases::claim), but claims nothing unless `lease` is live. The lease
+    /// stays locked until the claim commits.
     ///
     /// # Errors
     ///
@@ -121,6 +125,7 @@ async fn claim(
     request: ClaimRequest,
     lease: SchedulerLease,
 ) -> Result<Vec<ClaimedWorkItem>, SqlError> {
+    // Without a duration, `touch` only locks the lease and checks that it is live.
     if lease.pack != request.pack || !touch(tx, lease, None, request.now).await? {
         return Ok(Vec::new());
     }

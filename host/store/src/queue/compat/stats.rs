@@ -6,6 +6,8 @@
 //!
 //! Legacy workers keep no counters, so this reads every Event whose ownership is still open. Outside a cutover there
 //! are none.
+//!
+//! The column `mirror` is `none` while the Event has no WorkItem, and `open` while either side may still run it.
 
 use forebay_core::compat::{LegacyExecution, LegacyStatus};
 use forebay_core::model::names::PackName;
@@ -24,8 +26,12 @@ pub(crate) async fn read(
     precision: Precision,
     now: Timestamp,
 ) -> Result<ExactStats, SqlError> {
-    // A correction is a group of open Events, with the state of their mirrors. It has a status, unlike the counts, and
-    // so sorts after the counts that it reduces.
+    // The statement is `counts`, followed by one *correction* row for each group of open Events. A correction fills the
+    // columns of `counts` (kind, state, conclusion, claimable and total) for the group's mirrors, and adds the Events'
+    // legacy status. The counts have an empty status, and so sort before the corrections that reduce them.
+    //
+    // `is_active` says that the mirror is the active item of a *projection*, a queue that keeps only the latest event
+    // of a source. Such a mirror has taken over even before it is claimed, while the Event is waiting for a worker.
     let corrections = query!(
         ") AS counts
         UNION ALL
@@ -51,6 +57,7 @@ pub(crate) async fn read(
         .then(event_due(precision, SchemaStage::Complete, now))
         .then(open_events);
     let rows = match connection.query(query).await {
+        // Statistics must also work on a database that is only partly migrated, and lacks the WorkItem schema.
         Err(error) if error.is_missing_object() => {
             return event_only(connection, pack, precision, now).await?.ok_or(error);
         }
@@ -65,6 +72,9 @@ pub(crate) async fn read(
 }
 
 /// Returns the column `event_due`, which says whether a legacy worker could claim the Event.
+///
+/// Exact statistics also require that no earlier event of its source or route must run first. Cheap ones save that
+/// check.
 fn event_due(precision: Precision, stage: SchemaStage, now: Timestamp) -> Query {
     let condition = match precision {
         Precision::Exact => guard::is_due(now).then(stage.is_head()),
@@ -73,11 +83,12 @@ fn event_due(precision: Precision, stage: SchemaStage, now: Timestamp) -> Query 
     query!("CASE WHEN").then(condition).then(query!("THEN 1 ELSE 0 END AS event_due"))
 }
 
-/// Moves a group of Events from their mirrors' state to their own.
+/// Moves a group of Events from their mirrors' state to their own, unless the mirrors have taken over.
 fn correct(stats: &mut ExactStats, status: LegacyStatus, row: &Row) -> Result<(), SqlError> {
     let execution = LegacyExecution { status, ..LegacyExecution::default() };
     let Some(state) = execution.counted_state(row.get("is_active")?) else { return Ok(()) };
     let count: i64 = row.get("total")?;
+    // A conclusion says why a row is done, for example that it was skipped. All other rows have `Returned`.
     let conclusion = if state == WorkState::Done { status.conclusion() } else { Conclusion::Returned };
     adjust(stats, state, conclusion, row.get("event_due")?, count);
     if let Some(mirror_state) = row.get("state")? {
@@ -86,6 +97,8 @@ fn correct(stats: &mut ExactStats, status: LegacyStatus, row: &Row) -> Result<()
     Ok(())
 }
 
+/// Adds `delta` both to the counted rows and to the values of the stored counters, so that a correction does not look
+/// like a difference between the two.
 fn adjust(stats: &mut ExactStats, state: WorkState, conclusion: Conclusion, is_claimable: bool, delta: i64) {
     stats.rows.add_work_items(state, conclusion, delta);
     stats.counters.add_work_items(state, conclusion, delta);

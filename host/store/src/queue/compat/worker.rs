@@ -4,6 +4,10 @@
 //! Listing and claiming apply the predicates in [`guard`], which exclude Events that have a WorkItem. A worker keeps an
 //! Event that it has already claimed even if a backfill then gives it a WorkItem. Operations on a claimed Event therefore
 //! check only that legacy workers still own it and that this worker holds the lease.
+//!
+//! The *backfill* is the stage of the cutover that gives the waiting Events their WorkItems, after which the pack
+//! claims them. A *handoff* completes an Event and claims the next in one call. It applies to a *coalescing* route, on
+//! which only the latest event of a source matters, and skips the Events in between.
 
 use std::time::Duration;
 
@@ -52,12 +56,14 @@ const CLAIMED: &str = "
     JOIN receipt ON receipt.ordinal = event.receipt
     WHERE legacy.ordinal = :ordinal";
 
+/// Every claim increments `attempts`, so that condition rejects an update from an earlier claim of the same worker.
 const UPDATE: &str = "
     UPDATE legacy_event SET status = :status, claimed_at = :now, retry_at = :retry_at, error = coalesce(:error, error)
     WHERE ordinal = :ordinal AND execution_owner = 'event' AND status = 'processing' AND claimed_by = :worker
         AND attempts = :attempts";
 
-/// Selects the unfinished Events that share a lane with a completed one, if its route coalesces.
+/// Selects the unfinished Events that must run in order with a completed one, if its route coalesces: those of its
+/// source, and those of its route if the whole route is ordered. `coalesces` marks the ones that a handoff may take.
 const FOLLOWERS: &str = "
     SELECT event.pack, event.ordinal,
         CASE WHEN event.coalesces = head.coalesces AND event.source_key = head.source_key THEN 1 ELSE 0 END AS coalesces
@@ -85,6 +91,7 @@ pub enum LegacyScan {
 #[derive(Clone)]
 struct Claimer {
     worker: String,
+    /// Which tables and columns exist. The guard must also work on a database that is only partly migrated (OWN-7).
     stage: SchemaStage,
     now: Timestamp,
 }
@@ -108,7 +115,8 @@ impl Cutovers<'_> {
         let now = self.store.time(&mut connection, now).await?.lease;
         let mut select = query!(UNFINISHED, pack).then(stage.guard());
         if stage != SchemaStage::NoWorkItems {
-            // The guard already implies this. Stating it lets the planner use an index that is in arrival order.
+            // `mirror = 'none'` means that the Event has no WorkItem, which the guard already implies. Stating it lets
+            // the planner use an index that is in arrival order.
             select = select.then(query!("AND event.mirror = 'none'"));
         }
         if scan == LegacyScan::Peek {
@@ -132,6 +140,8 @@ impl Cutovers<'_> {
         now: Timestamp,
     ) -> Result<Option<ClaimedEvent>, StoreError> {
         let candidates = match only {
+            // A hold, such as the one after a restore of the database, stops all work until an operator releases it.
+            // That includes the work of legacy workers (REW-8).
             _ if self.store.tenants().directory().is_on_hold() => return Ok(None),
             Some(id) => vec![id],
             None => {
@@ -242,6 +252,7 @@ impl Claimer {
         let followers: Vec<(PackName, i64, bool)> = followers.all(columns!(pack, ordinal, coalesces))?;
         let mut latest = None;
         for (pack, ordinal, coalesces) in followers {
+            // The check that the Event is first in order is left out, because this loop skips the ones before it.
             let attempts = if coalesces { self.lock_if(tx, &pack, ordinal, self.stage.guard()).await? } else { None };
             let Some(attempts) = attempts else { break };
             if let Some((ordinal, attempts)) = latest.replace((ordinal, attempts)) {

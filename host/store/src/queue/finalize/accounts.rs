@@ -41,10 +41,13 @@ const AWAITED_BY_CONNECT_FLOW: &str = "a run that a connect flow waits for canno
 const BEGAN_WITH_WRONG_STATE: &str = "this run began before a connect flow had named its account, and did not see \
     that account's state of its source. Replay it, or start it again";
 
+/// A run's input is recorded when it first awaits a step. `document` is the state that it was shown, or NULL if none.
 const RECORDED_STATE: &str = "SELECT length(document) AS bytes FROM flow_input WHERE work_item_id = :id";
 
 const SOURCE_KEY: &str = "SELECT source_key FROM event WHERE id = :id";
 
+/// `parent_step` is set only if a step of the parent waits for this run. A run can continue in further executions, each
+/// of which is a WorkItem, and `chain_id` names the first. Only the origin of that one tells a connect flow.
 const CALLER: &str = "
     SELECT CASE WHEN own.parent_step IS NOT NULL THEN own.parent_id END AS awaited_by,
         (SELECT origin FROM work_item WHERE work_item.id = coalesce(own.chain_id, own.id)) AS chain_origin
@@ -67,12 +70,15 @@ pub(super) async fn fence(
     rows: &HashMap<WorkItemId, LockedItem>,
     states: &LockedRecords,
 ) -> Result<(), SqlError> {
-    // A follower sees the state that an earlier item has set, and not the stored one, so each is checked only once.
+    // Followers are the runs that were executed right after this item, and finish with it. A follower sees the state
+    // that an earlier item has set, and not the stored one, so each source is checked only once.
     let mut checked = BTreeSet::new();
     let mut items = vec![(finish.work_item_id, &mut finish.disposition)];
     items.extend(finish.followers.iter_mut().map(|(id, disposition)| (*id, disposition)));
     for (id, disposition) in items {
         let Some(row) = rows.get(&id) else { continue };
+        // A tenant has one account for each *app*, the operator's definition of a provider. A run is outdated if the
+        // account has been replaced at the app that caused the run or, if none did, at any app that its pack uses.
         let pack_apps = disposition.changes().map_or(&[][..], |changes| changes.pack_apps.as_slice());
         let is_outdated = row.current_accounts.is_outdated(&row.accounts, pack_apps);
         match disposition {
@@ -82,7 +88,8 @@ pub(super) async fn fence(
                 } else if row.current_accounts.standing(&row.accounts) == Standing::Provisional
                     && has_source_key(tx, row).await?
                 {
-                    // The grant is decided only after its connect flows have ended, so they must not wait for that.
+                    // The run's grant is undecided, and may be another account's. It is decided only after its connect
+                    // flows have ended, so postponing one of them, or a run that it waits for, would deadlock.
                     match waiting_connect_flow(tx, id).await? {
                         Some(flow) if flow == id => {}
                         Some(_) => *disposition = refuse(changes, AWAITED_BY_CONNECT_FLOW),
@@ -96,13 +103,16 @@ pub(super) async fn fence(
                     && row.accounts.has_later_grant(writer)
                     && checked.insert(source.clone())
                 {
+                    // The stored state was written under an earlier grant, so the run may see it only if both grants
+                    // are for the same account. That may have been decided since the run loaded its state.
                     let is_shown = row.current_accounts.shows_state(writer, &row.accounts);
                     if let Some(instead) = check_seen_state(tx, id, changes, is_shown, finish.now).await? {
                         *disposition = instead;
                     }
                 }
             }
-            // No replay could succeed, so it must not hold up the new account's events.
+            // A failed run can block the later runs of its source until an operator replays it. No replay of this one
+            // could succeed, so it must not hold up the new account's events.
             Disposition::Dead { leaves_lane, .. } if is_outdated => *leaves_lane = true,
             _ => {}
         }

@@ -2,6 +2,10 @@
 //!
 //! `finalize` creates an [`ItemUpdate`] for each row that it has locked and found to be the caller's. The update also
 //! tells it what else must change, such as the tenant's usage and the ordering lanes. Nothing here performs I/O.
+//!
+//! An *ordering lane* is a queue of runs that execute one after another, of which only the first, the *head*, can be
+//! claimed. A *step* is an operation that a flow awaits, and the *journal* is the record of a run's steps. Every claim
+//! increments `attempt`, so an execution that must not count as one subtracts it again.
 
 use bytes::Bytes;
 use forebay_core::model::failure::Failure;
@@ -22,7 +26,13 @@ use crate::queue::lane::LaneIds;
 use crate::queue::readings;
 use crate::queue::tags::TagChange;
 
-/// A follower is still blocked and has no lease. Its epoch advances as if it had been claimed.
+/// Writes the result, if the row is still as the caller has locked it. `epoch` counts the claims of the row.
+///
+/// A *follower* was executed right after the head of its lane, without a claim, so it is still blocked and has no
+/// lease. Its epoch advances as if it had been claimed.
+///
+/// On a route that keeps only the latest event of a source, `projection_active_key` marks the one item of the source
+/// that may run. It is cleared when the item is done or leaves its lane, so that the next one can have it.
 pub(crate) const FINALIZE: &str = "
     UPDATE work_item {index:PRIMARY}
     SET state = :state, sort_key = :sort_key, woken = 0, source_lane_id = :source_lane,
@@ -38,7 +48,8 @@ pub(crate) const FINALIZE: &str = "
     FROM {batch} WHERE ordinal = :ordinal AND state = :old_state AND epoch = :epoch
         AND (:old_state <> {processing} OR lease_token = :lease)";
 
-/// For a locked item that goes on waiting until the same `wake_at`. Unlike [`FINALIZE`], this touches no index.
+/// For a locked item that goes on waiting until the same `wake_at`. Unlike [`FINALIZE`], this touches no index. Such a
+/// run went on from memory when a response arrived, without a claim, so its row has never left the waiting state.
 pub(crate) const RESIZE_JOURNAL: &str = "
     UPDATE work_item {index:PRIMARY}
     SET journal_bytes = :journal_bytes, input_bytes = input_bytes + :input_bytes,
@@ -55,10 +66,13 @@ const SET_RARE_COLUMNS: &str = "
 pub(super) struct ItemUpdate {
     pub(super) row: LockedItem,
     pub(super) state: WorkState,
+    /// The row's place in the claim index: its position in its lanes or, if it is delayed, its due time.
     sort_key: i64,
+    /// Whether a failed item gives up its place, so that the items behind it can run.
     leaves_lanes: bool,
     run_after: Timestamp,
     attempt: u32,
+    /// The failures that count towards the limit on retries.
     failures: u32,
     pub(super) finished_at: Option<Timestamp>,
     pub(super) conclusion: Conclusion,
@@ -75,6 +89,7 @@ pub(super) struct ItemUpdate {
     pub(super) log_bytes: i64,
     /// Replaces the stored progress.
     progress: Option<Bytes>,
+    /// The results of the lookups that the host has made for the flow before it ran.
     reads: RecordedReads,
     pub(super) changes: Option<RunChanges>,
 }
@@ -84,6 +99,8 @@ impl ItemUpdate {
     pub(super) fn new(row: LockedItem, disposition: Disposition, now: Timestamp) -> (Self, Vec<NewMessage>) {
         let changes = disposition.changes();
         let journal = changes.and_then(|changes| changes.journal.as_ref());
+        // `is_woken` means that a step has ended during this execution, which may not have seen its outcome. Nothing
+        // would wake the run for that step again, so it must not wait.
         let can_continue = row.is_woken || journal.is_some_and(|journal| journal.can_continue);
         let mut update = Self {
             state: WorkState::Ready,
@@ -110,6 +127,7 @@ impl ItemUpdate {
         };
         match disposition {
             Disposition::Done { note, messages, record, changes, .. } => {
+                // The record is empty if the item has ended without running its flow, and there is then no output.
                 update.output_digest = (record != RunRecord::empty()).then_some(record.output_digest);
                 update.input_bytes += readings::bytes(&record.reads);
                 update.input_bytes += changes.iter().flat_map(|changes| &changes.result).map(Bytes::len).sum::<usize>();
@@ -139,6 +157,7 @@ impl ItemUpdate {
                 // In a projection lane, where a source's events are coalesced, the active item stays at the head, so
                 // that its successor waits until it is terminal.
                 update.leaves_lanes = leaves_lane && !update.row.is_projected;
+                // A transient failure of the host's own lookups, or a lack of capacity, uses up no retry.
                 update.failures += u32::from(failure.class.spends_budget());
                 update.failure = Some(failure);
             }
@@ -180,16 +199,23 @@ impl ItemUpdate {
     }
 
     /// Returns `false` if no notification can result, so that a webhook that succeeds costs no further query.
+    ///
+    /// The application is notified of failed runs, and of the end of runs that it has started through the API. A
+    /// *successor* (in which a flow continues with an empty journal) or an operator's replay may belong to such a run,
+    /// and a run that has a successor has not ended yet.
     pub(super) fn may_notify(&self) -> bool {
         let may_be_from_api = matches!(self.row.origin, RunOrigin::Api | RunOrigin::Successor | RunOrigin::Replay);
         let has_successor = self.changes.as_ref().is_some_and(|run| run.changes.has_successor());
         self.state == WorkState::Dead || (self.state == WorkState::Done && may_be_from_api && !has_successor)
     }
 
+    /// Returns `true` if no indexed column changes, so that the cheaper `RESIZE_JOURNAL` is enough.
     pub(super) fn goes_on_waiting(&self) -> bool {
         self.row.state == WorkState::Waiting && self.state == WorkState::Waiting && self.wake_at == self.row.wake_at
     }
 
+    /// Returns `true` if the run has ever started a step with a timer, such as a sleep. Only then can its end leave
+    /// timers that must be withdrawn.
     pub(super) fn has_timers(&self) -> bool {
         let mut steps = self.journal().into_iter().flat_map(|journal| &journal.steps);
         self.row.has_timers || steps.any(|step| step.operation.kind().has_timer())
@@ -227,6 +253,7 @@ impl ItemUpdate {
         self.log_bytes + progress_bytes.cast_signed() - self.row.progress_bytes.cast_signed()
     }
 
+    /// Returns the change of the tenant's stored bytes, which count against its quota.
     pub(super) fn usage_change(&self) -> Usage {
         let change = self.replaced_bytes();
         let replaced = Usage::bytes(change.unsigned_abs());
@@ -242,6 +269,7 @@ impl ItemUpdate {
 
     /// Returns `true` if the items behind this one become the heads of its lanes.
     pub(super) fn advances_lanes(&self) -> bool {
+        // If the flow continues in a successor, that takes this item's place at the head.
         let is_replaced = self.changes.as_ref().is_some_and(|run| run.changes.has_successor());
         self.state.releases_lanes(self.leaves_lanes) && !is_replaced
     }

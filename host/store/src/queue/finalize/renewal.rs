@@ -1,7 +1,8 @@
 //! Extends the leases of WorkItems that are still executing.
 //!
-//! `executor::heartbeat` submits one [`Renewal`] for the items of a pack, and the writer applies those of a group
-//! together. A lease is extended only if the row still has the token and the epoch of the caller's claim.
+//! `executor::heartbeat` submits one [`Renewal`] for the items of a pack, and the renewals that share a transaction
+//! are applied together. A lease is extended only if the row still has the token and the *epoch* of the caller's claim.
+//! The epoch is a counter that each claim increments, as does an interruption such as a cancellation.
 
 use std::collections::HashSet;
 
@@ -28,10 +29,11 @@ pub(crate) async fn renew(
     let mut leases = Vec::new();
     for renewal in &renewals {
         tx.load_time().await?;
+        // On a shared database, leases normally use the database's clock, so that all hosts agree on when one ends.
         let until = tx.time(renewal.now).lease + renewal.lease_duration;
         leases.extend(renewal.rows.iter().map(|&(id, lease, epoch)| (id, query!(RENEW, id, lease, epoch, until))));
     }
-    // Finishes and the outcomes of steps lock the same rows, in this order.
+    // Finishes and the outcomes of steps lock the same rows by ID too. The same order avoids deadlocks.
     leases.sort_by_key(|(id, _)| *id);
     let expected = leases.len();
     let renewed = tx.connection.modify(leases.into_iter().map(|(_, query)| query)).await?;

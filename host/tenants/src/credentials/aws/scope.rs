@@ -1,4 +1,7 @@
 //! Reads the service and region of a signature from the name of an AWS endpoint.
+//!
+//! An AWS Signature Version 4 is valid for one service in one region. Inferring them saves the operator from stating
+//! them in the credential.
 
 /// The domain of the endpoints whose name may have no region.
 const GLOBAL_DOMAIN: &str = ".amazonaws.com";
@@ -22,8 +25,11 @@ pub(super) fn infer(host: &str) -> (Option<&str>, Option<&str>) {
     let global = host.ends_with(GLOBAL_DOMAIN).then_some(GLOBAL_REGION);
     match (previous, last) {
         (_, "s3" | "s3-external-1") => (Some("s3"), global),
+        // This endpoint signs for the bucket's region, which its name does not state.
         (_, "s3-accelerate") => (Some("s3"), None),
+        // The older form `s3-REGION`.
         _ if last.strip_prefix("s3-").is_some_and(is_region) => (Some("s3"), last.strip_prefix("s3-")),
+        // The usual `SERVICE.REGION`, and then `REGION.SERVICE`, as in the domains of OpenSearch.
         (service, region) if is_region(region) => (service.map(|label| signing_name(label, prefix)), Some(region)),
         (Some(region), service) if is_region(region) => (Some(signing_name(service, None)), Some(region)),
         (None, service) => (Some(signing_name(service, None)), global),

@@ -15,12 +15,14 @@ use crate::credentials::forms::FormError;
 use crate::credentials::{CredentialId, Credentials};
 use crate::entry::Entry;
 
-/// Resource kind of the counts. Each has the name of its app.
+/// The kind of the *resources* (versioned documents in the store) that hold the counts. There is one for each tenant
+/// and app.
 pub(super) const ATTEMPTS_KIND: &str = "attempts";
 
 /// Time after which the counts start again.
 const PERIOD: Duration = Duration::from_secs(600);
-/// Attempts of all links together, because a tenant's token can create any number of them.
+/// Attempts of all links together. A *link* is a URL at which a customer gets the form, and allows `ATTEMPTS_MAX`
+/// attempts. That alone is no limit, because a tenant's API token can create any number of links.
 const LINK_ATTEMPTS_MAX: u32 = 4 * ATTEMPTS_MAX;
 
 /// How the fields of a form have arrived. Each has its own count, so that the holder of a link cannot block the API.

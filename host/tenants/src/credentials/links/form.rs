@@ -3,6 +3,9 @@
 //! They arrive in two ways. [`Credentials::serve_form`] shows the host's own page to a browser that has opened a link,
 //! and accepts what it posts. [`Credentials::connect`] takes fields that the application has collected and sent to the
 //! admin API. Both try the key at the provider, and then store it as the connection's *grant*.
+//!
+//! A *link* is a single-use URL that the application gives to its customer. A stored grant is still *pending* while the
+//! `on_connect` flows of the tenant's packs run with it, because they can refuse it.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -32,6 +35,7 @@ impl Credentials {
         id: &CredentialId,
         grant: &ConnectionGrant,
     ) -> Result<(), TenantError> {
+        // The other keys of the request are for importing OAuth2 tokens that were obtained elsewhere.
         let ConnectionGrant {
             refresh_token: None,
             access_token: None,
@@ -90,6 +94,8 @@ impl Credentials {
         result
     }
 
+    /// Returns the app's form. Fails if the tenant or the app has changed since `provider` was recorded, or if neither
+    /// a check nor a flow would try the key any more.
     fn current_form(&self, id: &CredentialId, provider: &Provider) -> Result<Box<FormSpec>, LinkError> {
         match self.current_target(id, provider, self.resources.get(&id.key()).as_deref())?.app {
             AppSpec::Form(form) if self.require_check(id, &form).is_ok() => Ok(form),
@@ -112,9 +118,11 @@ impl Credentials {
         }
         let (link, pending) = self.take_link(id, visit).await?;
         let mut fields: Fields = form_urlencoded::parse(body).into_owned().collect();
+        // The fields that the application has fixed in the link override what the browser has sent.
         fields.extend(link.variables.clone());
         let result = self.submit_fields(id, &link.provider, &fields, Channel::Link).await;
         pages::report(id, &result);
+        // After an error that another try may solve, the form is shown again while the link has attempts left.
         if let Err(error @ (LinkError::Form(_) | LinkError::Refused(_) | LinkError::Unavailable(_))) = &result
             && link.attempts_left > 0
         {

@@ -1,4 +1,7 @@
 //! The part of [`crate::fuzzing`] that reads a browser's requests for links.
+//!
+//! A *link* is a single-use URL at which a customer connects a tenant to a provider, and its *callback* is where the
+//! provider sends the browser afterwards. Anyone can send these requests, so their parsers are exposed to the fuzzer.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +21,7 @@ pub fn link_cookies(headers: &HeaderMap) -> Vec<&str> {
     pages::cookies(headers)
 }
 
-/// Returns `true` if a link can be bound to `origin`, and then opens from `referer`.
+/// Returns `true` if a link can be restricted to pages at `origin`, and a request with this `referer` would open it.
 pub fn is_referred_by(origin: &str, referer: &str) -> bool {
     check_origin(origin).is_ok() && is_at(origin, referer)
 }

@@ -1,5 +1,5 @@
-//! The public pages of links, at which a customer's browser connects a tenant to a provider. Intake passes their
-//! requests to [`Credentials::serve_link`].
+//! The public pages of *links*, the single-use URLs at which a customer's browser connects a tenant to a provider.
+//! Intake, the listener for webhooks, passes their requests to [`Credentials::serve_link`].
 //!
 //! `/connect/NAME/TOKEN` opens a link: it sets a cookie, and sends the browser to the provider's consent page.
 //! `/connect/NAME/callback` receives the provider's redirect, or shows the form of an app that asks for a key.
@@ -35,6 +35,7 @@ const PREFETCH_HEADERS: [&str; 4] = ["sec-purpose", "purpose", "x-purpose", "x-m
 /// A request for one of the pages.
 pub struct LinkPage<'a> {
     request: &'a Parts,
+    /// The `NAME` in the path: that of the app, or `TENANT.NAME` for a tenant's own OAuth2 client.
     pub(super) segment: &'a str,
     /// The link's token, or `callback`.
     pub(super) last: &'a str,
@@ -55,6 +56,7 @@ impl<'a> LinkPage<'a> {
     pub fn parse(request: &'a Parts) -> Option<Self> {
         let path = request.uri.path();
         let is_form = request.method == Method::POST && path.ends_with("/callback");
+        // Paths below `/in/` belong to webhooks, even if they end like that of a link.
         if !(is_form || matches!(request.method, Method::GET | Method::HEAD)) || path.starts_with("/in/") {
             return None;
         }
@@ -97,10 +99,12 @@ impl Credentials {
         let state = query.get("state").ok_or(LinkError::InvalidState)?;
         let id = identify(segment, state).ok_or(LinkError::InvalidState)?;
         let visit = Visit { segment, state, cookies: cookies(&request.headers) };
+        // Another host may have opened the link, so this host's cache has to catch up first.
         self.resources.sync().await.map_err(TenantError::from)?;
         let links = self.unexpired_links(self.resources.get(&links_key(&id)).as_deref());
         let (index, _) = visit.find(&links)?;
         let link = &links[index];
+        // An app without a consent page asks for a key, and the callback is the URL of its form.
         if link.provider.authorize_url.is_none() {
             return Box::pin(self.serve_form(&id, link, &visit, &request.method, body)).await;
         }
@@ -136,6 +140,7 @@ pub(super) fn conclude(
     match (return_url, result) {
         (Some(url), result) => redirect(response, &with_result(url, id, result)),
         (None, Ok(Progress::Connected)) => html(response, "Connected", "<p>You can close this page.</p>"),
+        // The tokens or the key are stored, but the `on_connect` flows that try them have not ended yet.
         (None, Ok(Progress::Pending)) => {
             html(response, "Almost connected", "<p>The connection is being set up. You can close this page.</p>")
         }
@@ -194,7 +199,8 @@ fn send_to_provider(consent: &Consent) -> Response<Bytes> {
     if !consent.is_tenant_defined {
         return redirect(response, &consent.url);
     }
-    // A redirect would let any tenant lend this host's name to a site of its choice.
+    // A tenant has chosen this URL. A redirect would let it use this host's name to lead people to any site, so the
+    // user is shown where the link goes and has to click.
     let origin = url::parse(&consent.url).map(|url| url::origin(&url)).unwrap_or_default();
     let body = format!(
         "<p>This link leads to another site. Continue only if you know it.</p><p><a href=\"{}\">Continue to {}</a></p>",

@@ -1,8 +1,9 @@
 //! Tokens for an *installation*: a customer's copy of an app at a provider such as GitHub. There is no refresh token.
 //! Instead, the provider issues each access token in exchange for a JWT that is signed with the app's private key.
 //!
-//! The app's key can get a token for any installation. The ID in a callback comes from the browser, so it is used only
-//! if the provider lists it among the installations of the user who gave consent.
+//! The app's key can get a token for any installation. After a user's consent, the provider redirects the browser to
+//! the host's *callback* with the installation's ID. The user could change that ID, so it is used only if the provider
+//! lists it among that user's installations.
 
 use std::collections::BTreeMap;
 
@@ -64,6 +65,8 @@ pub(super) async fn issue(caller: Caller<'_>, provider: &Provider<'_>, id: &str)
     };
     let now = caller.env.now();
     let Some(access) = response::token(&body["token"]) else {
+        // `Cause::Revoked` means that the customer has to connect again. A 404 without JSON may come from a proxy, and
+        // so does not show that the app was uninstalled.
         let is_removed = response.status == StatusCode::NOT_FOUND && body.is_object();
         let is_suspended = response.status == StatusCode::FORBIDDEN && Words::of(&body).include("suspended");
         let cause = if is_removed || is_suspended { Cause::Revoked } else { Cause::Unrelated };
@@ -81,6 +84,7 @@ pub(super) async fn connect(
     query: &BTreeMap<String, String>,
 ) -> Result<Tokens, TokenError> {
     let chosen = query.get("installation_id");
+    // The user may not install the app, and has only asked an owner of the organization to do so.
     if chosen.is_none() && query.contains_key("setup_action") {
         return Err(failed("the app is not installed yet: connect again once an owner has approved the request"));
     }

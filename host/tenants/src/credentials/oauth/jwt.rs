@@ -13,7 +13,7 @@ use rustls::sign::Signer;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-/// The default for a key is the first that it supports.
+/// The algorithms by their names in a JWT. Unless `jwt_header.alg` names one, a key uses the first that it supports.
 const ALGORITHMS: [(&str, SignatureScheme); 9] = [
     ("RS256", SignatureScheme::RSA_PKCS1_SHA256),
     ("RS384", SignatureScheme::RSA_PKCS1_SHA384),
@@ -87,7 +87,8 @@ impl PrivateKey {
         }
     }
 
-    /// Returns a JWT. Header fields and claims that are empty or null are left out.
+    /// Returns a JWT. Header fields and claims that are empty or null are left out, which lets an operator remove a
+    /// default.
     pub(super) fn sign(&self, fields: &BTreeMap<String, String>, claims: Value) -> Result<String, KeyError> {
         let mut header = json!({"alg": self.algorithm, "typ": "JWT", "kid": self.file.private_key_id});
         for (name, value) in fields {
@@ -118,6 +119,7 @@ fn fixed_width(der: &[u8], width: usize) -> Option<Vec<u8>> {
     let mut signature = Vec::with_capacity(2 * width);
     while let [_tag, length, tail @ ..] = rest {
         let (integer, after) = tail.split_at_checked(usize::from(*length))?;
+        // DER drops leading zeros, and adds one if the top bit is set. A JWT needs exactly `width` bytes.
         let digits = &integer[integer.len().saturating_sub(width)..];
         signature.resize(signature.len() + width - digits.len(), 0);
         signature.extend(digits);

@@ -1,4 +1,6 @@
-//! Decides whether a provider's error says that a grant has ended.
+//! Decides whether the error of an OAuth2 token endpoint says that a *grant* (a customer's consent, and the refresh
+//! token that stands for it) has ended. The customer then has to connect again, whereas other failures are just
+//! retried.
 //!
 //! Many providers do not use `invalid_grant`, so this looks for phrases in all strings of the body. A wrong guess
 //! corrects itself either way: `refresh` still retries a grant that seems revoked now and then, and it treats a grant
@@ -19,7 +21,9 @@ const CODE_BYTES_MAX: usize = 40;
 /// Phrases that blame the client or the provider. `invalid_grant` takes precedence over them.
 const UNRELATED: &str = "invalid client|bad client|client id|client secret|client credentials|client authentication|\
     invalid scope|unsupported grant type|too many|rate limit|ratelimited|slow down|temporarily|server error|internal error";
+/// Phrases with which a provider refuses the client's ID or secret.
 const BAD_CLIENT: &str = "invalid client|bad client|unauthorized client";
+/// Phrases that mean a revoked grant by themselves.
 const REVOKED: &str = "revoked|invalid token|token expired|expired token|invalid code|account inactive|\
     interaction required|consent required|login required|error validating access token";
 /// Phrases that mean a revoked grant if the refresh token is mentioned too.
@@ -59,6 +63,7 @@ fn is_code(text: &str) -> bool {
 
 fn cause(status: StatusCode, body: &Value) -> Cause {
     // A page of HTML comes from a proxy or a maintenance mode, whatever its status.
+    // The status 200 is included because some providers report their errors with it.
     if !matches!(status.as_u16(), 200 | 400 | 401 | 403) || !body.is_object() {
         return Cause::Unrelated;
     }
@@ -89,6 +94,7 @@ impl Words {
                 Value::String(text) => {
                     let parts = text.split(|character: char| !character.is_ascii_alphanumeric());
                     words.extend(parts.filter(|word| !word.is_empty()).flat_map(|word| [" ", word]));
+                    // The dot keeps a phrase from matching across two strings.
                     words.push_str(" .");
                 }
                 Value::Array(items) => pending.extend(items),

@@ -177,6 +177,7 @@ impl<'a> Provider<'a> {
         Ok(Self { spec, key: PrivateKey::of(spec)?, env })
     }
 
+    /// Returns the configured token endpoint, or else the one that the key file names.
     pub(super) fn token_url(&self) -> &str {
         let from_file = self.key.as_ref().and_then(|key| key.file.token_uri.as_deref());
         match from_file {
@@ -185,6 +186,7 @@ impl<'a> Provider<'a> {
         }
     }
 
+    /// Returns `true` if the private key was given as the JSON file of a service account, such as Google issues.
     pub(super) fn has_key_file(&self) -> bool {
         self.key.as_ref().is_some_and(|key| key.file.client_email.is_some())
     }
@@ -208,9 +210,11 @@ impl<'a> Provider<'a> {
             "iat": now - JWT_BACKDATING_S,
             "exp": now + i64::from(spec.jwt_lifetime_s.unwrap_or(DEFAULT_JWT_LIFETIME_S)),
         });
+        // An app that customers install, such as a GitHub App, needs only the claims above.
         if spec.installation_token_url.is_none() {
             claims["aud"] = self.token_url().into();
             claims["jti"] = random_token(self.env).into();
+            // The JWT either authenticates the client, or is itself the grant and then states the scopes (RFC 7523).
             if spec.client_auth == ClientAuth::PrivateKeyJwt {
                 claims["sub"] = spec.client_id.as_str().into();
                 claims["nbf"] = claims["iat"].clone();
@@ -269,9 +273,12 @@ impl<'a> Provider<'a> {
         let secret = placeholders.get("client_secret");
         let basic = |id: &str, secret: &str| format!("Basic {}", BASE64.encode(format!("{id}:{secret}").as_bytes()));
         match self.spec.client_auth {
+            // RFC 6749 has the ID and the secret form-encoded first. `BasicUnencoded` is for providers that do not
+            // decode them.
             ClientAuth::Basic if !secret.is_empty() => return Some(basic(&encode(id), &encode(secret))),
             ClientAuth::BasicUnencoded => return Some(basic(id, secret)),
-            // An assertion identifies the client by itself (RFC 7521, section 4.1).
+            // If no user is involved, the signed JWT is the grant, and also identifies the client (RFC 7521, section
+            // 4.1).
             ClientAuth::Basic if self.key.is_some() && !self.spec.needs_grant() => {}
             ClientAuth::Basic | ClientAuth::Body => {
                 parameters.suggest("client_id", id);

@@ -17,7 +17,8 @@ const ACCESS_TOKEN_NAMES: [&str; 2] = ["access_token", "accessToken"];
 const REFRESH_TOKEN_NAMES: [&str; 2] = ["refresh_token", "refreshToken"];
 /// Lifetimes come first, because they do not depend on a clock.
 const EXPIRY_NAMES: [&str; 6] = ["expires_in", "expiresIn", "expires_at", "expiresAt", "expires_on", "expires"];
-/// A number that is a Unix time at most this many seconds ago is not taken for a lifetime of over fifty years.
+/// A number may be a lifetime or a time of expiry. If it reads as a Unix time at most this many seconds ago, the token
+/// has expired. As a lifetime, it would be over fifty years.
 const EXPIRED_AGE_MAX_S: f64 = 365.0 * 86_400.0;
 /// Longer lifetimes are shortened to a century, so that arithmetic on them cannot overflow.
 const LIFETIME_MAX_S: f64 = 100.0 * 365.0 * 86_400.0;
@@ -26,6 +27,7 @@ const VALUES_MAX: usize = 4_096;
 
 /// Parses a body as JSON or as a form, whatever its `Content-Type` says. Anything else, or anything too large, is null.
 pub(in crate::credentials) fn decode(response: &Response) -> Value {
+    // Every nested value follows one of these bytes, so counting them bounds the values without parsing.
     let values_max = || response.body.iter().filter(|byte| b",[{&".contains(byte)).count();
     if response.body.len() > RESPONSE_BYTES_MAX || values_max() > VALUES_MAX {
         return Value::Null;
@@ -69,6 +71,7 @@ pub(in crate::credentials) fn tokens(
     };
     let refresh = candidates(&body, spec.refresh_token_pointer.as_deref(), parent, &REFRESH_TOKEN_NAMES)
         .find_map(|value| value.as_str().filter(|token| !token.is_empty()).map(str::to_owned));
+    // A time of expiry is by the provider's clock, so it is compared with the response's `Date` if there is one.
     let now = server_time(&response.headers, now);
     // With an empty pointer, the operator says to ignore the expiry that the provider states.
     let stated = if spec.expiry_pointer.as_deref() == Some("") {
@@ -82,6 +85,7 @@ pub(in crate::credentials) fn tokens(
     let is_only_token = matches!(grant, Grant::Code { .. }) && refresh.is_none();
     let stated = stated.filter(|lifetime| !(is_only_token && lifetime.is_zero()));
     let lifetime = stated.or(spec.token_lifetime_s.map(|seconds| Duration::from_secs(seconds.into())));
+    // Many tokens never expire, so a warning is due only if an expiry is configured or present but cannot be read.
     let expects_expiry = match spec.expiry_pointer.as_deref() {
         Some(pointer) => !pointer.is_empty(),
         None => EXPIRY_NAMES.iter().any(|name| !parent[name].is_null()),

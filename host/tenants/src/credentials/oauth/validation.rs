@@ -1,4 +1,11 @@
 //! Checks the options of an OAuth2 client when they are set, so that mistakes do not wait for the first request.
+//!
+//! The options must describe exactly one way to obtain tokens: a user's consent or refresh token, the client's own
+//! secret or key, or an *installation*. That is a customer's copy of an app at a provider such as GitHub, whose tokens
+//! are issued in exchange for a JWT that the app has signed.
+//!
+//! Options such as `token_params` are templates, with placeholders such as `{client_id}`. A *key file* is a service
+//! account's private key in JSON, which also supplies defaults for the client's ID and token URL.
 
 use forebay_api::{ClientAuth, OAuth2Spec};
 use forebay_core::model::message::is_privileged_header;
@@ -12,6 +19,7 @@ use super::{TOKEN_BYTES_MAX, installation};
 
 /// The placeholders that may reach a browser or the claims of a JWT.
 const PUBLIC: [&str; 2] = ["client_id", "scope"];
+/// The placeholders that may be used only in the host's own requests to the provider.
 const SECRET: [&str; 2] = ["client_secret", "jwt"];
 /// Parameters that protect an authorization, and that only the host may set.
 const PROTECTED: [&str; 3] = ["state", "code_challenge", "code_challenge_method"];
@@ -100,6 +108,7 @@ pub(crate) fn validate(spec: &OAuth2Spec) -> Result<(), OptionError> {
 
 fn validate_urls(spec: &OAuth2Spec, file: &KeyFile) -> Result<(), OptionError> {
     let token_url = if spec.token_url.is_empty() { file.token_uri.as_ref() } else { Some(&spec.token_url) };
+    // A fixed installation gets all of its tokens from `installation_token_url`.
     if token_url.is_none() && spec.installation_id.is_none() {
         return Err(OptionError::NoTokenUrl);
     }
@@ -160,6 +169,8 @@ fn validate_templates(spec: &OAuth2Spec) -> Result<(), OptionError> {
         return Err(OptionError::ProtectedParameter(name));
     }
     for (name, value) in &spec.token_headers {
+        // A tenant can define a client, so the headers that are reserved for the host and the operator are refused,
+        // such as those that override a request's method or target.
         let is_allowed =
             name.parse::<HeaderName>().is_ok_and(|name| !is_privileged_header(name.as_str()) || name == USER_AGENT);
         if !is_allowed || HeaderValue::from_str(value).is_err() {
@@ -186,6 +197,7 @@ fn validate_templates(spec: &OAuth2Spec) -> Result<(), OptionError> {
 fn longest_values(spec: &OAuth2Spec) -> Result<Placeholders, OptionError> {
     let mut values = Placeholders::public(spec)?;
     let claim_bytes: usize = values.expand("jwt_claims", &text_claims(spec))?.values().map(String::len).sum();
+    // A JWT has its claims in base64, so twice their size leaves room for that encoding.
     values.set("jwt", &"0".repeat(TOKEN_BYTES_MAX.max(2 * claim_bytes)));
     for name in ["refresh_token", "access_token"] {
         values.set(name, &"0".repeat(TOKEN_BYTES_MAX));

@@ -1,9 +1,12 @@
 //! What a [`Cursor`] has to store when its run suspends or ends.
 //!
-//! An update contains the *unsent* steps, which the guest has started since the last commit, and the *receptions* (the
-//! order and times) of the outcomes that it has received. A reception is stored only once it is *settled*, which means
-//! that something stored may depend on it. The first commit of an operator's replay also discards the steps that the
-//! replay has *inherited* from the original run and not reused.
+//! An update contains the *unsent* steps, which the guest (the flow's code) has started since the last commit, and the
+//! *receptions* (the order and times) of the outcomes that it has received. With those, a *journal replay* can rebuild
+//! the guest by executing it again. A reception is stored only once it is *settled*, which means that something stored
+//! may depend on it. A *withdrawal* says that the guest no longer waits for a step.
+//!
+//! An *operator's replay* is a new run that has *inherited* a copy of the steps of an ended one. Its first commit also
+//! discards those that it has not reused.
 //!
 //! Building an update does not change the cursor. [`Cursor::confirm`] does, once the update is stored. New steps that
 //! do not fit in one transaction follow in later ones.
@@ -26,12 +29,14 @@ impl Cursor {
         let is_partial = count < storable;
         let ends_inheritance = self.origin != Origin::Own;
         let settled = if is_partial && ends_inheritance {
-            // Steps that are reused can follow those that do not fit.
+            // Reused steps are stored already, and can have higher numbers than the new ones that do not fit. Every
+            // reception that they may depend on must therefore be stored now.
             self.settled
         } else if is_partial {
             // The stored steps can depend only on what the guest had received when it started the last of them.
             self.unsent[count - 1].started_after
         } else {
+            // Like a step, a withdrawal depends on what the guest had received before it.
             self.withdrawn.values().map(|withdrawal| withdrawal.received).fold(self.settled, u32::max)
         };
         let (mut update, messages) = self.update(context, count, settled);
@@ -40,16 +45,19 @@ impl Cursor {
             let deferred = self.unsent.range(count..).take_while(|unsent| unsent.replaces_row);
             update.deferred.0.extend(deferred.map(|unsent| (unsent.number, unsent.key.choice())));
         }
+        // Withdrawals wait for the last part, because they may concern or follow steps that are not stored yet.
         if !is_partial {
             update.effects.extend(self.withdrawn.values().map(|withdrawal| withdrawal.effect.clone()));
         }
+        // The run need not wait if steps remain to be stored, or if a new step has ended at once and the guest has yet
+        // to receive it.
         let is_available = |(step, unsent): (&Step, &Unsent)| step.finished.is_some() && !unsent.is_closed();
         update.can_continue = is_partial || update.steps.iter().zip(&self.unsent).any(is_available);
-        // A signal is not delivered while a new wait could find an earlier one. It can follow once those waits are
-        // stored.
+        // Signals (events that end waits) are received in the order of their arrival, so the cursor holds one back
+        // while a wait that is not stored could find an earlier one. It can follow once those waits are stored.
         update.can_continue |= count > 0 && self.open.first_available().is_some_and(|first| first.signal.is_some());
-        // A guest that has ended to ask for a retry needs a journal replay at once, so that its timer sees the new
-        // attempt.
+        // A guest that asks for a response to be retried ends in doing so, and only a running guest can set a timeout.
+        // One that uses timeouts therefore needs a journal replay at once, so that its timer sees the new attempt.
         update.can_continue |= self.reversal.is_some() && self.has_timers;
         // A timer that outlasts the flow's maximum age needs no wakeup.
         let wake_after = self.timer.map(|timer| timer.wake_after(context.now));
@@ -58,7 +66,8 @@ impl Cursor {
     }
 
     /// Returns what to store when the run completes, or `None` if it must first suspend: to store some of its steps, or
-    /// until its requests have ended, which a later run of its source must not overtake (STP-12).
+    /// until its requests have ended. The next run about the same object starts when this one completes, and must not
+    /// overtake those requests (STP-12).
     ///
     /// The end of the run withdraws the other steps that it has not received.
     pub fn completion(&self, context: StepContext<'_>) -> Option<(JournalUpdate, Vec<NewMessage>)> {
@@ -72,6 +81,8 @@ impl Cursor {
 
     /// Returns what to store when a cancelled run ends with an error. Its unsent steps are dropped.
     pub fn abandonment(&self) -> JournalUpdate {
+        // A timeout that has fired is an unsent step that already has a position among the receptions. The stored
+        // positions must have no gaps, so only those before it are stored.
         let dropped_timer = self.unsent.iter().find_map(|unsent| unsent.reception);
         self.placement(dropped_timer.map_or(self.received, |reception| reception.position))
     }
@@ -81,8 +92,8 @@ impl Cursor {
         let mut update = JournalUpdate { bytes: self.size_change, ..JournalUpdate::default() };
         for received in &self.recent {
             let is_settled = received.reception.position < settled;
-            // Only inherited steps can have a stored reception that is not settled. A large join has many unsettled
-            // completions, so they are not visited otherwise.
+            // Only inherited steps can have a stored reception that is not settled, which must then be cleared. A guest
+            // that awaits many steps together has many unsettled completions, so they are not visited otherwise.
             if !is_settled && self.origin == Origin::Own {
                 break;
             }
@@ -93,9 +104,12 @@ impl Cursor {
         }
         if self.origin != Origin::Own {
             update.truncate = Some(self.started);
+            // These receptions are the original run's. This guest has not received the steps, and may do so in another
+            // order.
             let stale = self.open.entries().values().filter(|entry| entry.reception.is_some());
             update.receptions.extend(stale.map(|entry| (entry.number, None)));
         }
+        // The flow has asked for a response to be retried, which takes back whatever followed that response.
         if let Some(Reversal { steps_kept, unreceived }) = &self.reversal {
             if *steps_kept < self.started {
                 update.truncate = Some(*steps_kept);

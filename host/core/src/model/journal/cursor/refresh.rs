@@ -3,6 +3,11 @@
 //! While the run was suspended, its steps may have finished, and another host may even have executed it further. The
 //! caller reads the steps that can have changed, and passes them in before the guest resumes. If the guest has seen
 //! anything that contradicts the store, the caller must drop it, and rebuild it by a journal replay.
+//!
+//! The guest is the flow's code, and a journal replay executes it again from the start against the stored steps. Of the
+//! steps that it has started, the *unsent* ones are not stored yet, the *open* ones are stored and not received, and
+//! the *recent* ones are received, but the store may lack their *position*, which is their place in the order in which
+//! the guest received them.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +15,8 @@ use super::{Cursor, arrival};
 use crate::model::journal::StepEntry;
 
 impl Cursor {
-    /// Catches up with a journal in which only [outstanding](Self::outstanding) steps can have changed.
+    /// Catches up with a journal in which only [outstanding](Self::outstanding) steps, which had no outcome, can have
+    /// changed. That is the case if no other host has executed the run.
     pub fn add_finished(&mut self, entries: Vec<StepEntry>) {
         for entry in entries {
             if entry.finished.is_some() && self.awaits(entry.number, entry.message) {
@@ -36,7 +42,9 @@ impl Cursor {
 
     /// Like [`Self::refresh`], if only the given ones of the unsettled steps can have changed.
     pub fn refresh_changed(&mut self, changed: Vec<StepEntry>, page: Vec<StepEntry>) -> bool {
-        // Another execution may have received a step that this one has withdrawn, or replaced an inherited one.
+        // Two changes that are not stored yet cannot be checked against the store. The guest may have stopped waiting
+        // for a step that another execution has received. Or, in an operator's replay, it may be replacing a step
+        // copied from the original run, which another execution may have replaced too.
         if !self.withdrawn.is_empty() || self.unsent.iter().any(|unsent| unsent.replaces_row) {
             return false;
         }
@@ -63,6 +71,8 @@ impl Cursor {
         let count = self.unsent.len().min(self.ahead.len());
         let pairs: Vec<_> = self.unsent.drain(..count).zip(self.ahead.drain(..count)).collect();
         for (unsent, entry) in pairs {
+            // A closed step is a timeout that has fired or a request that the guest has aborted. The guest has already
+            // acted on that, and the other execution may have decided differently.
             let is_same = !unsent.is_closed() && entry.digest == unsent.operation.digest();
             if !is_same || entry.position().is_some_and(|position| position < self.received) {
                 return false;

@@ -1,9 +1,10 @@
 //! Retries that a flow requests, because it has found an error in a response that the host took for an answer.
 //!
-//! The guest ends with that request. The journal goes back to the point before the guest received the response, and the
-//! step is sent again with the same idempotency key. A journal replay later brings a new guest to that point. This is
-//! possible only while the response is [`Reversible`]: nothing with an effect has been stored since the guest received
-//! it.
+//! An example is a rate limit that an API reports in the body of a `200`. The guest (the flow's code) ends when it asks
+//! for the retry. The journal goes back to the point before the guest received the response, and the step is sent again
+//! with the same idempotency key. A journal replay, which executes the flow again against its stored steps, later
+//! brings a new guest to that point. This is possible only while the response is [`Reversible`]: nothing with an effect
+//! has been stored since the guest received it.
 
 use std::time::Duration;
 
@@ -18,11 +19,14 @@ impl Cursor {
     /// stored depend on its outcome.
     pub fn can_retry(&self, number: u32) -> bool {
         let response = self.reversible.iter().find(|completion| completion.number == number);
+        // `reversible` still has the response if only sleeps and timeouts have been stored since. None of those may be
+        // open, which means that the guest has yet to receive it.
         response.is_some_and(|response| self.open.entries().range(response.started..).next().is_none())
     }
 
-    /// Sends a step again, because the flow found its response retryable. A `delay` throttles the whole Destination
-    /// Lane. If the retries are exhausted, the step fails instead. Whatever followed the response is undone.
+    /// Sends a step again, because the flow found its response retryable. A `delay` is taken for a rate limit, and
+    /// pauses the whole queue of the tenant's requests to that destination. If the retries are exhausted, the step
+    /// fails instead. Whatever followed the response is undone.
     ///
     /// The guest has ended, so the cursor can only [suspend](Self::suspension) afterwards.
     ///
@@ -31,9 +35,11 @@ impl Cursor {
     /// May panic if [`Self::can_retry`] is `false` for the step.
     pub fn retry(&mut self, step: Step, delay: Option<Duration>, reason: &str) {
         let retries = step.retries + 1;
+        // This is `None` once the retries are exhausted. The key only seeds the jitter.
         let backoff = FLOW_RETRY.outage_delay_after(retries, step.idempotency_key.as_bytes());
         let throttle = delay.filter(|delay| !delay.is_zero());
         let delay = throttle.or(backoff).unwrap_or_default().min(FLOW_RETRY_DELAY_MAX);
+        // A cancelled run sends nothing more, except the shielded steps with which it undoes its work.
         let error = if self.cancellation == Cancellation::Requested && !step.is_shielded {
             Some(StepError::after_cancellation())
         } else if backoff.is_none() {
@@ -42,6 +48,7 @@ impl Cursor {
         } else {
             None
         };
+        // The step's row is replaced and counted again when it is stored, so its old size is taken off the journal's.
         let bytes = operation_bytes(&step.operation);
         let outcome = step.finished.as_ref().map_or(0, |(outcome, _)| outcome_bytes(outcome));
         self.size_change -= (bytes + outcome).cast_signed();
@@ -74,6 +81,8 @@ impl Cursor {
         self.size_change -= (self.started_bytes - started_bytes - unsent_bytes).cast_signed();
         self.withdrawn.retain(|_, withdrawal| withdrawal.received <= position);
         self.recent.retain(|received| received.reception.position < position);
+        // Steps that were started before the response, and received after it, keep their outcomes. They only lose their
+        // place in the order of completions.
         let unreceived = undone.map(|later| later.number).filter(|later| *later < started).collect();
         self.reversal = Some(Reversal { steps_kept: started, unreceived });
         self.settled = self.settled.min(position);

@@ -4,6 +4,9 @@
 //! *ancestry* that each WorkItem stores: the path of the chains above it. [`Members`] loads those Events with their
 //! runs, and finds the further chains that must be erased with them, such as the signals that they have sent or
 //! received.
+//!
+//! A *signal* is an Event that starts no flow, but ends the wait of another run. It has a WorkItem that is done from
+//! the start, so it can be listed and erased like a chain.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
@@ -29,7 +32,8 @@ const DESCENDANTS: &str = "
     SELECT :chain AS chain, event_id FROM work_item {indexed_by:work_item_ancestry}
     WHERE ancestry >= :start AND ancestry < :end ORDER BY ancestry LIMIT :limit {union_all}";
 
-/// The last run, which may be unfinished, comes first.
+/// Selects the Events of a chain's WorkItems after the first: those in which its flow has continued, and an operator's
+/// replays of failed ones. The last, which may be unfinished, has not continued and so comes first.
 const LATER_RUNS: &str = "
     SELECT chain_id AS chain, event_id FROM work_item {indexed_by:work_item_chain}
     WHERE chain_id = :chain ORDER BY chain_id, is_continued LIMIT :limit {union_all}";
@@ -37,12 +41,15 @@ const LATER_RUNS: &str = "
 const FIRST_RUN: &str =
     "SELECT id AS chain, event_id FROM {batch} {join} work_item {index:work_item_id} ON id = :chain";
 
+/// The join with the Event's first WorkItem is an outer one, because an Event that only an external legacy worker
+/// processes has none.
 const EVENTS: &str = "
     SELECT event.ordinal, event.id, event.tenant, event.route, dedup_key, payload_digest, body_bytes, event.receipt,
         receipt.id AS receipt_id, receipt.pack, receipt.generation, original.parent_id, {event_ordering}
     FROM {batch} {join} event {index:event_id} ON event.id = :id {join} receipt ON receipt.ordinal = event.receipt
     LEFT JOIN work_item AS original ON original.ordinal = {original_item} FOR UPDATE OF event";
 
+/// Selects an Event's replays, and the runs of its timers.
 const OTHER_RUNS: &str =
     "SELECT ordinal FROM {batch} {join} work_item {index:work_item_replays} ON replay_event = :event";
 
@@ -64,6 +71,8 @@ const SENT_SIGNALS: &str = "
     FROM {batch} {join} signal_event AS event {indexed_by:signal_event_sender} ON sent_by = :run
     {join} work_item {index:PRIMARY} ON work_item.ordinal = {original_item}";
 
+/// On a *coalescing* route only the latest event of a source is executed, and it *supersedes* the waiting ones. Those
+/// never ran and so got no tags, which means that an erasure by tag finds them only through this link (ERA-4).
 const SUPERSEDED: &str = "
     SELECT id AS chain_id, tenant, ancestry
     FROM {batch} {join} work_item {indexed_by:work_item_superseded} ON superseded_by = :run";
@@ -88,7 +97,7 @@ row_struct! {
         pub(super) parent_id: Option<WorkItemId>,
         chain: Chain,
         journal_bytes: u64,
-        /// Whether it has steps, or had some before its journal was pruned.
+        /// Whether it has steps, or had some before retention deleted (*pruned*) its journal.
         pub(super) has_steps: bool,
         pub(super) is_signal: bool,
         /// Whether its chain has other runs, or it has children.
@@ -156,6 +165,7 @@ impl Members {
         let mut ordinals: Vec<i64> = connection.query_all(lookups).await?;
         ordinals.extend(events.iter().map(|event| item_ordinal(event.ordinal, WORK_TYPE)));
         let runs: Vec<Run> = connection.query_all(ordinals.into_iter().map(|ordinal| query!(RUNS, ordinal))).await?;
+        // A run sends and receives signals only through steps.
         let with_steps = Vec::from_iter(runs.iter().filter(|run| run.has_steps).map(|run| run.id));
         let mut lookups = Vec::from_iter(with_steps.iter().map(|&run| query!(RECEIVED_SIGNALS, run)));
         lookups.extend(with_steps.iter().map(|&run| query!(SENT_SIGNALS, run)));
@@ -183,7 +193,8 @@ impl Members {
         self.runs().filter(|run| run.ordinal > 0).map(|run| run.chain.clone()).collect()
     }
 
-    /// Returns the chains through which the Events lead to others.
+    /// Returns the chains that may have further Events to erase: those of the runs that have a family, and the linked
+    /// ones.
     pub(super) fn derived_chains(&self) -> BTreeSet<Chain> {
         let chains = self.runs().filter(|run| run.has_family).map(|run| &run.chain);
         chains.chain(&self.linked).cloned().collect()

@@ -1,8 +1,9 @@
 //! Tells a caller what an erasure of runs would delete and what it would leave, without changing anything (ERA-4).
 //!
-//! It follows the same links as the erasure itself (see `family`). A *remnant* is data that the erasure leaves although
-//! it may concern the same subject, such as the journal of a parent run or a pack's records. Every search is bounded,
-//! and the report says so if one was truncated.
+//! It follows the same links as the erasure itself (see `family`): to a run's later executions, its children, and the
+//! *signals*, Events that end another run's wait, which it has sent or received. A *remnant* is data that the erasure
+//! leaves although it may concern the same subject, such as the journal (the recorded steps) of a parent run. Every
+//! search is bounded, and the report says so if one was truncated.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +23,7 @@ use crate::{EventFilter, MessageFilter, PageRequest, StoreError};
 const EVENTS_MAX: usize = 10_000;
 /// Number of remnants of one kind after which a report is truncated.
 const REMNANTS_MAX: usize = 100;
-/// Number of sources whose other Events are searched.
+/// Number of sources whose other Events are searched. A *source* is the object that an event is about.
 const SOURCES_MAX: usize = 32;
 /// Number of IDs that a [`Selection`] shows.
 const EXAMPLES_MAX: usize = 10;
@@ -38,10 +39,13 @@ const SIGNAL_PARTIES: &str = "SELECT sent_by, consumed_by FROM {batch} {join} si
 
 const SIBLINGS: &str = "SELECT receipt, id FROM {batch} {join} event {index:event_by_receipt} ON receipt = :receipt";
 
+/// Records are data that a pack's runs share, so the host cannot tell whom they concern, and only reports that the pack
+/// has some. A deleted record counts too, because its row still has its key.
 const ANY_RECORD: &str = "
     SELECT pack FROM pack_record WHERE tenant = :tenant AND pack = :pack AND kind IN ({record_shared}, {record_deleted})
     LIMIT 1 {union_all}";
 
+/// Selects the *state* of a source, the value that its runs keep from one event to the next.
 const STATE: &str = "
     SELECT pack, record_key FROM {batch} {join} pack_record
         ON tenant = :tenant AND pack = :pack AND kind = {record_state} AND record_key = :key";
@@ -90,7 +94,8 @@ impl Retention<'_> {
         Ok(RunErasure { remains: Vec::from_iter(report.remains), ..report.counts })
     }
 
-    /// Adds the Events and messages that have the key too, in another kind or on another route.
+    /// Adds the Events and messages that have the same key but are not selected. They are on another route, or have it
+    /// as another kind of key, for example as their dedup key instead of their source key.
     async fn find_same_key(
         self,
         report: &mut Report,
@@ -204,6 +209,8 @@ impl Report {
             all.extend(members.events);
         }
         self.counts.truncated = seen_events.len() >= EVENTS_MAX;
+        // An Event without a run belongs to a legacy worker, an external program that the pack is replacing. The
+        // erasure works on runs, and so leaves it.
         self.add(
             RemnantKind::LegacyEvent,
             all.extract_if(.., |event| event.runs.is_empty()).map(|event| event.identity.id),
@@ -255,6 +262,8 @@ impl Report {
         let records = reads.add(packs.into_iter().map(|(tenant, pack)| query!(ANY_RECORD, tenant, pack)));
         let states = reads.add(sources.into_iter().map(|(tenant, pack, key)| query!(STATE, tenant, pack, key)));
         let siblings = reads.add(receipts.into_iter().map(|receipt| query!(SIBLINGS, receipt)));
+        // Parked events wait at an app's shared webhook URL until a tenant can take them. They have neither source keys
+        // nor tags yet, so every app that has some is reported.
         let apps = reads.add(query!("SELECT app FROM parked_app WHERE event_count > 0"));
         let results = reads.fetch(connection).await?;
         self.add(RemnantKind::Records, results.read::<PackName, _>(records)?);
@@ -262,8 +271,8 @@ impl Report {
         let states: Vec<(PackName, String)> = results.read_with(states, columns!(pack, record_key))?;
         self.add(RemnantKind::State, states.into_iter().map(|(pack, key)| format!("{pack}/{key}")));
         let erased = BTreeSet::from_iter(members.iter().map(|event| event.identity.id));
-        // A webhook with several Events keeps its receipt while any of them remains. One of those is named for each
-        // receipt.
+        // A webhook with several Events keeps its receipt, the row with its headers, while any of them remains. One of
+        // those is named for each receipt.
         let mut siblings: Vec<(i64, EventId)> = results.read_with(siblings, columns!(receipt, id))?;
         siblings.retain(|(_, id)| !erased.contains(id));
         siblings.sort_unstable();
