@@ -1,7 +1,8 @@
 //! Tests for the retention endpoint and for not-found errors that mention retention.
 
 use forebay_core::model::retention::DAY;
-use forebay_store::testing::done;
+use forebay_store::ClosedGenerations;
+use forebay_store::testing::{done, pack};
 
 use super::*;
 
@@ -47,5 +48,26 @@ async fn not_found_errors_mention_retention_period() {
         );
         assert_eq!(response.status.as_u16(), 404);
         assert_eq!(response.json().unwrap()["error"]["message"], expected.as_str());
+    }
+}
+
+// RET-9
+#[tokio::test]
+async fn tenant_can_name_a_pack_whose_first_generation_was_deleted() {
+    let server = TestServer::start(None).await;
+    for digest in 2..=3 {
+        server.fixture.install(digest).await;
+    }
+    server.fixture.advance(31 * DAY);
+    let (packs, now) = (server.store.packs(), server.fixture.now());
+    let mut closed = ClosedGenerations::default();
+    while packs.purge_generations(30 * DAY, Duration::ZERO, &mut closed, now).await.unwrap().is_some() {}
+    assert_eq!(packs.list_generations(Some(&pack())).await.unwrap().len(), 2);
+
+    // This server has no supervisor, so a request that passes validation ends with 503.
+    for (name, status) in [(pack().as_str(), 503), ("mistyped", 422)] {
+        let body = serde_json::json!({"packs": [name]}).to_string();
+        let response = server.request("PATCH", "/api/v1/tenants/acme", &[], &body).await;
+        assert_eq!(response.status, status, "{}", format_response(&response));
     }
 }
