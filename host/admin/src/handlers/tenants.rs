@@ -11,7 +11,6 @@ use axum::Json;
 use axum::extract::State;
 use forebay_api as api;
 use forebay_core::model::names::TenantName;
-use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::storage::{StorageQuota, Usage};
 use forebay_core::model::tenant::{Tenant, TenantState};
 use forebay_tenants::{Author, TenantUpdate};
@@ -143,9 +142,10 @@ async fn set(
     let api::TenantSettings { weight, packs, quota_mib, quota_rows, state } = settings;
     // A mistyped pack would make intake refuse the tenant's webhooks.
     for pack in packs.as_ref().and_then(Option::as_deref).unwrap_or_default() {
-        if deps.store.packs().generation(pack, GenerationNumber(1)).await?.is_none() {
-            return Err(ApiError::Unprocessable(format!("`packs`: pack `{pack}` is not installed")));
-        }
+        deps.check_installed(pack).await.map_err(|error| match error {
+            ApiError::NotFound(_) => ApiError::Unprocessable(format!("`packs`: pack `{pack}` is not installed")),
+            other => other,
+        })?;
     }
     let update = TenantUpdate {
         // Suspending a mistyped name must fail instead of creating a tenant.
