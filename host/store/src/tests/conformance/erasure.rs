@@ -318,3 +318,39 @@ async fn unused_rate_buckets_are_deleted() {
         assert_eq!(fixture.store.rate_limits().purge(64, START + days * DAY).await.unwrap(), purged);
     }
 }
+
+// TEN-6, NTF-3
+#[apply(all_engines)]
+#[tokio::test]
+async fn backoff_and_service_window_of_a_notifier_are_stored_until_its_tenant_is_deleted() {
+    let fixture = start().await;
+    fixture.change_tenant(ResourceOp::Set("{}".to_owned())).await;
+    let (destinations, shards) = (fixture.store.destinations(), fixture.store.shards());
+    let backoff = Backoff {
+        tenant: tenant().notifier(),
+        destination: "app".parse().unwrap(),
+        started_at: START,
+        ends_at: START + Backoff::REQUESTED_MAX,
+    };
+    let window = ServiceWindow {
+        shard: ShardId(0),
+        started_at: START,
+        ended_at: START,
+        claims: 1,
+        gap_max_ms: 1,
+        discovery_max_ms: 1,
+        load: Default::default(),
+        tenant: backoff.tenant.clone(),
+        destination: backoff.destination.clone(),
+    };
+    let write_and_count = async || {
+        destinations.back_off(vec![backoff.clone()]).await.unwrap();
+        shards.record_service_windows(vec![window.clone()]).await.unwrap();
+        (destinations.backoffs().await.unwrap().len(), shards.service_windows(START, 10).await.unwrap().len())
+    };
+    assert_eq!(write_and_count().await, (1, 1));
+
+    fixture.change_tenant(ResourceOp::Remove).await;
+    assert_eq!(fixture.store.retention().erase(&[tenant()], &fixture.env).await.unwrap(), [tenant()]);
+    assert_eq!(write_and_count().await, (0, 0), "the erasure deletes the rows, and later writes add none");
+}
