@@ -181,6 +181,12 @@ impl TenantName {
         Self(format!("{NOTIFIER_PREFIX}{self}").into())
     }
 
+    /// Returns the tenant that a [notifier](Self::notifier) reports on. Any other name is returned as it is.
+    #[must_use]
+    pub fn real_tenant(&self) -> Self {
+        self.0.strip_prefix(NOTIFIER_PREFIX).map_or_else(|| self.clone(), |name| Self(name.into()))
+    }
+
     /// Returns `true` for the name of a [notifier](Self::notifier), which can be neither configured nor created.
     pub fn is_reserved(&self) -> bool {
         self.0.starts_with(NOTIFIER_PREFIX)

@@ -154,13 +154,15 @@ impl Authority {
 }
 
 /// Drops the rows whose tenant was deleted, for writes that may happen long after the tenant was last checked.
+///
+/// A [notifier](TenantName::notifier) has no row in `tenant`. It counts as existing while its real tenant does.
 pub(crate) async fn retain_existing<T>(
     connection: &mut Connection<'_>,
     rows: &mut Vec<T>,
     tenant: fn(&T) -> &TenantName,
 ) -> Result<(), SqlError> {
-    let names = rows.iter().map(tenant).cloned().collect();
+    let names = rows.iter().map(|row| tenant(row).real_tenant()).collect();
     let existing = Authority::load(connection, names, HashSet::new()).await?.tenants;
-    rows.retain(|row| existing.contains_key(tenant(row)));
+    rows.retain(|row| existing.contains_key(&tenant(row).real_tenant()));
     Ok(())
 }

@@ -222,11 +222,8 @@ pub(crate) fn begin_change(tx: &mut Transaction<'_>) {
 }
 
 async fn set(tx: &mut Transaction<'_>, change: GateChange) -> Result<(), SqlError> {
-    // A response can arrive after its tenant was deleted, and must not leave a row behind then. A reserved name, such
-    // as `_acme`, owns the notifications about a tenant. It has no row in `tenant`, and is exempt from the check.
-    if let (GateOrigin::Destination, Some(tenant)) = (change.origin, &change.tenant)
-        && !tenant.is_reserved()
-    {
+    // A response can arrive after its tenant was deleted, and must not leave a row behind then.
+    if let (GateOrigin::Destination, Some(tenant)) = (change.origin, &change.tenant) {
         let mut senders = vec![tenant.clone()];
         retain_existing(&mut tx.connection, &mut senders, |sender| sender).await?;
         if senders.is_empty() {

@@ -447,13 +447,17 @@ fn delete_small_rows(tx: &mut Transaction<'_>, tenants: &[TenantName]) {
     gates::begin_change(tx);
     let connection = &mut tx.connection;
     let each = || tenants.iter();
+    // A *notifier* owns the notifications about a tenant. They outlast it, but their backoffs and service windows do
+    // not. A notifier's gate stays, because only an operator can set or open it (NTF-3).
+    let notifiers = Vec::from_iter(each().map(TenantName::notifier));
+    let senders = || each().chain(&notifiers);
     connection.buffer(each().map(|tenant| query!("DELETE FROM destination_gate WHERE tenant IN {batch}", tenant)));
     connection.buffer(each().map(|tenant| query!("DELETE FROM erasure WHERE tenant IN {batch}", tenant)));
-    connection.buffer(each().map(|tenant| query!("DELETE FROM lane_backoff WHERE tenant IN {batch}", tenant)));
+    connection.buffer(senders().map(|tenant| query!("DELETE FROM lane_backoff WHERE tenant IN {batch}", tenant)));
     connection.buffer(each().map(|tenant| query!("DELETE FROM incident WHERE tenant IN {batch}", tenant)));
     connection.buffer(each().map(|tenant| query!("DELETE FROM record_feed WHERE tenant IN {batch}", tenant)));
     connection.buffer(each().map(|tenant| query!("DELETE FROM schedule_tick WHERE tenant IN {batch}", tenant)));
-    connection.buffer(each().map(|tenant| query!("DELETE FROM service_window WHERE tenant IN {batch}", tenant)));
+    connection.buffer(senders().map(|tenant| query!("DELETE FROM service_window WHERE tenant IN {batch}", tenant)));
     connection.buffer(each().map(|tenant| query!("DELETE FROM usage_counter WHERE tenant IN {batch}", tenant)));
     connection.buffer(each().map(|tenant| query!("DELETE FROM work_hold WHERE tenant IN {batch}", tenant)));
     // A tenant's own destinations are named `TENANT.…`, and the buckets of its rate limits can also be keyed
