@@ -154,3 +154,47 @@ async fn recorded_ticks_are_paged_by_tenant() {
     assert_eq!(fixture.store.watchdog().last_ticks(None).await.unwrap(), [LastTick { schedule, tick: START }]);
     assert_eq!(fixture.store.watchdog().last_ticks(Some(&tenant())).await.unwrap(), []);
 }
+
+// OBS-9
+#[apply(all_engines)]
+#[tokio::test]
+async fn page_of_ticks_can_end_within_a_tenant() {
+    let fixture = start().await;
+    let tick = |index: u32| {
+        let schedule = ScheduleId { tenant: tenant(), pack: pack(), name: format!("s{index:03}").parse().unwrap() };
+        (schedule, RecordedTick { at: START, cadence: "every 1 s".to_owned() })
+    };
+    fixture.store.schedules().record_ticks((0..257).map(tick).collect()).await.unwrap();
+    let first = fixture.store.watchdog().last_ticks(None).await.unwrap();
+    let last = &first.last().unwrap().schedule;
+    let second = fixture.store.watchdog().last_ticks(Some(&last.tenant)).await.unwrap();
+    assert_eq!((first.len(), second), (256, vec![LastTick { schedule: tick(256).0, tick: START }]));
+}
+
+// OBS-9
+#[apply(all_engines)]
+#[tokio::test]
+async fn page_of_waiting_runs_can_end_between_equal_positions() {
+    let fixture = start().await;
+    fixture.enqueue_for("acme", QueueClass::Default, 33).await;
+    let items = fixture.claim(33).await;
+    for item in &items {
+        fixture.finish(item, next_step(&fixture, item).await.0).await;
+    }
+    // Two hosts can assign the same position. Here, the last run of the first page shares it with the next one.
+    let mut raw = RawConnection::open(&fixture).await;
+    for (position, item) in (0_i64..).zip(&items) {
+        let set = query!(
+            "UPDATE work_item SET sort_key = :position WHERE id = :id",
+            position = position.min(31),
+            id = item.id
+        );
+        raw.connection().modify(set).await.unwrap();
+    }
+    raw.execute("UPDATE step SET finished_at = 1, status = 200").await;
+    let (mut cursor, mut stuck) = (WaitingCursor::default(), Vec::new());
+    for _ in 0..2 {
+        stuck.extend(fixture.store.watchdog().queue_progress(&mut cursor).await.unwrap().stuck);
+    }
+    assert_eq!(items.iter().filter(|item| stuck.contains(&item.id)).count(), 33);
+}
