@@ -22,13 +22,14 @@ use forebay_admission::ActiveGeneration;
 use forebay_api::ScheduleState;
 use forebay_core::health::Finding;
 use forebay_core::model::ids::WorkItemId;
-use forebay_core::model::names::{PackName, TenantName};
+use forebay_core::model::names::PackName;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 use forebay_core::watchdog::{CLOCK_TOLERANCE, Overdue, ROUND_INTERVAL, RepairBackoff, Stage, Stopwatch};
 use forebay_platform::env;
 use forebay_store::{
-    LastTick, Overview, QueueEnd, QueueProgress, RunCount, Store, StoreError, StoreTime, StuckRuns, WaitingCursor,
+    LastTick, Overview, QueueEnd, QueueProgress, RunCount, ScheduleId, Store, StoreError, StoreTime, StuckRuns,
+    WaitingCursor,
 };
 use forebay_timeline::{ShardWatchdog, Timeline};
 use forebay_wasm::latest_tick;
@@ -75,8 +76,8 @@ pub struct Watchdog {
     /// Waiting runs whose steps have finished, until they are resumed.
     stuck: Vec<WorkItemId>,
     steps: Stopwatch<WorkItemId>,
-    /// The tenant after which the cycle through the schedules continues.
-    ticks_after: Option<TenantName>,
+    /// The schedule after which the cycle through the schedules continues.
+    ticks_after: Option<ScheduleId>,
     /// The first overdue tick, and the progress of this host's schedules.
     ticks: Stopwatch<(LastTick, u64)>,
     /// The version of the configuration that read connections see, while it is older than the primary's.
@@ -322,7 +323,7 @@ impl Watchdog {
         let first = page.iter().find(|last| is_tick_overdue(last, &active, &planner, now)).cloned();
         // The scan stays on a page with an overdue tick, so that the next round can see whether it has moved.
         if first.is_none() {
-            self.ticks_after = page.last().map(|last| last.schedule.tenant.clone());
+            self.ticks_after = page.last().map(|last| last.schedule.clone());
         }
         Ok(self.ticks.observe(first.map(|first| (first, shared.tick_batches.load(Ordering::Relaxed)))))
     }

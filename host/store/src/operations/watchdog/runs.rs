@@ -103,7 +103,9 @@ const FAILING_REQUESTS: &str = "
     WHERE failing_event IS NOT NULL ORDER BY failing_event LIMIT :limit";
 
 const TICKS: &str = "
-    SELECT tenant, pack, name, tick FROM schedule_tick WHERE tenant > :after ORDER BY tenant, pack, name LIMIT :limit";
+    SELECT tenant, pack, name, tick FROM schedule_tick
+    WHERE tenant >= :tenant AND (tenant > :tenant OR pack > :pack OR (pack = :pack AND name > :name))
+    ORDER BY tenant, pack, name LIMIT :limit";
 
 row_struct! {
     /// The number of runs of one generation in one state.
@@ -316,7 +318,10 @@ impl Watchdog<'_> {
             cursor.positions.remove(&range);
             // After a page that is not full, the next call starts at the beginning of the range.
             if let Some(last) = page.get(WAITING_ROWS_MAX - 1) {
-                cursor.positions.insert(range, last.sort_key);
+                // Runs that different hosts have stored can share a key, so the next page begins with the last one,
+                // unless that has filled this page.
+                let previous = page.iter().rfind(|run| run.sort_key != last.sort_key);
+                cursor.positions.insert(range, previous.unwrap_or(last).sort_key);
             }
             progress.stuck.extend(page.iter().filter(|run| run.is_stuck).map(|run| run.id));
         }
@@ -396,15 +401,17 @@ impl Watchdog<'_> {
         }
     }
 
-    /// Reads a page of recorded ticks from the primary, for the tenants that sort after `after`. A *tick* is one firing
-    /// of a schedule, and the watchdog compares the last one with the latest that was due.
+    /// Reads a page of recorded ticks from the primary, for the schedules that sort after `after`. A *tick* is one
+    /// firing of a schedule, and the watchdog compares the last one with the latest that was due.
     ///
     /// # Errors
     ///
     /// A [read error](StoreError#reads), or a [write error](StoreError#writes) on a server, where the writer performs
     /// the read.
-    pub async fn last_ticks(self, after: Option<&TenantName>) -> Result<Vec<LastTick>, StoreError> {
-        let page = query!(TICKS, after = after.map_or("", TenantName::as_str), limit = TICKS_MAX);
+    pub async fn last_ticks(self, after: Option<&ScheduleId>) -> Result<Vec<LastTick>, StoreError> {
+        let (tenant, pack, name) =
+            after.map_or(("", "", ""), |id| (id.tenant.as_str(), id.pack.as_str(), id.name.as_str()));
+        let page = query!(TICKS, tenant, pack, name, limit = TICKS_MAX);
         Ok(self.read_primary(vec![vec![page]]).await?.take()?)
     }
 }

@@ -146,13 +146,16 @@ async fn only_a_host_that_cannot_have_peers_ends_the_leases_it_finds() {
 // OBS-9
 #[apply(all_engines)]
 #[tokio::test]
-async fn recorded_ticks_are_paged_by_tenant() {
+async fn recorded_ticks_are_paged_by_schedule() {
     let fixture = start().await;
     let schedule = ScheduleId { tenant: tenant(), pack: pack(), name: "poll".parse().unwrap() };
     let tick = RecordedTick { at: START, cadence: "every 1 s".to_owned() };
     fixture.store.schedules().record_ticks(vec![(schedule.clone(), tick)]).await.unwrap();
-    assert_eq!(fixture.store.watchdog().last_ticks(None).await.unwrap(), [LastTick { schedule, tick: START }]);
-    assert_eq!(fixture.store.watchdog().last_ticks(Some(&tenant())).await.unwrap(), []);
+    assert_eq!(
+        fixture.store.watchdog().last_ticks(None).await.unwrap(),
+        [LastTick { schedule: schedule.clone(), tick: START }]
+    );
+    assert_eq!(fixture.store.watchdog().last_ticks(Some(&schedule)).await.unwrap(), []);
 }
 
 // OBS-9
@@ -167,7 +170,7 @@ async fn page_of_ticks_can_end_within_a_tenant() {
     fixture.store.schedules().record_ticks((0..257).map(tick).collect()).await.unwrap();
     let first = fixture.store.watchdog().last_ticks(None).await.unwrap();
     let last = &first.last().unwrap().schedule;
-    let second = fixture.store.watchdog().last_ticks(Some(&last.tenant)).await.unwrap();
+    let second = fixture.store.watchdog().last_ticks(Some(last)).await.unwrap();
     assert_eq!((first.len(), second), (256, vec![LastTick { schedule: tick(256).0, tick: START }]));
 }
 
