@@ -586,6 +586,15 @@ async fn flow_cannot_set_another_spelling_of_a_reserved_header() -> anyhow::Resu
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn run_of_a_timer_records_its_time_in_the_queue() -> anyhow::Result<()> {
+    let env = TestEnv::start("").await?;
+    let event = env.send("k", json!([timer("nudge", 0, &json!(["increment"]))])).await?;
+    env.finished(&event, 1).await?;
+    let queued = r#"forebay_stage_seconds_count{pack="scripted",stage="queued"}"#;
+    env.harness.admin().wait_for_metric(queued, 2.0).await
+}
+
 mod smoke {
     use super::*;
 
