@@ -29,6 +29,7 @@ use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::ids::{LeaseToken, WorkItemId};
 use forebay_core::model::journal::{Cursor, Finished, JournalHead, JournalUpdate, Reception, Step};
 use forebay_core::model::message::{DueAction, NewMessage};
+use forebay_core::model::origin::RunOrigin;
 use forebay_core::model::pack::GuestLimits;
 use forebay_core::model::queue::{QueueClass, QueueClasses};
 use forebay_core::model::reading::{Reading, RecordedReads, RequestedRead};
@@ -401,6 +402,7 @@ impl Rerun {
             seed_key: 1,
             accounts: Default::default(),
             reclaimed: false,
+            origin: if timer.is_some() { RunOrigin::Timer } else { RunOrigin::Route },
             // The store sets this for the runs of timers too, so that their messages get IDs of their own.
             replay: timer.is_some(),
             journal_bytes: 0,

@@ -18,6 +18,7 @@ use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::CredentialName;
+use forebay_core::model::origin::RunOrigin;
 use forebay_core::model::pack::{Coalescing, GuestLimits};
 use forebay_core::model::reading::{Reading, RequestedRead};
 use forebay_core::model::retry::RetryPolicy;
@@ -134,7 +135,7 @@ impl FlowRunner {
         let queued_at = input.action.as_ref().map_or(input.event.received_at, |action| action.due_at);
         // Only a first execution measures its time in the queue. For a retry, a resumed run or an operator's replay,
         // the time since the event includes other waits.
-        let is_first = item.attempt == 1 && item.journal_bytes == 0 && !item.replay;
+        let is_first = item.attempt == 1 && item.journal_bytes == 0 && item.origin != RunOrigin::Replay;
         let times = match right {
             ExecutionRight::Claim(ClaimedRow { claim, .. }) => StageTimes {
                 queued: is_first.then(|| claim.sent_at.since(queued_at)),

@@ -28,6 +28,7 @@ use super::failure::{Failure, FailureClass};
 use super::ids::{EventId, LeaseToken, WorkItemId};
 use super::lane::{Blockers, LaneIds};
 use super::names::TenantName;
+use super::origin::RunOrigin;
 use super::pack::{FailedHeadPolicy, GenerationNumber, HeadPolicy};
 use super::queue::QueueClass;
 use super::retry::RetryPolicy;
@@ -152,8 +153,10 @@ pub struct ClaimedWorkItem {
     pub accounts: AccountStamp,
     /// Whether this claim took over an expired lease.
     pub reclaimed: bool,
-    /// Whether an operator has created the item to execute another one again. Its messages then get new IDs, so that
-    /// they are emitted again.
+    /// What has caused the run.
+    pub origin: RunOrigin,
+    /// Whether the item reuses the Event of an earlier one, as an operator's replay and the run of a timer do. Its
+    /// messages then get IDs of their own, so that they are not taken for duplicates. `origin` tells the two apart.
     pub replay: bool,
     /// Size of the item's journal (its recorded steps), or 0 if it has no steps.
     pub journal_bytes: u64,

@@ -261,6 +261,7 @@ impl Candidate {
             seed_key: self.seed_key,
             accounts: self.accounts,
             reclaimed,
+            origin: self.origin,
             replay: is_replay(self.ordinal),
             class: self.class,
             backlog: starts_streak.then_some(self.lanes),

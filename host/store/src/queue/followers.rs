@@ -11,6 +11,7 @@ use forebay_core::model::account::AccountStamp;
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::lane::{Blockers, LaneIds};
+use forebay_core::model::origin::RunOrigin;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
@@ -24,7 +25,7 @@ use crate::handles::Work;
 /// while the item is blocked.
 pub(crate) const IN_ROUTE_LANE: &str = "
     SELECT waiting_route AS lane_id, lane_ordinal, blockers, ordinal, id, event_id, work_type, generation, queue_class,
-        attempt, failures, seed_key, accounts, route_lane_id, source_lane_id,
+        attempt, failures, origin, seed_key, accounts, route_lane_id, source_lane_id,
         coalesces IS NULL AND mirror = 0 AND journal_bytes = 0 AS is_eligible,
         (SELECT body_bytes FROM event WHERE event.id = event_id) AS body_bytes
     FROM work_item {index:work_item_waiting_route} WHERE waiting_route = :lane_id AND work_type IN ({any_work_type})
@@ -34,7 +35,7 @@ pub(crate) const IN_ROUTE_LANE: &str = "
 /// column. Its head never starts a streak, so such lanes are not read.
 pub(crate) const IN_SOURCE_LANE: &str = "
     SELECT waiting_source AS lane_id, lane_ordinal, blockers, ordinal, id, event_id, work_type, generation, queue_class,
-        attempt, failures, seed_key, accounts, route_lane_id, source_lane_id,
+        attempt, failures, origin, seed_key, accounts, route_lane_id, source_lane_id,
         coalesces IS NULL AND mirror = 0 AND journal_bytes = 0 AS is_eligible,
         (SELECT body_bytes FROM event WHERE event.id = event_id) AS body_bytes
     FROM work_item {index:work_item_waiting_source} WHERE waiting_source = :lane_id AND work_type IN ({any_work_type})
@@ -63,6 +64,7 @@ row_struct! {
         queue_class: QueueClass,
         attempt: u32,
         failures: u32,
+        origin: RunOrigin,
         seed_key: u32,
         accounts: AccountStamp,
         lanes: LaneIds,
@@ -129,6 +131,7 @@ fn select(head: &ClaimedWorkItem, queues: &mut HashMap<i64, Vec<WaitingItem>>) -
             attempt: row.attempt + 1,
             failures: row.failures,
             seed_key: row.seed_key,
+            origin: row.origin,
             replay: is_replay(row.ordinal),
             backlog: None,
             journal_bytes: 0,
