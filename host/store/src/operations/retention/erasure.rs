@@ -121,7 +121,7 @@ impl Allowance {
     }
 }
 
-/// Rows that have an index by tenant.
+/// The stages that delete rows as soon as they find them. Messages are not among them, because they must end first.
 #[derive(Clone, Copy)]
 enum Stage {
     /// Stage 1: Events and their WorkItems.
