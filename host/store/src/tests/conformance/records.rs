@@ -9,6 +9,7 @@ use forebay_core::model::journal::RecordedInput;
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::record::{Record, RecordCall, RecordId, RecordKind, RecordRange, RecordWrite};
 use forebay_core::model::step::Operation;
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
@@ -73,6 +74,36 @@ async fn values_are_returned_as_they_were_written() {
     }
     assert!(perform(&fixture, write([])).await["version"].is_u64());
     assert_settled(&fixture).await;
+}
+
+// SHR-10
+#[apply(all_engines)]
+#[tokio::test]
+async fn large_finishes_wait_for_the_share_of_their_tenant() {
+    let fixture = start().await;
+    let execution = Execution::begin(&fixture, None).await.start([set("k", "1")]);
+    let small = execution.suspension();
+    // This one is large only because its list may read 1 MiB. With the few bytes that it writes, five fit in the 6 MiB
+    // of `LARGE_FINISHES_BYTES_MAX`.
+    let large = execution.start([list("", None, 1_000)]).suspension();
+    let (busy, quiet) = (tenant(), "umbrella".parse().unwrap());
+    let request = || Box::pin(fixture.store.leases().share_for(&busy, &large));
+
+    let mut permits: Vec<_> = (0..5).map(|_| request().now_or_never().flatten().expect("there is room")).collect();
+    let mut backlog = [request(), request()];
+    assert!(backlog.iter_mut().all(|waiting| waiting.now_or_never().is_none()));
+
+    // Neither a small finish nor another tenant's large one waits for the backlog.
+    assert!(matches!(fixture.store.leases().share_for(&busy, &small).now_or_never(), Some(None)));
+    let other = fixture.store.leases().share_for(&quiet, &large).now_or_never().flatten();
+    assert!(other.is_some());
+    drop(other);
+    assert!(backlog.iter_mut().all(|waiting| waiting.now_or_never().is_none()));
+
+    // A finish that has been committed makes room for the next one only.
+    drop(permits.pop());
+    let granted = backlog.each_mut().map(|waiting| waiting.now_or_never().flatten());
+    assert!(matches!(granted, [Some(_), None]));
 }
 
 // REC-1, SQL-8
