@@ -2,17 +2,19 @@
 
 mod oauth;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use forebay_api::CredentialState;
+use forebay_api::{CredentialState, ScheduleUpdate};
 use forebay_core::model::destination::Destination;
+use forebay_core::model::pack::{ApiAccess, GuestLimits, Manifest};
 use forebay_core::model::tenant::TenantState;
 use forebay_platform::env::ManualClock;
 use forebay_platform::outbound::Client;
 use forebay_platform::outbound::testing::{Sink, SinkResponse};
 use forebay_platform::secrets::{ENCRYPTION_KEY_FILE, RECHECK_AFTER};
 use forebay_store::testing::{Fixture, pack, tenant};
-use forebay_store::{ResourceKey, ResourceOp};
+use forebay_store::{ResourceKey, ResourceOp, ScheduleId};
 use http::HeaderMap;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
@@ -584,6 +586,57 @@ async fn settings_are_merged_per_tenant() {
     let settings = |tenant: &str| cluster.hosts[1].resources.settings(&tenant.parse().unwrap(), &pack()).unwrap();
     assert_eq!(json!(*settings("acme").unwrap()), json!({"b": "2", "c": ""}));
     assert_eq!(settings("umbrella"), None);
+}
+
+/// Stores a document of the tenant and the pack that this host cannot parse.
+async fn store_unreadable(cache: &ResourceCache, kind: &'static str) {
+    let key = ResourceKey::new(kind, Some(&tenant()), pack().as_str());
+    cache.update(&key, |_| Ok(Some(ResourceOp::Set(r#"{"format":2}"#.to_owned())))).await.unwrap();
+}
+
+// ACC-19
+#[tokio::test]
+async fn only_an_operator_replaces_unreadable_settings() {
+    let cluster = Cluster::new().await;
+    let cache = &cluster.hosts[0].resources;
+    store_unreadable(cache, "settings").await;
+    let patch = BTreeMap::from([("a".to_owned(), Some("1".to_owned()))]);
+
+    let refusal = cache.patch_settings(&tenant(), &pack(), &patch, Author::Tenant).await;
+    assert!(matches!(refusal, Err(TenantError::Forbidden(_))), "{refusal:?}");
+    cache.patch_settings(&tenant(), &pack(), &patch, Author::Operator { force: false }).await.unwrap();
+    assert_eq!(json!(*cache.settings(&tenant(), &pack()).unwrap().unwrap()), json!({"a": "1"}));
+}
+
+// ACC-19
+#[tokio::test]
+async fn only_an_operator_replaces_unreadable_schedule_overrides() {
+    let cluster = Cluster::new().await;
+    let cache = &cluster.hosts[0].resources;
+    store_unreadable(cache, crate::resources::SCHEDULES_KIND).await;
+    let id = ScheduleId { tenant: tenant(), pack: pack(), name: "sync".parse().unwrap() };
+    let update = ScheduleUpdate { name: id.name.clone(), paused: None, every_seconds: Some(60) };
+    let manifest = Manifest {
+        name: pack(),
+        version: "1.0.0".to_owned(),
+        imports: Vec::new(),
+        limits: GuestLimits::DEFAULT,
+        routes: Vec::new(),
+        readers: Vec::new(),
+        destinations: Vec::new(),
+        settings: BTreeMap::new(),
+        state: None,
+        schedules: Vec::new(),
+        flows: Vec::new(),
+        api: ApiAccess::default(),
+        connections: Vec::new(),
+        forward: None,
+    };
+
+    let refusal = cache.patch_schedule(&id, &update, &manifest, Author::Tenant).await;
+    assert!(matches!(refusal, Err(TenantError::Forbidden(_))), "{refusal:?}");
+    cache.patch_schedule(&id, &update, &manifest, Author::Operator { force: false }).await.unwrap();
+    assert_eq!(cache.schedule_override(&id).every_seconds, Some(60));
 }
 
 // CRD-2, TEN-2

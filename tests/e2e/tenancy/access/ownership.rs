@@ -119,6 +119,35 @@ async fn tenant_undoes_no_configuration_of_an_operator() -> anyhow::Result<()> {
 
 // ACC-19
 #[tokio::test(flavor = "multi_thread")]
+async fn only_an_operator_repairs_a_damaged_document() -> anyhow::Result<()> {
+    let (mut harness, root) = start(&["scripted"], "").await?;
+    let tenant = root.create_token("owner --role admin --tenant demo");
+    let changes = requests([
+        ("PATCH packs/scripted/settings/demo", json!({"overrides": {"value": "changed"}})),
+        ("PUT destinations/demo.own", json!({"url": "https://example.com"})),
+    ]);
+    activate_with(&harness, &root, "")?;
+    for (line, body) in &changes {
+        root.expect(200, line, body.clone()).await;
+    }
+    harness.stop().await?;
+    let path = harness.deployment.host.data.join("forebay.sqlite");
+    let mut database = SqliteConnection::connect(&format!("sqlite://{}", path.display())).await?;
+    let damage = "UPDATE resource SET document = '[]' WHERE kind IN ('settings', 'destination')";
+    sqlx::raw_sql(damage).execute(&mut database).await?;
+    database.close().await?;
+    harness.restart().await?;
+
+    tenant.expect(403, "DELETE destinations/demo.own", Value::Null).await;
+    for (line, body) in changes {
+        tenant.expect(403, &line, body.clone()).await;
+        root.expect(200, &line, body).await;
+    }
+    Ok(())
+}
+
+// ACC-19
+#[tokio::test(flavor = "multi_thread")]
 async fn what_a_tenant_has_stored_earlier_hides_nothing_of_the_operators() -> anyhow::Result<()> {
     let (harness, root) = start(&[], "").await?;
     let tenant = root.create_token("owner --role admin --tenant demo");
