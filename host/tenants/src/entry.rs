@@ -11,7 +11,7 @@ use std::time::Duration;
 use forebay_store::{Resource, ResourceKey};
 use serde::de::DeserializeOwned;
 
-use crate::TenantError;
+use crate::{Author, TenantError};
 
 /// One version of a resource.
 pub(crate) struct Entry {
@@ -29,6 +29,19 @@ impl Entry {
 
     pub(crate) fn parse<T: DeserializeOwned>(&self) -> Result<T, TenantError> {
         serde_json::from_str(&self.resource.document).map_err(|_| self.unsupported())
+    }
+
+    /// Returns the document to which `author` applies a patch. One that cannot be parsed is empty for an operator, who
+    /// thereby repairs it. A tenant is refused, because it could drop what an operator has set there (ACC-19).
+    pub(crate) fn parse_for_patch<T: DeserializeOwned + Default>(&self, author: Author) -> Result<T, TenantError> {
+        let document = self.parse::<T>();
+        if document.is_err() && author == Author::Tenant {
+            let ResourceKey { kind, name, .. } = &self.resource.key;
+            return Err(TenantError::Forbidden(format!(
+                "the stored {kind} of `{name}` are damaged or from a newer host: ask an operator to set them again"
+            )));
+        }
+        Ok(document.unwrap_or_default())
     }
 
     /// Returns the error for a document that this host cannot parse. Serde's own message could quote a secret.

@@ -81,7 +81,8 @@ impl ResourceCache {
     ///
     /// # Errors
     ///
-    /// [`TenantError::Forbidden`] if a tenant would undo what an operator has set. Also fails if the store does.
+    /// [`TenantError::Forbidden`] if a tenant would undo what an operator has set, or patches overrides that cannot
+    /// be parsed. Also fails if the store does.
     pub async fn patch_schedule(
         &self,
         id: &ScheduleId,
@@ -90,7 +91,8 @@ impl ResourceCache {
         author: Author,
     ) -> Result<(), TenantError> {
         self.update(&key(id), |entry| {
-            let mut overrides: Overrides = entry.and_then(|entry| entry.parse().ok()).unwrap_or_default();
+            let mut overrides: Overrides =
+                entry.map(|entry| entry.parse_for_patch(author)).transpose()?.unwrap_or_default();
             overrides.retain(|name, own| {
                 manifest.schedule(name).is_some() || own.is_paused_by_operator || own.is_period_fixed
             });

@@ -43,7 +43,7 @@ impl ResourceCache {
     /// # Errors
     ///
     /// [`TenantError::Invalid`] if the overrides would be too large, [`TenantError::Forbidden`] if a tenant changes
-    /// one of an operator's, and [`TenantError::NotFound`] for an unknown tenant.
+    /// one of an operator's or the stored ones cannot be parsed, and [`TenantError::NotFound`] for an unknown tenant.
     /// After [`TenantError::Store`], the change may have been stored anyway.
     pub async fn patch_settings(
         &self,
@@ -63,7 +63,7 @@ fn patch_operation(
     patch: &BTreeMap<String, Option<String>>,
     author: Author,
 ) -> Result<Option<ResourceOp>, TenantError> {
-    let mut settings: Document = entry.and_then(|entry| entry.parse().ok()).unwrap_or_default();
+    let mut settings: Document = entry.map(|entry| entry.parse_for_patch(author)).transpose()?.unwrap_or_default();
     for (name, value) in patch {
         // Whatever an operator sets becomes fixed. The tenant may still repeat a fixed value, since that changes
         // nothing.

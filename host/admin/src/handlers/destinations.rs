@@ -198,7 +198,7 @@ async fn set(
     registry.tenants().resources().sync().await?;
     let row = find_row(deps, &name).await?;
     let live_row = row.as_ref().filter(|row| !row.removed);
-    let (current, tenant_keys) = live_row.map(parse_row).unwrap_or_default();
+    let (current, tenant_keys) = live_row.map(|row| parse_row(caller, row)).transpose()?.unwrap_or_default();
     let mut document = update(current.clone());
     document.remove(TENANT_KEYS);
     // A preset is a named set of defaults for one provider's API. It fills in the keys that the document lacks.
@@ -260,10 +260,16 @@ async fn set(
 }
 
 /// Returns the settings in a row, and the keys of those that a tenant's token has set.
-fn parse_row(row: &DestinationRow) -> (Document, Vec<String>) {
-    let mut document: Document = serde_json::from_str(&row.document).unwrap_or_default();
+///
+/// A damaged row is empty for an operator. A tenant is refused, because it could shed an operator's limits (ACC-19).
+fn parse_row(caller: &Caller, row: &DestinationRow) -> Result<(Document, Vec<String>), ApiError> {
+    let document = serde_json::from_str::<Document>(&row.document);
+    if document.is_err() {
+        caller.require_host("change or remove a destination whose stored settings are damaged")?;
+    }
+    let mut document = document.unwrap_or_default();
     let tenant_keys = document.remove(TENANT_KEYS).and_then(|keys| serde_json::from_value(keys).ok());
-    (document, tenant_keys.unwrap_or_default())
+    Ok((document, tenant_keys.unwrap_or_default()))
 }
 
 /// Records in `new`, under [`TENANT_KEYS`], which of its keys the tenant has set. A key belongs to whoever has last
@@ -344,7 +350,7 @@ async fn remove(
     // An operator may have paused or closed the destination, which sets its *gate*, or may have set limits on it. A
     // tenant must not shed those by removing the destination and creating it again.
     tenant_rights::check_gates(&deps, &caller, &name).await?;
-    let (keys, tenant_keys) = parse_row(&row);
+    let (keys, tenant_keys) = parse_row(&caller, &row)?;
     tenant_rights::check_destination_keys(&caller, &keys, &tenant_keys, &Document::new())?;
     let pending = deps.store.destinations().count_pending(&name).await?;
     // A destination that is also in the configuration file remains usable after its row is removed.

@@ -8,6 +8,7 @@ use axum::extract::State;
 use forebay_api as api;
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::redact::quotable;
+use forebay_tenants::Settings;
 
 use crate::deps::Services;
 use crate::error::ApiError;
@@ -47,7 +48,8 @@ async fn modify(
     JsonBody(api::SettingsUpdate { overrides }): JsonBody<api::SettingsUpdate>,
 ) -> Reply<api::PackSettings> {
     let services = deps.synced_services().await?;
-    let defaults = find(&services, &pack, &tenant)?.defaults;
+    // The stored overrides are not read here, so that an operator can replace damaged ones.
+    let defaults = find_defaults(&services, &pack, &tenant)?;
     // Null removes an override. That is allowed for any name, since the active manifest may no longer declare it.
     if let Some((name, _)) = overrides.iter().find(|(name, value)| value.is_some() && !defaults.contains_key(*name)) {
         let name = quotable(name);
@@ -61,9 +63,13 @@ async fn modify(
 }
 
 fn find(services: &Services, pack: &PackName, tenant: &TenantName) -> Result<api::PackSettings, ApiError> {
+    let defaults = find_defaults(services, pack, tenant)?;
+    let overrides = services.resources().settings(tenant, pack)?.as_deref().cloned().unwrap_or_default();
+    Ok(api::PackSettings { defaults, overrides })
+}
+
+fn find_defaults(services: &Services, pack: &PackName, tenant: &TenantName) -> Result<Settings, ApiError> {
     services.check_tenant(tenant)?;
     let manifest = services.supervisor.active_manifest(pack);
-    let manifest = manifest.ok_or_else(|| ApiError::NotFound(format!("active pack `{pack}`")))?;
-    let overrides = services.resources().settings(tenant, pack)?.as_deref().cloned().unwrap_or_default();
-    Ok(api::PackSettings { defaults: manifest.settings, overrides })
+    Ok(manifest.ok_or_else(|| ApiError::NotFound(format!("active pack `{pack}`")))?.settings)
 }
