@@ -1,6 +1,8 @@
 //! Reads fields of URL-encoded forms. `Content-Type` is ignored, because providers do not sign it.
 
 /// Returns the decoded value if `body` is a form whose only field is `payload`.
+///
+/// Some providers, such as Gitea, can wrap their JSON in such a form, and then sign only the JSON.
 pub fn payload(body: &[u8]) -> Option<Vec<u8>> {
     if body.strip_prefix(b"payload=")?.contains(&b'&') {
         return None;

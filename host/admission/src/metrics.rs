@@ -19,8 +19,12 @@ use super::answers::Fallback;
 use super::response::{DedupStatus, Rejection};
 
 const RESPONSES: &str = "forebay_intake_responses_total";
+// A request holds an *admission permit* while it waits for the store. Permits bound the number and the bytes of such
+// requests, and one that gets none is refused at once.
 pub(super) const IN_FLIGHT: &str = "forebay_intake_in_flight";
 pub(super) const BYTES_IN_FLIGHT: &str = "forebay_intake_bytes_in_flight";
+// *Send requests* are the API calls that submit a message or a signal, or start a flow. They have permits of their own,
+// so that they cannot displace webhooks.
 pub(super) const SENDS_IN_FLIGHT: &str = "forebay_send_in_flight";
 pub(super) const SEND_BYTES_IN_FLIGHT: &str = "forebay_send_bytes_in_flight";
 pub(super) const UPLOAD_BYTES: &str = "forebay_intake_upload_bytes";

@@ -53,7 +53,7 @@ impl Body {
         Self::truncated(bytes, BODY_DISPLAY_BYTES_MAX)
     }
 
-    /// Removes the content, and keeps the size.
+    /// Removes the content, and keeps the size. This is for a caller whose token may not see payloads.
     pub fn withhold(&mut self) {
         *self = Self { encoding: Encoding::Utf8, data: String::new(), bytes: self.bytes, truncated: self.bytes > 0 };
     }

@@ -30,6 +30,7 @@ pub struct Cutover {
     /// Events that were transferred to the pack.
     pub transferred: u64,
     /// How many of all these events have no run yet.
+    // While the workers receive new events, those get no run, because a worker cannot claim an event that has one.
     pub uncovered: u64,
     /// The step that advances the cutover.
     pub next_step: CutoverStep,
@@ -152,5 +153,6 @@ pub enum LegacyAction {
     /// Marks the event processed.
     Complete,
     /// Completes the event. If its route coalesces, also claims the source's latest event and skips those in between.
+    // A route coalesces if only the latest of the waiting events about one object (their source) needs processing.
     Handoff,
 }

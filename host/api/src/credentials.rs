@@ -97,6 +97,9 @@ pub struct Link {
     pub redirect_uri: Option<String>,
 }
 
+// A run must draw the same random values whenever its code is executed again, so they derive from a secret *seed key*.
+// Each run records the number of its seed key. Seed keys are stored encrypted with `credentials.key`, like credentials,
+// and a *key rotation* encrypts all of these again with a new `credentials.key`.
 /// A change of the keys from which the random values and idempotency keys of runs derive.
 #[apply(named_enum!)]
 pub enum SeedKeyChange {

@@ -93,6 +93,7 @@ pub struct DestinationSettings {
     /// Whether a pack may end the retries of its steps early.
     pub pack_retries: bool,
     /// Policy for attempts with an unknown outcome.
+    // The receiver may or may not have processed such an attempt, as after a timeout.
     pub uncertain: UncertainPolicy,
     /// HTTP statuses that fail a message at once, without a retry.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -117,6 +118,7 @@ pub struct DestinationSettings {
     pub trusted_packs: Vec<PackName>,
     /// Days for which a database keeps receipts. With 0, its writes are at-least-once.
     #[serde(skip_serializing_if = "Option::is_none")]
+    // A receipt is a row that commits with a write, so that a retry which finds it does not write again.
     pub receipt_days: Option<u64>,
     /// Maximum number of connections from each host to a database.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -132,10 +134,12 @@ pub struct DestinationSettings {
     pub ordering: String,
     /// Number of ordering domains if `ordering` is `hashed`.
     #[serde(skip_serializing_if = "Option::is_none")]
+    // Ordering keys are hashed into this many queues, each of which sends one message at a time.
     pub ordering_domains: Option<u16>,
     /// Scheduling weight relative to the tenant's other destinations.
     pub weight: u32,
     /// Number of shards that each tenant's messages are spread over.
+    // A shard is a partition of all pending messages, which one host owns and sends.
     pub partitions: u16,
 }
 
@@ -217,6 +221,8 @@ impl From<&Destination> for DestinationSettings {
             trusted_packs: sql.map(|sql| sql.trusted_packs.clone()).unwrap_or_default(),
             receipt_days: sql.map(|sql| sql.receipts.unwrap_or_default().as_secs() / 86_400),
             connections: sql.map(|sql| sql.connections),
+            // With an `adaptive_max`, the host adjusts the limit to the destination's load, and `messages` is only its
+            // starting value. Otherwise `messages` is the fixed limit.
             in_flight_messages: destination.limits.adaptive_max.is_none().then_some(destination.limits.messages),
             in_flight_initial: destination.limits.adaptive_max.is_some().then_some(destination.limits.messages),
             in_flight_mib: destination.limits.bytes >> 20,

@@ -40,6 +40,8 @@ pub struct EventSummary {
     /// Body size in bytes.
     pub body_bytes: u64,
     /// Status of the event's latest execution, or null if the event is a signal. A successor has an event of its own.
+    // An operator's replay adds an execution to the event. A successor is the execution in which a flow continues
+    // afresh.
     pub status: Option<RunStatus>,
     /// Set if the event is a signal, which starts no flow.
     pub signal: Option<Signal>,
@@ -105,6 +107,7 @@ pub struct EventDetail {
     /// The original run and the newest 1,000 others, oldest first.
     pub runs: Vec<Execution>,
     /// Number of messages emitted for the event, including the requests of steps but not their timers.
+    // A step is an operation of a flow, such as a request or a sleep. The host queues those as messages too.
     pub message_count: u64,
     /// Up to 1,000 of them, oldest first. If there are more, those that carry steps are left out.
     pub messages: Vec<MessageSummary>,

@@ -44,6 +44,7 @@ pub struct Execution {
     #[schema(value_type = Option<serde_json::Value>)]
     pub progress: Option<RawJson>,
     /// Number of the step that answers the event's request.
+    // A flow can answer the webhook that has started it, with a step of the kind `respond`.
     pub response_step: Option<u32>,
     /// ID of the execution that started its run.
     pub parent_id: Option<WorkItemId>,
@@ -52,6 +53,7 @@ pub struct Execution {
     /// What has caused it.
     pub origin: RunOrigin,
     /// Number of the key from which its random values and idempotency keys derive.
+    // They derive from a secret key, so that they stay the same when the code is executed again from its journal.
     pub seed_key: u32,
     /// ID of the execution that this one has continued as, while that and this one's journal are retained.
     pub continued_as: Option<WorkItemId>,
@@ -103,8 +105,10 @@ pub struct Execution {
     /// The fuel and memory that it has needed when it last ran, or null if no guest has run.
     pub usage: Option<GuestUsage>,
     /// Reads performed by the last attempt, or null if there were none.
+    // A read is a value that the host has looked up for the flow, and recorded so that the run can be repeated.
     pub reads: Option<Reads>,
     /// ID of the message whose action this run applies.
+    // An action is a timer that a pack has set for itself. It is stored as a message, and becomes a run when it is due.
     pub action: Option<MessageId>,
     /// Whether retention has deleted its steps, reads and log. The counts of steps are then 0.
     pub journal_pruned: bool,
@@ -113,6 +117,7 @@ pub struct Execution {
     /// Number of those that have not finished.
     pub pending_step_count: u32,
     /// Number of those that a cancellation has refused. The flow may lack a `compensate` around them.
+    // After a cancellation, a flow may start steps only inside `compensate`, where it undoes its earlier ones.
     pub refused_step_count: u32,
     /// Number of those that start a child.
     pub child_count: u32,
@@ -132,6 +137,7 @@ pub enum QueueReason {
     /// It is behind an earlier run in one of its ordering lanes.
     EarlierRun,
     /// All work is on hold, or its tenant is disabled or far over its quota.
+    // A hold stops all hosts until an operator releases it, as after a restore of the database.
     Hold,
 }
 

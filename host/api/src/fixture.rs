@@ -201,10 +201,12 @@ pub struct StoredEvent {
     pub content_type: String,
     /// Arrival time, in RFC 3339.
     pub received_at: Timestamp,
-    /// The flow's clock in its first segment. If it is set, the flow's timers fire only as recorded.
+    /// The flow's clock in its first segment, which is the code before its first await. If it is set, the flow's timers
+    /// fire only as recorded.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub began_at: Option<Timestamp>,
-    /// The times at which they fired, by their position among the flow's completions.
+    /// The times at which they fired, by their position among the flow's completions. Those are the outcomes of steps
+    /// and the firings of timers, numbered in the order in which the flow received them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub fired_timers: BTreeMap<u32, Timestamp>,
     /// Message ID of the timer.
@@ -213,7 +215,9 @@ pub struct StoredEvent {
     /// Seed of the run's random values, in hexadecimal. It reveals nothing about those of other events.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub random_seed: Option<String>,
-    /// For a replay, the random values that it and its predecessors have drawn anew.
+    /// For an operator's replay of a run, the random values that it and its predecessors have drawn anew. A replay
+    /// keeps the others, but the random idempotency key of a rejected request must change, or the API would answer with
+    /// its stored error.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub redraws: Vec<Redraw>,
     /// Whether the run ended because it was cancelled.
@@ -225,6 +229,7 @@ pub struct StoredEvent {
 pub fn stub_name(operation: &Operation) -> String {
     match operation {
         Operation::Request(StepRequest { destination: Some(name), .. }) => name.to_string(),
+        // A successor is the flow itself, continuing in a new execution. It is stored as a child, but is not one here.
         Operation::Child(child) if child.relation != Relation::Successor => format!("flow:{}", child.flow),
         _ => format!("step:{}", operation.kind()),
     }
@@ -248,9 +253,12 @@ impl From<Step> for Response {
                 blob: response.blob,
                 ..if response.body.is_empty() { Self::default() } else { Self::with_bytes(&response.body) }
             },
+            // The flow had stopped waiting for this step and never received an outcome, so the stub must not give one.
             Err(error) if error.kind == StepErrorKind::Withdrawn => return Self::pending(),
             Err(error) => Self { error: Some(error.kind.to_string()), message: Some(error.message), ..Self::default() },
         };
+        // A reception records when the flow received the outcome. There is none until something that depends on the
+        // outcome has been stored, and the step's own times are then all that is known.
         let Some(Reception { position, at, elapsed }) = reception else {
             return Self { at: Some(at), sent_at, ..response };
         };

@@ -4,6 +4,9 @@
 //! record of one execution's steps and their outcomes. [`Step`] summarizes a step, and [`JournalStep`] has its complete
 //! request and response. *Records* are the key-value data that a pack keeps for a tenant, including the *state* of each
 //! source, the object that a series of events is about.
+//!
+//! The host queues a step as a *message* if it has to wait: a request that cannot be sent at once or is retried, or the
+//! timer that ends a sleep or a wait. That is why steps have the states and IDs of messages.
 
 use std::collections::BTreeMap;
 
@@ -41,6 +44,7 @@ pub struct Step {
     /// The key that the host has sent with the request, as `webhook-id`. Null for other steps.
     pub idempotency_key: Option<String>,
     /// Whether the step was taken over from the run that this one replays.
+    // A replay is a new execution that an operator starts. It can keep recorded results instead of repeating steps.
     pub reused: bool,
     /// Number of attempts to send the request. Null for other steps, and once retention has deleted the message.
     pub attempts: Option<u32>,
@@ -62,6 +66,7 @@ pub struct Step {
     /// it may have taken effect.
     pub error: Option<StepError>,
     /// Whether the step was not carried out, because the flow started it after a cancellation and outside `compensate`.
+    // `compensate` is the block in which a cancelled flow undoes its earlier steps.
     pub refused: bool,
     /// When the step was stored.
     pub started_at: Timestamp,
@@ -125,6 +130,7 @@ impl Wait {
             return None;
         }
         let until = match &step.waiting {
+            // A timer's due time ends the step. A request has a meaningful time only while it waits for a retry.
             Some(waiting) if step.kind.has_timer() || waiting.state == MessageState::RetryWait => {
                 Some(waiting.eligible_at)
             }

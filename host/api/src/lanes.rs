@@ -36,6 +36,8 @@ pub const LANES_LISTED_MAX: usize = 1_000;
 pub struct LaneView {
     /// Lane name: `tenant/destination`, followed by `#bulk` for the lane of bulk runs, or by `#domain` or `:key` for an
     /// ordered lane.
+    // `bulk` is the lowest priority of runs. An ordered destination has a lane for each ordering key, or for each
+    // *domain*, which is a bucket into which keys are hashed.
     pub lane: String,
     /// Tenant name.
     pub tenant: TenantName,
@@ -80,6 +82,9 @@ pub struct ServiceGaps {
     pub items: Vec<ServiceWindow>,
 }
 
+// A shard serves its lanes in a round robin, and *claims* a message in order to send it. The *discovery delay* lasts
+// from a message being due until its lane joins the round robin. The *service gap* lasts from then, or from the lane's
+// previous claim, until its next claim is *admitted*, which is the durable record that an attempt starts.
 /// The longest waits of ready, healthy lanes, during up to a minute on one shard. Tenants with too many lanes or too slow
 /// destinations for the envelope have a separate window.
 #[apply(response!)]

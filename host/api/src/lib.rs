@@ -6,6 +6,9 @@
 //! Timestamps are RFC 3339 in UTC with millisecond precision. Binary data is UTF-8 text or base64. List responses put
 //! their results in `items`. What the API calls an *execution* is a WorkItem in the host, and a *run* is a chain of
 //! those. That is why the IDs of both have the type `WorkItemId`.
+//!
+//! A WorkItem is a row of the job queue. A run gets a further one when its flow continues afresh or an operator replays
+//! it, and keeps the ID of its first.
 
 /// Declares a response object. It always has all of its fields, so the schema also requires those that may be null.
 macro_rules! response {

@@ -40,6 +40,7 @@ pub struct MessageSummary {
     pub state: MessageState,
     /// Starts at 1 and increases with each reschedule or redrive. Unrelated to the pack generation in
     /// `action.generation`.
+    // To redrive a message is to send it again after it has failed.
     pub generation: u32,
     /// Number of attempts in the current `generation`.
     pub attempt: u32,
@@ -77,6 +78,7 @@ pub struct MessageDetail {
     /// Request body.
     pub body: Body,
     /// Time at which the last attempt was admitted.
+    // An attempt is admitted when its start is durably recorded. From then on, the message cannot be cancelled.
     pub admitted_at: Option<Timestamp>,
     /// HTTP status of the destination's last response.
     pub status: Option<u16>,
@@ -117,6 +119,7 @@ pub struct Action {
     /// Pack generation that applies the action. Unrelated to the message's own `generation`.
     pub generation: GenerationNumber,
     /// ID of the run that applies the action, or null until the message is handed off.
+    // An action is not sent anywhere. When it is due, it is *handed off*, which means that it becomes a run.
     pub run: Option<WorkItemId>,
 }
 
@@ -138,6 +141,7 @@ pub struct Reschedule {
 pub struct Resolve {
     /// The decision.
     #[serde(rename = "as")]
+    // An operator says what has become of a message that the receiver may or may not have processed.
     pub resolution: Resolution,
 }
 
@@ -158,8 +162,10 @@ pub struct MessageDiagnosis {
     /// Message ID.
     pub message: MessageId,
     /// Lane name, without the ordering domain.
+    // A lane is the queue of one tenant's messages to one destination. An ordered one is split further by key.
     pub lane: String,
     /// Shard that contains the message.
+    // A shard is a partition of the pending messages, which one host owns and sends.
     pub shard: ShardId,
     /// Current state of the message.
     pub state: MessageState,

@@ -1,4 +1,8 @@
 //! The options of an OAuth2 client. They hold secrets, so [`OAuth2Spec`] does not implement `Debug`.
+//!
+//! If all tenants share the client, it is an *app*. Each customer then gives consent at a single-use *link*, and the
+//! resulting tokens are that tenant's *grant*. Some providers, such as GitHub, instead issue tokens to an
+//! *installation* of the app, in exchange for a JWT that the client signs.
 
 use std::collections::BTreeMap;
 
@@ -174,6 +178,7 @@ pub enum ExpiryUnit {
 impl OAuth2Spec {
     /// Returns `true` if tokens come from a user's grant rather than from the client's own secret or key.
     pub fn needs_grant(&self) -> bool {
+        // The tokens of a fixed installation need only the client's private key.
         self.installation_id.is_none() && (self.authorize_url.is_some() || self.refresh_token.is_some())
     }
 

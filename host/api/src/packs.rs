@@ -159,6 +159,7 @@ pub struct Activate {
     pub generation: ActivationTarget,
     /// Whether runs and timers that have not started, and later successors, stay on their generations too.
     #[serde(default)]
+    // A successor is the new execution in which a flow continues with an empty journal, so it could change its code.
     pub keep_runs: bool,
     /// The `digest` of the generation's `unapproved` SQL statements, to approve them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -184,6 +185,10 @@ pub enum ActivationKeyword {
     None,
 }
 
+// To move a run that has started, the host executes the target's code against the run's *journal* of recorded steps.
+// From the first step that differs, the steps are carried out again. If that includes a *write*, a request that has
+// changed something, its effect could happen twice, so the run stays. `same_writes` is safe only if the changed
+// requests mean the same, as after an update of a client library.
 /// Request body of `POST /api/v1/packs/{pack}/drain`. Exactly one of `to` and `fail` must be set.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -220,6 +225,7 @@ pub struct DrainReport {
     /// Number of runs that were moved and repeat their latest steps, because the target starts other ones.
     pub replayed: u64,
     /// Number of runs that stay, because they could repeat a write, or a race with a timer, on the target.
+    // A run that has won a race against a sleep could lose it the second time.
     pub would_repeat: u64,
     /// Number of runs and timers that stay, because the target lacks their route or flow, or cannot continue their journals.
     pub failing: u64,

@@ -61,6 +61,7 @@ pub struct Preview {
 #[derive(Copy, Default)]
 pub struct Cost {
     /// Fuel consumed.
+    // Fuel measures the computation of a pack's code, roughly in instructions.
     pub fuel: u64,
     /// Wall time, in microseconds.
     pub time_us: u64,
@@ -156,6 +157,7 @@ pub struct RequestedStep {
     pub body: Option<serde_json::Value>,
     /// Whether the flow handles an uncertain attempt itself.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    // An attempt is uncertain if the receiver may or may not have processed it.
     pub report_uncertain: bool,
     /// Time that the flow allows for one attempt of the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -165,6 +167,7 @@ pub struct RequestedStep {
     pub manual_redirect: bool,
     /// Whether the flow asks for the response body as a blob.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    // A blob is a body that is kept in the object store.
     pub store: bool,
     /// Ranges of blobs that the host inserts into the body.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -184,6 +187,9 @@ pub struct RequestedStep {
     pub finished_at: Option<Timestamp>,
 }
 
+// A *replay* executes a run again, and a *drain* moves it to another generation. Both reuse the run's *journal* of
+// recorded steps only while the code starts the same ones. After a difference, a request that has already changed
+// something could be sent again.
 /// A step at which a replay or a drain would go wrong.
 #[apply(response!)]
 pub struct StepConflict {

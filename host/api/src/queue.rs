@@ -35,8 +35,10 @@ pub struct QueuedRun {
     /// Pack generation that executes the run.
     pub generation: GenerationNumber,
     /// Work type.
+    // Whether the run handles an event, or a timer that the pack has set for itself.
     pub work_type: WorkType,
     /// Queue class.
+    // The run's priority: `interactive`, `default` or `bulk`.
     pub queue_class: QueueClass,
     /// Number of times the run has been claimed.
     pub attempt: u32,

@@ -52,6 +52,7 @@ pub struct RetentionCategories {
     /// Events with a failed run.
     pub failed_events: RetentionCategoryStatus,
     /// Journals of successful runs.
+    // A journal is the record of a run's steps. It has a retention period of its own, so it can go before its run.
     pub journals: RetentionCategoryStatus,
     /// Messages that were published, cancelled, handed off or expired.
     pub messages: RetentionCategoryStatus,
@@ -97,6 +98,7 @@ pub struct RetentionPass {
 #[apply(named_enum!)]
 pub enum RetentionPhase {
     /// Waiting for the wall clock to be stable for long enough.
+    // A clock that is wrongly ahead would make rows look old enough, and their deletion cannot be undone.
     Waiting,
     /// A pass is in progress.
     Deleting,

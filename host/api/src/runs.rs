@@ -67,6 +67,7 @@ pub enum WaitReason {
     /// It is behind an earlier run of its source or route.
     EarlierRun,
     /// All work is on hold, or its tenant is not active, has lost the pack or is far over its quota.
+    // A hold stops all hosts until an operator releases it, as after a restore of the database.
     Hold,
     /// Its flow sleeps.
     Sleep,
@@ -87,6 +88,7 @@ pub enum WaitReason {
     /// Nobody knows whether a request has taken effect, and an operator has to decide.
     Uncertain,
     /// The tenant is not connected to the app that the request needs.
+    // An app is the operator's registration at a provider. Each tenant connects to it with its own tokens or key.
     ConnectionMissing,
     /// The app no longer accepts the tenant's key or grant. The run goes on once the customer has connected again.
     ConnectionRejected,
@@ -121,6 +123,8 @@ pub struct Replays {
     /// The replays, in the order of the request. A dry run lists only those that already exist.
     pub replays: Vec<Replay>,
     /// The steps of the first 10 runs that were skipped as `would_repeat`.
+    // A replay reuses recorded results only while its code starts the same steps. A run is skipped as `would_repeat` if
+    // its replay would differ, and could then send a write again that has already succeeded.
     pub conflicts: Vec<crate::StepConflict>,
     /// In a dry run, the number of runs in `applied` whose flows could not be run. Their replays may still stop.
     pub unchecked: usize,

@@ -22,6 +22,7 @@ pub struct TenantSchedule {
     /// Its name. Starting the flow of this name runs it now.
     pub name: RouteName,
     /// The app to which the tenant must be connected, if any.
+    // An app is the operator's registration at a provider. Each tenant connects to it with its own tokens or key.
     pub app: Option<CredentialName>,
     /// Whether it ticks.
     pub state: ScheduleState,
@@ -43,6 +44,7 @@ pub enum ScheduleState {
     /// The tenant is not connected to its app.
     NotConnected,
     /// The tenant is not active, is far over its quota or lacks the pack, or all work is on hold.
+    // A hold stops all hosts until an operator releases it, as after a restore of the database.
     Held,
 }
 

@@ -24,6 +24,7 @@ pub struct Shards {
     pub items: Vec<Shard>,
     /// Present only with `gap_hours=N`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    // These are the longest times for which a lane (one tenant's queue to one destination) was ready but not served.
     pub gaps: Option<ServiceGaps>,
 }
 

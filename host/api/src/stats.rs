@@ -21,6 +21,7 @@ pub struct StatsReport {
     #[serde(flatten)]
     pub stats: Stats,
     /// The latest rewinds, and whether work is held.
+    // A rewind is a loss of the database's latest commits. After one, work can be held until an operator releases it.
     pub rewinds: Rewinds,
     /// Present only with `history=RANGE`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -39,12 +40,14 @@ pub struct Stats {
     /// Number of the queued runs that are behind an earlier run.
     pub blocked: u64,
     /// Number of the queued runs that are held. Without `exact=true`, those beyond 10,000 count as retrying.
+    // These wait because all work is stopped, or their tenant is disabled or far over its storage quota.
     pub held: u64,
     /// Messages by state.
     #[schema(schema_with = message_counts)]
     pub messages: BTreeMap<MessageState, u64>,
     /// Unfinished requests of steps by state.
     #[schema(schema_with = request_counts)]
+    // A step is an operation of a flow. If its request has to wait or be retried, it is queued as a message.
     pub requests: BTreeMap<MessageState, u64>,
     /// Work that can be claimed now.
     pub claimable: ClaimableCounts,
@@ -69,8 +72,10 @@ pub struct ClaimableCounts {
 #[apply(response!)]
 pub struct ExactCounts {
     /// Blocked runs that are queued behind the active item of their projection.
+    // In a projection, the events about one object are coalesced into one active and one queued run.
     pub queued: u64,
     /// Events that have no run and therefore cannot be claimed.
+    // This is deliberate while a pack's events still go to a legacy worker, a program that polls an inbox table.
     pub uncovered_events: u64,
     /// Whether the counters matched the row counts in the same snapshot.
     pub counters_agree: bool,

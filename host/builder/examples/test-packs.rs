@@ -17,6 +17,7 @@ fn main() -> anyhow::Result<()> {
         println!("{}", pack(&arguments.next().context("expected the name of a pack")?).display());
         return Ok(());
     }
+    // The tests are divided into tiers, which are nextest profiles. The first, `default`, needs only some of the packs.
     let is_first_tier = first == "default";
     std::thread::scope(|scope| {
         for argument in arguments {

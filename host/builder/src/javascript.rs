@@ -59,6 +59,7 @@ impl Job {
         let pack_dir = canonicalize(pack_dir, "module")?;
         let entry = canonicalize(&pack_dir.join(&module.path), "module")?;
         let declared = manifest.imports.iter().map(|import| import.as_str());
+        // Every pack may import these host interfaces without listing them in its manifest.
         let imports = declared.chain(["steps", "codecs", "diagnostics"]).collect();
         let mut settings = describe_manifest(manifest);
         settings["locales"] = module.locales.clone().into();
@@ -173,6 +174,8 @@ fn node_error(error: io::Error) -> LoadError {
 
 /// Describes the flows that the module must export, which `exports.js` checks, and the URLs that `fetch` may reach.
 fn describe_manifest(manifest: &Manifest) -> serde_json::Value {
+    // Routes and schedules call the module's `run` export. A route with a `signal` does not, because its webhooks only
+    // end the waits of existing runs. `needs_run` names the first user of `run`, for the error if it is missing.
     let routes = manifest.routes.iter().filter(|route| route.signal.is_none());
     let schedules = manifest.schedules.iter().map(|schedule| format!("the schedule `{}`", schedule.name));
     let needs_run = routes.map(|route| format!("the route `{}`", route.path)).chain(schedules).next();

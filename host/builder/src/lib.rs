@@ -163,6 +163,7 @@ pub fn rebuild_pack(
     progress(&format!("compiling {} {}", manifest.name, manifest.version));
     let cache_dir = matches!(rule, BuildRule::JavaScript(_)).then(|| options.cache_dir());
     let component = match rule {
+        // A pack that only forwards webhooks has no code of its own, because the host has that flow built in.
         BuildRule::BuiltIn => Vec::new(),
         BuildRule::Rust { path } => {
             let toolchain = Toolchain::find(progress)?;
@@ -189,6 +190,7 @@ pub fn rebuild_pack(
     progress("checking the component");
     let manifest = Arc::new(manifest);
     let interfaces = check_interfaces(&manifest, &component)?;
+    // A forwarding pack has no component to compile.
     if options.checks == BuildChecks::All && manifest.forward.is_none() {
         check_own_component(&manifest, &component, cache_dir.as_deref())?;
     }
@@ -259,6 +261,7 @@ fn compile(
     let metadata = Metadata::parse(&json)?;
 
     let name = metadata.module_name(&crate_manifest).ok_or_else(|| no_module(&crate_manifest))?;
+    // Cargo writes all modules of one name to the same file, so packs that share a target directory take turns.
     // The hash of the metadata identifies the crate, since it covers its path, version and dependencies.
     let lock = ModuleLock::acquire(target_directory, name, fnv1a(json))
         .map_err(|error| LoadError(format!("failed to lock a file in {}: {error}", target_directory.display())))?;
@@ -269,6 +272,7 @@ fn compile(
     let flags = format!("target.{TARGET}.rustflags = {}", serde_json::Value::from(flags));
     let options = [&["--config", &flags], cargo_options].concat();
     let path_hash = fnv1a(crate_manifest.as_os_str().as_bytes().iter().copied());
+    // The stack's size follows from the compiled module, so Cargo may run twice. The file remembers the size.
     stack::link_with_enough(&target_directory.join(format!("stack-{path_hash:016x}")), |stack_bytes| {
         let own_flags = [format!("-Clink-arg=-zstack-size={stack_bytes}"), lock.flag()];
         run_cargo(toolchain, &crate_manifest, target_directory, &options, &own_flags, progress)

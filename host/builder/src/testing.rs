@@ -106,6 +106,7 @@ fn build(dir: &Path, file: &Path, progress: &mut dyn FnMut(&str)) -> anyhow::Res
 /// the same time would compile it, and at a low priority, which can take minutes on a busy machine.
 pub fn compile(file: &Path) {
     let pack = read(file);
+    // A pack that only forwards webhooks has no code of its own.
     if pack.manifest.forward.is_some() || !machine_code(&pack.component).is_empty() {
         return;
     }
@@ -120,6 +121,7 @@ pub fn compile(file: &Path) {
 }
 
 async fn load(pack: PackFile) -> anyhow::Result<()> {
+    // The pack is loaded only to fill the compilation cache, and never runs, so the limits on running it are minimal.
     let options = GuestOptions {
         cache_dir: shared_cache(),
         instances_max: 1,

@@ -237,6 +237,7 @@ fn check(mut raw: RawConfig, mut report: Report, mut warnings: Vec<String>) -> R
     let operational_events = raw.operational_events.check(&tenants, &mut report);
     let notifications = raw.notifications.check(operational_events.as_ref(), &mut report);
     let objects = raw.objects.check(raw.publish.ca_file.clone(), &mut report);
+    // A destination's own limits on messages in flight must fit within those of the host.
     let limits = in_flight_max(&raw.publish, &raw.memory);
     let destinations =
         raw.destinations.into_iter().filter_map(|(name, raw)| raw.check(&name, limits, &mut report)).collect();
@@ -280,6 +281,7 @@ fn check(mut raw: RawConfig, mut report: Report, mut warnings: Vec<String>) -> R
 /// Checks the constraints between keys.
 fn check_constraints(raw: &RawConfig, report: &mut Report) {
     let RawConfig { intake, admin, inbound, memory, retention, .. } = raw;
+    // That quarter is the memory budget for arriving bodies, which a larger body could never fit into.
     if intake.body_bytes_max > memory.intake_bytes() {
         report.reject("intake.body_max_mib", "must not exceed a quarter of `memory.buffers_mib`");
     }
@@ -304,6 +306,7 @@ fn check_tenants(names: Vec<String>, report: &mut Report) -> Vec<TenantName> {
     let mut seen = BTreeSet::new();
     for name in names {
         match name.parse::<TenantName>() {
+            // Names such as `_acme` belong to the pseudo-tenants under which the host queues its notifications.
             Ok(tenant) if tenant.is_reserved() => {
                 report.reject("tenants", format_args!("contains `{tenant}`, which must start with a letter or digit"));
             }
@@ -319,7 +322,9 @@ fn check_tenants(names: Vec<String>, report: &mut Report) -> Vec<TenantName> {
     seen.into_iter().collect()
 }
 
-/// Parses the `shard=weight` entries of `timeline.shard_weights`.
+/// Parses the `shard=weight` entries of `timeline.shard_weights`. A shard is a numbered partition of the pending
+/// messages, and its weight is its share when shards compete to send. If `shards` is unset, the number is the store's,
+/// which is not known here, so only the maximum is checked.
 fn check_shard_weights(entries: &[String], shards: Option<u16>, report: &mut Report) -> BTreeMap<u16, u32> {
     const KEY: &str = "timeline.shard_weights";
     let mut weights = BTreeMap::new();

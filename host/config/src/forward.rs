@@ -73,6 +73,8 @@ impl RawForward {
             }
             return None;
         };
+        // To check such a signature, the host must know the URL that the provider has used, and it does not trust
+        // `Host`.
         if intake.public_url.is_none() && pack.manifest.routes.iter().any(|route| route.verification.signs_uri()) {
             let reason = "signs the webhook's URL: set `intake.public_url`, or pass --public-url to `forebay forward`";
             report.reject(&format!("forward.{name}.verify"), reason);
@@ -99,11 +101,14 @@ impl RawForward {
             route["secret"] = json!(secret);
         }
         if let Some(pointer) = &self.order_by {
+            // Events with the same source key run one after another. That orders the messages that they queue, but only
+            // a destination with an `ordering` also delivers them in that order.
             route["ordering"] = json!("source");
             route["source_key"] = json!({ "pointer": pointer });
         }
         Ok(json!({
             "name": format!("forward-{name}"),
+            // This version tells a generated pack from one that an operator has installed.
             "version": CONFIGURED_VERSION,
             "destinations": to,
             "forward": { "types": self.types },

@@ -14,7 +14,8 @@ section! {
 }
 
 impl RawNotifications {
-    /// Returns the destination, or `None` if it is unset or invalid.
+    /// Returns the destination, or `None` if it is unset or invalid. `events` configures the operational events, which
+    /// are digests of problems for the operator. They cannot share the destination, which receives only notifications.
     pub(super) fn check(
         self,
         events: Option<&OperationalEventOptions>,

@@ -26,11 +26,14 @@ impl RawOperationalEvents {
     pub(super) fn check(self, tenants: &[TenantName], report: &mut Report) -> Option<OperationalEventOptions> {
         const KEY: &str = "operational_events.destination";
         let text = self.destination?;
+        // The events are queued like any other message, and every message belongs to a tenant, so one must send them.
         let (name, tenant) = match text.split_once('@') {
             Some((name, sender)) => (name, tenants.iter().find(|tenant| tenant.as_str() == sender)),
             None if tenants.len() == 1 => (text.as_str(), tenants.first()),
             None => (text.as_str(), None),
         };
+        // The syntax of names also covers a pack's timers (`timer:PACK`) and a tenant's own destinations
+        // (`TENANT.NAME`).
         let destination = name.parse::<DestinationName>().ok().filter(|name| !name.is_timer() && !name.is_owned());
         if destination.is_none() {
             report.reject(KEY, "must be the name of a shared destination, such as `ops`");

@@ -40,6 +40,7 @@ pub fn reference() -> String {
         let is_map = entry.is_object();
         let title = if is_map { format!("{name}.NAME") } else { name.to_owned() };
         let table = if is_map { entry } else { section };
+        // Of the maps, only the keys of `[forward.NAME]` can be set through environment variables.
         let has_variables = !is_map || name == "forward";
         let prefix = has_variables.then(|| format!("{title}."));
         let _ = writeln!(markdown, "\n## `[{title}]`\n\n{}", description(table).replace(". ", ".\n"));

@@ -68,6 +68,7 @@ impl Sources<'_> {
         };
         for (name, destination) in document.get_mut("destinations").and_then(Value::as_object_mut).into_iter().flatten()
         {
+            // A preset stands for the default keys of a known API. Expanding it first has those keys validated too.
             expand_preset(name, destination, report);
         }
         validate(schema, "", &mut document, report);
@@ -95,6 +96,8 @@ impl Sources<'_> {
         let names = self.environment.iter().filter(|(_, value)| !value.is_empty());
         let names = names.map(|(name, _)| name.to_string_lossy().into_owned());
         let unknown: Vec<_> = names.filter(|name| name.starts_with(ENV_PREFIX) && !known.contains(name)).collect();
+        // Kubernetes injects variables such as `FOREBAY_SERVICE_HOST` and `FOREBAY_PORT` for a Service named `forebay`.
+        // They are not misspellings, so they get one common warning.
         let services: Vec<_> = unknown.iter().filter_map(|name| name.strip_suffix("_SERVICE_HOST")).collect();
         let mut warnings = Vec::new();
         let mut links = Vec::new();

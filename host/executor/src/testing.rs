@@ -155,7 +155,7 @@ impl Harness {
         RawConnection::open_dir(&self.directory().join("data")).await
     }
 
-    /// Installs a new generation and uses it for subsequent enqueues and loads.
+    /// Installs a new generation (version of the pack) and uses it for subsequent enqueues and loads.
     pub async fn install_next_generation(&mut self) {
         self.generation = self.fixture.install(u8::try_from(self.generation.0 + 1).unwrap()).await.number;
     }
@@ -186,7 +186,8 @@ impl Harness {
     pub fn deps(&self, options: ExecuteOptions) -> ExecutorDeps {
         ExecutorDeps {
             residents: Residents::new(ResidencyOptions::default(), self.env.clone()),
-            // This host owns no shard, so every step becomes a message.
+            // A host can send a flow's request at once only if it owns the request's shard (partition of the pending
+            // messages). This one owns none, so every request is queued as a message.
             lanes: StepLanes::new([], self.store.clone()),
             resources: Arc::clone(self.tenants.resources()),
             pack: pack(),
@@ -213,7 +214,8 @@ impl Harness {
         self.enqueue_events(bodies.map(|body| (Some(source_key.to_owned()), body))).await
     }
 
-    /// Enqueues one event per body in the lane of `source_key`, with latest-by-source coalescing.
+    /// Enqueues one event per body in the lane of `source_key`, on a route where only the latest waiting event of a
+    /// source is executed (coalescing).
     pub async fn enqueue_coalescing<const N: usize>(&self, source_key: &str, bodies: [&str; N]) -> [WorkItemId; N] {
         let events = bodies.map(|body| {
             let event = self.fixture.event("", Some(source_key), body);
@@ -275,7 +277,8 @@ impl Harness {
 
     /// Like [`Self::claim_into`], but for the given generations, whether or not they are loaded.
     pub async fn claim_for(&self, executors: &Executors, generations: Vec<GenerationNumber>, rows_max: u32) -> usize {
-        // The shape is irrelevant to these tests.
+        // A slot's shape says which queue classes (priorities) it accepts and prefers. That is irrelevant to these
+        // tests.
         let layout = Layout::all_shared(executors.slots().total());
         let slots = executors.slots().reserve(&layout, Shape::Shared, rows_max).expect("enough slots should be free");
         let (now, sent) = (self.now(), self.env.clock.monotonic());
@@ -315,6 +318,7 @@ impl Flow for ScriptedFlow {
             }
             match step {
                 Step::Succeed(output) => {
+                    // The note lets a test see which timer has caused the run.
                     let note = timer.map(|timer| timer.name.clone()).or(output.note);
                     Ok(RunOutcome::Completed(FlowOutput { note, ..output }))
                 }

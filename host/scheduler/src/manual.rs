@@ -1,7 +1,8 @@
 //! Manual claims: an operator's request to run one work item ahead of the queue.
 //!
 //! A manual claim uses the same compare-and-swap and predicates as any other claim. It cannot take a row that is
-//! blocked, delayed or leased, or whose generation is not loaded.
+//! blocked behind an earlier run, delayed or leased, or whose generation (version of its pack) this host has not
+//! loaded.
 
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::queue::QueueClass;
@@ -21,7 +22,8 @@ pub enum ManualClaimResult {
     Claimed,
     /// The work item was not eligible, for example because it is leased, blocked or delayed.
     NotClaimable,
-    /// The limiter denied the claim. Contains the reason label.
+    /// The host takes no more work now, for example because it lacks disk space or a free executor. Contains the label
+    /// of the reason.
     Denied(&'static str),
     /// The claim failed or timed out.
     Failed,

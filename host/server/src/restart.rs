@@ -42,6 +42,8 @@ impl RunningApp {
         // The new store compares the database with the old one's witness, and so records what has been lost.
         let lost = self.store().rewinds().subscribe_witness().borrow().clone();
         // The old store can no longer write, so an orderly shutdown could not record anything.
+        // `abandon` only waits until the listeners, the shards' local indexes and the data directory are free for the
+        // new components. The other old ones get the timeout to stop in the background.
         self.abandon(launcher.config.shutdown.timeout).await;
         let mut backoff = Backoff::new(BACKOFF_INITIAL, BACKOFF_MAX);
         let mut running = loop {

@@ -195,7 +195,7 @@ impl Fixture {
         self.clock.advance(duration);
     }
 
-    /// Installs and activates the generation with this digest.
+    /// Installs and activates the generation (version of the pack) with this digest.
     pub async fn install(&self, digest: u8) -> InstallOutcome {
         let component = Bytes::from_static(b"\0asm");
         let (manifest, now) = ("[pack]".to_owned(), self.now());
@@ -359,7 +359,8 @@ impl Fixture {
         }
     }
 
-    /// Builds an action for the pack's first generation.
+    /// Builds an action for the pack's first generation. That is a message that the pack addresses to itself, such as a
+    /// timer.
     pub fn action(&self, name: &str, due_at: Timestamp) -> NewMessage {
         NewMessage {
             destination: DestinationName::for_timers(&pack()),
@@ -370,6 +371,8 @@ impl Fixture {
 
     /// Returns the stored notifications with the IDs of their messages, oldest first.
     pub async fn notifications(&self) -> Vec<(MessageId, Notification)> {
+        // A notification tells the application about a run or a connection. It is a message whose owner is a reserved
+        // name, such as `_acme` for the tenant `acme`.
         let select = query!("SELECT id FROM message WHERE substr(tenant, 1, 1) = '_' ORDER BY ordinal");
         let ids: Vec<MessageId> = self.store.query_all(select).await.unwrap();
         let mut payloads = self.store.messages().payloads(&ids).await.unwrap();
@@ -390,6 +393,9 @@ impl Fixture {
 
 impl Store {
     /// Empties the outbox into the feeds, as the shards' owners would.
+    ///
+    /// A shard is a partition of the pending messages, and its *feed* lists their changes in order. On a database
+    /// server, a new message waits in the *outbox* for its number in the feed. SQLite has no outbox.
     pub async fn sequence_all(&self) {
         if !self.is_shared() {
             return;
@@ -410,6 +416,8 @@ impl Store {
     }
 
     /// Lets the store fall quiet, and asserts that `cause` then ends the pause of a service that polls it.
+    ///
+    /// A store is *quiet* once no host has changed the database for a few seconds. Services then poll it only rarely.
     ///
     /// The caller must have paused Tokio's clock. This puts it seconds ahead of the writer's thread, which delays any write
     /// that `cause` submits by as much.
@@ -448,7 +456,7 @@ impl Store {
         self.writer.queued_requests()
     }
 
-    /// Waits until exactly `count` callers have found that their runs are not ready for them.
+    /// Waits until exactly `count` callers that await a run's response or end have found that it has not come yet.
     pub async fn wait_for_idle_waiters(&self, count: usize) {
         while self.writer.notifiers.runs.idle() != count {
             tokio::task::yield_now().await;

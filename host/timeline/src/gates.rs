@@ -90,6 +90,7 @@ pub(super) async fn watch_gates(
         tokio::select! {
             () = stop.cancelled() => {}
             Ok(()) = changes.changed() => {}
+            // Unlike a plain sleep, this lasts longer while no host changes the database, so an idle host rarely polls.
             () = store.pause(POLL_INTERVAL) => {}
         }
     }
@@ -109,6 +110,7 @@ async fn refresh(
     gates: &watch::Sender<Option<Arc<Gates>>>,
     published: &mut Option<Published>,
 ) -> Result<(), StoreError> {
+    // Storing a backoff changes this version too, so one comparison covers both gates and backoffs.
     let mut version = store.destinations().gates_version().await?;
     let revision = tenants.revision();
     if published.is_none_or(|published| published.gates_version != version) {

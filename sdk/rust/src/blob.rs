@@ -63,11 +63,12 @@ impl Blob {
 
     /// Reads all bytes into memory. The run fails if they exceed `limits.memory_mib`, or if the blob does not exist.
     ///
-    /// This is not a step: nothing is recorded, and a replay reads the bytes again.
+    /// Unlike a request, this is not recorded. If the host runs the flow again, it reads the bytes again.
     pub fn read(&self) -> Vec<u8> {
         if self.size == 0 {
             return Vec::new();
         }
+        // No Wasm instance can hold `u32::MAX` bytes, so a larger blob fails the run too.
         let bytes = read_blob(&self.id, self.offset, self.size.try_into().unwrap_or(u32::MAX));
         assert!(bytes.len() as u64 == self.size, "the blob is shorter than its reference says");
         bytes

@@ -2,6 +2,10 @@
 //!
 //! A *run* is one job, and a *flow* is the function of the pack that carries it out. A flow can start another run as
 //! its *child*, or hand its own run over to another flow with [`Context::continue_as`].
+//!
+//! A *source* is the object that a run is about, such as an order. The runs of one source execute one after another,
+//! and share its stored state. Starting a child is a *step*, which the host records, so that it happens only once even
+//! if the host runs the flow again from the start.
 
 use std::marker::PhantomData;
 use std::pin::Pin;
@@ -133,7 +137,8 @@ pub struct Call<'a, T>(StepFuture<'a, Child>, PhantomData<fn() -> T>);
 impl<T> Call<'_, T> {
     /// Orders the child with the other runs of this source, whose state it shares.
     ///
-    /// The host refuses the key of a run that waits for the child, because the child could never start.
+    /// The host refuses the source of a run that waits for the child, because the child would be queued behind that run
+    /// and could never start.
     pub fn source_key(mut self, key: impl Into<String>) -> Self {
         self.0.draft().source_key = Some(key.into());
         self

@@ -14,7 +14,8 @@ use futures_util::stream::{FuturesUnordered, TryStreamExt};
 /// An error drops the other futures, which aborts their requests. [`join_all`](crate::join_all) lets all of them
 /// finish.
 ///
-/// Unlike its namesake in `futures`, it never holds an error back while other futures start steps. That would make
+/// Unlike its namesake in `futures`, it never holds an error back while other futures start steps. The host can send a
+/// request again only if no step has started since its response, so holding an error back would make
 /// [`Response::retry_after`](crate::Response::retry_after) fail.
 pub async fn try_join_all<T, E>(futures: impl IntoIterator<Item: Future<Output = Result<T, E>>>) -> Result<Vec<T>, E> {
     let numbered = futures.into_iter().enumerate().map(|(index, future)| async move { Ok((index, future.await?)) });

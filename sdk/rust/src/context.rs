@@ -3,6 +3,10 @@
 //! A *flow* is the pack's function that handles an event. The event's *source* is the object that it is about, such as
 //! an order, and state and timers belong to that source. `export.rs` creates one context for each call by the host. The
 //! methods that start steps, such as requests and sleeps, are in the files of those steps.
+//!
+//! A *step* is carried out and recorded by the host at once, whereas the *output* is stored only when the flow returns.
+//! A change of messages, timers or state calls `add_output`, which makes the run end as cancelled if the change comes
+//! after a cancellation and outside `compensate`. A *successor* is the flow that takes over after `continue_as`.
 
 use std::cell::{Cell, RefCell, RefMut};
 
@@ -63,7 +67,8 @@ impl Context {
         CURRENT.get().expect("steps and tasks are available only within `Connector::run`")
     }
 
-    /// Borrows the output, and notes the change for `step/linger.rs`, which must know whether a task had any effect.
+    /// Borrows the output, and notes the change. After the flow has returned, `step/linger.rs` ends a spawned task's
+    /// sleep early, and keeps the run open for the real delay only if the task then has an effect, such as this one.
     pub(crate) fn output_mut(&self) -> RefMut<'_, Output> {
         self.steps.has_new_output.set(true);
         self.output.borrow_mut()
@@ -169,6 +174,9 @@ impl Context {
     }
 
     /// Returns the results of the reads that [`prepare`](crate::Connector::prepare) requested.
+    ///
+    /// The host fetches them before the flow runs, in one request for many events. A *reader* in `pack.toml` names the
+    /// API to ask.
     pub fn readings(&self) -> &[Reading] {
         &self.readings
     }

@@ -7,7 +7,8 @@ use serde_json::Error;
 
 use crate::Failure;
 
-/// Serializes a value. The failure is permanent, because a replay would compute the same value.
+/// Serializes a value. The failure is permanent, because a retry gets the same recorded responses, and so would compute
+/// the same value.
 pub(crate) fn write_json(value: &impl Serialize) -> Result<String, Failure> {
     let json = serde_json::to_string(value).map_err(refuse)?;
     // `serde_json` writes NaN and the infinities as `null`, so other documents need no second pass.

@@ -18,13 +18,13 @@ pub struct Event {
     pub tenant: String,
     /// Manifest route that received the event, or the name of its schedule or flow.
     pub route: String,
-    /// Pack generation that admitted the event, starting at 1.
+    /// The installed version of the pack (its *generation*) that accepted the event, starting at 1.
     pub route_version: u32,
     /// Identifies the object that the event is about, if the route defines a source key.
     pub source_key: Option<String>,
     /// Deduplication key. Webhooks with the same key are the same event.
     pub dedup_key: String,
-    /// Time of admission.
+    /// When the host accepted the event.
     pub received_at: Timestamp,
     /// Content type of the request; empty if it had none.
     pub content_type: String,
@@ -32,7 +32,8 @@ pub struct Event {
     pub headers: Vec<Header>,
     /// Raw request body.
     pub body: Vec<u8>,
-    /// Attempt number, starting at 1. Requests must not depend on it.
+    /// Attempt number, starting at 1. Requests must not depend on it. A retry runs the flow again from the start, and
+    /// it must then make the requests that the host has recorded.
     pub attempt: u32,
     /// The cause of the flow.
     pub trigger: Trigger,
@@ -116,6 +117,7 @@ impl Event {
     }
 }
 
+/// Parses the query of the original request, which the host passes on in the header `forebay-query`.
 pub(crate) fn read_query(headers: &[Header]) -> Result<Form, Failure> {
     Form::parse("the query", "", find_header(headers, "forebay-query").unwrap_or_default().as_bytes())
 }

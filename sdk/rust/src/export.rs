@@ -2,6 +2,9 @@
 //!
 //! The host calls the functions of [`Exported`], which call the pack's [`Connector`]. `wire` names the types that are
 //! generated from `wit/`.
+//!
+//! `run` executes the flow. The other three serve *batch reads*: `prepare` names the keys that an event needs, and the
+//! host fetches those of many events with one request, which `encode_read` builds and `decode_read` parses.
 
 use std::marker::PhantomData;
 
@@ -161,6 +164,7 @@ impl From<steps::ErrorKind> for StepErrorKind {
             steps::ErrorKind::Uncertain => Self::Uncertain,
             steps::ErrorKind::Failed => Self::Failed,
             steps::ErrorKind::Expired => Self::Expired,
+            // Only the executor in `step.rs` needs to know whether the whole run was cancelled, or just this step.
             steps::ErrorKind::Cancelled | steps::ErrorKind::RunCancelled => Self::Cancelled,
             steps::ErrorKind::TooLarge => Self::TooLarge,
             steps::ErrorKind::TimedOut => Self::TimedOut,
@@ -187,6 +191,7 @@ impl From<Failure> for wire::Failure {
                 wire::Failure::RetryStep((index, wire::Retry { delay: Some(millis(delay)), reason }))
             }
             Failure::Step { kind: StepErrorKind::Cancelled, reason, .. } => wire::Failure::Cancelled(reason),
+            // A step's outcome is recorded, so running the flow again would only meet the same failure.
             Failure::Reject(reason) | Failure::Step { reason, .. } => wire::Failure::Reject(reason),
             Failure::InvalidInput(reason) => wire::Failure::InvalidInput(reason),
             Failure::Other(reason) => wire::Failure::Other(reason),

@@ -1,6 +1,9 @@
 //! [`Failure`], the error that a flow returns. Its variant tells the host whether to retry the run.
 //!
 //! `?` converts any other error into it, and `export.rs` passes it to the host.
+//!
+//! A *step* is an operation, such as a request, that the host carries out for the flow. The host records its outcome,
+//! and a retry of the flow gets that outcome again.
 
 use std::error::Error;
 use std::fmt;

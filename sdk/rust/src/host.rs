@@ -2,6 +2,9 @@
 //!
 //! The host's functions exist only in a *pack*, the connector as it is built for Wasm. A native unit test may still
 //! call code that logs or reads a setting, so the public functions here have fallbacks.
+//!
+//! The host may run a flow again from the start, which is a *replay*. The flow must then take the same path, so its
+//! clock and random numbers repeat their values.
 
 use crate::bindings::forebay::connector as wire;
 pub(crate) use wire::steps::{progress, state_limit, tag};
@@ -85,7 +88,8 @@ pub mod clock {
     #[allow(clippy::disallowed_methods, reason = "only a native test reads the real clock")]
     pub fn now() -> Timestamp {
         if super::IS_PACK {
-            // After the flow has returned, its clock can be ahead of the host's. See `step/linger.rs`.
+            // After the flow has returned, `step/linger.rs` moves its clock ahead of the host's, to see whether a
+            // sleeping task would still do anything.
             Timestamp::from_millis(super::wire::clock::now()).max(crate::runtime::SKIPPED_TO.get())
         } else {
             std::time::SystemTime::now().into()

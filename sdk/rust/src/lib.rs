@@ -40,7 +40,7 @@
 //!   to the loser of a [`race`], at a [timeout](Context::timeout), and to the other futures when [`try_join_all`] or
 //!   `?` returns an error. A child that has started goes on, and so does a [detached](Request::detach) request.
 //! - Once a run is cancelled, its steps fail. Propagate that with `?`, and clean up in [`Context::compensate`].
-//! - The limits on fuel and time apply between two awaits, so a loop can make thousands of steps.
+//! - The limits on fuel (computation) and time apply between two awaits, so a loop can make thousands of steps.
 //! - Messages, timers and state take effect together, when the flow returns `Ok`.
 //! - Each call has a fresh instance. Statics are reset, and a panic affects no other run.
 //! - The standard library's clocks, random numbers and [`config`] have the same values when the flow is run again.
@@ -67,7 +67,7 @@
 //! | Answer the request | [`ctx.respond(response)`](Context::respond) | `()` |
 //!
 //! [`Context::flow`] and [`Context::handle`] dispatch the runs that the API or a parent has started.
-//! [`Context::continue_as`] goes on in a new execution, with an empty journal. [`Context::sync`] builds a paged sync
+//! [`Context::continue_as`] goes on in a new execution, without recorded steps. [`Context::sync`] builds a paged sync
 //! from these steps.
 //!
 //! # Numbers
@@ -148,7 +148,8 @@ pub trait Connector {
 
     /// Returns the records to fetch in a batch with those of other events. `run` gets them from [`Context::reading`].
     ///
-    /// Called only if `pack.toml` declares readers. Changes made through `ctx` are discarded.
+    /// Called only if `pack.toml` declares readers. Changes made through `ctx` are discarded. A *reader* is an API from
+    /// which the host fetches many keys with one request.
     fn prepare(ctx: &Context) -> Result<Vec<Read>, Failure> {
         let _ = ctx;
         Ok(Vec::new())

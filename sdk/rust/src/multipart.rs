@@ -84,7 +84,8 @@ impl Multipart {
 
     /// Derives a boundary from the parts, because a replay must build the same request.
     ///
-    /// Blobs are not searched for it. It depends on their IDs, which whoever supplied their content did not know.
+    /// The boundary must not occur in a part. Blobs, which are bodies that stay in the host's object store, are not
+    /// read to check that. The boundary depends on their IDs, which whoever supplied their content did not know.
     fn boundary(&self) -> String {
         // The offset basis of FNV-1a.
         let mut hash = 0xcbf2_9ce4_8422_2325;

@@ -32,7 +32,7 @@ pub struct Output {
     pub successor: Option<Successor>,
 }
 
-/// A run that takes over from another.
+/// The flow in which a run goes on after `continue_as`. It starts without recorded steps.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Successor {
     /// Name of its flow.

@@ -121,6 +121,8 @@ impl HttpResponse {
     }
 
     /// Deserializes the body as JSON. Errors are retryable and never quote the body.
+    ///
+    /// A malformed response is the provider's fault and not the event's, so it must not fail the event for good.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, Failure> {
         match read_json_body("response", || find_header(&self.headers, "content-type"), &self.body) {
             Err(Failure::InvalidInput(reason)) => Err(Failure::Other(reason)),

@@ -2,6 +2,12 @@
 //!
 //! A flow gets a client from [`Context::records`]. Each call is a *step*, which the host carries out once and records.
 //! The host answers with JSON in the body of the step's response, and with the status 409 for a version conflict.
+//!
+//! A *round* finds out what a provider has deleted, by mark and sweep. The flow begins one, and writes everything that
+//! the provider lists. Each write marks its record, even if the value is unchanged, and the *sweep* deletes the
+//! unmarked rest.
+//!
+//! A step's *draft* is its parameters, which the builder methods can change until it is first polled.
 
 use std::future::poll_fn;
 use std::marker::PhantomData;

@@ -192,6 +192,7 @@ impl<'a, R> Request<'a, R> {
     /// Returns responses with this status to the flow at once, instead of retrying or failing.
     pub fn allow(mut self, status: u16) -> Self {
         self.options().allow.push(status);
+        // The options stop the host's retries. This copy is for `poll`, since the draft is gone by then.
         self.allowed.push(status);
         self
     }
@@ -221,8 +222,9 @@ impl<'a, R> Request<'a, R> {
         self
     }
 
-    /// Subscribes a route that has `registered = true`. The host puts the tenant's secret for it in place of each
-    /// [`ROUTE_SECRET`] in the path, the headers and the body.
+    /// Marks this as the request that subscribes to a provider's webhooks, for a route that has `registered = true`.
+    /// Such a route verifies webhooks with a secret for each tenant, which the flow never sees. The host puts it in
+    /// place of each [`ROUTE_SECRET`] in the path, the headers and the body.
     pub fn registers(mut self, route: &str) -> Self {
         self.options().registers = Some(steps::Registration { route: route.to_owned(), pointer: None });
         self
@@ -265,6 +267,8 @@ impl<'a, R> Request<'a, R> {
         })
     }
 
+    /// Sets the body. Its blobs, which are in the host's object store, become *attachments*: references whose bytes the
+    /// host inserts when it sends the request.
     fn with_body(mut self, Body { bytes, blobs }: Body) -> Self {
         self.step.draft().request.body = bytes;
         // Existing options may have the attachments of an earlier body, which must be replaced.

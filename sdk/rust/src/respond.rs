@@ -1,6 +1,7 @@
 //! [`Context::respond`], with which a flow answers the HTTP request that caused its run.
 //!
-//! The response is a *detached* step: it is queued at once, and the host carries it out even if its future is dropped.
+//! The response is a *step*, an operation that the host carries out and records. It is *detached*: it is queued at
+//! once, and carried out even if its future is dropped.
 
 use std::pin::Pin;
 use std::task::{self, Poll};

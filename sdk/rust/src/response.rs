@@ -25,6 +25,7 @@ pub struct Response {
     headers: Vec<Header>,
     body: Body,
     redirected_to: Option<String>,
+    /// The host's number for the request's *step*, its record of that request. `retry_after` names it.
     index: u32,
 }
 
@@ -106,7 +107,8 @@ impl Response {
 
     /// Creates a failure that makes the host throttle the destination for `delay` and then send the request again.
     ///
-    /// The flow may sleep first, but must return it before any of its branches starts another kind of step.
+    /// The flow may sleep first, but must return it before any of its branches starts another kind of step. The new
+    /// response replaces the recorded one, on which a later step might depend.
     pub fn retry_after(&self, delay: Duration, reason: impl Into<String>) -> Failure {
         Failure::RetryStep { index: self.index, delay, reason: reason.into() }
     }

@@ -69,13 +69,15 @@ fn seed_hash_maps() {
     unsafe extern "C" {
         safe fn forebay_fix_random(is_fixed: bool);
     }
+    // The WASI adapter that `forebay pack build` links in defines this. While it is set, random bytes are zeros.
     forebay_fix_random(true);
     _ = std::hash::RandomState::new();
     forebay_fix_random(false);
 }
 
 thread_local! {
-    /// The time to which `step/linger.rs` has moved the flow's clocks. No clock shows an earlier one.
+    /// The time to which `step/linger.rs` has moved the flow's clocks, to see whether a task that is still sleeping
+    /// after the flow has returned would do anything. No clock shows an earlier time.
     pub(crate) static SKIPPED_TO: Cell<Timestamp> = const { Cell::new(Timestamp::from_millis(i64::MIN)) };
 }
 
@@ -88,6 +90,7 @@ pub(crate) fn skip_to(time: Timestamp) {
         unsafe extern "C" {
             safe fn forebay_skip_to(millis: i64);
         }
+        // The standard library reads its clocks from the pack's WASI adapter, which defines this function.
         forebay_skip_to(time.as_millis());
     }
 }

@@ -94,7 +94,8 @@ impl Context {
     }
 }
 
-/// Counts a compensation until it ends or is dropped.
+/// Counts a compensation until it ends or is dropped. While the count is above 0, the run stays open for a spawned
+/// task's sleeps and waits, even after the flow has returned.
 struct OpenCompensation<'a>(&'a Cell<usize>);
 
 impl<'a> OpenCompensation<'a> {

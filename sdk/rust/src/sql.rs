@@ -1,7 +1,8 @@
 //! Calls of SQL statements, for a destination that is a database.
 //!
 //! `pack.toml` defines each statement by name. A call is an ordinary [`Request`] to the path `/NAME`, with the values
-//! as JSON. The host commits a write together with a *receipt*, a row by which it recognizes a repeated call.
+//! as JSON. The host commits a write together with a *receipt*, a row by which it recognizes a repeated call. A retry
+//! after a lost response therefore does not apply the write twice.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

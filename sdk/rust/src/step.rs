@@ -12,7 +12,8 @@
 //! deadline.
 //!
 //! The host identifies a step by its *handle*, a number. To *withdraw* a step is to give it up before it completes. A
-//! *shielded* step is carried out even if the run is cancelled.
+//! *shielded* step is carried out even if the run is cancelled. A *compensation* is the clean-up that a flow does with
+//! shielded steps. The *output* is what the host stores when the flow returns, such as messages, timers and state.
 
 mod linger;
 
@@ -100,13 +101,16 @@ pub(crate) struct StepQueue {
     pub(crate) is_shielded: Cell<bool>,
     /// The compensations that have begun and not ended.
     pub(crate) compensations: Cell<usize>,
-    /// Whether the flow has changed any of its output since [`linger`] last moved its clocks ahead.
+    /// Whether the flow has changed any of its output since [`linger`] last moved its clocks ahead. That module does so
+    /// after the flow has returned, to see whether a sleeping task is worth waiting for.
     pub(crate) has_new_output: Cell<bool>,
     /// Whether the flow has learned that its run has been cancelled.
     is_cancelled: Cell<bool>,
-    /// Whether the flow has since changed its messages, timers or state, outside a compensation.
+    /// Whether the flow has changed its messages, timers or state after it learned of the cancellation, outside a
+    /// compensation. It has then ignored the cancellation, so the run ends as cancelled and that output is not stored.
     has_late_output: Cell<bool>,
-    /// The handles of the waits that have received a signal and not returned it, in the order of their completion.
+    /// The handles of the waits that have received a signal and not returned it, in the order of their completion. A
+    /// signal is a message from outside the run. `wait.rs` uses this order to let the earliest one win a race.
     unread: RefCell<Vec<u32>>,
     /// The milliseconds for which the host's timer has run in total.
     timer_clock: Cell<u64>,
@@ -314,7 +318,8 @@ impl<'a, D> StepFuture<'a, D> {
         Some(UnreadWait { handle, slot: self.slot.take()? })
     }
 
-    /// Returns the signal of another wait instead of starting a step.
+    /// Returns the signal of another wait instead of starting a step. The host delivers a signal only once, so it would
+    /// be lost with the dropped wait that received it.
     pub(crate) fn adopt(&mut self, wait: UnreadWait) {
         self.draft = None;
         self.slot = Some(wait.slot);
@@ -365,6 +370,7 @@ struct Executor<'a> {
     outstanding: BTreeMap<u32, Rc<Slot>>,
     /// The value that was last passed to `steps::shield`.
     is_shielded: bool,
+    /// How far `linger.rs` has moved the clocks ahead.
     skips: Skips,
 }
 
@@ -492,8 +498,8 @@ pub(crate) fn drive<C: Connector>(ctx: &Context) -> Result<Output, Failure> {
         if returned.is_none()
             && let Poll::Ready(result) = flow.as_mut().poll(cx)
         {
-            // Return without withdrawing anything. The flow will be replayed, and then needs the steps that it has
-            // dropped while it returned this failure.
+            // The flow asks the host to send a request again. Return without withdrawing anything, because the flow
+            // will be replayed, and then needs the steps that it has dropped while it returned this failure.
             if let Err(failure @ Failure::RetryStep { .. }) = result {
                 return Err(failure);
             }
@@ -518,7 +524,8 @@ pub(crate) fn drive<C: Connector>(ctx: &Context) -> Result<Output, Failure> {
             ctx.tasks.clear();
         }
     };
-    // The last task may have changed the output, or detached a request, just before it ended.
+    // The last task may have changed the output, or detached a request, just after `linger` ended its sleep early. That
+    // must not take effect before the sleep is really over.
     executor.catch_up()?;
     if result.is_ok() && ctx.steps.has_late_output.get() {
         let reason = "the run was cancelled, and the flow then changed its output outside `ctx.compensate`";

@@ -5,6 +5,9 @@
 //! `sync/table.rs` the decision which of two changes is newer.
 //!
 //! The TypeScript SDK has the same helper, and docs/design/sync.md explains why the table converges.
+//!
+//! A round's flow *continues as itself*: it ends after each page, and the host starts it afresh with the next position.
+//! Runs with the same *source*, a key that names what they are about, execute one after another.
 
 mod round;
 mod table;

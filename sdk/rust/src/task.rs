@@ -2,6 +2,9 @@
 //!
 //! [`spawn`] adds a task to the context's [`Tasks`], which `drive` in `step.rs` polls after each poll of the flow.
 //! `step/linger.rs` decides how long tasks may go on after the flow has returned.
+//!
+//! A *step* is an operation that the host carries out, such as a request. Once a run is cancelled, its steps fail
+//! unless they are *shielded*, as those of a *compensation* (the clean-up within `Context::compensate`) are.
 
 use std::cell::{Cell, RefCell};
 use std::pin::Pin;

@@ -75,6 +75,8 @@ pub struct TestHost {
     commands: Vec<Value>,
     /// The number of the latest callback URL that has been given a request.
     callbacks: usize,
+    /// The host's latest answer, which describes everything that has happened so far. A *run* in it is one execution of
+    /// a flow, identified by its index. A *successor* is the run that takes over after `continue_as`.
     report: Value,
     requests: Vec<SentRequest>,
     /// The index of the run of the latest event.
@@ -168,6 +170,7 @@ impl TestHost {
 
     /// Queues any request to the next callback URL that a flow creates.
     pub fn callback_with(mut self, Signal { headers, body }: Signal) -> Self {
+        // The URL does not exist yet, so it is named by its number in the order of creation, counting from 1.
         self.callbacks = self.callbacks.max(list(&self.report["callbacks"]).len()) + 1;
         let entry = with_content(json!({ "callback": self.callbacks }), &headers, &body);
         self.with(play(entry))
@@ -231,6 +234,7 @@ impl TestHost {
         self.commands.push(play(entry(event)));
         self.commands.extend(cancellations);
         self.exchange();
+        // These are the runs that the event has created. A route can split a batched webhook into several.
         let submitted = Vec::from_iter(list(&self.report["submitted"]).iter().filter_map(index));
         self.latest = submitted.last().copied().unwrap_or(self.latest);
         self.seen_timers.extend(&submitted);
@@ -262,6 +266,7 @@ impl TestHost {
         self.take_timers(&["succeeded", "failed", "cancelled"])
     }
 
+    /// Returns the outputs of the timers' runs that have one of these statuses. Each run is reported only once.
     fn take_timers(&mut self, statuses: &[&str]) -> Result<Vec<Output>, RunFailure> {
         let mut outputs = Vec::new();
         for (index, run) in list(&self.report["runs"]).iter().enumerate() {
@@ -336,6 +341,7 @@ impl TestHost {
     /// Returns what the latest flow has [responded](crate::Context::respond).
     pub fn answer(&self) -> Option<HttpResponse> {
         list(&self.runs().get(self.latest)?["steps"]).iter().find_map(|step| {
+            // Only the step of `respond` has a status in the report.
             let status = step["status"].as_u64()? as u16;
             Some(HttpResponse { status, headers: report::headers(&step["headers"]), body: bytes(&step["body"]) })
         })
@@ -396,6 +402,7 @@ impl Drop for TestHost {
             println!("{level}: {line}");
         }
         if !self.report.is_null() {
+            // A request without commands makes the shared `forebay` process discard this host.
             _ = process::call(&json!({ "host": self.id }));
         }
     }
@@ -406,7 +413,8 @@ fn play(entry: Value) -> Value {
     json!({ "after": [0, { "play": entry }] })
 }
 
-/// Describes an event in the format of fixtures.
+/// Describes an event in the format of fixtures, the files of inputs for `forebay pack test`. They have a field for the
+/// query, which an `Event` has in the header `forebay-query`.
 fn entry(event: &Event) -> Value {
     let route = (!event.route.is_empty()).then_some(&event.route);
     let mut entry = match &event.trigger {

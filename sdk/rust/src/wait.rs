@@ -211,7 +211,8 @@ pub struct Wait<'a> {
     unread: &'a UnreadSignals,
     origin: Origin,
     step: StepFuture<'a, Option<Due>>,
-    /// The number of earlier signals that were unread at the last poll.
+    /// The number of earlier signals that were *unread* at the last poll: the host had delivered them to other waits of
+    /// this flow, which had not returned them yet.
     rank: usize,
     /// How often it has yielded since that number changed.
     yields: usize,

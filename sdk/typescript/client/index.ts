@@ -1,6 +1,7 @@
 // The client with which an application calls a Forebay host. It needs only `fetch` and Web Crypto.
 //
-// It is not part of any pack, and shares no code with the SDK for connectors in `../src`.
+// It is not part of any pack, and shares no code with the SDK for connectors in `../src`. A *pack* is a connector that
+// runs in the host, a *flow* is one of its functions, and a *run* is one job that executes a flow.
 
 import type { components, operations } from "./api.js";
 import { ApiError } from "./errors.js";
@@ -95,7 +96,10 @@ class Tenants {
   }
 }
 
-/** The connections of tenants to apps. */
+/**
+ * The connections of tenants to apps. An *app* defines how customers connect to one provider, by OAuth2 or with a key,
+ * and a *connection* holds one tenant's tokens or key for it.
+ */
 class Connections {
   readonly #transport: Transport;
 
@@ -191,7 +195,7 @@ class Runs {
   }
 
   /**
-   * Cancels a run. It is `cancelling` until its flow has compensated.
+   * Cancels a run. It is `cancelling` until its flow has compensated, that is, has finished its clean-up.
    *
    * @throws {ApiError} With the code `already_ended` if it is too late.
    */
@@ -204,7 +208,11 @@ class Runs {
     return this.#transport.call("send_signal", { query: inTenant(tenant), body: withKey(body), signal });
   }
 
-  /** Returns a run when it has ended, or after up to `waitMs`. */
+  /**
+   * Returns a run when it has ended, or after up to `waitMs`.
+   *
+   * Only a request with `wait_ms` makes the host confirm that the commit which ended the run cannot be lost any more.
+   */
   async #poll(id: string, waitMs: number, signal?: AbortSignal): Promise<Run> {
     const earliest = performance.now() + Math.min(waitMs, WATCH_INTERVAL_MS);
     const run = await this.#transport.call("show_run", { path: { id }, query: { wait_ms: waitMs }, signal });

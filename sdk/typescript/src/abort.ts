@@ -22,7 +22,10 @@ export class FlowAbortSignal extends EventTarget {
   readonly #listeners: unknown[] = [];
   /** The results of `any` that include this signal. */
   #dependents: FlowAbortSignal[] | undefined;
-  /** The timers that would abort this signal. */
+  /**
+   * The timers that would abort this signal. Such a timer is set aside while nothing listens, so a new listener must
+   * call its `observe` to make it wake the run again.
+   */
   #timers: Timer[] | undefined;
 
   constructor(key: symbol) {

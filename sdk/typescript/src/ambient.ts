@@ -14,6 +14,7 @@ import type { Steps } from "./steps.js";
  * @internal
  */
 export const ambient = {} as {
+  /** The flow's event loop, which starts the operations that the host carries out, such as requests. */
   steps: Steps;
   /** Set if the pack has the class `Blob`. */
   createBlob(parts: Part[], type: string): Blob;
@@ -24,7 +25,8 @@ export const ambient = {} as {
 };
 
 /**
- * Returns a global that a pack has only if its code mentions it.
+ * Returns a global that a pack has only if its code mentions it. Reading one that the build has left out throws, even
+ * with `typeof`.
  *
  * @internal
  */

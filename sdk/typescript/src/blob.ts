@@ -34,7 +34,12 @@ function toParts(sources: unknown): Part[] {
   });
 }
 
-/** @internal */
+/**
+ * Recognizes a `Blob` or `File` by its tag. Callers rule out this module's own first, so it is that of another library,
+ * whose bytes can only be read asynchronously.
+ *
+ * @internal
+ */
 export const isForeignBlob = (value: unknown): boolean => tagOf(value) === "Blob" || tagOf(value) === "File";
 
 /** @internal */

@@ -32,11 +32,17 @@ type Stream = Partial<Pick<ReadableStream, "locked" | "getReader" | "tee"> & Asy
 
 /** @internal */
 export class BodySource {
-  /** This must be the first field, because `keepShapes` in shapes.ts cannot recreate a shape with a private field. */
+  /**
+   * This must be the first field. `keepShapes` in shapes.ts makes instances cheaper by keeping the engine's hidden
+   * class for each prefix of the fields, and cannot recreate one with a private field.
+   */
   isUsed = false;
   /** `undefined` if the bytes come from a stream of the flow. */
   readonly #parts: Part[] | undefined;
-  /** Set if the bytes have come from the host. A reference to the `Response` would be a cycle, which is freed late. */
+  /**
+   * The response's headers, if the bytes have come from the host. Their content type decides the size of the chunks. A
+   * reference to the `Response` would be a cycle, which is freed late.
+   */
   readonly #hostHeaders: Header[] | undefined;
   #stream: Stream | undefined;
 

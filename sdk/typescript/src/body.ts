@@ -80,6 +80,7 @@ export abstract class Body {
     return consume(this, (parts) => decodeBody(readParts(parts), this));
   }
 
+  /** Returns the content type. The decoders in text.ts call this only if they need its charset. */
   declaredType(): string {
     return this.headers.get("content-type") ?? "";
   }

@@ -44,7 +44,8 @@ export function connector<State = unknown>(definition: Connector<State>): Connec
 }
 
 /**
- * Calls the flow for an event. The names of flows differ from those of routes and schedules.
+ * Calls the flow for an event. The names of flows differ from those of routes and schedules. So the event's `route` is
+ * enough to choose, and a timer, which has the `route` of the event that set it, goes to the same flow.
  *
  * @internal
  */

@@ -3,6 +3,9 @@
 // Some methods, such as `sleep` and `call`, start a *step*, which the host carries out and records. Others, such as
 // `send` and `setState`, add to the *output*, which the host stores when the flow returns. State and timers belong to
 // the event's *source*, the object that it is about.
+//
+// The host may run a flow again from the start, and then answers its steps from the record. A *successor* is the flow
+// that takes over after `continueAs`. A *signal* is an event that starts no flow, but ends a wait.
 
 import { ambient } from "./ambient.js";
 import type { Child, Outcome } from "./contract.js";
@@ -25,7 +28,7 @@ export interface Event extends Payload {
   readonly tenant: string;
   /** The route that received the event, or the name of its schedule or flow. */
   readonly route: string;
-  /** Pack generation that admitted the event, starting at 1. */
+  /** The installed version of the pack (its *generation*) that accepted the event, starting at 1. */
   readonly routeVersion: number;
   /** Identifies the object that the event is about, if the route defines a source key. */
   readonly sourceKey: string | undefined;
@@ -35,7 +38,10 @@ export interface Event extends Payload {
   readonly receivedAt: number;
   /** Content type of the request; empty if it had none. */
   readonly contentType: string;
-  /** Attempt number, starting at 1. Requests must not depend on it. */
+  /**
+   * Attempt number, starting at 1. Requests must not depend on it. A retry must make the requests that the host has
+   * recorded.
+   */
   readonly attempt: number;
   readonly trigger: Trigger;
 }
@@ -100,7 +106,12 @@ export interface Output {
   successor?: { flow: string; input: Uint8Array };
 }
 
-/** @internal */
+/**
+ * The result for one key of a *batch read*: the host fetches the keys that `prepare` has requested before the flow
+ * runs, from the API that the *reader* in `pack.toml` names.
+ *
+ * @internal
+ */
 export interface Reading {
   reader: string;
   key: string;
@@ -132,7 +143,7 @@ export class Context<State = unknown> {
     return new Destination(typeof name === "string" ? name : String(name), this.#steps);
   }
 
-  /** The key-value store of the tenant and pack. */
+  /** The key-value store of the tenant and pack. The build includes its class only if the pack mentions `records`. */
   get records(): Records {
     return new ambient.Records(this.#steps);
   }
@@ -314,6 +325,12 @@ export class Context<State = unknown> {
     }
   }
 
+  /**
+   * Returns the output for a change, which a cancelled run may make only within `compensate`.
+   *
+   * `touchOutput` matters after the flow has returned. steps.ts then fires the remaining timers early, and waits for
+   * their real time only if they have an effect, such as this one.
+   */
   #changeOutput(method: string): Output {
     this.#steps.refuseIfCancelled(method);
     this.#steps.touchOutput();

@@ -12,6 +12,10 @@ export interface HostResponse extends Pick<HttpResponse, "status" | "headers" | 
   redirectedTo?: string | null;
 }
 
+/**
+ * A range of a blob, which is a body in the host's object store. The host inserts it into a request's body after
+ * `position` bytes.
+ */
 export interface Attachment {
   position: bigint;
   blob: string;
@@ -42,6 +46,7 @@ export interface HostDue {
   val: bigint;
 }
 
+/** Identifies a signal, which is an event that ends a wait with the same name and key. */
 export interface Address {
   name: string;
   key: string;
@@ -87,16 +92,20 @@ export type Outcome<Kind = HostErrorKind> =
 /** An outcome as the host reports it. Flows see `run-cancelled` as `cancelled`. */
 export type HostOutcome = Outcome<HostErrorKind | "run-cancelled">;
 
+/** The result of the host's `next`: a step has ended, or the timer that was passed to `next` has run out. */
 export interface Completion {
   handle: number;
   outcome: HostOutcome | { tag: "timer" };
+  /** The milliseconds for which that timer has run. */
   elapsed: bigint;
 }
 
 /** The host's `steps` interface, without `next`, which whoever drives the flow calls. */
 export interface StepHost {
   start(step: Step): number;
+  /** Gives up a step that has not completed. */
   withdraw(handle: number): void;
+  /** Sets whether the steps that start from now on are carried out even if the run is cancelled. */
   shield(isShielded: boolean): void;
   tag(tag: string): void;
   progress(value: Uint8Array): void;

@@ -74,7 +74,8 @@ export class Destination {
     return this.#send(method, path, options, readResponse);
   }
 
-  // Every method calls this directly, because a further call would add about 1% to the fuel of a step.
+  // Every method calls this directly, because a further call would add about 1% to the fuel of a step. Fuel is the
+  // host's measure of computation.
   #send(method: string, path: string | URL, options: StepOptions = {}, read: typeof readResponse): Promise<Response> {
     const destination = this.#name;
     try {
@@ -148,7 +149,11 @@ function toRow(row: any): unknown {
   return Object.fromEntries(Object.entries(row).map(([name, value]) => [name, toParameter(value)]));
 }
 
-/** Tags what JSON cannot hold. The host knows whether the parameter's type takes it, and otherwise refuses its row. */
+/**
+ * Converts a parameter of a statement. Bytes, inexact numbers and other values that JSON cannot hold become an object
+ * with a `forebay:` key. Only the host knows whether the parameter's type takes such a value, and otherwise refuses its
+ * row.
+ */
 function toParameter(value: unknown): unknown {
   if (value == null) return null;
   if (typeof value === "string" || typeof value === "boolean" || typeof value === "bigint") return value;
@@ -181,6 +186,10 @@ function isManualRedirect(redirect: string): boolean {
   return redirect === "manual";
 }
 
+/**
+ * Converts the outcome of a request. `handle` is the host's number for the step. It is kept in `latestRequest` and in
+ * the response, so that `Failure.retryRequest` can tell the host which request to send again.
+ */
 function readResponse(outcome: Outcome, handle: number, sent: Sent): Response {
   if (outcome.tag === "error") throw new StepError(outcome.val.kind, describe(handle, sent, outcome.val.message));
   const { status } = outcome.val;

@@ -147,7 +147,8 @@ export function findCancellation(error: unknown): Failure | undefined {
 export const wrappers = new WeakMap<Failure, unknown>();
 
 /**
- * Returns what a flow that has thrown `error` fails with. An error that wraps a failure is treated as that.
+ * Returns what a flow that has thrown `error` fails with. An error that wraps a failure is treated as that. A
+ * cancellation takes precedence over other failures within it, so that the run ends as cancelled.
  *
  * @internal
  */

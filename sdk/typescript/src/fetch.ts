@@ -27,6 +27,9 @@ type Sent = HostRequest["request"];
  * Most calls have a string for a URL, text or nothing for a body, and no rare option. Those start their step here, for
  * half of the fuel. They must send the same bytes as through {@link fetchAny}.
  *
+ * `init.forebay` has the options that only this host knows. `hasStarted` is false outside a flow, where no step can
+ * start. A `destination` of `null` makes the host choose one by the URL.
+ *
  * @internal
  */
 export function durableFetch(input: unknown, init?: RequestInit | null): Promise<FetchResponse> {
@@ -89,6 +92,10 @@ function sendWhenBuffered(state: RequestState, parts: Promise<Part[]>): Promise<
   });
 }
 
+/**
+ * Converts the outcome of a step. `handle` is the host's number for it, which `Failure.retryRequest` needs in order to
+ * have the request sent again.
+ */
 function readResponse(outcome: Outcome, handle: number, sent: Sent): FetchResponse {
   if (outcome.tag === "response") {
     latestRequest.handle = handle;

@@ -1,7 +1,8 @@
 // Converts between a flow's options, such as `json` and `timeout`, and the requests and bodies that the host takes.
 //
 // Destinations, `fetch`, messages and the test host share it. `Payload` is the class of everything that has headers and
-// a body: events, signals, requests and responses.
+// a body: events, signals, requests and responses. The host passes the query of an incoming request in the header
+// `forebay-query`.
 
 import type { Attachment, HostOptions } from "./contract.js";
 import { Failure } from "./failure.js";
@@ -112,7 +113,8 @@ export interface DeliveryOptions {
   /** Keep the body of a 2xx response in the object store, even if it is within `limits.response_kib`. */
   store?: boolean;
   /**
-   * Subscribes a route that has `registered = true`. The host puts the tenant's secret for it in place of each
+   * Marks the request that subscribes to a provider's webhooks, for a route that has `registered = true`. Such a route
+   * verifies webhooks with a secret for each tenant, which the flow never sees. The host puts it in place of each
    * `ROUTE_SECRET` in the request. If the provider chooses the secret instead, give a JSON `pointer` to it in the
    * response, from which the host then removes it.
    */

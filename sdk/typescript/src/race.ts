@@ -7,6 +7,9 @@
 // The runtime replaces the *combinators* (`Promise.race`, `any`, `all` and `allSettled`) with versions that stop
 // listening to their arguments, the *entrants*, once they have settled. There is no way to tell what an `async`
 // function is waiting for, so an `await` is a listener that never leaves.
+//
+// A *step* is an operation that the host carries out for the flow. A *wait* is a step that ends when a *signal*, an
+// event with its name and key, arrives. The host delivers each signal to only one wait.
 
 /**
  * A promise that depends on such a step, and reports when its last listener leaves and when another one arrives.
@@ -17,7 +20,7 @@
  */
 export class Watched<T> implements Promise<T> {
   readonly inner: Promise<T>;
-  /** Whether the flow's code runs between the step and this promise. */
+  /** Whether this is the result of `then`, `catch` or `finally`, so that it depends on a callback of the flow. */
   hasCallback = false;
   readonly #onWanted: (isWanted: boolean) => void;
   #listeners = 0;
@@ -89,7 +92,10 @@ function execute(resolve: Settle, reject: Settle, executor: (resolve: Settle, re
   executor(resolve, reject);
 }
 
-/** Returns a stand-in for `Promise`, with which a combinator of promises reports its outcome to these functions. */
+/**
+ * Returns a stand-in for `Promise`. A combinator creates its result with `new this(executor)`, so calling it on the
+ * stand-in makes it report its outcome straight to these functions, without a promise in between.
+ */
 function settlingWith(resolve: Settle, reject: Settle): PromiseConstructor {
   return Object.assign(execute.bind(null, resolve, reject), { resolve: (promise: unknown) => promise }) as any;
 }

@@ -2,6 +2,10 @@
 //
 // Each call is a *step*, which the host carries out once and records. It answers with JSON in the body of the step's
 // response. The build includes this code only if the pack mentions `records`.
+//
+// A *round* finds out what a provider has deleted, by mark and sweep. The flow begins one, and writes everything that
+// the provider lists. Each write marks its record, even if the value is unchanged, and `sweep` deletes the unmarked
+// rest.
 
 import type { HostRange, HostWrite, Step } from "./contract.js";
 import { Failure, StepError } from "./failure.js";

@@ -17,6 +17,7 @@ export interface RequestState {
   source: BodySource | null;
   redirect: string;
   signal: AbortSignal | null | undefined;
+  /** The non-standard `init.forebay`, which tells the host how to send and retry the request. */
   forebay: DeliveryOptions | undefined;
 }
 
@@ -41,7 +42,8 @@ const NORMAL_URL =
   /^https?:\/\/(?:[a-z\d-]+\.)*[a-z][a-z\d-]*(?:\/(?!\.|%2e|%2E)[\w.~%:@,+=-]*)+(?:\?[!$-&(-;=?-~]*)?$/;
 
 /**
- * Normalizes a URL, unless the pack has no URL parser. That is a matter of spelling, and the host normalizes it anyway.
+ * Normalizes a URL, unless the pack has no URL parser. The build includes that only if the pack's code mentions `URL`.
+ * Without it, only the spelling of `url` properties differs, because the host normalizes what it sends anyway.
  *
  * @internal
  */

@@ -63,7 +63,10 @@ const STATUS_TEXTS: Record<number, string> = {
 
 const forbidsBody = (status: number) => status === 204 || status === 205 || status === 304;
 
-/** A response from the host, the URL that was requested, and the handle of the step. */
+/**
+ * A response from the host, the URL that was requested, and the host's number for the request. `Failure.retryRequest`
+ * reads that `handle` through `STEP`, to have the request sent again.
+ */
 interface Fetched extends HostResponse {
   url?: string;
   handle?: number;
@@ -171,7 +174,10 @@ keepShapes(FetchResponse.error());
 keepShapes(new FetchResponse());
 keepShapes(new BodySource([]));
 
-/** Returns the closest of the manifest's URLs above `url`, or else its origin. */
+/**
+ * Returns the base URL of the destination (the configured API) that `url` belongs to, or else its origin. The host
+ * reports a redirect within a destination as a path relative to that.
+ */
 function baseOf(url: string): string {
   const above = ambient.baseUrls?.filter((base) => url.startsWith(base) && /^([/?]|$)/.test(url.slice(base.length)));
   return above?.sort().at(-1) ?? /^[^/]*\/\/[^/?]*/.exec(url)![0];

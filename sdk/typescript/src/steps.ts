@@ -146,7 +146,7 @@ export class Steps {
   inFlightCount = 0;
   /** The steps in flight that end by themselves, such as requests. */
   shortCount = 0;
-  /** The calls and the response in flight, as far as something listens to them. */
+  /** The calls of child runs and the `ctx.respond` that are in flight, as far as something listens to them. */
   #awaitedCount = 0;
   /** The sleeps and waits whose result the flow wants. */
   #waits?: Map<StepPromise, Wait>;
@@ -162,7 +162,10 @@ export class Steps {
   #isHalted = false;
   /** The {@link time} at which a flow whose function has settled stops serving timers. */
   #lingersUntil = Infinity;
-  /** The same, but infinite while a shielded scope is open. */
+  /**
+   * The time beyond which timers.ts fires no timer. It is `#lingersUntil`, but infinite while a scope is open, because
+   * a compensation may take as long as it needs.
+   */
   horizon = Infinity;
   #skip?: Skip;
   /** The time to which the flow has skipped ahead. `Date.now` must return at least this. */
@@ -221,7 +224,12 @@ export class Steps {
     return new Watched(promise, onWanted, { isWanted: false });
   }
 
-  /** Starts a sleep or wait. A wait is withdrawn while nothing listens to it after a race, and keeps its deadline. */
+  /**
+   * Starts a sleep or wait. A wait is withdrawn while nothing listens to it after a race, and keeps its deadline.
+   *
+   * Otherwise it would consume a signal that is meant for a later wait. A step that is restarted or held back gets its
+   * deadline as a time, because a delay would count from the later start.
+   */
   wait<T, C>(due: Due | undefined, toStep: (due: HostDue | null) => Step, read: Reader<T, C>, context: C): Promise<T> {
     if (due !== undefined) checkDue(due);
     const deadline = due === undefined ? Infinity : due instanceof Date ? +due : Math.ceil(this.now() + +due);
@@ -284,7 +292,9 @@ export class Steps {
     return promise;
   }
 
-  /** Notes that the flow changes its output. */
+  /**
+   * Notes that the flow changes its output. That is an effect, so any time that it has skipped must then really pass.
+   */
   touchOutput(): void {
     if (this.#skip) this.#skip.hasEffect = true;
   }
@@ -325,6 +335,7 @@ export class Steps {
     if (this.openScopes === 0) this.horizon = this.#lingersUntil;
   }
 
+  /** Ends the flow with `error` at once, without waiting for its steps or timers. */
   #halt(error: unknown): void {
     this.#result = { error };
     this.#isHalted = true;
@@ -445,6 +456,10 @@ export class Steps {
     return true;
   }
 
+  /**
+   * Withdraws a request when `signal` aborts. The code that awaits it must go on with the request's shielding and not
+   * with that of the code that aborted it, so if the two differ, the rejection gets a turn of its own.
+   */
   #listenForAbort(promise: StepPromise, signal: AbortSignal): void {
     const abort = () => {
       if (!promise[RESOLVERS]) return;
@@ -466,6 +481,7 @@ export class Steps {
     });
   }
 
+  /** Withdraws the waits that have lost their listeners, and restarts those that have gained one again. */
   #updateWaits(changed: Set<Wait>): void {
     this.#changed = undefined;
     for (const { promise, restart } of changed) {

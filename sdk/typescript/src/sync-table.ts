@@ -7,6 +7,14 @@
 // - `sync:NAME/seen/KEY` has the version, time and digest of a row that exists.
 // - `sync:NAME/gone/KEY` has the version and time of a deletion.
 //
+// A round finds the keys that the provider has dropped by mark and sweep. The host notes every write of a record, even
+// one of identical bytes. After its first listing, the round has the host delete the `seen` entries that nobody has
+// written since the round began. A row that is left without a `seen` entry is *missing*. If another listing does not
+// bring it back, the round records its deletion.
+//
+// The records' *change feed* is the API through which an application follows changes to them. It omits identical
+// writes, so a round that finds nothing new takes care to leave the entries' bytes as they are.
+//
 // sync.ts calls this. See docs/design/sync.md.
 
 import type { Context } from "./context.js";
@@ -24,7 +32,10 @@ export const BATCH_KEYS_MAX = 250;
 const BATCH_BYTES_MAX = 1024 * 1024;
 /** How often one key is tried while other runs keep changing it. Each time, one of those has succeeded. */
 const ATTEMPTS_MAX = 100;
-/** How long a listing may lag behind. After that, a lower version means that the provider has gone back. */
+/**
+ * How long the provider's listing may lag behind its webhooks. If it still has a lower version after that, the provider
+ * itself has gone back to that version, so the listing wins.
+ */
 const LISTING_LAG_MS_MAX = 15 * 60_000;
 /** The SQLSTATE of a call whose parameters are not those of its statement. No record is to blame for that. */
 const WRONG_PARAMETERS = "07001";
@@ -36,12 +47,20 @@ const REPORTED_CHARACTERS_MAX = 300;
  * @internal
  */
 export interface Entry {
+  /**
+   * The provider's version. That of the `StoredRecord` around it is the host's, and is 0 in a write if the record must
+   * not exist.
+   */
   version?: number | bigint;
   /** When the webhook arrived, or the round began. */
   at: number;
-  /** Identifies the row of a key that exists. */
+  /** A hash of the row of a key that exists. It shows whether the row has changed, without reading the row. */
   digest?: string;
-  /** Whether a round has deleted the row of a key that is gone. */
+  /**
+   * Set in a `gone` entry once a round has deleted the row from the table. Each round deletes the rows of the entries
+   * without it, in case the run that recorded the deletion failed before it reached the table. The entry itself stays
+   * for a week, so that a late webhook cannot bring the row back.
+   */
   done?: boolean;
 }
 
@@ -50,7 +69,7 @@ export interface Change<Row> extends Entry {
   key: string;
   /** A round finds a key `listed` or `missing`. The other two come from webhooks. */
   kind: "listed" | "missing" | "edited" | "deleted";
-  /** A listed key has none if its row is unusable. */
+  /** Absent for a deletion. A listed record whose row is unusable has none either, but must still be marked as seen. */
   row?: Row;
   bytes?: number;
 }
@@ -237,7 +256,13 @@ export class Table<T, Row extends object> {
   }
 }
 
-/** Decides whether a change is newer than what is known about its key. */
+/**
+ * Decides whether a change is newer than what is known about its key.
+ *
+ * A key is `missing` because it had no entry. If it has one now, another run has saved or deleted it since, which is
+ * newer than the round's listing. Where versions cannot decide, a listing wins only if its round began after the stored
+ * change, because its pages may come from a snapshot of that moment.
+ */
 function wins({ kind, row, version, at }: Change<unknown>, seen?: Entry, gone?: Entry): boolean {
   // A listed record whose row is unusable must not replace the stored row.
   if (kind === "listed" && !row) return false;
@@ -289,7 +314,12 @@ function parseTime(text: string): number {
   return Date.parse(time + offset) + Number(`0.${fraction}`);
 }
 
-/** Keeps the newest change of each key, and groups those for the steps. */
+/**
+ * Keeps the newest change of each key, and groups those into batches that fit in one write of records.
+ *
+ * Only a page of a round can have a key twice, since a webhook brings a single change. A change without a row is then
+ * never a deletion, but a listed record whose row is unusable, so any usable copy is preferred whatever its version.
+ */
 function toBatches<Row>(changes: Change<Row>[]): Change<Row>[][] {
   const newest = new Map<string, Change<Row>>();
   for (const change of changes) {
@@ -311,6 +341,10 @@ function toBatches<Row>(changes: Change<Row>[]): Change<Row>[][] {
   return batches;
 }
 
+/**
+ * Returns whether the destination has refused a call because of one of its rows. The status 409 means a violated
+ * constraint, and 422 an invalid value.
+ */
 function isRefusal(error: unknown): error is StepError {
   if (!(error instanceof StepError) || (error.code !== 409 && error.code !== 422)) return false;
   try {

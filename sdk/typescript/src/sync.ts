@@ -135,7 +135,9 @@ interface Pass {
 
 /** The state of a round, which each execution passes to the next. */
 interface Position {
+  /** The host's mark for the start of the round. Its sweep spares the records that have been written since. */
   round: number;
+  /** When the round began. All of its changes get this time, by which they are ordered with those of webhooks. */
   at: number;
   /** Lists pages, counts the missing rows, records that those are gone, and deletes all rows that are gone. */
   phase: "list" | "count" | "mark" | "delete" | "end";
@@ -261,6 +263,13 @@ class Round<T, Row extends object> {
     this.#position.phase = "count";
   }
 
+  /**
+   * Counts the missing rows of the next page, and after the last one decides whether to delete them or to list again.
+   *
+   * A pass is whole if it has as many records as the provider's total, and some usable key unless it is empty. Only a
+   * whole pass is evidence that a row is gone. An unchanged count of missing rows shows that this pass has found none
+   * of them.
+   */
   async #count(): Promise<void> {
     const position = this.#position;
     const { pass } = position;
@@ -290,6 +299,7 @@ class Round<T, Row extends object> {
     }
   }
 
+  /** Records the deletion of the missing rows, by giving each a `gone` entry. The next phase changes the table. */
   async #mark(): Promise<void> {
     const { at } = this.#position;
     const { missing } = await this.#findMissing();
@@ -297,6 +307,10 @@ class Round<T, Row extends object> {
     if (this.#position.after === undefined) this.#position.phase = "delete";
   }
 
+  /**
+   * Deletes the table's rows for the next page of `gone` entries. That includes those of webhooks, whose runs may have
+   * failed before they reached the table. `done` keeps later rounds from repeating it.
+   */
   async #delete(): Promise<void> {
     const position = this.#position;
     const { gone } = this.#table;

@@ -43,6 +43,7 @@ interface WireOutput {
 /** @internal */
 export interface Report {
   now: number;
+  /** The indexes in `runs` of the runs that this batch of commands has created. */
   submitted: number[];
   runs: {
     id: string;

@@ -1,6 +1,9 @@
 /**
  * Test a connector with `forebay pack test`: build an {@link event} and run it with a {@link TestHost}.
  *
+ * The host itself runs in `forebay`. These classes queue commands for it, and read its report of everything that has
+ * happened. A *successor* is the run that takes over after `ctx.continueAs`.
+ *
  * @module
  */
 
@@ -193,6 +196,7 @@ export class TestHost<State = unknown> {
     return this.#takeTimers((run) => run.hasEnded);
   }
 
+  /** Returns the outputs of the wanted runs of timers, or throws the first failure. Each run is reported only once. */
   #takeTimers(isWanted: (run: TestRun) => boolean): Output[] {
     const outputs = [];
     for (const [index, run] of this.runs.entries()) {
@@ -209,6 +213,7 @@ export class TestHost<State = unknown> {
     return this;
   }
 
+  /** Delivers an event, and returns the runs that it creates: several for a batched webhook, and none for a signal. */
   #admit(event: Event): TestRun[] {
     const { trigger, route, sourceKey: source } = event;
     if (trigger === "timer") throw new Error("to run a timer, have a flow set it and call `advance`");
@@ -221,7 +226,10 @@ export class TestHost<State = unknown> {
   }
 }
 
-/** Describes headers and a body in the format of fixtures. */
+/**
+ * Describes headers and a body in the format of fixtures. Those are the files of inputs for `forebay pack test`. They
+ * have a field of their own for the query, which an event has in the header `forebay-query`.
+ */
 function describe(payload: Payload) {
   const names = payload.headers.map(({ name }) => name).filter((name) => name !== "forebay-query");
   const headers = Object.fromEntries(names.map((name) => [name, payload.headerValues(name)]));

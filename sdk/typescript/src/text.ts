@@ -82,7 +82,8 @@ const SCANNED_BYTES_MAX = 4_096;
 const hasNulOrEscape = (bytes: Uint8Array) => bytes.includes(0) || bytes.includes(0x1b);
 
 /**
- * Decodes a body. Valid UTF-8 is taken as such, because servers often mislabel it.
+ * Decodes a body. Valid UTF-8 is taken as such, because servers often mislabel it. Otherwise its byte order mark
+ * applies, or else its declared charset.
  *
  * @internal
  */

@@ -6,7 +6,9 @@
 // serves as the *alarm*.
 //
 // Every decision depends only on what the host has recorded, and is therefore the same if it runs the flow again. A
-// *shielded* timer was set within `ctx.compensate`, and keeps working after the run is cancelled.
+// *shielded* timer was set within `ctx.compensate`, and keeps working after the run is cancelled. A timer is
+// *unreferenced* after `unref()`, as in Node.js. A *completion* is the end of a step. `shortCount` counts the steps in
+// flight that end by themselves, such as requests, and `openScopes` the unfinished calls of `ctx.compensate`.
 
 import { ambient } from "./ambient.js";
 import { days } from "./duration.js";
@@ -20,7 +22,10 @@ const IDLE_ALARMS_MAX = 1_000;
 const CANCELLED_TIMERS_MAX = 100;
 /** The longest delay of Node.js. A longer one takes several alarms, so that it need not be within the flow's age. */
 const ALARM_MS_MAX = 2 ** 31 - 1;
-/** A timer that never fires, and only measures the time. */
+/**
+ * A timer that never fires, and only measures the time. The host reports the elapsed time only of a wait that has a
+ * timeout, and the other timers' clock depends on that.
+ */
 const NEVER_MS = days(3_650);
 
 type Callback = (...values: any[]) => unknown;
@@ -35,7 +40,10 @@ export class Timer {
   sequence = 0;
   due = 0;
   isReferenced = true;
-  /** If this returns `false`, the timer runs none of the flow's code, and is not worth a step. */
+  /**
+   * If this returns `false`, the timer runs none of the flow's code, and is not worth a step. Only the timer of an
+   * `AbortSignal.timeout` has it, and is observed while its signal has a listener.
+   */
   isObserved?: () => boolean;
   /** Whether it has been moved out of the main queue, because nothing observes it. */
   isParked = false;
@@ -208,7 +216,9 @@ class Timers implements TimerQueue {
     this.#steps.startAlarm(delay, (elapsed) => (this.#steps.time += elapsed));
   }
 
-  /** Lets a cancelled flow get past its next timer without waiting. */
+  /**
+   * Lets a cancelled flow get past its next timer without waiting. The cancellation would end an alarm at once anyway.
+   */
   #hasten(): Task | undefined {
     const next = this.#queue.find((timer) => this.#mayFire(timer) && timer.isObserved?.() !== false);
     if (!next) return undefined;

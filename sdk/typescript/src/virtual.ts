@@ -16,7 +16,10 @@ export function virtualDate(now: () => number): DateConstructor {
   });
 }
 
-/** Returns a fixed pseudorandom sequence (MINSTD), for use where there is no event to seed one. */
+/**
+ * Returns a fixed pseudorandom sequence (MINSTD) for a pack's top-level code. That runs at build time, when there is no
+ * event to seed one.
+ */
 export function virtualRandom(): () => number {
   let state = 1;
   return () => (state = (state * 48_271) % 0x7fff_ffff) / 0x7fff_ffff;

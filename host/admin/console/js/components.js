@@ -226,6 +226,7 @@ export function headers(list, empty = "") {
  */
 export function body(content, type) {
   if (content.bytes === 0) return [hint("The body is empty.")];
+  // If the token may not see payloads, the API removes the content but still reports its size.
   if (content.data === "") return [hint(`The body (${bytes(content.bytes)}) is hidden from this token.`)];
   const truncation = content.truncated ? "truncated" : null;
   const description = [type, bytes(content.bytes), content.encoding === "base64" ? "base64-encoded" : null, truncation]

@@ -82,6 +82,8 @@ export function confirm({
     outcome,
     h("div", { class: "buttons" }, cancel, submitButton),
   );
+  // The dialog outlasts navigation while its request runs, and also its own jump to `returnTo`, so that the user can
+  // still read the result.
   const dialog = openDialog(form, () => isBusy || (isDone && location.hash === `#${returnTo}`));
   dialog.addEventListener("cancel", (event) => {
     if (isBusy) event.preventDefault();

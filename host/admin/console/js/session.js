@@ -14,6 +14,7 @@ export function setCaller(value) {
 
 /** Returns true if the token may call the API operation with this ID. The host enforces this regardless. */
 export function can(operation) {
+  // The list also has entries such as `cancel_run.force`, for the restricted options that the token may set.
   return caller.operations.includes(operation);
 }
 
@@ -24,6 +25,7 @@ export function isAdmin() {
 
 /** Returns true if the token may see payloads, and so may search by keys. */
 export function canRead() {
+  // A journal has the complete requests and responses of a run, so this permission stands for seeing payloads.
   return can("show_execution.journal");
 }
 
@@ -61,6 +63,7 @@ function requiresToken() {
   return meta("forebay-token") === "required";
 }
 
+/** Reads a value that the host has written into the page's HTML, and that is therefore known before signing in. */
 function meta(name) {
   return document.querySelector(`meta[name="${name}"]`)?.content ?? "";
 }

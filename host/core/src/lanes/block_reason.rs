@@ -10,18 +10,23 @@ use crate::named_enum;
 /// Reason why a due message is not admitted. If several apply, the first variant takes precedence.
 #[apply(named_enum!)]
 pub enum BlockReason {
+    // A gate is the operator's setting that opens, pauses or closes a lane.
     /// The lane's gate is closed.
     LaneClosed,
     /// The lane's gate is paused.
     LanePaused,
     /// An earlier message in the same ordered lane is not settled.
     OrderingHead,
+    // The clock is unstable, or it has jumped and the message would have expired if the new time is right.
     /// The clock is not trusted.
     ClockUntrusted,
+    // A shard is a partition of the pending messages. One host owns it, and must first load its queues from the store.
     /// The shard has no owner, or its owner is still catching up.
     Recovering,
+    // The destination is unknown or invalid on the host that owns the shard.
     /// This host cannot call the destination.
     Capability,
+    // The circuit breaker stops attempts at a failing destination. Probes are the few that test for its recovery.
     /// The circuit is open, or half-open with all probes in flight.
     CircuitOpen,
     /// The message is waiting for a retry.
@@ -30,6 +35,7 @@ pub enum BlockReason {
     Throttled,
     /// The lane has reached its in-flight limit.
     LaneFull,
+    // A permit reserves capacity for one message in flight. Admitting an attempt means recording that it starts.
     /// No host-wide or per-destination permit is available, or the store is not admitting attempts.
     Capacity,
     /// The scheduler is serving other lanes first.

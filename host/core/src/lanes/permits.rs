@@ -5,15 +5,23 @@
 //!
 //! A permit covers one message from claim to outcome. A *stream* is the traffic of one tenant to one destination on
 //! one shard. Its permits count in three [`NestedLedger`]s, by tenant and then by destination: the host's messages,
-//! the host's bytes and the shard's messages. The [share rule](crate::share) thus bounds what a tenant holds, however
-//! long its destinations take to respond: it gets more only while enough stays free for the others. The rule also gives
-//! each tenant, and each of its destinations, a *guarantee*, which it can use even if that exceeds the capacity for a
-//! while. A request's `Standing` says whether it is within that guarantee, is merely allowed (`Shared`), or is refused.
+//! the host's bytes and the shard's messages. Each ledger applies the [share rule](crate::share), which bounds what a
+//! tenant holds however long its destinations take to respond: at most three times what then stays free, multiplied by
+//! its weight. A lone tenant of weight 1 thus gets 3/4 of the capacity.
+//!
+//! The rule also gives each tenant a *guarantee*, which it can use even if that exceeds the capacity for a while. This
+//! is half of its fair share, which is the capacity divided by weight among the tenants that hold any. Each destination
+//! is likewise guaranteed half of its fair share of its tenant's guarantee. A request's `Standing` says whether it is
+//! within its destination's guarantee, is merely allowed (`Shared`), or is refused.
 //!
 //! - A request that is within its destination's guarantee never waits.
 //! - Other requests queue if any are waiting, but stay there only while their own tenant is at a limit. Each tenant has
 //!   its own queue, which [`Drr`] serves over shards and then streams. A large message at its front is not overtaken.
 //! - Released capacity goes first to the waiting tenant that holds least for its weight.
+//!
+//! `Drr` is deficit round robin: it gives each stream credit in proportion to its weight, and selects a stream once
+//! its credit covers the cost of its next message. That cost is then *debited* from the credit. `message_cost` is the
+//! size in bytes, but at least 256 for the overhead of a request, so streams share bytes rather than message counts.
 //!
 //! A denied stream queues a batch of *requests*, each with the size of its next message. [`PermitAllocator::poll`] turns
 //! requests into *grants*, which reserve capacity until the stream redeems them for permits of the real size. One poll
@@ -167,6 +175,8 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
 
     /// Registers a stream, or updates the weights of a known one.
     pub fn register(&mut self, shard: S, shard_weight: u32, spec: &StreamSpec) -> StreamId {
+        // `Fresh` schedules by credit from the start. The other mode first serves one message of each stream, to make
+        // up for credit lost in a restart.
         let new_queue = || self.queues.insert(Drr::new(MESSAGE_DRR_OPTIONS, DrrStart::Fresh));
         let holder = *self.tenants.entry(spec.tenant.clone()).or_insert_with(new_queue);
         let holder_weight = spec.tenant_weight;
@@ -481,9 +491,11 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
         }
         let correction = message_cost(bytes).cast_signed() - message_cost(granted).cast_signed();
         let queue = &mut self.queues[part.holder];
-        // The queue has charged the estimated size, so the difference is charged or refunded. A stream that no longer
-        // waits gets no refund, which it could save up for later. Nor is it charged more while none of its tenant's
-        // streams waits, because it then delays none of them.
+        // All requests of a batch have the size of the message that was denied, and `dispatch` debits that estimate.
+        // The message that uses the grant may differ, so a larger one is debited the rest, and a smaller one gets
+        // credit back (a negative debit). A stream that no longer waits gets nothing back, because it could save that
+        // credit up for later. Nor is it debited more while none of its tenant's streams waits, because it then delays
+        // none of them.
         if self.waiters.contains(&id) || (correction > 0 && !queue.is_idle()) {
             queue.debit(Key::Stream(id), correction);
         }

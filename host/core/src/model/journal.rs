@@ -6,11 +6,20 @@
 //! memory is rebuilt by a *journal replay*, which executes it from the start and answers its steps from the journal. An
 //! *operator's replay* is a new WorkItem, which *inherits* a copy of the steps of an ended one.
 //!
+//! Until it first suspends, an operator's replay decides for each inherited step that its flow asks for whether to
+//! reuse the outcome, or to carry out a *replacement*: a new step with the same number. That suspension discards the
+//! steps that the flow has not asked for, and makes the others *its own*: from then on, the flow must repeat them
+//! exactly, as in any other run.
+//!
 //! Steps are *numbered* in the order in which the flow starts them. Any host can record a step's outcome at any time.
 //! Handing the outcome to the flow is a *completion*, and the code that runs until the next completion is a *segment*.
 //! The order and the times of the completions ([`Reception`]) are stored with the first thing that can depend on them:
 //! a later step, or the result of the run. [`Cursor`] makes these decisions, and the store applies the resulting
 //! [`JournalUpdate`].
+//!
+//! There are two kinds of timer. The *flow's timer* (or guest's timer) is the timeout with which it awaits its steps,
+//! and becomes a step only if it fires. A *timer message* is a delayed message that ends a step, such as a sleep, when
+//! it is due.
 
 mod amendments;
 mod cursor;
@@ -69,11 +78,13 @@ pub struct JournalHead {
     /// The data that the host fetched from a provider before the flow began, in *batch reads* for several runs at once.
     pub readings: Vec<Reading>,
     /// The number of completions that preceded the last successful step. The flow has coped with any failure among
-    /// them, so an operator's replay reuses that failure instead of sending the step again. Only known while `input` is
-    /// `None`.
+    /// them, so an operator's replay reuses that failure instead of sending the step again.
+    ///
+    /// The store computes this and `last_write` only while `input` is `None`, because only an operator's replay that
+    /// has not suspended yet still chooses which steps to reuse.
     pub handled: u32,
-    /// The last step that an operator's replay must not repeat, unless the operator allows that. Only known while
-    /// `input` is `None`.
+    /// The last write that may have taken effect. An operator's replay fails rather than repeat such a write. `None` if
+    /// the operator allows repeating them.
     pub last_write: Option<u32>,
     /// Exceptions to the rule that the guest must repeat its steps exactly. They come from an operator's replay, or
     /// from a *drain*, which moves an unfinished run to another version of its pack.
@@ -115,8 +126,8 @@ pub struct Step {
     pub started_after: u32,
     /// `None` until something that depends on the outcome is stored.
     pub reception: Option<Reception>,
-    /// The message that carries the request or is the timer, if the step has one. A retry that the flow requests is a new
-    /// message.
+    /// The message that carries the request, or the timer message, if the step has either. A retry that the flow
+    /// requests is a new message.
     pub message: MessageId,
     /// The [key](super::keys) of a request. For any other step, the ID of its first message. The child run or the
     /// signal that the step creates has an ID with the same bytes, so repeating the step cannot create a second one.
@@ -201,7 +212,8 @@ pub struct JournalUpdate {
     pub truncate: Option<u32>,
     /// Steps to insert or replace.
     pub steps: Vec<Step>,
-    /// The inherited steps whose replacements do not fit in this transaction, and follow in later updates.
+    /// The inherited steps that an operator's replay has decided not to reuse, but whose replacements exceed the number
+    /// of steps that one transaction stores. Their old rows stay until later updates overwrite them.
     pub deferred: DeferredSteps,
     /// New receptions of other steps, by number.
     pub receptions: Vec<(u32, Option<Reception>)>,
@@ -226,7 +238,7 @@ pub enum Effect {
         number: u32,
         /// Where the signal arrives.
         address: SignalAddress,
-        /// Time from which the step takes no signal, even if its timer is late.
+        /// Time from which the step takes no signal, even if its timer message is late.
         timeout: Option<Due>,
         /// A signal with a larger body ends the step with an error.
         bytes_max: u64,
@@ -405,7 +417,8 @@ impl Finished {
     }
 }
 
-/// Returns the outcome of a step of this kind whose timer has fired.
+/// Returns the outcome of a step of this kind whose timer has fired. That is the flow's timer for
+/// `StepKind::Timer`, and the step's timer message for the other kinds.
 ///
 /// # Errors
 ///
@@ -429,7 +442,10 @@ pub fn outcome_bytes(outcome: &StepOutcome) -> u64 {
 }
 
 /// Returns the number of bytes that an operation adds to the journal. It is never zero, so that the size of a journal
-/// tells whether it has steps. Operations with the same digest have the same size, so a timeout does not count.
+/// tells whether it has steps.
+///
+/// A journal replay treats operations with the same digest as the same step, so they must have the same size. The
+/// digest leaves out a request's timeout, which a new version of the pack may change, and so this leaves it out too.
 pub fn operation_bytes(operation: &Operation) -> u64 {
     let verb = operation.request().map_or(operation.kind().as_str(), |request| request.method.as_str());
     let key = operation.key().unwrap_or_default();

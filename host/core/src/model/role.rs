@@ -13,12 +13,15 @@ pub enum Role {
     Read,
     /// Sends, cancels and reschedules messages. Sends signals, and starts flows whose runs it can then read and cancel.
     Send,
+    // A connection has the credential for a tenant's account at a provider. A link is a single-use URL at which a
+    // customer creates one, by giving consent or entering a key.
     /// Creates links, submits keys, reads and deletes connections, and changes their schedules.
     Connect,
     /// Sends and connects. For all tenants, it also creates and deletes tenants.
     Application,
     /// Installs, previews, activates and rolls back packs, but approves no SQL statement.
     Deploy,
+    // Replaying executes an ended run again, and redriving sends a failed message again.
     /// Reads, sends, and repairs work by replaying, redriving or pausing it.
     Operate,
     /// Operates, and changes the configuration.

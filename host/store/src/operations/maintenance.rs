@@ -1,6 +1,7 @@
 //! Backups, and the checks and repairs behind `forebay doctor` and `forebay migrate`.
 //!
-//! Running hosts use the `readiness` module for their online checks.
+//! Running hosts use the `readiness` module, which checks the schema and looks for Events that have no row in the
+//! queue, before they claim a pack's runs.
 
 pub(crate) mod counters;
 pub(crate) mod coverage;

@@ -53,6 +53,8 @@ pub(super) async fn isolate(
     if suspects.is_empty() {
         return Ok(candidates);
     }
+    // Leases are compared with `time.lease`, and delays are computed from `time.now`. They differ only after a shared
+    // database's clock has jumped: leases follow it at once, while delays ignore the jump until it has been accepted.
     let time = tx.time(grant.now);
     let select = query!(HAS_LEASED_SUSPECT, now = time.lease, suspect = SUSPECT_CRASHES);
     let has_leased_suspect: bool = tx.connection.query_one(select).await?;

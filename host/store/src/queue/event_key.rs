@@ -1,8 +1,8 @@
 //! The key by which Events are deduplicated: the tenant, the route, and the key that intake has extracted from the
 //! request.
 //!
-//! `keys` looks it up among the stored Events. An Event that has been erased still counts, so `erased` keeps a keyed
-//! hash of it.
+//! `keys` looks it up among the stored Events. Erasing an Event removes its personal data, which can include this key.
+//! A redelivery must still be recognized, so `erased` keeps a keyed hash of it.
 
 use forebay_core::model::erasure_key::ErasureKey;
 use forebay_core::model::names::{RouteName, TenantName};

@@ -1,8 +1,10 @@
 //! The request and result types of `Leases::finish`, with which an executor reports the result of executing a claimed
 //! WorkItem. The transaction is in `finalize`.
 //!
-//! The *lanes* here are ordering lanes: queues of runs that execute one after another. A *suspension* is an execution
-//! that ends because the flow awaits steps, and a *resident* run is a suspended one whose guest is still in memory.
+//! An event's *source* is the object that it is about, such as one order. A flow can keep state and timers for it. The
+//! *lanes* here are ordering lanes: queues of runs that execute one after another, such as those of one source. A
+//! *suspension* is an execution that ends because the flow awaits steps, and a *resident* run is a suspended one whose
+//! guest (the flow's code in the sandbox) is still in memory.
 //!
 //! A step that is a request normally becomes a queued *message*. If the destination has room, it is instead attempted
 //! *directly*: it is sent right after the commit, and its step's row is the only record. Messages are partitioned into
@@ -166,9 +168,11 @@ pub enum FinishOutcome {
     /// (APP-26). That happens if the tenant has connected another account at the provider since the run began, so that
     /// the run would change the state or timers of that account.
     AccountChanged(usize),
-    /// Like `Truncated`, but the last item was postponed. The store does that by itself to one that would change the
-    /// state or timers of its source while it is undecided whether the tenant's new tokens or key are kept, because
-    /// they may be another account's (APP-26).
+    /// Like `Truncated`, but the store has postponed the last item instead of applying its result (APP-26).
+    ///
+    /// When a tenant connects to a provider anew, the packs' connect flows first try out the new credential, which is
+    /// then kept or refused. It may belong to another account at that provider. So until that decision, an item that
+    /// would change the state or timers of its source has to wait.
     Postponed(usize),
     /// The result was committed, and the source's latest waiting item was claimed for the caller.
     Continued(Box<ClaimedWorkItem>),
@@ -179,12 +183,17 @@ pub enum FinishOutcome {
 }
 
 impl Disposition {
-    /// Returns the conclusion that the item gets.
+    /// Returns the item's *conclusion*, which tells operators why a done item has ended without a failure.
+    ///
+    /// A flow that ends because its run was cancelled also reports `Done`, and marks that with
+    /// `Cancellation::Completed`.
     pub fn conclusion(&self) -> Conclusion {
         let cancellation = self.changes().and_then(|changes| changes.cancellation);
         match self {
             Self::Done { .. } if cancellation == Some(Cancellation::Completed) => Conclusion::Cancelled,
             Self::Done { ignored: true, .. } => Conclusion::Ignored,
+            // Every item stores a conclusion, but it has no meaning unless the item is done. `Returned` is thus both
+            // the value for an ordinary success and the filler for all other states.
             _ => Conclusion::Returned,
         }
     }

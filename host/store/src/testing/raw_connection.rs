@@ -65,11 +65,17 @@ impl RawConnection {
     }
 
     /// Blocks all webhooks until [`RawConnection::unlock`] is called.
+    ///
+    /// Storing a webhook inserts a *receipt*, the row for its HTTP request, so it must wait for a lock on that table.
     pub async fn block_webhooks(&mut self) {
         let mut connection = self.connection();
         let lock_sql = connection.engine().select(
+            // SQLite: `begin` sends `BEGIN IMMEDIATE`, which takes the write lock of the whole database. It is buffered
+            // until the next statement, so any statement will do.
             "SELECT 1",
+            // MySQL: under `REPEATABLE READ`, which `open` selects, this also locks the gaps where new rows would go.
             "SELECT * FROM receipt FOR UPDATE",
+            // PostgreSQL: row locks would not stop an insert.
             "LOCK TABLE receipt IN EXCLUSIVE MODE",
         );
         connection.begin();

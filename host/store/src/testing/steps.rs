@@ -1,4 +1,8 @@
 //! Runs that have responded or created a callback URL, for the tests of those who wait for them or call them.
+//!
+//! A flow can *respond* to the HTTP request that caused its run, or create a *callback URL* at which a provider can
+//! resume it. Both are steps, which are recorded in the run's journal. These helpers commit what an executor would, so
+//! the tests need no flow.
 
 use bytes::Bytes;
 use forebay_core::model::flow::FlowChanges;

@@ -19,12 +19,12 @@ impl Database {
         }
     }
 
-    /// Returns a stored value, including its frame header.
+    /// Returns a stored value, including its frame header: the length and the checksum that precede every value.
     pub(crate) fn get_raw(&self, family: ColumnFamily, key: &[u8]) -> Vec<u8> {
         self.db.get_cf(self.handle(family), key).unwrap().unwrap()
     }
 
-    /// Adds a value to `batch` without framing it.
+    /// Adds a value to `batch` without that header, so that a test can store a corrupt one.
     pub(crate) fn put_raw(&self, batch: &mut WriteBatch, family: ColumnFamily, key: &[u8], value: &[u8]) {
         batch.put_cf(self.handle(family), key, value);
     }

@@ -1,5 +1,8 @@
 //! Tracks how far a shard that this host has just acquired is behind SQL.
 //!
+//! A shard is a partition of the pending messages. Its owner keeps a local copy of their queues, the *index*, from
+//! which an event loop (the *session*) claims messages in order to send them.
+//!
 //! The shard's index is restored from disk, from a checkpoint or from nothing, and then *catches up* by applying the
 //! feed, which is the stream of changed message rows. Nothing is claimed until it has reached the end of the feed once.
 
@@ -26,6 +29,8 @@ impl CatchUp {
 
     /// Records a page that is about to be applied.
     pub(super) fn record_page(&mut self, page: &Page) {
+        // On a database server, a change is *unsequenced* until it gets its number in the feed. Such changes count
+        // towards the reported lag, but are not in the feed yet, and so do not delay the end of the catch-up.
         self.lag = page.lag + page.unsequenced;
         if !self.is_done {
             self.rows_read += page.rows.len() as u64;

@@ -1,5 +1,8 @@
 //! Reasons for the end of a session, which is the event loop that serves a shard while this host owns it.
 //!
+//! A shard is a partition of the pending messages. Its *index* is a local copy of their queues, which the session keeps
+//! up to date from the *feed*, the stream of changed message rows in SQL.
+//!
 //! `Shard::handle_session_end` decides from the reason whether to release the lease, back off or give the shard away.
 
 use forebay_store::StoreError;
@@ -15,9 +18,11 @@ pub(crate) enum SessionEnd {
     Stopped,
     /// Another host owns the shard.
     Fenced,
-    /// The ordering mode of a destination with indexed messages changed. The index must be rebuilt.
+    /// The ordering mode of a destination with indexed messages changed. That mode decides which queue a message is
+    /// in, so the index must be rebuilt.
     OrderingChanged,
-    /// Retention deleted feed rows before they were applied. The index must be rebuilt.
+    /// Retention deleted feed rows before they were applied. The index may have missed the end of some messages, and
+    /// must be rebuilt.
     Trimmed,
     /// The index failed.
     #[strum(serialize = "index_error")]

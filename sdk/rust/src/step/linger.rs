@@ -6,6 +6,9 @@
 //! executor *skips ahead*: it moves the flow's clocks to the end of the sleep or timeout, and polls the task. If that
 //! has no effect, the run ends without waiting. Otherwise it *catches up*: the new steps are held back until the
 //! skipped time has really passed.
+//!
+//! A *step* is an operation that the host carries out, and a `Slot` is its state. Once a run is cancelled, its steps
+//! fail unless they are *shielded*, as those of a compensation are.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -65,6 +68,7 @@ impl Executor<'_> {
         // The flow's clock shows the time that it has skipped to, so a real sleep until then lets the host catch up.
         let ends_at = clock::now();
         let alarm = Slot::new(Class::Sleep { ends_at }, is_shielded);
+        // If a compensation's step is held back, a cancellation must not cut this sleep short and start it early.
         self.shield(is_shielded);
         let handle = steps::start(&Step::Sleep(Due::At(ends_at.as_millis())));
         self.outstanding.insert(handle, Rc::clone(&alarm));
@@ -72,7 +76,8 @@ impl Executor<'_> {
             self.receive(None);
         }
         match alarm.result.take() {
-            // The steps that were held back will fail too, so their tasks can compensate.
+            // The steps that were held back will fail too, so their tasks can compensate. Output that a task produced
+            // after a skipped sleep would really have come after the cancellation, so the run must end as cancelled.
             Some(Err((StepErrorKind::Cancelled, _))) if self.queue.is_cancelled.get() => {
                 self.queue.has_late_output.update(|is_late| is_late || self.queue.has_new_output.get());
             }

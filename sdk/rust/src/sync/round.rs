@@ -43,6 +43,7 @@ struct Input<C> {
 /// The state of a round, which each execution passes to the next.
 #[derive(Serialize, Deserialize)]
 struct Position<C> {
+    /// The host's mark for the start of the round. Its sweep spares the records that have been written since.
     round: Round,
     /// When the round began, in milliseconds since the Unix epoch. All of its changes get this time.
     at: i64,
@@ -156,7 +157,8 @@ impl<C: Serialize> Position<C> {
 
     async fn list<S: PagedSync<Cursor = C>>(&mut self, table: &mut Table<'_, S>) -> Result<(), Failure> {
         let SyncPage { records, next, total } = table.definition.page(table.ctx, self.cursor.as_ref()).await?;
-        // Some providers give a total of 0 beyond the last page.
+        // Some providers give a total of 0 beyond the last page. The total can also change between pages, and the
+        // lowest one counts.
         if self.pass.pages == 0 || !records.is_empty() {
             self.pass.total = self.pass.total.into_iter().chain(total).min();
         }
@@ -175,7 +177,8 @@ impl<C: Serialize> Position<C> {
             return Ok(());
         }
         if self.passes == 1 {
-            // This removes only entries. The rows without one are the missing ones, even if this round goes no further.
+            // The sweep removes the `seen` entries that this round has not written, and no rows. A row stays missing
+            // until a later pass, round or webhook writes its entry again.
             table.ctx.records().sweep(table.seen.as_str(), self.round).finish().await?;
         }
         self.cursor = None;
@@ -193,6 +196,9 @@ impl<C: Serialize> Position<C> {
 
         // Pages shift, so one pass can miss a record that exists. Another pass must find none of the missing ones.
         let Pass { listed, has_keys, total, found, missing, .. } = self.pass;
+        // A pass is whole if it has as many records as the provider's total, and some usable key unless it is empty.
+        // Only a whole pass is evidence that a row is gone. An unchanged count of missing rows shows that this pass has
+        // found none of them.
         let is_whole = listed >= total.unwrap_or(0) && (has_keys || listed == 0);
         let is_last = self.passes >= PASSES_MAX;
         // A duplicate can take the place of a missed record, so the distinct rows must reach the total too. The last
@@ -229,6 +235,8 @@ impl<C: Serialize> Position<C> {
         Ok(())
     }
 
+    /// Deletes the table's rows for the next page of `gone` entries, which record deletions. That includes those of
+    /// webhooks, whose runs may have failed before they reached the table. `done` keeps later rounds from repeating it.
     async fn delete<S: PagedSync>(&mut self, table: &mut Table<'_, S>) -> Result<(), Failure> {
         let ctx = table.ctx;
         let prefix_bytes = table.gone.len();

@@ -8,6 +8,11 @@
 //! - `sync:NAME/seen/KEY` has the version, time and digest of a row that exists.
 //! - `sync:NAME/gone/KEY` has the version and time of a deletion.
 //!
+//! A round finds the keys that the provider has dropped by mark and sweep. The host notes every write of a record, even
+//! one of identical bytes. After its first listing, the round has the host delete the `seen` entries that nobody has
+//! written since the round began. A row that is left without a `seen` entry is *missing*. If another listing does not
+//! bring it back, the round records its deletion.
+//!
 //! `sync.rs` calls this for webhooks, and `round.rs` for rounds. See docs/design/sync.md.
 
 use std::cmp::Ordering;
@@ -23,7 +28,7 @@ use crate::decode::read_json;
 use crate::encode::write_json;
 use crate::{Context, Failure, Record, StepErrorKind, WriteRecords, log};
 
-/// A change writes three records, and one step can write at most 1,000.
+/// A change writes three records, and the host accepts at most 1,000 in one atomic write.
 pub(super) const BATCH_KEYS_MAX: usize = 250;
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The host's limits for a record.
@@ -32,23 +37,28 @@ const VALUE_BYTES_MAX: usize = 256 << 10;
 const NAME_BYTES_MAX: usize = 64;
 /// How often one key is tried while other runs keep changing it. Each time, one of those has succeeded.
 const ATTEMPTS_MAX: usize = 100;
-/// How long a listing may lag behind. After that, a lower version means that the provider has gone back.
+/// How long the provider's listing may lag behind its webhooks. If it still has a lower version after that, the
+/// provider itself has gone back to that version, so the listing wins.
 const LISTING_LAG_MS_MAX: i64 = 15 * 60_000;
 /// The SQLSTATE of a call whose parameters are not those of its statement. No record is to blame for that.
 const WRONG_PARAMETERS: &str = "07001";
 const REPORTED_CHARACTERS_MAX: usize = 300;
 
 /// What is known about a key. It has such a record under `seen` while it exists, and under `gone` after its deletion.
+///
+/// Its `version` is the provider's. The `version` of the `Record` around it is the host's, for conditional writes.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct Entry {
     #[serde(skip_serializing_if = "Option::is_none")]
     version: Option<i64>,
     /// When the webhook arrived, or the round began.
     pub(super) at: i64,
-    /// Identifies the row of a key that exists.
+    /// A hash of the row of a key that exists. It shows whether the row has changed, without reading the row.
     #[serde(skip_serializing_if = "Option::is_none")]
     digest: Option<String>,
-    /// Whether a round has deleted the row of a key that is gone.
+    /// Set in a `gone` entry once a round has deleted the row from the table. Each round deletes the rows of the
+    /// entries without it, in case the run that recorded the deletion failed before it reached the table. The entry
+    /// itself stays for a week, so that a late webhook cannot bring the row back.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) done: bool,
 }
@@ -68,7 +78,7 @@ pub(super) struct Change<T> {
     pub(super) kind: Kind,
     pub(super) version: Option<i64>,
     pub(super) at: i64,
-    /// A listed key has none if its row is unusable.
+    /// `None` for a deletion, and for a listed record whose row is unusable.
     pub(super) row: Option<Row<T>>,
 }
 
@@ -127,6 +137,7 @@ impl<'a, S: PagedSync> Table<'a, S> {
             Ok(row) => Some(Change { key, kind, version, at, row: Some(row) }),
             Err(failure) => {
                 self.skip(Some(&key), &failure.to_string());
+                // A listed key must still be marked as seen, or the round would delete its stored row.
                 (kind == Kind::Listed).then_some(Change { key, kind, version, at, row: None })
             }
         }
@@ -174,13 +185,15 @@ impl<'a, S: PagedSync> Table<'a, S> {
         let mut writes = Vec::new();
         for change in changes {
             let [row_key, seen_key, gone_key] = self.record_keys(&change.key);
+            // As the condition of a write, version 0 means that the record must not exist.
             let seen_version = entries.get(&seen_key).map_or(0, |it| it.version);
             let gone_version = entries.get(&gone_key).map_or(0, |it| it.version);
             let seen = entries.get(&seen_key).map(|it| &it.value);
             let gone = entries.get(&gone_key).map(|it| &it.value);
             if !change.wins(seen, gone) {
                 if change.kind == Kind::Listed && gone.is_none() {
-                    // The provider still has the key. Write its entry again, or the round would take it for missing.
+                    // The change has lost, but the provider still has the key. Rewriting the entry unchanged saves it
+                    // from the round's sweep, after which the key would count as missing.
                     writes.push(records.put(seen_key, &seen.cloned().unwrap_or_default()).if_version(seen_version));
                     writes.push(records.delete(gone_key).if_version(0));
                 }
@@ -328,12 +341,15 @@ impl<T> Change<T> {
         let Some(known) = seen.or(gone) else { return true };
         let order = compare(self.version, known.version);
         match self.kind {
-            // The key has gained an entry since the round found it missing, so another run knows better.
+            // The round found this key missing because it had no entry. If it has one now, another run has saved or
+            // deleted it since, and that is newer than the round's listing.
             Kind::Missing => false,
             Kind::Deleted => order.is_ge(),
             // At equal versions, a deletion stands, and otherwise the later change wins.
             Kind::Edited => order.is_gt() || (order.is_eq() && gone.is_none() && self.at >= known.at),
             Kind::Listed if order.is_gt() => true,
+            // Versions cannot decide here, so a round wins if it began after the stored change. If it began earlier,
+            // its pages may come from a snapshot that predates that change.
             Kind::Listed if order.is_eq() || gone.is_some() => self.at >= known.at,
             // The listing has a lower version. It is probably stale, unless the stored change is old.
             Kind::Listed => self.at - LISTING_LAG_MS_MAX >= known.at,
@@ -357,7 +373,9 @@ impl<T> Change<T> {
             && seen.digest == entry.digest
             && seen.version == entry.version
         {
-            // A round that finds nothing new writes the same bytes, and so adds nothing to the records' change feed.
+            // Keep the old time, so that the entry's bytes stay the same. The records' *change feed* is the API through
+            // which an application follows changes to them. It omits identical writes, and would otherwise get every
+            // key in every round.
             entry.at = seen.at;
         }
         entry
@@ -385,7 +403,11 @@ pub(super) fn fingerprint(value: &impl Hash) -> String {
     format!("{:016x}", hasher.finish())
 }
 
-/// Keeps the newest change of each key, and groups those for the steps. They stay in the provider's order.
+/// Keeps the newest change of each key, and groups those into batches that fit in one write of records. They stay in
+/// the provider's order.
+///
+/// Only a page of a round can have a key twice, since a webhook brings a single change. A change without a row is then
+/// never a deletion, but a listed record whose row is unusable, so any usable copy is preferred whatever its version.
 fn into_batches<T>(changes: Vec<Change<T>>) -> Vec<Vec<Change<T>>> {
     let mut newest: Vec<Change<T>> = Vec::new();
     let mut indexes: BTreeMap<String, usize> = BTreeMap::new();
@@ -416,6 +438,8 @@ fn into_batches<T>(changes: Vec<Change<T>>) -> Vec<Vec<Change<T>>> {
 }
 
 /// Returns whether the destination has refused a call because of one of its rows.
+///
+/// The status 409 means a violated constraint, and 422 an invalid value.
 fn is_refusal(failure: &Failure) -> bool {
     // The destination may be an API, whose errors need not be JSON.
     let body = failure.response().and_then(|response| response.json::<Value>().ok()).unwrap_or_default();

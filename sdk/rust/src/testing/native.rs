@@ -1,4 +1,7 @@
 //! Stands in for the host's blobs and codecs, so that pure functions can be tested without a pack.
+//!
+//! A *pack* is the connector as it is built for Wasm, and only there do the host's functions exist. A *blob* is a body
+//! in the host's object store. `host.rs` selects these functions on native targets.
 
 use std::cell::RefCell;
 use std::collections::HashMap;

@@ -112,6 +112,7 @@ pub(super) fn outcome(run: &Value) -> Result<Output, RunFailure> {
             Some(state) => StateChange::Set(bytes(state)),
         },
         ignored: output["ignored"] == true,
+        // `TestHost::flow` runs on through each `continue_as`, and `TestHost::successors` lists those.
         successor: None,
     })
 }

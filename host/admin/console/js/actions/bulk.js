@@ -2,6 +2,9 @@
 //
 // An action applies to the selected rows, or to all matches of a search. When its dialog opens, it collects the IDs and
 // shows their number. On confirmation it sends exactly those, in batches and in the order in which they were queued.
+//
+// A run consists of one or more *executions*, and *replaying* it starts a new one. Runs about the same object (their
+// *source*) execute one after another, as do ordered messages. Sorting by `position` keeps that order.
 
 import { get, post } from "../api.js";
 import { plural } from "../format.js";
@@ -150,6 +153,7 @@ function bulkButton(text, action, { title, command, find }) {
       }
       const [first] = skipped;
       const suffix = first ? ` ${skipped.length} skipped, such as ${first.id}: ${first.error.message}.` : "";
+      // The host skips whatever belongs to a cancelled run, so that a bulk action does not undo the cancellation.
       const leftOut = skipped.filter(({ error }) => error.code === "run_cancelled").map(({ id }) => id);
       const names = leftOut.length > 0 ? ` Left out as part of a cancelled run: ${leftOut.join(", ")}.` : "";
       return `${count(ids.length - skipped.length)} ${verb}.${suffix}${names}`;
@@ -159,6 +163,8 @@ function bulkButton(text, action, { title, command, find }) {
 
 /** Runs a search to its end. @param {"/api/v1/runs" | "/api/v1/messages"} path */
 async function search(path, filter, progress, signal) {
+  // A search by key matches keys of several kinds, such as idempotency keys and ordering keys. The same text can also
+  // occur in other tenants and flows. Both checks keep the action from hitting such unrelated matches.
   if (filter.key && !filter.key_kind) {
     throw new Error("The same key can stand for unrelated things. Select the kind of key in the search.");
   }

@@ -63,6 +63,7 @@ export function reconnect({ tenant, app }, label = "Reconnect") {
 /** Returns the button that ends a connection. @param {Schema<"Connection">} connection */
 export function disconnect({ tenant, app }) {
   const options = [
+    // A pack can declare flows that clean up at the provider when a tenant disconnects. `force` skips them.
     ["", "Wait for them"],
     ["true", "Skip them"],
   ];

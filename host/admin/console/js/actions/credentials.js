@@ -98,6 +98,10 @@ const OTHER_KEYS = {
 
 const identify = ({ name, tenant }) => (tenant ? { name, tenant } : { name, shared: true });
 const target = ({ name, tenant }) => `${name} ${tenant ? `--tenant ${tenant}` : "--shared"}`;
+/**
+ * Each tenant's connection holds the tokens or the key that its customer has given for the app. Deleting the app, or
+ * changing it so that those no longer fit, makes the customers connect again, so the host wants `force` for it.
+ */
 const BREAK_CONNECTIONS = {
   name: "force",
   label: "If connections would stop working",
@@ -133,6 +137,7 @@ export function createCredential(tenant) {
 
 /** Returns the button that creates or replaces an app. */
 export function createApp() {
+  // All tenants share an app, so a token that is limited to one tenant cannot create one.
   return ownTenant() ? null : createButton("app", [NAME_FIELD, { name: "type", label: "Type", options: APP_TYPES }]);
 }
 
@@ -144,6 +149,7 @@ function createButton(noun, fields) {
     label: "Save",
     fields: [...fields, ...SPEC_FIELDS, OTHER_KEYS],
     run: async (values) => {
+      // `keysOf` leaves out empty fields, but Basic authentication needs a `password` even if it is empty.
       const spec = { type: values.type, password: values.password, ...keysOf(SPEC_FIELDS, values) };
       return savedMessage(await send("PUT", "/api/v1/credentials/{name}", identify(values), spec));
     },
@@ -153,6 +159,7 @@ function createButton(noun, fields) {
 /** Returns the button that changes some keys, such as the secret. @param {Schema<"Credential">} credential */
 export function changeCredential(credential) {
   const { name, type, app, options } = credential;
+  // `options` has the keys that cannot hold a secret. The API never returns the others, so their fields start empty.
   const values = app ? options : {};
   if (!type || !(type in FIELDS_BY_TYPE)) return null;
   const fields = FIELDS_BY_TYPE[type].map((field) => ({ ...field, required: false, value: values[field.name] }));

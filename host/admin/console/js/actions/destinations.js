@@ -69,6 +69,7 @@ async function save(method, parameters, settings) {
 /** Returns the button that creates a destination. */
 export function createDestination(tenant) {
   const settings = [PRESET, URL_FIELD, ...settingFields((values) => values.tenant)];
+  // A destination that belongs to one tenant is named `TENANT.NAME`.
   const fullName = (values) => [values.tenant, values.name || "NAME"].filter(Boolean).join(".");
   return actionButton("New destination…", "create", {
     operation: "put_destination",
@@ -76,6 +77,7 @@ export function createDestination(tenant) {
     label: "Create",
     fields: [NAME_FIELD, tenantField(tenant, "Leave empty to share it between all tenants."), ...settings],
     command: (values) => setCommand(fullName(values), changes(settings, values)),
+    // The host saves only if `version` is the current one. 0 stands for no destination, so this never replaces one.
     run: (values) => save("PUT", { name: fullName(values), version: 0 }, changes(settings, values)),
   });
 }
@@ -89,6 +91,8 @@ export function editDestination({ name, version, settings }) {
     { ...URL_FIELD, placeholder: settings?.url, hint: "Leave empty to keep the URL. Its path is never shown." },
     ...settingFields(() => name.includes(".")).map((field) => ({ ...field, value: toText(settings?.[field.name]) })),
   ];
+  // `ordering` decides which queue each message waits in. If it changes, delivery is interrupted while the pending
+  // messages are sorted into their new queues, so the host does that only if it is asked to.
   const reorder = {
     name: "reorder",
     label: "If messages are pending",

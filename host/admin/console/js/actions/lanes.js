@@ -34,6 +34,7 @@ async function submitGate({ destination, tenant }, gate, reason) {
 }
 
 function setGate(target, gate, text, kind, effect) {
+  // A target without a tenant affects all tenants, which a token that is limited to one may not do.
   if (ownTenant() && !target.tenant) return null;
   const withReason = gate !== "open";
   return actionButton(`${text}…`, kind, {

@@ -1,6 +1,11 @@
 // Buttons that activate, roll back, deactivate and drain the generations of a pack.
 //
 // A *generation* is an installed version of a pack. *Draining* one moves its unfinished runs to another, or fails them.
+//
+// A run that has started has a journal of its steps, such as requests, with their results. To move the run, the host
+// executes the new code against that journal. If the new code starts other steps, the recorded ones from the first
+// difference on cannot be used, and are carried out again. If one of them is a *write*, a request that has changed
+// something at an API, its effect could happen twice, so such a run stays where it is.
 
 import { post } from "../api.js";
 import { h } from "../dom.js";
@@ -12,11 +17,16 @@ import { actionButton } from "./common.js";
 const DRAIN_PASSES_MAX = 40;
 const DRAIN_PASS_INTERVAL_MS = 500;
 
+// An activation moves only the work that has not started. These are the reasons why the rest stays on the old code.
 /** @type {Record<Schema<"StayReason">, string>} */
 const STAY_REASONS = {
   started: "already started",
+  // An operator has executed the run again, and has chosen its generation then.
   replay: "created by a replay",
+  // The parent's code relies on the input and the result of this version.
   child: "started by a parent",
+  // A rewind is a loss of the database's latest commits, as after a restore. Until an operator acknowledges having
+  // dealt with it, a run from before it may only look unstarted, because the record of its writes may be lost.
   rewind: "from before an unacknowledged rewind",
   incompatible: "with a changed or removed route or flow",
   kept: "kept as you asked",
@@ -72,7 +82,10 @@ async function drainPass(pack, request) {
   do {
     /** @type {Schema<"DrainReport">} */
     const page = await post("/api/v1/packs/{pack}/drain", { pack }, { ...request, after });
+    // `rows` counts the runs and timers that were moved unchanged, or failed. `replayed` counts the runs that were
+    // moved and repeat their latest steps, because the new code differs there, but only after their last write.
     total.drained += page.rows + page.replayed;
+    // These stay: they could repeat a write, or the new code lacks their flow or fails on their recorded steps.
     total.held += page.would_repeat + page.failing;
     total.remaining = page.remaining;
     after = page.next;
@@ -83,6 +96,8 @@ async function drainPass(pack, request) {
 /** Returns the button that activates a generation. @param {Schema<"Generation">} generation */
 export function activateGeneration(generation) {
   const name = `${generation.pack}@${generation.generation}`;
+  // A pack's SQL runs with the database login of a destination, so an admin must approve it before the activation. The
+  // digest ties the approval to exactly the statements that the dialog shows.
   const { unapproved } = generation;
   if (unapproved && !can("activate_pack.approve")) return null;
   const approveOption = unapproved ? ` --approve ${unapproved.digest}` : "";
@@ -172,6 +187,9 @@ export function drainGeneration(generation, otherGenerations) {
     run: async ({ target, changed }) => {
       const fail = target === "fail";
       const to = fail ? undefined : Number(target);
+      // With `same_writes`, a request that differs from the recorded one only in its headers, query, body or API
+      // version keeps the recorded result, and is not sent again. That is safe only if the two mean the same, as after
+      // an update of a client library, and the new code can read the responses of the old API version.
       const request = { generation: generation.generation, to, fail, same_writes: changed === "same" };
       let pass = await drainPass(generation.pack, request);
       let drained = pass.drained;

@@ -43,6 +43,7 @@ const settingFields = ({ weight, packs, storage }) => [
 
 /** Returns the button that creates a tenant. */
 export function createTenant() {
+  // Applications may create tenants too, but only an admin may set their weight, packs and quota.
   const settings = isAdmin() ? settingFields({ weight: 1 }) : [];
   return actionButton("New tenant…", "create", {
     operation: "set_tenant",
@@ -234,6 +235,8 @@ export function deleteRecords({ tenant, pack, kind }, prefix) {
     command: `forebay record delete ${pack} --prefix ${shellQuote(prefix)} --tenant ${tenant}${kind ? " --state" : ""}`,
     run: async (_, progress) => {
       for (let total = 0; ;) {
+        // One request deletes a limited number. With a `kind`, it deletes the state that flows keep for each source
+        // (the object that events are about) instead of the pack's ordinary key-value records.
         const { deleted, has_more } = await send("DELETE", "/api/v1/records", { tenant, pack, kind, prefix });
         total += deleted;
         if (!has_more) return `Deleted ${total}.`;

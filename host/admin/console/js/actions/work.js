@@ -1,5 +1,9 @@
 // Buttons that act on one run or event: start, signal, cancel, skip, replay, prioritize and verify. The button that
 // deletes a record is here too.
+//
+// A run consists of one or more *executions*, each of which records its *steps*, such as requests, with their results.
+// A *replay* is a new execution that an operator starts. The runs about one object (their *source*) execute one after
+// another in a *lane*. A *signal* is a named message that ends the wait of a run.
 
 import { ApiError, get, post, send } from "../api.js";
 import { badge, executionLink, idLink } from "../components.js";
@@ -127,6 +131,8 @@ export function cancelRun(item) {
       {
         name: "force",
         label: "Compensation",
+        // A cancelled flow may first compensate, which is to undo its earlier steps. If the run is already doing so, a
+        // second cancellation is useful only with force, so that is preselected.
         value: item.status === "cancelling" && can("cancel_run.force") ? "true" : "",
         when: () => can("cancel_run.force"),
         options: [
@@ -177,6 +183,9 @@ export function sendSignal({ tenant, pack }, waits) {
 
 /** Returns the button that replays a finished run. @param {Schema<"Execution">} item */
 export function replayRun(item) {
+  // A replay can reuse recorded results only while its code starts the same steps. If it differs before a write (a
+  // request that has changed something) that had succeeded, it could send that write twice, so the host stops it. The
+  // two overrides are offered only once that has happened, in this execution or when the dialog was submitted.
   let wouldRepeat = item.failure?.class === "repeated_write";
   return actionButton("Replay…", "primary", {
     operation: "replay_runs",
@@ -205,6 +214,7 @@ export function replayRun(item) {
         when: () => wouldRepeat && can("replay_runs.allow_repeats"),
       },
       {
+        // This is safe only if the changed requests mean the same, as after an update of a client library.
         name: "same_writes",
         label: "A request with other headers, query, body or API version",
         options: [

@@ -51,6 +51,7 @@ const AUDIT_FILTERS = [
 const AUDIT_COLUMNS = [
   ["Time", ({ at }) => time(at), "fit"],
   ["Operation", ({ operation }) => operation, "fit primary"],
+  // An entry has no status if its request is still running or was interrupted, so it may have taken effect.
   ["Result", ({ status }) => (status ? badge(String(status), status < 400 ? "good" : "bad") : badge("unknown")), "fit"],
   ["Actor", ({ actor, address }) => [actor, hint(address)], "name"],
   ["Tenant", ({ tenant }) => tenant, "name tenant-column"],

@@ -1,5 +1,10 @@
 // Derives the overview's alerts, such as failed runs or blocked lanes, from the API responses that overview.js has
 // fetched. It sends no requests.
+//
+// Outgoing messages wait in *lanes*, one for each tenant and destination. An operator pauses or closes a lane with its
+// *gate*, and its *circuit* breaker opens when the destination keeps failing. The lanes are partitioned into *shards*.
+// One host owns each shard, and runs a task (its *actor*) that follows the changes to the shard's rows and sends the
+// messages that are due.
 
 import { count, now, plural, relative } from "../format.js";
 import { circuitTone, stateLabel, stateTone } from "../states.js";
@@ -103,6 +108,7 @@ function shardAlerts(shard) {
     alerts.push(
       item("bad", "panicked", `its actor panicked: ${shard.fault.reason}`, "This is a bug. Check the host's log."),
     );
+  // A host that has failed to open a shard withdraws from it for a while, so that another host can own it.
   if (shard.withdrawals.length)
     alerts.push(
       item(
@@ -112,6 +118,7 @@ function shardAlerts(shard) {
         "Check the disk of each affected host.",
       ),
     );
+  // `local` is the live status, which exists only if the host that serves the console owns the shard.
   if (shard.local?.blocked_by === "clock_untrusted") {
     alerts.push(
       item(
@@ -220,6 +227,7 @@ function circuitAlert(lane) {
 
 /** @param {Schema<"Credential">} credential */
 function needsAttention({ state, error }) {
+  // `disconnecting` means that the credential's tokens are being revoked, which is a problem only if it fails.
   return state === "disconnecting" ? Boolean(error) : state !== "ready";
 }
 

@@ -15,6 +15,7 @@ const FILTERS = [
   { name: "account", label: "Account ID" },
 ];
 
+// Why a connection is rejected. Its *grant* is the OAuth2 tokens or the key that the customer has given.
 /** @type {Partial<Record<Schema<"ConnectionCause">, string>>} */
 const CAUSES = {
   key_rejected: "The provider no longer accepts the key.",
@@ -58,6 +59,7 @@ function status({ status, cause, error, runs }) {
   const problem = (cause && CAUSES[cause]) ?? error;
   return [
     badge(status),
+    // These are the runs of the packs' connect or disconnect flows, which the connection is waiting for.
     runs.map((id) => [" ", idLink(id)]),
     status === "rejected" && h("p", { class: "hint", title: error }, problem, " Ask the customer to reconnect."),
     status !== "rejected" && hint(error),

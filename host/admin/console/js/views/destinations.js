@@ -85,6 +85,7 @@ export async function destination({ id, path, query, get }) {
       actions: [
         applyToAll(REDRIVE, { destination: id, state: "failed" }),
         gate ? resumeLane(gate) : pauseLane(target),
+        // Only a destination that was set through the API can be changed here, unlike one in the configuration file.
         ...(item.origin === "set" ? [editDestination(item), removeDestination(item)] : []),
       ],
     }),
@@ -119,9 +120,11 @@ function gateOf({ name }, { gates }) {
 /** @param {Schema<"DestinationStatus">} item @param {Schema<"Lanes">} lanes */
 function status(item, lanes) {
   const gate = gateOf(item, lanes);
+  // A removed destination is still listed while it has pending messages.
   if (item.origin === "removed") return badge("removed");
   if (!item.settings) return badge("unusable", "bad");
   if (gate) return badge(gate.gate);
+  // A lane is one tenant's queue to the destination. Its circuit breaker is closed as long as deliveries succeed.
   if (lanes.items.some((lane) => lane.destination === item.name && lane.circuit !== "closed")) return badge("failing");
   return item.missing_secrets.length ? badge("secret missing", "warn") : badge("enabled", "good");
 }
@@ -134,6 +137,7 @@ function settingSection(item) {
     ["Defined in", origin(item)],
     ["Pending messages", pending && `${count(pending.messages)}${pending.has_more ? "+" : ""}`],
     ["Subscribes to", settings.subscribe?.join(", ")],
+    // Only a database has `connections`, and signing does not apply to it.
     ["Signing secret", settings.connections ? null : (settings.secret ?? "none")],
     ["Credential", settings.credential],
     ["Rate limit per tenant", settings.rate_limit],
@@ -162,6 +166,10 @@ function settingSection(item) {
   return section("Settings", list);
 }
 
+/**
+ * Describes the writes to a database. A *receipt* is a row that commits with a write, so that a retry which finds it
+ * does not write again. Other destinations have no `receiptDays`.
+ */
 function guarantee(receiptDays) {
   if (receiptDays == null) return null;
   return receiptDays > 0 ? `Exactly once, with receipts for ${receiptDays} days` : "At least once, without receipts";

@@ -34,6 +34,8 @@ export async function event({ id, get }) {
   const runs = detail.signal ? [] : detail.runs;
   const last = runs.at(-1);
   const status = detail.signal?.state ?? last?.status;
+  // The host stores timers and the steps of flows as messages too. Those with a `step` are shown with their run. The
+  // other timers (*actions*) are those that the pack has set for itself, and each starts a run when it is due.
   const actions = detail.messages
     .filter(({ adapter, step }) => adapter === "timer" && step === null)
     .slice(-TIMERS_MAX);
@@ -62,6 +64,7 @@ export async function event({ id, get }) {
       "Details",
       propertyList([
         ["Received", time(detail.received_at)],
+        // `chain_id` is the ID of the run. It is null in the first execution, whose own ID is that of the run.
         ["Run", last && idLink(last.chain_id ?? last.id)],
         ["Parent", idLink(runs[0]?.parent_id)],
         ["Route", link(`${detail.tenant}/${detail.route}`, "/events", { tenant: detail.tenant, route: detail.route })],

@@ -49,13 +49,16 @@ export async function executionSections(view, run, item) {
   const { usage } = item;
   return [
     executionPager(run, item),
+    // `run.execution_id` is the latest execution, whose error the summary of the run already shows.
     item.id !== run.execution_id && failureSection(item),
     item.journal_pruned && notice("info", "Its steps and log have been deleted after “retention.journals_days”."),
+    // Once a run is cancelled, the host refuses the steps that its flow starts outside a `compensate` block.
     item.refused_step_count > 0 && refusalNotice(item),
     steps,
     h("div", { class: "columns data", "data-key": "data" }, input, responseSection(item)),
     childSection(item, view),
     logSection(item.logs),
+    // Reads are values that the host has looked up for the flow, and recorded so that the run can be repeated.
     item.reads ? section("Reads", reads(item.reads)) : null,
     section(
       "Details",
@@ -75,6 +78,7 @@ export async function executionSections(view, run, item) {
         ["Memory", usage && `${bytes(usage.memory_bytes)} of ${bytes(usage.memory_limit_bytes)}`],
         ["Leased until", time(item.lease_until)],
         ["Queue class", item.queue_class],
+        // This is set if a source's events are coalesced into one active and one queued run.
         ["Projection", item.projection],
         ["Timer", idLink(item.action)],
         ["Replay of", item.replay_of && executionLink({ id: item.replay_of })],
@@ -88,6 +92,7 @@ export async function executionSections(view, run, item) {
 
 /** Says which execution is shown, and links to the others. @param {Schema<"Run">} run @param {Schema<"Execution">} item */
 function executionPager(run, item) {
+  // A run has the ID of its first execution, so if that is also its latest, there are no others.
   if (run.id === run.execution_id) return null;
   const place = { [run.id]: "First", [run.execution_id]: "Latest" }[item.id] ?? "Earlier";
   const page = (text, id) =>
@@ -107,6 +112,7 @@ function executionPager(run, item) {
 
 /** Renders what the flow has received: the body of its event or its timer. @param {Get} get @param {Schema<"Execution">} item */
 async function inputSection(get, { action, event_id: eventId }) {
+  // `action` is the ID of the timer that has caused the execution, if one has. Timers are stored as messages.
   if (lastInput?.id !== (action ?? eventId)) {
     const request = action ? get("/api/v1/messages/{id}", { id: action }) : get("/api/v1/events/{id}", { id: eventId });
     // Retention can delete the input between the two requests.
@@ -120,9 +126,11 @@ async function inputSection(get, { action, event_id: eventId }) {
 
 /** Returns the buttons that apply to an execution in its current status. @param {Schema<"Execution">} item */
 export function executionActions(item) {
+  // A signal ends a wait of the flow. Only a request to a callback URL may send the one named `CALLBACK`.
   const signals = item.waiting_for.filter(({ kind, target }) => kind === "wait" && target !== CALLBACK);
   if (!ENDED_STATUSES.includes(item.status))
     return [signals.length ? sendSignal(item, signals) : null, cancelRun(item)];
+  // A failed run can block the later runs about the same object. Skipping it lets them go on.
   return [item.replayed_at ? null : replayRun(item), item.status === "failed" ? skipRun(item) : null];
 }
 

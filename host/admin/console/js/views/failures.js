@@ -5,7 +5,10 @@ import { h } from "../dom.js";
 import { count } from "../format.js";
 import { stateLabel } from "../states.js";
 
-/** Number of failed runs that are fetched. A search is needed, because the statistics include replayed ones. */
+/**
+ * Number of failed runs that are fetched. The host's statistics cannot be used instead, because they also count the
+ * failures that an operator has since *replayed*, which is to execute the run again.
+ */
 export const FAILURES_MAX = 500;
 /** Number of flows that are listed. */
 const FLOWS_MAX = 8;

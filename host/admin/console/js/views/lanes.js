@@ -11,6 +11,8 @@ import { bytes, count, relative } from "../format.js";
 import { TENANT_FILTER, filters } from "../lists.js";
 import { circuitTone } from "../states.js";
 
+// Why a lane's limit on requests in flight has its value. Unless the lane is ordered or the limit is configured, the
+// host raises the limit while all of it is in use, and lowers it when the destination is overloaded.
 /** @type {Record<Schema<"LimitReason">, string>} */
 const LIMIT_REASONS = {
   ordered: "ordered",
@@ -32,6 +34,7 @@ const LANES_SHOWN = 10;
 /** @param {View} view */
 export async function lanePanels({ path, query, get }) {
   const filter = { tenant: query.get("tenant"), destination: query.get("destination") };
+  // Lanes are partitioned into shards, each of which one host owns. A host can list only the lanes of its own.
   const { items, gates, remote_shards: remoteShards, has_more: hasMore } = await get("/api/v1/lanes", filter);
   const isFiltered = Boolean(filter.tenant || filter.destination);
   /** @param {Schema<"LaneView">} lane */
@@ -101,6 +104,8 @@ function laneTable(rows, gates, isFiltered) {
     [
       "Next attempt",
       (lane) => {
+        // A message must be due, and both the destination's throttling and an open circuit must have ended, so the
+        // latest of these times applies. The timestamps are in UTC, and sort as text.
         const at = [lane.eligible_from, lane.throttled_until, lane.circuit_until].filter(Boolean).sort().at(-1);
         return at && h("time", { title: at }, relative(at));
       },

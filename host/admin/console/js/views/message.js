@@ -23,6 +23,8 @@ export async function message({ id, get }) {
   const { diagnosis, ...detail } = await get("/api/v1/messages/{id}", { id, why: true });
   const isPending = ["scheduled", "retrying"].includes(detail.state);
   const { tenant, destination } = detail;
+  // An attempt is uncertain if the receiver may or may not have processed it. An operator can *resolve* the message by
+  // saying which, even while it waits for a retry. To *redrive* a failed message is to send it again.
   const isUnresolved = detail.uncertain_attempts > 0 && (isPending || detail.state === "uncertain");
   return [
     heading(`Message ${detail.type ?? ""}`, {
@@ -46,10 +48,13 @@ export async function message({ id, get }) {
         ["Event", idLink(detail.event_id)],
         ["Run", idLink(detail.run_id)],
         ["Idempotency key", h("code", null, detail.idempotency_key)],
+        // This starts at 1 and counts reschedules and redrives. It is unrelated to the generation (version) of a pack.
         ["Generation", detail.generation],
         ["Attempts", detail.attempt],
         ["Uncertain attempts", detail.uncertain_attempts || null],
         ["Expires", time(detail.expire_at)],
+        // An action is a timer that a pack has set for itself. When it is due, it is not sent, but *handed off* as a
+        // run.
         ["Action", detail.action ? `${detail.action.name} of ${generation(detail.action)}` : null],
         ["Handed off as", idLink(detail.action?.run)],
       ]),

@@ -30,7 +30,8 @@ const DESCRIPTIONS = {
 
 /** @param {View} view */
 export async function messages({ path, query, get }) {
-  // The requests and timers of steps belong to their runs, and are listed only on demand.
+  // The host also uses messages for the *steps* of flows: for their timers, and for requests that had to wait or be
+  // retried. Those belong to their runs, and are listed only on demand.
   const kind = /** @type {Schema<"MessageKind"> | "all"} */ (query.get("kind") ?? "message");
   const filter = { ...filterOf(query, FILTERS), kind: kind === "all" ? undefined : kind };
   const page = await fetchPage(get, "/api/v1/messages", filter);
@@ -59,6 +60,7 @@ export async function messages({ path, query, get }) {
  */
 export function messageTable(rows, empty, selectColumn) {
   /** @param {Schema<"MessageSummary">} message */
+  // The states in which a message can be cancelled are those in which it waits for its next attempt.
   const due = (message) => CANCEL.states.includes(message.state) && `due ${relative(message.eligible_at)}`;
   /** @type {Columns<"MessageSummary">} */
   const columns = [

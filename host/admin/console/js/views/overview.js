@@ -69,6 +69,7 @@ async function hostPart(get, chosenRange) {
   const runStatuses = RUN_STATUSES.filter((status) => status in stats.runs);
   return {
     heading: { actions: [h("nav", { class: "tabs", "aria-label": "Period" }, tabs)] },
+    // A rewind is a loss of the database's latest commits, as after a restore. An operator has to deal with it.
     banners: rewindBanners(rewinds),
     status: { stats, shards: shards.items, packs: packs.items },
     totals: history && tiles(history.total),

@@ -27,6 +27,7 @@ export async function packs({ get }) {
 /** @param {string} name @param {Schema<"Generation">[]} generations */
 function pack(name, generations) {
   const active = generations.find((generation) => generation.stage === "active");
+  // A rollback goes to the newest earlier generation that has ever been active, so it needs one.
   const wasActive = generations.some(
     (generation) => active && generation.activated_at && generation.generation < active.generation,
   );
@@ -68,6 +69,7 @@ function statementTable(generation) {
     ["Statement", ({ name }) => name, "name primary"],
     ["Destination", ({ destination }) => link(destination, `/destinations/${destination}`), "name"],
     ["SQL", ({ definition }) => h("code", { class: "sql" }, definition.sql), "wide"],
+    // These parameters identify an effect that must happen only once, such as a payment by its ID.
     ["Business key", ({ definition: { key, key_scope } }) => key && `${key_scope}: ${key.join(", ")}`, "name"],
   ];
   const key = ({ destination, name }) => `${destination}.${name}`;
@@ -81,7 +83,9 @@ function columns(generations) {
     generations.map((other) => other.generation).filter((number) => number !== generation.generation);
   /** @param {Schema<"Generation">} generation */
   const actions = (generation) => [
+    // SQL statements need an admin's approval, which is given by activating, even if the generation is active.
     generation.stage === "active" && !generation.unapproved ? null : activateGeneration(generation),
+    // Runs that have started stay on their generation. Draining moves them to another one, or fails them.
     generation.unfinished_runs + generation.pending_timers > 0 && generation.stage !== "active"
       ? drainGeneration(generation, otherGenerations(generation))
       : null,

@@ -1,5 +1,8 @@
 // Parked events: webhooks that have arrived for an app, but are only stored, because no tenant can take them yet. That
 // happens, for example, if no tenant has connected their account.
+//
+// An *app* is the operator's registration at a provider, and receives the webhooks of all customers at one URL. The
+// *account* that a webhook names, such as a Slack workspace, decides which tenant gets it.
 
 import { send } from "../api.js";
 import { actionButton, shellQuote } from "../actions/common.js";
@@ -29,6 +32,7 @@ const COLUMNS = [
   ["App", ({ app }) => app, "name"],
   ["Route", ({ route }) => route, "name"],
   ["Tenant", ({ tenant }) => tenant, "name"],
+  // `full` means that the account has reached its bound on parked events, so that further ones are refused.
   ["Reason", ({ reason, full }) => [badge(reason, "warn"), full && badge("full", "bad")], "fit"],
   ["Events", (parked) => count(parked.events), "number"],
   ["Size", (parked) => bytes(parked.bytes), "number"],

@@ -14,6 +14,7 @@ const FILTERS = [{ name: "prefix", label: "Key starts with" }];
 
 /** Returns the parameters of a view that select a tenant's records of one pack. @param {URLSearchParams} query */
 function ownerOf(query) {
+  // One API serves both. Throughout this file, `kind` is set for the states of sources, and unset for other records.
   const kind = query.get("kind") === "state" ? /** @type {const} */ ("state") : undefined;
   return { tenant: query.get("tenant") ?? "", pack: query.get("pack") ?? "", kind };
 }

@@ -11,6 +11,7 @@ import { plural } from "../format.js";
 
 /** @param {Schema<"Rewinds">} rewinds */
 export function rewindBanners({ held, tokens_suspended, items }) {
+  // A rewind is reported until an operator acknowledges having had the lost webhooks and messages resent.
   const open = items.filter((rewind) => !rewind.acknowledged);
   return [...open.map(rewindBanner), held ? holdBanner() : null, tokens_suspended ? tokensBanner() : null];
 }
@@ -35,6 +36,7 @@ function rewindBanner({ number, since, until, noticed_at, runs }) {
   );
 }
 
+/** The database may have forgotten that work was done, so the hold lets an operator cancel it before it repeats. */
 function holdBanner() {
   return warning(
     "Delivery and flows are held.",

@@ -1,4 +1,7 @@
 // The page of a run: its status, why it waits, its progress and its outcome, and then one of its executions.
+//
+// A run gets a further *execution* when its flow continues afresh, or an operator replays it. It has the ID of its
+// first execution, and `execution_id` is that of its latest. The API also finds a run by the ID of any of them.
 
 import { reconnect } from "../actions/connections.js";
 import { cancelRun } from "../actions/work.js";
@@ -41,6 +44,7 @@ export async function run(view) {
       actions: latest ? executionActions(latest) : [!ENDED_STATUSES.includes(item.status) && cancelRun(item)],
     }),
     item.waiting && waitNotice(item, item.waiting, latest),
+    // A cancelled flow may first compensate, which is to undo the effects of its earlier steps.
     item.status === "cancelling" &&
       notice("warn", "The run has been cancelled. It ends once its flow has compensated."),
     outcome.length > 0 && h("div", { class: "columns data", "data-key": "outcome" }, outcome),
@@ -71,6 +75,8 @@ function summary({ tenant, pack, flow, created_at: createdAt, finished_at: finis
 function waitNotice({ tenant }, waiting, latest) {
   const { reason, target, until } = waiting;
   const { text, event, tone } = describeWait(waiting);
+  // The flow's request needs the tenant's own tokens or key for a provider. `target` then names the app, which is the
+  // operator's registration there, and the button creates a link at which the customer can connect.
   const needsConnection = reason === "connection_rejected" || reason === "connection_missing";
   const key = reason === "signal" && latest?.waiting_for.find((wait) => wait.target === target)?.key;
   const content = [

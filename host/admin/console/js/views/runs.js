@@ -18,6 +18,7 @@ const FILTERS = [
   { name: "pack", label: "Pack" },
   { name: "flow", label: "Flow" },
   { name: "tag", label: "Tag" },
+  // A run is stuck if one of its requests has been failing for a minute.
   { name: "stuck", label: "Stuck", options: ["true"], more: true },
   { name: "source_key", label: "Source key", more: true },
   { name: "parent", label: "Parent", placeholder: "run_…", more: true },
@@ -94,6 +95,7 @@ function progressText(progress) {
 
 /** Returns the names and formatted values of a progress, or null unless it is an object. */
 export function progressEntries(progress) {
+  // A progress is any JSON value that the flow has reported about itself.
   if (Object.getPrototypeOf(progress) !== Object.prototype) return null;
   const format = (value) => {
     if (Number.isInteger(value)) return count(value);

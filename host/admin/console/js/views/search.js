@@ -27,13 +27,16 @@ export async function search({ query, get }) {
   const viewAll = tenants.length === ROWS && link("View all", "/tenants", { prefix: text.toLowerCase() });
   const results = tenants.length > 0 ? [panel("Tenants", [viewAll], tenantTable(tenants, ""))] : [];
   for (const [title, subject, parameter, render] of text ? SEARCHES : []) {
+    // Tags and keys can contain customers' data, so only some tokens may search by them.
     const isAllowed = { tag: canRead() || can("start_run"), type: true, key: canRead() }[parameter];
     if (!isAllowed || !can(`list_${subject}`)) continue;
+    // The host also stores the requests and timers of flows as messages. This leaves them out.
     const filter = subject === "messages" ? { kind: /** @type {const} */ ("message") } : {};
     const { items, next } = await fetchPage(get, `/api/v1/${subject}`, { [parameter]: text, limit: ROWS, ...filter });
     const more = items.length
       ? link("View all", `/${subject}`, { [parameter]: text })
       : link("Search older", `/${subject}`, { [parameter]: text, after: next });
+    // A search scans a bounded number of rows, so a page with a cursor can be empty although older matches exist.
     if (items.length || next) results.push(panel(title, [more], render(items, "No recent matches.")));
   }
   return [

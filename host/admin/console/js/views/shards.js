@@ -1,6 +1,11 @@
 // The panel of Delay Shards, on the operations page: ownership, progress and faults.
 //
 // A *shard* is a partition of the pending messages, which one host owns at a time.
+//
+// The owner runs a task for the shard, its *actor*, which keeps a local index of the messages and sends those that are
+// due. The *lag* is the number of changes that the index has not applied yet, and a *checkpoint* is a copy of the index
+// from which another owner can start. `local` is the live status, and is null unless this host is the owner. A host
+// that fails to open a shard *withdraws* from it for a while, so that another can own it.
 
 import { checkpointShard } from "../actions/shards.js";
 import { badge, hint, notice, rowActions, section, table, time } from "../components.js";

@@ -55,6 +55,7 @@ async function withStatements(get, { pack, generation, steps }) {
   }
   return steps.map((step) => {
     const statements = lastStatements.destinations.find(({ name }) => name === step.target)?.statements ?? {};
+    // A pack declares its SQL statements by name. Calling one is recorded as a request to the path `/NAME`.
     const statement = step.path?.slice(1) ?? "";
     if (step.kind !== "request" || !Object.hasOwn(statements, statement)) return step;
     return { ...step, statement, sql: statements[statement].sql };
@@ -307,8 +308,11 @@ function stepTitle({ kind, method, path, target, statement }) {
 
 /** Returns the label and the tone of a step. @param {Step} step */
 function outcome({ kind, state, status, error, refused, waiting, sql }) {
+  // Once a run is cancelled, the host refuses the steps that its flow starts outside a `compensate` block.
   if (refused) return ["refused", "warn"];
+  // A step is withdrawn if the flow has stopped waiting for it, for example because it lost a race.
   if (kind === "request" && state === "withdrawn") return ["aborted", "muted"];
+  // A step on the pack's key-value records has a status only if there was a conflict, and it is then 409.
   if (kind === "records" && status !== null) return ["conflict", "warn"];
   // The statuses of SQL steps are the host's own, and mean nothing to someone who knows databases.
   if (sql && state === "completed") return (status ?? 0) < 400 ? ["completed", "good"] : ["rejected", "warn"];
@@ -327,6 +331,8 @@ function stepDetails(item, step) {
   const { kind, waiting, child } = step;
   const due = kind === "sleep" ? "Wakes up" : "Times out";
   const hasContent = kind !== "sleep" && kind !== "timer" && (kind !== "wait" || step.state === "completed");
+  // Leave out the attempts that did not fail: the one that succeeded or is in flight, and the `retries`, which are
+  // responses that the flow has declared retryable. The API lists only the first five failures with the step.
   const failures =
     (step.attempts ?? 0) - step.retries - (step.state === "completed" || waiting?.state === "publishing" ? 1 : 0);
   const unlisted = failures - step.failed_attempts.length;
@@ -345,8 +351,10 @@ function stepDetails(item, step) {
       ["Idempotency key", step.sql ? null : step.idempotency_key && h("code", null, step.idempotency_key)],
       ["Message", idLink(step.message_id)],
       ["Signal", idLink(step.signal_id)],
+      // A successor is the new execution in which a flow continues without its earlier steps.
       [kind === "continue" ? "Successor" : "Child", child && [idLink(child.id), " ", badge(child.status)]],
       ["Retries requested by the flow", step.retries || null],
+      // When an operator replays a run, the new execution can take over recorded steps instead of repeating them.
       ["Reused", step.reused ? "from the replayed run" : null],
     ]),
     step.failed_attempts.length > 0 ? h("ul", { class: "attempts" }, step.failed_attempts.map(attemptItem)) : null,

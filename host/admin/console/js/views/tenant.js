@@ -1,4 +1,8 @@
 // The page of a tenant. It leads with what can go wrong for a customer: connections, syncs, and stuck or failed runs.
+//
+// A *connection* holds the tenant's tokens or key for an *app*, which is the operator's registration at a provider. A
+// *sync* is a schedule that runs only while the tenant is connected to its app. A run is *stuck* if one of its requests
+// has been failing for a minute.
 
 import { createDestination } from "../actions/destinations.js";
 import {
@@ -112,6 +116,7 @@ export async function tenant(view) {
         toggleSuspension(item),
         disableTenant(item),
         editTenant(item),
+        // A tenant that the configuration file lists cannot be deleted through the API.
         item.configured ? null : deleteTenant(item),
       ],
     }),
@@ -192,7 +197,8 @@ async function schedulePanel(get, tenant, packs) {
 /** @param {Get} get */
 async function findLastRun(get, tenant, { pack, name }) {
   const page = await get("/api/v1/runs", { tenant, pack, flow: name, limit: 1 });
-  // Before the first tick, a connect flow may have begun the sync, with the schedule's name as its source key.
+  // Before the schedule first runs, a flow that ran when the tenant connected may have begun the sync. Such a run has
+  // the schedule's name as its source key, by which only a token that may see payloads can search.
   return page.items.length === 0 && canRead()
     ? get("/api/v1/runs", { tenant, pack, source_key: name, limit: 1 })
     : page;
@@ -249,6 +255,7 @@ function packTable(tenant, packs) {
     ["State", (pack) => can("list_records") && link("Sources", "/records", { tenant, pack, kind: "state" }), "fit"],
     [
       "Timers",
+      // Timers are stored as messages to a reserved destination for each pack.
       (pack) => link("Pending timers", "/messages", { tenant, destination: `timer:${pack}`, state: "scheduled" }),
       "fit",
     ],

@@ -2,7 +2,10 @@
 
 import { relative } from "../format.js";
 
-/** The name of the signals that callback URLs send. */
+/**
+ * A *signal* is a named message that ends the wait of a run. A flow can also hand out a callback URL, and a request to
+ * that URL arrives as a signal with this name.
+ */
 export const CALLBACK = "callback";
 
 const NEXT_ATTEMPT = "next attempt";
@@ -13,7 +16,9 @@ const NEXT_ATTEMPT = "next attempt";
  */
 const REASONS = {
   queued: [(target) => (target ? `Queued for ${target}` : "Waiting for an executor"), NEXT_ATTEMPT, "info"],
+  // The runs about one object, or on an ordered route, execute one after another.
   earlier_run: [() => "Queued behind an earlier run", NEXT_ATTEMPT, "info"],
+  // All work is stopped, as after a restore, or the tenant is not active, has lost the pack or is far over its quota.
   hold: [() => "On hold, for the whole host or for this tenant", NEXT_ATTEMPT, "warn"],
   sleep: [() => "Sleeping", "wakes up", "info"],
   signal: [
@@ -28,6 +33,7 @@ const REASONS = {
   destination_paused: [(target) => `An operator has paused ${target}`, NEXT_ATTEMPT, "warn"],
   destination_failing: [(target) => `Requests to ${target} keep failing`, NEXT_ATTEMPT, "bad"],
   uncertain: [(target) => `The outcome of a request to ${target} is unknown`, NEXT_ATTEMPT, "uncertain"],
+  // In these two, `target` is an app: the operator's registration at a provider, to which each tenant connects.
   connection_missing: [(target) => `The tenant is not connected to ${target}`, NEXT_ATTEMPT, "bad"],
   connection_rejected: [(target) => `The connection to ${target} is rejected`, NEXT_ATTEMPT, "bad"],
 };

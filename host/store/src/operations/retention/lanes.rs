@@ -63,6 +63,8 @@ impl Retention<'_> {
 pub(super) async fn delete_empty(tx: &mut Transaction<'_>, ids: Vec<i64>) -> Result<usize, SqlError> {
     let ids = sorted_unique(ids);
     let mut reads = ReadBatch::default();
+    // The lock and the check are separate statements because, under `READ COMMITTED`, a statement's subqueries see the
+    // data as of its start. Only one that starts after the lock sees the items that its previous holder has added.
     reads.add(ids.iter().map(|&id| query!(LOCK, id)));
     let empty = reads.add(ids.iter().map(|&id| query!(EMPTY, id)));
     let empty: Vec<(i64, TenantName)> =
