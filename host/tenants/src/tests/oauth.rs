@@ -208,6 +208,58 @@ async fn token_in_the_query_is_masked_and_stays_below_the_base_url() {
     );
 }
 
+/// Returns `true` if `host` masks all of `secret` in a response.
+fn is_masked(host: &Tenants, destination: &Destination, secret: &str) -> bool {
+    let access = host.try_access(None, &tenant(), destination, Traffic::Messages).unwrap();
+    access.mask(secret.to_owned().into()) == "*".repeat(secret.len())
+}
+
+// CRD-1
+#[tokio::test]
+async fn secrets_that_only_the_token_endpoint_gets_are_masked() {
+    let cluster = Cluster::new().await;
+    let endpoint = token_endpoint([reply(200, "access_token=a1&refresh_token=rotated-refresh-token")]).await;
+    let secrets = json!({
+        "client_secret": "the-client-secret", "secret_params": {"password": "the-users-password"},
+        "webhook_secrets": ["the-webhook-secret"],
+    });
+    cluster.set("", with(with(oauth(&endpoint), json!({"refresh_token": null})), secrets)).await;
+    cluster.set("acme", json!({"type": "connection", "refresh_token": "r0"})).await;
+    assert_eq!(cluster.header_after(Duration::ZERO).await, "Bearer a1");
+    for secret in ["rotated-refresh-token", "the-client-secret", "the-users-password", "the-webhook-secret"] {
+        assert!(is_masked(&cluster.hosts[1], &cluster.destination, secret), "{secret}");
+    }
+}
+
+// CRD-1
+#[tokio::test]
+async fn latest_access_tokens_are_masked_on_every_host_until_they_expire() {
+    let cluster = Cluster::new().await;
+    let token = |number: usize| format!("access-token-{number:02}");
+    let responses: [_; 10] =
+        std::array::from_fn(|number| reply(200, &format!("access_token={}&expires_in=3600", token(number))));
+    let endpoint = token_endpoint(responses).await;
+    cluster.set("acme", oauth(&endpoint)).await;
+    let masked = |host: &Tenants| {
+        Vec::from_iter((0..10).filter(|number| is_masked(host, &cluster.destination, &token(*number))))
+    };
+    cluster.header_after(Duration::ZERO).await;
+    for latest in 1..=8_usize {
+        cluster.fixture.clock.advance(60 * SECOND);
+        assert!(cluster.access(1).unwrap().report(forebay_core::http::Verdict::Unauthorized(None)));
+        assert_eq!(cluster.header_after(Duration::ZERO).await, format!("Bearer {}", token(latest)));
+        for host in &cluster.hosts {
+            assert_eq!(masked(host), Vec::from_iter(latest.saturating_sub(7)..=latest));
+        }
+    }
+    let restarted = open_host(&cluster.fixture, cluster.fixture.env.clone());
+    restarted.resources.sync().await.unwrap();
+    assert_eq!(masked(&restarted), Vec::from_iter(1..=8_usize));
+
+    cluster.header_after(2 * HOUR).await;
+    assert_eq!(masked(&cluster.hosts[1]), [9]);
+}
+
 // CRD-23
 #[tokio::test]
 async fn fingerprint_changes_with_a_new_grant_but_not_with_a_refresh() {
