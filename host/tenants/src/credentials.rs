@@ -237,7 +237,7 @@ struct Resolved {
     spec: CredentialSpec,
     /// For a connection, the version of the app that it came from.
     app_version: Option<u64>,
-    /// For a connection to a form, the values of its secret fields.
+    /// For a connection to a form, the app's webhook secrets and the values of its secret fields.
     secrets: Vec<String>,
     /// For a connection to a form, the secrets that the operator has put into its template.
     app_secrets: Vec<String>,

@@ -129,7 +129,7 @@ pub(super) fn resolve(form: &FormSpec, stored: &Variables) -> Result<Resolved, T
         }
     }
     let secrets = form.fields.iter().filter(|field| field.kind == FieldKind::Secret);
-    let secrets = secrets.map(|field| values[&field.name].clone()).collect();
+    let secrets = form.webhook_secrets.iter().chain(secrets.map(|field| &values[&field.name])).cloned().collect();
     Ok(Resolved { spec, app_version: None, secrets, app_secrets })
 }
 

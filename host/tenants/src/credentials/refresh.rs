@@ -40,7 +40,7 @@ use tokio_util::sync::CancellationToken;
 use super::aws::AwsKey;
 use super::oauth::{self, Caller, Cause, Grant, TokenError, Tokens};
 use super::rejections::{Recoveries, Rejections};
-use super::render::{Rendered, render};
+use super::render::{Rendered, render, spellings};
 use super::{CredentialId, Credentials, Document};
 use crate::entry::Entry;
 use crate::resources::{CREDENTIAL_KIND, STORE_RETRY_INTERVAL};
@@ -85,6 +85,9 @@ const REFUSALS_MAX: u32 = 8;
 const EXPIRED_TOKENS_MAX: u32 = 3;
 /// New tokens exist only in memory until they are saved, so saving is retried for a day.
 const SAVE_ATTEMPTS_MAX: u32 = 86_400;
+/// Maximum number of a session's access tokens that are masked, including the current one. Every response is searched
+/// for each of them.
+const ISSUED_TOKENS_MAX: usize = 8;
 
 /// The tokens of an OAuth2 credential.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -96,6 +99,10 @@ pub(super) struct Session {
     /// takes the place of a refresh token, because the app's private key can get tokens for it.
     pub(super) installation: Option<String>,
     pub(super) access_token: Option<AccessToken>,
+    /// The latest access tokens that may still be valid, newest first. An API can show a token that it has received
+    /// earlier, so a token stays here, and is masked, after it has been replaced or rejected (CRD-1).
+    #[serde(default)]
+    pub(super) issued_tokens: Vec<AccessToken>,
     pub(super) phase: Phase,
     /// Whether the provider has said that the grant has ended, and has not issued a token since.
     pub(super) is_revoked: bool,
@@ -125,6 +132,23 @@ impl Session {
     pub(super) fn is_disclosed_by(&self, text: &str) -> bool {
         let mut tokens = self.refresh_token.iter().chain(self.access_token.as_ref().map(|token| &token.value));
         tokens.any(|token| token.len() >= Access::MASKED_BYTES_MIN && text.contains(token))
+    }
+
+    /// Returns the secrets of this session and its `client`, other than the current access token.
+    ///
+    /// Those that a tenant can rotate in an operator's credential come last, so that they cannot hide a copy of another
+    /// secret by overlapping it.
+    fn other_secrets<'a>(&'a self, client: &'a OAuth2Spec) -> impl Iterator<Item = &'a String> {
+        let current = self.access_token.as_ref().map(|token| &token.value);
+        let issued = self.issued_tokens.iter().map(|token| &token.value);
+        issued
+            .filter(move |token| Some(*token) != current)
+            .chain(&client.private_key)
+            .chain(&client.webhook_secrets)
+            .chain(client.secret_params.values())
+            .chain(&self.refresh_token)
+            .chain(&client.refresh_token)
+            .chain(&client.client_secret)
     }
 
     /// Returns what the host can exchange for a new access token without a user, even if it seems revoked.
@@ -169,11 +193,17 @@ impl Session {
         let failures = if lifetime == Some(Duration::ZERO) { self.failures.saturating_add(1) } else { 0 };
         let error = "the provider issues tokens that have already expired: if it means that they never do, set \
                      `expiry_pointer` to an empty string";
+        let token = AccessToken { value: tokens.access, requested_at: requested_at.as_millis(), lifetime };
+        let mut issued_tokens = self.issued_tokens;
+        issued_tokens.retain(|earlier| earlier.value != token.value && !earlier.has_surely_expired(requested_at));
+        issued_tokens.insert(0, token.clone());
+        issued_tokens.truncate(ISSUED_TOKENS_MAX);
         Self {
             id,
             refresh_token: tokens.refresh.or(self.refresh_token),
             installation: tokens.account.or(self.installation),
-            access_token: Some(AccessToken { value: tokens.access, requested_at: requested_at.as_millis(), lifetime }),
+            access_token: Some(token),
+            issued_tokens,
             failures,
             error: if failures >= EXPIRED_TOKENS_MAX { Some(error.to_owned()) } else { None },
             ..Self::default()
@@ -241,6 +271,13 @@ impl AccessToken {
         self.lifetime.is_none_or(|lifetime| self.age(now) < lifetime - (lifetime / 8).min(EXPIRY_MARGIN_MAX))
     }
 
+    /// Returns `true` if the provider no longer accepts the token. Its lifetime may have begun as late as the end of
+    /// the token request, and the clocks of hosts differ.
+    fn has_surely_expired(&self, now: Timestamp) -> bool {
+        let age = self.age(now).saturating_sub(REQUEST_TIMEOUT + CLOCK_TOLERANCE);
+        self.lifetime.is_some_and(|lifetime| age > lifetime)
+    }
+
     fn is_due(&self, now: Timestamp) -> bool {
         let lifetime = self.lifetime.unwrap_or(DEFAULT_LIFETIME);
         self.age(now) >= lifetime - (lifetime / 4).min(REFRESH_AHEAD_MAX)
@@ -276,15 +313,20 @@ impl ActiveCredential {
     pub(super) fn new(key: &ResourceKey, document: Document) -> Result<Self, TenantError> {
         let token = document.session.access_token.as_ref().map(|token| token.value.as_str());
         let mut rendered = render(document.effective_spec(), token, &document.variables)?;
+        if let Some(client) = document.oauth2() {
+            for secret in document.session.other_secrets(client) {
+                for spelling in spellings(secret) {
+                    rendered.add_secret(spelling);
+                }
+            }
+        }
         if let Some(resolved) = &document.resolved {
             // Secrets are *masked* (overwritten) in this order wherever a response repeats them. The operator's come
             // first. A customer's value that overlaps one of them would otherwise hide it from the search.
             rendered.secrets.sort_by_key(|secret| !resolved.app_secrets.contains(secret));
             // A secret field may be only a part of what is sent, and a response could repeat that part alone.
             for secret in &resolved.secrets {
-                if !rendered.secrets.contains(secret) {
-                    rendered.secrets.push(secret.clone());
-                }
+                rendered.add_secret(secret.clone());
             }
         }
         let aws = match document.effective_spec() {

@@ -115,6 +115,13 @@ fn check_entries(spec: &TemplateSpec) -> Result<(), TenantError> {
 }
 
 impl Rendered {
+    /// Masks `secret` after the others, unless it is among them.
+    pub(super) fn add_secret(&mut self, secret: String) {
+        if !self.secrets.contains(&secret) {
+            self.secrets.push(secret);
+        }
+    }
+
     /// Adds an access token, and the client's `api_headers`, which are filled in like those of a `template` credential.
     fn add_oauth2(&mut self, client: &OAuth2Spec, token: &str, variables: &Variables) -> Result<(), TenantError> {
         let mut spec = TemplateSpec {
@@ -134,8 +141,7 @@ impl Rendered {
         spec.secrets.insert("access_token".to_owned(), token.to_owned());
         spec.secrets.extend(client.client_secret.clone().map(|secret| ("client_secret".to_owned(), secret)));
         let used = used_names(&spec);
-        // Values that no template uses are not sent this way, so they need no masking and must not count against the
-        // limit.
+        // Values that no template uses are not sent this way, so they must not count against the limit.
         spec.secrets.retain(|name, _| used.contains(name));
         spec.variables.retain(|name, _| used.contains(name));
         self.add_template(&spec)
@@ -211,7 +217,7 @@ fn expand(text: &str, values: &Variables, subject: &str) -> Result<String, Tenan
     }
 }
 
-/// Returns the forms in which a server may repeat a secret of a template.
+/// Returns the forms in which a server may repeat a secret of a template or an OAuth2 client.
 pub(super) fn spellings(secret: &str) -> BTreeSet<String> {
     let in_json = secret.replace('\\', r"\\").replace('"', r#"\""#);
     BTreeSet::from([secret.to_owned(), in_json, encode_parameter(secret), encode_segment(secret)])
