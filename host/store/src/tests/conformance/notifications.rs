@@ -207,7 +207,7 @@ async fn cancellations_and_drains_are_reported_like_other_endings() {
 // NTF-2
 #[apply(all_engines)]
 #[tokio::test]
-async fn failure_of_a_child_is_left_to_a_parent_that_waits_for_it() {
+async fn failure_of_a_child_is_reported_whether_or_not_its_parent_waits() {
     let (fixture, lease) = start_notifying().await;
     let parent = run_with(&fixture, [call(None), call(None), call(None), spawn(None), spawn(None)]).await;
     let [awaited, timed_out, orphan, detached, successful] = children(&fixture, parent).await[..] else {
@@ -220,9 +220,27 @@ async fn failure_of_a_child_is_left_to_a_parent_that_waits_for_it() {
     }
     Execution::claim(&fixture, parent).await.fail().await;
     Execution::claim(&fixture, orphan).await.fail().await;
-    let expected = [(timed_out, "job"), (detached, "job"), (parent, "push"), (orphan, "job")];
+    let expected = [(awaited, "job"), (timed_out, "job"), (detached, "job"), (parent, "push"), (orphan, "job")];
     let expected = expected.map(|(run, flow)| (run, format!("failed {flow} failed trap")));
     assert_eq!(about_runs(&fixture).await, expected);
+}
+
+// NTF-2
+#[apply(all_engines)]
+#[tokio::test]
+async fn child_that_fails_after_it_has_lost_a_race_is_reported() {
+    let (fixture, lease) = start_notifying().await;
+    let parent = run_with(&fixture, [call(None), SLEEP]).await;
+    fire(&fixture, lease, parent, 1).await;
+    let mut execution = Execution::resume(&fixture, parent).await;
+    assert_eq!(execution.receive().map(|(number, _)| number), Some(1));
+    execution.start([SLEEP]).suspend().await;
+
+    let child = Execution::claim(&fixture, children(&fixture, parent).await[0]).await.fail().await;
+    assert_eq!(about_runs(&fixture).await, [notice(child, "failed job failed trap")]);
+    let notifications = fixture.notifications().await;
+    assert_eq!(json!(notifications[0].1)["data"]["root_run_id"], json!(parent));
+    fixture.assert_counters_match().await;
 }
 
 async fn start_request(fixture: &Fixture, item: &ClaimedWorkItem) -> MessageId {
