@@ -20,7 +20,7 @@ use crate::ConnectionCause;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema, IntoStaticStr)]
 #[serde(tag = "type")]
 pub enum Notification {
-    /// A run has failed for good. The failure of a child is left to a parent that waits for it.
+    /// A run has failed for good. A child is reported even if its parent handles the error.
     #[serde(rename = "forebay.run.failed")]
     #[strum(serialize = "forebay.run.failed")]
     RunFailed {

@@ -249,7 +249,7 @@ export interface components {
              */
             type: "forebay.run.ended";
         };
-        /** A run has failed for good. The failure of a child is left to a parent that waits for it. */
+        /** A run has failed for good. A child is reported even if its parent handles the error. */
         NotificationRunFailed: {
             /** The run. */
             data: components["schemas"]["RunNotice"];

@@ -29,7 +29,6 @@ use forebay_core::model::names::{DestinationName, PackName, RouteName, TenantNam
 use forebay_core::model::origin::RunOrigin;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::run_status::RunStatus;
-use forebay_core::model::step::StepErrorKind;
 use forebay_core::model::storage::{BACKLOG_MAX, NOTIFICATION_BACKLOG_MAX};
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{SqlError, columns, query, row_struct};
@@ -64,11 +63,7 @@ const SUBJECTS: &str = "
             {join} event AS head_event ON head_event.id = head.event_id
             {join} work_item AS original {index:PRIMARY} ON original.ordinal = head_event.ordinal * 16 + 1
             WHERE head.id = coalesce(work_item.chain_id, work_item.id) AND head.work_type = {connector_event}
-        ) AS started_by,
-        (SELECT step.error_kind FROM step {join} work_item AS parent {index:work_item_id} ON parent.id = step.work_item_id
-            WHERE step.work_item_id = work_item.parent_id AND step.number = work_item.parent_step
-                AND parent.state < {done}
-        ) AS parent_error
+        ) AS started_by
     FROM {batch} {join} work_item {index:work_item_id} ON work_item.id = :id
     {join} event ON event.id = work_item.event_id";
 
@@ -89,8 +84,6 @@ row_struct! {
         ancestry: Option<Ancestry>,
         /// What has started its chain, unless that is a timer.
         started_by: Option<RunOrigin>,
-        /// The error that an unfinished parent has received from it.
-        parent_error: Option<StepErrorKind>,
     }
 }
 
@@ -114,11 +107,8 @@ impl Subject {
         // If the database loses this commit, as in a failover, and the run ends in the same way again, it gets the same
         // ID. The receiver can then recognize the duplicate.
         let id = message_id(self.id.time(), &format!("{} {}", self.id, self.status));
+        // This includes a child whose parent gets the error, because the host cannot see whether a guest looks at it.
         if self.status == RunStatus::Failed {
-            // The parent either handles the error, or fails with it.
-            if self.parent_error == Some(StepErrorKind::Failed) {
-                return None;
-            }
             let cause = self.failure_class.map(FailureClass::as_str);
             return Some((id, Notification::RunFailed { timestamp, data: self.into_notice(cause) }));
         }
