@@ -22,7 +22,8 @@ export function variablesField(names = []) {
 /** Parses the text of a `variablesField`. */
 export function parseVariables(text) {
   const pairs = text.split(/\s+/).filter(Boolean);
-  return Object.fromEntries(pairs.map((pair) => pair.split("=")));
+  // Only the first `=` ends the name, because a value can contain more of them.
+  return Object.fromEntries(pairs.map((pair) => pair.split(/=(.*)/, 2)));
 }
 
 /** Renders a link that has just been created. @param {Schema<"Link">} link */
