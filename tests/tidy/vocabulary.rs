@@ -17,11 +17,12 @@ const RETIRED: [Retired; 4] = [
 ];
 
 /// Files and directories that list the retired words, or use the namespaces of XML, PostgreSQL, JavaScript or WIT.
-const EXEMPT: [&str; 7] = [
+const EXEMPT: [&str; 8] = [
     "docs/reference/specifications.md",
     "tests/tidy/vocabulary.rs",
     "host/admin/console/js/dom.js",
     "host/sql/src/destination/postgres/receipts.rs",
+    "host/sql/src/privileges.rs",
     "host/store/src/tests/measure.rs",
     "sdk/runtime/",
     "host/wasm/src/check.rs",

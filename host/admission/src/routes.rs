@@ -250,7 +250,7 @@ fn check_purposes(routes: &[&Route]) -> Result<(), RouteConflict> {
 /// Returns `true` if `other` has another handshake than `signer`, but verifies with its secret or uses it as a token.
 fn uses_secret_otherwise(signer: &Route, other: &Route) -> bool {
     let secret = signer.verification.secret();
-    // On the route of an app, the secret's name is that of the app. Apps and secrets have separate namespaces, so equal
+    // On the route of an app, the secret's name is that of the app. Apps and secrets are named separately, so equal
     // names mean the same secret only between routes of the same kind.
     let verifies = other.app.is_some() == signer.app.is_some() && other.verification.secret() == secret;
     let is_token = signer.app.is_none() && other.handshake.as_ref().and_then(Handshake::secret) == secret;

@@ -59,7 +59,7 @@ impl ResourceCache {
             self.generate_key_if_missing();
             result = self.create_seed_key(1, |_| true).await;
         }
-        // When an event's personal data is erased, its dedup key is replaced with a keyed hash, so that a redelivery is
+        // When an event's personal data is erased, its dedup key is replaced with a keyed hash, so that a duplicate is
         // still recognized. That hash must be the same on all hosts and at all times, so its key derives from the first
         // seed key, and not from the newest.
         if let Ok(first) = self.cached_seed_key(1) {

@@ -20,7 +20,7 @@ use forebay_store::{Backoff, Store, StoreError};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// Upper bound on the delay before a gate set by another host is observed.
+/// How often the gates are checked for changes by other hosts, while the database is in use.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Snapshot of all paused and closed gates, and of the backoffs that shards have stored.

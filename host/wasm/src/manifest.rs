@@ -498,7 +498,7 @@ impl RawManifest {
         if routes.is_empty() && schedules.is_empty() && flows.is_empty() && apps.is_empty() {
             return invalid("routes", r#"is missing: add e.g. `routes = [{ path = "hooks", verify = "plain" }]`"#);
         }
-        // Routes, schedules and flows share one namespace, because an event records only the name of what caused it.
+        // Routes, schedules and flows cannot share a name, because an event records only the name of what caused it.
         if let Some(name) = schedules.iter().find(|name| routes.contains(name)) {
             return invalid("schedules", format!("must not contain `{name}`, which is the path of a route"));
         }

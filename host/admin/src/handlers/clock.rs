@@ -43,7 +43,7 @@ async fn accept(State(deps): Deps) -> Reply<api::Clock> {
     // A jump of the store's clock takes effect with a write, which shifts the stored delays so that they keep their
     // length.
     deps.store.settle_clock_jump().await?;
-    Ok(Json(api::Clock { jumps: jumps, ..read_clocks(&deps).await? }))
+    Ok(Json(api::Clock { jumps, ..read_clocks(&deps).await? }))
 }
 
 /// Reads both clocks, because an idle host may not have noticed a jump yet, or that one was undone.

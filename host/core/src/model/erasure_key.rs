@@ -1,6 +1,6 @@
 //! The secret with which the keys of erased Events are hashed (ERA-3).
 //!
-//! Erasing an Event removes its personal data, but its deduplication key must stay comparable, so that a redelivery is
+//! Erasing an Event removes its personal data, but its deduplication key must stay comparable, so that a duplicate is
 //! still recognized. That key can be an email address, whose plain digest would let anyone confirm a guess. An HMAC
 //! does not.
 

@@ -195,7 +195,7 @@ impl TenantDirectory {
 
     /// Returns the key for the hashes of erased Events, unless this host cannot decrypt it.
     ///
-    /// Erasing an Event removes its personal data. A keyed hash of its deduplication key remains, so that a redelivery
+    /// Erasing an Event removes its personal data. A keyed hash of its deduplication key remains, so that a duplicate
     /// is still recognized.
     pub fn erasure_key(&self) -> Option<ErasureKey> {
         self.0.read().erasure_key

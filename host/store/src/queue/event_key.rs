@@ -2,7 +2,7 @@
 //! request.
 //!
 //! `keys` looks it up among the stored Events. Erasing an Event removes its personal data, which can include this key.
-//! A redelivery must still be recognized, so `erased` keeps a keyed hash of it.
+//! A duplicate must still be recognized, so `erased` keeps a keyed hash of it.
 
 use forebay_core::model::erasure_key::ErasureKey;
 use forebay_core::model::names::{RouteName, TenantName};
