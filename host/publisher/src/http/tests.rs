@@ -212,6 +212,43 @@ async fn cut_response_counts_only_for_a_write() {
     }
 }
 
+// HTP-4
+#[tokio::test]
+async fn untidy_head_is_accepted() {
+    let many = "x-a: 1\r\n".repeat(255);
+    for headers in [many.as_str(), "x-a: 1\r\n 2\r\n", "x-a : 1\r\n", "x a: 1\r\n", "no colon\r\n"] {
+        let response = SinkResponse::Raw(format!("HTTP/1.1 200 OK\r\n{headers}content-length: 0\r\n\r\n"));
+        assert_eq!(result_for(response).await, AttemptResult::Accepted(Some(200)), "{headers}");
+    }
+}
+
+// HTP-5
+#[tokio::test]
+async fn unreadable_head_counts_as_a_cut_response() {
+    let with_headers = |headers: &str| SinkResponse::Raw(format!("HTTP/1.1 200 OK\r\n{headers}\r\n"));
+    let interim = format!("HTTP/1.1 103 Early Hints\r\nlink: {}\r\n\r\n", "x".repeat(1_000));
+    for (response, cause, is_answer) in [
+        (with_headers(&"x-a: 1\r\n".repeat(257)), "256 headers", true),
+        (SinkResponse::Flood("HTTP/1.1 200 OK\r\nx-long: ".to_owned()), "64 KiB", true),
+        (with_headers("content-length: many\r\n"), "content-length", true),
+        (SinkResponse::Raw("HTTP/1.1 2000 OK\r\n\r\n".to_owned()), "status", true),
+        (SinkResponse::Raw(interim.repeat(2_000)), "interim responses", true),
+        (SinkResponse::Close, "connection error", false),
+    ] {
+        let sink = Sink::start(move |_| response.clone()).await;
+        let ((adapter, destination), tenant) = (setup(sink.address), "acme".parse().unwrap());
+        for method in [Some(Method::POST), Some(Method::GET), None] {
+            let counts = is_answer && method == Some(Method::POST);
+            let payload =
+                Payload { step: method.map(|method| StepCall { method, ..StepCall::default() }), ..payload() };
+            let report = adapter.call(&destination, &tenant, &Access::default(), &[], payload, &no_deadline()).await;
+            let error = report.error().unwrap();
+            assert_eq!((report.result.outcome(), report.is_unfinished_write), (Outcome::Unknown, counts), "{error}");
+            assert!(error.contains(cause), "{error}");
+        }
+    }
+}
+
 #[tokio::test]
 async fn endless_body_is_read_only_up_to_limit() {
     for head in [

@@ -33,6 +33,16 @@ async fn returns_status_headers_and_body() {
 }
 
 #[tokio::test]
+async fn untidy_head_is_read_up_to_a_limit_that_the_error_names() {
+    let reply = |headers: &str| SinkResponse::Raw(format!("HTTP/1.1 200 OK\r\n{headers}content-length : 2\r\n\r\nok"));
+    let response = call_sink(reply("x a: 1\r\nx-b: 1\r\n 2\r\n"), LONG_TIMEOUT).await.unwrap();
+    assert_eq!(response.headers["x-b"], "1 2");
+    assert_eq!(response.body, "ok");
+    let error = call_sink(reply(&"x-a: 1\r\n".repeat(256)), LONG_TIMEOUT).await.unwrap_err();
+    assert!(error.to_string().contains("256 headers"), "{error}");
+}
+
+#[tokio::test]
 async fn oversized_body_is_rejected() {
     let too_long = Err(CallFailure::TooLong { bytes_max: BYTES_MAX });
     let announced = SinkResponse::Raw("HTTP/1.1 200 Test\r\ncontent-length: 104857600\r\n\r\n".to_owned());

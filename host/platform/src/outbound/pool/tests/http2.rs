@@ -189,6 +189,22 @@ async fn floods_are_cut_off() {
     }
 }
 
+// HTP-5
+#[tokio::test]
+async fn unreadable_head_is_told_from_a_reset() {
+    // Each `0x90` is a header from HPACK's static table, which counts as 60 bytes.
+    let scripts: [(Script, bool); 4] = [
+        (|stream| frame(HEADERS, END_HEADERS, stream, &[vec![0x88], vec![0x90; 1_200]].concat()), true),
+        (|stream| frame(HEADERS, END_HEADERS, stream, &[vec![0x88], vec![0x90; 10_000]].concat()), true),
+        (|stream| frame(HEADERS, END_HEADERS, stream, b"\x88\x00\x03x a\x011"), true),
+        (|stream| frame(RST_STREAM, 0, stream, &[0, 0, 0, 1]), false),
+    ];
+    for (script, is_answer) in scripts {
+        let error = Server::start(script).await.read().await.unwrap_err().to_string();
+        assert_eq!(error.contains("head exceeds 64 KiB"), is_answer, "{error}");
+    }
+}
+
 // HTP-4
 #[tokio::test]
 async fn body_ends_with_its_trailers_and_not_with_a_reset() {
