@@ -36,6 +36,7 @@ pub use self::channel::{Channels, Counted};
 pub use self::client::{CallFailure, Client, ClientError, ClientOptions, Response};
 pub use self::connect::{
     ConnectError, Dialer, HTTP2_HINT, UrlRefused, describe_broken_connection, describe_refused_certificate,
+    describe_unreadable_head,
 };
 pub use self::guard::{Guard, InvalidNetwork};
 pub use self::incoming::IncomingBody;

@@ -34,7 +34,7 @@ use forebay_core::model::url;
 use forebay_platform::env::{self, Env};
 use forebay_platform::outbound::{
     ConnectError, DecodedBody, Dialer, Pool, PoolKey, PoolLimits, describe_broken_connection,
-    describe_refused_certificate, find_cause,
+    describe_refused_certificate, describe_unreadable_head, find_cause,
 };
 use forebay_platform::secrets::Secret;
 use forebay_platform::semaphore::FairSemaphore;
@@ -274,7 +274,7 @@ impl HttpAdapter {
                     payload.failing_since.is_some_and(|since| self.env.now().since(since) > UNRESOLVED_TIME_MAX);
                 let is_hopeless = || is_overdue || client.dialer.check(&hop.url).is_err();
                 let is_last = hop.is_outside && is_unresolved && is_hopeless();
-                AttemptReport { is_last, ..classify_error(&error, &connection).into() }
+                AttemptReport { is_last, ..classify_error(attempt, &error, &connection) }
             }
             Ok(Err(reason)) => AttemptResult::Aborted(reason.to_string()).into(),
             Err(_elapsed) if was_sent(&connection) => attempt.timed_out(None),
@@ -343,23 +343,26 @@ async fn with_send_deadline<T>(
 }
 
 /// Classifies a request that failed without a response.
-fn classify_error(error: &Error, connection: &CaptureConnection) -> AttemptResult {
+fn classify_error(attempt: &Attempt<'_>, error: &Error, connection: &CaptureConnection) -> AttemptReport {
     if let Some(reason) = find_cause::<DeadlineExceeded>(error) {
-        return AttemptResult::Aborted(reason.to_string());
+        return AttemptResult::Aborted(reason.to_string()).into();
     }
     if let Some(error) = find_cause::<ConnectError>(error) {
-        return AttemptResult::from_connect_error(error);
+        return AttemptResult::from_connect_error(error).into();
     }
     if let Some(reason) = describe_refused_certificate(error) {
-        return AttemptResult::not_sent(reason);
+        return AttemptResult::not_sent(reason).into();
     }
     let cancelled = find_cause::<hyper::Error>(error).is_some_and(hyper::Error::is_canceled);
     let text = describe_broken_connection(error);
     // hyper reports cancellation only if none of the request was written.
     if error.is_connect() || cancelled || !was_sent(connection) {
-        AttemptResult::not_sent(text)
+        AttemptResult::not_sent(text).into()
+    } else if describe_unreadable_head(error).is_some() {
+        // Unlike a corrupt body, this does not end a step at once, because the status may have asked for a retry.
+        attempt.unfinished(None, text)
     } else {
-        AttemptResult::no_response(text)
+        AttemptResult::no_response(text).into()
     }
 }
 

@@ -36,6 +36,8 @@ use tower::Service;
 
 use super::channel::{Channel, ChannelIo, Channels};
 use super::guard::{AddressDenied, Guard, canonical};
+use super::meter::Closed;
+use super::pool::{HEAD_BYTES_MAX, HEADERS_MAX};
 use super::proxy::Proxy;
 use super::resolver::Resolver;
 use super::tls::is_authority;
@@ -151,14 +153,32 @@ pub fn describe_refused_certificate(error: &(dyn StdError + 'static)) -> Option<
     }
 }
 
+/// Explains `error` if the server has answered, but with no head that the host can read. It has then probably carried
+/// out the request, which a connection that merely closes does not show (HTP-5).
+pub fn describe_unreadable_head(error: &(dyn StdError + 'static)) -> Option<String> {
+    let cause = root_cause(error).to_string();
+    let kib_max = HEAD_BYTES_MAX / 1024;
+    let hyper_error = find_cause::<hyper::Error>(error);
+    let reason = if hyper_error.is_some_and(hyper::Error::is_parse_too_large) {
+        format!("its head exceeds {kib_max} KiB or {HEADERS_MAX} headers")
+    } else if hyper_error.is_some_and(hyper::Error::is_parse) {
+        // A server that ignores ALPN answers with its HTTP/2 settings, which are no status line.
+        format!("{cause} ({HTTP2_HINT})")
+    } else if find_cause::<h2::Error>(error).is_some_and(h2::Error::is_library) {
+        // h2 reports both with the same code.
+        format!("its head exceeds {kib_max} KiB, or it is not valid HTTP/2 ({cause})")
+    } else if cause == Closed::Flooded.to_string() {
+        // h2 keeps only the text of an I/O error, so this one cannot be found by its type.
+        cause
+    } else {
+        return None;
+    };
+    Some(format!("the response cannot be read: {reason}"))
+}
+
 /// Describes the failure of a request on an established connection.
 pub fn describe_broken_connection(error: &(dyn StdError + 'static)) -> String {
-    let cause = root_cause(error);
-    // A server that ignores ALPN answers with its HTTP/2 settings, which are no status line.
-    if find_cause::<hyper::Error>(error).is_some_and(|error| error.is_parse() && !error.is_parse_too_large()) {
-        return format!("connection error: {cause} ({HTTP2_HINT})");
-    }
-    format!("connection error: {cause}")
+    describe_unreadable_head(error).unwrap_or_else(|| format!("connection error: {}", root_cause(error)))
 }
 
 /// Describes a TLS error for operators. rustls prints only variant names for certificate errors.

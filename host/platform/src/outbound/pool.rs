@@ -44,7 +44,9 @@ use crate::env;
 use crate::eviction::{EvictionQueue, Ticket};
 
 /// Maximum size of a response head, in bytes. A larger one is a protocol error.
-const HEAD_BYTES_MAX: usize = 64 * 1024;
+pub(super) const HEAD_BYTES_MAX: usize = 64 * 1024;
+/// Maximum number of headers in an HTTP/1.1 response. hyper allocates 64 bytes times this number for every response.
+pub(super) const HEADERS_MAX: usize = 256;
 /// Minimum time between searches for hosts that are due to be retired.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -249,6 +251,11 @@ where
             .pool_idle_timeout(self.limits.connection_lifetime)
             .pool_max_idle_per_host(self.limits.idle_connections_max)
             .http1_max_buf_size(HEAD_BYTES_MAX)
+            .http1_max_headers(HEADERS_MAX)
+            // Refusing an untidy head would hide the status of a request that has been carried out.
+            .http1_allow_obsolete_multiline_headers_in_responses(true)
+            .http1_allow_spaces_after_header_name_in_responses(true)
+            .http1_ignore_invalid_headers_in_responses(true)
             .http2_max_header_list_size(HEAD_BYTES_MAX as u32)
             .http2_initial_stream_window_size(STREAM_WINDOW_BYTES)
             .http2_initial_connection_window_size(CONNECTION_WINDOW_BYTES)

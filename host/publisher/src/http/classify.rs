@@ -16,6 +16,7 @@
 //! | 410 (also pauses the lane)             | retriable, refunded | inconclusive |
 //! | 502, 504                               | unknown             | rejected*    |
 //! | no response after sending              | unknown             | rejected*    |
+//! | a head that cannot be read             | unknown             | rejected*    |
 //! | 400, 409, 413, 415, 422                | retriable           | invalid*     |
 //! | any other status                       | retriable           | rejected*    |
 //! | DNS, connect, proxy or TLS failure     | retriable           | failed       |
