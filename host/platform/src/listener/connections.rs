@@ -102,7 +102,9 @@ struct State {
 /// The limit that a connection counts against.
 enum Account {
     /// The permit stands for a file descriptor, which an evicted connection still uses until it has closed.
-    Listener { _descriptor: OwnedSemaphorePermit },
+    Listener {
+        _descriptor: OwnedSemaphorePermit,
+    },
     Quota(Permit),
 }
 

@@ -370,11 +370,7 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>, change: ResourceChange) -> R
             (None | Some(Some(_)), _) => return Ok(ResourceOutcome::NoTenant),
         }
     }
-    let unique_key = match &op {
-        SetUnique { unique_key, .. } => Some(unique_key.clone()),
-        SetConnection { unique_key, .. } => unique_key.clone(),
-        _ => None,
-    };
+    let unique_key = unique_key_of(&op);
     let unique_key = unique_key.as_deref();
     if unique_key.is_some() {
         let holder: Option<u64> = tx.connection.query_optional(query!(LOCK_HOLDER, unique_key)).await?;
@@ -427,6 +423,15 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>, change: ResourceChange) -> R
     tx.connection.buffer(write);
     advance_head(tx, head, version);
     Ok(ResourceOutcome::Applied(version))
+}
+
+/// Returns the key that no other resource may have once `op` has been applied.
+fn unique_key_of(op: &ResourceOp) -> Option<String> {
+    match op {
+        ResourceOp::SetUnique { unique_key, .. } => Some(unique_key.clone()),
+        ResourceOp::SetConnection { unique_key, .. } => unique_key.clone(),
+        _ => None,
+    }
 }
 
 /// Deletes all resources of `tenants`.

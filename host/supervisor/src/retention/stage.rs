@@ -20,7 +20,9 @@ const LARGE_ROWS_MAX: u32 = 1_024;
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Stage {
     /// Empty ordering lanes, which are the queues of runs that must execute one after another.
-    Lanes { after: i64 },
+    Lanes {
+        after: i64,
+    },
     /// Expired entries of the key-value data that packs keep.
     Records,
     AuditEntries,
@@ -33,13 +35,19 @@ pub(super) enum Stage {
     /// The problems that are counted for reports to the operator.
     Incidents,
     /// Finished messages, events with their runs, or journals (the recorded steps of runs).
-    Rows { category: RetentionCategory, share: HostShare, from: Option<RetentionCursor> },
+    Rows {
+        category: RetentionCategory,
+        share: HostShare,
+        from: Option<RetentionCursor>,
+    },
     /// The rest of the journals that were too long to be deleted in the same transaction as their runs.
     LongJournals,
     /// The hashes of events that an operator has erased, by which a duplicate of one is still recognized.
     ErasedEvents,
     /// Response bodies in the object store that nothing can use any more.
-    Blobs { after: Option<BlobId> },
+    Blobs {
+        after: Option<BlobId>,
+    },
     /// The counter rows of inactive generations (installed versions of packs), which would slow down claims.
     Counters,
     /// Generations that nothing refers to.
