@@ -82,3 +82,35 @@ async fn unusual_version_small_packets_and_locked_account_are_recognized() -> an
     env.waits_because(&env.send("k", json!([once])).await?, "has refused the login").await?;
     Ok(())
 }
+
+// DST-1
+#[apply(only_mariadb)]
+#[tokio::test(flavor = "multi_thread")]
+async fn missing_privilege_is_named_and_its_grant_applies_to_the_next_attempt() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    let env = &host.env;
+    host.define(json!({})).await?;
+    // Accounts belong to the whole server.
+    let user = format!("reader_{}", std::process::id());
+    let name = database::name(&host.url);
+    let set_up = format!(
+        "CREATE USER {user} IDENTIFIED BY 'long-enough-password';
+         GRANT SELECT ON {name}.* TO {user}; GRANT ALL ON {name}_forebay.* TO {user}"
+    );
+    database::execute(&host.url, &set_up)?;
+    let account = json!({"type": "basic", "username": user, "password": "long-enough-password"});
+    env.api("PUT", "credentials/db?shared=true", account).await?;
+    let is_denied = |item: &Value| item["steps"][0].to_string().contains("privilege");
+    let first = env.send("first", json!([add(1)])).await?;
+    let step = env.item(&first, 0, is_denied).await?["steps"][0].to_string();
+    assert!(step.contains("privilege UPDATE for table") && step.contains("counter"), "{step}");
+
+    // A session does not see this kind of grant if it was opened earlier.
+    database::execute(&host.url, &format!("GRANT UPDATE ON {name}.* TO {user}"))?;
+    let second = env.send("second", json!([add(1)])).await?;
+    let item = env.item(&second, 0, |item| is_denied(item) || item["finished_at"].is_string()).await?;
+    assert_eq!(item["status"], "succeeded", "{item}");
+    env.results(&first).await?;
+    assert_eq!(host.counter()?, 2);
+    database::execute(&host.url, &format!("DROP USER {user}"))
+}

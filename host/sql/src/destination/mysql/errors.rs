@@ -146,6 +146,33 @@ mod tests {
         assert!(matches!(error.into(), CallError::Disconnected(_)));
     }
 
+    // ACC-11
+    #[test]
+    fn missing_privilege_is_named_without_the_address_of_the_host() {
+        for (number, message, expected) in [
+            (
+                1142,
+                "INSERT command denied to user 'u'@'10.1.2.3' for table `d`.`t`",
+                "the privilege INSERT for table `d`.`t`",
+            ),
+            (
+                1143,
+                "SELECT command denied to user 'u'@'10.1.2.3' for column 'c' in table 't'",
+                "the privilege SELECT for column 'c' in table 't'",
+            ),
+            (
+                1370,
+                "execute command denied to user 'u'@'10.1.2.3' for routine 'd.f'",
+                "the privilege execute for routine 'd.f'",
+            ),
+            (1044, "Access denied for user 'u'@'10.1.2.3' to database 'd'", "a privilege"),
+            (1142, "INSERT Befehl nicht erlaubt für Benutzer 'u'@'10.1.2.3' auf Tabelle 't'", "a privilege"),
+        ] {
+            let error = Error::Server { number, state: "42000".to_owned(), message: message.to_owned() };
+            assert_eq!(CallError::from(error).to_string(), format!("the account lacks {expected} (error {number})"));
+        }
+    }
+
     // DST-12
     #[test]
     fn value_is_never_taken_for_a_name() {
