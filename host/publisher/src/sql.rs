@@ -279,8 +279,9 @@ impl SqlAttempt<'_> {
     async fn execute(&self, reservation: &mut Reservation<'_>) -> Result<Result<Executed, CallError>, ConnectError> {
         if let Some(session) = reservation.reuse() {
             match session.execute(&self.call).await {
-                // The server may have closed it while it was idle. Nothing has been committed.
-                Err(CallError::Disconnected(_)) if !session.may_be_running() => {}
+                // The server may have closed it while it was idle, or it may be older than a `GRANT`. Nothing has been
+                // committed.
+                Err(CallError::Disconnected(_) | CallError::Denied(_)) if !session.may_be_running() => {}
                 executed => return Ok(executed),
             }
         }
@@ -343,7 +344,7 @@ impl SqlAttempt<'_> {
                 deliver(Err(StepError { kind: StepErrorKind::TooLarge, message }))
             }
             CallError::Conflict(_) | CallError::Other(_) => self.rolled_back(error),
-            CallError::Misconfigured(_) => {
+            CallError::Misconfigured(_) | CallError::Denied(_) => {
                 AttemptReport::waiting(format!("statement `{}`: {error}", self.name), self.failed_attempts)
             }
             CallError::Disconnected(_) => AttemptResult::not_sent(error.to_string()).into(),

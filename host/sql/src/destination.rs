@@ -116,6 +116,10 @@ pub enum CallError {
     /// The statement does not fit the database, or the account lacks a privilege. Only an operator can correct that.
     #[error("{0}")]
     Misconfigured(String),
+    /// Like [`Self::Misconfigured`], for a missing privilege on the MySQL family. A session there keeps the privileges
+    /// on its database that it had at its login, so only a new session is sure to see a `GRANT`.
+    #[error("{0}")]
+    Denied(String),
     /// Any other error of a server that works, with its number. Its message could quote a value.
     #[error("the database has returned the error {0}")]
     Other(u16),
@@ -411,6 +415,10 @@ impl Session {
         if self.is_idle || matches!(&result, Err(CallError::Disconnected(error)) if error.code().is_some()) {
             self.may_be_running = false;
         }
+        // This session might never see the `GRANT`, so it is not reused.
+        if matches!(result, Err(CallError::Denied(_))) {
+            self.is_idle = false;
+        }
         result
     }
 
@@ -436,7 +444,7 @@ impl Session {
     ///
     /// # Errors
     ///
-    /// [`CallError::Misconfigured`] has the server's objection.
+    /// [`CallError::Misconfigured`] or [`CallError::Denied`] has the server's objection.
     pub async fn check(&mut self, statement: &Statement) -> Result<(), CallError> {
         self.meter.allow(0);
         // A pooler passes on here why it cannot reach its server, with any code. That says nothing about the statement.

@@ -108,7 +108,9 @@ impl SqlDestination {
             match pooled.session.check(statement).await {
                 Ok(()) => {}
                 // Only this error is the server's verdict on the statement. Any other one leaves the question open.
-                Err(error @ CallError::Misconfigured(_)) => rejections.push(format!("statement `{name}`: {error}")),
+                Err(error @ (CallError::Misconfigured(_) | CallError::Denied(_))) => {
+                    rejections.push(format!("statement `{name}`: {error}"));
+                }
                 Err(error) => obstacle = obstacle.or(Some(format!("statement `{name}`: {error}"))),
             }
         }

@@ -179,13 +179,13 @@ pub(super) async fn ensure_table(driver: &mut impl Driver) -> Result<(), CallErr
     let table = driver.receipts_table();
     let probe = format!("SELECT id, expire_at, key_count, result FROM {table} WHERE 1 = 0");
     match driver.script(&probe).await {
-        Err(CallError::Misconfigured(_)) => {}
+        Err(CallError::Misconfigured(_) | CallError::Denied(_)) => {}
         result => return result,
     }
     // Another connection may be creating it too, so only the second look decides.
     let created = driver.create_receipts().await;
     match driver.script(&probe).await {
-        Err(missing @ CallError::Misconfigured(_)) => Err(CallError::Misconfigured(format!(
+        Err(missing @ (CallError::Misconfigured(_) | CallError::Denied(_))) => Err(CallError::Misconfigured(format!(
             "cannot use the table {table} ({}): give the login its schema as docs/reference/sql.md shows, or set \
              `receipt_days=0` to make new writes at-least-once",
             created.err().unwrap_or(missing)

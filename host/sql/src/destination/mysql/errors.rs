@@ -1,6 +1,7 @@
 //! Converts the errors and warnings of a SQL destination on the MySQL family to a [`CallError`], which decides whether
 //! the call is retried, fails in the flow, or waits for an operator.
-//! `Conflict` and `Disconnected` are retried, a *refusal* blames the flow's values, and `Misconfigured` waits.
+//! `Conflict` and `Disconnected` are retried, a *refusal* blames the flow's values, and `Misconfigured` and `Denied`
+//! wait.
 //!
 //! A refusal is described with the texts that `refusal` has for PostgreSQL's SQLSTATEs, and never with the server's own
 //! message, which can quote a value. The error numbers are listed at
@@ -81,8 +82,10 @@ impl From<Error> for CallError {
             // A function's `SELECT INTO` has found several rows.
             (1172, _) => refused("21000"),
             (_, "02" | "20" | "21" | "22" | "23" | "44") => refused(&state),
-            // The server's message names the host's address, which tenants must not learn, so it is left out (ACC-11).
-            (1044 | 1142 | 1143, _) => Self::Misconfigured(format!("the account lacks a privilege (error {number})")),
+            (1044 | 1142 | 1143 | 1370, _) => {
+                let privilege = missing_privilege(&message).unwrap_or_else(|| "a privilege".to_owned());
+                Self::Denied(format!("the account lacks {privilege} (error {number})"))
+            }
             // A column without a default has the number 1364.
             (1364, _) | (_, "0A" | "42") => Self::Misconfigured(format!("{message} (error {number})")),
             // MariaDB lets such an account log in.
@@ -95,6 +98,15 @@ impl From<Error> for CallError {
             _ => Self::Other(number),
         }
     }
+}
+
+/// Returns the privilege and the table, column or routine that a denial names, if its message is in English.
+///
+/// The account between them includes the host's address, which tenants must not learn, so it is left out (ACC-11).
+fn missing_privilege(message: &str) -> Option<String> {
+    let (privilege, rest) = message.split_once(" command denied to user ")?;
+    let (_account, object) = rest.rsplit_once("' for ")?;
+    Some(format!("the privilege {privilege:.64} for {object:.160}"))
 }
 
 /// Describes an error. Its `number` is tried first, because MySQL's SQLSTATE `code` tells fewer cases apart.
