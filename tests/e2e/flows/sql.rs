@@ -213,10 +213,9 @@ async fn refusals_go_to_the_flow_and_mistakes_wait_for_the_operator() -> anyhow:
 
     let pay = |ids: &[&str]| execute("pay", Value::from_iter(ids.iter().map(|id| json!({"id": id, "n": 10}))));
     let violation = execute("add", json!([{"n": 5}, {"n": -100}]));
-    let script =
-        json!([violation, query("add", r#"{"n":1}"#), execute("add", "{}"), pay(&["a", "a"]), query("large", "{}")]);
+    let script = json!([violation, query("add", r#"{"n":1}"#), execute("add", "{}"), query("large", "{}")]);
     let results = env.run("k", script).await?;
-    for (result, expected) in results.iter().zip(["409", "422", "422", "422", "error too"]) {
+    for (result, expected) in results.iter().zip(["409", "422", "422", "error too"]) {
         assert!(result.starts_with(expected), "{results:#?}");
     }
     assert_eq!(host.counter()?, 0);

@@ -109,6 +109,33 @@ async fn row_that_must_change_spends_no_key_until_it_does() -> anyhow::Result<()
 // DST-2, DST-9
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
+async fn key_that_is_repeated_within_a_call_is_applied_once() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    let env = &host.env;
+    let sql = "SELECT tenant FROM counter WHERE tenant = :id";
+    let find = json!({"sql": sql, "key": ["id"], "key_scope": "s", "types": {"id": "text"}});
+    host.define(json!({"pay": keyed("payment", "id"), "find": find})).await?;
+    let batch = |name: &str, ids: &[&str]| execute(name, Value::from_iter(ids.iter().map(|id| json!({"id": id}))));
+
+    // The first attempt commits, and the second takes its result from the receipt.
+    host.hold_next_commit();
+    let event = env.send("k", json!([batch("pay", &["a", "b", "a"])])).await?;
+    host.await_counter(2).await?;
+    host.proxy.drop_connections();
+    assert_eq!(env.results(&event).await?, [r#"200 {"rows":[],"count":3,"duplicates":[2]}"#]);
+    assert_eq!(host.counter()?, 2);
+
+    let calls = json!([batch("pay", &["c", "c", "a", "a"]), batch("find", &["other", "nobody", "other"])]);
+    let results = env.run("k", calls).await?;
+    assert_eq!(results[0], r#"200 {"rows":[],"count":4,"duplicates":[1,2,3]}"#);
+    assert_eq!(results[1], r#"200 {"rows":[{"tenant":"other"},{"tenant":"other"}],"count":2,"duplicates":[2]}"#);
+    assert_eq!(host.counter()?, 3);
+    Ok(())
+}
+
+// DST-2, DST-9
+#[apply(local_servers)]
+#[tokio::test(flavor = "multi_thread")]
 async fn business_key_outlives_its_result() -> anyhow::Result<()> {
     let host = Host::start().await?;
     let sql = "SELECT tenant FROM counter WHERE tenant = :id";
