@@ -5,7 +5,7 @@
 //! A *call* is one statement with one or more rows of parameters. To apply a write exactly once despite retries, its
 //! transaction also stores a *receipt* in that database: a row with the call's result. A statement may also declare a
 //! *business key*, such as an order number. Each row of parameters then gets a receipt of its own, and is skipped if any
-//! earlier call has applied a row with that key.
+//! earlier row, of this call or another, has been applied with that key.
 //!
 //! A call is one transaction, whatever its number of rows:
 //!
@@ -545,9 +545,10 @@ async fn transact(driver: &mut impl Driver, meter: &Meter, call: &Call<'_>) -> R
 async fn apply(driver: &mut impl Driver, call: &Call<'_>, own: Option<Receipt>) -> Result<Executed, CallError> {
     let rows = values::parse_rows(call)?;
     let (prepared, key_types) = prepare(driver, call.statement).await?;
-    let BusinessKeys { keys, mut outputs } = lock_business_keys(driver, call, &key_types, &rows).await?;
-    let duplicates = Vec::from_iter(outputs.keys().copied());
-    let new_rows = Vec::from_iter(rows.iter().filter(|row| !outputs.contains_key(&row.index)));
+    let BusinessKeys { keys, mut outputs, repeats } = lock_business_keys(driver, call, &key_types, &rows).await?;
+    let mut duplicates = Vec::from_iter(outputs.keys().chain(repeats.keys()).copied());
+    duplicates.sort_unstable();
+    let new_rows = Vec::from_iter(rows.iter().filter(|row| duplicates.binary_search(&row.index).is_err()));
     let budget = call.bytes_max.saturating_sub(Output::FRAME_BYTES);
     let new_outputs = driver.run(call.statement, &prepared, &new_rows, budget).await?;
     let only_row = if let [row] = new_rows[..] { Some(row.index) } else { None };
@@ -560,9 +561,21 @@ async fn apply(driver: &mut impl Driver, call: &Call<'_>, own: Option<Receipt>) 
         receipts.extend(keys.get(row.index).map(|key| key.with_output(&output)));
         outputs.insert(row.index, output);
     }
-    let count = outputs.values().map(|output| output.count).fold(0, u64::saturating_add);
-    let rows = Vec::from_iter(outputs.into_values().map(|output| output.rows).filter(|rows| !rows.is_empty()));
-    let result = Output { rows: rows.join(","), count }.to_json(&duplicates);
+    let mut count = 0_u64;
+    let mut parts = Vec::new();
+    for row in &rows {
+        if let Some(output) = outputs.get(repeats.get(&row.index).unwrap_or(&row.index)) {
+            count = count.saturating_add(output.count);
+            if !output.rows.is_empty() {
+                parts.push(output.rows.as_str());
+            }
+        }
+    }
+    // A repeated key multiplies its output, so the size is checked before anything is copied (DST-6).
+    if parts.iter().copied().map(str::len).fold(0, usize::saturating_add) > call.bytes_max {
+        return Err(CallError::TooLarge);
+    }
+    let result = Output { rows: parts.join(","), count }.to_json(&duplicates);
     if result.len() > call.bytes_max {
         return Err(CallError::TooLarge);
     }
@@ -573,13 +586,15 @@ async fn apply(driver: &mut impl Driver, call: &Call<'_>, own: Option<Receipt>) 
     })
 }
 
-/// The locked business keys of a call. Both fields are empty if it is a read, or if its statement has no business key.
+/// The locked business keys of a call. All fields are empty if it is a read, or if its statement has no business key.
 #[derive(Default)]
 struct BusinessKeys {
     /// The receipt of each row.
     keys: Vec<Receipt>,
-    /// The outputs of the rows that an earlier call has applied, by index.
+    /// The outputs of the rows that an earlier call has applied, by the index of the first row with each key.
     outputs: BTreeMap<usize, Output>,
+    /// Maps the index of each row that repeats a key within this call to that of the first row with the key.
+    repeats: BTreeMap<usize, usize>,
 }
 
 /// Locks the receipt of each row's business key, and finds the rows that have been applied before.
@@ -601,18 +616,21 @@ async fn lock_business_keys(
         }
     };
     let mut keys = Vec::new();
-    let mut indexes = HashMap::new();
+    let mut indexes: HashMap<ReceiptId, usize> = HashMap::new();
+    let mut repeats = BTreeMap::new();
     for row in rows {
         let values = row.business_key(&call.statement.key, key_types)?;
         let key = Receipt::of_key(terms.destination, call.tenant, created_at, scope, &values);
-        if indexes.insert(key.id, row.index).is_some() {
-            return Err(CallError::invalid("an earlier row has the same business key: remove one").in_row(row.index));
+        let first = *indexes.entry(key.id).or_insert(row.index);
+        if first != row.index {
+            repeats.insert(row.index, first);
         }
         keys.push(key);
     }
-    // Calls that lock in the same order cannot deadlock.
+    // Calls that lock in the same order cannot deadlock. PostgreSQL refuses an upsert that has an ID twice.
     let mut ids = Vec::from_iter(keys.iter().map(|key| key.id));
     ids.sort_unstable();
+    ids.dedup();
     let mut outputs = BTreeMap::new();
     for stored in receipts::lock(driver, terms, &ids).await? {
         if let Some(&index) = indexes.get(stored.id.as_slice())
@@ -621,5 +639,5 @@ async fn lock_business_keys(
             outputs.insert(index, output);
         }
     }
-    Ok(BusinessKeys { keys, outputs })
+    Ok(BusinessKeys { keys, outputs, repeats })
 }
