@@ -5,6 +5,7 @@ use forebay_core::model::step::{ChildRun, Operation, Relation, Retries};
 use super::*;
 use crate::contract::{lower_event, steps, types};
 use crate::operation::{take_successor, validate_step};
+use crate::output::validate_json;
 
 fn manifest() -> Manifest {
     let text = "name = 'p'\nversion = '1'\nflows = ['next']\ndestinations = ['api']\nlimits = { response_kib = 1 }";
@@ -26,6 +27,20 @@ fn write(changes: &[(&str, &[u8])]) -> steps::Step {
 
 fn list(prefix: &str, after: Option<&str>, limit: u32) -> steps::Step {
     steps::Step::ListRecords(steps::RecordRange { prefix: prefix.to_owned(), after: after.map(str::to_owned), limit })
+}
+
+// GST-4
+#[test]
+fn json_that_is_nested_too_deeply_is_not_called_invalid() {
+    let check = |text: String| {
+        validate_json(text.into_bytes(), format_args!("the result"), &manifest()).map_err(|failure| failure.message)
+    };
+    let nest = |levels: usize| ["[".repeat(levels), "]".repeat(levels)].concat();
+    check(nest(127)).unwrap();
+    let message = check(nest(128)).unwrap_err();
+    assert!(message.contains("the result is nested too deeply: the limit is 127 levels"), "{message}");
+    let message = check("[".to_owned()).unwrap_err();
+    assert!(message.contains("the result is not valid JSON"), "{message}");
 }
 
 // REC-1, GST-4, GST-8

@@ -449,3 +449,20 @@ fn is_refusal(failure: &Failure) -> bool {
 fn shorten(text: &str) -> String {
     text.chars().take(REPORTED_CHARACTERS_MAX).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::measure;
+
+    // SYN-2
+    #[test]
+    fn row_that_is_nested_too_deeply_is_unusable() {
+        let nest = |levels: usize| (0..levels).fold(json!("\"[{\\"), |inner, _| Value::Array(vec![inner]));
+        assert!(measure(nest(100)).is_ok());
+        assert!(measure(vec![nest(99), nest(99)]).is_ok());
+        let reason = measure(vec![nest(0), nest(100)]).err().map(|failure| failure.to_string()).unwrap_or_default();
+        assert!(reason.contains("its row is nested more than 100 levels deep"), "{reason}");
+    }
+}

@@ -81,6 +81,29 @@ test("values that are no keys stop only their records", async () => {
 });
 
 // SYN-2
+test("a row that is nested too deeply stops only its record", async () => {
+  const { host, run } = createHost({
+    // The row itself is the first level.
+    row: ({ id }) => ({ name: JSON.parse("[".repeat(id - 1) + "]".repeat(id - 1)) }),
+    save: (ctx, rows) => ctx.destination("crm").execute("save", rows),
+  });
+  host.respond("crm", 200, { json: { results: [] } });
+  const { saved, reasons } = await run({ list: [2, 101, 300, 1_000, 100].map((id) => ({ id })) });
+  const reason = "its row is nested more than 100 levels deep";
+  assert.deepEqual([saved, reasons], [2, ["101", "300", "1000"].map((key) => ({ key, reason }))]);
+});
+
+// SYN-2
+test("an error whose message is no text stops only its record", async () => {
+  function row({ id }) {
+    if (id === 1) throw Object.assign(new Error(), { message: undefined });
+    return { id };
+  }
+  const { saved, skipped } = await createHost({ row }).run({ list: [{ id: 1 }, { id: 2 }] });
+  assert.deepEqual([saved, skipped], [1, 1]);
+});
+
+// SYN-2
 test("a fault of the author fails the round", async () => {
   const list = Array.from({ length: 10 }, (_, id) => ({ id }));
   await assert.rejects(createHost({ row: (item) => item.absent.name }).run({ list }), /skipped all of its 10 records/);
