@@ -5,6 +5,9 @@ use std::fmt;
 
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 
+/// How many levels of arrays and objects [`check`] accepts. The parser has this limit built in.
+pub const LEVELS_MAX: usize = 127;
+
 const ESCAPE_BYTES: usize = r"\ud800".len();
 
 /// Checks that [`well_formed`] makes `text` parsable as a [`serde_json::Value`].
@@ -16,6 +19,11 @@ const ESCAPE_BYTES: usize = r"\ud800".len();
 /// The parser's error, if `text` is not JSON or exceeds those limits.
 pub fn check(text: &[u8]) -> serde_json::Result<()> {
     serde_json::from_slice(&well_formed(text)).map(|Parsed| ())
+}
+
+/// Returns whether [`check`] has failed because of more than [`LEVELS_MAX`] levels. Only the error's text says so.
+pub fn is_too_deep(error: &serde_json::Error) -> bool {
+    error.to_string().starts_with("recursion limit exceeded")
 }
 
 /// Replaces each escape of an unpaired surrogate with that of U+FFFD.

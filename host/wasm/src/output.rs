@@ -120,6 +120,10 @@ pub(super) fn validate_json(bytes: Vec<u8>, what: fmt::Arguments<'_>, manifest: 
     }
     match forebay_core::json::check(&bytes) {
         Ok(()) => Ok(bytes.into()),
+        Err(error) if forebay_core::json::is_too_deep(&error) => {
+            let levels = forebay_core::json::LEVELS_MAX;
+            Err(bad_output(format!("{what} is nested too deeply: the limit is {levels} levels")))
+        }
         Err(error) => Err(bad_output(format!("{what} is not valid JSON: {error}"))),
     }
 }

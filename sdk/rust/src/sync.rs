@@ -69,9 +69,9 @@ use crate::{Context, Failure};
 /// ```
 pub trait PagedSync {
     /// A record of the provider. With `serde_json::Value`, a malformed one fails only its [`row`](Self::row), and not its
-    /// whole page.
+    /// whole page. With `Box<RawValue>`, so does one that is nested too deeply for a `Value`.
     type Record;
-    /// What is saved of a record. Its JSON may have 256 KiB.
+    /// What is saved of a record. Its JSON may have 256 KiB and 100 levels.
     type Row: Serialize + DeserializeOwned;
     /// Identifies a page.
     type Cursor: Serialize + DeserializeOwned;

@@ -30,6 +30,11 @@ import { codec, encodeJson, toKey } from "./text.js";
  */
 export const BATCH_KEYS_MAX = 250;
 const BATCH_BYTES_MAX = 1024 * 1024;
+/**
+ * A row is encoded and parsed again as part of a batch, where an exhausted stack would fail all of its rows. This bound
+ * leaves room for that, and for what surrounds the row within the 127 levels that the host parses.
+ */
+const ROW_LEVELS_MAX = 100;
 /** How often one key is tried while other runs keep changing it. Each time, one of those has succeeded. */
 const ATTEMPTS_MAX = 100;
 /**
@@ -117,6 +122,9 @@ export class Table<T, Row extends object> {
       // JSON would drop the properties that are undefined, and a row that is read back would then lack parameters.
       const columns = Object.entries(this.#definition.row(record)).map(([name, value]) => [name, value ?? null]);
       const row = Object.fromEntries(columns);
+      if (isDeeper(row, ROW_LEVELS_MAX)) {
+        throw Failure.reject(`its row is nested more than ${ROW_LEVELS_MAX} levels deep`);
+      }
       const json = encodeJson(row, "row");
       if (json.length > VALUE_BYTES_MAX) throw Failure.reject(`its row exceeds ${VALUE_BYTES_MAX} bytes`);
       return { key, kind, at, version, row, digest: codec.fingerprint(json), bytes: json.length };
@@ -355,12 +363,20 @@ function isRefusal(error: unknown): error is StepError {
   }
 }
 
+/** Returns whether the JSON of `value` has more than `levels` levels of arrays and objects. */
+function isDeeper(value: any, levels: number): boolean {
+  if (typeof value?.toJSON === "function") value = value.toJSON();
+  if (typeof value !== "object" || value === null) return false;
+  return levels === 0 || Object.values(value).some((item) => typeof item === "object" && isDeeper(item, levels - 1));
+}
+
 function halve<T>(items: T[]): [T[], T[]] {
   return [items.slice(0, items.length >> 1), items.slice(items.length >> 1)];
 }
 
 function describe(error: unknown): string {
-  return error instanceof Error ? error.message : "the sync's own code has thrown";
+  const message: unknown = error instanceof Error ? error.message : undefined;
+  return typeof message === "string" ? message : "the sync's own code has thrown";
 }
 
 function shorten(text: string): string {

@@ -51,7 +51,7 @@ export interface SyncDefinition<T, Row extends object, Cursor> {
   key(record: T): Key | null | undefined;
   /** Returns what tells the newer of two copies of a record. */
   version(record: T): SyncVersion;
-  /** Returns what to save, as plain JSON of at most 256 KiB. If this throws, the record is skipped. */
+  /** Returns what to save, as plain JSON of at most 256 KiB and 100 levels. If this throws, the record is skipped. */
   row(record: T): Row;
   /** Inserts or updates up to 250 rows, and must be safe to repeat. A status of 409 or 422 refuses one of them. */
   save(ctx: Context, rows: Row[]): unknown;

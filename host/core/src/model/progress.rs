@@ -13,8 +13,8 @@ pub enum ProgressError {
     /// It has this many bytes.
     #[error("the progress is {0} bytes, which exceeds {PROGRESS_BYTES_MAX}: report counts instead of the data")]
     TooLarge(usize),
-    /// It is not JSON.
-    #[error("the progress is not valid JSON")]
+    /// It is not JSON, or is nested too deeply.
+    #[error("the progress is not valid JSON, or is nested more than {} levels deep", json::LEVELS_MAX)]
     NotJson,
 }
 

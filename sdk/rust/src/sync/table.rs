@@ -34,6 +34,8 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The host's limits for a record.
 const KEY_BYTES_MAX: usize = 512;
 const VALUE_BYTES_MAX: usize = 256 << 10;
+/// A row must be readable again, and leave room for what surrounds it within the 127 levels that the host parses.
+const ROW_LEVELS_MAX: usize = 100;
 const NAME_BYTES_MAX: usize = 64;
 /// How often one key is tried while other runs keep changing it. Each time, one of those has succeeded.
 const ATTEMPTS_MAX: usize = 100;
@@ -387,13 +389,38 @@ fn compare(left: Option<i64>, right: Option<i64>) -> Ordering {
     left.zip(right).map_or(Ordering::Equal, |(left, right)| left.cmp(&right))
 }
 
-/// Adds the digest and the size of its JSON to a row, or fails if the row is too large for a record.
+/// Adds the digest and the size of its JSON to a row, or fails if the row is too large or too deeply nested.
 fn measure<T: Serialize>(value: T) -> Result<Row<T>, Failure> {
     let json = write_json(&value)?;
     if json.len() > VALUE_BYTES_MAX {
         return Err(Failure::Reject(format!("its row exceeds {VALUE_BYTES_MAX} bytes")));
     }
+    if count_levels(&json) > ROW_LEVELS_MAX {
+        return Err(Failure::Reject(format!("its row is nested more than {ROW_LEVELS_MAX} levels deep")));
+    }
     Ok(Row { value, digest: fingerprint(&json), bytes: json.len() })
+}
+
+/// Returns how deeply the arrays and objects of valid JSON are nested.
+fn count_levels(json: &str) -> usize {
+    let (mut level, mut deepest) = (0_usize, 0_usize);
+    let mut is_in_string = false;
+    let mut bytes = json.bytes();
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'\\' => {
+                bytes.next();
+            }
+            b'"' => is_in_string = !is_in_string,
+            b'[' | b'{' if !is_in_string => {
+                level += 1;
+                deepest = deepest.max(level);
+            }
+            b']' | b'}' if !is_in_string => level = level.saturating_sub(1),
+            _ => {}
+        }
+    }
+    deepest
 }
 
 /// The hash may change with the compiler. That costs one change of each entry, and nothing else.
