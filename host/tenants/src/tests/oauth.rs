@@ -71,6 +71,27 @@ async fn expired_tokens_back_off_and_keep_their_refresh_tokens() {
 
 // CRD-12
 #[tokio::test]
+async fn refresh_token_is_kept_without_a_usable_access_token() {
+    let oversized = format!("access_token={}&refresh_token=r1", "a".repeat(20_000));
+    for (status, body, next) in [
+        (200, r#"{"access_token":null,"refresh_token":"r1"}"#, "r1"),
+        (200, r#"{"x":1e999,"refresh_token":"r1"}"#, "r1"),
+        (200, oversized.as_str(), "r1"),
+        (200, r#"{"refresh_token":"is required"}"#, "r0"),
+        (500, r#"{"refresh_token":"r1"}"#, "r0"),
+    ] {
+        let cluster = Cluster::new().await;
+        let mut endpoint = token_endpoint([reply(status, body), reply(200, "access_token=a1")]).await;
+        cluster.set("acme", oauth(&endpoint)).await;
+        cluster.header_after(Duration::ZERO).await;
+        assert_eq!(cluster.state("acme"), CredentialState::Failing);
+        assert_eq!(cluster.header_after(30 * SECOND).await, "Bearer a1");
+        assert_eq!(spent_tokens(&mut endpoint), ["r0", next]);
+    }
+}
+
+// CRD-12
+#[tokio::test]
 async fn no_passing_failure_ends_a_grant() {
     for (failure, state) in [
         (SinkResponse::Close, CredentialState::Failing),

@@ -114,7 +114,7 @@ async fn stored_options_are_bounded_when_they_are_used() {
 async fn response_with_many_values_is_not_decoded() {
     let body = json!({"access_token": "a", "token": "a", "repositories": vec![json!({"id": 1}); 5_000]}).to_string();
     let endpoint = Endpoint::start(move |_| reply(200, &body)).await;
-    assert!(endpoint.exchange(&json!({}), Grant::Client).await.is_err());
+    assert_eq!(endpoint.exchange(&json!({}), Grant::Client).await.unwrap().response, json!({"access_token": "a"}));
     let url = "http://a.example/{installation_id}";
     let app = json!({"private_key": private_key(), "installation_token_url": url, "installation_id": "7"});
     assert_eq!(endpoint.exchange(&app, Grant::Installation("7")).await.unwrap().access, "a");
@@ -237,6 +237,25 @@ fn tokens_are_found_in_any_encoding_and_place() {
     }
     assert_eq!(read(nested(), plain, Grant::Client), None, "it is another party's token");
     assert_eq!(read(nested(), plain, Grant::RefreshToken("r")).as_deref(), Some("a r 9"));
+}
+
+// CRD-10, CRD-12
+#[test]
+fn unrelated_members_do_not_hide_tokens() {
+    let deep = format!(r#""x":{}{}"#, "[".repeat(200), "]".repeat(200));
+    let many = vec![r#""x":1"#; 5_000].join(",");
+    for member in [r#""x":"\ud83d""#, r#""\ud83d":1"#, r#""x":1e999"#, deep.as_str(), many.as_str()] {
+        // The `=` must not make the body pass for a form.
+        let plain = format!(r#"{{{member},"access_token":"a=","refresh_token":"r","expires_in":9}}"#);
+        let nested = format!(r#"{{"team":{{"id":7}},"user":{plain}}}"#);
+        let options = json!({"access_token_pointer": "/user/access_token", "account": "{/team/id}"});
+        for (options, body, team) in [(json!({}), plain, Value::Null), (options, nested, json!(7))] {
+            let tokens = response::tokens(&spec(options), &response(200, &body), Grant::Client, NOW).unwrap();
+            assert_eq!((tokens.access.as_str(), tokens.refresh.as_deref()), ("a=", Some("r")));
+            assert_eq!(tokens.lifetime, Some(Duration::from_secs(9)));
+            assert_eq!(tokens.response["team"]["id"], team);
+        }
+    }
 }
 
 // CRD-11
