@@ -21,6 +21,7 @@ mod tests;
 mod validation;
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -83,14 +84,14 @@ pub(super) struct Tokens {
     pub(super) refresh: Option<String>,
     /// Zero if the access token has already expired, and `None` if its lifetime is unknown.
     pub(super) lifetime: Option<Duration>,
-    /// The whole response, which includes the tokens.
+    /// The response, which includes the tokens. If it cannot be decoded whole, only the values that are needed.
     pub(super) response: Value,
     /// The installation that the user has chosen, and has access to.
     pub(super) account: Option<String>,
 }
 
 /// A failed token request.
-#[derive(Debug, thiserror::Error)]
+#[derive(thiserror::Error)]
 #[error("token request failed: {reason}")]
 pub(super) struct TokenError {
     reason: String,
@@ -100,10 +101,25 @@ pub(super) struct TokenError {
     pub(super) blames_client: bool,
     /// The time for which the provider has asked to be left alone.
     pub(super) retry_after: Option<Duration>,
+    /// A refresh token that came without a usable access token. The one that was sent may be spent.
+    pub(super) refresh: Option<String>,
+}
+
+// A derived implementation would print the refresh token.
+impl fmt::Debug for TokenError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TokenError").field("reason", &self.reason).field("cause", &self.cause).finish_non_exhaustive()
+    }
 }
 
 fn failed(reason: impl ToString) -> TokenError {
-    TokenError { reason: reason.to_string(), cause: Cause::Unrelated, blames_client: false, retry_after: None }
+    TokenError {
+        reason: reason.to_string(),
+        cause: Cause::Unrelated,
+        blames_client: false,
+        retry_after: None,
+        refresh: None,
+    }
 }
 
 /// The means to call a provider on behalf of a credential's owner.
@@ -159,7 +175,10 @@ fn uses_pkce(spec: &OAuth2Spec) -> bool {
 pub(super) async fn exchange(caller: Caller<'_>, spec: &OAuth2Spec, grant: Grant<'_>) -> Result<Tokens, TokenError> {
     let tokens = Box::pin(offload::run(caller.tenant, request_tokens(caller, spec, grant))).await?;
     if tokens.refresh.iter().chain([&tokens.access]).any(|token| token.len() > TOKEN_BYTES_MAX) {
-        return Err(failed(format!("the provider has issued a token of more than {TOKEN_BYTES_MAX} bytes")));
+        let error = failed(format!("the provider has issued a token of more than {TOKEN_BYTES_MAX} bytes"));
+        let is_refresh = matches!(grant, Grant::RefreshToken(_));
+        let refresh = tokens.refresh.filter(|token| is_refresh && token.len() <= TOKEN_BYTES_MAX);
+        return Err(TokenError { refresh, ..error });
     }
     Ok(tokens)
 }
@@ -172,7 +191,7 @@ async fn request_tokens(caller: Caller<'_>, spec: &OAuth2Spec, grant: Grant<'_>)
     let request = token_request(&provider, grant)?;
     let response = caller.call(request, RESPONSE_BYTES_MAX).await?;
     let mut tokens = tokens(spec, &response, grant, caller.env.now())?;
-    if spec.refresh_params.values().any(|value| value.contains("{access_token}")) {
+    if swaps_access_tokens(spec) {
         // Such a provider has no refresh tokens, and issues the next access token in exchange for the current one. That
         // is therefore stored as the refresh token too.
         tokens.refresh = Some(tokens.access.clone());
@@ -184,6 +203,11 @@ async fn request_tokens(caller: Caller<'_>, spec: &OAuth2Spec, grant: Grant<'_>)
         }
         _ => Ok(tokens),
     }
+}
+
+/// Returns `true` if a refresh sends the current access token.
+fn swaps_access_tokens(spec: &OAuth2Spec) -> bool {
+    spec.refresh_params.values().any(|value| value.contains("{access_token}"))
 }
 
 /// Builds the request to the token endpoint.

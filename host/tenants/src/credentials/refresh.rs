@@ -232,14 +232,14 @@ fn doubled(failures: u32) -> Duration {
 }
 
 /// Repeats a token request while the original is still unanswered, one repetition at a time, until one gets tokens.
-async fn repeat_request(caller: Caller<'_>, spec: &OAuth2Spec, grant: Grant<'_>) -> Tokens {
+async fn repeat_request(caller: Caller<'_>, spec: &OAuth2Spec, grant: Grant<'_>) -> Result<Tokens, TokenError> {
     let mut pause = RETRY_INTERVAL;
     loop {
         env::sleep(pause).await;
         let deadline = env::deadline(RETRY_INTERVAL);
         let requested = match oauth::exchange(Caller { deadline, ..caller }, spec, grant).await {
-            Ok(tokens) => return tokens,
-            Err(error) => error.retry_after.unwrap_or_default().min(RETRY_AFTER_MAX),
+            Err(error) if error.refresh.is_none() => error.retry_after.unwrap_or_default().min(RETRY_AFTER_MAX),
+            result => return result,
         };
         pause = requested.max(deadline.saturating_duration_since(env::instant()));
     }
@@ -608,7 +608,7 @@ impl Credentials {
         let mut result = tokio::select! {
             biased;
             result = oauth::exchange(caller, spec, grant) => result,
-            tokens = repeat_request(caller, spec, grant), if may_repeat => Ok(tokens),
+            result = repeat_request(caller, spec, grant), if may_repeat => result,
             never = self.keep_marked(key, &session.id, started_at) => match never {},
         };
         if let Err(error) = &mut result {
@@ -701,6 +701,11 @@ impl Credentials {
     ) -> Session {
         match result {
             Ok(tokens) => session.after_success(random_token(&self.env), tokens, requested_at),
+            Err(error) if error.refresh.is_some() => {
+                let id = random_token(&self.env);
+                Session { id, refresh_token: error.refresh.clone(), is_reusable: false, ..session }
+                    .after_failure(&error)
+            }
             Err(error) => session.after_failure(&error),
         }
     }

@@ -37,6 +37,11 @@ pub(super) fn variables(template: &str) -> impl Iterator<Item = &str> {
     placeholders(template).filter(|placeholder| !placeholder.starts_with('/'))
 }
 
+/// Returns the pointers into the token response that a template has.
+pub(super) fn pointers(template: &str) -> impl Iterator<Item = &str> {
+    placeholders(template).filter(|text| text.starts_with('/')).flat_map(|text| text.split('|')).take(LOOKUPS_MAX)
+}
+
 /// Returns `true` if a template takes a value from the token response.
 pub(super) fn reads_response(template: &str) -> bool {
     placeholders(template).any(|placeholder| placeholder.starts_with('/'))

@@ -53,6 +53,7 @@ pub(super) fn error(response: &Response, body: &Value, now: Timestamp) -> TokenE
         cause: cause(response.status, body),
         blames_client: matches!(response.status.as_u16(), 400 | 401) && Words::of(body).include(BAD_CLIENT),
         retry_after: retry_after(&response.headers, now),
+        refresh: None,
     }
 }
 

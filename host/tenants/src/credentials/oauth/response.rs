@@ -8,10 +8,12 @@ use std::time::Duration;
 use forebay_api::{ExpiryUnit, OAuth2Spec};
 use forebay_core::http::{parse_time, server_time};
 use forebay_core::model::time::Timestamp;
+use forebay_core::{json, pointer};
 use forebay_platform::outbound::Response;
 use serde_json::Value;
 
-use super::{Grant, RESPONSE_BYTES_MAX, TokenError, Tokens, jwt, refusal};
+use super::{Cause, Grant, RESPONSE_BYTES_MAX, TOKEN_BYTES_MAX, TokenError, Tokens, jwt, refusal};
+use crate::credentials::template;
 
 const ACCESS_TOKEN_NAMES: [&str; 2] = ["access_token", "accessToken"];
 const REFRESH_TOKEN_NAMES: [&str; 2] = ["refresh_token", "refreshToken"];
@@ -34,12 +36,65 @@ pub(in crate::credentials) fn decode(response: &Response) -> Value {
     }
     let text = String::from_utf8_lossy(&response.body);
     let text = text.trim_start_matches('\u{feff}').trim();
-    let is_form = text.contains('=') && text.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'<');
-    match serde_json::from_str(text) {
+    let is_form = text.contains('=')
+        && !text.starts_with(['{', '['])
+        && text.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'<');
+    match serde_json::from_slice(&json::well_formed(text.as_bytes())) {
         Ok(value) => value,
         Err(_) if is_form => form_urlencoded::parse(text.as_bytes()).into_owned().collect(),
         Err(_) => Value::Null,
     }
+}
+
+/// Builds a tree of only the strings and numbers that `spec` can refer to, for JSON that [`decode`] refuses.
+///
+/// The rest is skipped, so its depth, its number of values and the range of its numbers do not matter.
+fn decode_needed(spec: &OAuth2Spec, response: &Response) -> Value {
+    let configured = [&spec.access_token_pointer, &spec.refresh_token_pointer, &spec.expiry_pointer];
+    let mut paths: Vec<String> = configured.into_iter().flatten().cloned().collect();
+    for parent in ["", token_parent(spec)] {
+        for name in ACCESS_TOKEN_NAMES.iter().chain(&REFRESH_TOKEN_NAMES).chain(&EXPIRY_NAMES) {
+            paths.push(format!("{parent}/{name}"));
+        }
+    }
+    for path in spec.account.iter().chain(&spec.api_url).flat_map(|text| template::pointers(text)) {
+        paths.push(path.to_owned());
+        // The first member may be a JWT, into which the pointer leads.
+        paths.extend(path.split('/').nth(1).map(|name| format!("/{name}")));
+    }
+    paths.sort();
+    paths.dedup();
+    let text = String::from_utf8_lossy(&response.body);
+    let text = json::well_formed(text.as_bytes());
+    let mut tree = Value::Null;
+    for path in &paths {
+        let scalar = pointer::find_raw(&text, path).filter(|raw| !raw.starts_with(['{', '[']));
+        let Some(value) = scalar.and_then(|raw| serde_json::from_str::<Value>(raw).ok()) else { continue };
+        // An array becomes an object whose names are positions, in which a pointer selects the same.
+        let mut slot = &mut tree;
+        for name in path.split('/').skip(1) {
+            if !slot.is_object() {
+                *slot = Value::Object(serde_json::Map::new());
+            }
+            slot = &mut slot[name.replace("~1", "/").replace("~0", "~")];
+        }
+        *slot = value;
+    }
+    tree
+}
+
+/// Returns the pointer to the object that is configured to have the access token.
+fn token_parent(spec: &OAuth2Spec) -> &str {
+    spec.access_token_pointer.as_deref().and_then(|path| path.rsplit_once('/')).map_or("", |(parent, _)| parent)
+}
+
+/// Returns the refresh token of a successful response that has no usable access token.
+fn lone_refresh_token(spec: &OAuth2Spec, body: &Value) -> Option<String> {
+    let parent = body.pointer(token_parent(spec)).filter(|parent| parent.is_object()).unwrap_or(body);
+    // Some providers report errors with the status 200. A remark about the parameter must not replace the token.
+    candidates(body, spec.refresh_token_pointer.as_deref(), parent, &REFRESH_TOKEN_NAMES)
+        .find_map(token)
+        .filter(|text| text.len() <= TOKEN_BYTES_MAX && !text.contains(' '))
 }
 
 /// Returns the tokens in the response to a request for `grant`, or the error that it reports.
@@ -49,7 +104,10 @@ pub(in crate::credentials) fn tokens(
     grant: Grant<'_>,
     now: Timestamp,
 ) -> Result<Tokens, TokenError> {
-    let body = decode(response);
+    let body = match decode(response) {
+        Value::Null if response.status.is_success() => decode_needed(spec, response),
+        body => body,
+    };
     let pointer = spec.access_token_pointer.as_deref();
     let nested = pointer.and_then(|pointer| token_at(&body, pointer));
     // A provider may nest a user's token at first, and return it at the top when it is refreshed. In the first
@@ -61,7 +119,14 @@ pub(in crate::credentials) fn tokens(
     };
     let (parent, access) = match found {
         Some(found) if response.status.is_success() => found,
-        _ => return Err(refusal::error(response, &body, now)),
+        _ => {
+            let mut error = refusal::error(response, &body, now);
+            let may_have_rotated = matches!(grant, Grant::RefreshToken(_)) && !super::swaps_access_tokens(spec);
+            if may_have_rotated && response.status.is_success() && error.cause == Cause::Unrelated {
+                error.refresh = lone_refresh_token(spec, &body);
+            }
+            return Err(error);
+        }
     };
     // Some providers include the scheme, which is added again when the token is sent.
     let adds_scheme = spec.header.is_none() && spec.prefix.is_none();
