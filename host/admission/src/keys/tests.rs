@@ -169,3 +169,40 @@ fn json_strings_are_not_form_fields() {
     assert_eq!(extract(&route, &HeaderMap::new(), b"a=1&id=x+y"), keys(Some("x y"), None));
     assert_eq!(extract(&route, &HeaderMap::new(), br#"{"text":"&id=x&"}"#).webhook, None);
 }
+
+// ADM-7
+#[test]
+fn half_of_a_surrogate_pair_elsewhere_does_not_hide_a_key() {
+    let none = HeaderMap::new();
+    let by_pointer = Route { event_type: pointer("/type"), ..route(pointer("/id"), pointer("/o/id")) };
+    for body in [r#"{"\ud83d":1,"id":"e","o":{"\ude00":1,"id":7}}"#, r#"{"type":"\ud83d","id":"e","o":{"id":7}}"#] {
+        assert_eq!(extract(&by_pointer, &none, body.as_bytes()), keys(Some("e"), Some("7")), "{body}");
+    }
+    let by_hash = route(Some(KeyRule::BodyExcept(vec!["try".to_owned()])), None);
+    let hash = |body: &str| extract(&by_hash, &none, body.as_bytes()).webhook.unwrap();
+    assert_eq!(hash(r#"{"\ud83d":1,"try":1}"#), hash(r#"{"try":2,"\ud83d":1}"#));
+    assert_ne!(hash(r#"{"\ud83d":1}"#), hash(r#"{"\ud83d":2}"#));
+    assert_ne!(hash(r#"{"\ud83d":1}"#), hash(r#"{"\ud83e":1}"#));
+}
+
+#[test]
+fn integer_has_one_key_however_it_is_written() {
+    let none = HeaderMap::new();
+    let both = route(Some(KeyRule::Pointers(vec!["/id".to_owned()])), pointer("/id"));
+    let integers = [
+        ("72.0", "72"),
+        ("7.2E+1", "72"),
+        ("7200e-2", "72"),
+        ("-0.072e4", "-720"),
+        ("-0.0", "0"),
+        ("9007199254740991.0", "9007199254740991"),
+        (r#""72.0""#, "72.0"),
+    ];
+    let others = ["72.50", "72.00000000000000000001", "1e-400", "9007199254740992.0", "1e21", "1e99999999999999999999"];
+    for (written, key) in integers.into_iter().chain(others.map(|text| (text, text))) {
+        let body = format!(r#"{{"id":{written}}}"#);
+        let joined = format!("{}:{key},", key.len());
+        assert_eq!(extract(&both, &none, body.as_bytes()), keys(Some(joined.as_str()), Some(key)), "{written}");
+        assert_eq!(account(&KeyRule::Pointer("/id".to_owned()), &none, body.as_bytes()).as_deref(), Some(key));
+    }
+}

@@ -52,6 +52,16 @@ fn strings_are_unescaped() {
 }
 
 #[test]
+fn half_of_a_surrogate_pair_is_valid_json() {
+    let document = r#"{"\ud83d": 1, "cut": "\ud83d", "id": [7]}"#;
+    assert_eq!(lookup(document, "/id/0").as_deref(), Some("7"));
+    assert_eq!(lookup(document, "/cut"), None);
+    assert_eq!(lookup(document, "/\u{fffd}"), None);
+    assert_eq!(find_raw(document.as_bytes(), "/id"), Some("[7]"));
+    assert_eq!(find_in_prefix(document.as_bytes(), "/id/0").as_deref(), Some("7"));
+}
+
+#[test]
 fn last_duplicate_key_wins() {
     assert_eq!(lookup(r#"{"id": 1, "id": 2}"#, "/id").as_deref(), Some("2"));
     assert_eq!(lookup(r#"{"id": 1, "id": null}"#, "/id"), None);
@@ -82,7 +92,7 @@ fn invalid_json_is_rejected() {
         b"{\"id\": 1, \"rest\": [}",
         b"{\"id\": 01}",
         b"{\"id\": \"\xff\"}",
-        b"{\"id\": \"\\ud800\"}",
+        b"{\"\xff\": 1}",
         b"{'id': 1}",
         b"{\"id\": NaN}",
         deep.as_bytes(),
