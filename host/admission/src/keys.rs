@@ -14,6 +14,7 @@
 //! - A key longer than [`KEY_BYTES_MAX`] is replaced by its hash, and so is a dedup key that imitates one of the API.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use data_encoding::HEXLOWER;
 use forebay_core::model::anomaly::{Anomalies, Anomaly};
@@ -21,6 +22,7 @@ use forebay_core::model::event::{API_KEY_PREFIX, EVENT_TYPE_BYTES_MAX, KEY_BYTES
 use forebay_core::model::pack::{Coalescing, KeyRule, Ordering, QueueClassRule, Route};
 use forebay_core::model::queue::QueueClass;
 use http::{HeaderMap, HeaderName};
+use serde::de::{Deserializer as _, MapAccess, Visitor};
 use serde_json::value::RawValue;
 use sha2::{Digest, Sha256};
 
@@ -66,7 +68,7 @@ pub(super) fn extract(route: &Route, headers: &HeaderMap, body: &[u8], extent: E
     let pointers = [webhook_rule, source_rule, type_rule, class_rule].map(|rule| rule.and_then(leading_pointer));
     let payload = form::payload(body);
     let json = payload.as_deref().unwrap_or(body);
-    let fields = Fields { headers, body, json, pointers, values: pointer::find(json, pointers) };
+    let fields = Fields { headers, body, json, pointers, values: pointer::find_keys(json, pointers) };
 
     let webhook = webhook_rule.and_then(|rule| fields.dedup_key(rule, extent)).and_then(normalize);
     // Runs that are started through the API have dedup keys with this prefix. A webhook's sender must not be able to
@@ -128,7 +130,7 @@ impl Fields<'_> {
             KeyRule::Header(name) => header_value(self.headers, name),
             KeyRule::Pointer(pointer) => match self.pointers.iter().position(|known| *known == Some(pointer)) {
                 Some(index) => self.values.as_ref().ok()?[index].clone(),
-                None => pointer::find(self.json, [Some(pointer)]).ok().and_then(|[value]| value),
+                None => pointer::find_keys(self.json, [Some(pointer)]).ok().and_then(|[value]| value),
             },
             KeyRule::Pointers(pointers) => composite(pointers, self.json),
             KeyRule::Body => Some(hash_key(self.body)),
@@ -142,9 +144,41 @@ impl Fields<'_> {
 
 /// Hashes a JSON object without the members `names`. The order of the other members does not matter.
 fn hash_except(names: &[String], json: &[u8]) -> Option<String> {
-    let mut members: BTreeMap<String, &RawValue> = serde_json::from_slice(pointer::strip_bom(json)).ok()?;
-    members.retain(|name, _| !names.contains(name));
-    Some(hash_key(&serde_json::to_vec(&members).ok()?))
+    let mut deserializer = serde_json::Deserializer::from_slice(pointer::strip_bom(json));
+    let mut members = deserializer.deserialize_map(Members::default()).ok()?;
+    deserializer.end().ok()?;
+    members.by_name.retain(|name, _| !names.contains(name));
+    let mut text = serde_json::to_vec(&members.by_name).ok()?;
+    if !members.by_source_text.is_empty() {
+        serde_json::to_writer(&mut text, &members.by_source_text).ok()?;
+    }
+    Some(hash_key(&text))
+}
+
+/// The members of a JSON object.
+#[derive(Default)]
+struct Members<'de> {
+    by_name: BTreeMap<String, &'de RawValue>,
+    /// Those whose name has half of a surrogate pair, which a `String` cannot hold.
+    by_source_text: BTreeMap<&'de str, &'de RawValue>,
+}
+
+impl<'de> Visitor<'de> for Members<'de> {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
+        while let Some((raw, value)) = map.next_entry::<&'de RawValue, &'de RawValue>()? {
+            match serde_json::from_str::<String>(raw.get()) {
+                Ok(name) => self.by_name.insert(name, value),
+                Err(_) => self.by_source_text.insert(raw.get(), value),
+            };
+        }
+        Ok(self)
+    }
 }
 
 fn truncate_type(mut name: String) -> Option<String> {
@@ -156,7 +190,7 @@ fn truncate_type(mut name: String) -> Option<String> {
 fn composite(pointers: &[String], body: &[u8]) -> Option<String> {
     let mut key = String::new();
     for pointer in pointers {
-        let [found] = pointer::find(body, [Some(pointer.as_str())]).ok()?;
+        let [found] = pointer::find_keys(body, [Some(pointer.as_str())]).ok()?;
         let value = found.filter(|value| !value.is_empty())?;
         key.push_str(&format!("{}:{value},", value.len()));
     }

@@ -1,7 +1,8 @@
 //! Streaming evaluation of JSON pointers (RFC 6901).
 //!
 //! A single pass descends only along the pointers and builds no document tree. Numbers are returned as their source
-//! text, so values such as `1e21` and 2^53 + 1 are not altered by float conversion.
+//! text, so values such as `1e21` and 2^53 + 1 are not altered by float conversion. Only [`find_keys`] rewrites
+//! some of them, and does so exactly.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -10,6 +11,9 @@ use serde::Deserialize;
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
+/// The largest integer that no other integer is rounded to as a float.
+const SAFE_INTEGER_MAX: u64 = (1 << 53) - 1;
+
 /// The body is not a single valid JSON document.
 #[derive(Debug, PartialEq, Eq)]
 pub struct NotJson;
@@ -17,7 +21,7 @@ pub struct NotJson;
 /// Returns the string or number at each pointer, or `None` if the value is absent or has another type.
 ///
 /// For duplicate object keys the last wins, as in the parsers that guests use. If all pointers are `None`, the document
-/// is not parsed.
+/// is not parsed. A string with half of a surrogate pair counts as absent.
 ///
 /// # Errors
 ///
@@ -25,11 +29,40 @@ pub struct NotJson;
 pub fn find<const N: usize>(document: &[u8], pointers: [Option<&str>; N]) -> Result<[Option<String>; N], NotJson> {
     let mut values = [None; N];
     walk(document, &pointers, &mut values).map_err(|_| NotJson)?;
-    let mut results = [const { None }; N];
-    for (result, value) in results.iter_mut().zip(values) {
-        *result = value.map_or(Ok(None), scalar).map_err(|_| NotJson)?;
+    Ok(values.map(|value| scalar(value?)))
+}
+
+/// Like [`find`], but returns `72` for `72.0` and `7.2e1` too, because a flow sees the same number.
+///
+/// # Errors
+///
+/// [`NotJson`] if the document is parsed and is not valid JSON.
+pub fn find_keys<const N: usize>(document: &[u8], pointers: [Option<&str>; N]) -> Result<[Option<String>; N], NotJson> {
+    let mut values = [None; N];
+    walk(document, &pointers, &mut values).map_err(|_| NotJson)?;
+    Ok(values.map(|value| value.and_then(|text| safe_integer(text).or_else(|| scalar(text)))))
+}
+
+/// Returns the plain digits of a JSON value, if it is exactly an integer within [`SAFE_INTEGER_MAX`] of zero.
+///
+/// A larger one that is written as a float may have been rounded to the ID of another object or account.
+fn safe_integer(value: &str) -> Option<String> {
+    let (sign, unsigned) = value.strip_prefix('-').map_or(("", value), |rest| ("-", rest));
+    if !unsigned.starts_with(|first: char| first.is_ascii_digit()) {
+        return None;
     }
-    Ok(results)
+    let (mantissa, exponent) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "0"));
+    let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+    let digits = [whole, fraction].concat();
+    let significant = digits.trim_end_matches('0');
+    if significant.is_empty() {
+        return Some("0".to_owned());
+    }
+    // The value is `significant` times a power of ten. If that power is negative, the value has a fraction.
+    let shift = i64::try_from(whole.len()).ok()? - i64::try_from(significant.len()).ok()?;
+    let power = u32::try_from(exponent.parse::<i64>().ok()?.checked_add(shift)?).ok()?;
+    let magnitude = significant.parse::<u64>().ok()?.checked_mul(10_u64.checked_pow(power)?)?;
+    (magnitude <= SAFE_INTEGER_MAX).then(|| format!("{sign}{magnitude}"))
 }
 
 /// Returns the source text of the value at `pointer`, whatever its type, or `None` if there is none.
@@ -48,7 +81,7 @@ pub fn find_in_prefix(prefix: &[u8], pointer: &str) -> Option<String> {
     let _ = walk(&prefix[..=end], &[Some(pointer)], &mut values);
     match values[0]? {
         boolean @ ("true" | "false") => Some(boolean.to_owned()),
-        value => scalar(value).ok()?,
+        value => scalar(value),
     }
 }
 
@@ -64,12 +97,12 @@ fn walk<'a>(document: &'a [u8], pointers: &[Option<&str>], values: &mut [Option<
     deserializer.end()
 }
 
-/// Converts the source text of a string or a number. Returns `None` for other types.
-fn scalar(value: &str) -> serde_json::Result<Option<String>> {
+/// Converts the source text of a string or a number. Returns `None` for other types, and for invalid Unicode.
+fn scalar(value: &str) -> Option<String> {
     match value.as_bytes().first() {
-        Some(b'"') => serde_json::from_str(value).map(Some),
-        Some(b'-' | b'0'..=b'9') => Ok(Some(value.to_owned())),
-        _ => Ok(None),
+        Some(b'"') => serde_json::from_str(value).ok(),
+        Some(b'-' | b'0'..=b'9') => Some(value.to_owned()),
+        _ => None,
     }
 }
 
@@ -166,8 +199,12 @@ impl<'de> Visitor<'de> for Walk<'_, '_, 'de> {
     }
 
     fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<(), A::Error> {
-        while let Some(Key(name)) = map.next_key()? {
-            let targets = self.descend(|target| target.enter_member(&name));
+        while let Some(raw) = map.next_key::<&RawValue>()? {
+            let targets = match serde_json::from_str::<Key<'_>>(raw.get()) {
+                Ok(Key(name)) => self.descend(|target| target.enter_member(&name)),
+                // The name has half of a surrogate pair, which JSON allows and no pointer can have.
+                Err(_) => Vec::new(),
+            };
             if targets.is_empty() {
                 map.next_value::<IgnoredAny>()?;
             } else {

@@ -86,9 +86,14 @@ pub(crate) fn assert_key(key: Option<&str>, expected: Option<&Value>) {
         Some(Value::String(text)) if !text.is_empty() => {
             assert_eq!(key.unwrap(), format!("sha256:{}", HEXLOWER.encode(digest(&SHA256, text.as_bytes()).as_ref())));
         }
-        // A key keeps the number's source text, which the tree lacks.
+        // A key keeps the number's source text, which the tree lacks, or is the integer that the tree has as a float.
         Some(Value::Number(number)) => {
-            assert!(key.is_some_and(|key| key.starts_with("sha256:") || key.parse().ok().as_ref() == Some(number)));
+            let key = key.unwrap();
+            let float = number.as_f64().unwrap();
+            // The tree's floats are not always the nearest ones.
+            let is_near = |integer: i64| (integer as f64 - float).abs() <= float.abs() * 1e-14;
+            let is_integer = number.is_f64() && key.parse::<i64>().is_ok_and(is_near);
+            assert!(is_integer || key.starts_with("sha256:") || key.parse().ok().as_ref() == Some(number));
         }
         _ => assert_eq!(key, None),
     }
@@ -102,6 +107,7 @@ fn seeds() -> Vec<Vec<u8>> {
         ["/e", "/a", "/a/b", r#"{"a":{"b":1},"e":[1],"a":{"c":true},"e":[{"a":"x"},{"a":{"b":2}}]}"#],
         ["", "", "/00", "\u{feff} [\"a\", [1]] "],
         ["/e", "/id", "/s", &long],
+        ["", "/id", "/s", r#"[{"id":72.0,"s":-7200e-2},{"id":-0,"s":0.5e1}]"#],
         ["", "/id", "/s", "payload=%7B%22id%22%3A1%2C%22s%22%3A2%7D"],
         ["", "/id", "/s", "id=a+&s=%ff"],
     ];
