@@ -111,7 +111,7 @@ async fn output_size_is_checked_before_copying() {
     let small = engine.load("hostile", |_| ()).await;
     assert_eq!(failure(&small, hundred_megabytes.clone()).await.class, FailureClass::Memory);
     let large = engine.load("hostile", |manifest| manifest.limits.memory_bytes = 400 * 1024 * 1024).await;
-    assert_fails(&large, hundred_megabytes, expect!["bad_output: failed to read a value from the guest: too much data is being copied between the host and the guest: fuel allocated for hostcalls has been exhausted; `limits.output_kib` is 256"]).await;
+    assert_fails(&large, hundred_megabytes, expect!["bad_output: the size of a step, a result or another value exceeds 262144 bytes: make it smaller, or raise `limits.output_kib`"]).await;
     assert_fails(
         &small,
         json!({ "do": "return", "bytes": 300_000 }),

@@ -395,7 +395,7 @@ async fn long_list_is_rejected_before_copying() {
     let generation = engine.host.load(GenerationNumber(1), Arc::new(manifest), component).await.unwrap();
     let failure = run_flow(&generation, &event("hostile", &[], "{}")).await.unwrap_err();
     assert_eq!(failure.class, FailureClass::BadOutput);
-    expect!["failed to read a value from the guest: too much data is being copied between the host and the guest: fuel allocated for hostcalls has been exhausted; `limits.output_kib` is 256"].assert_eq(&failure.message);
+    expect!["the size of a step, a result or another value exceeds 262144 bytes: make it smaller, or raise `limits.output_kib`"].assert_eq(&failure.message);
 }
 
 /// The contract has no recursive types, so the nesting depth of guest output is bounded.

@@ -142,6 +142,20 @@ async fn started_steps_are_bounded_per_segment() {
     assert_eq!(completed(ended(segment).unwrap()).steps, 3);
 }
 
+// GST-3
+#[tokio::test]
+async fn unreadable_step_fails_without_a_backtrace() {
+    // The length of the step's destination is at 272.
+    let run = "(drop (memory.grow (i32.const 100))) (i32.store (i32.const 272) (i32.const 6000000))
+        (call $get) unreachable";
+    WatGuest { run, ..GUEST }
+        .assert_fails(FailureClass::BadOutput, expect!["the size of a step, a result or another value exceeds 262144 bytes: make it smaller, or raise `limits.output_kib`"])
+        .await;
+    WatGuest { run: "(i32.store (i32.const 272) (i32.const 6000000)) (call $get) unreachable", ..GUEST }
+        .assert_fails(FailureClass::BadOutput, expect!["failed to read a value from the guest: string pointer/length out of bounds of memory; `limits.output_kib` is 256"])
+        .await;
+}
+
 // GST-3, GST-4
 #[tokio::test]
 async fn withdrawals_are_checked_and_bounded() {
