@@ -55,14 +55,24 @@ pub(super) fn classify(error: &wasmtime::Error, state: &CallState) -> Failure {
         None if error.is::<PoolConcurrencyLimitError>() => {
             Failure::new(FailureClass::Host, format!("guest instance pool exhausted: {error}"))
         }
-        None => {
-            // What remains is wasmtime failing to copy a value out of the guest, as when it exceeds the size limit.
-            let limit_kib = limits.output_bytes / 1024;
-            let message =
-                format!("failed to read a value from the guest: {error:#}; `limits.output_kib` is {limit_kib}");
-            Failure::new(FailureClass::BadOutput, message)
-        }
+        // What remains is wasmtime failing to copy a value out of the guest, as when it exceeds the size limit.
+        None => Failure::new(FailureClass::BadOutput, describe_unreadable(error, limits)),
     }
+}
+
+/// Describes a failure to copy a value out of the guest.
+fn describe_unreadable(error: &wasmtime::Error, limits: &GuestLimits) -> String {
+    // If the value is an argument of a host function, the outer error is the guest's whole backtrace.
+    let cause = error.root_cause().to_string();
+    let bytes_max = limits.output_bytes;
+    // The type of this error is private to wasmtime.
+    if cause.contains("fuel allocated for hostcalls") {
+        return format!(
+            "the size of a step, a result or another value exceeds {bytes_max} bytes: make it smaller, or raise \
+             `limits.output_kib`"
+        );
+    }
+    format!("failed to read a value from the guest: {cause}; `limits.output_kib` is {}", bytes_max / 1024)
 }
 
 /// Builds a message that says where the guest was. `message` takes the backtrace to include in its text.
