@@ -296,6 +296,24 @@ async fn write_to_a_table_without_transactions_waits() -> anyhow::Result<()> {
     host.env.waits_because(&host.env.send("k", json!([add(1)])).await?, "has no transactions").await.map(drop)
 }
 
+// DST-2
+#[apply(mariadb_and_mysql)]
+#[tokio::test(flavor = "multi_thread")]
+async fn table_that_loses_its_transactions_is_noticed_by_the_next_write() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    database::execute(&host.url, "CREATE TABLE old (n int) ENGINE = InnoDB")?;
+    host.define(json!({"insert": {"sql": "INSERT INTO old VALUES (1)"}})).await?;
+    let insert = || json!([execute("insert", "{}")]);
+    assert_eq!(host.env.run("k", insert()).await?, [APPLIED]);
+
+    database::execute(&host.url, "ALTER TABLE old ENGINE = MyISAM")?;
+    // The connection has checked the statement before, so it learns of the change only from the write itself.
+    assert_eq!(host.env.run("k", insert()).await?, [APPLIED]);
+    host.env.waits_because(&host.env.send("k", insert()).await?, "without transactions").await?;
+    assert_eq!(database::query(&host.url, "SELECT count(*) FROM old")?, ["2"]);
+    Ok(())
+}
+
 // DST-11
 #[apply(postgres_and_pgbouncer)]
 #[tokio::test(flavor = "multi_thread")]
