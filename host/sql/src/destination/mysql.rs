@@ -60,7 +60,7 @@ pub(super) struct MySql {
     /// The name of the database that has the receipts.
     receipts_database: String,
     /// How the server converts each statement's string parameters, by the statement's text and the indexes of those
-    /// parameters. The entries last as long as the connection.
+    /// parameters. An entry also means that the statement has passed [`inference::check_transactional`].
     conversions: HashMap<(String, Vec<usize>), Conversions>,
 }
 
@@ -130,8 +130,14 @@ impl MySql {
             output.count += 1;
         }
         output.count = output.count.max(reply.affected_rows);
+        let warnings = reply.warnings;
+        // A table or a trigger has changed since `prepare` checked the statement. This write cannot be undone, so it
+        // should commit with its receipt. Without the cached entries, the next call is checked again and refused.
+        if self.connection.has_unsafe_write {
+            self.conversions.clear();
+        }
         // The strict mode does not apply to reads, or to a statement with `IGNORE`.
-        if reply.warnings > 0 {
+        if warnings > 0 {
             for warning in self.connection.query("SHOW WARNINGS").await? {
                 check_warning(text(&warning, 0), text(&warning, 1).parse().unwrap_or(0), text(&warning, 2))?;
             }
