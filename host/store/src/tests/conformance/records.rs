@@ -426,6 +426,45 @@ impl<'f> Connected<'f> {
         assert_eq!(self.end(flow, vec![], changes).await, FinishOutcome::Applied);
     }
 
+    /// Ends `run`, which sets the timer of `set_timer`, and returns that timer's action.
+    async fn end_with_timer(&self, run: WorkItemId) -> MessageId {
+        let action = self.fixture.action("renew", START + Duration::from_secs(86_400));
+        let id = action.id;
+        assert_eq!(self.end(run, vec![action], set_timer(Some(id))).await, FinishOutcome::Applied);
+        id
+    }
+
+    async fn set_timer_as_account(&self) -> MessageId {
+        let fixture = self.fixture;
+        let event = fixture.event(&format!("{:?}", fixture.entropy()), Some("s"), "{}");
+        let id = event.work_item_id;
+        let app = Some(AppLink::Current("crm".parse().unwrap()));
+        fixture.store.work().enqueue(Webhook { app, ..fixture.webhook(vec![event]) }).await.unwrap();
+        self.end_with_timer(id).await
+    }
+
+    async fn set_timer_as_connect_flow(&self) -> MessageId {
+        self.end_with_timer(self.enqueue_for_grant(WebhookKind::Connection, Some("s")).await).await
+    }
+
+    async fn cancel_timer_as_connect_flow(&self) {
+        let flow = self.enqueue_for_grant(WebhookKind::Connection, Some("s")).await;
+        assert_eq!(self.end(flow, vec![], set_timer(None)).await, FinishOutcome::Applied);
+    }
+
+    /// Asserts that `expected` is the only timer, that all other actions are cancelled, and that no record is left.
+    async fn assert_only_timer(&self, expected: Option<MessageId>) {
+        let query = FlowQuery { timers: Vec::from_iter(expected), ..FlowQuery::default() };
+        let flows = self.fixture.store.journals().load_flows(query, START).await.unwrap();
+        assert_eq!(flows.current_timers.into_iter().next(), expected);
+        self.fixture.assert_counters_match().await;
+        let count = i64::from(expected.is_some());
+        let mut connection = RawConnection::open(self.fixture).await;
+        assert_eq!(connection.count("SELECT count(*) FROM timer").await, count);
+        assert_eq!(connection.count("SELECT count(*) FROM message WHERE state <> {message_cancelled}").await, count);
+        assert_eq!(connection.count("SELECT count(*) FROM pack_record").await, 0);
+    }
+
     async fn copies(&self) -> i64 {
         self.fixture.assert_counters_match().await;
         let mut connection = RawConnection::open(self.fixture).await;
@@ -547,6 +586,60 @@ async fn connect_flow_never_waits_for_the_decision_on_its_grant() {
     // The decision waits for the connect flow itself.
     let flow = crm.enqueue_for_grant(WebhookKind::Connection, Some("connection:crm")).await;
     assert_eq!(crm.end(flow, vec![], set_timer(None)).await, FinishOutcome::Applied);
+}
+
+// APP-26
+#[apply(all_engines)]
+#[tokio::test]
+async fn refused_grant_leaves_the_timers_of_the_present_account() {
+    let fixture = start().await;
+    let mut crm = Connected::new(&fixture).await;
+    let present = crm.set_timer_as_account().await;
+    for ends_with_cancellation in [false, true] {
+        crm.begin_grant(Succession::Renewal).await;
+        crm.set_timer_as_connect_flow().await;
+        if ends_with_cancellation {
+            crm.cancel_timer_as_connect_flow().await;
+        }
+        crm.account.refuse_grant();
+        crm.save().await;
+        crm.assert_only_timer(Some(present)).await;
+    }
+
+    // A further grant refuses the undecided one. Keeping it for another account also forgets that refusal.
+    crm.begin_grant(Succession::Fresh).await;
+    crm.set_timer_as_connect_flow().await;
+    crm.account.begin_grant(Some("b"), Succession::Fresh);
+    crm.account.keep_grant(Some("b".to_owned()));
+    crm.save().await;
+    crm.assert_only_timer(Some(present)).await;
+}
+
+// APP-26, TMR-1
+#[apply(all_engines)]
+#[tokio::test]
+async fn kept_grant_has_the_timers_that_its_connect_flow_has_left() {
+    let fixture = start().await;
+    let mut crm = Connected::new(&fixture).await;
+    for identity in ["a", "b"] {
+        crm.begin_grant(Succession::Fresh).await;
+        crm.set_timer_as_connect_flow().await;
+        let latest = crm.set_timer_as_connect_flow().await;
+        crm.set_timer_as_account().await;
+        fixture.store.records().purge_states(9, START + Duration::from_secs(3_600)).await.unwrap();
+        crm.account.keep_grant(Some(identity.to_owned()));
+        crm.save().await;
+        crm.assert_only_timer(Some(latest)).await;
+    }
+
+    let replacement = crm.set_timer_as_account().await;
+    crm.assert_only_timer(Some(replacement)).await;
+
+    crm.begin_grant(Succession::Renewal).await;
+    crm.cancel_timer_as_connect_flow().await;
+    crm.account.keep_grant(Some("b".to_owned()));
+    crm.save().await;
+    crm.assert_only_timer(None).await;
 }
 
 // APP-26
