@@ -642,7 +642,7 @@ CREATE TABLE pack_record (
     tenant        TEXT NOT NULL,
     pack          TEXT NOT NULL,
     -- 0 shared, 1 the state of the source with this key, 2 the tombstone of a shared record, 3 the value that a shared
-    -- record had before a connect flow changed it, 4 the same for a state.
+    -- record had before a connect flow changed it, 4 the same for a state, 5 a timer that such a flow has changed.
     kind          INTEGER NOT NULL,
     record_key    TEXT NOT NULL,
     version       INTEGER NOT NULL,

@@ -118,6 +118,7 @@ codes! {
         Deleted, "record_deleted" = 2;
         Displaced, "record_displaced" = 3;
         DisplacedState, "record_displaced_state" = 4;
+        StagedTimer, "record_staged_timer" = 5;
     }
     StepKind, "step kind" {
         Request, "step_request" = 0;

@@ -108,7 +108,8 @@ pub(crate) struct RunChanges {
     /// runs of another account.
     pub(crate) accounts: AccountStamp,
     /// The tenant's accounts, if the run uses a new grant (tokens or a key) that may still be refused and may be
-    /// another account's. The state that it replaces is then copied, so that a refusal can restore it.
+    /// another account's. The state that it replaces is then copied, so that a refusal can restore it, and its
+    /// timers are staged.
     pub(crate) on_trial: Option<Accounts>,
     pub(crate) changes: Box<FlowChanges>,
     pub(crate) now: Timestamp,
@@ -131,9 +132,12 @@ pub(crate) async fn write(
     let mut journals = Vec::new();
     let mut states = BTreeMap::new();
     let mut timers = BTreeMap::new();
-    for RunChanges { work_item, accounts, on_trial, changes, .. } in runs {
+    for RunChanges { work_item, accounts, on_trial, mut changes, .. } in runs {
         if let (Some(current), Some((source, _))) = (&on_trial, &changes.state) {
             records::displaced::preserve_state(tx, current, source, &accounts, now).await?;
+        }
+        if on_trial.is_some() && !changes.timers.is_empty() {
+            records::staged_timers::stage(tx, work_item, &accounts, &mut changes.timers, now).await?;
         }
         // These are the providers that the run's pack connects to. `runs` needs them to refuse a step on records if the
         // tenant has since replaced its account at one.

@@ -47,6 +47,8 @@ pub enum RecordKind {
     Displaced,
     /// Like `Displaced`, for the state of the source whose key it has.
     DisplacedState,
+    /// It stands for a connect flow's change of a timer, which applies to the present account's if the grant is kept.
+    StagedTimer,
 }
 
 /// Identifies a record.

@@ -64,6 +64,7 @@ pub(super) async fn save(
     if stored.as_ref() != Some(account) {
         // This write may keep or refuse the undecided grant. Its connect flows have left copies of the pack's stored
         // records that they overwrote. Those copies are now put back if the grant is refused, and otherwise dropped.
+        // Their timers replace the present ones only if it is kept.
         if stored.as_ref().is_some_and(Account::is_undecided) {
             displaced::settle_for_decision(tx, tenant, &accounts, now).await?;
         }

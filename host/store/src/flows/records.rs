@@ -17,6 +17,7 @@
 
 pub(crate) mod displaced;
 pub(crate) mod feed;
+pub(crate) mod staged_timers;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -227,7 +228,7 @@ impl Records<'_> {
         let mut expired = Vec::new();
         let mut copies: BTreeMap<TenantName, Vec<RecordId>> = BTreeMap::new();
         for id in due {
-            if matches!(id.kind, RecordKind::Displaced | RecordKind::DisplacedState) {
+            if matches!(id.kind, RecordKind::Displaced | RecordKind::DisplacedState | RecordKind::StagedTimer) {
                 copies.entry(id.tenant.clone()).or_default().push(id);
             } else {
                 expired.push(id);
@@ -450,7 +451,9 @@ async fn delete(
         match id.kind {
             _ if !condition(record) => {}
             RecordKind::Shared => shared.entry(owner).or_default().push((id.clone(), None)),
-            RecordKind::State | RecordKind::Displaced | RecordKind::DisplacedState => locked.remove(tx, id),
+            RecordKind::State | RecordKind::Displaced | RecordKind::DisplacedState | RecordKind::StagedTimer => {
+                locked.remove(tx, id);
+            }
             RecordKind::Deleted => {
                 // A reader of the feed that has not got this far would miss the deletion. The feed remembers the
                 // number, so that it can refuse such a reader.

@@ -20,6 +20,8 @@
 //! The copy of a state has the kind [`RecordKind::DisplacedState`]. A deleted state leaves no tombstone, so this copy
 //! has the stamp of the connect flow, from which its fate follows. Its `expire_at` is the time of its next review, so
 //! the state's own expiry is kept in its `version`, which a state does not use.
+//!
+//! The records of `staged_timers` are found and settled together with the copies.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,15 +33,15 @@ use forebay_core::model::time::Timestamp;
 use forebay_sql::{SqlError, columns, query};
 
 use super::feed::Feed;
-use super::{LockedRecords, Tracking, count_fitting, lock, select, tombstone_of};
+use super::{LockedRecords, Tracking, count_fitting, lock, select, staged_timers, tombstone_of};
 use crate::catalog::accounts;
 use crate::commit::transaction::Transaction;
 
 /// Time after which retention looks at a copy, and at which it looks again if the grant is still undecided.
-const REVIEW_INTERVAL: Duration = Duration::from_secs(60);
+pub(super) const REVIEW_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Finds a tenant's packs through their feeds, so that it reads only the copies and not all records. Every pack that
-/// has had a shared record, or a copy of a state, has a feed.
+/// has had a shared record, a copy of a state or a staged timer has a feed.
 const OF_TENANT: &str = "
     SELECT pack_record.tenant AS tenant, pack_record.pack AS pack, kind, record_key
     FROM record_feed {join} pack_record
@@ -126,7 +128,7 @@ pub(crate) async fn settle_for_decision(
 ) -> Result<(), SqlError> {
     let limit = CALL_RECORDS_MAX as u32;
     let mut copies: Vec<RecordId> = Vec::new();
-    for kind in [RecordKind::Displaced, RecordKind::DisplacedState] {
+    for kind in [RecordKind::Displaced, RecordKind::DisplacedState, RecordKind::StagedTimer] {
         let page: Vec<RecordId> = tx.connection.query_all(query!(OF_TENANT, tenant, kind, limit)).await?;
         copies.extend(page);
     }
@@ -154,6 +156,10 @@ async fn settle(
     copies: Vec<RecordId>,
     now: Timestamp,
 ) -> Result<(), SqlError> {
+    let (timers, copies): (Vec<_>, Vec<_>) = copies.into_iter().partition(|id| id.kind == RecordKind::StagedTimer);
+    for id in &timers {
+        staged_timers::settle(tx, current, id, now).await?;
+    }
     let (states, copies): (Vec<_>, Vec<_>) = copies.into_iter().partition(|id| id.kind == RecordKind::DisplacedState);
     for copy in &states {
         settle_state(tx, current, copy, now).await?;
@@ -215,7 +221,7 @@ async fn settle_state(
 }
 
 /// Has retention look at `copy` again later.
-fn postpone(tx: &mut Transaction<'_>, copy: &RecordId, now: Timestamp) {
+pub(super) fn postpone(tx: &mut Transaction<'_>, copy: &RecordId, now: Timestamp) {
     let RecordId { tenant, pack, kind, key } = copy;
     let expire_at = now + REVIEW_INTERVAL;
     tx.connection.buffer(query!(POSTPONE, tenant, pack, kind = *kind, key = key.as_str(), expire_at));

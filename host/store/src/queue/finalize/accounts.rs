@@ -8,7 +8,7 @@
 //! A source has one state, and one timer of each name, whichever account has written them. A run of a replaced account
 //! therefore fails instead of changing them. A run whose grant may yet be refused is postponed, and executed again.
 //! A connect flow itself is exempt, because the decision waits for it. The state that it replaces is copied instead
-//! (see `records::displaced`).
+//! (see `records::displaced`), and its timers are kept apart until the decision (see `records::staged_timers`).
 //!
 //! A run that began before the decision was shown the state, or not, on a guess about its account. If the guess was
 //! wrong, it may not change that state.
