@@ -1,4 +1,5 @@
-//! Records the webhooks whose deduplication key already belongs to an Event (ADM-5). `materialize` calls this.
+//! Records the webhooks whose deduplication key already belongs to an Event (ADM-5). `materialize` calls this in the
+//! transaction that stores a group of webhooks.
 //!
 //! An exact duplicate is only counted. A *variant* has the same key but another body or event type, and its content is
 //! stored once, under a *fingerprint* (a digest of that content), so that operators can inspect it.
@@ -112,7 +113,8 @@ impl Duplicates {
     pub(super) async fn store(mut self, tx: &mut Transaction<'_>) -> Result<(), SqlError> {
         let connection = &mut tx.connection;
         if connection.engine().is_server() {
-            // Retention may have deleted an Event since the snapshot. Nothing would ever delete its duplicates.
+            // Retention may have deleted an Event since this transaction looked up its key. Nothing would ever delete
+            // its duplicates.
             let lock = self.0.keys().map(|&(ordinal, _)| query!(LOCK_EVENTS, ordinal));
             let mut live: Vec<i64> = connection.query_all(lock).await?;
             live.sort_unstable();
@@ -164,8 +166,10 @@ pub(super) async fn counts(
     Ok(rows.into_iter().map(|(ordinal, fingerprint, count)| ((ordinal, fingerprint), count)).collect())
 }
 
-/// Returns the key for an event whose own key belongs to an Event with other content, and which is stored as a new
-/// Event instead of a variant. It is deterministic, so that retries of the event are still deduplicated.
+/// Returns the key for an event whose own key belongs to a different Event, and which is stored as a new Event instead
+/// of a variant. That happens if it has another pack or source, or if its route treats other content as a new event
+/// (see `ReusedKey`). The key covers the source as well as the body, since either may be the difference. It is
+/// deterministic, so that retries of the event are still deduplicated.
 pub(super) fn derived_key(event: &NewEvent) -> String {
     let key = &event.dedup_key;
     let digest =
@@ -178,7 +182,8 @@ fn fingerprint(event: &NewEvent, label: Option<&str>) -> [u8; 32] {
     Sha256::new().chain_update(event.payload_digest).chain_update(label.unwrap_or_default()).finalize().into()
 }
 
-/// Returns up to [`VARIANTS_MAX`] of an Event's variants, oldest first.
+/// Returns up to [`VARIANTS_MAX`] of an Event's variants, sorted by arrival. If there are more, they are selected by
+/// fingerprint, and so need not be the oldest.
 pub(crate) async fn variants(connection: &mut Connection<'_>, id: EventId) -> Result<Vec<EventVariant>, SqlError> {
     let mut variants: Vec<EventVariant> =
         connection.query_all(query!(VARIANTS, id, exact = EXACT, limit = VARIANTS_MAX)).await?;
@@ -190,6 +195,7 @@ from_row!(|row| EventVariant {
     received_at,
     count,
     event_type,
+    // `Body::bytes` is the length of the whole body, whereas the column `bytes` holds its first part.
     body: Body { bytes: row.get("body_bytes")?, ..Body::from_bytes(&row.read::<Part, _>()?.decode()?) }
 });
 

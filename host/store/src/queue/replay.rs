@@ -104,7 +104,8 @@ pub struct Replay {
 
 const SELECT_EVENTS: &str = "SELECT event_id FROM {batch} {join} work_item ON work_item.id = :id";
 
-/// The ordering never changes, so this needs no lock.
+/// Reads the route, source key and rules that determine the lanes of an Event's runs. They never change, so this needs
+/// no lock.
 const ORDERINGS: &str = "
     SELECT event.id, {event_ordering}
     FROM {batch} {join} event ON event.id = :id {join} receipt ON receipt.ordinal = event.receipt
@@ -223,6 +224,8 @@ impl Work<'_> {
     /// Replays finished WorkItems that have no child yet. The children join their lanes in the order of `batch`, which
     /// is also the order of the results. This takes one transaction. A large journal is copied when it is first read.
     ///
+    /// Requests for the same parent must have the same `from_step`, because its writes are looked up only once.
+    ///
     /// If a parent is a dead head, it is removed from its lanes. Otherwise it would block the child forever.
     ///
     /// # Errors
@@ -303,7 +306,10 @@ impl LockedRows {
         let results = reads.fetch(connection).await?;
         let cancelled = cancelled_chains::find(connection, &parents, Lock::Share).await?;
         let parents: HashMap<WorkItemId, Parent> = HashMap::from_iter(results.read_with(locked, columns!(id, parent))?);
-        // The child repeats what its parent does not have, which may include the writes of earlier replays.
+        // The search for writes begins at the first step that the child would not take over. That is at most the
+        // parent's step count, because a predecessor may have written in steps that the parent never reached. Without
+        // `from_step`, the search covers all steps, since `check` also needs to know whether a child inherits any
+        // write.
         let mut starts = BTreeMap::new();
         for request in batch {
             if let Some(parent) = parents.get(&request.parent) {
@@ -392,8 +398,8 @@ impl LockedRows {
         // A child that leaves steps behind would make their writes again, so it is refused here. One that takes over
         // all steps (`u32::MAX`) repeats a write only if its code diverges from the journal, and is stopped when that
         // happens.
-        let is_guarded = !request.allows_repeats && parent.steps_passed_on(request) < u32::MAX;
-        if is_guarded && let Some(&refusal) = self.first_writes.get(&request.parent) {
+        let must_check_writes = !request.allows_repeats && parent.steps_passed_on(request) < u32::MAX;
+        if must_check_writes && let Some(&refusal) = self.first_writes.get(&request.parent) {
             return Err(refusal);
         }
         if parent.journal_pruned && request.from_step > Some(0) {
@@ -456,7 +462,8 @@ impl Plan {
             queue_class: parent.queue_class,
             ordering: ordering.clone(),
             origin: Origin::Replay { replayed: Box::new(parent.run.clone()), action: parent.action },
-            // The replay may use only the provider accounts that the parent began under, not ones that replaced them.
+            // The replay may use only the accounts at external services that the tenant had connected when the parent
+            // began, and not ones that replaced them.
             accounts: parent.run.accounts.clone(),
             created_at: request.now,
         });
@@ -468,6 +475,7 @@ impl Plan {
     /// Appends the children before removing dead heads, so that they queue behind items that are already waiting.
     async fn store(self, tx: &mut Transaction<'_>) -> Result<(), SqlError> {
         tx.connection.buffer_exact(self.reserved.into_iter().map(|(ordinal, now)| query!(RESERVE, ordinal, now)));
+        // No lanes have been loaded yet, so `create_runs` loads all that it needs.
         create_runs(tx, Lanes::default(), self.children).await?;
         inheritance::begin(tx, self.inherited);
         tx.connection.buffer(self.unguarded.into_iter().map(|id| query!(ALLOW_REPEATS, id)));

@@ -1,4 +1,5 @@
-//! Retention status: the number of expired rows and the oldest row in each category.
+//! Retention status: the oldest row in each category, and the number of rows that have expired but still exist, which
+//! the API calls *overdue*.
 //!
 //! The queries use two indexed, generated columns. `retention_key` is the finish time of a row. It is negated for
 //! failed (*dead*) rows, which have their own retention period. `journal_key` is the finish time of a successful run
@@ -39,6 +40,7 @@ impl Retention<'_> {
     ///
     /// A [read error](StoreError#reads).
     pub async fn stats(self, policy: &RetentionPeriods, now: Timestamp) -> Result<RetentionCategories, StoreError> {
+        // Like the cleanup itself, this goes by the earliest of the clocks, in case one of them is fast.
         let cutoffs = policy.cutoffs(self.store.retention_time(now).await?);
         Ok(RetentionCategories {
             messages: self.category_stats(RetentionCategory::Messages, &cutoffs).await?,
@@ -75,7 +77,8 @@ impl Retention<'_> {
     ///
     /// A [read error](StoreError#reads).
     pub async fn oldest_finished_at(self, category: RetentionCategory) -> Result<Option<Timestamp>, StoreError> {
-        // Dead rows have negated keys, so their oldest has the largest negative key.
+        // Dead rows have negated keys, so their oldest has the largest negative key. `{min}` and `{max}` read one end
+        // of an index range. They need a subquery, because they become `ORDER BY .. LIMIT 1` on PostgreSQL.
         let query = match category {
             RetentionCategory::Messages => {
                 query!("SELECT (SELECT {min}(retention_key) FROM message WHERE retention_key > 0)")

@@ -1,9 +1,12 @@
 //! Moves a pack through the modes of a cutover, and reports its status. The admin API calls this for `forebay cutover`.
 //!
 //! A *cutover* hands a pack's events from *legacy workers*, external programs that claim rows of `legacy_event`, to the
-//! pack. The modes are `legacy` (only they run), `mixed` (either side may claim an Event), `draining` (new Events are
-//! no longer offered to them) and `native`. An offered Event's WorkItem is its *mirror*. The column `mirror` is `none`
-//! until that exists, `open` while either side may run the Event, and then `closed`.
+//! pack. It begins and ends in `native` mode, in which only the pack runs. In between come `legacy` (only the workers
+//! run), `mixed` (either side may claim an Event) and `draining` (new Events are no longer offered to the workers). A
+//! rollback returns from `mixed` or `draining` to `legacy`.
+//!
+//! An offered Event's WorkItem is its *mirror*. The column `mirror` is `none` until that exists, `open` while either
+//! side may run the Event, and then `closed`.
 //!
 //! In `legacy` mode, new Events get no WorkItem. The *backfill* is the step that creates the missing ones and then
 //! changes to `mixed`. A mirror is closed when its Event is *transferred* (the pack has taken it), or when it has
@@ -51,8 +54,8 @@ const OPEN_EVENTS: &str = "
     WHERE mirror IN ('none', 'open') AND pack = :pack AND status NOT IN ('pending', 'processing', 'failed')
     GROUP BY execution_owner, status, mirror";
 
-/// Counts the pack's unfinished runs, and its live scheduler leases. Such a lease is held by a custom claim service
-/// that expects to be the pack's only claimer (see `scheduler_lease`).
+/// Counts the pack's unfinished runs, and its live scheduler leases. A program that embeds Forebay takes such a lease
+/// if its own scheduler must be the only one that claims the pack's work (see `scheduler_lease`).
 const OTHER_WORK: &str = "
     SELECT
         (SELECT coalesce(sum(count), 0) FROM work_item_counter WHERE pack = :pack AND state NOT IN ({done}, {dead}))
@@ -97,6 +100,7 @@ async fn status(
     let groups: Vec<EventGroup> = connection.query_all(events).await?;
     for EventGroup { execution_owner, status, mirror, total } in groups {
         match (execution_owner, status.work_state()) {
+            // The pack has taken these Events, so their legacy status does not count.
             (ExecutionOwner::WorkItem, _) => cutover.transferred += total,
             (_, WorkState::Processing) => cutover.legacy_processing += total,
             (_, WorkState::Done | WorkState::Dead) => cutover.legacy_finished += total,
@@ -143,6 +147,7 @@ impl Cutovers<'_> {
     pub async fn status(self, pack: &PackName, now: Timestamp) -> Result<Cutover, StoreError> {
         let mut pooled = self.store.read_connection().await?;
         let mut connection = pooled.connection();
+        // Scheduler leases are compared with the clock that sets their expiry.
         let now = self.store.time(&mut connection, now).await?.lease;
         Ok(status(&mut connection, pack, query!(EVENTS, pack), now).await?)
     }
@@ -182,6 +187,7 @@ impl Cutovers<'_> {
                 }
             }
         }
+        // Only a backfill can be partial. It has more batches to go, so the mode has not changed.
         Ok(ExecutionMode::Legacy)
     }
 }
@@ -207,6 +213,9 @@ async fn apply(tx: &mut Transaction<'_>, Request { pack, step, lease, env }: Req
     }
     match step {
         CutoverStep::Start | CutoverStep::Finish => {
+            // Locking the mode first would not keep new blockers away. Before `Finish`, intake already offers no Events
+            // to legacy workers. Before `Start`, it takes no lock on a `native` pack's row, so the operator must hold
+            // events back. A run that is created anyway waits until the backfill.
             let events = query!(OPEN_EVENTS, pack = &pack);
             let now = tx.time(env.now()).lease;
             let blockers = status(&mut tx.connection, &pack, events, now).await?.blockers;
