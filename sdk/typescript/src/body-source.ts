@@ -52,7 +52,10 @@ export class BodySource {
     this.#stream = stream;
   }
 
-  /** Returns `undefined` if `value` is not a stream. That of another body is recognized, and need not be read. */
+  /**
+   * Returns `undefined` if `value` is not a stream. If it is the stream of another body, this returns that body's
+   * source, so that the stream need not be read.
+   */
   static fromStream(value: Stream): BodySource | undefined {
     if (!value.getReader && !value[Symbol.asyncIterator]) return undefined;
     const source = value[SOURCE] ?? new BodySource(undefined, value);
@@ -85,6 +88,7 @@ export class BodySource {
     if (this.isUsed || stream) this.checkUsable();
     this.isUsed = true;
     if (!this.#parts) return drain(stream!);
+    // Taking a reader locks the stream, as consuming a body must.
     stream?.getReader?.();
     return this.#parts;
   }
@@ -104,7 +108,8 @@ function createStream(source: BodySource, chunks: ReturnType<typeof chunksOf>): 
   const cancel = async () => void (source.isUsed = isCancelled = true);
   const Readable = optionalGlobal("ReadableStream");
   if (!Readable) {
-    // The pack mentions no other member of a stream, or the build would have included the class.
+    // The build includes `ReadableStream` only if the pack's code mentions it or its members, so iterating and
+    // cancelling are all that this pack can need.
     const iterate = async function* () {
       source.checkUsable();
       source.isUsed = true;
@@ -130,6 +135,7 @@ function createStream(source: BodySource, chunks: ReturnType<typeof chunksOf>): 
 async function* chunksOf(parts: Part[], hostHeaders?: Header[]): AsyncGenerator<Uint8Array<ArrayBuffer>, void> {
   const type = hostHeaders && FetchHeaders.fromHost(hostHeaders).get("content-type");
   const length = EVENT_TYPES.test(type ?? "") ? EVENT_CHUNK_BYTES : CHUNK_BYTES;
+  // A sleep is a step, which can start only inside a flow. A part with an `id` is in the host's object store.
   const pauses = ambient.steps?.hasStarted && (hostHeaders !== undefined || parts.some((part) => "id" in part));
   for (let start = 0, size = sizeOf(parts); start < size; start += length) {
     if (pauses && start > 0) await ambient.steps.start({ tag: "sleep", val: toHostDue(0) }, responseOf, "pause");

@@ -2,6 +2,8 @@
 //
 // A *step* is an operation that the host has carried out for the flow, such as a request or a sleep. Each row has a bar
 // on a common time axis, and `timeScale` shortens the long periods in which nothing happens.
+//
+// The types `Schema`, `View` and `Get` are declared in tests/tidy/console/types.d.ts.
 
 import { get, withQuery } from "../api.js";
 import { badge, body, button, codeBlock, headers, hint, idLink, panel, propertyList, time } from "../components.js";
@@ -42,7 +44,7 @@ let lastStatements = { key: "", destinations: /** @type {Schema<"DeclaredDestina
 /**
  * Returns the steps of an execution, with the SQL of those that call a statement. Like the rest of a pack's code, SQL is
  * shown only to tokens that can list packs.
- * @param {Get} get
+ * @param {Get} get The view's own `get`, which is aborted when the user navigates away.
  * @param {Schema<"Execution">} item
  * @returns {Promise<Step[]>}
  */
@@ -165,9 +167,10 @@ function timeScale(steps) {
   const gaps = times.slice(1).map((end, index) => end - times[index]);
   const short = gaps.filter((gap) => !isLong(gap));
   // A long gap stays at least as wide as any other, unless there are so many that they would take all the room.
-  // The lower bound keeps the milliseconds between two steps from filling the chart.
-  const full = Math.max(LONG_GAP_MS_MIN / 4, ...short, short.reduce((sum, gap) => sum + gap, 0) / 4);
-  const shortened = full * Math.min(1, FULL_LONG_GAPS_MAX / (gaps.length - short.length));
+  // It is also at least a quarter as wide as the short gaps together, so that it stays visible among many. The constant
+  // lower bound keeps the milliseconds between two steps from filling the chart.
+  const longGap = Math.max(LONG_GAP_MS_MIN / 4, ...short, short.reduce((sum, gap) => sum + gap, 0) / 4);
+  const shortened = longGap * Math.min(1, FULL_LONG_GAPS_MAX / (gaps.length - short.length));
   const isShortened = (gap) => gaps.length > 1 && isLong(gap) && shortened > 0 && gap > shortened;
   // `offsets[i]` is the distance of `times[i]` from the start, after shortening. `x` interpolates between them.
   const offsets = [0];
@@ -195,6 +198,7 @@ function timeScale(steps) {
 /** Returns the times up to `end` that are a round duration after `start`. */
 function roundTimes(start, end) {
   const least = Math.max((end - start) / TICKS_MAX, 1);
+  // Count in days, hours or minutes if labels are more than half of one apart, and otherwise in milliseconds.
   const unit = [86_400_000, 3_600_000, 60_000].find((length) => 2 * least > length) ?? 1;
   const magnitude = unit * 10 ** Math.max(Math.floor(Math.log10(least / unit)), 0);
   const step = magnitude * ([1, 2, 5].find((factor) => factor * magnitude >= least) ?? 10);
@@ -343,7 +347,7 @@ function stepDetails(item, step) {
     propertyList([
       ["Started", time(step.started_at)],
       ["Finished", time(step.finished_at)],
-      // The time of a request's next attempt also depends on its lane, so only the run states it.
+      // A request's next attempt also depends on the queue for its destination, so only the run states its time.
       [due, kind === "request" ? null : time(waiting?.eligible_at)],
       ["Received", step.response_bytes > 0 ? bytes(step.response_bytes) : null],
       ["Redirected to", step.redirected_to && h("code", null, step.redirected_to)],
@@ -358,6 +362,7 @@ function stepDetails(item, step) {
       ["Reused", step.reused ? "from the replayed run" : null],
     ]),
     step.failed_attempts.length > 0 ? h("ul", { class: "attempts" }, step.failed_attempts.map(attemptItem)) : null,
+    // A request is sent as a message, which has its own page.
     unlisted > 0 ? hint(`The message lists ${plural(unlisted, "further attempt", "further attempts")}.`) : null,
     hasContent
       ? h(
