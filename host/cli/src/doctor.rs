@@ -52,6 +52,7 @@ pub(super) struct Arguments {
 pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
     let sources = Sources { file: args.config.as_deref(), ..Sources::from_environment() };
     let launch = LaunchOptions { data: args.data, secrets: args.secrets, packs: args.packs };
+    // A configuration that fails to load is reported as a finding.
     let mut findings = checks::doctor(Config::load(&sources), &launch).await;
     if let Some(admin) = &args.admin {
         // A running host locks its SQLite database, which the checks report as a warning with the advice to pass
@@ -83,6 +84,7 @@ async fn check_host(admin: &Uri, ca_file: Option<&Path>) -> Result<Vec<Finding>,
     };
     let reachable =
         Finding::ok("host", format_args!("{} is reachable", admin.authority().map_or("", |host| host.as_str())));
+    // A host that is not ready has a critical finding, which makes the command fail.
     let ready = readiness.ready.then(|| Finding::ok("readiness", "accepting and processing webhooks"));
     Ok(std::iter::once(reachable).chain(ready).chain(readiness.findings).collect())
 }

@@ -1,10 +1,10 @@
 //! Finds database server settings that endanger acknowledged events or keep hosts from working.
 //!
-//! The store runs these checks when it opens a server, and for its health reports. The rules of all engines share one
-//! list, and a rule is skipped if the server has no such setting.
+//! The store runs these checks when it opens a server, when the primary changes, and for `forebay doctor`. The rules of
+//! all engines share one list, and a rule is skipped if the server has no such setting.
 //!
-//! A setting that can lose or alter data stops the start, unless sessions override it (see `server`). Whether a
-//! server accepts writes at all is checked for each connection (see `node`).
+//! A setting that can lose or alter data stops the start. Settings that every session overrides (see `server`) need no
+//! rule. Whether a server accepts writes at all is checked for each connection (see `node`).
 
 use std::collections::BTreeMap;
 
@@ -37,7 +37,8 @@ const POSTGRES_TABLES: &str = "
     SELECT CAST(relname AS TEXT) AS name, 'is unlogged' AS defect FROM pg_class
     WHERE relkind = 'r' AND relpersistence = 'u' AND pg_table_is_visible(oid)";
 
-/// Tables that have no transactions, cannot be certified by a cluster, or alter or confuse keys.
+/// Tables that have no transactions, lack the primary key by which a Galera cluster detects conflicting writes, or have
+/// a collation that alters or confuses keys.
 const MYSQL_TABLES: [&str; 3] = [
     "SELECT table_name AS name, CONCAT('uses the engine ', engine, ' instead of InnoDB') AS defect
     FROM information_schema.tables WHERE table_schema = DATABASE() AND engine <> 'InnoDB'",
@@ -50,7 +51,7 @@ const MYSQL_TABLES: [&str; 3] = [
 /// The settings of a server, and those of Forebay's tables on it.
 #[derive(Default)]
 pub struct Settings {
-    /// Values by name, in lower case.
+    /// The value of each setting, converted to lower case.
     values: BTreeMap<String, String>,
     /// Each table that differs from its definition in a dangerous way, and how.
     altered_tables: Vec<(String, String)>,

@@ -38,7 +38,9 @@ pub struct StuckRunSearch {
     timeline: Timeline,
     destinations: DestinationRegistry,
     env: Env,
+    /// The Event after which the scan of the failing requests continues.
     failing_cursor: Option<EventId>,
+    /// The position in each shard's messages after which its scan continues.
     shard_cursors: BTreeMap<ShardId, i64>,
     /// The first of the consecutive rounds that have found each endpoint blocked.
     blocked_since: BTreeMap<(ShardId, Endpoint), Timestamp>,
@@ -61,6 +63,7 @@ impl StuckRunSearch {
     /// Runs forever.
     pub async fn run(mut self) {
         loop {
+            // Unlike a plain sleep, this waits longer while the store is quiet, so that an idle host polls less.
             self.store.pause(ROUND_INTERVAL).await;
             if let Err(error) = self.round().await {
                 tracing::warn!(%error, "failed to look for stuck runs; retrying");
@@ -95,6 +98,7 @@ impl StuckRunSearch {
     /// Returns the endpoints of this host's shards that have been blocked for [`STUCK_AFTER`]. Without that delay, a short
     /// outage would make a whole backlog stuck.
     async fn blocked_endpoints(&mut self) -> BTreeMap<ShardId, BTreeSet<Endpoint>> {
+        // The Timeline runs the shards that this host owns. It returns a view of each, with the views of its lanes.
         let shards = self.timeline.inspect().await;
         let now = self.env.now();
         let previous = std::mem::take(&mut self.blocked_since);
@@ -115,7 +119,8 @@ impl StuckRunSearch {
         blocked
     }
 
-    /// Returns `true` if a fault keeps the lane from sending. A backlog, throttling or an operator's pause is none.
+    /// Returns `true` if a fault keeps the lane from sending. A backlog, throttling or an operator's pause is not a
+    /// fault.
     fn is_blocked(&self, lane: &LaneView) -> bool {
         // The gate is the setting with which an operator pauses or closes a lane. A reserved tenant has only the
         // notifications themselves, for which no run waits.

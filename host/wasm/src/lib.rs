@@ -1,18 +1,19 @@
 //! Validates and runs packs as WebAssembly components. No other crate uses wasmtime.
 //!
 //! A *pack* is a connector's manifest and code, a *generation* is one installed version of it, and a *guest* is its
-//! code as it runs in the sandbox. [`GuestHost`] loads generations, and the executor calls them through
-//! [`LoadedGeneration`]. A [`Run`] resumes a guest from its *journal*, the recorded outcomes of the steps that it has
-//! asked the host to carry out. *Fuel* is wasmtime's measure of computation, roughly in instructions.
+//! code as it runs in the sandbox. A *flow* is a function of the pack that handles an event. [`GuestHost`] loads
+//! generations, and the executor calls them through [`LoadedGeneration`]. A [`Run`] resumes a guest from its *journal*,
+//! the recorded outcomes of the steps that it has asked the host to carry out. *Fuel* is wasmtime's measure of
+//! computation, roughly in instructions.
 //!
 //! An event's *source* is the object that it is about, such as one order. A flow can keep one *state* document for each
 //! source, and can set named *timers* for it, which run the flow again when they are due.
 //!
 //! Invariants:
 //! - Every call runs in a fresh instance with size limits, and with a fuel limit and a deadline between
-//!   two awaits. A failed call affects only its own store.
+//!   two awaits. A failed call affects only its own wasmtime `Store`.
 //! - A guest can access only what its manifest declares.
-//! - The same event, state, journal and generation always produce the same output.
+//! - The same [`Invocation`], journal and generation always produce the same output.
 
 mod blobs;
 mod call;
@@ -98,7 +99,8 @@ pub struct GuestOptions {
     pub instances_max: u32,
     /// Maximum number of instances that wait for a step, in addition.
     pub parked_max: u32,
-    /// Maximum number of guests that compute at once. Should be less than the number of guest threads.
+    /// Maximum number of executing instances that compute at once. The others wait for a time slice. Should be less
+    /// than the number of threads that run guests.
     pub time_slices_max: usize,
     /// Largest memory limit that a manifest may request, in bytes.
     pub memory_bytes_max: u64,
@@ -124,7 +126,7 @@ pub enum GenerationError {
     Interrupted(String),
 }
 
-/// The inputs of one execution of a flow.
+/// The inputs of one execution of a flow, apart from the outcomes of its steps, which come from the journal.
 #[derive(Debug, Clone, Copy)]
 pub struct Invocation<'a> {
     /// The event, or the originating event of a timer.
@@ -168,7 +170,7 @@ impl<'a> Invocation<'a> {
     }
 }
 
-/// Validated result of `run`.
+/// How a flow has ended: the validated result of the guest's `run` export.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RunOutcome {
     /// The event is of no interest.

@@ -47,6 +47,9 @@ impl Origin {
     }
 
     /// Says how to build a component that does not import WASI.
+    ///
+    /// Some toolchains are told to target WASI preview 1, because `pack build` replaces those imports of a core module
+    /// with an adapter.
     pub(super) fn wasi_advice(self) -> &'static str {
         match self {
             Self::SpiderMonkey => {

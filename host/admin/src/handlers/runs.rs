@@ -39,6 +39,8 @@ const JOURNAL_PRUNED: &str = "the journal is older than `retention.journals_days
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
+        // `admits_starters` also lets in the role `send`, for the runs that it could have started. `large` marks a
+        // handler that loads much data, for which tenants share a few threads.
         get("/api/v1/runs", "list_runs", list)
             .requires(Role::Monitor, Scope::Tenant)
             .audit_values(&["pack", "flow", "status"])
@@ -61,6 +63,8 @@ pub(super) fn operations() -> Vec<Operation> {
             .requires(Role::Operate, Scope::Run)
             .summary("Skips a failed run to unblock its lane")
             .errors(&[codes::NOT_SKIPPABLE]),
+        // The IDs are in the body, so the handler confines them to the caller's tenant. Each `option` names a parameter
+        // that a tenant's token may not set.
         post("/api/v1/runs/replay", "replay_runs", replay)
             .requires(Role::Operate, Scope::Handler)
             .option("generation", Role::Operate, Scope::Host)
@@ -164,7 +168,7 @@ async fn list(
 }
 
 /// Formats a cursor as `EVENT.EXECUTION`. Only the event is encrypted, because it may be another tenant's. The
-/// execution is either a placeholder or one that the caller has been shown.
+/// execution is either one that the caller has been shown, or zero for the position before all runs of the event.
 fn format_cursor(cipher: &CursorCipher, RunCursor { event, execution }: RunCursor) -> String {
     format!("{}.{execution}", EventId::from_bytes(cipher.encrypt(event.as_bytes())))
 }
@@ -295,6 +299,7 @@ fn check_outcome(
     generation: Option<GenerationNumber>,
 ) -> Result<Option<api::Replay>, ApiError> {
     let outcome = match forecast {
+        // `Unknown` means that the dry run could not execute the flow, for example because it ran out of time.
         ReplayForecast::Clear | ReplayForecast::Unknown => return Ok(None),
         ReplayForecast::Stops(conflict) => ReplayOutcome::WouldRepeat(conflict.step),
         ReplayForecast::Decided(outcome) => outcome,
@@ -357,6 +362,8 @@ async fn conflicts(
             _ if conflicts.len() == api::REPORTED_CONFLICTS_MAX => break,
             ReplayForecast::Stops(conflict) => conflicts.push(api::StepConflict::clone(conflict)),
             ReplayForecast::Decided(ReplayOutcome::WouldRepeat(step)) => {
+                // The store has refused the replay without running its flow, so only the recorded step can be
+                // described.
                 conflicts.push(repeated_anew(&deps.store, id, *step, from_step).await?);
             }
             ReplayForecast::Clear | ReplayForecast::Unknown | ReplayForecast::Decided(_) => {}

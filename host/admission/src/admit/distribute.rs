@@ -10,8 +10,9 @@
 //!
 //! Invariants:
 //! - Accounts succeed or fail separately. If one fails, the others are still stored and the request gets a `503`.
-//! - Unknown accounts cannot cause such a failure for the others. Their events come last, wait for nothing that
-//!   connected accounts need, and are dropped if there is no room or no time to park them.
+//! - A flood of events for unknown accounts cannot fail the request for the others. Those events come last, wait for
+//!   nothing that connected accounts need, and are dropped if there is no room or no time to park them. The request
+//!   still fails if the store does, or if an account that would be dropped turns out to have just been connected.
 //! - The owner of an account is read after the request has arrived, so a stale cache cannot misdirect events.
 //! - An event never overtakes those that its account has parked. It is parked behind them if they cannot be handed
 //!   over.
@@ -155,7 +156,8 @@ impl Intake {
                     admitted.push(Admitted { events, permit: Arc::new(permit) });
                 }
             }
-            // The permits account for the bodies while the claim waits for the store.
+            // The permits account for the bodies while the claim waits for the store. The claim is idempotent, so each
+            // round can repeat it. A round without permits skips it, and has nothing to store.
             if admitted.is_empty() || self.claim_signature(claim, request.deadline).await? {
                 self.store_accounts(&request, &routes, admitted, &mut progress).await?;
             } else {
@@ -323,6 +325,8 @@ impl Intake {
         app: &CredentialName,
         admitted: Admitted,
     ) -> Result<Placement, Rejection> {
+        // Even an account with an owner may have no recipient, for example if the tenant is disabled or does not use
+        // the pack.
         let Ok(tenant) = self.apps.recipient(app, &request.entry.pack, &admitted.events.account) else {
             return Ok(Placement::Unplaced(admitted));
         };
@@ -336,7 +340,8 @@ impl Intake {
         let mut webhook = webhook_for(&request.entry, tenant.clone(), receipt_id, now, admitted.events.clone());
         webhook.app = Some(link);
         // Events are listed in the order of their IDs, which date from the request's arrival. With a new time, they
-        // come after the parked events that have been handed over since.
+        // come after the parked events that have been handed over since. Deduplication goes by key, and is not
+        // affected.
         for event in &mut webhook.events {
             event.id = event.id.with_time(now);
             event.work_item_id = event.work_item_id.with_time(now);
@@ -404,6 +409,7 @@ impl Intake {
         let now = self.env.now();
         let parking = ParkRequest { app: app.clone(), route: route.path.clone(), accounts, now };
         let store = self.store.clone();
+        // Shutdown waits for this token, and so for the write.
         let unfinished = self.unfinished.token();
         let task = env::spawn("intake park", async move {
             let result = store.parked().park(parking).await;
@@ -434,6 +440,7 @@ fn accounts_digest(accounts: &[AccountEvents]) -> [u8; 32] {
 fn disown(mut accounts: impl Iterator<Item = AccountEvents>) -> Option<AccountEvents> {
     let mut merged = accounts.next()?;
     merged.events.extend(accounts.flat_map(|account| account.events));
+    // Events with an empty account are never handed to a tenant.
     merged.account.clear();
     for event in &mut merged.events {
         event.anomalies = event.anomalies.iter().chain([Anomaly::SignatureReused]).collect();

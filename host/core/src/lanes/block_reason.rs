@@ -1,7 +1,8 @@
 //! The reasons why a message that is due cannot start an attempt yet.
 //!
-//! A Destination Lane, which is the queue of one tenant's messages to one destination, returns one when it refuses a
-//! claim. Operators see them in the API and the metrics.
+//! A Destination Lane, which is the queue of one tenant's messages to one destination, returns one when the scheduler
+//! asks it for a message and it cannot provide one. Operators see them in the API and the metrics. To *admit* a message
+//! is to record that an attempt starts.
 
 use macro_rules_attribute::apply;
 
@@ -15,9 +16,11 @@ pub enum BlockReason {
     LaneClosed,
     /// The lane's gate is paused.
     LanePaused,
+    // An ordered lane sends the messages of an ordering key one after another.
     /// An earlier message in the same ordered lane is not settled.
     OrderingHead,
-    // The clock is unstable, or it has jumped and the message would have expired if the new time is right.
+    // Either the clock is unstable, or it has jumped and the host does not know yet whether the new time is right. In
+    // the second case, the message waits if it has expired by the new time.
     /// The clock is not trusted.
     ClockUntrusted,
     // A shard is a partition of the pending messages. One host owns it, and must first load its queues from the store.
@@ -35,7 +38,7 @@ pub enum BlockReason {
     Throttled,
     /// The lane has reached its in-flight limit.
     LaneFull,
-    // A permit reserves capacity for one message in flight. Admitting an attempt means recording that it starts.
+    // A permit reserves capacity for one message in flight.
     /// No host-wide or per-destination permit is available, or the store is not admitting attempts.
     Capacity,
     /// The scheduler is serving other lanes first.

@@ -1,7 +1,8 @@
 //! Sums up a shard's lanes for its gauges: what is queued and in flight, and why due messages wait.
 //!
-//! A shard is a partition of the pending messages. A lane queues one tenant's messages to one destination, and all
-//! lanes of such a pair form an *endpoint*.
+//! A shard is a partition of the pending messages. A lane queues one tenant's messages to one destination. Such a pair
+//! has a lane for each ordering domain, such as an ordering key or the unordered messages, and these lanes form an
+//! *endpoint*.
 //!
 //! A shard can have thousands of lanes, and its one thread must keep delivering. The session (the shard's event loop)
 //! therefore calls [`LaneTotals::advance`] with a budget until the totals are complete. A *service gap* is the time for
@@ -52,6 +53,9 @@ impl Default for LaneTotals {
 
 impl LaneTotals {
     /// Looks at up to `budget` more lanes and messages, and returns their number. `blocked` applies to the whole shard.
+    ///
+    /// `now` has a lower and an upper bound on the time. A message is *eligible* once the lower bound has reached the
+    /// time of its next attempt.
     pub(crate) fn advance(
         &mut self,
         index: &mut Index,
@@ -99,6 +103,7 @@ impl LaneTotals {
             (first_in_order, BlockReason::Fairness),
             (count.eligible - first_in_order, BlockReason::OrderingHead),
             (count.postponed_by_clock, BlockReason::ClockUntrusted),
+            // `count.retries` are those in the groups above, so the rest are in backoff.
             (lane.retries().saturating_sub(count.retries), BlockReason::RetryBackoff),
         ];
         // Reasons are ordered by priority, so the lesser one is reported.
@@ -137,6 +142,8 @@ impl LaneTotals {
             write_limit: limits.write_limit(),
             sums: LaneSums::default(),
         });
+        // The scheduler charges a message by its size. `cost_max` is this lane's mean cost, of which `add` keeps the
+        // highest among the endpoint's lanes.
         let mean_bytes = u32::try_from(lane.pending_bytes() / lane.pending().max(1)).unwrap_or(u32::MAX);
         endpoint.sums.add(LaneSums {
             pending: lane.pending(),
