@@ -403,7 +403,8 @@ fn measure<T: Serialize>(value: T) -> Result<Row<T>, Failure> {
 
 /// Returns how deeply the arrays and objects of valid JSON are nested.
 fn count_levels(json: &str) -> usize {
-    let (mut level, mut deepest) = (0_usize, 0_usize);
+    let mut level = 0_usize;
+    let mut deepest = 0;
     let mut is_in_string = false;
     let mut bytes = json.bytes();
     while let Some(byte) = bytes.next() {
