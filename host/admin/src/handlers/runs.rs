@@ -176,7 +176,8 @@ fn format_cursor(cipher: &CursorCipher, RunCursor { event, execution }: RunCurso
 fn parse_cursor(cipher: &CursorCipher, text: &str) -> Result<RunCursor, ApiError> {
     let (event, execution) = text.split_once('.').unwrap_or_default();
     let (Ok(event), Ok(execution)) = (event.parse::<EventId>(), execution.parse()) else {
-        return Err(ApiError::invalid("parameter `after`: must be the `next` of an earlier page"));
+        // The cursor is opaque, so any string matches the parameter's schema, and this is not a `400`.
+        return Err(ApiError::Unprocessable("parameter `after`: must be the `next` of an earlier page".to_owned()));
     };
     Ok(RunCursor { event: EventId::from_bytes(cipher.decrypt(event.as_bytes())), execution })
 }

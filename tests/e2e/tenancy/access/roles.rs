@@ -152,7 +152,7 @@ async fn application_reads_the_error_and_progress_of_the_runs_that_it_may_start(
     let rest = tenant.get(&format!("runs?after={cursor}")).await;
     assert_eq!([&first["items"][0]["id"], &rest["items"][0]["id"]], [&runs[0], &runs[1]]);
     assert!(rest["items"][1].is_null() && !app.get("runs").await.to_string().contains(id(&webhook["runs"][0])));
-    tenant.expect(400, "GET runs?after=1", Value::Null).await;
+    tenant.expect(422, "GET runs?after=1", Value::Null).await;
     app.expect(403, &format!("GET executions/{}", runs[0].as_str().unwrap()), Value::Null).await;
     Ok(())
 }
