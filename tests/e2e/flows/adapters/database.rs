@@ -46,7 +46,9 @@ impl Database {
                 json!({"sql": format!("{insert} FROM pg_advisory_xact_lock_shared({lock})")})
             } else {
                 database.session.execute(&format!("DO GET_LOCK({lock}, 0)")).await?;
-                let sql = format!("{insert} FROM DUAL WHERE GET_LOCK({lock}, 600) AND RELEASE_LOCK({lock})");
+                // MySQL evaluates this condition even for the host's `EXPLAIN`, which passes null and must not wait.
+                let passes = format!("GET_LOCK({lock}, 600) AND RELEASE_LOCK({lock})");
+                let sql = format!("{insert} FROM DUAL WHERE :padding IS NULL OR {passes}");
                 json!({"sql": sql, "types": {"padding": "text"}})
             };
             database.settings["statements"][gate.name()] = statement;
