@@ -31,7 +31,7 @@ static POLL_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 const LOCK_WAIT: Duration = Duration::from_secs(120);
 
 /// Starts two hosts that share a database.
-async fn two_hosts() -> (Fixture, Fixture) {
+pub(super) async fn two_hosts() -> (Fixture, Fixture) {
     two_hosts_with(LOCK_WAIT).await
 }
 
@@ -74,6 +74,16 @@ pub(super) async fn wait_for_waiters(count: usize, watcher: &mut RawConnection) 
 
 /// Asserts that `operation` blocks on the rows selected by `query`. Returns its output and isolation level.
 async fn assert_blocks_on<A>(fixture: &Fixture, query: &str, operation: impl Future<Output = A>) -> (A, String) {
+    overtake(fixture, query, operation, async {}).await
+}
+
+/// Like [`assert_blocks_on`], and completes `meanwhile` while `operation` is blocked.
+pub(super) async fn overtake<A>(
+    fixture: &Fixture,
+    query: &str,
+    operation: impl Future<Output = A>,
+    meanwhile: impl Future<Output = ()>,
+) -> (A, String) {
     let mut holder = RawConnection::open(fixture).await;
     let mut watcher = RawConnection::open(fixture).await;
     lock_rows(&mut holder, query).await;
@@ -83,6 +93,7 @@ async fn assert_blocks_on<A>(fixture: &Fixture, query: &str, operation: impl Fut
         _ = &mut operation => panic!("expected a lock wait"),
         isolation = wait_for_waiters(1, &mut watcher) => isolation,
     };
+    meanwhile.await;
     holder.unlock().await;
     (operation.await, isolation)
 }

@@ -18,6 +18,7 @@ use super::execution::*;
 use super::flows::done_with;
 use super::quotas::usage;
 use super::*;
+use crate::tests::interleavings::{overtake, two_hosts};
 
 fn operation(call: &RecordCall) -> Operation {
     Operation::Records { verb: call.verb(), body: serde_json::to_vec(call).unwrap().into() }
@@ -434,13 +435,18 @@ impl<'f> Connected<'f> {
         id
     }
 
-    async fn set_timer_as_account(&self) -> MessageId {
+    /// Stores a run of the present account, for the source that the connect flows use too.
+    async fn enqueue_for_account(&self) -> WorkItemId {
         let fixture = self.fixture;
         let event = fixture.event(&format!("{:?}", fixture.entropy()), Some("s"), "{}");
         let id = event.work_item_id;
         let app = Some(AppLink::Current("crm".parse().unwrap()));
         fixture.store.work().enqueue(Webhook { app, ..fixture.webhook(vec![event]) }).await.unwrap();
-        self.end_with_timer(id).await
+        id
+    }
+
+    async fn set_timer_as_account(&self) -> MessageId {
+        self.end_with_timer(self.enqueue_for_account().await).await
     }
 
     async fn set_timer_as_connect_flow(&self) -> MessageId {
@@ -640,6 +646,28 @@ async fn kept_grant_has_the_timers_that_its_connect_flow_has_left() {
     crm.account.keep_grant(Some("b".to_owned()));
     crm.save().await;
     crm.assert_only_timer(None).await;
+}
+
+// APP-26, TMR-1
+#[apply(local_servers)]
+#[tokio::test]
+async fn run_that_ends_during_the_decision_leaves_the_timer_of_the_new_account() {
+    for is_replacing in [true, false] {
+        let (deciding, finishing) = two_hosts().await;
+        let mut crm = Connected::new(&deciding).await;
+        crm.begin_grant(Succession::Fresh).await;
+        let staged = crm.set_timer_as_connect_flow().await;
+        let old_run = Execution::claim(&deciding, crm.enqueue_for_account().await).await.item;
+        let action = is_replacing.then(|| finishing.action("renew", START + Duration::from_secs(86_400)));
+        let changes = set_timer(action.as_ref().map(|action| action.id));
+
+        // The finish has read the tenant's accounts by the time that it waits for its ordering lane.
+        let finish = finishing.finish(&old_run, done_with(Vec::from_iter(action), changes));
+        crm.account.keep_grant(Some("b".to_owned()));
+        let outcome = overtake(&deciding, "SELECT id FROM lane", finish, crm.save()).await.0;
+        assert_eq!(outcome, FinishOutcome::AccountChanged(0));
+        crm.assert_only_timer(Some(staged)).await;
+    }
 }
 
 // APP-26
