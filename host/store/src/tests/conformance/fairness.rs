@@ -78,7 +78,8 @@ async fn time_used_without_competition_is_not_held_against_a_tenant() {
 #[apply(all_engines)]
 #[tokio::test]
 async fn search_for_tenants_continues_across_claims() {
-    let (fixture, shares) = (with_tenants(20, 50).await, TenantShares::default());
+    let (fixture, shares) = (start().await, TenantShares::default());
+    add_tenants(&fixture, 20, 50).await;
     let mut served = std::collections::BTreeSet::new();
     for _ in 0..5 {
         served.extend(claim(&fixture, &shares, 24).await.into_iter().map(|item| item.tenant));
@@ -120,14 +121,12 @@ async fn random_claims_are_full_and_ordered_within_each_tenant() {
     fixture.assert_counters_match().await;
 }
 
-/// Returns a store in which each of `tenants` tenants has `rows` ready rows.
-async fn with_tenants(tenants: u32, rows: u32) -> Fixture {
-    let fixture = start_measured().await;
-    let mut raw = RawConnection::open(&fixture).await;
+/// Gives each of `tenants` new tenants `rows` ready rows.
+async fn add_tenants(fixture: &Fixture, tenants: u32, rows: u32) {
+    let mut raw = RawConnection::open(fixture).await;
     let tenant = format!("10000 + n % {tenants}");
     raw.add_backlog_in(&tenant, BacklogShape::ManyLanes, tenants * rows).await;
     raw.close().await;
-    fixture
 }
 
 // CLM-9, CLM-10
@@ -142,7 +141,9 @@ async fn compare_claim_costs(many_tenants: u32, many_rows: u32) {
     for sizes in [[(1_000, 2), (many_tenants, 2)], [(3, 300), (3, many_rows)]] {
         let mut costs = Vec::new();
         for (tenants, rows) in sizes {
-            costs.push(with_tenants(tenants, rows).await.highest_claim_cost(10).await);
+            let fixture = start_measured().await;
+            add_tenants(&fixture, tenants, rows).await;
+            costs.push(fixture.highest_claim_cost(10).await);
         }
         assert!(costs[1] * 20 <= costs[0] * 21, "(tenants, rows each) of {sizes:?} cost {costs:?}");
     }
