@@ -27,7 +27,7 @@ pub(crate) mod timers;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use forebay_core::model::account::{AccountStamp, Accounts};
+use forebay_core::model::account::{AccountStamp, Accounts, Standing};
 use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::journal::JournalHead;
@@ -107,10 +107,10 @@ pub(crate) struct RunChanges {
     /// The provider accounts under which the run began. They are stored with its state, which hides that state from the
     /// runs of another account.
     pub(crate) accounts: AccountStamp,
-    /// The tenant's accounts, if the run uses a new grant (tokens or a key) that may still be refused and may be
-    /// another account's. The state that it replaces is then copied, so that a refusal can restore it, and its
-    /// timers are staged.
-    pub(crate) on_trial: Option<Accounts>,
+    /// The tenant's accounts, if one of them has a new grant (tokens or a key) that may still be refused. If the run
+    /// uses that grant, and it may be another account's, the state that the run replaces is copied, so that a refusal
+    /// can restore it, and its timers are staged.
+    pub(crate) undecided: Option<Accounts>,
     pub(crate) changes: Box<FlowChanges>,
     pub(crate) now: Timestamp,
 }
@@ -132,12 +132,17 @@ pub(crate) async fn write(
     let mut journals = Vec::new();
     let mut states = BTreeMap::new();
     let mut timers = BTreeMap::new();
-    for RunChanges { work_item, accounts, on_trial, mut changes, .. } in runs {
-        if let (Some(current), Some((source, _))) = (&on_trial, &changes.state) {
-            records::displaced::preserve_state(tx, current, source, &accounts, now).await?;
-        }
-        if on_trial.is_some() && !changes.timers.is_empty() {
-            records::staged_timers::stage(tx, work_item, &accounts, &mut changes.timers, now).await?;
+    for RunChanges { work_item, accounts, undecided, mut changes, .. } in runs {
+        if let Some(current) = &undecided {
+            let is_on_trial = current.standing(&accounts) == Standing::Provisional;
+            if is_on_trial && let Some((source, _)) = &changes.state {
+                records::displaced::preserve_state(tx, current, source, &accounts, now).await?;
+            }
+            if is_on_trial && !changes.timers.is_empty() {
+                records::staged_timers::stage(tx, work_item, &accounts, &mut changes.timers, now).await?;
+            } else if !changes.timers.is_empty() {
+                records::staged_timers::precede_decision(tx, work_item, current).await?;
+            }
         }
         // These are the providers that the run's pack connects to. `runs` needs them to refuse a step on records if the
         // tenant has since replaced its account at one.

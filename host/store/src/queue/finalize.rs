@@ -30,7 +30,7 @@ pub(crate) mod renewal;
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
-use forebay_core::model::account::{AccountStamp, Accounts, Standing};
+use forebay_core::model::account::{Account, AccountStamp, Accounts};
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::ids::{EventId, LeaseToken, MessageId, WorkItemId};
@@ -563,9 +563,9 @@ impl LockedItem {
     fn run_changes(&self, changes: Box<FlowChanges>, now: Timestamp) -> RunChanges {
         // A newly connected account is on trial until the pack's flow for that has succeeded. If it is then refused,
         // what its runs have overwritten must be restored, so `flows::write` has to keep copies (APP-26).
-        let is_provisional = self.current_accounts.standing(&self.accounts) == Standing::Provisional;
-        let on_trial = is_provisional.then(|| self.current_accounts.clone());
-        RunChanges { work_item: self.id, accounts: self.accounts.clone(), on_trial, changes, now }
+        let has_undecided_grant = self.current_accounts.0.values().any(Account::is_undecided);
+        let undecided = has_undecided_grant.then(|| self.current_accounts.clone());
+        RunChanges { work_item: self.id, accounts: self.accounts.clone(), undecided, changes, now }
     }
 
     fn is_held_by(&self, lease: LeaseToken, epoch: u32) -> bool {

@@ -19,11 +19,12 @@ use forebay_core::model::keys::digest_parts;
 use forebay_core::model::names::{CredentialName, PackName, TenantName};
 use forebay_core::model::record::{Record, RecordId, RecordKind};
 use forebay_core::model::time::Timestamp;
-use forebay_sql::{SqlError, corrupt, query, row_struct};
+use forebay_sql::{Class, SqlError, corrupt, query, row_struct};
 
 use super::displaced::{REVIEW_INTERVAL, postpone};
 use super::feed::Feed;
 use super::{LockedRecords, Tracking, lock, select};
+use crate::catalog::accounts;
 use crate::commit::transaction::Transaction;
 use crate::flows::timers;
 
@@ -70,6 +71,25 @@ pub(crate) async fn stage(
     }
     // The feed has not changed, but the decision finds the records through its row.
     feed.save(tx);
+    Ok(())
+}
+
+/// Makes sure that `run`, which changes timers under their own keys, commits before the decision on a grant.
+///
+/// `seen` are the accounts by which `finalize` has allowed that. If the grant has been kept since, the run may be an old
+/// account's, and would replace the timers of the new one. The transaction is then retried, and sees the decision.
+pub(crate) async fn precede_decision(
+    tx: &mut Transaction<'_>,
+    run: WorkItemId,
+    seen: &Accounts,
+) -> Result<(), SqlError> {
+    let owner: Option<Owner> = tx.connection.query_optional(query!(OWNER, id = run)).await?;
+    let Some(Owner { tenant, pack }) = owner else { return Ok(()) };
+    // A decision that moves any of this pack's timers takes the same lock.
+    lock(tx, std::iter::once((&tenant, &pack)));
+    if accounts::load(tx, &tenant).await? != *seen {
+        return Err(SqlError::new(Class::Conflict, "the tenant's accounts have changed meanwhile"));
+    }
     Ok(())
 }
 
