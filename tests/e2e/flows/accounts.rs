@@ -13,6 +13,7 @@ const MANIFEST: &str = "
 [settings]
 on_tick = '{}'
 subscribe = '{}'
+unsubscribe = '{}'
 [[schedules]]
 name = 'poll'
 cron = '17 3 29 2 *'
@@ -331,6 +332,33 @@ async fn failed_connect_of_another_account_loses_no_records() -> anyhow::Result<
     host.connect("crm", "a").await?;
     host.settled().await?;
     assert_eq!(host.tick("poll", json!([{"get_records": ["cursor"]}])).await?, ["records cursor=1"]);
+    Ok(())
+}
+
+// APP-11, APP-12
+#[tokio::test(flavor = "multi_thread")]
+async fn timer_of_a_connect_flow_holds_up_neither_reconnecting_nor_disconnecting() -> anyhow::Result<()> {
+    let host = Host::start_with("{/id}".into(), &format!("{CONNECT_FLOW}on_disconnect = 'unsubscribe'\n")).await?;
+    let env = &host.0;
+    let renew = json!([post("/renewing"), wait_for("renew"), post("/renewed")]);
+    host.set_connect_flow(json!([timer("renew", 0, &renew)])).await?;
+    host.connect("crm", "a").await?;
+    env.await_requests("/api/renewing", 1).await?;
+
+    host.set_connect_flow(json!([post("/subscribe")])).await?;
+    host.connect("crm", "a").await?;
+    assert_eq!(host.settled().await?, "ready");
+    let script = json!({"ops": [post("/unsubscribe")]});
+    env.forebay(&format!("pack settings scripted --tenant {TENANT} unsubscribe={script}")).await?;
+    host.disconnect().await?;
+    host.settled().await?;
+
+    // Now the timer's request waits for a connection.
+    host.signal("renew").await?;
+    host.connect("crm", "a").await?;
+    env.await_requests("/api/renewed", 1).await?;
+    let paths = ["/api/renewing", "/api/subscribe", "/api/unsubscribe", "/api/subscribe", "/api/renewed"];
+    assert_eq!(host.paths_of("a"), paths);
     Ok(())
 }
 

@@ -742,6 +742,58 @@ async fn early_run_changes_a_state_only_if_it_began_with_that_of_its_account() {
     fixture.assert_counters_match().await;
 }
 
+// APP-11, STT-1
+#[apply(all_engines)]
+#[tokio::test]
+async fn connect_flow_overtakes_a_run_of_its_source_which_then_cannot_undo_its_change() {
+    let fixture = start().await;
+    let mut crm = Connected::new(&fixture).await;
+    let source = "connection:crm";
+    let id = RecordId { kind: RecordKind::State, ..record_id(source) };
+    let set = |value: Option<&'static str>| {
+        let state = value.map(|value| Record { value: value.into(), version: 0, updated_at: START, expire_at: None });
+        FlowChanges { state: Some((id.clone(), state)), ..FlowChanges::default() }
+    };
+    let stored = async || fixture.store.records().get(&id, START).await.unwrap().map(|state| state.value);
+
+    // Each case has the state that the connect flow leaves, and whether its grant is kept.
+    for (left, is_kept, outcome, expected) in [
+        (Some("new"), false, FinishOutcome::Applied, Some("renewed")),
+        (None, false, FinishOutcome::Applied, Some("renewed")),
+        (Some("old"), true, FinishOutcome::Applied, Some("renewed")),
+        (Some("new"), true, FinishOutcome::AccountChanged(0), Some("new")),
+        (None, true, FinishOutcome::AccountChanged(0), None),
+    ] {
+        let first = crm.enqueue_for_grant(WebhookKind::Connection, Some(source)).await;
+        assert_eq!(crm.end(first, vec![], set(Some("old"))).await, FinishOutcome::Applied);
+        let renewal = crm.enqueue_for_grant(WebhookKind::Provider, Some(source)).await;
+        let mut suspension = Execution::claim(&fixture, renewal).await.start([get(&["k"])]).suspension();
+        let recorded = RecordedInput { started_at: START, state: Some("old".into()), settings: None };
+        suspension.disposition.changes_mut().unwrap().input = Some(recorded);
+        assert_eq!(fixture.store.leases().finish(suspension).await.unwrap(), FinishOutcome::Applied);
+
+        crm.begin_grant(Succession::Renewal).await;
+        let flow = crm.enqueue_for_grant(WebhookKind::Connection, Some(source)).await;
+        assert_eq!(fixture.state(flow).await, WorkState::Ready);
+        assert_eq!(crm.end(flow, vec![], set(left)).await, FinishOutcome::Applied);
+        assert_eq!(crm.end(renewal, vec![], set(Some("renewed"))).await, FinishOutcome::Postponed(0));
+        if is_kept {
+            crm.account.keep_grant(Some("a".to_owned()));
+        } else {
+            crm.account.refuse_grant();
+        }
+        crm.save().await;
+        assert_eq!(crm.end(renewal, vec![], set(Some("renewed"))).await, outcome, "{left:?}, kept: {is_kept}");
+        assert_eq!(stored().await, expected.map(Bytes::from));
+
+        // The next case begins under a grant that has been kept.
+        crm.begin_grant(Succession::Renewal).await;
+        crm.account.keep_grant(Some("a".to_owned()));
+        crm.save().await;
+    }
+    fixture.assert_counters_match().await;
+}
+
 // APP-25
 #[apply(all_engines)]
 #[tokio::test]
