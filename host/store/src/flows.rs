@@ -92,7 +92,7 @@ impl Journals<'_> {
             return Box::pin(self.load_flows(query, now)).await;
         }
         let mut states: Vec<(RecordId, LoadedState)> = results.read_with(states, columns!(source, state))?;
-        states.retain(|(_, state)| state.expire_at.is_none_or(|expire_at| now < expire_at));
+        states.retain(|(_, state)| !state.has_expired(now));
         Ok(LoadedFlows {
             journals: journals.decode(&results)?,
             states: states.into_iter().collect(),

@@ -28,6 +28,7 @@ use forebay_api::{ConnectionInput, Execution, RunStatus};
 use forebay_core::model::account::AppLink;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::{PackName, RouteName, TenantName};
+use forebay_core::model::pack::ConnectionFlows;
 use forebay_core::model::tenant::{TenantDirectory, TenantState};
 use forebay_platform::env::{self, Env};
 use forebay_platform::semaphore::FairSemaphore;
@@ -118,7 +119,7 @@ fn flows(routes: &Routes, tenants: &TenantDirectory, id: &CredentialId, kind: Ph
             PhaseKind::Revoking => None,
         };
         if let Some(name) = name {
-            let source_key = declared.source_key();
+            let source_key = ConnectionFlows::source_key(&declared.app);
             flows.push(Flow { generation, name, source_key });
         }
     }

@@ -67,7 +67,7 @@ async fn describe_failures(
 ) -> Result<Vec<String>, CliError> {
     // Polling misses a flow that starts and ends between two polls, so also search for the connection's events.
     // The events of all flows of a connection have the same key, which depends only on the app.
-    let key = ConnectionFlows { app: last.app.clone(), on_connect: None, on_disconnect: None }.source_key();
+    let key = ConnectionFlows::source_key(&last.app);
     let query = Query::new("/api/v1/events").param("tenant", Some(&last.tenant)).param("key", Some(key));
     let events: List<EventSummary> = client.get(query.param("since", Some(last.changed_at)).as_str()).await?.json()?;
     runs.extend(events.items.into_iter().flat_map(|event| event.run_ids));

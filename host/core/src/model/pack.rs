@@ -149,9 +149,9 @@ impl ConnectionFlows {
         self.on_connect.iter().chain(&self.on_disconnect)
     }
 
-    /// Returns the source key of their runs, which orders them and gives them one state document.
-    pub fn source_key(&self) -> String {
-        format!("connection:{}", self.app)
+    /// Returns the source key of the runs of such flows at `app`, which gives them one state and one set of timers.
+    pub fn source_key(app: &CredentialName) -> String {
+        format!("connection:{app}")
     }
 }
 

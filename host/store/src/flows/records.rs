@@ -122,13 +122,17 @@ row_struct! {
     #[derive(Debug)]
     pub struct LoadedState {
         document: Bytes,
-        pub(super) expire_at: Option<Timestamp>,
+        expire_at: Option<Timestamp>,
         accounts: AccountStamp,
         current_accounts: Accounts,
     }
 }
 
 impl LoadedState {
+    pub(crate) fn has_expired(&self, now: Timestamp) -> bool {
+        self.expire_at.is_some_and(|expire_at| expire_at <= now)
+    }
+
     /// Returns the state for a run with this stamp, unless it is another account's (APP-26).
     pub fn value_for(&self, run: &AccountStamp) -> Option<Bytes> {
         self.current_accounts.shows_state(&self.accounts, run).then(|| self.document.clone())
@@ -278,7 +282,7 @@ fn select_for_update(RecordId { tenant, pack, kind, key }: &RecordId) -> Query {
     query!(LOCK, tenant, pack, kind = *kind, key = key.as_str())
 }
 
-pub(super) fn select_state(RecordId { tenant, pack, kind, key }: &RecordId) -> Query {
+pub(crate) fn select_state(RecordId { tenant, pack, kind, key }: &RecordId) -> Query {
     query!(SELECT_STATE, tenant, pack, kind = *kind, key = key.as_str())
 }
 

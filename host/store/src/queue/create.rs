@@ -168,6 +168,11 @@ pub(crate) async fn create_runs(tx: &mut Transaction<'_>, mut lanes: Lanes, runs
         // sequence.
         let number = if inherited.is_original { run.event_ordinal } else { -tx.sequences.replay() };
         let ordinal = item_ordinal(number, run.scope.work_type);
+        // The flow of a connection never queues, because an earlier run, such as that of its own timer, may be waiting
+        // for this very connection (APP-11). `finalize::accounts` keeps such a run from undoing the flow's changes.
+        if inherited.origin == RunOrigin::Connection {
+            inherited.lanes.retain(|lane| !lanes.is_occupied(lane));
+        }
         let mut position = lanes.append(tx, inherited.lanes.drain(..), ordinal, run.created_at)?;
         if let Origin::Successor { predecessor } = &run.origin {
             // It heads its predecessor's lanes, but keeps the new position, by which it queues for an executor.

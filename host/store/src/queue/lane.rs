@@ -184,6 +184,11 @@ impl Lanes {
         self.receive(&reads.fetch(&mut tx.connection).await?, unseen)
     }
 
+    /// Returns `true` if the locked lane `key` has any item.
+    pub(crate) fn is_occupied(&self, key: &LaneKey) -> bool {
+        self.id(key).and_then(|id| self.locked.get(&id)).is_some_and(|row| row.lane.head.is_some())
+    }
+
     /// Appends `item` to its locked lanes, at most one of each kind. If they are all empty, it becomes their head and is
     /// ready.
     pub(crate) fn append(

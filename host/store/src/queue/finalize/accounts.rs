@@ -12,21 +12,28 @@
 //!
 //! A run that began before the decision was shown the state, or not, on a guess about its account. If the guess was
 //! wrong, it may not change that state.
+//!
+//! The flows that run on connecting and disconnecting have a source of their own, the *connection's source*. They do
+//! not wait for its other runs, which are usually those of their timers. Such a run may therefore change the state only
+//! if that is still what it has seen.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
-use forebay_core::model::account::{ACCOUNT_CHANGED, Standing};
+use bytes::Bytes;
+use forebay_core::model::account::{ACCOUNT_CHANGED, Account, Standing};
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::origin::RunOrigin;
+use forebay_core::model::pack::ConnectionFlows;
+use forebay_core::model::record::RecordId;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{SqlError, query, row_struct};
 
 use super::LockedItem;
 use crate::commit::transaction::Transaction;
-use crate::flows::records::LockedRecords;
+use crate::flows::records::{LoadedState, LockedRecords, select_state};
 use crate::queue::finish::{Disposition, Finish};
 
 /// A run is postponed by this fraction of its age. Most grants are decided within seconds, but that of a suspended
@@ -41,8 +48,11 @@ const AWAITED_BY_CONNECT_FLOW: &str = "a run that a connect flow waits for canno
 const BEGAN_WITH_WRONG_STATE: &str = "this run began before a connect flow had named its account, and did not see \
     that account's state of its source. Replay it, or start it again";
 
+const OVERTAKEN: &str = "a connect or disconnect flow has changed the state of this run's source since the run began, so \
+    its own changes were discarded. Start it again if they are still needed";
+
 /// A run's input is recorded when it first awaits a step. `document` is the state that it was shown, or NULL if none.
-const RECORDED_STATE: &str = "SELECT length(document) AS bytes FROM flow_input WHERE work_item_id = :id";
+const RECORDED_STATE: &str = "SELECT document FROM flow_input WHERE work_item_id = :id";
 
 const SOURCE_KEY: &str = "SELECT source_key FROM event WHERE id = :id";
 
@@ -83,13 +93,16 @@ pub(super) async fn fence(
         let is_outdated = row.current_accounts.is_outdated(&row.accounts, pack_apps);
         match disposition {
             Disposition::Done { changes: Some(changes), .. } if changes.changes_source() => {
+                let connection = changes.state.as_ref().and_then(|(source, _)| connection_of(row, source));
+                let is_provisional = row.current_accounts.standing(&row.accounts) == Standing::Provisional;
                 if is_outdated {
                     *disposition = refuse(changes, ACCOUNT_CHANGED);
-                } else if row.current_accounts.standing(&row.accounts) == Standing::Provisional
-                    && has_source_key(tx, row).await?
+                } else if connection.is_some_and(Account::is_undecided)
+                    || (is_provisional && has_source_key(tx, row).await?)
                 {
-                    // The run's grant is undecided, and may be another account's. It is decided only after its connect
-                    // flows have ended, so postponing one of them, or a run that it waits for, would deadlock.
+                    // A grant is undecided. Either it is the run's own, and may be another account's, or its connect
+                    // flow may change the same state. It is decided only after its connect flows have ended, so
+                    // postponing one of them, or a run that it waits for, would deadlock.
                     match waiting_connect_flow(tx, id).await? {
                         Some(flow) if flow == id => {}
                         Some(_) => *disposition = refuse(changes, AWAITED_BY_CONNECT_FLOW),
@@ -97,6 +110,13 @@ pub(super) async fn fence(
                             let delay = (finish.now.since(row.run_after) / DELAY_DIVISOR).clamp(DELAY_MIN, DELAY_MAX);
                             *disposition = Disposition::Postpone { run_after: finish.now + delay };
                         }
+                    }
+                } else if connection.is_some() && row.origin != RunOrigin::Connection {
+                    if let Some((source, _)) = changes.state.clone()
+                        && checked.insert(source.clone())
+                        && let Some(instead) = check_overtaken(tx, row, &source, changes, finish.now).await?
+                    {
+                        *disposition = instead;
                     }
                 } else if let Some((source, _)) = &changes.state
                     && let Some(writer) = states.writer_of(source, finish.now)
@@ -129,14 +149,59 @@ async fn check_seen_state(
     is_shown: bool,
     now: Timestamp,
 ) -> Result<Option<Disposition>, SqlError> {
-    let recorded: Option<Option<u64>> = tx.connection.query_optional(query!(RECORDED_STATE, id = run)).await?;
-    if let Some(state_bytes) = recorded {
-        // Its steps have been carried out with that input, so it cannot simply begin again.
-        return Ok((state_bytes.is_some() != is_shown).then(|| refuse(changes, BEGAN_WITH_WRONG_STATE)));
+    let seen = SeenState::load(tx, run, changes).await?;
+    Ok((seen.state.is_some() != is_shown).then(|| seen.reject(changes, BEGAN_WITH_WRONG_STATE, now)))
+}
+
+/// Returns what becomes of a run of a connection's source if the state is no longer what it began with.
+async fn check_overtaken(
+    tx: &mut Transaction<'_>,
+    row: &LockedItem,
+    source: &RecordId,
+    changes: &mut FlowChanges,
+    now: Timestamp,
+) -> Result<Option<Disposition>, SqlError> {
+    let seen = SeenState::load(tx, row.id, changes).await?;
+    let stored: Option<LoadedState> = tx.connection.query_optional(select_state(source)).await?;
+    let has_expired = stored.as_ref().is_some_and(|stored| stored.has_expired(now));
+    // An expired state has not been changed, whether the run began before or after its expiry.
+    let is_unchanged = seen.state == stored.and_then(|stored| stored.value_for(&row.accounts))
+        || (has_expired && seen.state.is_none());
+    Ok((!is_unchanged).then(|| seen.reject(changes, OVERTAKEN, now)))
+}
+
+/// Returns the tenant's account at the app whose connection has the state `source`, if that is a connection's source.
+fn connection_of<'r>(row: &'r LockedItem, source: &RecordId) -> Option<&'r Account> {
+    let found = row.current_accounts.0.iter().find(|(app, _)| source.key == ConnectionFlows::source_key(app));
+    found.map(|(_, account)| account)
+}
+
+/// The state that a run began with.
+struct SeenState {
+    state: Option<Bytes>,
+    /// Whether the run has awaited a step, which records its input.
+    is_recorded: bool,
+}
+
+impl SeenState {
+    async fn load(tx: &mut Transaction<'_>, run: WorkItemId, changes: &FlowChanges) -> Result<Self, SqlError> {
+        let recorded: Option<Option<Bytes>> = tx.connection.query_optional(query!(RECORDED_STATE, id = run)).await?;
+        Ok(match recorded {
+            Some(state) => Self { state, is_recorded: true },
+            None => Self { state: changes.input.as_ref().and_then(|input| input.state.clone()), is_recorded: false },
+        })
     }
-    // It has committed nothing, so its next execution loads the state anew.
-    let has_seen_state = changes.input.as_ref().is_some_and(|input| input.state.is_some());
-    Ok((has_seen_state != is_shown).then(|| Disposition::Postpone { run_after: now + DELAY_MIN }))
+
+    /// Returns what becomes of the run if this was the wrong state.
+    fn reject(&self, changes: &mut FlowChanges, message: &str, now: Timestamp) -> Disposition {
+        if self.is_recorded {
+            // Its steps have been carried out with that input, so it cannot simply begin again.
+            refuse(changes, message)
+        } else {
+            // It has committed nothing, so its next execution loads the state anew.
+            Disposition::Postpone { run_after: now + DELAY_MIN }
+        }
+    }
 }
 
 /// Returns a failure that keeps only the diagnostics of `changes`.
