@@ -2,6 +2,8 @@
 //!
 //! The *dedup key* recognizes a provider's retry. The *source key* names the object that the event is about.
 
+use std::collections::BTreeSet;
+
 use http::HeaderValue;
 
 use super::*;
@@ -168,6 +170,68 @@ fn json_strings_are_not_form_fields() {
     let route = route(Some(KeyRule::Field("id".to_owned())), None);
     assert_eq!(extract(&route, &HeaderMap::new(), b"a=1&id=x+y"), keys(Some("x y"), None));
     assert_eq!(extract(&route, &HeaderMap::new(), br#"{"text":"&id=x&"}"#).webhook, None);
+}
+
+fn field(name: &str) -> Option<KeyRule> {
+    Some(KeyRule::Field(name.to_owned()))
+}
+
+fn form_headers(parameters: &str) -> HeaderMap {
+    let content_type = format!("application/x-www-form-urlencoded{parameters}");
+    headers(&[(http::header::CONTENT_TYPE, content_type.as_bytes())])
+}
+
+// ADM-5
+#[test]
+fn form_fields_that_are_not_utf8_stay_distinct() {
+    let both = route(field("id"), field("id"));
+    let bodies: [&[u8]; 4] = [b"id=M%FCller", b"id=M%F6ller", b"id=M\xe4ller", b"id=M%EF%BF%BDller"];
+    for parameters in ["", "; charset=windows-1252", "; charset=utf-8", "; charset=unheard-of"] {
+        let request = form_headers(parameters);
+        let found = bodies.map(|body| {
+            let keys = extract(&both, &request, body);
+            [keys.webhook, keys.source, account(&field("id").unwrap(), &request, body)].map(Option::unwrap)
+        });
+        for kind in 0..3 {
+            let distinct = BTreeSet::from_iter(found.iter().map(|keys| &keys[kind]));
+            assert_eq!(distinct.len(), bodies.len(), "{parameters}: {found:?}");
+        }
+    }
+}
+
+#[test]
+fn form_field_is_read_in_its_declared_charset() {
+    let by_source = route(None, field("id"));
+    for (parameters, body, key) in [
+        ("; charset=windows-1252", "id=M%FCller", "Müller"),
+        (r#";a=b; Charset="Shift_JIS""#, "id=%95%5C&charset=latin1", "表"),
+        ("", "id=M%FCller+%2B&charset=windows-1252", "Müller +"),
+        ("", "_charset_=latin1&i%64=M%FCller", "Müller"),
+        ("; charset=windows-1252", "id=M%C3%BCller", "Müller"),
+    ] {
+        assert_eq!(extract(&by_source, &form_headers(parameters), body.as_bytes()), keys(None, Some(key)), "{body}");
+    }
+}
+
+#[test]
+fn content_type_changes_neither_dedup_key_nor_account() {
+    let body = b"id=M%FCller";
+    let [western, cyrillic] = ["; charset=windows-1252", "; charset=windows-1251"].map(form_headers);
+    let by_field = route(field("id"), None);
+    assert_eq!(extract(&by_field, &western, body), extract(&by_field, &cyrillic, body));
+    let rule = field("id").unwrap();
+    assert_eq!(account(&rule, &western, body), account(&rule, &cyrillic, body));
+}
+
+// ADM-7
+#[test]
+fn form_payload_that_is_not_utf8_has_the_keys_of_its_json() {
+    let none = HeaderMap::new();
+    let by_pointer = route(pointer("/id"), None);
+    let missing = flagged(&[Anomaly::DedupKeyMissing, Anomaly::BodyNotJson]);
+    assert_eq!(extract(&by_pointer, &none, b"{\"id\":\"M\xfcller\"}"), missing);
+    assert_eq!(extract(&by_pointer, &none, br#"payload={"id":"M%FCller"}"#), missing);
+    assert_eq!(extract(&by_pointer, &none, br#"payload={"name":"M%FCller","id":7}"#), keys(Some("7"), None));
 }
 
 // ADM-7

@@ -1,4 +1,4 @@
-//! Tests of the limits on verification cost and of the body hash's position.
+//! Tests of the limits on verification cost, and of what the signature of a form covers.
 
 use super::*;
 
@@ -43,4 +43,15 @@ fn body_hash_must_be_last_query_parameter() {
         let request = SignedRequest { uri: &uri, ..twilio.request() };
         assert_eq!(verify(&twilio.verification, request, &twilio.secrets, twilio.now), expected, "{query}");
     }
+}
+
+// ADM-1
+#[test]
+fn form_signature_covers_bytes_that_are_not_utf8() {
+    let mut twilio = Case::signed("twilio");
+    twilio.body = b"id=M%EF%BF%BDller".to_vec();
+    twilio.sign();
+    assert_eq!(twilio.verify(), Ok(()));
+    twilio.body = b"id=M%FCller".to_vec();
+    assert_eq!(twilio.verify(), Err(Rejection::SignatureMismatch));
 }
