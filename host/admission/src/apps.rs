@@ -352,7 +352,11 @@ pub(super) fn webhook_for(
 fn readmit(entry: &RouteEntry, tenant: TenantName, parked: ParkedEvent, now: Timestamp, entropy: IdEntropy) -> Webhook {
     let ParkedEvent { received_at, dedup_key, anomalies, content_type, headers, body, .. } = parked;
     let parse = |header: &Header| Some((header.name.parse().ok()?, HeaderValue::from_bytes(&header.value).ok()?));
-    let map: HeaderMap = headers.iter().filter_map(parse).collect();
+    let mut map: HeaderMap = headers.iter().filter_map(parse).collect();
+    // The content type is stored apart from the headers, and declares the charset of a form's fields.
+    if let Ok(value) = HeaderValue::from_str(&content_type) {
+        map.entry(http::header::CONTENT_TYPE).or_insert(value);
+    }
     let keys = keys::extract(&entry.route, &map, &body, Extent::Request);
     // The source key, which names the object that the event is about, is extracted again. The anomaly (a flag on the
     // event) that says it is missing is therefore replaced. The others stay as they were at the arrival.

@@ -117,7 +117,7 @@ pub(super) fn may_deliver(handshake: &Handshake, body: &[u8]) -> bool {
 pub(super) fn is_probe(handshake: Option<&Handshake>, body: &[u8]) -> bool {
     handshake == Some(&Handshake::Slack)
         && body.len() <= CHALLENGE_BYTES_MAX
-        && form::field(body, "ssl_check").as_deref() == Some("1")
+        && form::field(body, "ssl_check").as_deref() == Some(b"1".as_slice())
 }
 
 fn is_token(bytes: &[u8]) -> bool {

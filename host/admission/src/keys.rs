@@ -11,6 +11,7 @@
 //! - A missing dedup key or source key is an [`Anomaly`].
 //! - A queue class rule that matches nothing yields its fallback class.
 //! - If the body is a form whose only field is `payload`, pointers refer to that field's JSON.
+//! - A form field that is not valid text is replaced by its hash.
 //! - A key longer than [`KEY_BYTES_MAX`] is replaced by its hash, and so is a dedup key that imitates one of the API.
 
 use std::collections::BTreeMap;
@@ -26,8 +27,8 @@ use serde::de::{Deserializer as _, MapAccess, Visitor};
 use serde_json::value::RawValue;
 use sha2::{Digest, Sha256};
 
-use super::form;
 use super::pointer::{self, NotJson};
+use super::{form, validate};
 
 /// The values that a route's rules select from one event.
 #[derive(Debug, PartialEq, Eq)]
@@ -68,12 +69,16 @@ pub(super) fn extract(route: &Route, headers: &HeaderMap, body: &[u8], extent: E
     let pointers = [webhook_rule, source_rule, type_rule, class_rule].map(|rule| rule.and_then(leading_pointer));
     let payload = form::payload(body);
     let json = payload.as_deref().unwrap_or(body);
-    let fields = Fields { headers, body, json, pointers, values: pointer::find_keys(json, pointers) };
+    let values = pointer::find_keys(json, pointers);
+    let fields = Fields { headers, body, content_type: "", json, pointers, values };
 
     let webhook = webhook_rule.and_then(|rule| fields.dedup_key(rule, extent)).and_then(normalize);
     // Runs that are started through the API have dedup keys with this prefix. A webhook's sender must not be able to
     // choose one of those, or the two requests would count as duplicates of each other.
     let webhook = webhook.map(|key| if key.starts_with(API_KEY_PREFIX) { hash_key(key.as_bytes()) } else { key });
+    // The remaining values must equal what a flow reads, such as the key for which it awaits a signal.
+    let content_type = validate::content_type(headers);
+    let fields = Fields { content_type: &content_type, ..fields };
     let source = source_rule.and_then(|rule| fields.value(rule)).and_then(normalize);
     let lacks_webhook = webhook_rule.is_some() && webhook.is_none();
     let lacks_source = source_rule.is_some() && source.is_none();
@@ -96,7 +101,7 @@ pub(super) fn extract(route: &Route, headers: &HeaderMap, body: &[u8], extent: E
 pub(super) fn account(rule: &KeyRule, headers: &HeaderMap, body: &[u8]) -> Option<String> {
     let payload = form::payload(body);
     let json = payload.as_deref().unwrap_or(body);
-    let fields = Fields { headers, body, json, pointers: [None; 4], values: Ok([const { None }; 4]) };
+    let fields = Fields { headers, body, content_type: "", json, pointers: [None; 4], values: Ok([const { None }; 4]) };
     fields.value(rule).and_then(normalize)
 }
 
@@ -104,6 +109,9 @@ pub(super) fn account(rule: &KeyRule, headers: &HeaderMap, body: &[u8]) -> Optio
 struct Fields<'a> {
     headers: &'a HeaderMap,
     body: &'a [u8],
+    /// Declares the charset of a form. It is empty for a dedup key and an account, because providers do not sign it,
+    /// and whoever replays a request must not be able to change those.
+    content_type: &'a str,
     /// The document that pointers refer to.
     json: &'a [u8],
     /// The pointer that each rule tries first. Their `values` were found together, so that the JSON is parsed only
@@ -135,7 +143,8 @@ impl Fields<'_> {
             KeyRule::Pointers(pointers) => composite(pointers, self.json),
             KeyRule::Body => Some(hash_key(self.body)),
             KeyRule::BodyExcept(names) => hash_except(names, self.json),
-            KeyRule::Field(name) => form::field(self.body, name),
+            KeyRule::Field(name) => form::field(self.body, name)
+                .map(|bytes| form::text(&bytes, self.body, self.content_type).unwrap_or_else(|| hash_key(&bytes))),
             KeyRule::First(rules) => rules.iter().find_map(|rule| self.value(rule)),
         };
         value.filter(|value| !value.is_empty())

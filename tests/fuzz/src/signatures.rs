@@ -18,6 +18,7 @@ use forebay_core::model::pack::Route;
 use forebay_core::model::verification::{Algorithm, KeyFormat, SignatureHash, SignatureScheme, Verification};
 use forebay_platform::secrets::Secret;
 use forebay_wasm::PRESETS;
+use percent_encoding::percent_decode;
 use ring::hmac;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, Ed25519KeyPair, KeyPair};
@@ -60,8 +61,7 @@ impl Provider {
 
     fn message(&self, body: &[u8]) -> Vec<u8> {
         let (marker, content) = if self.signs.contains("{form}") {
-            let fields: BTreeSet<_> = url::form_urlencoded::parse(body).collect();
-            ("{form}", fields.iter().flat_map(|(name, value)| name.bytes().chain(value.bytes())).collect())
+            ("{form}", signed_fields(body))
         } else {
             let payload = form_payload(body).filter(|_| self.route.verification.signs_payload());
             ("{body}", payload.unwrap_or_else(|| body.to_vec()))
@@ -97,6 +97,17 @@ impl Provider {
             }
         }
     }
+}
+
+/// Concatenates the distinct fields of a form in sorted order. They need not be UTF-8.
+fn signed_fields(body: &[u8]) -> Vec<u8> {
+    let spaced = Vec::from_iter(body.iter().map(|&byte| if byte == b'+' { b' ' } else { byte }));
+    let mut fields = BTreeSet::new();
+    for field in spaced.split(|byte| *byte == b'&') {
+        let mut halves = field.splitn(2, |byte| *byte == b'=').map(|half| Vec::from_iter(percent_decode(half)));
+        fields.insert([halves.next().unwrap_or_default(), halves.next().unwrap_or_default()]);
+    }
+    fields.into_iter().flatten().flatten().collect()
 }
 
 fn render(template: &str) -> String {

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use data_encoding::HEXLOWER_PERMISSIVE;
 use sha2::{Digest, Sha256};
 
+use crate::form::pairs;
 use crate::response::Rejection;
 
 /// Maximum number of form fields. A parsed field uses far more memory than its encoded bytes.
@@ -39,6 +40,11 @@ pub(super) fn signed_bytes(uri: &str, body: &[u8]) -> Result<Vec<u8>, Rejection>
 
 /// Concatenates the distinct name-value pairs of a form body in sorted order.
 pub fn fields(body: &[u8]) -> Vec<u8> {
-    let fields = BTreeSet::from_iter(form_urlencoded::parse(body));
-    String::from_iter(fields.into_iter().flat_map(|(name, value)| [name, value])).into_bytes()
+    let fields = BTreeSet::from_iter(pairs(body));
+    let mut message = Vec::with_capacity(body.len());
+    for (name, value) in fields {
+        message.extend_from_slice(&name);
+        message.extend_from_slice(&value);
+    }
+    message
 }
