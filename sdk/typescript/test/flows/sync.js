@@ -121,6 +121,31 @@ test("a cursor that repeats fails the round", async () => {
   }
 });
 
+// SYN-4
+test("a total that is no count fails the round, and deletes nothing", async () => {
+  const hostWith = (total) => createHost({ page: async () => ({ records: [{ id: 2 }], total }) });
+  for (const total of ["5", "", NaN, Infinity, -1, 0.5, true, { value: 5 }]) {
+    const { host, run, name } = hostWith(total);
+    host.putRecord("item/1", { name: "kept" });
+    await assert.rejects(run({}), /the `total` of a page must be/);
+    assert.equal(name(), "kept");
+  }
+  for (const total of [undefined, null, 1]) assert.equal((await hostWith(total).run({})).complete, true);
+});
+
+// SYN-3
+test("a version that cannot be compared is reported, and undoes no edit", async () => {
+  for (const unusable of [NaN, new Date(NaN), "v1", "2027-13-45", true, { value: 1 }]) {
+    const { host, run, name } = createHost({ version: (item) => item.version ?? unusable });
+    await run({ save: { id: 1, version: 2, name: "new" } });
+    await host.advance(1_000);
+    assert.match((await run({ save: { id: 1, name: "late" } }))?.reason ?? "", /a version must be/);
+    assert.equal((await run({ list: [{ id: 1, name: "late" }] })).skipped, 1);
+    await assert.rejects(run({ remove: { id: 1, version: "v1" } }), /a version must be/);
+    assert.equal(name(), "new");
+  }
+});
+
 // RPT-3
 test("a round reports its progress after each page", async () => {
   async function page(ctx, cursor = 0) {
