@@ -300,20 +300,24 @@ function compare(left: Entry["version"], right: Entry["version"]): number {
 
 /**
  * Converts a version to a number. Text cannot be compared, because "10" precedes "9", and times can have different
- * offsets.
+ * offsets. Throws if it is unusable, because taking it for unknown would let an old copy replace a newer one.
  *
  * @internal
  */
 export function toVersion(version: SyncVersion): Entry["version"] {
+  if (version == null || version === "") return undefined;
   if (typeof version === "bigint") return Number.isSafeInteger(Number(version)) ? Number(version) : version;
   let number = NaN;
   if (typeof version === "number" || version instanceof Date) number = Number(version);
-  else if (typeof version !== "string") return undefined;
+  else if (typeof version !== "string") throw unusableVersion();
   else if (/^\d{1,40}$/.test(version)) return toVersion(BigInt(version));
   else if (/^\d+\.\d+$/.test(version)) number = Number(version);
   else if (/^\d{4}-\d\d-\d\d/.test(version)) number = parseTime(version);
-  return Number.isFinite(number) ? number : undefined;
+  if (!Number.isFinite(number)) throw unusableVersion();
+  return number;
 }
+
+const unusableVersion = () => Failure.reject("a version must be a finite number, a valid date or ISO 8601 text");
 
 /** Returns milliseconds with their fraction. `Date.parse` drops that, which would make two quick edits equal. */
 function parseTime(text: string): number {

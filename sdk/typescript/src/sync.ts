@@ -29,7 +29,10 @@ const REPORTED_RECORDS_MAX = 100;
 /** If this many records are skipped and none is saved, the round fails, because the pack is probably at fault. */
 const SUSPECT_SKIPS_MIN = 10;
 
-/** A number that grows with each edit, or a time. Text must be a number or ISO 8601, or else it is unknown. */
+/**
+ * A number that grows with each edit, or a time. Text must be a number or ISO 8601. The version is unknown if it is
+ * absent, `null` or empty. Any other value skips its record, or fails a webhook's `delete`.
+ */
 export type SyncVersion = number | bigint | string | Date | null | undefined;
 
 /** A page of the provider's records. */
@@ -37,8 +40,11 @@ export interface SyncPage<T, Cursor> {
   records: T[];
   /** The cursor of the next page, which must be JSON. After the last page, it is absent, `null`, `false` or empty. */
   next?: Cursor | null | false;
-  /** The number of records on all pages, if the provider says. A listing that has fewer deletes nothing. */
-  total?: number;
+  /**
+   * The number of records on all pages, if the provider says. A listing that has fewer deletes nothing. A value that is
+   * not a count, such as `"5"` or `NaN`, fails the round.
+   */
+  total?: number | null;
 }
 
 /** Describes how the records of a provider become the rows of a table. */
@@ -247,13 +253,17 @@ class Round<T, Row extends object> {
     const { round, at, pass, passes, report } = this.#position;
     const { records, next, total } = await this.#definition.page(this.#ctx, pass.cursor);
     if (!Array.isArray(records)) throw Failure.reject("the `records` of a page must be an array");
+    // Some providers give a total of 0 beyond the last page, or none.
+    if (total != null && (pass.pages === 0 || records.length > 0)) {
+      if (!Number.isInteger(total) || total < 0) {
+        const found = typeof total === "number" ? total : `of type ${typeof total}`;
+        throw Failure.reject(`the \`total\` of a page must be an integer of at least 0, but is ${found}`);
+      }
+      pass.total = Math.min(total, pass.total ?? Infinity);
+    }
     const changes = records.flatMap((record) => this.#table.read(record, "listed", at) ?? []);
     report.saved += await this.#table.apply(changes);
 
-    // Some providers give a total of 0 beyond the last page.
-    if (Number.isFinite(total) && (pass.pages === 0 || records.length > 0)) {
-      pass.total = Math.min(total!, pass.total ?? Infinity);
-    }
     pass.pages += 1;
     pass.listed += records.length;
     pass.hasKeys ||= changes.length > 0;
