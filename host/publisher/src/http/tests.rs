@@ -9,7 +9,7 @@ use forebay_core::http::Verdict;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{Outcome, UncertainPolicy};
-use forebay_core::model::step::StepCall;
+use forebay_core::model::step::{StepCall, StepErrorKind};
 use forebay_platform::env::{Clock, ManualClock};
 use forebay_platform::outbound::testing::{Sink, SinkRequest, SinkResponse};
 use forebay_platform::outbound::{Guard, client_config};
@@ -246,6 +246,23 @@ async fn unreadable_head_counts_as_a_cut_response() {
             assert_eq!((report.result.outcome(), report.is_unfinished_write), (Outcome::Unknown, counts), "{error}");
             assert!(error.contains(cause), "{error}");
         }
+    }
+}
+
+// HTP-3, HTP-4
+#[tokio::test]
+async fn unsupported_transfer_coding_ends_a_step_and_repeats_no_message() {
+    let response = "HTTP/1.1 200 OK\r\ntransfer-encoding: gzip, chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n";
+    assert_eq!(result_for(SinkResponse::Raw(response.to_owned())).await, AttemptResult::Accepted(Some(200)));
+    let sink = Sink::start(|_| SinkResponse::Raw(response.to_owned())).await;
+    let ((adapter, destination), tenant) = (setup(sink.address), "acme".parse().unwrap());
+    for (method, kind) in [(Method::POST, StepErrorKind::Uncertain), (Method::GET, StepErrorKind::Failed)] {
+        let step = StepCall { method, response_bytes_max: 1_000, ..StepCall::default() };
+        let payload = Payload { step: Some(step), ..payload() };
+        let report = adapter.call(&destination, &tenant, &Access::default(), &[], payload, &no_deadline()).await;
+        let error = report.step_outcome.unwrap().unwrap_err();
+        assert_eq!(error.kind, kind);
+        assert!(error.message.contains("`transfer-encoding`"), "{}", error.message);
     }
 }
 

@@ -42,6 +42,28 @@ async fn untidy_head_is_read_up_to_a_limit_that_the_error_names() {
     assert!(error.to_string().contains("256 headers"), "{error}");
 }
 
+// HTP-3
+#[tokio::test]
+async fn body_in_an_unsupported_transfer_coding_is_not_returned() {
+    let reply =
+        |headers: &str| SinkResponse::Truncated(format!("HTTP/1.1 200 OK\r\n{headers}\r\n\r\n2\r\nok\r\n0\r\n\r\n"));
+    for headers in [
+        "transfer-encoding: gzip, chunked",
+        "transfer-encoding: gzip\r\ntransfer-encoding: chunked",
+        "transfer-encoding: chunked, identity",
+        "transfer-encoding: chunked\r\ntransfer-encoding: chunked",
+        "transfer-encoding: identity\r\ncontent-length: 20",
+    ] {
+        let error = call_sink(reply(headers), LONG_TIMEOUT).await.expect_err(headers);
+        assert!(error.to_string().contains("`transfer-encoding`"), "{headers}: {error}");
+    }
+    for headers in ["Transfer-Encoding : Chunked ", "transfer-encoding:\r\n chunked"] {
+        assert_eq!(call_sink(reply(headers), LONG_TIMEOUT).await.unwrap().body, "ok", "{headers}");
+    }
+    let bodiless = SinkResponse::Raw("HTTP/1.1 304 Test\r\ntransfer-encoding: gzip, chunked\r\n\r\n".to_owned());
+    assert_eq!(call_sink(bodiless, LONG_TIMEOUT).await.unwrap().body, "");
+}
+
 #[tokio::test]
 async fn oversized_body_is_rejected() {
     let too_long = Err(CallFailure::TooLong { bytes_max: BYTES_MAX });
