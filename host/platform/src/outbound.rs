@@ -31,7 +31,7 @@ use std::error::Error as StdError;
 use http::HeaderValue;
 pub use ipnet::IpNet;
 
-pub use self::body::{BodyError, DecodedBody};
+pub use self::body::{BodyError, DecodedBody, check_transfer_coding};
 pub use self::channel::{Channels, Counted};
 pub use self::client::{CallFailure, Client, ClientError, ClientOptions, Response};
 pub use self::connect::{

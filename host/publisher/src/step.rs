@@ -108,12 +108,15 @@ async fn read(attempt: &Attempt<'_>, call: &StepCall, mut reply: Reply<'_>) -> A
         }),
         // The body cannot be decoded, or contains a secret that cannot be masked. A retry would not help, so the step
         // ends. A write may have taken effect nevertheless.
-        Err(ReadError::Body(error @ (BodyError::Corrupt(_) | BodyError::Unsupported | BodyError::Withheld))) => {
-            Err(StepError {
-                kind: if call.method.is_safe() { StepErrorKind::Failed } else { StepErrorKind::Uncertain },
-                message: format!("destination returned HTTP {status}, but {error}"),
-            })
-        }
+        Err(ReadError::Body(
+            error @ (BodyError::Corrupt(_)
+            | BodyError::Unsupported
+            | BodyError::UnsupportedTransfer
+            | BodyError::Withheld),
+        )) => Err(StepError {
+            kind: if call.method.is_safe() { StepErrorKind::Failed } else { StepErrorKind::Uncertain },
+            message: format!("destination returned HTTP {status}, but {error}"),
+        }),
         Err(ReadError::Body(error @ BodyError::Interrupted(_))) => {
             let error = format!("destination returned HTTP {status}, but {error}");
             return attempt.unfinished(Some(status), error).at(&reply.hop);

@@ -15,7 +15,7 @@ use async_compression::zstd::DParameter;
 use bytes::{Bytes, BytesMut};
 use forebay_core::model::names::TenantName;
 use futures_util::stream::{self, BoxStream, StreamExt, TryStreamExt};
-use http::header::{CONTENT_ENCODING, CONTENT_LENGTH};
+use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, TRANSFER_ENCODING};
 use http::{HeaderMap, Response};
 use http_body_util::BodyExt;
 use hyper::body::Body;
@@ -65,6 +65,9 @@ pub enum BodyError {
          zstd, with at most one br or zstd"
     )]
     Unsupported,
+    /// The body has a transfer coding other than a single `chunked`.
+    #[error("the response's `transfer-encoding` is not supported: expected only `chunked`, once")]
+    UnsupportedTransfer,
     /// The response contains a secret that its reader must not see. A secret is normally overwritten with asterisks,
     /// but a tenant has chosen this one, and could thereby edit the response. Only the code that wraps this body
     /// returns it.
@@ -97,8 +100,12 @@ impl DecodedBody {
     ///
     /// Decoding counts against `tenant`.
     pub fn wrap(tenant: Option<&TenantName>, response: Response<impl Into<IncomingBody>>) -> Response<Self> {
+        let response: Response<IncomingBody> = response.map(Into::into);
+        if let Err(error) = check_transfer_coding(&response) {
+            let chunks: Chunks = stream::iter([Err(error)]).boxed();
+            return response.map(|_| Self(Source::Encoded { chunks, window_bytes: 0, tenant: tenant.cloned() }));
+        }
         let (mut head, body) = response.into_parts();
-        let body: IncomingBody = body.into();
         // The headers of a response to `HEAD`, or of a `304`, describe a body that is not there.
         if body.is_end_stream() || !head.headers.contains_key(CONTENT_ENCODING) {
             return Response::from_parts(head, Self(Source::Plain(body)));
@@ -135,8 +142,7 @@ impl DecodedBody {
     ///
     /// # Errors
     ///
-    /// [`BodyError::Interrupted`] if the connection fails, and [`BodyError::Corrupt`] or [`BodyError::Unsupported`] if
-    /// the body cannot be decoded.
+    /// [`BodyError::Interrupted`] if the connection fails, and another error if the body cannot be decoded.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, BodyError> {
         match &mut self.0 {
             Source::Plain(body) => {
@@ -147,6 +153,21 @@ impl DecodedBody {
             Source::Encoded { chunks, tenant, .. } => Box::pin(offload::run(tenant.as_ref(), chunks.try_next())).await,
         }
     }
+}
+
+/// Checks that hyper removes the whole transfer coding from the body of `response`, if it has one (HTP-3).
+///
+/// hyper undoes only a final `chunked`. With any other final coding, it also ignores `content-length` and returns
+/// whatever arrives until the connection closes. No request of the host asks for another coding.
+///
+/// # Errors
+///
+/// [`BodyError::UnsupportedTransfer`] if the body's bytes may be encoded, framed or incomplete.
+pub fn check_transfer_coding(response: &Response<impl Body>) -> Result<(), BodyError> {
+    let mut values = response.headers().get_all(TRANSFER_ENCODING).iter();
+    let Some(first) = values.next() else { return Ok(()) };
+    let is_only_chunked = first.as_bytes().trim_ascii().eq_ignore_ascii_case(b"chunked") && values.next().is_none();
+    if is_only_chunked || response.body().is_end_stream() { Ok(()) } else { Err(BodyError::UnsupportedTransfer) }
 }
 
 /// Receives `body` in a task of its own, which joins the chunks that arrive while the decoder is busy.

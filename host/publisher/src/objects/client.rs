@@ -54,6 +54,7 @@ impl HttpConnector for Client {
 impl HttpService for Client {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let response = self.0.request(request).await.map_err(request_error)?;
+        outbound::check_transfer_coding(&response).map_err(|error| HttpError::new(HttpErrorKind::Decode, error))?;
         Ok(response.map(|body| HttpResponseBody::new(body.map_err(body_error))))
     }
 }
@@ -67,4 +68,20 @@ fn request_error(error: Error) -> HttpError {
 
 fn body_error(error: hyper::Error) -> HttpError {
     HttpError::new(HttpErrorKind::Interrupted, error)
+}
+
+#[cfg(test)]
+mod tests {
+    use forebay_platform::outbound::testing::{Sink, SinkResponse};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn object_in_an_unsupported_transfer_coding_is_an_error() {
+        let reply = "HTTP/1.1 200 OK\r\ntransfer-encoding: gzip, chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n";
+        let sink = Sink::start(|_| SinkResponse::Raw(reply.to_owned())).await;
+        let request = http::Request::get(format!("http://{}/", sink.address)).body(HttpRequestBody::empty()).unwrap();
+        let error = Client::new(None).unwrap().call(request).await.map(drop).unwrap_err();
+        assert!(error.to_string().contains("`transfer-encoding`"), "{error}");
+    }
 }
