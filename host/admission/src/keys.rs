@@ -22,6 +22,7 @@ use forebay_core::model::anomaly::{Anomalies, Anomaly};
 use forebay_core::model::event::{API_KEY_PREFIX, EVENT_TYPE_BYTES_MAX, KEY_BYTES_MAX};
 use forebay_core::model::pack::{Coalescing, KeyRule, Ordering, QueueClassRule, Route};
 use forebay_core::model::queue::QueueClass;
+use forebay_core::model::verification::Verification;
 use http::{HeaderMap, HeaderName};
 use serde::de::{Deserializer as _, MapAccess, Visitor};
 use serde_json::value::RawValue;
@@ -76,8 +77,10 @@ pub(super) fn extract(route: &Route, headers: &HeaderMap, body: &[u8], extent: E
     // Runs that are started through the API have dedup keys with this prefix. A webhook's sender must not be able to
     // choose one of those, or the two requests would count as duplicates of each other.
     let webhook = webhook.map(|key| if key.starts_with(API_KEY_PREFIX) { hash_key(key.as_bytes()) } else { key });
-    // The remaining values must equal what a flow reads, such as the key for which it awaits a signal.
-    let content_type = validate::content_type(headers);
+    // The remaining values should equal what a flow reads, such as the key for which it awaits a signal. But another
+    // source key makes another Event, so nothing that a signature leaves out may change it.
+    let is_signed = matches!(route.verification, Verification::Signature { .. });
+    let content_type = if is_signed { String::new() } else { validate::content_type(headers) };
     let fields = Fields { content_type: &content_type, ..fields };
     let source = source_rule.and_then(|rule| fields.value(rule)).and_then(normalize);
     let lacks_webhook = webhook_rule.is_some() && webhook.is_none();
@@ -109,8 +112,8 @@ pub(super) fn account(rule: &KeyRule, headers: &HeaderMap, body: &[u8]) -> Optio
 struct Fields<'a> {
     headers: &'a HeaderMap,
     body: &'a [u8],
-    /// Declares the charset of a form. It is empty for a dedup key and an account, because providers do not sign it,
-    /// and whoever replays a request must not be able to change those.
+    /// Declares the charset of a form. It is empty for a dedup key, for an account and on a route with a signature.
+    /// Providers do not sign it, and whoever replays a request must not be able to change its keys.
     content_type: &'a str,
     /// The document that pointers refer to.
     json: &'a [u8],

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use http::HeaderValue;
 
 use super::*;
-use crate::tests::fixture::plain_route;
+use crate::tests::fixture::{plain_route, preset_route};
 
 const DEDUP: HeaderName = HeaderName::from_static("x-dedup");
 const SOURCE: HeaderName = HeaderName::from_static("x-source");
@@ -214,13 +214,15 @@ fn form_field_is_read_in_its_declared_charset() {
 }
 
 #[test]
-fn content_type_changes_neither_dedup_key_nor_account() {
+fn content_type_changes_no_dedup_key_no_account_and_no_signed_key() {
     let body = b"id=M%FCller";
     let [western, cyrillic] = ["; charset=windows-1252", "; charset=windows-1251"].map(form_headers);
     let by_field = route(field("id"), None);
     assert_eq!(extract(&by_field, &western, body), extract(&by_field, &cyrillic, body));
     let rule = field("id").unwrap();
     assert_eq!(account(&rule, &western, body), account(&rule, &cyrillic, body));
+    let signed = Route { verification: preset_route("github", "").verification, ..route(None, field("id")) };
+    assert_eq!(extract(&signed, &western, body), extract(&signed, &cyrillic, body));
 }
 
 // ADM-7
