@@ -712,6 +712,150 @@ async fn state_that_a_connect_flow_changes_comes_back_unless_its_grant_is_kept()
     fixture.assert_counters_match().await;
 }
 
+fn put_all(keys: &[&str], value: Option<&str>) -> Operation {
+    write(keys.iter().map(|key| (*key, value, None)))
+}
+
+fn delete_range(prefix: &str, round: Option<u64>) -> Operation {
+    let range = RecordRange { prefix: prefix.to_owned(), after: None, limit: 9 };
+    operation(&RecordCall::Delete { range, round })
+}
+
+/// Returns the records of a response as an object of their values.
+fn values_by_key(page: &Value) -> Value {
+    let records = page["records"].as_array().unwrap().iter();
+    Value::Object(records.map(|record| (record["key"].as_str().unwrap().to_owned(), record["value"].clone())).collect())
+}
+
+// APP-26
+#[apply(all_engines)]
+#[tokio::test]
+async fn present_account_reads_no_change_of_an_undecided_grant() {
+    let fixture = start().await;
+    let mut crm = Connected::new(&fixture).await;
+    crm.as_account(put_all(&["a", "c", "d", "e"], Some("1"))).await;
+    let before = crm.as_account(list("", None, 9)).await;
+    for succession in [Succession::Renewal, Succession::Fresh] {
+        crm.begin_grant(succession).await;
+        crm.as_connect_flow(write([("a", None, None), ("b", Some("2"), None), ("d", Some("2"), None)])).await;
+        assert_eq!(crm.as_account(get(&["a", "b", "c", "d", "e"])).await, before, "{succession:?}");
+        assert_eq!(crm.as_account(list("", None, 9)).await, before, "{succession:?}");
+
+        let mut pages = vec![crm.as_account(list("", None, 1)).await];
+        while let Some(next) = pages.last().unwrap()["next"].as_str() {
+            pages.push(crm.as_account(list("", Some(next), 1)).await);
+        }
+        assert_eq!(Vec::from_iter(pages.iter().flat_map(keys)), ["a", "c", "d", "e"]);
+        assert_eq!(values_by_key(&crm.as_connect_flow(get(&["a", "b", "d"])).await), json!({"b": 2, "d": 2}));
+        crm.account.refuse_grant();
+        crm.save().await;
+    }
+}
+
+// APP-26, REC-1
+#[apply(all_engines)]
+#[tokio::test]
+async fn conditional_write_of_the_present_account_ignores_an_undecided_grant() {
+    let fixture = start().await;
+    let mut crm = Connected::new(&fixture).await;
+    let version = crm.as_account(put_all(&["changed", "deleted"], Some("10"))).await["version"].as_u64();
+    crm.begin_grant(Succession::Renewal).await;
+    crm.as_connect_flow(put_all(&["changed", "new"], Some("999"))).await;
+    crm.as_connect_flow(put_all(&["deleted"], None)).await;
+
+    let blind = crm.as_account(write([("deleted", Some("1"), Some(0))])).await;
+    assert_eq!(blind, json!({"conflicts": ["deleted"]}));
+    let changes = [("changed", Some("11"), version), ("deleted", Some("11"), version), ("new", Some("1"), Some(0))];
+    assert!(crm.as_account(write(changes)).await["version"].is_u64());
+    crm.account.refuse_grant();
+    crm.save().await;
+    let left = crm.as_account(list("", None, 9)).await;
+    assert_eq!(values_by_key(&left), json!({"changed": 11, "deleted": 11, "new": 1}));
+    assert_eq!(crm.copies().await, 0);
+}
+
+// APP-26, REC-3
+#[apply(all_engines)]
+#[tokio::test]
+async fn refusal_brings_back_nothing_that_the_present_account_has_deleted() {
+    let fixture = start().await;
+    let mut crm = Connected::new(&fixture).await;
+    let changed = ["key/changed", "late/changed", "prefix/changed", "sweep/changed", "sweep/seen"];
+    let deleted = ["key/deleted", "prefix/deleted", "sweep/deleted"];
+    for succession in [Succession::Renewal, Succession::Fresh] {
+        crm.as_account(put_all(&[&changed[..], &deleted[..]].concat(), Some("1"))).await;
+        let round = crm.as_account(operation(&RecordCall::BeginRound)).await["round"].as_u64();
+        crm.as_account(set("sweep/seen", "1")).await;
+        crm.begin_grant(succession).await;
+        crm.as_connect_flow(put_all(&changed, Some("2"))).await;
+        crm.as_connect_flow(put_all(&deleted, None)).await;
+        crm.as_connect_flow(set("prefix/new", "2")).await;
+
+        crm.as_account(put_all(&["key/changed", "key/deleted"], None)).await;
+        let by_prefix = crm.as_account(delete_range("prefix/", None)).await;
+        assert_eq!(by_prefix, json!({"deleted": ["prefix/changed", "prefix/deleted"]}));
+        let swept = crm.as_account(delete_range("sweep/", round)).await;
+        assert_eq!(swept, json!({"deleted": ["sweep/changed", "sweep/deleted"]}));
+        crm.account.refuse_grant();
+        crm.save().await;
+
+        // Neither the refused write nor the restoration counts as a write in the round.
+        assert_eq!(crm.as_account(delete_range("late/", round)).await, json!({"deleted": ["late/changed"]}));
+        assert_eq!(values_by_key(&crm.as_account(list("", None, 9)).await), json!({"sweep/seen": 1}));
+        assert_eq!(crm.copies().await, 0);
+    }
+}
+
+// APP-26
+#[apply(all_engines)]
+#[tokio::test]
+async fn later_write_of_the_present_account_prevails_unless_the_kept_grant_is_of_another() {
+    let fixture = start().await;
+    let mut crm = Connected::new(&fixture).await;
+    let names = ["changed", "deleted"];
+    for (identity, expected) in [("a", json!({"changed": 3})), ("b", json!({"changed": 2, "deleted": 2}))] {
+        crm.as_account(put_all(&names, Some("1"))).await;
+        crm.begin_grant(Succession::Fresh).await;
+        crm.as_connect_flow(put_all(&names, Some("2"))).await;
+        crm.as_account(write([("changed", Some("3"), None), ("deleted", None, None)])).await;
+        assert_eq!(values_by_key(&crm.as_connect_flow(get(&names)).await), json!({"changed": 2, "deleted": 2}));
+        fixture.store.records().purge_states(9, START + Duration::from_secs(3_600)).await.unwrap();
+
+        crm.account.keep_grant(Some(identity.to_owned()));
+        crm.save().await;
+        assert_eq!(values_by_key(&crm.as_account(list("", None, 9)).await), expected);
+        assert_eq!(crm.copies().await, 0);
+    }
+}
+
+// APP-26
+#[apply(all_engines)]
+#[tokio::test]
+async fn present_account_uses_a_record_that_retention_has_yet_to_restore() {
+    let fixture = start().await;
+    let mut crm = Connected::new(&fixture).await;
+    let names = Vec::from_iter((0..1_001).map(|number| number.to_string()));
+    let names = Vec::from_iter(names.iter().map(String::as_str));
+    for page in names.chunks(1_000) {
+        crm.as_account(put_all(page, Some("1"))).await;
+    }
+    crm.begin_grant(Succession::Fresh).await;
+    for page in names.chunks(1_000) {
+        crm.as_connect_flow(put_all(page, None)).await;
+    }
+    crm.account.refuse_grant();
+    crm.save().await;
+    assert_eq!(crm.copies().await, 1);
+
+    for page in names.chunks(1_000) {
+        assert_eq!(keys(&crm.as_account(get(page)).await).len(), page.len());
+        crm.as_account(put_all(page, None)).await;
+    }
+    fixture.store.records().purge_states(9, START + Duration::from_secs(3_600)).await.unwrap();
+    assert_eq!(crm.as_account(list("", None, 9)).await, json!({"records": []}));
+    assert_eq!(crm.copies().await, 0);
+}
+
 // APP-25, APP-26
 #[apply(all_engines)]
 #[tokio::test]
