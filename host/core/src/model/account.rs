@@ -312,18 +312,33 @@ impl Accounts {
         }
     }
 
+    /// Returns `true` if any stamp can have a [`Standing`] other than `Firm`.
+    pub fn may_undo_writes(&self) -> bool {
+        self.0.values().any(|account| {
+            account.trial.as_ref().is_some_and(|trial| !trial.is_known_same)
+                || account.refused.iter().any(|refused| !refused.is_known_same)
+        })
+    }
+
+    /// Returns `true` if the writes of `writer` are provisional, and `reader` does not belong to the same grant. What
+    /// `reader` derived from them could not be undone.
+    pub fn withholds(&self, writer: &AccountStamp, reader: &AccountStamp) -> bool {
+        self.standing(writer) == Standing::Provisional
+            && writer.app.as_ref().is_some_and(|app| writer.grant(app) != reader.grant(app))
+    }
+
     /// Returns `true` if a record that `writer` has written exists for `reader`.
     ///
     /// A record of a run that no app has caused survives a change of account, because it may be unrelated to any
     /// account.
     pub fn shows_record(&self, writer: &AccountStamp, reader: &AccountStamp) -> bool {
-        self.agree(writer, reader, writer.app.as_slice())
+        !self.withholds(writer, reader) && self.agree(writer, reader, writer.app.as_slice())
     }
 
-    /// Like [`Self::shows_record`], for the state of a source. After a change of account, a run that the app has caused
-    /// starts with an empty state, whoever has written the old one.
+    /// Returns `true` if the state that `writer` has written exists for `reader`. After a change of account, a run that
+    /// the app has caused starts with an empty state, whoever has written the old one.
     pub fn shows_state(&self, writer: &AccountStamp, reader: &AccountStamp) -> bool {
-        self.shows_record(writer, reader) && self.agree(writer, reader, reader.app.as_slice())
+        self.agree(writer, reader, writer.app.as_slice()) && self.agree(writer, reader, reader.app.as_slice())
     }
 
     /// Returns `true` if a run with the stamp `sweeper` may delete a record of `writer` in a sweep, which deletes the

@@ -24,6 +24,8 @@ use crate::named_enum;
 pub const CALL_RECORDS_MAX: usize = 1_000;
 /// Maximum size of a record's value.
 pub const VALUE_BYTES_MAX: u64 = 256 << 10;
+/// Stands for the round of a key that [`RecordCall::decide_deletion`] must not delete.
+pub const SPARED: u64 = u64::MAX;
 
 /// Upper bound of what a response adds to a record's key and value.
 const RECORD_OVERHEAD_BYTES: u64 = 48;
@@ -181,7 +183,8 @@ impl RecordCall {
 
     /// Decides on a deletion, and returns its response and the keys to delete.
     ///
-    /// `found` has the keys of its range in order, each with the round of its last write. It may exceed the limit.
+    /// `found` has the keys of its range in order, each with the round of its last write or with [`SPARED`]. It may
+    /// exceed the limit.
     ///
     /// # Errors
     ///
@@ -198,7 +201,7 @@ impl RecordCall {
             return Err(StepError { kind: StepErrorKind::Refused, message });
         }
         let count = self.count_returned(&Vec::from_iter(found.iter().map(|(key, _)| (key.clone(), 0))), bytes_max)?;
-        let unseen = found[..count].iter().filter(|(_, seen)| round.is_none_or(|round| *seen < round));
+        let unseen = found[..count].iter().filter(|(_, seen)| *seen < round.unwrap_or(SPARED));
         let deleted = Vec::from_iter(unseen.map(|(key, _)| key.clone()));
         let mut response = json!({ "deleted": deleted });
         if count < found.len() {

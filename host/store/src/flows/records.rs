@@ -9,7 +9,7 @@
 //! definition of that provider. It can later connect another account, whose data must not mix with the first one's
 //! (APP-26). Each record therefore has the *stamp* of its writer, which says under which grants that run began, and is
 //! hidden from the runs of other accounts. A new grant is tried out by flows before it is kept or refused. What they
-//! overwrite meanwhile is copied to a *displaced* record, so that a refusal can restore it.
+//! overwrite meanwhile is copied to a *displaced* record, which other runs read instead and a refusal restores.
 //!
 //! A step's call runs in the transaction that stores the step, under a lock for the records' *owner*, which is their
 //! tenant and pack. That also covers records which do not exist yet. A state needs no such lock, because the runs of a
@@ -23,13 +23,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use forebay_api::{RawJson, RecordSummary};
-use forebay_core::model::account::{AccountStamp, Accounts, Standing};
+use forebay_core::model::account::{AccountStamp, Accounts};
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::journal::StepOutcome;
 use forebay_core::model::keys::digest_parts;
 use forebay_core::model::names::{CredentialName, PackName, TenantName};
 use forebay_core::model::record::{
-    Record, RecordCall, RecordId, RecordKind, RecordRange, decide_writes, read_response, round_response,
+    Record, RecordCall, RecordId, RecordKind, RecordRange, SPARED, decide_writes, read_response, round_response,
 };
 use forebay_core::model::step::StepError;
 use forebay_core::model::storage::Usage;
@@ -37,6 +37,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_sql::{Query, ReadBatch, ReadHandle, ReadResults, SqlError, columns, corrupt, from_row, query, row_struct};
 use sha2::{Digest, Sha256};
 
+use self::displaced::{copy_of, row_for, with_copies};
 use self::feed::{Feed, TOMBSTONE_LIFETIME};
 use crate::catalog::accounts;
 use crate::commit::transaction::Transaction;
@@ -337,14 +338,18 @@ impl LockedRecords {
         writer: &AccountStamp,
         now: Timestamp,
     ) {
-        let seen_round = Some(feed.last_round);
         let mut upserts = Vec::new();
         let mut marks = Vec::new();
         for (id, record) in records {
             let digest = record.as_ref().map(|record| Bytes::copy_from_slice(&Sha256::digest(&record.value)));
+            let copy = self.0.get(&copy_of(&id));
+            // A record that is restored from its copy has not been written again, so it keeps its round.
+            let original = copy.filter(|copy| record.as_ref().is_some_and(|record| record.version == copy.version));
+            let seen_round = original.and_then(|copy| copy.seen_round).or(Some(feed.last_round));
             // A key has either a record or a tombstone, so storing one of them removes the other (`replaced`).
             let (replaced, id, record) = match (self.0.get(&id), record) {
-                (None, None) => continue,
+                // If there is a copy, the tombstone needs this writer's stamp, which decides whether that comes back.
+                (None, None) if copy.is_none() => continue,
                 (Some(old), Some(Record { version, .. })) if old.digest == digest => {
                     // The value is the same, so the feed gets no change. The record is only marked as seen in this
                     // round.
@@ -358,7 +363,7 @@ impl LockedRecords {
                     continue;
                 }
                 (_, Some(record)) => (tombstone_of(&id), id, record),
-                (Some(_), None) => {
+                (_, None) => {
                     let expire_at = Some(now + TOMBSTONE_LIFETIME);
                     let tombstone = Record { value: Bytes::new(), version: 0, updated_at: now, expire_at };
                     (id.clone(), tombstone_of(&id), tombstone)
@@ -502,95 +507,153 @@ impl StepOnRecords<'_> {
         if current.is_outdated(self.accounts, self.pack_apps) {
             return Ok(Err(StepError::account_changed()));
         }
-        let is_shown = |record: &Stored| current.shows_record(&record.accounts, self.accounts);
-        let mut page_end = None;
-        let mut found: Vec<Stored> = match &call {
+        match &call {
             RecordCall::Get(keys) => {
-                let ids = keys.iter().map(|key| self.id(key)).collect();
-                LockedRecords::load(tx, ids).await?.0.into_values().collect()
+                let ids = Vec::from_iter(BTreeSet::from_iter(keys).into_iter().map(|key| self.id(key)));
+                let rows = LockedRecords::load(tx, with_copies(&current, ids.clone())).await?;
+                self.read(tx, &call, self.shown(&current, &rows, &ids), None).await
             }
             RecordCall::List(range) => {
-                let mut page = self.page(tx, range).await?;
-                if page.len() > range.limit as usize {
-                    page.pop();
-                    page_end = page.last().map(|last| last.record_key.clone());
+                let (mut ids, rows) = self.page(tx, &current, range).await?;
+                let mut page_end = None;
+                if ids.len() > range.limit as usize {
+                    ids.pop();
+                    page_end = ids.last().map(|last| last.key.as_str());
                 }
-                page
+                self.read(tx, &call, self.shown(&current, &rows, &ids), page_end).await
             }
             RecordCall::Write(writes) => {
                 let ids =
                     writes.iter().map(|write| self.id(&write.key)).flat_map(|id| [tombstone_of(&id), id]).collect();
+                let ids = with_copies(&current, ids);
                 let (mut feed, locked) = Feed::load_with(tx, self.tenant, self.pack, ids, now).await?;
                 // A write can require a version. For that check, another account's record does not exist.
-                let version_of = |key: &str| Some(locked.0.get(&self.id(key)).filter(|old| is_shown(old))?.version);
+                let version_of = |key: &str| Some(self.shown_row(&current, &locked, &self.id(key))?.1.version);
                 let (response, changes) = decide_writes(writes.clone(), version_of, self.message, now);
                 let changes = Vec::from_iter(changes.into_iter().map(|(key, record)| (self.id(&key), record)));
-                self.preserve(tx, &current, &changes, now).await?;
+                displaced::preserve(tx, &current, &locked, &changes, self.accounts, now).await?;
                 locked.change(tx, &mut feed, changes, self.accounts, now);
-                return Ok(Ok(response));
+                Ok(Ok(response))
             }
             RecordCall::BeginRound => {
                 let (mut feed, _) = Feed::load_with(tx, self.tenant, self.pack, Vec::new(), now).await?;
                 feed.last_round += 1;
                 feed.save(tx);
-                return Ok(Ok(round_response(feed.last_round)));
+                Ok(Ok(round_response(feed.last_round)))
             }
             RecordCall::Delete { range, round } => {
-                let mut found = Vec::new();
-                for record in self.page(tx, range).await? {
-                    // Another account's record counts as seen in every round, so that this run's round cannot delete
-                    // it.
-                    let is_own = current.sweeps(&record.accounts, self.accounts, self.pack_apps);
-                    found.push((record.record_key, if is_own { record.seen_round.unwrap_or(0) } else { u64::MAX }));
-                }
-                let unseen = found.iter().filter(|(_, seen)| round.is_none_or(|round| *seen < round));
-                let ids = unseen.map(|(key, _)| self.id(key)).collect();
+                let found = self.find_for_deletion(tx, &current, range, *round).await?;
+                let unseen = found.iter().filter(|(_, seen)| *seen < round.unwrap_or(SPARED));
+                let ids = with_copies(&current, unseen.map(|(key, _)| self.id(key)).collect());
                 let (mut feed, locked) = Feed::load_with(tx, self.tenant, self.pack, ids, now).await?;
                 let (response, keys) = match call.decide_deletion(&found, feed.last_round, self.bytes_max) {
                     Ok(decided) => decided,
                     Err(error) => return Ok(Err(error)),
                 };
                 let changes = Vec::from_iter(keys.iter().map(|key| (self.id(key), None)));
-                self.preserve(tx, &current, &changes, now).await?;
+                displaced::preserve(tx, &current, &locked, &changes, self.accounts, now).await?;
                 locked.change(tx, &mut feed, changes, self.accounts, now);
-                return Ok(Ok(response));
+                Ok(Ok(response))
             }
-        };
-        found.retain(is_shown);
-        let found = Vec::from_iter(found.into_iter().map(|record| (record.record_key, record.bytes)));
-        let count = match call.count_returned(&found, self.bytes_max) {
+        }
+    }
+
+    /// Returns the row that this run reads as the shared record `id`, if any.
+    fn shown_row<'r>(
+        &self,
+        current: &Accounts,
+        rows: &'r LockedRecords,
+        id: &RecordId,
+    ) -> Option<(&'r RecordId, &'r Stored)> {
+        row_for(rows, current, id, self.accounts).filter(|(_, row)| current.shows_record(&row.accounts, self.accounts))
+    }
+
+    /// Returns the ID and size of each row that this run reads as one of the shared records `ids`.
+    fn shown(&self, current: &Accounts, rows: &LockedRecords, ids: &[RecordId]) -> Vec<(RecordId, u64)> {
+        let shown = ids.iter().filter_map(|id| self.shown_row(current, rows, id));
+        shown.map(|(id, row)| (id.clone(), row.bytes)).collect()
+    }
+
+    /// Answers a read with as many of the rows `found` as fit. `page_end` is the last key, if more follow.
+    async fn read(
+        &self,
+        tx: &mut Transaction<'_>,
+        call: &RecordCall,
+        found: Vec<(RecordId, u64)>,
+        page_end: Option<&str>,
+    ) -> Result<StepOutcome, SqlError> {
+        let sizes = Vec::from_iter(found.iter().map(|(id, bytes)| (id.key.clone(), *bytes)));
+        let count = match call.count_returned(&sizes, self.bytes_max) {
             Ok(count) => count,
             Err(error) => return Ok(Err(error)),
         };
-        let selects = Vec::from_iter(found[..count].iter().map(|(key, _)| select(&self.id(key))));
+        let selects = Vec::from_iter(found[..count].iter().map(|(id, _)| select(id)));
         let mut records: Vec<(String, Record)> =
             tx.connection.query(selects).await?.all(columns!(record_key, record))?;
         records.sort_unstable_by(|(left, _), (right, _)| left.cmp(right));
-        let next = if count < found.len() { Some(found[count - 1].0.as_str()) } else { page_end.as_deref() };
+        let next = if count < sizes.len() { Some(sizes[count - 1].0.as_str()) } else { page_end };
         Ok(Ok(read_response(&records, next)))
     }
 
-    /// Copies the records that `changes` replace, if the run is `Provisional`: its grant has yet to be kept or refused,
-    /// and may be another account's. A refusal must then bring back the present account's records.
-    async fn preserve(
+    /// Returns the keys of a page, each with the round of its last write, or with [`SPARED`] if this run may not delete
+    /// it.
+    async fn find_for_deletion(
         &self,
         tx: &mut Transaction<'_>,
         current: &Accounts,
-        changes: &[(RecordId, Option<Record>)],
-        now: Timestamp,
-    ) -> Result<(), SqlError> {
-        if current.standing(self.accounts) != Standing::Provisional {
-            return Ok(());
+        range: &RecordRange,
+        round: Option<u64>,
+    ) -> Result<Vec<(String, u64)>, SqlError> {
+        let (ids, rows) = self.page(tx, current, range).await?;
+        let mut found = Vec::new();
+        for id in ids {
+            let seen = match row_for(&rows, current, &id, self.accounts) {
+                // Deleting a prefix also removes a replaced account's records, but a sweep covers only its own.
+                Some((_, row)) if round.is_none() && !current.withholds(&row.accounts, self.accounts) => 0,
+                Some((_, row)) if current.sweeps(&row.accounts, self.accounts, self.pack_apps) => {
+                    row.seen_round.unwrap_or(0)
+                }
+                _ => SPARED,
+            };
+            found.push((id.key, seen));
         }
-        let ids = Vec::from_iter(changes.iter().map(|(id, _)| id.clone()));
-        displaced::preserve(tx, current, ids, now).await
+        Ok(found)
     }
 
-    /// Returns the records of `range`, and one more if there is any.
-    async fn page(&self, tx: &mut Transaction<'_>, range: &RecordRange) -> Result<Vec<Stored>, SqlError> {
+    /// Returns the IDs of the shared records of `range` in order, with one more if there is any, and their rows. A key
+    /// that has only a copy is among them.
+    async fn page(
+        &self,
+        tx: &mut Transaction<'_>,
+        current: &Accounts,
+        range: &RecordRange,
+    ) -> Result<(Vec<RecordId>, LockedRecords), SqlError> {
+        let records = self.list_kind(tx, RecordKind::Shared, range).await?;
+        let copies = if current.may_undo_writes() {
+            self.list_kind(tx, RecordKind::Displaced, range).await?
+        } else {
+            Vec::new()
+        };
+        let keys = BTreeSet::from_iter(records.iter().chain(&copies).map(|row| row.record_key.as_str()));
+        let ids = Vec::from_iter(keys.into_iter().take(range.limit as usize + 1).map(|key| self.id(key)));
+        let rows = if copies.is_empty() {
+            LockedRecords(records.into_iter().map(|row| (self.id(&row.record_key), row)).collect())
+        } else {
+            LockedRecords::load(tx, with_copies(current, ids.clone())).await?
+        };
+        Ok((ids, rows))
+    }
+
+    /// Returns the rows of one kind in `range`, and one more if there is any.
+    async fn list_kind(
+        &self,
+        tx: &mut Transaction<'_>,
+        kind: RecordKind,
+        range: &RecordRange,
+    ) -> Result<Vec<Stored>, SqlError> {
         let RecordRange { prefix, after, limit } = range;
-        let mut page: Vec<Stored> =
-            tx.connection.query_all(list(&self.id(prefix), after.as_deref(), limit + 1)).await?;
+        let start = RecordId { kind, ..self.id(prefix) };
+        let mut page: Vec<Stored> = tx.connection.query_all(list(&start, after.as_deref(), limit + 1)).await?;
         page.retain(|record| record.record_key.starts_with(prefix));
         Ok(page)
     }

@@ -3,8 +3,8 @@
 //! A *connect flow* runs when a tenant has given a new *grant* (tokens or a key) for an account at a provider, and the
 //! grant may still be refused afterwards. Each record has the *stamp* of its writer, which names the grants that the
 //! run began under. The [`Standing`] of a stamp is `Provisional` while its grant is undecided and may be another
-//! account's, `Void` once such a grant is refused, and otherwise `Firm`. To *settle* a copy is to restore it after a
-//! refusal, or to drop it once the write over it is firm.
+//! account's, `Void` once such a grant is refused, and otherwise `Firm`. To *settle* a copy is to restore or drop it
+//! once the grant is decided.
 //!
 //! *Shared* records are a flow's key-value data. Their *owner* is their tenant and pack, whose *feed* numbers their
 //! changes, and a deleted one leaves a *tombstone*. A *state* is the one record of a source, the object that an event
@@ -13,9 +13,13 @@
 //! A connect flow must be able to replace the present account's records, because only its result may tell whose grant
 //! it has. So the first change of each record leaves a copy of the kind [`RecordKind::Displaced`].
 //!
-//! A copy does not name the grant. Its fate follows from the stamp of the record or tombstone that has its key, so
-//! whatever the present account has written since then prevails. The transaction that decides on the grant settles one
-//! page of copies. Retention settles the others when they expire, including any whose write has raced with that.
+//! Other runs read that copy instead of the change. If one of them changes the key too, the sides swap: its change
+//! becomes the record, and the grant's value becomes the copy, which is restored if the grant is kept for another
+//! account. A key thus has its latest change, and at most one copy with the last value of the other side.
+//!
+//! A copy has the stamp of its value's writer. Its fate follows from that and from the stamp of the record or tombstone
+//! that has its key. The transaction that decides on the grant settles one page of copies. Retention settles the others
+//! when they expire, including any whose write has raced with that.
 //!
 //! The copy of a state has the kind [`RecordKind::DisplacedState`]. A deleted state leaves no tombstone, so this copy
 //! has the stamp of the connect flow, from which its fate follows. Its `expire_at` is the time of its next review, so
@@ -33,7 +37,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_sql::{SqlError, columns, query};
 
 use super::feed::Feed;
-use super::{LockedRecords, Tracking, count_fitting, lock, select, staged_timers, tombstone_of};
+use super::{LockedRecords, Stored, Tracking, count_fitting, lock, select, staged_timers, tombstone_of};
 use crate::catalog::accounts;
 use crate::commit::transaction::Transaction;
 
@@ -52,32 +56,66 @@ const POSTPONE: &str = "
     UPDATE pack_record SET expire_at = :expire_at
     WHERE tenant = :tenant AND pack = :pack AND kind = :kind AND record_key = :key";
 
-/// Copies the shared records `ids`, which a provisional writer is about to change under their owner's lock.
+/// Adds the tombstones and copies to the `ids` of shared records, unless no write of the tenant can be undone.
+pub(super) fn with_copies(current: &Accounts, ids: Vec<RecordId>) -> Vec<RecordId> {
+    if current.may_undo_writes() { ids.iter().flat_map(rows_of).collect() } else { ids }
+}
+
+/// Returns the row that stands for the shared record `id` in a run with the stamp `reader`. That is the copy if the run
+/// may see it but not the latest change. Otherwise it is the record, which may be hidden from the run too.
+pub(super) fn row_for<'r>(
+    rows: &'r LockedRecords,
+    current: &Accounts,
+    id: &RecordId,
+    reader: &AccountStamp,
+) -> Option<(&'r RecordId, &'r Stored)> {
+    if let Some((copy_id, copy)) = rows.0.get_key_value(&copy_of(id))
+        && current.shows_record(&copy.accounts, reader)
+        && latest_writer(rows, id).is_some_and(|writer| !current.shows_record(writer, reader))
+    {
+        return Some((copy_id, copy));
+    }
+    rows.0.get_key_value(id)
+}
+
+/// Copies the shared records that `writer` is about to replace with `changes`, if the decision on a grant may bring
+/// them back. `locked` must have been loaded [`with_copies`].
 pub(super) async fn preserve(
     tx: &mut Transaction<'_>,
     current: &Accounts,
-    ids: Vec<RecordId>,
+    locked: &LockedRecords,
+    changes: &[(RecordId, Option<Record>)],
+    writer: &AccountStamp,
     now: Timestamp,
 ) -> Result<(), SqlError> {
-    let locked = LockedRecords::load(tx, ids.iter().flat_map(rows_of).collect()).await?;
+    // Over a change of the writer's own side, or of a refused grant, an existing copy still has the value to go back
+    // to.
+    let other_side = match current.standing(writer) {
+        Standing::Provisional => Standing::Firm,
+        Standing::Firm | Standing::Void => Standing::Provisional,
+    };
     let mut originals = Vec::new();
-    for id in &ids {
-        // If an undecided or refused grant has written it, an existing copy still has the value to go back to.
-        if standing(&locked, current, id) != Standing::Firm {
+    for (id, _) in changes {
+        if standing(locked, current, id) != other_side {
             continue;
         }
         if locked.0.contains_key(id) {
             originals.push(select(id));
         } else {
-            // An earlier grant's copy must not bring back a record that has been deleted since.
+            // An earlier copy must not bring back a record that has been deleted since.
             locked.remove(tx, &copy_of(id));
         }
+    }
+    if originals.is_empty() {
+        return Ok(());
     }
     let originals: Vec<(RecordId, Record)> = tx.connection.query(originals).await?.all(columns!(id, record))?;
     let mut upserts = Vec::new();
     for (id, original) in originals {
+        let row = &locked.0[&id];
         let copy = Record { updated_at: now, expire_at: Some(now + REVIEW_INTERVAL), ..original };
-        upserts.push(locked.upsert(tx, &copy_of(&id), copy, &locked.0[&id].accounts, Tracking::default()));
+        let tracking = Tracking { seen_round: row.seen_round, ..Tracking::default() };
+        upserts.push(locked.upsert(tx, &copy_of(&id), copy, &row.accounts, tracking));
     }
     tx.connection.buffer(upserts);
     Ok(())
@@ -167,10 +205,15 @@ async fn settle(
     let locked = LockedRecords::load(tx, copies.iter().flat_map(rows_of).collect()).await?;
     let mut to_restore = Vec::new();
     for copy in copies.iter().filter(|copy| locked.0.contains_key(*copy)) {
-        match standing(&locked, current, &record_of(copy)) {
-            Standing::Firm => locked.remove(tx, copy),
-            Standing::Void => to_restore.push(copy),
-            Standing::Provisional => postpone(tx, copy, now),
+        let id = record_of(copy);
+        let author = &locked.0[copy].accounts;
+        match (standing(&locked, current, &id), current.standing(author)) {
+            (Standing::Provisional, _) | (_, Standing::Provisional) => postpone(tx, copy, now),
+            (Standing::Void, _) => to_restore.push(copy),
+            _ if latest_writer(&locked, &id).is_some_and(|writer| has_succeeded(current, author, writer)) => {
+                to_restore.push(copy);
+            }
+            _ => locked.remove(tx, copy),
         }
     }
     // One transaction restores a limited number of bytes. The other copies stay until retention settles them.
@@ -232,10 +275,20 @@ fn present_stamp(current: &Accounts, connect_flow: &AccountStamp) -> AccountStam
     current.stamp(connect_flow.app.clone().map(AppLink::Current).as_ref())
 }
 
-/// Returns the standing of whoever has last written or deleted the shared record `id`.
-fn standing(locked: &LockedRecords, current: &Accounts, id: &RecordId) -> Standing {
+/// Returns `true` if the grant of `author` has been kept, for an account that has replaced that of `writer`.
+fn has_succeeded(current: &Accounts, author: &AccountStamp, writer: &AccountStamp) -> bool {
+    author.has_later_grant(writer) && !current.is_outdated(author, &[]) && !current.shows_record(writer, author)
+}
+
+/// Returns the stamp of whoever has last written or deleted the shared record `id`.
+fn latest_writer<'r>(locked: &'r LockedRecords, id: &RecordId) -> Option<&'r AccountStamp> {
     let latest = locked.0.get(id).or_else(|| locked.0.get(&tombstone_of(id)));
-    latest.map_or(Standing::Firm, |row| current.standing(&row.accounts))
+    latest.map(|row| &row.accounts)
+}
+
+/// Returns the standing of the [`latest_writer`] of `id`.
+fn standing(locked: &LockedRecords, current: &Accounts, id: &RecordId) -> Standing {
+    latest_writer(locked, id).map_or(Standing::Firm, |writer| current.standing(writer))
 }
 
 /// Returns the IDs of the shared record, the tombstone and the copy that have the key of `id`.
@@ -247,6 +300,6 @@ fn record_of(id: &RecordId) -> RecordId {
     RecordId { kind: RecordKind::Shared, ..id.clone() }
 }
 
-fn copy_of(id: &RecordId) -> RecordId {
+pub(super) fn copy_of(id: &RecordId) -> RecordId {
     RecordId { kind: RecordKind::Displaced, ..id.clone() }
 }
