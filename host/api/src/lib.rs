@@ -59,6 +59,8 @@ mod shards;
 mod start;
 mod stats;
 mod tenants;
+#[cfg(test)]
+mod tests;
 mod verification;
 
 use forebay_core::health::Finding;
