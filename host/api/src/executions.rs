@@ -181,7 +181,7 @@ pub struct LogLine {
 }
 
 /// Response to `GET /api/v1/executions/{id}`.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Serialize, ToSchema)]
 pub struct ExecutionDetail {
     /// The execution.
     #[serde(flatten)]
@@ -202,6 +202,24 @@ pub struct ExecutionDetail {
     /// Present only with `journal=true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub journal: Option<Journal>,
+}
+
+// The derived implementation cannot read a flattened `RawJson`.
+impl<'de> Deserialize<'de> for ExecutionDetail {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        #[derive(Deserialize)]
+        struct Rest {
+            latest_execution: Option<WorkItemId>,
+            response: Option<StepResponse>,
+            children: Vec<Child>,
+            next_child: Option<u32>,
+            logs: Logs,
+            journal: Option<Journal>,
+        }
+        let (execution, Rest { latest_execution, response, children, next_child, logs, journal }) =
+            crate::json::flattened(deserializer)?;
+        Ok(Self { execution, latest_execution, response, children, next_child, logs, journal })
+    }
 }
 
 /// Status of a run within its source's projection.

@@ -40,6 +40,7 @@ mod executions;
 pub mod fixture;
 mod flows;
 mod history;
+mod json;
 mod lanes;
 mod messages;
 mod notifications;

@@ -113,6 +113,7 @@ pub struct Outcome {
     pub note: Option<String>,
     /// The run's result.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "crate::json::standalone")]
     pub result: Option<serde_json::Value>,
     /// Emitted messages.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -122,6 +123,7 @@ pub struct Outcome {
     pub timers: Vec<Timer>,
     /// The new state, encoded in the same way as a message body, or `deleted`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "crate::json::standalone")]
     pub state: Option<serde_json::Value>,
 }
 
@@ -154,6 +156,7 @@ pub struct RequestedStep {
     pub headers: Vec<String>,
     /// Body of the request, signal, child or response, encoded in the same way as a message body.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "crate::json::standalone")]
     pub body: Option<serde_json::Value>,
     /// Whether the flow handles an uncertain attempt itself.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -178,6 +181,7 @@ pub struct RequestedStep {
     pub result: Option<String>,
     /// In a fixture, what a step other than a request has received: a signal, a result, records, a run ID or a URL.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "crate::json::standalone")]
     pub received: Option<serde_json::Value>,
     /// In a fixture, when the step began, unless that is when its run was created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -216,6 +220,7 @@ pub struct Timer {
     pub due: String,
     /// Payload, encoded in the same way as a message body.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "crate::json::standalone")]
     pub body: Option<serde_json::Value>,
 }
 
@@ -243,6 +248,7 @@ pub struct Message {
     pub headers: Vec<String>,
     /// Message body: inline JSON for an object or array, a string for other text, and base64 prefixed with `base64:`
     /// otherwise.
+    #[serde(deserialize_with = "crate::json::standalone")]
     pub body: serde_json::Value,
 }
 

@@ -95,7 +95,7 @@ pub enum WaitReason {
 }
 
 /// A run in a list.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Serialize, ToSchema)]
 pub struct ListedRun {
     /// The run.
     #[serde(flatten)]
@@ -112,6 +112,22 @@ pub struct ListedRun {
     pub request_error: Option<String>,
     /// Sort key that gives the order in which the runs of a source were first queued.
     pub position: u64,
+}
+
+// The derived implementation cannot read a flattened `RawJson`.
+impl<'de> Deserialize<'de> for ListedRun {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        #[derive(Deserialize)]
+        struct Rest {
+            event_id: EventId,
+            source_key: Option<String>,
+            tags: Vec<String>,
+            request_error: Option<String>,
+            position: u64,
+        }
+        let (run, Rest { event_id, source_key, tags, request_error, position }) = crate::json::flattened(deserializer)?;
+        Ok(Self { run, event_id, source_key, tags, request_error, position })
+    }
 }
 
 /// Response to `POST /api/v1/runs/replay`.
@@ -183,10 +199,11 @@ impl Serialize for RawJson {
     }
 }
 
-/// Deserializes through a `Value`, because serde cannot read a `RawValue` from within a flattened struct.
+/// Normalizes the value for display, without changing a number. It cannot be read from within a flattened struct.
 impl<'de> Deserialize<'de> for RawJson {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        serde_json::Value::deserialize(deserializer).map(|value| Self::from_value(&value))
+        let raw = Box::<RawValue>::deserialize(deserializer)?;
+        crate::json::normalize(raw.get()).map(Self).map_err(serde::de::Error::custom)
     }
 }
 

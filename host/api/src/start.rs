@@ -38,13 +38,25 @@ pub struct StartRun {
 }
 
 /// Response to `POST /api/v1/runs`.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Serialize, ToSchema)]
 pub struct StartedRun {
     /// The run.
     #[serde(flatten)]
     pub run: Run,
     /// Whether the idempotency key was already known. If so, no run was started.
     pub duplicate: bool,
+}
+
+// The derived implementation cannot read a flattened `RawJson`.
+impl<'de> Deserialize<'de> for StartedRun {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        #[derive(Deserialize)]
+        struct Rest {
+            duplicate: bool,
+        }
+        let (run, Rest { duplicate }) = crate::json::flattened(deserializer)?;
+        Ok(Self { run, duplicate })
+    }
 }
 
 /// Request body of `POST /api/v1/signals`.

@@ -9,6 +9,7 @@ use forebay_core::model::names::{PackName, ReaderName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::reading::{Reading, RecordedReads};
 use macro_rules_attribute::apply;
+use serde::de::Error as _;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -47,7 +48,7 @@ pub struct Verification {
 }
 
 /// Verification result for a single run.
-#[apply(response!)]
+#[derive(Debug, Clone, PartialEq, Serialize, ToSchema)]
 pub struct VerifiedRun {
     /// Event ID.
     pub event_id: EventId,
@@ -60,8 +61,39 @@ pub struct VerifiedRun {
     pub result: RunComparison,
 }
 
+// The derived implementation would buffer the outcome, whose values could then not be read on their own.
+impl<'de> Deserialize<'de> for VerifiedRun {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        #[derive(Deserialize)]
+        struct Fields {
+            event_id: EventId,
+            run_id: WorkItemId,
+            generation: GenerationNumber,
+            result: String,
+            recorded_sha256: Option<String>,
+            actual_sha256: Option<String>,
+            actual: Option<Box<Outcome>>,
+            reason: Option<String>,
+        }
+        let fields = Fields::deserialize(deserializer)?;
+        let result = match fields.result.as_str() {
+            "same" => RunComparison::Same,
+            "differs" => RunComparison::Differs {
+                recorded_sha256: fields.recorded_sha256.ok_or_else(|| D::Error::missing_field("recorded_sha256"))?,
+                actual_sha256: fields.actual_sha256,
+                actual: fields.actual.ok_or_else(|| D::Error::missing_field("actual"))?,
+            },
+            "unknown" => {
+                RunComparison::Unknown { reason: fields.reason.ok_or_else(|| D::Error::missing_field("reason"))? }
+            }
+            other => return Err(D::Error::unknown_variant(other, &["same", "differs", "unknown"])),
+        };
+        Ok(Self { event_id: fields.event_id, run_id: fields.run_id, generation: fields.generation, result })
+    }
+}
+
 /// Result of comparing a repeated run with the recorded output.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Serialize, ToSchema)]
 #[serde(tag = "result", rename_all = "snake_case")]
 pub enum RunComparison {
     /// The outputs match.
