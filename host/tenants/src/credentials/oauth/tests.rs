@@ -258,6 +258,26 @@ fn unrelated_members_do_not_hide_tokens() {
     }
 }
 
+// CRD-10, CRD-12
+#[test]
+fn unusable_refresh_token_counts_as_absent() {
+    for (member, expected) in [
+        (r#"" ""#, None),
+        (r#""\ud800""#, None),
+        (r#""r\u0000""#, None),
+        (r#""r\n1""#, None),
+        ("0", None),
+        ("12345678901234567890123", None),
+        (r#"" r\n""#, Some("r")),
+        (r#""é 1""#, Some("é 1")),
+        ("12345", Some("12345")),
+    ] {
+        let body = format!(r#"{{"access_token":"a","refresh_token":{member}}}"#);
+        let tokens = response::tokens(&spec(json!({})), &response(200, &body), Grant::RefreshToken("r0"), NOW).unwrap();
+        assert_eq!(tokens.refresh.as_deref(), expected, "{member}");
+    }
+}
+
 // CRD-11
 #[test]
 fn expiry_is_read_in_any_form() {
