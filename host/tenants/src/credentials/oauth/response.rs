@@ -134,8 +134,8 @@ pub(in crate::credentials) fn tokens(
         Some(bare) if adds_scheme => bare.to_owned(),
         _ => access,
     };
-    let refresh = candidates(&body, spec.refresh_token_pointer.as_deref(), parent, &REFRESH_TOKEN_NAMES)
-        .find_map(|value| value.as_str().filter(|token| !token.is_empty()).map(str::to_owned));
+    let refresh =
+        candidates(&body, spec.refresh_token_pointer.as_deref(), parent, &REFRESH_TOKEN_NAMES).find_map(refresh_token);
     // A time of expiry is by the provider's clock, so it is compared with the response's `Date` if there is one.
     let now = server_time(&response.headers, now);
     // With an empty pointer, the operator says to ignore the expiry that the provider states.
@@ -183,6 +183,18 @@ fn candidates<'a>(
 pub(super) fn token(value: &Value) -> Option<String> {
     let is_printable = |token: &&str| !token.is_empty() && token.bytes().all(|byte| matches!(byte, b' '..=b'~'));
     value.as_str().map(str::trim).filter(is_printable).map(str::to_owned)
+}
+
+/// Returns `value` if it can be a refresh token. Anything else must not replace the one that is stored.
+fn refresh_token(value: &Value) -> Option<String> {
+    // Zero is a placeholder for "none". A number beyond 64 bits has already lost digits, and is ignored too.
+    if let Some(number @ 1..) = value.as_u64() {
+        return Some(number.to_string());
+    }
+    let text = value.as_str()?.trim();
+    // Decoding puts U+FFFD in the place of invalid UTF-8 and of unpaired surrogates.
+    let is_damaged = text.chars().any(|character| character.is_control() || character == char::REPLACEMENT_CHARACTER);
+    (!text.is_empty() && !is_damaged).then(|| text.to_owned())
 }
 
 /// Reads a lifetime in `unit`, a Unix time in seconds or a smaller unit, or a date. `now` is the provider's time.
