@@ -161,12 +161,13 @@ impl Adapter for HttpDestination {
             // The future is boxed, so that other attempts do not carry its state.
             let report = Box::pin(async {
                 let credential = destination.access.credential.as_ref();
-                let registrar = Registrar {
+                let mut registrar = Registrar {
                     tenants,
                     tenant,
                     destination: &destination.name,
                     credential,
                     registration: *registration,
+                    trial: None,
                 };
                 let mut access = access.clone();
                 let mut payload = payload;

@@ -33,17 +33,19 @@ pub(super) struct Registrar<'a> {
     /// The destination's credential.
     pub(super) credential: Option<&'a CredentialName>,
     pub(super) registration: Registration,
+    /// The phase of connecting that the request belongs to, if its grant may yet be refused. `prepare` sets it.
+    pub(super) trial: Option<String>,
 }
 
 impl Registrar<'_> {
     /// Puts the host's secret into the request, unless the provider chooses one.
-    pub(super) async fn prepare(&self, payload: &mut Payload, access: &mut Access) -> Result<(), TenantError> {
+    pub(super) async fn prepare(&mut self, payload: &mut Payload, access: &mut Access) -> Result<(), TenantError> {
         let Some(call) = &mut payload.step else { return Ok(()) };
         // If the credential is a tenant's connection to an account, the secret is deleted along with it. A disconnected
         // account could otherwise send webhooks in the name of the next one.
         if let Some(name) = self.credential {
             let id = CredentialId { tenant: Some(self.tenant.clone()), name: name.clone() };
-            self.tenants.credentials().attach_route_secret(&id, &self.registration.secret).await?;
+            self.trial = self.tenants.credentials().attach_route_secret(&id, &self.registration.secret).await?;
         }
         if self.registration.pointer.is_some() {
             // A large response would go to the object store before the secret could be taken out of it, so that is not
@@ -103,8 +105,9 @@ impl Registrar<'_> {
         // A provider shows its secret only once, so keep trying for as long as the database is away.
         let mut retry = StoreRetry::until_closed(self.tenants.store());
         loop {
+            let name = &self.registration.secret;
             let added =
-                self.tenants.add_secret(self.tenant, &self.registration.secret, self.destination, &secret).await;
+                self.tenants.add_secret(self.tenant, name, self.destination, &secret, self.trial.as_deref()).await;
             let error = match added {
                 Err(TenantError::Store(error)) => error,
                 result => return Ok(result?),

@@ -26,8 +26,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::entry::Entry;
-use crate::keyring::key_id;
-use crate::resources::{Listing, SECRET_KIND, not_found};
+use crate::keyring::{Keyring, key_id};
+use crate::resources::{Listing, ResourceCache, SECRET_KIND, not_found};
 use crate::{Author, TenantError, Tenants};
 
 /// Maximum resources re-encrypted per call.
@@ -57,11 +57,14 @@ struct SecretValue {
     is_generated: bool,
     /// The destinations at which it has been registered.
     destinations: BTreeSet<DestinationName>,
+    /// The ID of the phase of connecting in which a provider has chosen it, if that phase's grant could be another
+    /// account's. The value is deleted if that grant is refused.
+    trial: Option<String>,
 }
 
 impl SecretValue {
     fn given(text: &str) -> Self {
-        Self { text: text.to_owned(), is_generated: false, destinations: BTreeSet::new() }
+        Self { text: text.to_owned(), is_generated: false, destinations: BTreeSet::new(), trial: None }
     }
 }
 
@@ -74,10 +77,10 @@ impl Document {
     }
 
     /// Makes the value `text`, which `destination` has chosen, the newest. It may already be one of the values.
-    fn register_given(&mut self, text: &str, destination: &DestinationName) {
+    fn register_given(&mut self, text: &str, destination: &DestinationName, trial: Option<&str>) {
         let mut value = match self.values.iter().position(|earlier| earlier.text == text) {
             Some(index) => self.values.remove(index),
-            None => SecretValue::given(text),
+            None => SecretValue { trial: trial.map(str::to_owned), ..SecretValue::given(text) },
         };
         value.destinations.insert(destination.clone());
         self.add(value);
@@ -100,6 +103,37 @@ fn not_own(name: &SecretName) -> TenantError {
 
 fn key(tenant: &TenantName, name: &SecretName) -> ResourceKey {
     ResourceKey::new(SECRET_KIND, Some(tenant), name.as_str())
+}
+
+/// Deletes the values that providers have chosen for the routes of `tenant` during `trial`, whose grant is refused. They
+/// would otherwise let another account send webhooks, and push out the present account's values (APP-26).
+pub(crate) async fn remove_trial_values(
+    resources: &ResourceCache,
+    keyring: &Keyring,
+    tenant: &TenantName,
+    trial: &str,
+) -> Result<(), TenantError> {
+    for entry in resources.list_in(SECRET_KIND, tenant) {
+        let key = &entry.resource.key;
+        if !key.name.starts_with(SecretName::REGISTERED_PREFIX) {
+            continue;
+        }
+        let remove = |latest: Option<&Entry>| {
+            // A secret that cannot be decrypted verifies nothing, and must not keep the phase from ending.
+            let Some(Ok(mut document)) = latest.map(|latest| keyring.open::<Document>(latest)) else { return Ok(None) };
+            let count = document.values.len();
+            document.values.retain(|value| value.trial.as_deref() != Some(trial));
+            if document.values.len() == count {
+                Ok(None)
+            } else if document.values.is_empty() {
+                Ok(Some(ResourceOp::Purge))
+            } else {
+                keyring.seal(key, &document).map(Some)
+            }
+        };
+        resources.update(key, remove).await?;
+    }
+    Ok(())
 }
 
 impl Tenants {
@@ -234,7 +268,8 @@ impl Tenants {
             }
         } else {
             let destinations = BTreeSet::from([destination.clone()]);
-            document.add(SecretValue { text: HEXLOWER.encode(random_bytes), is_generated: true, destinations });
+            let text = HEXLOWER.encode(random_bytes);
+            document.add(SecretValue { text, is_generated: true, destinations, trial: None });
         }
         self.keyring.seal(key, &document).map(Some)
     }
@@ -246,7 +281,8 @@ impl Tenants {
         }
     }
 
-    /// Adds the value that `destination` has chosen to a route's secret.
+    /// Adds the value that `destination` has chosen to a route's secret. `trial` is what
+    /// [`attach_route_secret`](crate::Credentials::attach_route_secret) has returned.
     ///
     /// # Errors
     ///
@@ -257,6 +293,7 @@ impl Tenants {
         name: &SecretName,
         destination: &DestinationName,
         text: &str,
+        trial: Option<&str>,
     ) -> Result<(), TenantError> {
         if !is_line(text) || text.len() > REGISTERED_BYTES_MAX {
             return Err(TenantError::Invalid(format!("it is not one line of at most {REGISTERED_BYTES_MAX} bytes")));
@@ -266,7 +303,7 @@ impl Tenants {
         self.resources
             .update(&key, |entry| {
                 let mut document = self.document_or_empty(entry)?;
-                document.register_given(text, destination);
+                document.register_given(text, destination, trial);
                 self.keyring.seal(&key, &document).map(Some)
             })
             .await?;

@@ -125,6 +125,11 @@ impl Account {
         self.trial.is_some()
     }
 
+    /// Returns `true` if the latest grant is undecided, and may be another account's.
+    pub fn has_provisional_grant(&self) -> bool {
+        self.trial.as_ref().is_some_and(|trial| !trial.is_known_same)
+    }
+
     /// Numbers a new grant and begins its trial. `identity` is the account that the grant itself names, if any. Nothing
     /// changes for other work until the grant is [kept](Self::keep_grant).
     pub fn begin_grant(&mut self, identity: Option<&str>, succession: Succession) {
@@ -305,7 +310,7 @@ impl Accounts {
         let grant = writer.grant(app);
         if account.refused.iter().any(|refused| refused.number == grant && !refused.is_known_same) {
             Standing::Void
-        } else if grant == account.last && account.trial.as_ref().is_some_and(|trial| !trial.is_known_same) {
+        } else if grant == account.last && account.has_provisional_grant() {
             Standing::Provisional
         } else {
             Standing::Firm
@@ -315,8 +320,7 @@ impl Accounts {
     /// Returns `true` if any stamp can have a [`Standing`] other than `Firm`.
     pub fn may_undo_writes(&self) -> bool {
         self.0.values().any(|account| {
-            account.trial.as_ref().is_some_and(|trial| !trial.is_known_same)
-                || account.refused.iter().any(|refused| !refused.is_known_same)
+            account.has_provisional_grant() || account.refused.iter().any(|refused| !refused.is_known_same)
         })
     }
 

@@ -43,6 +43,7 @@ use super::template::Variables;
 use super::{CredentialId, Credentials, Document, oauth};
 use crate::entry::Entry;
 use crate::resources::{CREDENTIAL_KIND, SECRET_KIND};
+use crate::secrets::remove_trial_values;
 use crate::{Postponement, PostponementReason, TenantError, random_token};
 
 /// Time for which the provider's redirect waits for the flows, and the interval at which it looks at the cache.
@@ -405,10 +406,13 @@ impl Credentials {
     ) -> Result<(), TenantError> {
         // The route secrets that a refused grant has added are deleted before the phase ends. Otherwise, a crash in
         // between would leave them valid for the next account.
-        let mut removed = Vec::new();
-        while let Some(secrets) = self.try_conclude(id, phase, outcome, &removed).await? {
+        let mut removed = None;
+        while let Some(secrets) = self.try_conclude(id, phase, outcome, removed.as_deref()).await? {
             self.remove_route_secrets(&id.key(), secrets.clone()).await?;
-            removed = secrets;
+            if let Some(tenant) = &id.tenant {
+                remove_trial_values(&self.resources, &self.keyring, tenant, phase).await?;
+            }
+            removed = Some(secrets);
         }
         Ok(())
     }
@@ -419,7 +423,7 @@ impl Credentials {
         id: &CredentialId,
         phase: &str,
         outcome: Result<&[Value], &Refusal>,
-        removed: &[SecretName],
+        removed: Option<&[SecretName]>,
     ) -> Result<Option<Vec<SecretName>>, TenantError> {
         let mut conclusion = Conclusion::default();
         self.transition(id, |document| {
@@ -445,7 +449,7 @@ impl Credentials {
         document: &mut Document,
         phase: &str,
         outcome: Result<&[Value], &Refusal>,
-        removed: &[SecretName],
+        removed: Option<&[SecretName]>,
         conclusion: &mut Conclusion,
     ) -> Decision {
         let Some(Phase { stage, .. }) = document.phase.take_if(|current| current.id == phase) else {
@@ -465,11 +469,11 @@ impl Credentials {
         document.failure = failure;
         if document.failure.is_some() {
             let secrets = document.account.as_ref().map_or(&[][..], Account::trial_secrets);
-            if secrets != removed {
+            if Some(secrets) != removed {
                 conclusion.secrets_to_remove = Some(secrets.to_vec());
                 return Decision::Keep;
             }
-            document.route_secrets.retain(|name| !removed.contains(name));
+            document.route_secrets.retain(|name| !secrets.contains(name));
             previous.restore(document);
             document.refuse_grant();
         } else {
@@ -701,13 +705,25 @@ impl Credentials {
             .await
     }
 
-    /// Makes a route's secret end with the credential `id`, if that is a connection.
+    /// Makes a route's secret end with the credential `id`, if that is a connection. Returns the ID of its phase
+    /// if it is trying out a grant that may be another account's.
     ///
     /// # Errors
     ///
     /// Fails if the store does.
-    pub async fn attach_route_secret(&self, id: &CredentialId, name: &SecretName) -> Result<(), TenantError> {
-        self.transition(id, |document| document.attach_route_secret(name)).await.map(drop)
+    pub async fn attach_route_secret(
+        &self,
+        id: &CredentialId,
+        name: &SecretName,
+    ) -> Result<Option<String>, TenantError> {
+        let mut trial = None;
+        self.transition(id, |document| {
+            let is_provisional = document.account.as_ref().is_some_and(Account::has_provisional_grant);
+            trial = document.phase.as_ref().filter(|_| is_provisional).map(|phase| phase.id.clone());
+            document.attach_route_secret(name)
+        })
+        .await?;
+        Ok(trial)
     }
 
     /// Deletes the route secrets `names`, except those that another connection of the tenant also has. The disconnected
