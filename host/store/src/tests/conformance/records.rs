@@ -890,15 +890,12 @@ async fn early_run_changes_a_state_only_if_it_began_with_that_of_its_account() {
 #[apply(all_engines)]
 #[tokio::test]
 async fn connect_flow_overtakes_a_run_of_its_source_which_then_cannot_undo_its_change() {
-    let fixture = start().await;
-    let mut crm = Connected::new(&fixture).await;
     let source = "connection:crm";
     let id = RecordId { kind: RecordKind::State, ..record_id(source) };
     let set = |value: Option<&'static str>| {
         let state = value.map(|value| Record { value: value.into(), version: 0, updated_at: START, expire_at: None });
         FlowChanges { state: Some((id.clone(), state)), ..FlowChanges::default() }
     };
-    let stored = async || fixture.store.records().get(&id, START).await.unwrap().map(|state| state.value);
 
     // Each case has the state that the connect flow leaves, and whether its grant is kept.
     for (left, is_kept, outcome, expected) in [
@@ -908,6 +905,8 @@ async fn connect_flow_overtakes_a_run_of_its_source_which_then_cannot_undo_its_c
         (Some("new"), true, FinishOutcome::AccountChanged(0), Some("new")),
         (None, true, FinishOutcome::AccountChanged(0), None),
     ] {
+        let fixture = start().await;
+        let mut crm = Connected::new(&fixture).await;
         let first = crm.enqueue_for_grant(WebhookKind::Connection, Some(source)).await;
         assert_eq!(crm.end(first, vec![], set(Some("old"))).await, FinishOutcome::Applied);
         let renewal = crm.enqueue_for_grant(WebhookKind::Provider, Some(source)).await;
@@ -928,14 +927,10 @@ async fn connect_flow_overtakes_a_run_of_its_source_which_then_cannot_undo_its_c
         }
         crm.save().await;
         assert_eq!(crm.end(renewal, vec![], set(Some("renewed"))).await, outcome, "{left:?}, kept: {is_kept}");
-        assert_eq!(stored().await, expected.map(Bytes::from));
-
-        // The next case begins under a grant that has been kept.
-        crm.begin_grant(Succession::Renewal).await;
-        crm.account.keep_grant(Some("a".to_owned()));
-        crm.save().await;
+        let stored = fixture.store.records().get(&id, START).await.unwrap();
+        assert_eq!(stored.map(|state| state.value), expected.map(Bytes::from));
+        fixture.assert_counters_match().await;
     }
-    fixture.assert_counters_match().await;
 }
 
 // APP-25
