@@ -338,15 +338,14 @@ async fn failed_connect_of_another_account_loses_no_records() -> anyhow::Result<
 // APP-23, APP-26
 #[tokio::test(flavor = "multi_thread")]
 async fn refused_grant_leaves_no_secret_on_a_route_of_the_present_account() -> anyhow::Result<()> {
-    let host = Host::start_with("{/id}".into(), CONNECT_FLOW).await?;
+    let host = Host::start_with(Value::Null, CONNECT_FLOW).await?;
     let register = json!({"call": {"method": "POST", "path": "/hooks", "registers": "hook", "pointer": "/secret"}});
-    for (account, ops) in [("a", json!([register])), ("b", json!([register, {"reject_unless": "never"}]))] {
+    // The second grant is refused, because its connect flow names another account.
+    for account in ["a", "b"] {
         let body = json!({"secret": format!("the-long-secret-of-{account}")}).to_string().into();
         host.0.answer("/api/hooks", Reply::Custom { status: StatusCode::OK, headers: HeaderMap::new(), body });
-        host.set_connect_flow(ops).await?;
-        // Only the second key's connect flow could tell whose it is.
-        let checked = if account == "a" { json!({"id": account}) } else { json!({}) };
-        host.enter("crm", &format!("key-of-{account}"), checked).await?;
+        host.set_connect_flow(json!([register, {"result": {"account": account}}])).await?;
+        host.enter("crm", &format!("key-of-{account}"), json!({})).await?;
         host.settled().await?;
     }
     assert_eq!(host.paths_of("b"), ["/api/hooks"]);
