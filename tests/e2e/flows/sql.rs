@@ -41,6 +41,11 @@ fn add(n: i32) -> Value {
 
 impl Host {
     async fn prepare() -> anyhow::Result<Self> {
+        Self::prepare_for(Backend::current().create_database()).await
+    }
+
+    /// Like [`Self::prepare`], with the empty database at `url`.
+    async fn prepare_for(url: String) -> anyhow::Result<Self> {
         let route = "[[routes]]\npath = 'once'\nverify = 'plain'\ndedup_key = { pointer = '/id' }\n\
                      ordering = 'source'\nsource_key = { pointer = '/id' }\n\
                      [[routes]]\npath = 'classed'\nverify = 'plain'\nordering = 'source'\n\
@@ -48,7 +53,6 @@ impl Host {
                      queue_class = { pointer = '/class', values = { bulk = 'bulk' }, otherwise = 'interactive' }";
         let env = TestEnv::prepare(route, "").await?;
         env.edit_manifest("\"sink\"", "'db'")?;
-        let url = Backend::current().create_database();
         database::execute(
             &url,
             "CREATE TABLE counter (tenant varchar(63) PRIMARY KEY, n bigint NOT NULL CHECK (n >= 0))",

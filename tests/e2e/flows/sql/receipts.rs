@@ -314,6 +314,38 @@ async fn table_that_loses_its_transactions_is_noticed_by_the_next_write() -> any
     Ok(())
 }
 
+// DST-2, DST-9
+#[apply(mariadb_and_mysql)]
+#[tokio::test(flavor = "multi_thread")]
+async fn limit_on_selected_rows_hides_no_receipt_and_no_result() -> anyhow::Result<()> {
+    // The setting exists only for a whole server.
+    let server = DatabaseServer::start(Backend::current().product().context("no server")?)?;
+    let mut host = Host::prepare_for(server.create_database()?).await?;
+    server.execute("SET GLOBAL sql_select_limit = 1, completion_type = 'RELEASE'")?;
+    host.env.harness.restart().await?;
+    host.define(json!({"pay": keyed("payment", "id"), "all": {"sql": "SELECT n FROM counter ORDER BY n"}})).await?;
+    let both = execute("pay", json!([{"id": "a"}, {"id": "b"}]));
+    let results = host.env.run("k", json!([both, both, query("all", "{}")])).await?;
+    assert_eq!(results[1], r#"200 {"rows":[],"count":2,"duplicates":[0,1]}"#);
+    assert!(results[2].contains(r#"[{"n":0},{"n":2}]"#), "{results:?}");
+    Ok(())
+}
+
+// DST-2
+#[apply(only_postgres)]
+#[tokio::test(flavor = "multi_thread")]
+async fn write_is_on_disk_before_its_step_ends() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    let name = database::name(&host.url);
+    database::execute(&host.url, &format!("ALTER DATABASE {name} SET synchronous_commit = off"))?;
+    let sql =
+        "UPDATE counter SET n = 1 WHERE tenant = :tenant RETURNING current_setting('synchronous_commit') AS level";
+    host.define(json!({"level": {"sql": sql}})).await?;
+    let results = host.env.run("k", json!([execute("level", "{}")])).await?;
+    assert_eq!(results, [r#"200 {"rows":[{"level":"on"}],"count":1}"#]);
+    Ok(())
+}
+
 // DST-11
 #[apply(postgres_and_pgbouncer)]
 #[tokio::test(flavor = "multi_thread")]
