@@ -39,9 +39,12 @@ use crate::SqlError;
 use crate::meter::Meter;
 
 /// Without the strict mode, the server would cut a value that does not fit. With the default isolation, two calls that
-/// insert their receipts can deadlock on the gaps between them.
+/// insert their receipts can deadlock on the gaps between them. A server's `sql_select_limit` would silently
+/// leave out receipts and rows of results, and another `completion_type` would begin a transaction or disconnect at
+/// each commit.
 const SET_UP: &str = "
     SET NAMES utf8mb4 COLLATE utf8mb4_bin, time_zone = '+00:00',
+        sql_select_limit = 9223372036854775807, completion_type = 0,
         sql_mode = CONCAT_WS(',', NULLIF(@@sql_mode, ''), 'NO_ENGINE_SUBSTITUTION', 'STRICT_ALL_TABLES');
     SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED";
 
