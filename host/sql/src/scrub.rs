@@ -41,7 +41,7 @@ static SYSTEM_OPEN: OnceLock<Open> = OnceLock::new();
 /// One entry for each table of methods that the system's VFS has used. It has a few, for different kinds of locks.
 static METHODS: Mutex<Vec<&'static Methods>> = Mutex::new(Vec::new());
 
-/// A table of methods with [`write`] in it. SQLite sees only the first field.
+/// A table of methods with [`write()`] in it. SQLite sees only the first field.
 #[repr(C)]
 struct Methods {
     own: ffi::sqlite3_io_methods,
