@@ -415,3 +415,26 @@ impl Tenants {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // APP-26
+    #[test]
+    fn values_of_an_undecided_grant_push_out_no_others() {
+        let destination = "api".parse().unwrap();
+        let mut document = Document::default();
+        for (prefix, trial) in [("present", None), ("undecided", Some("phase"))] {
+            for number in 0..SECRETS_PER_FILE_MAX + 2 {
+                document.register_given(&format!("{prefix}-{number}"), &destination, trial);
+            }
+        }
+        for prefix in ["present", "undecided"] {
+            let count = document.values.iter().filter(|value| value.text.starts_with(prefix)).count();
+            assert_eq!(count, SECRETS_PER_FILE_MAX, "{prefix}");
+        }
+        document.register_given("later", &destination, None);
+        assert_eq!(document.values.len(), SECRETS_PER_FILE_MAX);
+    }
+}

@@ -382,6 +382,33 @@ async fn timer_of_a_connect_flow_holds_up_neither_reconnecting_nor_disconnecting
     Ok(())
 }
 
+// APP-11, TMR-2
+#[tokio::test(flavor = "multi_thread")]
+async fn run_of_a_timer_that_a_connection_has_replaced_does_not_set_it_again() -> anyhow::Result<()> {
+    let host = Host::start_with("{/id}".into(), &format!("{CONNECT_FLOW}on_disconnect = 'unsubscribe'\n")).await?;
+    let env = &host.0;
+    let script = json!({"ops": [{"cancel_timer": "renew"}]});
+    env.forebay(&format!("pack settings scripted --tenant {TENANT} unsubscribe={script}")).await?;
+    let renew = json!([post("/renewing"), wait_for("renew"), timer("renew", 0, &json!([post("/stale")]))]);
+    host.set_connect_flow(json!([timer("renew", 0, &renew)])).await?;
+    let release = async |count: usize| {
+        host.settled().await?;
+        host.signal("renew").await?;
+        let failed = async || env.harness.admin().list_all("/api/v1/runs", "&failure=account_changed").await;
+        wait::until("the timer's run fails", failed, |runs| runs.len() == count).await
+    };
+    host.connect("crm", "a").await?;
+    env.await_requests("/api/renewing", 1).await?;
+
+    host.connect("crm", "a").await?;
+    release(1).await?;
+    env.await_requests("/api/renewing", 2).await?;
+    host.disconnect().await?;
+    release(2).await?;
+    assert_eq!(host.paths_of("a"), ["/api/renewing"; 2]);
+    Ok(())
+}
+
 // APP-26
 #[tokio::test(flavor = "multi_thread")]
 async fn early_webhook_changes_state_only_if_its_grant_is_kept() -> anyhow::Result<()> {
