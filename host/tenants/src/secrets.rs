@@ -71,9 +71,17 @@ impl SecretValue {
 impl Document {
     /// Makes `value` the newest. The earlier ones stay valid, up to the limit, because the provider still signs the
     /// webhooks of older subscriptions with them.
-    fn add(&mut self, value: SecretValue) {
+    ///
+    /// The values of a `trial` that is under way have a limit of their own, because its grant may be refused.
+    fn add(&mut self, value: SecretValue, trial: Option<&str>) {
         self.values.insert(0, value);
-        self.values.truncate(SECRETS_PER_FILE_MAX);
+        let mut on_trial = 0;
+        let mut others = 0;
+        self.values.retain(|value| {
+            let count = if trial.is_some() && value.trial.as_deref() == trial { &mut on_trial } else { &mut others };
+            *count += 1;
+            *count <= SECRETS_PER_FILE_MAX
+        });
     }
 
     /// Makes the value `text`, which `destination` has chosen, the newest. It may already be one of the values.
@@ -83,7 +91,7 @@ impl Document {
             None => SecretValue { trial: trial.map(str::to_owned), ..SecretValue::given(text) },
         };
         value.destinations.insert(destination.clone());
-        self.add(value);
+        self.add(value, trial);
     }
 }
 
@@ -269,7 +277,7 @@ impl Tenants {
         } else {
             let destinations = BTreeSet::from([destination.clone()]);
             let text = HEXLOWER.encode(random_bytes);
-            document.add(SecretValue { text, is_generated: true, destinations, trial: None });
+            document.add(SecretValue { text, is_generated: true, destinations, trial: None }, None);
         }
         self.keyring.seal(key, &document).map(Some)
     }

@@ -70,6 +70,7 @@ pub(crate) const LOAD: &str = "
         tags, coalesce(length(progress), 0) AS progress_bytes, origin, woken AS is_woken, wake_at, has_timers, accounts,
         (SELECT current_accounts FROM tenant WHERE tenant.name = work_item.tenant) AS current_accounts,
         CASE WHEN parent_step IS NOT NULL THEN parent_id END AS awaited_by,
+        CASE WHEN action IS NOT NULL THEN (SELECT source_key FROM event WHERE event.id = event_id) END AS timer_source,
         coalesce((SELECT kind FROM lane WHERE lane.id = source_lane_id), 0) = {projection_lane} AS is_projected
     FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
 
@@ -109,6 +110,8 @@ row_struct! {
         wake_at: Option<Timestamp>,
         /// Whether it has ever started a step that has a timer.
         has_timers: bool,
+        /// Its source key, if it is the run of a named timer.
+        timer_source: Option<String>,
         /// Its parent, if that waits for it.
         awaited_by: Option<WorkItemId>,
         /// Whether the item is in a *projection*: an ordering lane that keeps only one active item of a source and the

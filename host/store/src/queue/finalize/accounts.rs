@@ -14,8 +14,9 @@
 //! wrong, it may not change that state.
 //!
 //! The flows that run on connecting and disconnecting have a source of their own, the *connection's source*. They do
-//! not wait for its other runs, which are usually those of their timers. Such a run may therefore change the state only
-//! if that is still what it has seen.
+//! not wait for its other runs, which are usually those of their timers. Such a run may therefore change the state or
+//! timers only if it could also have begun after them: its state is still the stored one, and its timer has been
+//! neither replaced nor cancelled.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -24,7 +25,7 @@ use bytes::Bytes;
 use forebay_core::model::account::{ACCOUNT_CHANGED, Account, Standing};
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::flow::FlowChanges;
-use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::origin::RunOrigin;
 use forebay_core::model::pack::ConnectionFlows;
 use forebay_core::model::record::RecordId;
@@ -48,11 +49,18 @@ const AWAITED_BY_CONNECT_FLOW: &str = "a run that a connect flow waits for canno
 const BEGAN_WITH_WRONG_STATE: &str = "this run began before a connect flow had named its account, and did not see \
     that account's state of its source. Replay it, or start it again";
 
-const OVERTAKEN: &str = "a connect or disconnect flow has changed the state of this run's source since the run began, so \
+const OVERTAKEN: &str = "a connect or disconnect flow has changed this run's state or timer since the run began, so \
     its own changes were discarded. Start it again if they are still needed";
 
 /// A run's input is recorded when it first awaits a step. `document` is the state that it was shown, or NULL if none.
 const RECORDED_STATE: &str = "SELECT document FROM flow_input WHERE work_item_id = :id";
+
+/// Finds nothing if the timer that has started a run has since been replaced or cancelled.
+const LOCK_OWN_TIMER: &str = "
+    SELECT message_id FROM timer {index:timer_message}
+    WHERE message_id = (
+        SELECT message.id FROM work_item {join} message ON message.ordinal = work_item.action WHERE work_item.id = :id)
+    FOR UPDATE OF timer";
 
 const SOURCE_KEY: &str = "SELECT source_key FROM event WHERE id = :id";
 
@@ -93,7 +101,7 @@ pub(super) async fn fence(
         let is_outdated = row.current_accounts.is_outdated(&row.accounts, pack_apps);
         match disposition {
             Disposition::Done { changes: Some(changes), .. } if changes.changes_source() => {
-                let connection = changes.state.as_ref().and_then(|(source, _)| connection_of(row, source));
+                let connection = connection_of(row, changes);
                 let is_provisional = row.current_accounts.standing(&row.accounts) == Standing::Provisional;
                 if is_outdated {
                     *disposition = refuse(changes, ACCOUNT_CHANGED);
@@ -101,7 +109,7 @@ pub(super) async fn fence(
                     || (is_provisional && has_source_key(tx, row).await?)
                 {
                     // A grant is undecided. Either it is the run's own, and may be another account's, or its connect
-                    // flow may change the same state. It is decided only after its connect flows have ended, so
+                    // flow may change the same source. It is decided only after its connect flows have ended, so
                     // postponing one of them, or a run that it waits for, would deadlock.
                     match waiting_connect_flow(tx, id).await? {
                         Some(flow) if flow == id => {}
@@ -112,10 +120,14 @@ pub(super) async fn fence(
                         }
                     }
                 } else if connection.is_some() && row.origin != RunOrigin::Connection {
-                    if let Some((source, _)) = changes.state.clone()
-                        && checked.insert(source.clone())
-                        && let Some(instead) = check_overtaken(tx, row, &source, changes, finish.now).await?
-                    {
+                    // What a flow of the connection changes in this same transaction has not been written yet.
+                    if rows.values().any(|other| other.origin == RunOrigin::Connection && other.tenant == row.tenant) {
+                        *disposition = Disposition::Postpone { run_after: finish.now + DELAY_MIN };
+                        continue;
+                    }
+                    let source = changes.state.as_ref().map(|(source, _)| source.clone());
+                    let unchecked = source.filter(|source| checked.insert(source.clone()));
+                    if let Some(instead) = check_overtaken(tx, row, unchecked.as_ref(), changes, finish.now).await? {
                         *disposition = instead;
                     }
                 } else if let Some((source, _)) = &changes.state
@@ -153,16 +165,24 @@ async fn check_seen_state(
     Ok((seen.state.is_some() != is_shown).then(|| seen.reject(changes, BEGAN_WITH_WRONG_STATE, now)))
 }
 
-/// Returns what becomes of a run of a connection's source if the state is no longer what it began with.
+/// Returns what becomes of a run of a connection's source if its timer no longer stands, or if the stored `state` is no
+/// longer what it began with.
 async fn check_overtaken(
     tx: &mut Transaction<'_>,
     row: &LockedItem,
-    source: &RecordId,
+    state: Option<&RecordId>,
     changes: &mut FlowChanges,
     now: Timestamp,
 ) -> Result<Option<Disposition>, SqlError> {
     let seen = SeenState::load(tx, row.id, changes).await?;
-    let stored: Option<LoadedState> = tx.connection.query_optional(select_state(source)).await?;
+    if row.timer_source.is_some() {
+        let timer: Option<MessageId> = tx.connection.query_optional(query!(LOCK_OWN_TIMER, id = row.id)).await?;
+        if timer.is_none() {
+            return Ok(Some(seen.reject(changes, OVERTAKEN, now)));
+        }
+    }
+    let Some(state) = state else { return Ok(None) };
+    let stored: Option<LoadedState> = tx.connection.query_optional(select_state(state)).await?;
     let has_expired = stored.as_ref().is_some_and(|stored| stored.has_expired(now));
     // An expired state has not been changed, whether the run began before or after its expiry.
     let is_unchanged = seen.state == stored.and_then(|stored| stored.value_for(&row.accounts))
@@ -170,9 +190,11 @@ async fn check_overtaken(
     Ok((!is_unchanged).then(|| seen.reject(changes, OVERTAKEN, now)))
 }
 
-/// Returns the tenant's account at the app whose connection has the state `source`, if that is a connection's source.
-fn connection_of<'r>(row: &'r LockedItem, source: &RecordId) -> Option<&'r Account> {
-    let found = row.current_accounts.0.iter().find(|(app, _)| source.key == ConnectionFlows::source_key(app));
+/// Returns the tenant's account at an app, if the run belongs to that connection's source and either changes its state
+/// or is a timer's run.
+fn connection_of<'r>(row: &'r LockedItem, changes: &FlowChanges) -> Option<&'r Account> {
+    let source = changes.state.as_ref().map(|(state, _)| &state.key).or(row.timer_source.as_ref())?;
+    let found = row.current_accounts.0.iter().find(|(app, _)| *source == ConnectionFlows::source_key(app));
     found.map(|(_, account)| account)
 }
 
