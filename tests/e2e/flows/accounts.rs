@@ -394,7 +394,8 @@ async fn run_of_a_timer_that_a_connection_has_replaced_does_not_set_it_again() -
     let release = async |count: usize| {
         host.settled().await?;
         host.signal("renew").await?;
-        let failed = async || env.harness.admin().list_all("/api/v1/runs", "&status=failed&failure=account_changed").await;
+        let failed =
+            async || env.harness.admin().list_all("/api/v1/runs", "&status=failed&failure=account_changed").await;
         wait::until("the timer's run fails", failed, |runs| runs.len() == count).await
     };
     host.connect("crm", "a").await?;
