@@ -70,7 +70,9 @@ async fn hosts_without_a_shared_location_say_so_and_lose_no_copy() -> anyhow::Re
     second.harness.deployment.host.env.push(("FOREBAY_OBJECTS_LOCATION", location));
     second.harness.restart().await?;
     assert_copied(&second, &api, &events).await?;
-    assert!(!finding(&first.harness.admin().get("/readyz").await?, CHECK).contains("failure"));
+    // Readiness reports the result of a periodic check, which may precede the other host's restart.
+    let reported = async || Ok(finding(&first.harness.admin().get("/readyz").await?, CHECK));
+    wait::until("the first host recovers", reported, |finding| !finding.contains("failure")).await?;
     assert!(finding(&doctor(&second.harness, &[]).await?.1, CHECK).contains("shared by all 2 running hosts"));
 
     // A host with a new disk takes over, and later gets the blobs.
