@@ -31,6 +31,7 @@ mod finishing;
 mod flow_timers;
 mod flows;
 mod generations;
+mod grants;
 mod history;
 mod hosts;
 mod incidents;
