@@ -79,15 +79,22 @@ impl Driver for Postgres {
     async fn begin(&mut self, call: &Call<'_>) -> Result<(), CallError> {
         let access = if matches!(call.mode, Mode::Read) { "READ ONLY" } else { "" };
         let millis = call.timeout.as_millis();
-        // Nobody reads notices, and those of a trigger would count against the result. With `synchronous_commit` off, a
-        // crash of the server could undo a write whose step has ended. A stricter level than `on` is kept.
-        self.script(&format!(
+        // Nobody reads notices, and those of a trigger would count against the result.
+        let script = format!(
             "BEGIN {access}; SET LOCAL statement_timeout = {millis}; SET LOCAL client_min_messages = warning; \
              SET LOCAL idle_in_transaction_session_timeout = {millis}; SET LOCAL TIME ZONE 'UTC'; \
-             SELECT pg_catalog.set_config('synchronous_commit', 'on', true) \
-             WHERE pg_catalog.current_setting('synchronous_commit') = 'off'"
-        ))
-        .await
+             SHOW synchronous_commit"
+        );
+        for message in self.connection.run_until(self.client.simple_query(&script)).await? {
+            // With `off`, a crash of the server could undo a write whose step has ended. A stricter level than `on` is
+            // kept. `set_config` could do that without a second request, but some databases revoke it.
+            if let SimpleQueryMessage::Row(row) = message
+                && row.try_get(0)? == Some("off")
+            {
+                self.script("SET LOCAL synchronous_commit = on").await?;
+            }
+        }
+        Ok(())
     }
 
     fn receipts_table(&self) -> String {

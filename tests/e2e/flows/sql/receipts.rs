@@ -335,9 +335,19 @@ async fn limit_on_selected_rows_hides_no_receipt_and_no_result() -> anyhow::Resu
 #[apply(only_postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn write_is_on_disk_before_its_step_ends() -> anyhow::Result<()> {
-    let host = Host::start().await?;
+    let mut host = Host::start().await?;
     let name = database::name(&host.url);
-    database::execute(&host.url, &format!("ALTER DATABASE {name} SET synchronous_commit = off"))?;
+    // Roles belong to the whole server.
+    let role = format!("writer_{}", std::process::id());
+    // Databases whose row security depends on settings often revoke `set_config`.
+    let set_up = format!(
+        "ALTER DATABASE {name} SET synchronous_commit = off; REVOKE EXECUTE ON FUNCTION set_config FROM PUBLIC;
+         CREATE ROLE {role} LOGIN PASSWORD 'password'; GRANT CREATE ON DATABASE {name} TO {role};
+         GRANT SELECT, UPDATE ON counter TO {role}"
+    );
+    database::execute(&host.url, &set_up)?;
+    let (_, server) = host.url.split_once('@').expect("the URL has a login");
+    host.url = format!("postgres://{role}:password@{server}");
     let sql =
         "UPDATE counter SET n = 1 WHERE tenant = :tenant RETURNING current_setting('synchronous_commit') AS level";
     host.define(json!({"level": {"sql": sql}})).await?;
