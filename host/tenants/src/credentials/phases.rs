@@ -718,8 +718,12 @@ impl Credentials {
     ) -> Result<Option<String>, TenantError> {
         let mut trial = None;
         self.transition(id, |document| {
-            let is_provisional = document.account.as_ref().is_some_and(Account::has_provisional_grant);
-            trial = document.phase.as_ref().filter(|_| is_provisional).map(|phase| phase.id.clone());
+            // The transition may be repeated with a newer document, so this is set every time.
+            trial = if document.account.as_ref().is_some_and(Account::has_provisional_grant) {
+                document.phase.as_ref().map(|phase| phase.id.clone())
+            } else {
+                None
+            };
             document.attach_route_secret(name)
         })
         .await?;
