@@ -113,6 +113,7 @@ pub(in crate::credentials) fn tokens(
     // A provider may nest a user's token at first, and return it at the top when it is refreshed. In the first
     // response, a token at the top is someone else's.
     let may_be_at_top = pointer.is_none() || matches!(grant, Grant::RefreshToken(_));
+    let parent_path = if nested.is_some() { token_parent(spec) } else { "" };
     let found = match nested {
         None if may_be_at_top => ACCESS_TOKEN_NAMES.iter().find_map(|name| Some((&body, token(&body[name])?))),
         nested => nested,
@@ -134,8 +135,9 @@ pub(in crate::credentials) fn tokens(
         Some(bare) if adds_scheme => bare.to_owned(),
         _ => access,
     };
-    let refresh =
-        candidates(&body, spec.refresh_token_pointer.as_deref(), parent, &REFRESH_TOKEN_NAMES).find_map(refresh_token);
+    let refresh = candidates(&body, spec.refresh_token_pointer.as_deref(), parent, &REFRESH_TOKEN_NAMES)
+        .find_map(refresh_token)
+        .or_else(|| long_numeric_refresh_token(spec, response, parent_path));
     // A time of expiry is by the provider's clock, so it is compared with the response's `Date` if there is one.
     let now = server_time(&response.headers, now);
     // With an empty pointer, the operator says to ignore the expiry that the provider states.
@@ -187,7 +189,7 @@ pub(super) fn token(value: &Value) -> Option<String> {
 
 /// Returns `value` if it can be a refresh token. Anything else must not replace the one that is stored.
 fn refresh_token(value: &Value) -> Option<String> {
-    // Zero is a placeholder for "none". A number beyond 64 bits has already lost digits, and is ignored too.
+    // Zero is a placeholder for "none". A number beyond 64 bits has already lost digits.
     if let Some(number @ 1..) = value.as_u64() {
         return Some(number.to_string());
     }
@@ -195,6 +197,20 @@ fn refresh_token(value: &Value) -> Option<String> {
     // Decoding puts U+FFFD in the place of invalid UTF-8 and of unpaired surrogates.
     let is_damaged = text.chars().any(|character| character.is_control() || character == char::REPLACEMENT_CHARACTER);
     (!text.is_empty() && !is_damaged).then(|| text.to_owned())
+}
+
+/// Returns a refresh token that is a number beyond 64 bits. Decoding has rounded it, so this reads the response's text.
+fn long_numeric_refresh_token(spec: &OAuth2Spec, response: &Response, parent_path: &str) -> Option<String> {
+    let usual_paths = REFRESH_TOKEN_NAMES.map(|name| format!("{parent_path}/{name}"));
+    for path in spec.refresh_token_pointer.iter().chain(&usual_paths) {
+        if let Some(raw) = pointer::find_raw(&response.body, path)
+            && raw != "0"
+            && raw.bytes().all(|byte| byte.is_ascii_digit())
+        {
+            return Some(raw.to_owned());
+        }
+    }
+    None
 }
 
 /// Reads a lifetime in `unit`, a Unix time in seconds or a smaller unit, or a date. `now` is the provider's time.
