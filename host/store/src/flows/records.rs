@@ -31,13 +31,13 @@ use forebay_core::model::names::{CredentialName, PackName, TenantName};
 use forebay_core::model::record::{
     Record, RecordCall, RecordId, RecordKind, RecordRange, SPARED, decide_writes, read_response, round_response,
 };
-use forebay_core::model::step::StepError;
+use forebay_core::model::step::{StepError, StepErrorKind};
 use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{Query, ReadBatch, ReadHandle, ReadResults, SqlError, columns, corrupt, from_row, query, row_struct};
 use sha2::{Digest, Sha256};
 
-use self::displaced::{copy_of, row_for, with_copies};
+use self::displaced::{copy_of, is_withheld, row_for, with_copies};
 use self::feed::{Feed, TOMBSTONE_LIFETIME};
 use crate::catalog::accounts;
 use crate::commit::transaction::Transaction;
@@ -47,6 +47,9 @@ use crate::{Page, PageRequest, StoreError};
 
 /// Size of the values at which a page for the API ends.
 const PAGE_BYTES_MAX: u64 = 4 << 20;
+
+const UNDECIDED_CHANGE: &str = "the write requires the version of a record that a new grant has changed, and that grant \
+    may still be refused. Try again, or replay the run, once the connection is no longer `connecting`";
 
 const SELECT: &str = "
     SELECT tenant, pack, kind, record_key, version, document, updated_at, expire_at
@@ -527,7 +530,14 @@ impl StepOnRecords<'_> {
                     writes.iter().map(|write| self.id(&write.key)).flat_map(|id| [tombstone_of(&id), id]).collect();
                 let ids = with_copies(&current, ids);
                 let (mut feed, locked) = Feed::load_with(tx, self.tenant, self.pack, ids, now).await?;
-                // A write can require a version. For that check, another account's record does not exist.
+                // A write can require a version. If an undecided grant has changed the record, either answer could turn
+                // out wrong: success would lose the grant's update if it is kept, and a conflict would report a change
+                // that its refusal undoes.
+                let mut conditional = writes.iter().filter(|write| write.version.is_some());
+                if conditional.any(|write| is_withheld(&locked, &current, &self.id(&write.key), self.accounts)) {
+                    return Ok(Err(StepError { kind: StepErrorKind::Refused, message: UNDECIDED_CHANGE.to_owned() }));
+                }
+                // For the check of a version, another account's record does not exist.
                 let version_of = |key: &str| Some(self.shown_row(&current, &locked, &self.id(key))?.1.version);
                 let (response, changes) = decide_writes(writes.clone(), version_of, self.message, now);
                 let changes = Vec::from_iter(changes.into_iter().map(|(key, record)| (self.id(&key), record)));

@@ -13,9 +13,10 @@
 //! A connect flow must be able to replace the present account's records, because only its result may tell whose grant
 //! it has. So the first change of each record leaves a copy of the kind [`RecordKind::Displaced`].
 //!
-//! Other runs read that copy instead of the change. If one of them changes the key too, the sides swap: its change
-//! becomes the record, and the grant's value becomes the copy, which is restored if the grant is kept for another
-//! account. A key thus has its latest change, and at most one copy with the last value of the other side.
+//! Other runs read that copy instead of the change, and cannot make a write depend on its version. If one of them
+//! changes the key without a condition, the sides swap: its change becomes the record, and the grant's value becomes
+//! the copy, which is restored if the grant is kept for another account. A key thus has its latest change, and at most
+//! one copy with the last value of the other side.
 //!
 //! A copy has the stamp of its value's writer. Its fate follows from that and from the stamp of the record or tombstone
 //! that has its key. The transaction that decides on the grant settles one page of copies. Retention settles the others
@@ -76,6 +77,11 @@ pub(super) fn row_for<'r>(
         return Some((copy_id, copy));
     }
     rows.0.get_key_value(id)
+}
+
+/// Returns `true` if the latest change of the shared record `id` is an undecided grant's, and not that of `reader`.
+pub(super) fn is_withheld(rows: &LockedRecords, current: &Accounts, id: &RecordId, reader: &AccountStamp) -> bool {
+    latest_writer(rows, id).is_some_and(|writer| current.withholds(writer, reader))
 }
 
 /// Copies the shared records that `writer` is about to replace with `changes`, if the decision on a grant may bring

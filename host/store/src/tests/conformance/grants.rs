@@ -70,7 +70,9 @@ impl<'f> Connected<'f> {
         let id = event.work_item_id;
         fixture.store.work().enqueue(Webhook { app: Some(link), ..fixture.webhook(vec![event]) }).await.unwrap();
         Execution::claim(fixture, id).await.start([operation]).suspend().await;
-        serde_json::from_str(&outcomes(fixture, id).await[0]).unwrap()
+        let outcome = outcomes(fixture, id).await.remove(0);
+        // An error is described by its kind, which is not JSON.
+        serde_json::from_str(&outcome).unwrap_or(Value::String(outcome))
     }
 
     async fn as_account(&self, operation: Operation) -> Value {
@@ -445,23 +447,40 @@ async fn present_account_reads_no_change_of_an_undecided_grant() {
 // APP-26, REC-1
 #[apply(all_engines)]
 #[tokio::test]
-async fn conditional_write_of_the_present_account_ignores_an_undecided_grant() {
+async fn conditional_write_is_refused_while_an_undecided_grant_has_changed_its_record() {
     let fixture = start().await;
     let mut crm = Connected::new(&fixture).await;
-    let version = crm.as_account(put_all(&["changed", "deleted"], Some("10"))).await["version"].as_u64();
-    crm.begin_grant(Succession::Renewal).await;
-    crm.as_connect_flow(put_all(&["changed", "new"], Some("999"))).await;
-    crm.as_connect_flow(put_all(&["deleted"], None)).await;
+    for succession in [Succession::Renewal, Succession::Fresh] {
+        for is_kept in [false, true] {
+            crm.as_account(put_all(&["new"], None)).await;
+            let names = ["changed", "deleted", "untouched"];
+            let version = crm.as_account(put_all(&names, Some("10"))).await["version"].as_u64();
+            crm.begin_grant(succession).await;
+            crm.as_connect_flow(put_all(&["changed", "new"], Some("20"))).await;
+            crm.as_connect_flow(put_all(&["deleted"], None)).await;
 
-    let blind = crm.as_account(write([("deleted", Some("1"), Some(0))])).await;
-    assert_eq!(blind, json!({"conflicts": ["deleted"]}));
-    let changes = [("changed", Some("11"), version), ("deleted", Some("11"), version), ("new", Some("1"), Some(0))];
-    assert!(crm.as_account(write(changes)).await["version"].is_u64());
-    crm.account.refuse_grant();
-    crm.save().await;
-    let left = crm.as_account(list("", None, 9)).await;
-    assert_eq!(values_by_key(&left), json!({"changed": 11, "deleted": 11, "new": 1}));
-    assert_eq!(crm.copies().await, 0);
+            for (key, version) in [("changed", version), ("deleted", version), ("new", Some(0))] {
+                let changes = [("untouched", Some("99"), None), (key, Some("11"), version)];
+                assert_eq!(crm.as_account(write(changes)).await, "refused", "{key}");
+            }
+            assert!(crm.as_account(write([("untouched", Some("11"), version)])).await["version"].is_u64());
+
+            let expected = if is_kept {
+                crm.account.keep_grant(Some("a".to_owned()));
+                json!({"changed": 20, "new": 20, "untouched": 11})
+            } else {
+                crm.account.refuse_grant();
+                json!({"changed": 10, "deleted": 10, "untouched": 11})
+            };
+            crm.save().await;
+            assert_eq!(values_by_key(&crm.as_account(list("", None, 9)).await), expected);
+            assert_eq!(crm.copies().await, 0);
+
+            // A replay repeats the write, whose condition now has an answer.
+            let repeated = crm.as_account(write([("changed", Some("11"), version)])).await;
+            assert_eq!(repeated["conflicts"].is_array(), is_kept, "{repeated}");
+        }
+    }
 }
 
 // APP-26, REC-3
