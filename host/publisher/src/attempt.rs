@@ -271,12 +271,11 @@ impl Attempt<'_> {
 
     /// Returns `true` if the host has authenticated `hop`, so that an operator can correct a refusal.
     ///
-    /// That excludes a key that is *on trial*, which a customer has just entered and flows are checking. Nobody can
-    /// replace it meanwhile, so a refusal is the result of that check.
+    /// That excludes the requests of the flows that run when a customer connects or disconnects with a key. Nobody can
+    /// replace the key until they have ended, so a refusal is their result.
     pub(super) fn has_authenticated(&self, hop: &Hop) -> bool {
-        !hop.is_outside
-            && !self.access.is_on_trial()
-            && (self.access.has_credential() || !self.identity.secrets.is_empty())
+        let is_final = self.payload.work_item_id.is_some_and(|run| self.access.is_tried_by(run));
+        !hop.is_outside && !is_final && (self.access.has_credential() || !self.identity.secrets.is_empty())
     }
 
     /// Like [`ReplyBody::fill`], within the timeout. The response to a step may take longer as long as it keeps arriving.

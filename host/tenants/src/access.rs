@@ -520,10 +520,10 @@ impl Access {
         self.credential.as_ref().is_some_and(|credential| credential.rendered.identity.is_some())
     }
 
-    /// Returns `true` if a connection's flows are trying a key that a customer has entered. A `401` is then their
-    /// result, which no retry would change.
-    pub fn is_on_trial(&self) -> bool {
-        self.credential.as_ref().is_some_and(|credential| credential.is_on_trial())
+    /// Returns `true` if `run` is a connect or disconnect flow, and uses a key that a customer has entered. A `401` is
+    /// then its result, which no retry would change.
+    pub fn is_tried_by(&self, run: WorkItemId) -> bool {
+        self.credential.as_ref().is_some_and(|credential| credential.is_tried_by(run))
     }
 
     /// Returns the tenant's base URL for `destination`.

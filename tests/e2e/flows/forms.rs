@@ -171,6 +171,25 @@ async fn connect_flow_alone_refuses_a_key_and_the_working_one_stays() -> anyhow:
     Ok(())
 }
 
+// STP-5, APP-12
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_disconnect_flow_itself_gets_a_401_without_retries() -> anyhow::Result<()> {
+    let wait = json!({"wait": {"name": "never", "key": "k"}});
+    let ops = json!({"ops": [call_crm("/flow/revoked"), call_crm("/unsubscribed"), wait]});
+    let manifest =
+        format!("[settings]\nunsubscribe = '{ops}'\n[[connections]]\napp = 'crm'\non_disconnect = 'unsubscribe'\n");
+    let host = Host::start(&manifest).await?;
+    host.define(host.app()).await?;
+    host.connect(TENANT, KEY).await?;
+    host.env.api("DELETE", &format!("connections/crm?tenant={TENANT}"), Value::Null).await?;
+    let count = |path: &str| host.requests.lock().iter().filter(|request| request.path.ends_with(path)).count();
+    wait::until("the flow has received its 401", async || Ok(count("/unsubscribed")), |count| *count == 1).await?;
+
+    host.env.run("k", json!([{"call": {"to": "crm", "path": "/other/revoked", "attempts": 2}}])).await?;
+    assert_eq!(count("/other/revoked"), 2);
+    Ok(())
+}
+
 // APP-22
 #[tokio::test(flavor = "multi_thread")]
 async fn form_makes_every_type_and_no_field_chooses_a_server() -> anyhow::Result<()> {

@@ -368,10 +368,12 @@ impl ActiveCredential {
         Some((username.clone(), password.clone()))
     }
 
-    /// Returns `true` for the key of a form while a pack's `on_connect` or `on_disconnect` flows run with it. Nobody
-    /// can replace it then, so a request that it fails to authenticate is not worth retrying.
-    pub(crate) fn is_on_trial(&self) -> bool {
-        self.document.phase.is_some() && !self.document.fields.is_empty() && self.is_unrefreshable()
+    /// Returns `true` if this is the key of a form, and `run` is one of its `on_connect` or `on_disconnect` flows. Nobody
+    /// can replace the key before that run has ended, so a request that it fails to authenticate is not worth retrying.
+    /// Any other run can outlast the phase, and go on with the next key.
+    pub(crate) fn is_tried_by(&self, run: WorkItemId) -> bool {
+        let is_run_of_phase = self.document.phase.as_ref().is_some_and(|phase| phase.runs().contains(&run));
+        is_run_of_phase && !self.document.fields.is_empty() && self.is_unrefreshable()
     }
 
     pub(crate) fn is_connection(&self) -> bool {
