@@ -376,11 +376,14 @@ async fn retryable_response_throttles_the_lane() -> anyhow::Result<()> {
 
     let throttled = env.send("k", retried("/long/busy", 600_000)).await?;
     env.item(&throttled, 0, |item| item["steps"][0]["retries"] == 1).await?;
+    // The lane backs off only once its shard has read that retry from the store.
+    let lanes = async || env.api("GET", "lanes?destination=api", Value::Null).await;
+    wait::until("the lane backs off", lanes, |lanes| lanes["items"][0]["throttled_until"].is_string()).await?;
     let neighbour = env.send("other", json!([call("/held")])).await?;
     let step = env.waiting_at(&neighbour, 0).await?;
     let message = step["message_id"].as_str().unwrap();
     let why = async || env.forebay(&format!("message show {message} --json")).await;
-    wait::until("the lane is throttled", why, |text| text.contains("throttled")).await?;
+    wait::until("the step says why it waits", why, |text| text.contains("throttled")).await?;
     let shown = env.forebay(&format!("event show {neighbour}")).await?;
     assert!(shown.contains("GET api /held") && shown.contains("waiting: scheduled"), "{shown}");
     assert_eq!(env.harness.admin().stats().await?["runs"]["waiting"], 2);
