@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use crate::driver::Row;
 use crate::faults::{Evidence, counted};
-use crate::history::{Entry, Fault, FaultKind, History};
+use crate::history::{Entry, FaultKind};
 use crate::run::Run;
 use crate::within;
 
@@ -42,33 +42,17 @@ impl Replicas {
     /// Brings back the node that the previous fault has left out, so that the next one finds a complete cluster.
     ///
     /// This is not part of the previous fault, because restarting an old primary would rescue a host that still uses it.
-    pub(crate) async fn prepare(&self, kind: FaultKind, history: &History) -> anyhow::Result<()> {
+    pub(crate) async fn prepare(&self, kind: FaultKind) -> anyhow::Result<()> {
         let detached = self.detached.lock().take();
-        if let Some(node) = detached {
-            self.rejoin(node, history).await?;
-        }
-        self.with(move |cluster| match kind {
-            FaultKind::SynchronousFailover => cluster.set_replication(Replication::Synchronous),
-            FaultKind::AsynchronousFailover => cluster.set_replication(Replication::Asynchronous),
-            _ => Ok(()),
+        self.with(move |cluster| {
+            detached.map_or(Ok(()), |node| cluster.rejoin(node))?;
+            match kind {
+                FaultKind::SynchronousFailover => cluster.set_replication(Replication::Synchronous),
+                FaultKind::AsynchronousFailover => cluster.set_replication(Replication::Asynchronous),
+                _ => Ok(()),
+            }
         })
         .await
-    }
-
-    /// Makes `node` follow the primary again.
-    ///
-    /// A MariaDB replica starts from a copy of the primary's files, for which the primary's process is stopped. That
-    /// can take seconds, so the history must show it as the outage that it is.
-    async fn rejoin(&self, node: usize, history: &History) -> anyhow::Result<()> {
-        let topology = self.with(|cluster| Ok(cluster.topology())).await?;
-        if !matches!(topology, Topology::MariaDb(_)) {
-            return self.with(move |cluster| cluster.rejoin(node)).await;
-        }
-        let fault = Fault { kind: FaultKind::DatabaseOutage, host: 0, delay_ms: 0, duration_ms: 0, jump_ms: 0 };
-        history.record(Entry::FaultStarted(fault));
-        self.with(move |cluster| cluster.rejoin(node)).await?;
-        history.record(Entry::FaultEnded { fault, evidence: Some(format!("the primary was copied to node {node}")) });
-        Ok(())
     }
 
     pub(crate) async fn switch_over(&self) -> anyhow::Result<Evidence> {

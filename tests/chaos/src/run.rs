@@ -148,7 +148,7 @@ impl Run {
     async fn inject_round(&self, faults: Vec<Fault>) -> anyhow::Result<()> {
         let Run { cluster, driver: Driver { history, .. }, .. } = self;
         if let (Some(replicas), Some(first)) = (&cluster.replicas, faults.first()) {
-            replicas.prepare(first.kind, history).await?;
+            replicas.prepare(first.kind).await?;
         }
         try_join_all(faults.into_iter().map(|fault| faults::inject(self, fault))).await?;
         cluster.wait_until_serving().await?;

@@ -91,13 +91,18 @@ impl DatabaseServer {
     /// Like [`DatabaseServer::start`], with options.
     pub fn start_with(product: Product, options: ServerOptions) -> anyhow::Result<Self> {
         let mut server = Self::prepare(product, options)?;
-        server.initialize()?;
-        server.launch()?;
-        server.execute(&match product {
+        server.launch_empty()?;
+        Ok(server)
+    }
+
+    /// Starts a server that has no data directory, and creates the ordinary user.
+    pub(super) fn launch_empty(&mut self) -> anyhow::Result<()> {
+        self.initialize()?;
+        self.launch()?;
+        self.execute(&match self.product {
             Product::Postgres => format!("CREATE USER {USER} PASSWORD '{SCRAM_VERIFIER}'"),
             _ => format!("CREATE USER {USER} IDENTIFIED BY '{PASSWORD}'; GRANT ALL ON `forebay%`.* TO {USER}"),
-        })?;
-        Ok(server)
+        })
     }
 
     /// Leaves the server running after this process has ended, until the process `owner` ends.
@@ -195,7 +200,7 @@ impl DatabaseServer {
         self.launch()
     }
 
-    /// Copies the data of all databases. The server keeps its connections.
+    /// Copies the data of all databases. The server keeps its connections, but only PostgreSQL keeps answering.
     pub fn snapshot(&self) -> anyhow::Result<Snapshot> {
         let copy = self.home.sibling()?;
         if self.product == Product::Postgres {
@@ -347,7 +352,7 @@ impl DatabaseServer {
     }
 
     /// Splits a command line, and replaces `~` with the server's directory.
-    fn expand(&self, arguments: &str) -> Vec<String> {
+    pub(super) fn expand(&self, arguments: &str) -> Vec<String> {
         let home = self.home.path.to_string_lossy();
         arguments.split_whitespace().map(|argument| argument.replace('~', &home)).collect()
     }

@@ -1,6 +1,9 @@
 //! MariaDB replication with global transaction IDs.
 
-use super::{Node, Product, Replication, Replicator, SMALL_MARIADB, Started};
+use anyhow::Context;
+
+use super::{DATABASE, Node, Product, Replication, Replicator, SMALL_MARIADB, Started};
+use crate::database::daemon::find_binary;
 use crate::database::query_column;
 
 struct Binlog;
@@ -22,10 +25,13 @@ pub(super) fn start() -> anyhow::Result<Started> {
 
 impl Replicator for Binlog {
     fn join(&self, node: &mut Node, primary: &Node) -> anyhow::Result<()> {
-        node.server.restore(&primary.server.snapshot()?)?;
+        node.server.erase_data()?;
+        node.server.launch_empty()?;
+        // Its binary log must hold nothing but the primary's transactions.
+        node.server.execute("RESET MASTER")?;
+        copy_database(node, primary)?;
         node.server.execute(&format!(
-            "SET GLOBAL gtid_slave_pos = @@gtid_binlog_pos; \
-             CHANGE MASTER TO master_host = '127.0.0.1', master_port = {}, master_user = 'root', \
+            "CHANGE MASTER TO master_host = '127.0.0.1', master_port = {}, master_user = 'root', \
              master_use_gtid = slave_pos; START SLAVE",
             primary.link.address().port()
         ))?;
@@ -62,6 +68,26 @@ impl Replicator for Binlog {
         self.catch_up(node, primary)?;
         self.promote(node, primary)
     }
+}
+
+/// Gives `node` the database of `primary`, and the position from which to replicate.
+///
+/// This uses a dump, because copying the files would mean stopping the primary, which delays the hosts under test.
+fn copy_database(node: &Node, primary: &Node) -> anyhow::Result<()> {
+    let file = node.server.home.path.join("dump.sql").display().to_string();
+    let result_file = format!("--result-file={file}");
+    let dump_options = ["--single-transaction", "--master-data", "--gtid", &result_file, "--databases", DATABASE];
+    run_client("mariadb-dump", primary, &dump_options)?;
+    let source = format!("--execute=source {file}");
+    run_client("mariadb", node, &["--abort-source-on-error", "--init-command=SET sql_log_bin = 0", &source])
+}
+
+/// Runs one of MariaDB's client programs against `node`, as the superuser.
+fn run_client(name: &str, node: &Node, options: &[&str]) -> anyhow::Result<()> {
+    let program = find_binary(name).with_context(|| format!("{name} is not installed: run `.ci/setup mariadb`"))?;
+    let mut arguments = node.server.expand("--no-defaults --socket=~/socket --user=root");
+    arguments.extend(options.iter().copied().map(str::to_owned));
+    node.server.home.run(&program, &arguments)
 }
 
 fn wait_until_applied(node: &Node, position: &str) -> anyhow::Result<()> {
