@@ -272,9 +272,11 @@ impl Attempt<'_> {
     /// Returns `true` if the host has authenticated `hop`, so that an operator can correct a refusal.
     ///
     /// That excludes the requests of the flows that run when a customer connects or disconnects with a key. Nobody can
-    /// replace the key until they have ended, so a refusal is their result.
+    /// replace the key until they have ended, so a refusal is their result. It also excludes the children of a
+    /// disconnect flow, which may not use the next key.
     pub(super) fn has_authenticated(&self, hop: &Hop) -> bool {
-        let is_final = self.payload.work_item_id.is_some_and(|run| self.access.is_tried_by(run));
+        let is_final = self.payload.work_item_id.is_some_and(|run| self.access.is_tried_by(run))
+            || self.access.is_last_grant_for(&self.payload.accounts);
         !hop.is_outside && !is_final && (self.access.has_credential() || !self.identity.secrets.is_empty())
     }
 

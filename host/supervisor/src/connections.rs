@@ -25,7 +25,6 @@ use std::time::Duration;
 
 use forebay_admission::{ActiveGeneration, Recipient};
 use forebay_api::{ConnectionInput, Execution, RunStatus};
-use forebay_core::model::account::AppLink;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::ConnectionFlows;
@@ -271,7 +270,7 @@ impl ConnectionRunner {
         let mut webhook = recipient.connection(name, input.into(), source_key, &phase.id, &self.env);
         // Other work belongs to the account that the tenant has had so far. This run, and whatever it starts, belongs
         // to the phase's grant, which may be for a different account and may yet be refused.
-        webhook.app = Some(AppLink::Grant(phase.input.app.clone(), phase.grant));
+        webhook.app = Some(phase.link.clone());
         let new_run = webhook.events[0].work_item_id;
         let run = match self.store.work().enqueue(webhook).await? {
             EnqueueOutcome::Stored { .. } => Some(new_run),

@@ -478,10 +478,11 @@ impl Access {
     ///
     /// # Errors
     ///
-    /// Fails if the work belongs to an earlier account than the credential, or to a later grant.
+    /// Fails if the work belongs to an earlier account than the credential, to the disconnection of an earlier grant,
+    /// or to a later grant.
     pub fn check_account(&self, stamp: &AccountStamp) -> Result<(), AccountError> {
         match (&self.app, self.credential.as_deref().and_then(ActiveCredential::app_account)) {
-            (Some(app), Some(account)) => account.check(stamp.grant(app)),
+            (Some(app), Some(account)) => account.check_request(app, stamp),
             _ => Ok(()),
         }
     }
@@ -524,6 +525,13 @@ impl Access {
     /// then its result, which no retry would change.
     pub fn is_tried_by(&self, run: WorkItemId) -> bool {
         self.credential.as_ref().is_some_and(|credential| credential.is_tried_by(run))
+    }
+
+    /// Returns `true` if a disconnect flow has caused the work with this `stamp`, and the grant cannot be refreshed. That
+    /// work may use no later grant, so no retry would change a `401`.
+    pub fn is_last_grant_for(&self, stamp: &AccountStamp) -> bool {
+        let is_disconnecting = self.app.as_ref().is_some_and(|app| stamp.disconnected_grant(app).is_some());
+        is_disconnecting && self.credential.as_deref().is_some_and(ActiveCredential::is_unrefreshable)
     }
 
     /// Returns the tenant's base URL for `destination`.

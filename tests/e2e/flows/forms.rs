@@ -60,6 +60,17 @@ impl Host {
         Ok(Self { env, requests, crm })
     }
 
+    /// Starts a host whose disconnect flow performs `ops`. Then connects the tenant, and begins to disconnect it.
+    async fn disconnect_with(ops: Value) -> anyhow::Result<Self> {
+        let script = json!({"ops": ops});
+        let connections = "[[connections]]\napp = 'crm'\non_disconnect = 'unsubscribe'\n";
+        let host = Self::start(&format!("[settings]\nunsubscribe = '{script}'\n{connections}")).await?;
+        host.define(host.app()).await?;
+        host.connect(TENANT, KEY).await?;
+        host.env.api("DELETE", &format!("connections/crm?tenant={TENANT}"), Value::Null).await?;
+        Ok(host)
+    }
+
     fn app(&self) -> Value {
         json!({
             "type": "form", "title": "<CRM>", "check": format!("http://{}/me", self.crm.address), "account": "{/id}",
@@ -90,6 +101,11 @@ impl Host {
     async fn await_state(&self, state: &str) -> anyhow::Result<()> {
         let show = async || self.env.api("GET", &format!("connections/crm?tenant={TENANT}"), Value::Null).await;
         wait::until(state, show, |status| status["status"] == state).await.map(drop)
+    }
+
+    async fn await_removal(&self) -> anyhow::Result<()> {
+        let show = async || self.env.try_api("GET", &format!("connections/crm?tenant={TENANT}"), Value::Null).await;
+        wait::until("the connection is removed", show, |response| response.status == 404).await.map(drop)
     }
 
     /// Makes a request with the tenant's key, and returns it as the API has received it.
@@ -173,20 +189,46 @@ async fn connect_flow_alone_refuses_a_key_and_the_working_one_stays() -> anyhow:
 
 // STP-5, APP-12
 #[tokio::test(flavor = "multi_thread")]
-async fn only_a_disconnect_flow_itself_gets_a_401_without_retries() -> anyhow::Result<()> {
+async fn only_a_disconnect_flow_and_its_children_get_a_401_without_retries() -> anyhow::Result<()> {
+    let child = json!({"child": {"ops": [call_crm("/child/revoked")]}});
     let wait = json!({"wait": {"name": "never", "key": "k"}});
-    let ops = json!({"ops": [call_crm("/flow/revoked"), call_crm("/unsubscribed"), wait]});
-    let manifest =
-        format!("[settings]\nunsubscribe = '{ops}'\n[[connections]]\napp = 'crm'\non_disconnect = 'unsubscribe'\n");
-    let host = Host::start(&manifest).await?;
-    host.define(host.app()).await?;
-    host.connect(TENANT, KEY).await?;
-    host.env.api("DELETE", &format!("connections/crm?tenant={TENANT}"), Value::Null).await?;
+    let host =
+        Host::disconnect_with(json!([call_crm("/flow/revoked"), child, call_crm("/unsubscribed"), wait])).await?;
     let count = |path: &str| host.requests.lock().iter().filter(|request| request.path.ends_with(path)).count();
-    wait::until("the flow has received its 401", async || Ok(count("/unsubscribed")), |count| *count == 1).await?;
+    wait::until("both have received their 401", async || Ok(count("/unsubscribed")), |count| *count == 1).await?;
+    assert_eq!([count("/flow/revoked"), count("/child/revoked")], [1, 1]);
 
     host.env.run("k", json!([{"call": {"to": "crm", "path": "/other/revoked", "attempts": 2}}])).await?;
     assert_eq!(count("/other/revoked"), 2);
+    Ok(())
+}
+
+// APP-12
+#[tokio::test(flavor = "multi_thread")]
+async fn what_a_disconnect_flow_leaves_behind_cannot_use_the_next_key() -> anyhow::Result<()> {
+    let wait_for = |key: &str| json!({"wait": {"name": "go", "key": key}});
+    let late = json!([wait_for("child"), call_crm("/unsubscribe"), call("/cleanup"), {"emit": "crm"}]);
+    let host = Host::disconnect_with(json!([{"start": {"ops": late}}])).await?;
+    let env = &host.env;
+    host.await_removal().await?;
+    let bystander = env.send("k", json!([wait_for("bystander"), call_crm("/bystander")])).await?;
+    assert_eq!(host.connect(TENANT, OTHER_KEY).await?, 200);
+    host.requests.lock().clear();
+
+    env.forebay(&format!("run signal scripted go child --tenant {TENANT}")).await?;
+    let events = env.harness.admin().events().await?;
+    let child = events.iter().find(|event| event["route"] == "child").context("no child")?;
+    let results = env.results(child["id"].as_str().context("no ID")?).await?;
+    assert_eq!(results[1], "error refused");
+    assert_eq!(env.count("/cleanup").0, 1, "other destinations stay open");
+    let messages = async || env.harness.admin().messages().await;
+    let is_refused = |message: &Value| message["state"] == "failed" && message["kind"] == "message";
+    wait::until("the child's message fails", messages, |all| all.iter().any(is_refused)).await?;
+    assert_eq!(host.requests.lock().len(), 0);
+
+    env.forebay(&format!("run signal scripted go bystander --tenant {TENANT}")).await?;
+    let results = env.results(&bystander).await?;
+    assert!(results[1].starts_with("200"), "{results:?}");
     Ok(())
 }
 

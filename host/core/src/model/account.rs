@@ -22,8 +22,8 @@ use serde::{Deserialize, Serialize};
 use super::names::{CredentialName, SecretName};
 
 /// The error of whatever is refused because its account has been replaced. Guests know it by its first word.
-pub const ACCOUNT_CHANGED: &str = "account_changed: this work began under an account that the tenant has replaced, or \
-    with a grant that was not kept. Start it again if it is meant for the present account";
+pub const ACCOUNT_CHANGED: &str = "account_changed: this work began under an account that the tenant has replaced, with \
+    a grant that was not kept, or to disconnect an earlier grant. Start it again if it is meant for the present account";
 
 /// Number of refused grants that an account remembers.
 const REFUSED_GRANTS_MAX: usize = 64;
@@ -101,7 +101,8 @@ pub enum Standing {
 /// Why work may not use an [`Account`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum AccountError {
-    /// The account that the work began under has been replaced, or its grant was refused. This is permanent.
+    /// The account that the work began under has been replaced, its grant was refused, or it was meant to disconnect
+    /// an earlier grant. This is permanent.
     #[error("{ACCOUNT_CHANGED}")]
     Changed,
     /// The work belongs to a later grant than this copy of the account knows of.
@@ -178,12 +179,22 @@ impl Account {
         self.refused.push(RefusedGrant { number: self.last, is_known_same: trial.is_known_same });
     }
 
-    /// Checks that work which is stamped with `grant` may use the account.
+    /// Checks that work with this `stamp` may send a request with the latest grant. `app` is the account's app.
     ///
     /// # Errors
     ///
     /// See [`AccountError`].
-    pub fn check(&self, grant: u32) -> Result<(), AccountError> {
+    pub fn check_request(&self, app: &CredentialName, stamp: &AccountStamp) -> Result<(), AccountError> {
+        // A late request to unsubscribe would undo what the next connection's flows have set up, even though the
+        // account is the same.
+        if stamp.disconnected_grant(app).is_some_and(|grant| grant < self.last) {
+            return Err(AccountError::Changed);
+        }
+        self.check(stamp.grant(app))
+    }
+
+    /// Checks that work which is stamped with `grant` belongs to the account.
+    fn check(&self, grant: u32) -> Result<(), AccountError> {
         if grant > self.last {
             return Err(AccountError::Behind);
         }
@@ -220,6 +231,15 @@ pub enum AppLink {
     Current(CredentialName),
     /// It belongs to this grant, whatever has happened since.
     Grant(CredentialName, u32),
+    /// It ends a connection. It belongs to that connection's account, but may not use a later grant.
+    Disconnection {
+        /// The connection's app.
+        app: CredentialName,
+        /// The [first grant](Account::first_grant) of the account, which all other work for that account has too.
+        first_grant: u32,
+        /// The account's [latest grant](Account::last_grant) when the tenant disconnects.
+        last_grant: u32,
+    },
     /// It has arrived on the route with this secret, and belongs to the connection that has registered that, if any.
     Registered(SecretName),
 }
@@ -233,12 +253,20 @@ pub struct AccountStamp {
     /// The grant at each app, unless that is 0.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     grants: BTreeMap<CredentialName, u32>,
+    /// If a disconnect flow has caused the work, the last grant at `app` with which it may send requests.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    disconnects: Option<u32>,
 }
 
 impl AccountStamp {
     /// Returns the number of its grant at `app`.
     pub fn grant(&self, app: &CredentialName) -> u32 {
         self.grants.get(app).copied().unwrap_or(0)
+    }
+
+    /// If a disconnect flow of `app` has caused the work, returns the last grant with which it may send requests.
+    pub fn disconnected_grant(&self, app: &CredentialName) -> Option<u32> {
+        if self.app.as_ref() == Some(app) { self.disconnects } else { None }
     }
 
     /// Returns `true` if its grant at its own app is later than that of `other`.
@@ -268,11 +296,17 @@ impl Accounts {
     /// Returns the stamp of work that begins now.
     pub fn stamp(&self, link: Option<&AppLink>) -> AccountStamp {
         let mut grants = BTreeMap::from_iter(self.0.iter().map(|(app, account)| (app.clone(), account.first)));
+        let mut disconnects = None;
         let app = match link {
             None => None,
             Some(AppLink::Current(app)) => Some(app),
             Some(AppLink::Grant(app, grant)) => {
                 grants.insert(app.clone(), *grant);
+                Some(app)
+            }
+            Some(AppLink::Disconnection { app, first_grant, last_grant }) => {
+                grants.insert(app.clone(), *first_grant);
+                disconnects = Some(*last_grant);
                 Some(app)
             }
             Some(AppLink::Registered(secret)) => {
@@ -287,7 +321,7 @@ impl Accounts {
             }
         };
         grants.retain(|_, grant| *grant > 0);
-        AccountStamp { app: app.cloned(), grants }
+        AccountStamp { app: app.cloned(), grants, disconnects }
     }
 
     /// Returns `true` if the work began under an account at `app` that has been replaced.
@@ -435,6 +469,22 @@ mod tests {
             assert_eq!(standing(&account), if stays { Standing::Firm } else { Standing::Void });
             assert_eq!((account.includes(2), account.check(2)), (stays, Err(AccountError::Changed)), "{account:?}");
         }
+    }
+
+    // APP-12
+    #[test]
+    fn disconnect_flow_loses_only_the_later_grants_of_its_own_app() {
+        let mut account = Account::default();
+        connect(&mut account, Some("a"), Fresh);
+        let link = AppLink::Disconnection { app: name("crm"), first_grant: 0, last_grant: account.last_grant() };
+        let stamp = Accounts::default().stamp(Some(&link));
+        assert_eq!(account.check_request(&name("crm"), &stamp), Ok(()));
+
+        connect(&mut account, Some("a"), Fresh);
+        assert_eq!(account.check_request(&name("crm"), &stamp), Err(AccountError::Changed));
+        assert_eq!(account.check_request(&name("chat"), &stamp), Ok(()));
+        let accounts = Accounts(BTreeMap::from([(name("crm"), account)]));
+        assert!(!accounts.is_outdated(&stamp, &[]), "it can still change the account's state and records");
     }
 
     // APP-26

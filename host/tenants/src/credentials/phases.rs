@@ -26,7 +26,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_api::{ConnectionInput, ConnectionStatus, CredentialState};
-use forebay_core::model::account::Account;
+use forebay_core::model::account::{Account, AppLink};
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::{CredentialName, SecretName, TenantName};
 use forebay_core::model::tenant::TenantState;
@@ -95,8 +95,8 @@ pub struct PendingPhase {
     pub is_ending: bool,
     /// The runs of its flows, once they are recorded.
     pub runs: Option<Vec<WorkItemId>>,
-    /// The grant number with which its runs are created, so that they may use the grant that the phase is about.
-    pub grant: u32,
+    /// What ties its runs, and whatever they cause, to the grant that the phase is about.
+    pub link: AppLink,
     /// The input of its flows. The supervisor adds the webhook routes of each pack.
     pub input: ConnectionInput,
     /// Monotonic time at which this host last failed to reach the store. The supervisor's time limit for the phase
@@ -315,12 +315,14 @@ impl Credentials {
             || document.state(self.env.now()) == CredentialState::NeedsAuthorization;
         // `client_id` is stored with each grant, so it shows whether there was an earlier one.
         let reconnected = matches!(&phase.stage, Stage::Connecting { previous, .. } if previous.client_id.is_some());
-        let grant = match &document.account {
+        let app = id.name.clone();
+        let last_grant = document.account.as_ref().map_or(0, Account::last_grant);
+        let link = if phase.kind() == PhaseKind::Connecting {
             // The connect flows belong to the new grant, which has not been kept yet.
-            Some(account) if phase.kind() == PhaseKind::Connecting => account.last_grant(),
-            // The disconnect flows get the number that all other work for the present account has.
-            Some(account) => account.first_grant(),
-            None => 0,
+            AppLink::Grant(app, last_grant)
+        } else {
+            let first_grant = document.account.as_ref().map_or(0, Account::first_grant);
+            AppLink::Disconnection { app, first_grant, last_grant }
         };
         let Revealed { account, api_url } = document.revealed;
         Ok(Some(PendingPhase {
@@ -328,7 +330,7 @@ impl Credentials {
             is_ending: phase.status() == ConnectionStatus::Disconnecting,
             id: phase.id,
             runs: phase.runs,
-            grant,
+            link,
             input: ConnectionInput { account, api_url, reconnected, revoked, ..ConnectionInput::new(id.name.clone()) },
             store_failed_at: self.resources.failed_at(),
         }))
