@@ -189,7 +189,7 @@ async fn executor_queue(origin: Origin) -> anyhow::Result<()> {
 }
 
 async fn generation(origin: Origin, expected: Scenario) -> anyhow::Result<()> {
-    let stage = Stage::new(origin, script([call("/{setting}")])).await?;
+    let stage = Stage::new(origin, Setup { needs_unstarted_flow: true, ..script([call("/{setting}")]) }).await?;
     stage.deploy("fixed", RARELY).await?;
     let note = stage.finish().await?["note"].to_string();
     ensure!(note.contains("200 fixed") == matches!(expected, Scenario::Moves), "it has run with {note}");

@@ -28,6 +28,8 @@ pub(super) struct Stage {
     pub(super) first: String,
     /// The run that keeps the subject from starting.
     blocker: Option<String>,
+    /// Whether the subject is kept from starting by its disabled tenant instead.
+    is_disabled: bool,
     gate: Latch,
     /// An event of the same source that has arrived after the subject's, if one was asked for.
     pub(super) later: Option<String>,
@@ -43,6 +45,9 @@ pub(super) struct Setup {
     /// The host's drain budget.
     pub(super) budget: Option<u32>,
     pub(super) has_later_event: bool,
+    /// Whether a disconnect flow must not have begun. No earlier run can block one (APP-11), so it normally waits at
+    /// the gate. With this, its tenant is disabled until the release.
+    pub(super) needs_unstarted_flow: bool,
     /// Whether the destination `api` has the connection to `crm` as its credential.
     pub(super) uses_app: bool,
 }
@@ -50,9 +55,10 @@ pub(super) struct Setup {
 impl Stage {
     pub(super) async fn new(origin: Origin, setup: Setup) -> anyhow::Result<Self> {
         let script = json!({"ops": setup.ops});
+        let gated = json!({"ops": [call("/gate"), {"seq": setup.ops}]});
         let route = format!("ordering = 'source'\nsource_key = {{ pointer = '/key' }}\n{}", setup.route);
         let manifest = format!(
-            "children = 2\n[settings]\nvalue = 'one'\non_tick = '{script}'\nunsubscribe = '{script}'\n\
+            "children = 2\n[settings]\nvalue = 'one'\non_tick = '{script}'\nunsubscribe = '{gated}'\n\
              [[connections]]\napp = 'crm'\non_disconnect = 'unsubscribe'\n\
              [[routes]]\npath = 'own'\nverify = 'plain'\n{route}\n\
              [[routes]]\npath = 'shared'\nverify = 'gitlab'\napp = 'crm'\n\
@@ -69,8 +75,12 @@ impl Stage {
         }
         let host = Host::launch(env, "scripted").await?;
         let gate = host.env.hold("/api/gate");
-        let mut stage = Self { host, origin, first: String::new(), blocker: None, gate, later: None };
+        let is_disabled = setup.needs_unstarted_flow && origin == Origin::New(RunOrigin::Connection);
+        let mut stage = Self { host, origin, first: String::new(), blocker: None, is_disabled, gate, later: None };
         stage.create_tenant().await?;
+        if is_disabled {
+            stage.api("PATCH", "tenants/acme", json!({"state": "disabled"})).await?;
+        }
         stage.first = stage.create_subject(json!(setup.ops)).await?;
         if setup.has_later_event {
             stage.later = Some(stage.send(stage.key(), json!([])).await?);
@@ -78,7 +88,7 @@ impl Stage {
         if origin == Origin::Drained {
             stage.drain().await?;
         }
-        if stage.blocker.is_none() {
+        if stage.blocker.is_none() && !is_disabled {
             stage.host.env.await_requests("/api/gate", 1).await?;
         }
         Ok(stage)
@@ -104,7 +114,7 @@ impl Stage {
                 .send(key, json!([call("/read/{setting}"), wait("drained"), call("/gate"), {"seq": ops}]))
                 .await;
         };
-        if !matches!(origin, RunOrigin::Timer | RunOrigin::Successor) {
+        if !matches!(origin, RunOrigin::Timer | RunOrigin::Successor | RunOrigin::Connection) {
             self.block().await?;
         }
         match origin {
@@ -177,6 +187,9 @@ impl Stage {
     /// Lets the subject execute its script, unless something holds it.
     pub(super) async fn release(&self) -> anyhow::Result<()> {
         self.gate.open();
+        if self.is_disabled {
+            self.api("PATCH", "tenants/acme", json!({"state": "active"})).await?;
+        }
         match &self.blocker {
             Some(blocker) => self.cancel_by_force(blocker).await,
             None => Ok(()),
