@@ -198,6 +198,10 @@ async fn nothing_that_began_under_one_account_reaches_the_next() -> anyhow::Resu
     host.switch_to("b").await?;
     // A host that still has the old key must not use it for this, and has the new one afterwards.
     assert_eq!(env.run("new", json!([post("/new")])).await?, ["200 new"]);
+    // Until it has loaded the change, the other host may send old work to the old account. This request makes it load.
+    for host in env.hosts() {
+        host.admin().get(&format!("/api/v1/connections/crm?tenant={TENANT}")).await?;
+    }
     latch.open();
     host.signal("job").await?;
     host.signal("timer").await?;
