@@ -69,6 +69,21 @@ impl Host {
         self.0.api("DELETE", &format!("connections/crm?tenant={tenant}"), Value::Null).await
     }
 
+    /// Disconnects [`TENANT`] with a flow that performs `ops`, and waits until the connection is gone.
+    async fn disconnect_with(&self, ops: Value) -> anyhow::Result<()> {
+        let script = json!({"ops": ops});
+        self.0.forebay(&format!("pack settings scripted --tenant {TENANT} unsubscribe={script}")).await?;
+        self.disconnect(TENANT).await?;
+        self.status(TENANT, |status| status["status"].is_null()).await.map(drop)
+    }
+
+    /// Connects [`TENANT`] with this response of the token endpoint, and waits until the grant has been kept.
+    async fn grant(&self, tokens: Value) -> anyhow::Result<()> {
+        self.issue(StatusCode::OK, tokens);
+        self.connect(TENANT).await?;
+        self.status(TENANT, |status| status["status"] == "ready").await.map(drop)
+    }
+
     /// Returns the run that a connection waits for, and its input.
     async fn pending_run(&self, tenant: &str) -> anyhow::Result<(String, Value)> {
         let status = self.status(tenant, |status| status["runs"][0].is_string()).await?;
@@ -180,6 +195,63 @@ async fn backlog_waits_until_a_new_grant_is_accepted() -> anyhow::Result<()> {
     host.status(TENANT, |status| status["status"].is_null()).await?;
     assert_eq!(host.0.harness.admin().get(&format!("/api/v1/runs/{run}")).await?["status"], "cancelled");
     assert_eq!(host.revocations(), 1);
+    Ok(())
+}
+
+// STP-5, APP-12
+#[tokio::test(flavor = "multi_thread")]
+async fn disconnect_flow_retries_a_401_only_if_its_token_can_be_refreshed() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    let cases = [
+        ("fixed", json!({"access_token": TOKEN}), 1),
+        ("refreshable", json!({"access_token": TOKEN, "refresh_token": "r"}), 2),
+    ];
+    for (name, tokens, attempts) in cases {
+        host.grant(tokens).await?;
+        let child = json!({"child": {"ops": [call(&format!("/{name}/child/401,ok"))]}});
+        host.disconnect_with(json!([call(&format!("/{name}/flow/401,ok")), child])).await?;
+        assert_eq!(host.0.count(&format!("/{name}/flow")).0, attempts, "{name}");
+        assert_eq!(host.0.count(&format!("/{name}/child")).0, attempts, "{name}");
+    }
+    Ok(())
+}
+
+// APP-12
+#[tokio::test(flavor = "multi_thread")]
+async fn timer_replay_and_redrive_of_a_disconnect_flow_cannot_use_the_next_grant() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    let (env, admin) = (&host.0, host.0.harness.admin());
+    // Messages go to the base URL and fail, so that there is one to redrive. Steps go to the paths below it.
+    env.answer("/api", reply("/400", &[]));
+    env.answer("/api/", reply("/ok", &[]));
+    host.grant(json!({"access_token": TOKEN, "refresh_token": "r"})).await?;
+    let late = json!([{"wait": {"name": "go", "key": "timer"}}, call("/from-timer")]);
+    host.disconnect_with(json!([call("/unsubscribe"), timer("late", 0, &late), {"emit": "api"}])).await?;
+    host.grant(json!({"access_token": "next-token", "refresh_token": "r"})).await?;
+
+    let events = env.api("GET", "events?route=unsubscribe", Value::Null).await?;
+    let event = events["items"][0]["id"].as_str().context("no event")?;
+    env.forebay(&format!("run signal scripted go timer --tenant {TENANT}")).await?;
+    let timer_run = env.finished(event, 1).await?;
+    let flow = env.finished(event, 0).await?;
+    env.forebay(&format!("run replay {} --from-start", flow["id"].as_str().context("no ID")?)).await?;
+    let replay = env.finished(event, 2).await?;
+
+    let is_message = |message: &&Value| message["kind"] == "message";
+    let oldest_message = async || Ok(admin.messages().await?.iter().rfind(is_message).cloned().unwrap_or_default());
+    let has_failed = |message: &Value| message["state"] == "failed";
+    let message = wait::until("the message fails", oldest_message, has_failed).await?;
+    assert_eq!(env.api("POST", "messages/redrive", json!({"ids": [message["id"]]})).await?["applied"], 1);
+    let path = format!("messages/{}", message["id"].as_str().context("no ID")?);
+    let show = async || env.api("GET", &path, Value::Null).await;
+    let redriven = wait::until("the message fails again", show, has_failed).await?;
+
+    let mut requests = env.requests.lock().clone();
+    requests.retain(|request| request.headers.get("authorization").is_some_and(|value| value == "Bearer next-token"));
+    assert_eq!(Vec::from_iter(requests.into_iter().map(|request| request.path)), ["/api/subscribe/ok"]);
+    for refused in [timer_run, replay, redriven] {
+        assert!(refused.to_string().contains("account_changed"), "{refused}");
+    }
     Ok(())
 }
 
