@@ -482,7 +482,7 @@ impl Access {
     /// or to a later grant.
     pub fn check_account(&self, stamp: &AccountStamp) -> Result<(), AccountError> {
         match (&self.app, self.credential.as_deref().and_then(ActiveCredential::app_account)) {
-            (Some(app), Some(account)) => account.check_request(app, stamp),
+            (Some(app), Some(account)) => account.check_use(app, stamp),
             _ => Ok(()),
         }
     }

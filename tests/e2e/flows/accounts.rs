@@ -386,6 +386,54 @@ async fn timer_of_a_connect_flow_holds_up_neither_reconnecting_nor_disconnecting
     Ok(())
 }
 
+// APP-12
+#[tokio::test(flavor = "multi_thread")]
+async fn late_cleanup_of_a_disconnect_flow_leaves_the_next_connection_alone() -> anyhow::Result<()> {
+    const HOUR_MS: u64 = 3_600_000;
+    let host = Host::start_with("{/id}".into(), &format!("{CONNECT_FLOW}on_disconnect = 'unsubscribe'\n")).await?;
+    let (env, admin) = (&host.0, host.0.harness.admin());
+    let renew = timer("renew", HOUR_MS, &json!([post("/renew/{state}")]));
+    host.set_connect_flow(json!([{"set_state": "id"}, put_record("subscription"), renew])).await?;
+    let script = json!({"ops": [
+        {"start": {"ops": [wait_for("child"), {"write_records": [{"key": "subscription"}]}]}},
+        {"signal": {"name": "go", "key": "stop"}},
+        timer("cleanup", HOUR_MS, &json!(["delete_state", {"cancel_timer": "renew"}])),
+    ]});
+    env.forebay(&format!("pack settings scripted --tenant {TENANT} unsubscribe={script}")).await?;
+    host.connect("crm", "a").await?;
+    host.settled().await?;
+    host.disconnect().await?;
+    host.settled().await?;
+    host.connect("crm", "a").await?;
+    assert_eq!(host.settled().await?, "ready");
+
+    // The timeout of the child's wait is scheduled too, but has a kind of its own.
+    let mut timers = admin.scheduled_messages().await?;
+    timers.retain(|message| message["kind"] == "message");
+    let [renewal, cleanup] = &timers[..] else { anyhow::bail!("expected two timers: {timers:?}") };
+    let fire = async |timer: &Value| {
+        let id = timer["id"].as_str().context("no ID")?;
+        env.api("POST", &format!("messages/{id}/reschedule"), json!({"delay_ms": 0})).await
+    };
+    let event_of = async |route: &str| {
+        let events = env.api("GET", &format!("events?route={route}"), Value::Null).await?;
+        anyhow::Ok(events["items"][0]["id"].as_str().context("no event")?.to_owned())
+    };
+    fire(cleanup).await?;
+    let timer_run = env.finished(&event_of("unsubscribe").await?, 1).await?;
+    host.signal("child").await?;
+    let child = env.results(&event_of("child").await?).await?;
+    assert!(timer_run["failure"].to_string().contains("account_changed"), "{timer_run}, {child:?}");
+    assert_eq!(child[1], "error refused");
+
+    fire(renewal).await?;
+    env.await_requests("/api/renew/id", 1).await?;
+    // The flow has sent its signal in time, so that is still delivered.
+    let results = env.run("k", json!([{"get_records": ["subscription"]}, wait_for("stop")])).await?;
+    assert_eq!(results, ["records subscription=1", "signal null"]);
+    Ok(())
+}
+
 // APP-11, TMR-2
 #[tokio::test(flavor = "multi_thread")]
 async fn run_of_a_timer_that_a_connection_has_replaced_does_not_set_it_again() -> anyhow::Result<()> {

@@ -179,14 +179,15 @@ impl Account {
         self.refused.push(RefusedGrant { number: self.last, is_known_same: trial.is_known_same });
     }
 
-    /// Checks that work with this `stamp` may send a request with the latest grant. `app` is the account's app.
+    /// Checks that work with this `stamp` may use the account: its latest grant and its data. `app` is the account's
+    /// app.
     ///
     /// # Errors
     ///
     /// See [`AccountError`].
-    pub fn check_request(&self, app: &CredentialName, stamp: &AccountStamp) -> Result<(), AccountError> {
-        // A late request to unsubscribe would undo what the next connection's flows have set up, even though the
-        // account is the same.
+    pub fn check_use(&self, app: &CredentialName, stamp: &AccountStamp) -> Result<(), AccountError> {
+        // A late cleanup would undo what the next connection's flows have set up, at the provider or in the pack's
+        // data, even though the account is the same. Those flows begin with the grant's trial, so that counts too.
         if stamp.disconnected_grant(app).is_some_and(|grant| grant < self.last) {
             return Err(AccountError::Changed);
         }
@@ -231,7 +232,7 @@ pub enum AppLink {
     Current(CredentialName),
     /// It belongs to this grant, whatever has happened since.
     Grant(CredentialName, u32),
-    /// It ends a connection. It belongs to that connection's account, but may not use a later grant.
+    /// It ends a connection. It belongs to that connection's account, but may use that only until the next grant.
     Disconnection {
         /// The connection's app.
         app: CredentialName,
@@ -253,7 +254,7 @@ pub struct AccountStamp {
     /// The grant at each app, unless that is 0.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     grants: BTreeMap<CredentialName, u32>,
-    /// If a disconnect flow has caused the work, the last grant at `app` with which it may send requests.
+    /// If a disconnect flow has caused the work, the last grant at `app` under which it may use the account.
     #[serde(skip_serializing_if = "Option::is_none")]
     disconnects: Option<u32>,
 }
@@ -264,7 +265,7 @@ impl AccountStamp {
         self.grants.get(app).copied().unwrap_or(0)
     }
 
-    /// If a disconnect flow of `app` has caused the work, returns the last grant with which it may send requests.
+    /// If a disconnect flow of `app` has caused the work, returns the last grant under which it may use the account.
     pub fn disconnected_grant(&self, app: &CredentialName) -> Option<u32> {
         if self.app.as_ref() == Some(app) { self.disconnects } else { None }
     }
@@ -331,10 +332,13 @@ impl Accounts {
 
     /// Returns `true` if a run may no longer use records, or change state and timers (APP-26).
     ///
-    /// Such a run may hold the old account's data, which must not mix with the new one's. `pack_apps` are the apps that
-    /// the run's pack uses. They count if no app has caused the run, because it may then have called any of them.
+    /// Such a run may hold the old account's data, which must not mix with the new one's. Or a disconnect flow has left
+    /// it behind, and it would clean up the next connection's data (APP-12). `pack_apps` are the apps that the run's
+    /// pack uses. They count if no app has caused the run, because it may then have called any of them.
     pub fn is_outdated(&self, run: &AccountStamp, pack_apps: &[CredentialName]) -> bool {
-        run.apps(pack_apps).iter().any(|app| self.has_replaced(run, app))
+        run.apps(pack_apps)
+            .iter()
+            .any(|app| self.0.get(app).is_some_and(|account| account.check_use(app, run) == Err(AccountError::Changed)))
     }
 
     /// Returns whether the records of a run with the stamp `writer` can still be undone (APP-26).
@@ -473,18 +477,19 @@ mod tests {
 
     // APP-12
     #[test]
-    fn disconnect_flow_loses_only_the_later_grants_of_its_own_app() {
+    fn disconnect_flow_loses_its_own_account_when_the_next_grant_begins() {
         let mut account = Account::default();
         connect(&mut account, Some("a"), Fresh);
         let link = AppLink::Disconnection { app: name("crm"), first_grant: 0, last_grant: account.last_grant() };
         let stamp = Accounts::default().stamp(Some(&link));
-        assert_eq!(account.check_request(&name("crm"), &stamp), Ok(()));
+        assert_eq!(account.check_use(&name("crm"), &stamp), Ok(()));
 
-        connect(&mut account, Some("a"), Fresh);
-        assert_eq!(account.check_request(&name("crm"), &stamp), Err(AccountError::Changed));
-        assert_eq!(account.check_request(&name("chat"), &stamp), Ok(()));
+        account.begin_grant(Some("a"), Fresh);
+        assert_eq!(account.check_use(&name("crm"), &stamp), Err(AccountError::Changed));
+        assert_eq!(account.check_use(&name("chat"), &stamp), Ok(()));
         let accounts = Accounts(BTreeMap::from([(name("crm"), account)]));
-        assert!(!accounts.is_outdated(&stamp, &[]), "it can still change the account's state and records");
+        assert!(accounts.is_outdated(&stamp, &[]));
+        assert!(accounts.shows_record(&stamp, &accounts.stamp(None)), "what it has stored before stays");
     }
 
     // APP-26

@@ -503,8 +503,8 @@ impl StepOnRecords<'_> {
     pub(crate) async fn carry_out(&self, tx: &mut Transaction<'_>, now: Timestamp) -> Result<StepOutcome, SqlError> {
         let call = serde_json::from_slice(&self.call).map_err(|error| corrupt("call on records", error))?;
         // A run is *outdated*, and may no longer use records, if the tenant has replaced the account that it began
-        // under, or its grant was refused. The accounts are read under the owner's lock, so no such run can write after
-        // a run of the new account has.
+        // under, if its grant was refused, or if it belongs to the disconnection of an earlier grant. The accounts are
+        // read under the owner's lock, so no such run can write after a run of the new grant has.
         let uses_apps = self.accounts.app.is_some() || !self.pack_apps.is_empty();
         let current = if uses_apps { accounts::load(tx, self.tenant).await? } else { Accounts::default() };
         if current.is_outdated(self.accounts, self.pack_apps) {

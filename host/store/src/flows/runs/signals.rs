@@ -326,7 +326,11 @@ fn remove_outdated(
     // All of them have the same tenant.
     let Some(any) = waits.iter().find_map(|wait| receivers.get(&wait.work_item_id)) else { return Vec::new() };
     let current = &any.current_accounts;
-    let expired = Vec::from_iter(signals.extract_if(.., |signal| current.is_outdated(&signal.accounts, &[])));
+    // What a disconnect flow has sent is still delivered after the same account has connected again. It may be what
+    // ends a run of the earlier connection.
+    let expired = Vec::from_iter(signals.extract_if(.., |signal| {
+        signal.accounts.app.as_ref().is_some_and(|app| current.has_replaced(&signal.accounts, app))
+    }));
     tx.connection.buffer(expired.into_iter().map(|signal| query!(EXPIRE, event_id = signal.event_id, now)));
     let apps = BTreeSet::from_iter(signals.iter().filter_map(|signal| signal.accounts.app.as_ref()));
     let is_outdated = |run: &Receiver| apps.iter().any(|app| current.has_replaced(&run.accounts, app));

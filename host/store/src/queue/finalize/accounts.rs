@@ -96,7 +96,8 @@ pub(super) async fn fence(
     for (id, disposition) in items {
         let Some(row) = rows.get(&id) else { continue };
         // A tenant has one account for each *app*, the operator's definition of a provider. A run is outdated if the
-        // account has been replaced at the app that caused the run or, if none did, at any app that its pack uses.
+        // account has been replaced at the app that caused the run or, if none did, at any app that its pack uses. So
+        // is a run that a disconnect flow has left behind, once the tenant connects again.
         let pack_apps = disposition.changes().map_or(&[][..], |changes| changes.pack_apps.as_slice());
         let is_outdated = row.current_accounts.is_outdated(&row.accounts, pack_apps);
         match disposition {
