@@ -59,6 +59,11 @@ async function story() {
   console.log("sign up, and connect");
   await signUp("ada@example.com");
   const [tenant] = await column("SELECT tenant FROM account");
+  // The story counts the syncs, and the hourly tick could add one at any time. An operator's pause would also stop
+  // those that the application starts.
+  const yearly = { name: "sync", every_seconds: 365 * 86_400 };
+  const changed = await admin(`packs/issue-board/schedules/${tenant}`, "PATCH", yearly);
+  assert.ok(changed.ok, await changed.text());
   await browser.fill("token", "a-wrong-token");
   await browser.click("Connect");
   await shows("[role=alert]", /refused that token/);
@@ -174,10 +179,9 @@ function closeAll(repository) {
 }
 
 /** Only the test has the admin token, with which it checks what the application has done. */
-function admin(path) {
-  return fetch(new URL(`/api/v1/${path}`, printed.Console), {
-    headers: { authorization: `Bearer ${printed["Admin token"]}` },
-  });
+function admin(path, method = "GET", body) {
+  const headers = { authorization: `Bearer ${printed["Admin token"]}`, "content-type": "application/json" };
+  return fetch(new URL(`/api/v1/${path}`, printed.Console), { method, headers, body: JSON.stringify(body) });
 }
 
 async function gitea(method, path, body) {

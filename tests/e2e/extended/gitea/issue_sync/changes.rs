@@ -176,6 +176,8 @@ async fn sync_survives_a_new_column_a_rollback_a_new_key_and_another_account() -
     for words in ["credential set app-db", "app set gitea", "tenant create"] {
         setup.follow(words, "").await?;
     }
+    // The hourly tick could add a round at any time.
+    setup.forebay("pack schedule issue-sync sync --tenant acme --pause").await?;
     setup.connect(USER, "first").await?;
     setup.await_titles(&["first", "second"]).await?;
     harness.settle_all().await?;
