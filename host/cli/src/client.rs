@@ -206,7 +206,7 @@ fn read_ca_file(file: &Path) -> Result<Vec<Certificate>, CliError> {
 /// It does not follow redirects, and uses the proxy from the environment unless the host is local.
 pub(super) fn http_client(url: &Uri, roots: Option<Vec<Certificate>>) -> reqwest::Result<reqwest::Client> {
     // This only fails if a provider is already installed.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = forebay_platform::tls::provider().install_default();
     let mut builder = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none());
     if roots.is_some() || url.scheme_str() != Some("https") {
         // Skip loading the system's CA certificates, which fails if there are none.

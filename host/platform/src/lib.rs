@@ -17,5 +17,6 @@ pub mod rate_limited_log;
 pub mod recorder;
 pub mod secrets;
 pub mod semaphore;
+pub mod tls;
 pub mod trace;
 pub mod traffic;

@@ -10,7 +10,6 @@ use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
@@ -36,7 +35,7 @@ impl TlsProxy {
         key: PrivateKeyDer<'static>,
         upstream: SocketAddr,
     ) -> anyhow::Result<Self> {
-        let config = ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key)?;
+        let config = forebay_platform::tls::server().with_no_client_auth().with_single_cert(chain, key)?;
         let acceptor = TlsAcceptor::from(Arc::new(config));
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.context("failed to bind TLS listener")?;
         let address = listener.local_addr()?;
@@ -63,7 +62,7 @@ pub(crate) fn ca_file() -> PathBuf {
 /// Returns the TLS end of a server with a certificate from the test CA, which prefers the first of these `protocols`.
 pub(crate) fn acceptor(protocols: &[&str]) -> anyhow::Result<TlsAcceptor> {
     let (chain, key) = identity()?;
-    let mut config = ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key)?;
+    let mut config = forebay_platform::tls::server().with_no_client_auth().with_single_cert(chain, key)?;
     config.alpn_protocols = protocols.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
     Ok(TlsAcceptor::from(Arc::new(config)))
 }

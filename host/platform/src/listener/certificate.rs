@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metrics::gauge;
-use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::sync::watch;
@@ -140,7 +139,7 @@ impl Pem {
             _ => return Err(CertificateError::InvalidChain),
         };
         let key = PrivateKeyDer::from_pem_slice(&self.key).map_err(|_| CertificateError::InvalidKey)?;
-        match ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key) {
+        match crate::tls::server().with_no_client_auth().with_single_cert(chain, key) {
             Ok(config) => Ok(Arc::new(config).into()),
             Err(rustls::Error::InconsistentKeys(_)) => Err(CertificateError::KeyMismatch),
             Err(error) => Err(CertificateError::Unsupported(error.to_string())),

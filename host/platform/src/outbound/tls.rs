@@ -93,9 +93,11 @@ pub fn client_config(key: &str, ca_file: Option<&Path>) -> Result<ClientConfig, 
             reason,
         })?;
     }
-    let verifier = WebPkiServerVerifier::builder(Arc::new(roots)).build().expect("there are public roots");
+    let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::new(crate::tls::provider()))
+        .build()
+        .expect("there are public roots");
     let verifier = Arc::new(BoundedVerifier { standard: verifier, listed });
-    Ok(ClientConfig::builder().dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth())
+    Ok(crate::tls::client().dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth())
 }
 
 /// The standard verifier, which sees only the first [`INTERMEDIATES_MAX`] intermediates.
@@ -213,7 +215,7 @@ impl ClientIdentity {
         let chain = chain.ok().filter(|chain| !chain.is_empty()).ok_or(IdentityError::Certificate)?;
         let key = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| IdentityError::Key)?;
         // A certificate is public. Without this check, anyone who has a copy could use its owner's connections.
-        let certified = CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider());
+        let certified = CertifiedKey::from_der(chain, key, &crate::tls::provider());
         let certified = certified.map_err(|_| IdentityError::Mismatch)?;
         Ok(Self(Arc::new(certified)))
     }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use forebay_platform::net::Socket;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
-use rustls::crypto::{WebPkiSupportedAlgorithms, ring, verify_tls13_signature_with_raw_key};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
 use rustls::server::ParsedCertificate;
@@ -104,7 +104,7 @@ impl Tls {
     }
 
     fn connector(&self) -> io::Result<TlsConnector> {
-        let provider = Arc::new(ring::default_provider());
+        let provider = Arc::new(forebay_platform::tls::provider());
         let versions = if self.needs_tls13 { &[&TLS13][..] } else { &[&TLS13, &TLS12] };
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider)).with_protocol_versions(versions);
         let builder = builder.map_err(io::Error::other)?;

@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 
 use http_body_util::BodyExt;
-use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -54,7 +53,7 @@ impl Server {
     async fn with_protocols(protocols: Vec<Vec<u8>>, script: Script) -> Self {
         let chain = CertificateDer::pem_file_iter(certificate("localhost.pem")).unwrap().map(Result::unwrap).collect();
         let key = PrivateKeyDer::from_pem_file(certificate("localhost.key")).unwrap();
-        let mut config = ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key).unwrap();
+        let mut config = crate::tls::server().with_no_client_auth().with_single_cert(chain, key).unwrap();
         config.alpn_protocols = protocols;
         let acceptor = TlsAcceptor::from(Arc::new(config));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
