@@ -11,6 +11,9 @@ use sha2::{Digest, Sha256};
 
 use crate::paths;
 
+/// The directory of all recordings, relative to the root of the repository.
+pub const RECORDINGS: &str = "tests/data/releases";
+
 /// Name of the archive that holds a release's copy of the [`INTERFACES`].
 pub const INTERFACE_ARCHIVE: &str = "interfaces.tar.zst";
 
@@ -36,11 +39,20 @@ const WINDOW_LOG: u32 = 25;
 /// The contents of an archive, by relative path.
 pub type Files = BTreeMap<String, Vec<u8>>;
 
-/// Returns the directory of each release. Panics if there is none, so that a check cannot pass vacuously.
+/// Returns the directory of the recording with this name.
+pub fn directory(name: &str) -> PathBuf {
+    paths::root().join(RECORDINGS).join(name)
+}
+
+/// Returns the directory of each recording that has interfaces. One that has only databases is left out, because it
+/// needs a test that knows its contents.
+///
+/// Panics if there is none, so that a check cannot pass vacuously.
 pub fn directories() -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(paths::root().join("tests/data/releases")).expect("failed to list the releases");
-    let mut directories: Vec<_> = entries.flatten().map(|entry| entry.path()).filter(|path| path.is_dir()).collect();
-    assert!(!directories.is_empty(), "tests/data/releases has no release");
+    let entries = std::fs::read_dir(paths::root().join(RECORDINGS)).expect("failed to list the releases");
+    let mut directories = Vec::from_iter(entries.flatten().map(|entry| entry.path()));
+    directories.retain(|directory| directory.join(INTERFACE_ARCHIVE).is_file());
+    assert!(!directories.is_empty(), "{RECORDINGS} has no release");
     directories.sort();
     directories
 }

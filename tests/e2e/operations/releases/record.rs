@@ -84,7 +84,7 @@ pub(super) async fn record_database(release: &Path, product: Option<Product>) ->
         ("secrets/credentials.key".to_owned(), ENCRYPTION_KEY.into()),
     ]);
     let packs = PACKS.map(|name| pack_file(release, name)).into();
-    let site = Site::create(product, &files, packs, scenario::reply_before).await?;
+    let site = Site::create(product, &files, packs, scenario::reply_before).await?.start().await?;
     let recording = scenario::populate(&site).await.with_context(|| site.deployment.host.log_tail())?;
     site.take_process()?.kill().await?;
 

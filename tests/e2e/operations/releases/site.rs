@@ -38,6 +38,9 @@ pub(super) const CONFIGURATION: &str = "forebay.template.toml";
 
 pub(super) const OPERATOR_TOKEN: &str = "the-token-of-the-operator";
 
+/// Decides how the receiver answers a request.
+pub(super) type Replies = fn(&ReceivedRequest) -> Reply;
+
 pub(super) struct Site {
     /// Comes first, so that it is dropped before what it uses.
     pub(super) process: Mutex<Option<HostProcess>>,
@@ -50,30 +53,33 @@ pub(super) struct Site {
 }
 
 impl Site {
-    /// Starts a host on an empty database, at the time of the recording.
+    /// Prepares a host with an empty database, at the time of the recording.
     pub(super) async fn create(
         product: Option<Product>,
         files: &Files,
         packs: Vec<PathBuf>,
-        reply: fn(&ReceivedRequest) -> Reply,
+        replies: Replies,
     ) -> anyhow::Result<Self> {
-        let mut site = Self::prepare(product, files, RECORDED_AT, reply).await?;
+        let mut site = Self::prepare(product, files, RECORDED_AT, replies).await?;
         site.deployment.host.packs = packs;
-        site.start().await
+        Ok(site)
     }
 
     /// Starts a host on the contents of an archive, after the downtime. It gets its packs from the database.
     pub(super) async fn restore(product: Option<Product>, files: &Files) -> anyhow::Result<Self> {
-        let site = Self::after_downtime(product, files).await?;
-        if let Some((_, url)) = &site.database {
-            // Lines that start with a backslash are meant for `psql`.
-            let statements = std::str::from_utf8(&files[DUMP])?.lines().filter(|line| !line.starts_with('\\'));
-            database::execute(url, &statements.collect::<Vec<_>>().join("\n")).context("loading the dump")?;
-        }
-        site.start().await
+        Self::load(product, files).await?.start().await
     }
 
-    /// Like [`Self::restore`], with an empty database and no host yet.
+    /// Like [`Self::restore`], with no host yet.
+    pub(super) async fn load(product: Option<Product>, files: &Files) -> anyhow::Result<Self> {
+        let site = Self::after_downtime(product, files).await?;
+        if let Some((_, url)) = &site.database {
+            load_dump(url, &files[DUMP])?;
+        }
+        Ok(site)
+    }
+
+    /// Like [`Self::load`], but a server's database stays empty.
     pub(super) async fn after_downtime(product: Option<Product>, files: &Files) -> anyhow::Result<Self> {
         Self::prepare(product, files, RECORDED_AT + DOWNTIME_SECONDS, |_| super::scenario::ok()).await
     }
@@ -82,14 +88,14 @@ impl Site {
         product: Option<Product>,
         files: &Files,
         now_seconds: i64,
-        reply: fn(&ReceivedRequest) -> Reply,
+        replies: Replies,
     ) -> anyhow::Result<Self> {
         let clock = ShiftedClock::new()?;
         clock.set_offset(now_seconds - Env::system().now().as_millis() / 1_000)?;
         let requests = Arc::<Mutex<Vec<ReceivedRequest>>>::default();
         let log = Arc::clone(&requests);
         let receiver = Receiver::start(move |request| {
-            let reply = reply(&request);
+            let reply = replies(&request);
             log.lock().push(request);
             reply
         })
@@ -157,4 +163,11 @@ impl Site {
         ensure!(response.status.is_success(), "{request}: {} {:?}", response.status, response.body);
         if response.body.is_empty() { Ok(Value::Null) } else { response.json() }
     }
+}
+
+/// Executes the output of a server's dump program in the database at `url`.
+pub(super) fn load_dump(url: &str, dump: &[u8]) -> anyhow::Result<()> {
+    // Lines that start with a backslash are meant for `psql`.
+    let statements = std::str::from_utf8(dump)?.lines().filter(|line| !line.starts_with('\\'));
+    database::execute(url, &statements.collect::<Vec<_>>().join("\n")).context("loading the dump")
 }
