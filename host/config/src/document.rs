@@ -235,6 +235,7 @@ fn check(mut raw: RawConfig, mut report: Report, mut warnings: Vec<String>) -> R
     raw.log.check(&mut report);
     let envelope = raw.envelope.check(&mut report);
     let operational_events = raw.operational_events.check(&tenants, &mut report);
+    warnings.extend(raw.notifications.warning(operational_events.as_ref()));
     let notifications = raw.notifications.check(operational_events.as_ref(), &mut report);
     let objects = raw.objects.check(raw.publish.ca_file.clone(), &mut report);
     // A destination's own limits on messages in flight must fit within those of the host.

@@ -29,6 +29,9 @@ pub(super) const OTHER_ENV_VARS: [(&str, &str); 7] = [
     ("FOREBAY_TEST_DESTINATION", "Database for `forebay pack test` and Rust unit tests, as `NAME=URL`."),
 ];
 
+/// What to do about `envelope.message_kib`.
+const MESSAGE_KIB_HINT: &str = "multiply it by `envelope.messages_per_second`, and set `envelope.kib_per_second`";
+
 /// Sources of the configuration. Flags override the environment, which overrides the file.
 #[derive(Debug, Default)]
 pub struct Sources<'a> {
@@ -71,6 +74,7 @@ impl Sources<'_> {
             // A preset stands for the default keys of a known API. Expanding it first has those keys validated too.
             expand_preset(name, destination, report);
         }
+        reject_misplaced_keys(&mut document, report);
         validate(schema, "", &mut document, report);
         let keys = overridable_keys(schema, &document);
         for (name, value) in &self.environment {
@@ -116,6 +120,26 @@ impl Sources<'_> {
         }
         warnings
     }
+}
+
+/// Removes and reports the unknown keys for which the closest known name would be the wrong advice.
+fn reject_misplaced_keys(document: &mut Value, report: &mut Report) {
+    if remove_key(document.get_mut("envelope"), "message_kib") {
+        report.reject("envelope.message_kib", format_args!("is not a known key; {MESSAGE_KIB_HINT}"));
+    }
+    for (name, destination) in document.get_mut("destinations").and_then(Value::as_object_mut).into_iter().flatten() {
+        if remove_key(Some(destination), "statements") {
+            let hint = format!(
+                "define each statement in the pack.toml of the pack that calls it, as `[statements.{name}.NAME]`"
+            );
+            report.reject(&format!("destinations.{name}.statements"), format_args!("is not a known key; {hint}"));
+        }
+    }
+}
+
+/// Removes `key` from `table`, and returns `true` if it was there.
+fn remove_key(table: Option<&mut Value>, key: &str) -> bool {
+    table.and_then(Value::as_object_mut).is_some_and(|table| table.remove(key).is_some())
 }
 
 /// Returns whether Kubernetes sets the variable `name` for the Service whose variables start with `service`.
@@ -178,6 +202,9 @@ pub(super) fn env_var(path: &str) -> String {
 fn env_var_hint(name: &str, known: &[String]) -> String {
     if name.starts_with("FOREBAY_DESTINATIONS_") {
         return ": destinations are set in the configuration file".to_owned();
+    }
+    if name == env_var("envelope.message_kib") {
+        return format!(": {MESSAGE_KIB_HINT}");
     }
     // Ignore the common prefix, which would make any two names look similar.
     let suffixes: Vec<&str> = known.iter().map(|known| &known[ENV_PREFIX.len()..]).collect();

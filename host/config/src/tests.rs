@@ -145,6 +145,17 @@ fn operational_events_need_a_sender_among_several_tenants() {
     assert_eq!([load_events("a,b", "ops"), load_events("a", "ops@b"), load_events("a", "@a")], [None, None, None]);
 }
 
+#[test]
+fn operational_events_without_notifications_cause_a_warning() {
+    let file = "operational_events.destination = 'ops'";
+    expect![[r#"
+        operational events do not report failed or stuck runs, or rejected connections: add `[notifications]` with `destination = "NAME"`, naming a destination other than `ops`"#]]
+    .assert_eq(&load(file, &[]).unwrap().warnings.join("\n"));
+    assert_eq!(load("", &[("FOREBAY_OPERATIONAL_EVENTS_DESTINATION", "ops")]).unwrap().warnings.len(), 1);
+    assert!(load(file, &[("FOREBAY_NOTIFICATIONS_DESTINATION", "app")]).unwrap().warnings.is_empty());
+    assert!(load("", &[]).unwrap().warnings.is_empty());
+}
+
 // NTF-3
 #[test]
 fn notifications_need_a_shared_destination_and_their_owners_are_no_tenants() {
@@ -193,6 +204,22 @@ fn unknown_keys_report_line_and_suggestion() {
               ignoring unknown environment variable FOREBAY_INBOUND_WORKER_PER_PACK; did you mean `FOREBAY_INBOUND_WORKERS_PER_PACK`?
               ignoring unknown environment variable FOREBAY_DESTINATIONS_CRM_URL: destinations are set in the configuration file
               ignoring unknown environment variable FOREBAY_FOO"#]],
+    );
+}
+
+#[test]
+fn removed_keys_name_their_replacements() {
+    assert_rejected(
+        "[timeline]\nclock_step_seconds = 10\n[envelope]\nmessage_kib = 4\n[destinations.app]\n\
+         url = 'postgres://db.example/app'\ncredential = 'db'\n[destinations.app.statements.credit]\nsql = 'SELECT 1'\n",
+        &[("FOREBAY_TIMELINE_CLOCK_STEP_SECONDS", "10"), ("FOREBAY_ENVELOPE_MESSAGE_KIB", "4")],
+        expect![[r#"
+            invalid configuration:
+              forebay.toml line 2: `timeline.clock_step_seconds` is not a known key; did you mean `timeline.clock_jump_seconds`?
+              forebay.toml line 4: `envelope.message_kib` is not a known key; multiply it by `envelope.messages_per_second`, and set `envelope.kib_per_second`
+              forebay.toml line 8: `destinations.app.statements` is not a known key; define each statement in the pack.toml of the pack that calls it, as `[statements.app.NAME]`
+              ignoring unknown environment variable FOREBAY_TIMELINE_CLOCK_STEP_SECONDS; did you mean `FOREBAY_TIMELINE_CLOCK_JUMP_SECONDS`?
+              ignoring unknown environment variable FOREBAY_ENVELOPE_MESSAGE_KIB: multiply it by `envelope.messages_per_second`, and set `envelope.kib_per_second`"#]],
     );
 }
 

@@ -13,11 +13,14 @@
 pub(super) mod repeated;
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use forebay_admission::{ActiveGeneration, RouteTable};
 use forebay_config::{Config, ConfigError, RetentionConfig};
 use forebay_core::health::{Finding, SECRETS_CHECK, Severity};
+use forebay_core::model::destination::Destination;
 use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::retry::RetryPolicy;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::Env;
 use forebay_platform::listener::Certificate;
@@ -38,6 +41,9 @@ const PROBLEMS_LISTED_MAX: usize = 20;
 /// Number of the oldest blobs that the doctor looks for in the object store, and again of the newest. A *blob* is a
 /// response body that is kept there, and to which the database refers.
 const SAMPLE_BLOBS: u32 = 1_000;
+
+/// Highest `attempts_max` for which the doctor adds up the waits.
+const ATTEMPTS_SUMMED_MAX: u32 = 1_000;
 
 /// Checks the environment, the database URL and the files that the configuration names. Returns only problems.
 pub fn configuration(config: &Config) -> Vec<Finding> {
@@ -254,7 +260,7 @@ async fn check_stored_data(
 }
 
 /// Restates the settings that are valid whatever their value, but that an operator should know.
-fn summarize(config: &Config) -> [Finding; 2] {
+fn summarize(config: &Config) -> Vec<Finding> {
     let token = if config.admin.has_token() { "configured" } else { "not set (admin listener is on loopback)" };
     let RetentionConfig { events_days, messages_days, failed_days, .. } = config.retention;
     let failed = match failed_days {
@@ -262,7 +268,30 @@ fn summarize(config: &Config) -> [Finding; 2] {
         days => format!("{days} days"),
     };
     let retention = format!("events {events_days} days, messages {messages_days} days, failures {failed}");
-    [Finding::ok("admin token", token), Finding::ok("retention", retention)]
+    let mut findings = vec![Finding::ok("admin token", token), Finding::ok("retention", retention)];
+    if let Some(count @ 1..) = config.inbound.workers_per_pack {
+        let detail = format!(
+            "exactly {count} for each pack (`inbound.workers_per_pack`), so one tenant's slow flows can delay others"
+        );
+        findings.push(Finding::ok("executors", detail));
+    }
+    findings.extend(config.destinations.shared().filter_map(|destination| summarize_retries(destination)));
+    findings
+}
+
+/// Says how long an outage the destination's messages survive, if `attempts_max` makes that less than the default.
+fn summarize_retries(destination: &Destination) -> Option<Finding> {
+    let Destination { name, retry, .. } = destination;
+    let attempts = retry.failures_max;
+    if !(2..=ATTEMPTS_SUMMED_MAX).contains(&attempts)
+        || attempts >= RetryPolicy::outlasting_outage(retry.initial, retry.max).failures_max
+    {
+        return None;
+    }
+    let waits = (1..attempts).filter_map(|failures| retry.outage_delay_after(failures, name.as_str().as_bytes()));
+    let seconds = waits.sum::<Duration>().as_secs();
+    let detail = format!("`{name}` gives up after {attempts} attempts (`attempts_max`), which take about {seconds} s");
+    Some(Finding::ok("retries", detail))
 }
 
 /// Checks `packs` and the destinations against the secrets directory. Only a running host can check the packs that

@@ -56,6 +56,47 @@ fn details<'f>(findings: &'f [Finding], name: &str) -> Vec<(Severity, &'f str)> 
     matching.map(|finding| (finding.severity, finding.detail.as_str())).collect()
 }
 
+#[tokio::test]
+async fn startup_and_doctor_warn_that_nothing_reports_failed_runs() {
+    let directory = tempfile::tempdir().unwrap();
+    let config = config(&[("operational_events.destination", "ops")]);
+    for findings in [configuration(&config), doctor(Ok(config), &launch(directory.path())).await] {
+        let results = details(&findings, "configuration");
+        assert!(
+            matches!(results[..], [(Severity::Warning, text)] if text.contains("`[notifications]`")),
+            "{results:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn doctor_says_how_long_limited_retries_last() {
+    let directory = tempfile::tempdir().unwrap();
+    let document = serde_json::json!({"destinations": {
+        "default": {"url": "http://127.0.0.1/"},
+        "few": {"url": "http://127.0.0.1/", "attempts_max": 20},
+        "many": {"url": "http://127.0.0.1/", "attempts_max": 100_000_000, "retry_initial_ms": 1, "retry_max_ms": 1},
+    }});
+    let config = Config::load(&forebay_config::Sources { document: Some(document), ..Default::default() });
+    let findings = doctor(config, &launch(directory.path())).await;
+    let [(Severity::Ok, text)] = details(&findings, "retries")[..] else { panic!("{findings:?}") };
+    let seconds = text.strip_prefix("`few` gives up after 20 attempts (`attempts_max`), which take about ").unwrap();
+    // The waits are 1, 2, 4 and 16 times 8 s, and jitter takes up to half of each.
+    assert!((67..=135).contains(&seconds.strip_suffix(" s").unwrap().parse::<u32>().unwrap()), "{text}");
+}
+
+#[tokio::test]
+async fn doctor_says_that_a_configured_number_of_executors_is_exact() {
+    let directory = tempfile::tempdir().unwrap();
+    let launch = launch(directory.path());
+    let findings = doctor(Ok(config(&[("inbound.workers_per_pack", "8")])), &launch).await;
+    let results = details(&findings, "executors");
+    assert!(matches!(results[..], [(Severity::Ok, text)] if text.starts_with("exactly 8 ")), "{results:?}");
+    for keys in [&[][..], &[("inbound.workers_per_pack", "0")]] {
+        assert_eq!(details(&doctor(Ok(config(keys)), &launch).await, "executors"), []);
+    }
+}
+
 fn write_pack(dir: &Path, name: &str) -> std::path::PathBuf {
     let manifest = format!(
         "name = \"{name}\"\nversion = \"0.1.0\"\n[build]\nkind = \"rust\"\n[[routes]]\npath = \"{name}\"\n\
