@@ -1,9 +1,11 @@
-//! Checks that the working tree is compatible with each release that is recorded in `tests/data/releases`: its
-//! migrations, guest interface, API, configuration, manifests and metrics.
+//! Checks that the working tree is compatible with each release that is recorded in `tests/data/releases`: its guest
+//! interface, API, configuration, manifests and metrics. Also checks that recordings and migrations stay as they were
+//! committed.
 //!
 //! Every comparison has a second test, which makes breaking changes to a release's own files and expects them to be
 //! found.
 
+mod history;
 mod migrations;
 mod schema;
 mod wit;

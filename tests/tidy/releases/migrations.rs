@@ -1,40 +1,32 @@
-//! Checks that released migrations are unchanged, and that later ones leave a released binary working.
+//! Checks that each migration leaves the binaries of the earlier ones working.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use forebay_testkit::release::{self, MIGRATION_CHECKSUMS};
+use std::collections::BTreeSet;
 
 use super::assert_found;
-use crate::source::assert_no_findings;
+use crate::source::{Source, assert_no_findings, files};
 
 /// A dump restores tables in the order of their names, and hosts resume when this one is back.
 const LAST_TABLE: &str = "writer";
 
-fn released_checksums() -> Vec<String> {
-    let read = |directory: std::path::PathBuf| std::fs::read_to_string(directory.join(MIGRATION_CHECKSUMS)).unwrap();
-    release::directories().into_iter().map(read).collect()
+/// Returns the number with which the name of a migration's script begins.
+fn number(script: &Source) -> Option<u32> {
+    script.path.strip_prefix("migrations/")?.rsplit('/').next()?.split('_').next()?.parse().ok()
 }
 
-/// Compares the current `scripts` with the `checksums` of a release.
-fn compare(checksums: &str, scripts: &BTreeMap<String, String>) -> Vec<String> {
+/// Compares each migration after the first with those that precede it.
+fn compare(scripts: &[Source]) -> Vec<String> {
     let mut findings = Vec::new();
-    let mut later = scripts.clone();
-    let mut columns = BTreeSet::new();
-    for line in checksums.lines() {
-        let (_, path) = line.split_once("  ").expect("malformed checksum");
-        match later.remove(path) {
-            Some(script) if release::checksum_line(path, &script) == line => columns.extend(column_names(&script)),
-            _ => findings.push(format!("{path} was changed or removed: revert that, and add a new migration")),
-        }
-    }
-    for (path, script) in later {
-        for column in names_after(&script, "add column").into_iter().filter(|column| columns.contains(column)) {
+    for script in scripts.iter().filter(|script| number(script) > Some(1)) {
+        let Source { path, text } = script;
+        let earlier = scripts.iter().filter(|other| (Some(1)..number(script)).contains(&number(other)));
+        let columns = BTreeSet::from_iter(earlier.flat_map(|other| column_names(&other.text)));
+        for column in names_after(text, "add column").into_iter().filter(|column| columns.contains(column)) {
             findings.push(format!(
                 "{path}: another table has a column `{column}`, so the joins of a released binary could become \
                  ambiguous: choose another name"
             ));
         }
-        for table in names_after(&script, "create table").into_iter().filter(|table| table.as_str() > LAST_TABLE) {
+        for table in names_after(text, "create table").into_iter().filter(|table| table.as_str() > LAST_TABLE) {
             findings.push(format!("{path}: `{table}` must sort before `{LAST_TABLE}`, which a dump restores last"));
         }
     }
@@ -56,27 +48,24 @@ fn names_after(script: &str, keywords: &str) -> Vec<String> {
     text.split(keywords).skip(1).filter_map(name).collect()
 }
 
-// COM-1
 #[test]
-fn released_migrations_are_unchanged_and_later_ones_are_safe() {
-    for checksums in released_checksums() {
-        let findings = compare(&checksums, &release::migrations().unwrap());
-        assert_no_findings(findings, "these migrations break databases or binaries of a release:");
-    }
+fn later_migrations_are_safe() {
+    assert_no_findings(compare(&files("sql")), "these migrations break the binaries of a release:");
 }
 
 #[test]
 fn planted_migrations_are_found() {
-    let (checksums, scripts) = (released_checksums().remove(0), release::migrations().unwrap());
-    let (first, later) = ("migrations/mysql/0001_schema.sql", "migrations/mysql/9999_later.sql");
-    for (path, script, expected) in [
-        (first, format!("{}-- A comment.\n", scripts[first]).as_str(), "0001_schema.sql was changed"),
-        (later, "ALTER TABLE event\n  ADD COLUMN IF NOT EXISTS `pack` TEXT;", "has a column `pack`"),
-        (later, "CREATE TABLE zone(name TEXT);", "`zone` must sort before"),
-        (later, "ALTER TABLE event ADD COLUMN unheard_of TEXT;\nCREATE TABLE area (\n    pack TEXT\n);", ""),
+    let earlier = "ALTER TABLE event ADD COLUMN recent TEXT;";
+    for (later, expected) in [
+        ("ALTER TABLE event\n  ADD COLUMN IF NOT EXISTS `pack` TEXT;", "has a column `pack`"),
+        ("ALTER TABLE lane ADD COLUMN recent TEXT;", "has a column `recent`"),
+        ("CREATE TABLE zone(name TEXT);", "`zone` must sort before"),
+        ("ALTER TABLE event ADD COLUMN unheard_of TEXT;\nCREATE TABLE area (\n    pack TEXT\n);", ""),
     ] {
-        let mut scripts = scripts.clone();
-        scripts.insert(path.to_owned(), script.to_owned());
-        assert_found(&compare(&checksums, &scripts), expected);
+        let mut scripts = files("sql");
+        for (name, text) in [("9998_earlier", earlier), ("9999_later", later)] {
+            scripts.push(Source { path: format!("migrations/mysql/{name}.sql"), text: text.to_owned() });
+        }
+        assert_found(&compare(&scripts), expected);
     }
 }
