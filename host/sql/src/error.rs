@@ -238,7 +238,7 @@ impl From<tokio_postgres::Error> for SqlError {
 /// Returns the class of a MySQL error, and a replacement for its message.
 fn mysql_class(number: u16) -> (Class, &'static str) {
     match number {
-        1020 | 6235 | 8002 | 8022 | 9007 => (Class::Conflict, "write conflict"),
+        1020 | 6235 | 8002 | 8005 | 8022 | 9007 => (Class::Conflict, "write conflict"),
         // A duplicate key means that a concurrent transaction has inserted the row first. A retry finds that row.
         1062 => (Class::Conflict, "duplicate key"),
         1205 | 3572 => (Class::Conflict, "lock wait timeout"),
@@ -255,6 +255,11 @@ fn mysql_class(number: u16) -> (Class, &'static str) {
         // OceanBase has timed out, run out of memory or ended the transaction. None is a conflict, because a commit that
         // reports one of them may have happened.
         4012 | 4013 | 6002 => (Class::Unavailable, "timeout, lack of memory or aborted transaction"),
+        // TiDB. Unlike after a conflict, an immediate retry would only add load, or could repeat a commit.
+        8175 | 8176 => (Class::Unavailable, "lack of memory"),
+        8251..=8254 => (Class::Unavailable, "refused by the resource group"),
+        8229 | 9006 => (Class::Unavailable, "the transaction has been open for too long"),
+        8120 | 9008 | 9010..=9013 => (Class::Unavailable, "TiKV, TiFlash or PD is overloaded or not ready"),
         // These name only a system variable and its value.
         1193 | 1229 | 1231 | 1232 | 1238 | 1621 => (Class::Other, ""),
         _ => (Class::Other, "statement failed"),

@@ -47,8 +47,11 @@ const POSTGRES_GUARD: &str = "
         CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'on', true) END)";
 
 /// Overrides the two settings that would hide rows from the inspection or leave its writes uncommitted. OceanBase
-/// refuses a limit above `i64::MAX`.
-const MYSQL_SETUP: &str = "SET SESSION autocommit = 1, sql_select_limit = 9223372036854775807";
+/// refuses a limit above `i64::MAX`, whereas any below `u64::MAX` turns off TiDB's fast path for lookups by key. Only
+/// TiDB executes the comment.
+const MYSQL_SETUP: &str = "
+    SET SESSION autocommit = 1,
+        sql_select_limit = 9223372036854775807 /*T! , sql_select_limit = 18446744073709551615 */";
 
 /// OceanBase ends every statement after 10 seconds, which is too short for a migration or the wait for its lock. That is
 /// also its only bound on lock waits, so these get InnoDB's default. The unit is microseconds.

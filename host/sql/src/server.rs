@@ -148,7 +148,7 @@ impl Server {
     /// Fails if the server cannot be reached or queried, or lacks a guarantee that the store's transactions rely on.
     pub async fn probe(mut self) -> Result<Self, SqlError> {
         // The probes can only turn features off, so they start with all of them. TiDB always uses the basic dialect.
-        if self.engine != Engine::Postgres && !self.is_tidb() {
+        if self.engine != Engine::Postgres && !self.is_tidb() && !self.primary.url().has_tidb_dialect() {
             self.engine = Engine::MySql { shared_locks: true, skip_locked: true };
         }
         let connect = || self.connect(Isolation::ReadCommitted);
@@ -170,11 +170,19 @@ impl Server {
     }
 
     fn is_tidb(&self) -> bool {
-        self.primary.url().has_tidb_dialect() || self.variables.contains_key("tidb_txn_mode")
+        self.variables.contains_key("tidb_txn_mode")
     }
 
     fn is_oceanbase(&self) -> bool {
         self.variables.contains_key(OCEANBASE_LOCK_TIMEOUT)
+    }
+
+    /// Returns the [`MYSQL_SCAN_STRATEGIES`] that the server uses. TiDB reports MySQL's defaults, but ignores them, and
+    /// refuses to change them.
+    fn scan_strategies(&self) -> impl Iterator<Item = &'static str> {
+        let switches = self.variables.get("optimizer_switch").filter(|_| !self.is_tidb());
+        let switches = switches.and_then(Option::as_deref).unwrap_or_default();
+        MYSQL_SCAN_STRATEGIES.into_iter().filter(move |flag| switches.contains(&format!(",{flag}=on")))
     }
 
     fn number(&self, variable: &str) -> Option<u64> {
@@ -232,9 +240,9 @@ impl Server {
         let level = if has_snapshot { "REPEATABLE READ" } else { "READ COMMITTED" };
         let settings = MYSQL_SETTINGS.iter().filter(|(name, _)| self.variables.contains_key(*name));
         options.on_connect.extend(settings.map(|(name, value)| format!("SET SESSION {name} = {value}")));
-        let switches = self.variables.get("optimizer_switch").and_then(Option::as_deref).unwrap_or_default();
-        let enabled = MYSQL_SCAN_STRATEGIES.iter().filter(|flag| switches.contains(&format!(",{flag}=on")));
-        options.on_connect.extend(enabled.map(|flag| format!("SET SESSION optimizer_switch = '{flag}=off'")));
+        options
+            .on_connect
+            .extend(self.scan_strategies().map(|flag| format!("SET SESSION optimizer_switch = '{flag}=off'")));
         options.on_connect.push(format!("SET SESSION TRANSACTION ISOLATION LEVEL {level}"));
         options.on_connect.push(format!("SET SESSION innodb_lock_wait_timeout = {lock_wait}"));
         if self.is_oceanbase() {
@@ -322,13 +330,24 @@ pub fn connect_error(error: &SqlError) -> SqlError {
 mod tests {
     use super::*;
 
+    /// Returns the statements that set up a session on a server with these variables.
+    fn setup(variables: &[(&str, &str)]) -> String {
+        let url: DatabaseUrl = "mysql://forebay@localhost/forebay".parse().unwrap();
+        let variables = variables.iter().map(|&(name, value)| (name.to_owned(), Some(value.to_owned()))).collect();
+        let server = Server { engine: url.engine(), primary: Primary::new(&url), variables, timeouts: REPAIR_TIMEOUTS };
+        server.session_options(Purpose::Writes(Isolation::Snapshot)).on_connect.join(";")
+    }
+
     // MAT-3
     #[test]
     fn mariadb_snapshot_isolation_is_turned_off() {
-        let url: DatabaseUrl = "mysql://forebay@localhost/forebay".parse().unwrap();
-        let variables = HashMap::from([("innodb_snapshot_isolation".to_owned(), Some("ON".to_owned()))]);
-        let server = Server { engine: url.engine(), primary: Primary::new(&url), variables, timeouts: REPAIR_TIMEOUTS };
-        let statements = server.session_options(Purpose::Writes(Isolation::Snapshot)).on_connect;
-        assert!(statements.iter().any(|sql| sql == "SET SESSION innodb_snapshot_isolation = OFF"));
+        assert!(setup(&[("innodb_snapshot_isolation", "ON")]).contains("SET SESSION innodb_snapshot_isolation = OFF"));
+    }
+
+    #[test]
+    fn read_only_optimizer_switch_of_tidb_is_not_set() {
+        let switches = ("optimizer_switch", "index_merge=on,semijoin=on");
+        assert!(setup(&[switches]).contains("optimizer_switch = 'semijoin=off'"));
+        assert!(!setup(&[switches, ("tidb_txn_mode", "pessimistic")]).contains("optimizer_switch"));
     }
 }

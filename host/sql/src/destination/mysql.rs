@@ -41,10 +41,10 @@ use crate::meter::Meter;
 /// Without the strict mode, the server would cut a value that does not fit. With the default isolation, two calls that
 /// insert their receipts can deadlock on the gaps between them. A server's `sql_select_limit` would silently
 /// leave out receipts and rows of results, and another `completion_type` would begin a transaction or disconnect at
-/// each commit.
+/// each commit. TiDB, which alone executes the comment, plans lookups by key quickly only with the largest limit.
 const SET_UP: &str = "
     SET NAMES utf8mb4 COLLATE utf8mb4_bin, time_zone = '+00:00',
-        sql_select_limit = 9223372036854775807, completion_type = 0,
+        sql_select_limit = 9223372036854775807 /*T! , sql_select_limit = 18446744073709551615 */, completion_type = 0,
         sql_mode = CONCAT_WS(',', NULLIF(@@sql_mode, ''), 'NO_ENGINE_SUBSTITUTION', 'STRICT_ALL_TABLES');
     SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED";
 

@@ -184,8 +184,11 @@ async fn tidb_errors_are_classified() {
     let mut raise = async |number: u16| {
         raw.connection().modify(query!("SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = :number", number)).await.unwrap_err()
     };
-    for number in [8002, 8022, 8028, 9001, 9005, 9007] {
+    for number in [8002, 8005, 8022, 8028, 9001, 9005, 9007] {
         assert!(raise(number).await.is_conflict(), "{number}");
+    }
+    for number in [8120, 8175, 8176, 8229, 8251, 8252, 8253, 8254, 9006, 9008, 9010, 9011, 9012, 9013] {
+        assert_eq!(raise(number).await.class(), forebay_sql::Class::Unavailable, "{number}");
     }
     for number in [8004, 8025] {
         assert!(matches!(StoreError::from(raise(number).await), StoreError::Unstorable(_)), "{number}");
