@@ -24,6 +24,7 @@
 //! | `{join}` | an inner join in the order written |
 //! | `{index:NAME}` | after a table: the index that MySQL must use. It would scan a small table, and lock every row |
 //! | `{indexed_by:NAME}` | the same, for SQLite too |
+//! | `SELECT {merge:NAME}` | makes MySQL merge the derived table `NAME` into the query, as the other engines do |
 //! | `(SELECT {min}(column) FROM ..)` | the first value in an index range; `{max}` for the last |
 //! | `{now}` | the database's clock in Unix milliseconds |
 //! | `{div}` | integer division |
@@ -52,6 +53,9 @@
 //! - The condition of an `UPDATE` starts with `key = :parameter`, and rows are looked up by that column. A key of two
 //!   columns is written in parentheses: `(a = :a AND b = :b)`.
 //! - MySQL looks up the rows of a `{batch}` join by equalities only. Use `{union_all}` to read a range of a key.
+//! - TiDB refuses a subquery in a join's `ON`, and the condition of an `UPDATE` becomes one. A subquery that filters a
+//!   `SELECT` goes into its `WHERE`. One that finds the key to join on becomes a column of a derived table, because in
+//!   the `WHERE` it would leave TiDB a join without a key, and so a scan.
 //! - SQLite pads a batch with rows of NULLs, which must have no effect. An `INSERT` skips the rows whose first column is
 //!   NULL.
 
@@ -119,7 +123,7 @@ pub use self::query::{Query, Sql};
 pub use self::read_batch::{ReadBatch, ReadHandle, ReadResults, sorted};
 pub use self::row::{FromRow, Row, Sum};
 #[cfg(feature = "test-util")]
-pub use self::translate::explainable;
+pub use self::translate::{explainable, translated};
 pub use self::url::DatabaseUrl;
 pub use self::values::Value;
 

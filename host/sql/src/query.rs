@@ -207,7 +207,7 @@ impl Query {
     }
 
     /// Returns the statement as it was written. It contains no data.
-    pub(crate) fn text(&self) -> &str {
+    pub fn text(&self) -> &str {
         &self.sql.text
     }
 

@@ -12,7 +12,7 @@ pub(crate) const BATCH: &str = "{batch}";
 
 /// Placeholders that depend on the engine. One that ends with a colon takes an argument.
 const PLACEHOLDERS: &[&str] =
-    &["batch", "union_all", "join", "index:", "indexed_by:", "min", "max", "now", "div", "int"];
+    &["batch", "union_all", "join", "index:", "indexed_by:", "merge:", "min", "max", "now", "div", "int"];
 
 /// Splits the first token off `text`. The token is empty at the end of the text.
 ///

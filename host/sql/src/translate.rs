@@ -132,12 +132,22 @@ pub(crate) fn translate(engine: Engine, text: &str, names: &[&str]) -> Template 
 /// Returns the SQLite statement for `text`, with a batch of 32 rows and unbound parameters, for `EXPLAIN QUERY PLAN`.
 #[cfg(feature = "test-util")]
 pub fn explainable(text: &str) -> &'static str {
+    translated(Engine::Sqlite, text, 32).leak()
+}
+
+/// Returns what `engine` receives for `text` with a batch of `rows`, but with a `?` for each value.
+#[cfg(feature = "test-util")]
+pub fn translated(engine: Engine, text: &str, rows: usize) -> String {
     let words = text.split(|character: char| !character.is_alphanumeric() && !"_:".contains(character));
-    let names: std::collections::BTreeSet<_> = words.filter_map(syntax::parameter).collect();
+    let mut names: std::collections::BTreeSet<_> = words.clone().filter_map(syntax::parameter).collect();
+    // The parameters of a batched `INSERT` or `DELETE` are named after its columns, which are among its words.
+    if text.contains("VALUES {batch}") || text.contains("IN {batch}") {
+        names.extend(words);
+    }
     let mut sql = String::new();
-    let execution = Execution { engine: Engine::Sqlite, rows: 32, lock: None };
-    translate(Engine::Sqlite, text, &Vec::from_iter(names)).render(&mut sql, execution, &mut |sql, _| sql.push('?'));
-    sql.leak()
+    let execution = Execution { engine, rows, lock: None };
+    translate(engine, text, &Vec::from_iter(names)).render(&mut sql, execution, &mut |sql, _| sql.push('?'));
+    sql
 }
 
 struct Translator<'a> {
@@ -430,7 +440,9 @@ fn placeholder(engine: Engine, name: &str) -> String {
         // An integer primary key is SQLite's row ID, which has no index to name. `NOT INDEXED` leaves only that.
         (("indexed_by", "PRIMARY"), Engine::Sqlite) => "NOT INDEXED",
         (("indexed_by", index), Engine::Sqlite) => return format!("INDEXED BY {index}"),
-        (("index" | "indexed_by", _), _) => "",
+        // MySQL would copy a derived table that selects a subquery into a temporary one. The others ignore the hint.
+        (("merge", table), Engine::MySql { .. }) => return format!("/*+ MERGE({table}) */"),
+        (("index" | "indexed_by" | "merge", _), _) => "",
         (("batch", _), _) => "batch",
         (("join", _), _) => engine.select("CROSS JOIN", "STRAIGHT_JOIN", "JOIN"),
         // PostgreSQL computes an aggregate by reading the whole range if it believes the range to be small. There, the

@@ -23,6 +23,7 @@ mod protocol;
 mod rewind;
 mod rollout;
 mod scale_out;
+mod tidb;
 mod timeouts;
 mod wakeups;
 

@@ -18,12 +18,12 @@
 
 mod backfill;
 mod cutover;
-mod guard;
+pub(crate) mod guard;
 pub(crate) mod intake;
 pub(crate) mod ownership;
 mod scheduler_lease;
 pub(crate) mod stats;
-mod worker;
+pub(crate) mod worker;
 
 use forebay_core::compat::LegacyExecution;
 use forebay_sql::from_row;

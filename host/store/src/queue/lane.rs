@@ -83,11 +83,16 @@ const BY_KEY: &str = "
     FOR UPDATE OF lane";
 
 /// The subquery resolves the key without locking its index entry or a gap.
-const BY_KEY_VIA_ID: &str = "
-    SELECT kind, tenant, pack, `key`, id, head, last_ordinal
-    FROM {batch} {join} lane {index:PRIMARY} ON lane.id = (
-        SELECT keyed.id FROM lane AS keyed
-        WHERE keyed.tenant = :tenant AND keyed.pack = :pack AND keyed.kind = :kind AND keyed.`key` = :key)
+pub(crate) const BY_KEY_VIA_ID: &str = "
+    SELECT {merge:resolved} kind, tenant, pack, `key`, id, head, last_ordinal
+    FROM (
+        SELECT (
+            SELECT keyed.id FROM lane AS keyed
+            WHERE keyed.tenant = :tenant AND keyed.pack = :pack AND keyed.kind = :kind AND keyed.`key` = :key
+        ) AS lane_id
+        FROM {batch}
+    ) AS resolved
+    {join} lane {index:PRIMARY} ON lane.id = resolved.lane_id
     FOR UPDATE OF lane";
 
 const BY_ID: &str = "

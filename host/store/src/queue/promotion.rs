@@ -23,20 +23,30 @@ use crate::commit::transaction::{Scope, Transaction};
 /// (CLM-4). MySQL only reads the index in order if the sort key includes the lane. `waiting_route` is a generated
 /// column, which has the lane's id only while the item is blocked.
 pub(crate) const ROUTE_SUCCESSORS: &str = "
-    SELECT :lane_id AS lane_id, :after AS after_ordinal, ordinal, blockers, pack, work_type, generation
-    FROM {batch} {join} work_item {index:PRIMARY} ON work_item.ordinal = (
-        SELECT waiting.ordinal FROM work_item AS waiting
-        WHERE waiting.waiting_route = :lane_id AND waiting.lane_ordinal > :after
-            AND waiting.work_type IN ({any_work_type})
-        ORDER BY waiting.waiting_route, waiting.lane_ordinal LIMIT 1)";
+    SELECT {merge:resolved} resolved.lane_id, resolved.after_ordinal, ordinal, blockers, pack, work_type, generation
+    FROM (
+        SELECT :lane_id AS lane_id, :after AS after_ordinal, (
+            SELECT waiting.ordinal FROM work_item AS waiting
+            WHERE waiting.waiting_route = :lane_id AND waiting.lane_ordinal > :after
+                AND waiting.work_type IN ({any_work_type})
+            ORDER BY waiting.waiting_route, waiting.lane_ordinal LIMIT 1
+        ) AS item
+        FROM {batch}
+    ) AS resolved
+    {join} work_item {index:PRIMARY} ON work_item.ordinal = resolved.item";
 
 pub(crate) const SOURCE_SUCCESSORS: &str = "
-    SELECT :lane_id AS lane_id, :after AS after_ordinal, ordinal, blockers, pack, work_type, generation
-    FROM {batch} {join} work_item {index:PRIMARY} ON work_item.ordinal = (
-        SELECT waiting.ordinal FROM work_item AS waiting
-        WHERE waiting.waiting_source = :lane_id AND waiting.lane_ordinal > :after
-            AND waiting.work_type IN ({any_work_type})
-        ORDER BY waiting.waiting_source, waiting.lane_ordinal LIMIT 1)";
+    SELECT {merge:resolved} resolved.lane_id, resolved.after_ordinal, ordinal, blockers, pack, work_type, generation
+    FROM (
+        SELECT :lane_id AS lane_id, :after AS after_ordinal, (
+            SELECT waiting.ordinal FROM work_item AS waiting
+            WHERE waiting.waiting_source = :lane_id AND waiting.lane_ordinal > :after
+                AND waiting.work_type IN ({any_work_type})
+            ORDER BY waiting.waiting_source, waiting.lane_ordinal LIMIT 1
+        ) AS item
+        FROM {batch}
+    ) AS resolved
+    {join} work_item {index:PRIMARY} ON work_item.ordinal = resolved.item";
 
 /// Updates blocker counts and states.
 ///

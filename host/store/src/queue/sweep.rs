@@ -103,27 +103,35 @@ const NEXT_SOURCE_LANE: &str = "SELECT (SELECT {min}(waiting_source) FROM work_i
 /// exception to that order is a *successor*, in which a flow continues with an empty journal. It takes over the head of
 /// its predecessor's lanes, although it has a new, later position.
 const ROUTE_LANES: &str = "
-    SELECT lane.id, first.ordinal, first.blockers, first.pack, first.work_type, first.generation, first.route_lane_id,
-        first.source_lane_id, head.ordinal AS head, other.head AS other_head
-    FROM {batch}
-    {join} work_item AS first {index:PRIMARY} ON first.ordinal = (
-        SELECT waiting.ordinal FROM work_item AS waiting
-        WHERE waiting.waiting_route = :id AND waiting.work_type IN ({any_work_type})
-        ORDER BY waiting.waiting_route, waiting.lane_ordinal LIMIT 1)
-    {join} lane ON lane.id = :id
+    SELECT {merge:resolved} lane.id, first.ordinal, first.blockers, first.pack, first.work_type, first.generation,
+        first.route_lane_id, first.source_lane_id, head.ordinal AS head, other.head AS other_head
+    FROM (
+        SELECT :id AS lane_id, (
+            SELECT waiting.ordinal FROM work_item AS waiting
+            WHERE waiting.waiting_route = :id AND waiting.work_type IN ({any_work_type})
+            ORDER BY waiting.waiting_route, waiting.lane_ordinal LIMIT 1
+        ) AS item
+        FROM {batch}
+    ) AS resolved
+    {join} work_item AS first {index:PRIMARY} ON first.ordinal = resolved.item
+    {join} lane ON lane.id = resolved.lane_id
     LEFT JOIN work_item AS head ON head.ordinal = lane.head AND head.route_lane_id = lane.id AND head.state <> {done}
         AND (head.lane_ordinal <= first.lane_ordinal OR head.origin = {origin_successor})
     LEFT JOIN lane AS other ON other.id = first.source_lane_id";
 
-const SOURCE_LANES: &str = "
-    SELECT lane.id, first.ordinal, first.blockers, first.pack, first.work_type, first.generation, first.route_lane_id,
-        first.source_lane_id, head.ordinal AS head, other.head AS other_head
-    FROM {batch}
-    {join} work_item AS first {index:PRIMARY} ON first.ordinal = (
-        SELECT waiting.ordinal FROM work_item AS waiting
-        WHERE waiting.waiting_source = :id AND waiting.work_type IN ({any_work_type})
-        ORDER BY waiting.waiting_source, waiting.lane_ordinal LIMIT 1)
-    {join} lane ON lane.id = :id
+pub(crate) const SOURCE_LANES: &str = "
+    SELECT {merge:resolved} lane.id, first.ordinal, first.blockers, first.pack, first.work_type, first.generation,
+        first.route_lane_id, first.source_lane_id, head.ordinal AS head, other.head AS other_head
+    FROM (
+        SELECT :id AS lane_id, (
+            SELECT waiting.ordinal FROM work_item AS waiting
+            WHERE waiting.waiting_source = :id AND waiting.work_type IN ({any_work_type})
+            ORDER BY waiting.waiting_source, waiting.lane_ordinal LIMIT 1
+        ) AS item
+        FROM {batch}
+    ) AS resolved
+    {join} work_item AS first {index:PRIMARY} ON first.ordinal = resolved.item
+    {join} lane ON lane.id = resolved.lane_id
     LEFT JOIN work_item AS head ON head.ordinal = lane.head AND head.source_lane_id = lane.id AND head.state <> {done}
         AND (head.lane_ordinal <= first.lane_ordinal OR head.origin = {origin_successor})
     LEFT JOIN lane AS other ON other.id = first.route_lane_id";

@@ -207,7 +207,7 @@ const SIGNAL: &str = "
     SELECT event_id, name, expire_at, is_consumed, consumed_by FROM {batch} {join} signal_event ON event_id = :id";
 
 /// Selects [`Execution`]s from `source`, which joins `work_item`, `event` and `work_item_read`.
-fn runs(result_bytes_max: u32, source: Query) -> Query {
+pub(crate) fn runs(result_bytes_max: u32, source: Query) -> Query {
     query!(RUN_COLUMNS, result_bytes_max).then(source)
 }
 
@@ -221,19 +221,19 @@ const RUN_COLUMNS: &str = "
         projection_key IS NOT NULL AS is_projected, projection_active_key IS NOT NULL AS is_active,
         (SELECT id FROM message WHERE message.ordinal = work_item.action) AS action_id";
 
-const WORK_ITEM: &str = "
+pub(crate) const WORK_ITEM: &str = "
     FROM work_item {join} event ON event.id = work_item.event_id
     LEFT JOIN work_item_read ON work_item_read.ordinal = work_item.ordinal
     WHERE work_item.id = :id";
 
 /// An Event's original WorkItems occupy a contiguous range of *ordinals* (primary keys), which derives from its own.
-const WORK_ITEMS_BY_EVENT: &str = "
+pub(crate) const WORK_ITEMS_BY_EVENT: &str = "
     FROM event {join} work_item ON work_item.ordinal BETWEEN {event_items}
     LEFT JOIN work_item_read ON work_item_read.ordinal = work_item.ordinal
     WHERE event.id = :id";
 
 /// Selects the replays and the runs of timers, newest first. Their ordinals are negative and count down.
-const REPLAYS_BY_EVENT: &str = "
+pub(crate) const REPLAYS_BY_EVENT: &str = "
     FROM event {join} work_item ON work_item.replay_event = event.ordinal
     LEFT JOIN work_item_read ON work_item_read.ordinal = work_item.ordinal
     WHERE event.id = :id

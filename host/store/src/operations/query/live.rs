@@ -135,9 +135,16 @@ pub(crate) async fn read(
     precision: Precision,
     StoreTime { now: due_by, lease, .. }: StoreTime,
 ) -> Result<ExactStats, SqlError> {
+    // This runs the query. It also recounts the Events that a legacy worker may still run by that worker's status,
+    // which their WorkItems do not show.
+    compat::stats::read(connection, counts(pack, precision, due_by, lease), pack, precision, lease).await
+}
+
+/// Returns the query that counts WorkItems and messages.
+pub(crate) fn counts(pack: Option<&PackName>, precision: Precision, due_by: Timestamp, lease: Timestamp) -> Query {
     // As in a claim, due times and leases are compared with separate times. These differ only just after the database's
     // clock has jumped: leases follow it at once, and due times only once the jump has been accepted.
-    let query = match precision {
+    match precision {
         Precision::Exact => query!(EXACT, pack, due_by, lease),
         Precision::Cheap => {
             let due = query!("AND scope.state = {delayed} AND work_item.sort_key <= :due_by", due_by);
@@ -148,10 +155,7 @@ pub(crate) async fn read(
                 .then(capped_count(pack, query!("UNION ALL SELECT 'claimable', {processing},"), stale))
                 .then(capped_count(pack, query!("UNION ALL SELECT 'held', {delayed},"), held))
         }
-    };
-    // This runs the query. It also recounts the Events that a legacy worker may still run by that worker's status,
-    // which their WorkItems do not show.
-    compat::stats::read(connection, query, pack, precision, lease).await
+    }
 }
 
 /// Appends to `label` the count of the rows that meet `condition`, which stops at 10,000.

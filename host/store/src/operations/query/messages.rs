@@ -58,7 +58,7 @@ row_struct! {
 }
 
 impl Position {
-    fn first_at(created_at: Timestamp) -> Self {
+    pub(crate) fn first_at(created_at: Timestamp) -> Self {
         Self { created_at, ordinal: 0 }
     }
 

@@ -25,7 +25,8 @@ const RUNS: &str = "
         coalesce(length(result), 0) + coalesce(length(progress), 0) AS kept_bytes,
         coalesce((SELECT length(request_body) + length(request_headers) FROM step
             WHERE work_item_id = work_item.id AND number = response_step), 0) AS response_bytes
-    FROM {batch} {join} work_item {index:PRIMARY} ON ordinal = :ordinal AND coalesce(journal_key, 0) > 0
+    FROM {batch} {join} work_item {index:PRIMARY} ON ordinal = :ordinal
+    WHERE coalesce(journal_key, 0) > 0
         AND (SELECT cause FROM wind_down WHERE wind_down.work_item_id = work_item.id LIMIT 1) IS NULL
     FOR UPDATE OF work_item";
 

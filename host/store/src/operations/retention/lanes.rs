@@ -34,7 +34,8 @@ const LOCK: &str = "SELECT id FROM {batch} {join} lane {index:PRIMARY} ON id = :
 /// `waiting_route`. Blocked items without a head are a fault. The *sweep*, a periodic check for such lanes, can repair
 /// it only while the lane exists.
 const EMPTY: &str = "
-    SELECT id, tenant FROM {batch} {join} lane {index:PRIMARY} ON id = :id AND head IS NULL
+    SELECT id, tenant FROM {batch} {join} lane {index:PRIMARY} ON id = :id
+    WHERE head IS NULL
         AND (SELECT ordinal FROM work_item WHERE waiting_source = lane.id LIMIT 1) IS NULL
         AND (SELECT ordinal FROM work_item WHERE waiting_route = lane.id LIMIT 1) IS NULL";
 

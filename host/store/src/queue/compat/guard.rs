@@ -97,7 +97,7 @@ impl SchemaStage {
     }
 
     /// Returns the durable guard, which starts with `AND`: no WorkItem stands for the Event or its source projection.
-    pub(super) fn guard(self) -> Query {
+    pub(crate) fn guard(self) -> Query {
         match self {
             Self::NoWorkItems => query!(IS_LEGACY_OWNED),
             _ => query!(IS_LEGACY_OWNED).then(query!(HAS_NO_WORK_ITEM, has_generations = self == Self::Complete)),
@@ -108,7 +108,7 @@ impl SchemaStage {
     ///
     /// A predecessor that was transferred to the pack has the legacy status `skipped` while it may still be running, so
     /// the lanes must be checked as well as the earlier Events (COA-2).
-    pub(super) fn is_head(self) -> Query {
+    pub(crate) fn is_head(self) -> Query {
         match self {
             Self::NoWorkItems => query!(IS_FIRST_EVENT),
             _ => query!(IS_FIRST_EVENT).then(query!(IS_LANE_HEAD)),

@@ -26,6 +26,23 @@ pub(crate) async fn read(
     precision: Precision,
     now: Timestamp,
 ) -> Result<ExactStats, SqlError> {
+    let rows = match connection.query(with_corrections(counts, pack, precision, now)).await {
+        // Statistics must also work on a database that is only partly migrated, and lacks the WorkItem schema.
+        Err(error) if error.is_missing_object() => {
+            return event_only(connection, pack, precision, now).await?.ok_or(error);
+        }
+        rows => rows?,
+    };
+    let mut stats = ExactStats::default();
+    rows.all(|row| match row.get::<String>("status")?.parse() {
+        Ok(status) => correct(&mut stats, status, row),
+        Err(_) => stats.add(row),
+    })?;
+    Ok(stats)
+}
+
+/// Extends the query `counts` with the rows that correct it.
+pub(crate) fn with_corrections(counts: Query, pack: Option<&PackName>, precision: Precision, now: Timestamp) -> Query {
     // The statement is `counts`, followed by one *correction* row for each group of open Events. A correction fills the
     // columns of `counts` (kind, state, conclusion, claimable and total) for the group's mirrors, and adds the Events'
     // legacy status. The counts have an empty status, and so sort before the corrections that reduce them.
@@ -51,24 +68,11 @@ pub(crate) async fn read(
         ORDER BY status",
         pack
     );
-    let query = query!("SELECT counts.*, '' AS status, 0 AS event_due, 0 AS is_active FROM (")
+    query!("SELECT counts.*, '' AS status, 0 AS event_due, 0 AS is_active FROM (")
         .then(counts)
         .then(corrections)
         .then(event_due(precision, SchemaStage::Complete, now))
-        .then(open_events);
-    let rows = match connection.query(query).await {
-        // Statistics must also work on a database that is only partly migrated, and lacks the WorkItem schema.
-        Err(error) if error.is_missing_object() => {
-            return event_only(connection, pack, precision, now).await?.ok_or(error);
-        }
-        rows => rows?,
-    };
-    let mut stats = ExactStats::default();
-    rows.all(|row| match row.get::<String>("status")?.parse() {
-        Ok(status) => correct(&mut stats, status, row),
-        Err(_) => stats.add(row),
-    })?;
-    Ok(stats)
+        .then(open_events)
 }
 
 /// Returns the column `event_due`, which says whether a legacy worker could claim the Event.
@@ -119,12 +123,8 @@ async fn event_only(
     if !lacks_owner && SchemaStage::detect(connection).await? == SchemaStage::Complete {
         return Ok(None);
     }
-    let query = query!("SELECT status, event_due, count(*) AS total FROM (SELECT event.status,")
-        .then(event_due(precision, SchemaStage::NoWorkItems, now))
-        .then(query!("FROM legacy_event AS event WHERE event.pack = coalesce(:pack, event.pack)", pack))
-        .then(query!(") AS classified GROUP BY status, event_due"));
     let groups: Vec<(LegacyStatus, bool, i64)> =
-        connection.query(query).await?.all(columns!(status, event_due, total))?;
+        connection.query(by_status(pack, precision, now)).await?.all(columns!(status, event_due, total))?;
     let mut stats = None;
     for (status, is_claimable, count) in groups {
         adjust(
@@ -136,4 +136,12 @@ async fn event_only(
         );
     }
     Ok(stats)
+}
+
+/// Returns the query that counts Events by their legacy status, without the tables of WorkItems.
+pub(crate) fn by_status(pack: Option<&PackName>, precision: Precision, now: Timestamp) -> Query {
+    query!("SELECT status, event_due, count(*) AS total FROM (SELECT event.status,")
+        .then(event_due(precision, SchemaStage::NoWorkItems, now))
+        .then(query!("FROM legacy_event AS event WHERE event.pack = coalesce(:pack, event.pack)", pack))
+        .then(query!(") AS classified GROUP BY status, event_due"))
 }

@@ -96,6 +96,25 @@ struct Claimer {
     now: Timestamp,
 }
 
+/// Selects the oldest Events of `pack` that pass the guard.
+pub(crate) fn unfinished(stage: SchemaStage, pack: &PackName, scan: LegacyScan, limit: u32, now: Timestamp) -> Query {
+    let mut select = query!(UNFINISHED, pack).then(stage.guard());
+    if stage != SchemaStage::NoWorkItems {
+        // `mirror = 'none'` means that the Event has no WorkItem, which the guard already implies. Stating it lets
+        // the planner use an index that is in arrival order.
+        select = select.then(query!("AND event.mirror = 'none'"));
+    }
+    if scan == LegacyScan::Peek {
+        select = select.then(query!("AND")).then(guard::is_due(now)).then(stage.is_head());
+    }
+    select.then(query!("ORDER BY event.received_at, event.ordinal LIMIT :limit", limit))
+}
+
+/// Selects a row if the Event is due and passes `guards`.
+pub(crate) fn is_claimable(pack: &PackName, ordinal: i64, guards: Query, now: Timestamp) -> Query {
+    query!(MATCHES, ordinal, pack).then(guard::is_due(now)).then(guards)
+}
+
 impl Cutovers<'_> {
     /// Returns the oldest Events of `pack` that pass the guard.
     ///
@@ -113,17 +132,7 @@ impl Cutovers<'_> {
         let mut connection = pooled.connection();
         let stage = SchemaStage::detect(&mut connection).await?;
         let now = self.store.time(&mut connection, now).await?.lease;
-        let mut select = query!(UNFINISHED, pack).then(stage.guard());
-        if stage != SchemaStage::NoWorkItems {
-            // `mirror = 'none'` means that the Event has no WorkItem, which the guard already implies. Stating it lets
-            // the planner use an index that is in arrival order.
-            select = select.then(query!("AND event.mirror = 'none'"));
-        }
-        if scan == LegacyScan::Peek {
-            select = select.then(query!("AND")).then(guard::is_due(now)).then(stage.is_head());
-        }
-        let select = select.then(query!("ORDER BY event.received_at, event.ordinal LIMIT :limit", limit));
-        Ok(connection.query_all(select).await?)
+        Ok(connection.query_all(unfinished(stage, pack, scan, limit, now)).await?)
     }
 
     /// Claims the oldest claimable Event of `pack` for a legacy worker, or `only` that Event.
@@ -210,7 +219,7 @@ impl Claimer {
         guards: Query,
     ) -> Result<Option<u32>, SqlError> {
         let Some(attempts) = tx.connection.query_optional(query!(TRY_LOCK, ordinal)).await? else { return Ok(None) };
-        let check = query!(MATCHES, ordinal, pack).then(guard::is_due(tx.time(self.now).lease)).then(guards);
+        let check = is_claimable(pack, ordinal, guards, tx.time(self.now).lease);
         Ok(tx.connection.query_optional::<bool, _>(check).await?.map(|_| attempts))
     }
 
