@@ -278,7 +278,7 @@ async fn api_status_determines_exit_code() {
 #[tokio::test]
 async fn unknown_names_return_not_found() {
     let data = tempfile::tempdir().unwrap();
-    let settings = "tenants = ['acme']\ndestinations.sink.url = 'http://a.example/'";
+    let settings = "tenants = ['acme']\ndestinations.sink.url = 'http://localhost:9/'";
     let running = start_host(data.path(), settings).await;
     let admin = format!("http://{}", running.admin_addr());
     let run_cli = async |args: &str| run(parse(&format!("forebay {args} --admin {admin}")).unwrap().command).await;

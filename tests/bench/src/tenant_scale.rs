@@ -231,7 +231,7 @@ impl Bench<'_> {
         let cpu_before = cpu_time(&process)?;
         env::sleep(idle).await;
         let path = "destinations/NAME.probe";
-        let change = [("PUT", path, json!({"url": "https://example.com/"})), ("DELETE", path, Value::Null)];
+        let change = [("PUT", path, json!({"url": "https://localhost:9/"})), ("DELETE", path, Value::Null)];
         let list = ["tenants?limit=10", "lanes?degraded=true"].map(|path| ("GET", path, Value::Null));
         let sample = Sample {
             phase,

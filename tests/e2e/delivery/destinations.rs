@@ -1,5 +1,6 @@
 //! Managing destinations of a running host through the CLI.
 
+use forebay_platform::outbound::testing::DeniedListener;
 use forebay_testkit::receiver::Reply;
 use serde_json::Value;
 
@@ -64,10 +65,11 @@ async fn messages_wait_while_destination_is_missing() -> anyhow::Result<()> {
     assert!(advice.contains("forebay destination set notifications url="), "{diagnosis}");
 
     let url = format!("url=http://{}/notifications", harness.sink.address());
+    let denied = DeniedListener::bind();
     let invalid: [(&[&str], &str); 8] = [
-        (&["url=http://10.1.2.3/"], "is in 10.0.0.0/8"),
-        (&["url=http://me:hunter2@a.example/"], "user or a password"),
-        (&["url=ftp://a.example/"], "http:// or https://"),
+        (&[&format!("url=http://{}/", denied.address)], "is in 0.0.0.0/8"),
+        (&["url=http://me:hunter2@localhost:9/"], "user or a password"),
+        (&["url=ftp://localhost:9/"], "http:// or https://"),
         (&[&url, "secret=no-such"], "missing secret `no-such`"),
         (&[&url, "secret=../../etc/passwd"], "must be the name of a secret"),
         (&[&url, "in_flight_messages=30000"], "half of `publish.in_flight_max`"),
@@ -81,6 +83,7 @@ async fn messages_wait_while_destination_is_missing() -> anyhow::Result<()> {
     assert_eq!(run(&harness, &["destination", "set", "Big.name", &url]).0, Some(2));
     let (_, list, _) = run(&harness, &["destination", "show", "--json"]);
     assert_eq!(list["items"], Value::Array(Vec::new()), "rejected commands must have no effect");
+    assert_eq!(denied.take_connections(), 0);
 
     let set = ["destination", "set", "notifications", &url, "secret=notifications", "--if-version", "0", "--json"];
     let (code, response, error) = run(&harness, &set);

@@ -8,7 +8,7 @@ use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::support::harness::{Harness, event_ids, signed};
+use crate::support::harness::{Harness, NO_EGRESS, event_ids, signed};
 use crate::support::received;
 use crate::support::tls::{TlsProxy, ca_file};
 use crate::support::wait;
@@ -27,6 +27,7 @@ async fn https_delivery_is_tunnelled_through_egress_proxy() -> anyhow::Result<()
     let server = TlsProxy::start(harness.sink.address()).await?;
     // Nothing listens on this port, so only the tunnel leads to the server.
     reconfigure(&harness, &format!("http://{}", harness.sink.address()), "https://127.0.0.1:9")?;
+    reconfigure(&harness, NO_EGRESS, "")?;
     let settings = format!("[proxy]\nurl = 'http://{}'\n[publish]\nca_file = {:?}\n", egress.local_addr()?, ca_file());
     reconfigure(&harness, "[publish]\n", &settings)?;
     harness.restart().await?;

@@ -67,6 +67,10 @@ impl Sandbox {
         for port in [":8080", ":8081"] {
             replacements.push((port, format!(":{}", free_address()?.port())));
         }
+        // The files' placeholders for other servers must not be looked up.
+        for server in ["app.invalid", "collector.invalid:4318", "s3.invalid"] {
+            replacements.push((server, "localhost:9".to_owned()));
+        }
         Ok(Self { host: None, root, replacements, env: BTreeMap::new() })
     }
 

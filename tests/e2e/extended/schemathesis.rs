@@ -4,7 +4,7 @@ use forebay_testkit::needs;
 use serde_json::json;
 use tokio::process::Command;
 
-use crate::support::harness::{Harness, signed};
+use crate::support::harness::{Harness, NO_EGRESS, edit_config, signed};
 use crate::support::{cases, paths};
 
 const TOKEN: &str = "token-for-schemathesis";
@@ -25,6 +25,9 @@ async fn api_conforms_to_its_openapi_document() -> anyhow::Result<()> {
     assert_eq!(harness.admin().post("/api/v1/messages?tenant=demo", scheduled).await?.status, 202);
     harness.settle().await?;
     harness.stop().await?;
+    // Schemathesis makes up URLs. The host leaves their names to a proxy that does not exist, and so looks up none.
+    let proxy = "[proxy]\nurl = 'http://127.0.0.1:9'\nresolves_names = true\n";
+    edit_config(&harness, |text| text.replace(NO_EGRESS, proxy))?;
     harness.deployment.host.env.push(("FOREBAY_ADMIN_TOKEN", TOKEN.to_owned()));
     harness.restart().await?;
 

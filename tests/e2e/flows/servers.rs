@@ -6,12 +6,14 @@
 
 use std::path::Path;
 
+use forebay_platform::outbound::testing::DeniedListener;
 use forebay_testkit::needs;
 use forebay_testkit::process::free_address;
 use tempfile::TempDir;
 use tokio::net::TcpStream;
 
 use super::*;
+use crate::support::harness::{NO_EGRESS, edit_config};
 use crate::support::nginx::Nginx;
 
 /// Writes `NAME.crt` and `NAME.key`, and returns the text of both.
@@ -195,13 +197,16 @@ async fn proxy_that_allows_names_gets_them() -> anyhow::Result<()> {
     let mut env =
         prepare(&format!("http://localhost:{}", server.address.port()), &format!("[proxy]\nurl = 'http://{address}'"))
             .await?;
+    edit_config(&env.harness, |text| text.replace(NO_EGRESS, ""))?;
     env.set_env(&[("FOREBAY_PUBLISH_ALLOW_NETWORKS", "127.0.0.0/8,::1/128")]);
     env.harness.restart().await?;
-    let event = env.send("k", json!([call_server("/ok"), call_server("http://169.254.169.254/")])).await?;
+    let denied = DeniedListener::bind();
+    let event = env.send("k", json!([call_server("/ok"), call_server(&format!("http://{}/", denied.address))])).await?;
     env.waits_because(&event, "proxy.resolves_names").await?;
     env.set_env(&[("FOREBAY_PROXY_RESOLVES_NAMES", "true")]);
     env.crash().await?;
     assert_eq!(env.results(&event).await?, ["200 ok", "error failed"]);
+    assert_eq!(denied.take_connections(), 0);
     Ok(())
 }
 

@@ -10,6 +10,7 @@ mod receipts;
 mod statements;
 mod values;
 
+use forebay_platform::outbound::testing::DeniedListener;
 use forebay_testkit::database::{self, DatabaseServer, Product};
 use forebay_testkit::local_servers;
 use forebay_testkit::proxy::Proxy;
@@ -290,11 +291,14 @@ async fn rules_of_destinations_apply() -> anyhow::Result<()> {
     assert_eq!(host.counter()?, 5);
 
     let scheme = if host.is_postgres() { "postgres" } else { "mysql" };
-    env.forebay(&format!("destination set db rate_limit= url={scheme}://u@10.1.2.3/app")).await?;
+    let denied = DeniedListener::bind();
+    env.forebay(&format!("destination set db rate_limit= url={scheme}://u@{}/app", denied.address)).await?;
     env.waits_because(&env.send_to("other", json!({"key": "k", "ops": [add(1)]})).await?, "allow_networks").await?;
-    for (name, url, problem) in
-        [("other.db", "postgres://db.example/app", "tenant's own"), ("db", "postgres://u:hunter2@db/app", "plain text")]
-    {
+    assert_eq!(denied.take_connections(), 0);
+    for (name, url, problem) in [
+        ("other.db", "postgres://localhost:9/app", "tenant's own"),
+        ("db", "postgres://u:hunter2@localhost:9/app", "plain text"),
+    ] {
         let refusal =
             env.try_api("PUT", &format!("destinations/{name}"), json!({"url": url})).await?.json()?.to_string();
         assert!(refusal.contains(problem) && !refusal.contains("hunter2"), "{refusal}");

@@ -49,7 +49,7 @@ mod smoke {
             {"secure_bytes": 16},
             fetch("https://API.example:443/v1/group%2Fproject/{last}/a?b[]=c d|{e}#f"),
             fetch(&format!("{base}/signed?signature={signature}")),
-            fetch("https://other.example/secret?signature=secret"),
+            fetch("https://localhost:9/secret?signature=secret"),
             fetch("https://api.example/v1/old"),
             {"wait": {"name": "go", "key": "k"}},
             {"secure_bytes": 16},
@@ -73,7 +73,7 @@ mod smoke {
         assert_ne!(env.run("k", json!([{"secure_bytes": 16}])).await?[0], results[0]);
 
         let shown = env.forebay(&format!("run show {}", run["id"].as_str().context("no ID")?)).await?;
-        let refusal = r#"refused: no destination covers https://other.example: add `{ name = "NAME", url = "#;
+        let refusal = r#"refused: no destination covers https://localhost:9: add `{ name = "NAME", url = "#;
         for expected in [refusal, &format!("api {base}/signed?…"), "redirected to /moved"] {
             assert!(shown.contains(expected) && !shown.contains("signature"), "{shown}");
         }

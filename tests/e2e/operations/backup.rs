@@ -207,7 +207,7 @@ async fn backup_refuses_a_store_that_the_configuration_has_replaced() -> anyhow:
     let harness = Harness::start(&[]).await?;
     let (host, file) = (&harness.deployment.host, harness.deployment.path().join("backup"));
     assert_refused("backup", &host.data, &file.join(""), "name of a new file").await;
-    fs::write(&host.config, "database.url = 'postgres://forebay@db/forebay'")?;
+    fs::write(&host.config, "database.url = 'postgres://forebay@127.0.0.1:9/forebay'")?;
     let mut command = Command::new(paths::binary());
     command.env("FOREBAY_CONFIG", &host.config).args(["backup", "--data"]).arg(&host.data).arg(file);
     assert!(run(&mut command).await.unwrap_err().to_string().contains("pg_dump"));

@@ -584,7 +584,7 @@ mod extended {
         browser.click("//a[.='acme']").await?;
         browser.wait_for_text(&format!("http://{}/in/acme/github", harness.deployment.host.intake)).await?;
         submit(&browser, "New secret…", &[("name", "github"), ("value", "hunter2")], "saved").await?;
-        let destination = [("name", "hooks"), ("url", "https://acme.example/in"), ("subscribe", "a.*, b")];
+        let destination = [("name", "hooks"), ("url", "https://localhost:9/in"), ("subscribe", "a.*, b")];
         submit(&browser, "New destination…", &destination, "acme.hooks is saved").await?;
         open_view(&browser, "#/destinations/acme.hooks").await?;
         submit(&browser, "Edit…", &[("credential", "crm")], "saved").await?;

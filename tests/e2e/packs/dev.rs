@@ -328,7 +328,11 @@ async fn dev_sends_steps_with_the_connection_and_the_preset_of_an_app() -> anyho
     let mut session = Session::start(dir.path(), &["--destination", &format!("notion=http://{}", sink.address())])?;
     session.wait_for_output("forebay app set notion preset=notion", 1).await?;
     session.wait_for_output("> a: there is no app `notion`", 1).await?;
-    let app = json!({"preset": "notion", "client_id": "id", "client_secret": "the-secret-of-the-app"});
+    let app = json!({
+        "preset": "notion", "client_id": "id", "client_secret": "the-secret-of-the-app",
+        "authorize_url": "https://localhost:9/authorize", "token_url": "https://localhost:9/token",
+        "revoke_url": "https://localhost:9/revoke",
+    });
     session.call("PUT", "credentials/notion?shared=true", app).await?;
     session.call("PATCH", "destinations/notion", json!({"rate_limit": "100/s"})).await?;
     session.send_line("a").await?;

@@ -24,7 +24,7 @@ const DRIVER: &str = "chromedriver";
 /// Directories searched for the driver after `PATH`.
 const DRIVER_DIRS: [&str; 3] = ["/usr/bin", "/usr/lib/chromium", "/usr/local/bin"];
 /// Chromium flags that disable background traffic. The debugging pipe makes the browser exit with its driver.
-const CHROMIUM_ARGS: [&str; 10] = [
+const CHROMIUM_ARGS: [&str; 11] = [
     "--headless",
     "--no-sandbox",
     "--disable-gpu",
@@ -34,6 +34,8 @@ const CHROMIUM_ARGS: [&str; 10] = [
     "--disable-background-networking",
     "--disable-component-update",
     "--disable-sync",
+    // Some of that traffic has no flag, and a page may refer to other sites.
+    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE localhost, EXCLUDE 127.*",
     "--remote-debugging-pipe",
 ];
 /// Window size in pixels.

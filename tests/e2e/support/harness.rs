@@ -26,6 +26,12 @@ const SETTINGS: &str = "[flow]\ndeadline_ms = 2_000\n\
     [inbound]\nretry_initial_ms = 50\nretry_max_ms = 200\nfailures_max = 3\n\
     [timeline]\nlease_seconds = 2\n\
     [envelope]\ndiscovery_ms = 600_000\nservice_gap_ms = 600_000\n";
+/// Sends requests for anything but loopback to a proxy that does not exist, so that they cannot leave the machine even
+/// without `.ci/loopback`. The unspecified address is that of a `DeniedListener`.
+pub(crate) const NO_EGRESS: &str =
+    "[proxy]\nurl = 'http://127.0.0.1:9'\nbypass_networks = ['127.0.0.0/8', '::1/128', '0.0.0.0/32']\n";
+/// A URL that any destination or credential may have, even a tenant's, and at which nothing listens.
+pub(crate) const UNREACHABLE_URL: &str = "https://localhost:9";
 /// Destination settings with fast retries and enough attempts to outlast a crash.
 pub(crate) const DESTINATION_SETTINGS: &str = "retry_initial_ms = 50\nretry_max_ms = 500\npermanent_statuses = ['400']";
 
@@ -58,7 +64,7 @@ impl Harness {
 
     /// Like [`Self::prepare`], but configures no destinations.
     pub(crate) async fn prepare_without_destinations(packs: &[&str]) -> anyhow::Result<Self> {
-        let deployment = deployment(packs, &format!("{SETTINGS}{LOOPBACK_ALLOWED}"))?;
+        let deployment = deployment(packs, &format!("{NO_EGRESS}{SETTINGS}{LOOPBACK_ALLOWED}"))?;
         Ok(Self { deployment, sink: Arc::new(Sink::start().await?), host: None })
     }
 
@@ -66,7 +72,7 @@ impl Harness {
     pub(crate) fn prepare_with_sink(sink: Arc<Sink>, packs: &[&str], settings: &str) -> anyhow::Result<Self> {
         let destinations =
             ["notifications", "sink"].map(|name| destination(name, sink.address(), DESTINATION_SETTINGS));
-        let settings = format!("{SETTINGS}{LOOPBACK_ALLOWED}{}{settings}", destinations.concat());
+        let settings = format!("{NO_EGRESS}{SETTINGS}{LOOPBACK_ALLOWED}{}{settings}", destinations.concat());
         Ok(Self { deployment: deployment(packs, &settings)?, sink, host: None })
     }
 

@@ -22,7 +22,7 @@ use http::{HeaderMap, Request, StatusCode};
 use serde_json::{Value, json};
 use sqlx::{Connection as _, SqliteConnection};
 
-use crate::support::harness::Harness;
+use crate::support::harness::{Harness, UNREACHABLE_URL};
 use crate::support::{paths, wait};
 
 const ADMIN_TOKEN: &str = "a-token-of-20-letters";
@@ -245,7 +245,7 @@ async fn sent_headers_cannot_impersonate_reserved_ones() -> anyhow::Result<()> {
         root.expect(status(202), "POST messages?tenant=demo", message).await;
         let credential = json!({"type": "api_key", "header": name, "key": "other"});
         root.expect(status(200), "PUT credentials/crm?tenant=demo", credential).await;
-        let destination = json!({"url": "https://example.com", "idempotency_header": name});
+        let destination = json!({"url": UNREACHABLE_URL, "idempotency_header": name});
         root.expect(status(200), "PUT destinations/demo.crm", destination).await;
     }
     Ok(())
@@ -255,7 +255,7 @@ async fn sent_headers_cannot_impersonate_reserved_ones() -> anyhow::Result<()> {
 async fn removing_a_tenants_destination_removes_its_gates() -> anyhow::Result<()> {
     let (_harness, root) = start(&[], "").await?;
     let tenant = root.create_token("owner --role admin --tenant demo");
-    tenant.expect(200, "PUT destinations/demo.crm", json!({"url": "https://example.com"})).await;
+    tenant.expect(200, "PUT destinations/demo.crm", json!({"url": UNREACHABLE_URL})).await;
     tenant.expect(200, "POST lanes/gate", json!({"destination": "demo.crm", "gate": "paused"})).await;
     tenant.expect(200, "DELETE destinations/demo.crm", Value::Null).await;
     assert_eq!(root.get("lanes").await["gates"], json!([]));
@@ -304,7 +304,7 @@ async fn tenants_see_no_responses_or_pause_reasons_of_shared_destinations() -> a
     let path = format!("messages/{}", sent["items"][0]["messages"][0]["id"].as_str().unwrap());
     let has_response = |message: &Value| message["attempts"][0]["response"] == "confidential";
     wait::until("the response is recorded", async || Ok(root.get(&path).await), has_response).await?;
-    tenant.expect(200, "PUT destinations/demo.crm", json!({"url": "https://example.com"})).await;
+    tenant.expect(200, "PUT destinations/demo.crm", json!({"url": UNREACHABLE_URL})).await;
     for (destination, tenant, reason) in
         [("sink", None, "confidential"), ("sink", Some("demo"), "confidential"), ("demo.crm", None, "own")]
     {
@@ -396,9 +396,9 @@ mod smoke {
             (403, "HEAD stats", Value::Null),
             (200, "PUT credentials/crm", bearer.clone()),
             (403, "PUT credentials/crm?shared=true", bearer),
-            (403, "PUT destinations/sink/bindings/demo", json!({"url": "https://example.com"})),
+            (403, "PUT destinations/sink/bindings/demo", json!({"url": UNREACHABLE_URL})),
             (422, "PUT credentials/crm", private),
-            (403, "PUT destinations/shared", json!({"url": "https://example.com"})),
+            (403, "PUT destinations/shared", json!({"url": UNREACHABLE_URL})),
             (403, "POST messages", json!({"destination": "sink", "body": 1})),
             (403, "POST lanes/gate", json!({"destination": "other.crm", "gate": "closed"})),
             (403, "POST lanes/gate", json!({"destination": "timer:invented", "gate": "closed"})),
@@ -410,7 +410,7 @@ mod smoke {
         assert_eq!(root.cli("destination bind sink --tenant demo").0, 0);
         tenant.expect(202, "POST messages", json!({"destination": "sink", "body": 1})).await;
 
-        let own = "destination set demo.crm url=https://example.com";
+        let own = "destination set demo.crm url=https://localhost:9";
         for forbidden in ["credential=crm allow_shared_credential=true", "secret=notifications", "retry_initial_ms=1"] {
             assert_ne!(tenant.cli(&format!("{own} {forbidden}")).0, 0, "{forbidden}");
         }

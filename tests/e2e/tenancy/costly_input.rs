@@ -33,7 +33,7 @@ async fn status_of(tenant: &Tenant, method: &str, path: &str, body: &Value) -> a
 
 fn oauth2(options: Value) -> Value {
     let mut credential =
-        json!({"type": "oauth2", "token_url": "https://a.example/", "client_id": "c", "client_secret": "s"});
+        json!({"type": "oauth2", "token_url": "https://localhost:9/", "client_id": "c", "client_secret": "s"});
     credential.as_object_mut().unwrap().extend(options.as_object().unwrap().clone());
     credential
 }
@@ -59,7 +59,7 @@ async fn settings_that_would_multiply_are_refused() -> anyhow::Result<()> {
     let (_harness, tenant) = start().await?;
     let many = |placeholder: &str| json!({"a": placeholder.repeat(700)});
     let long = "x".repeat(4_000);
-    let url = format!("https://a.example/?{}", "a=1&".repeat(2_000));
+    let url = format!("https://localhost:9/?{}", "a=1&".repeat(2_000));
     let entries = Map::from_iter((0..1_000).map(|number| (number.to_string(), json!("x"))));
     let nested = (0..124).fold(json!(1), |inner, _| json!({"a": inner}));
     let credentials = [

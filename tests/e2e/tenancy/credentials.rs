@@ -8,7 +8,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 
 use anyhow::{Context, ensure};
-use forebay_platform::outbound::testing::{Sink, SinkResponse};
+use forebay_platform::outbound::testing::{DeniedListener, Sink, SinkResponse};
 use forebay_testkit::database::{DatabaseServer, Product};
 use forebay_testkit::http::{get, post};
 use forebay_testkit::needs;
@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, Command};
 
-use crate::support::harness::{Harness, event_ids};
+use crate::support::harness::{Harness, UNREACHABLE_URL, event_ids};
 use crate::support::{paths, wait};
 
 const CLIENT_SECRET: &str = "the client/secret+1";
@@ -113,11 +113,13 @@ async fn app_is_set_changed_and_removed_by_keys() -> anyhow::Result<()> {
     let set = "app set crm";
     let error = cli(&host, &format!("{set} scopes=a"), "").await.unwrap_err().to_string();
     assert!(error.contains("give a TYPE or preset=NAME"), "{error}");
-    let shown = cli(&host, &format!("{set} preset=hubspot client_id=1 scopes=oauth"), "first-secret").await?;
+    let endpoints = ["authorize_url", "token_url", "revoke_url"].map(|key| format!("{key}={UNREACHABLE_URL}"));
+    let hubspot = format!("preset=hubspot client_id=1 {}", endpoints.join(" "));
+    let shown = cli(&host, &format!("{set} {hubspot} scopes=oauth"), "first-secret").await?;
     assert!(shown.contains("https://hooks.example/connect/crm/callback") && !shown.contains("first-secret"), "{shown}");
     assert!(shown.contains("verified with client_secret"), "{shown}");
     cli(&host, &format!("{set} webhook_secrets=@-"), "signing-secret").await?;
-    let shown = cli(&host, &format!("{set} preset=hubspot client_id=1 scopes=oauth,more"), "first-secret").await?;
+    let shown = cli(&host, &format!("{set} {hubspot} scopes=oauth,more"), "first-secret").await?;
     assert!(shown.contains("verified with webhook_secrets") && !shown.contains("signing-secret"), "{shown}");
     cli(&host, &format!("{set} return_urls=https://app.example/a,https://app.example/b"), "").await?;
     let rotated: Value = serde_json::from_str(&cli(&host, &format!("{set} --json"), "second-secret").await?)?;
@@ -128,9 +130,9 @@ async fn app_is_set_changed_and_removed_by_keys() -> anyhow::Result<()> {
     assert!(link.starts_with("https://hooks.example/connect/"), "{link}");
     cli(&host, "connection set crm --tenant demo account=62515", "refresh-token").await?;
     assert!(cli(&host, "connection show crm --account 62515", "").await?.contains("demo"));
-    let own = "credential set own --tenant demo oauth2 client_id=2 token_url=https://id.example/tokn?key=hidden";
+    let own = "credential set own --tenant demo oauth2 client_id=2 token_url=https://localhost:9/tokn?key=hidden";
     let shown = cli(&host, own, "hidden").await?;
-    assert!(shown.contains("https://id.example/tokn") && !shown.contains("hidden"), "{shown}");
+    assert!(shown.contains("https://localhost:9/tokn") && !shown.contains("hidden"), "{shown}");
     for (line, expected) in [
         ("connection show crm --account 404", "no connection to `crm`"),
         ("credential delete crm", "--shared"),
@@ -172,10 +174,13 @@ mod smoke {
         let echo = format!("HTTP/1.1 200 OK\r\nx-echo: {KEY}\r\ncontent-length: {}\r\n\r\n{KEY}", KEY.len());
         let mut api = Sink::start(move |_| SinkResponse::Raw(echo.clone())).await;
         let mut host =
-            Harness::start_with(&["scripted"], "[destinations.api]\nurl = 'https://a.example'\ncredential = 'api'\n")
+            Harness::start_with(&["scripted"], "[destinations.api]\nurl = 'https://localhost:9'\ncredential = 'api'\n")
                 .await?;
         let bind = "destination bind api --tenant demo --url";
-        assert!(cli(&host, &format!("{bind} http://169.254.169.254/"), "").await.is_err());
+        let denied = DeniedListener::bind();
+        let refusal = cli(&host, &format!("{bind} http://{}/", denied.address), "").await.unwrap_err().to_string();
+        assert!(refusal.contains("not a public network"), "{refusal}");
+        assert_eq!(denied.take_connections(), 0);
         cli(&host, &format!("{bind} http://{}/v1?account=7", api.address), "").await?;
         assert!(cli(&host, "destination show api --bindings", "").await?.contains("/…"));
         assert!(cli(&host, "pack settings scripted --tenant demo valeu=1", "").await.is_err());

@@ -107,7 +107,7 @@ async fn intake_follows_the_secrets_and_packs_of_a_tenant() -> Result<()> {
 async fn own_destination_reaches_nothing_of_the_operator() -> Result<()> {
     let host = Harness::start(&["scripted"]).await?;
     let (address, port) = (host.sink.address(), host.sink.address().port());
-    assert_fails(&host, "destination set acme.x url=https://acme.example", "not found");
+    assert_fails(&host, "destination set acme.x url=https://localhost:9", "not found");
     run(&host, "tenant create acme")?;
     assert_fails(&host, &format!("destination set acme.x url=http://{address}"), "not a public network");
     for (setting, reason) in [
@@ -116,7 +116,7 @@ async fn own_destination_reaches_nothing_of_the_operator() -> Result<()> {
         ("ordering=none", "cannot be set"),
         ("in_flight_messages=65", "must not exceed"),
     ] {
-        assert_fails(&host, &format!("destination set acme.x url=https://acme.example {setting}"), reason);
+        assert_fails(&host, &format!("destination set acme.x url=https://localhost:9 {setting}"), reason);
     }
 
     // Names are only checked once they are resolved.

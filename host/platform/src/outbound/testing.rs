@@ -1,6 +1,6 @@
 //! A loopback HTTP server for tests that records requests and sends scripted, possibly malformed, responses.
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,6 +11,30 @@ use tokio::task::JoinHandle;
 
 use super::{Client, ClientOptions, PoolLimits};
 use crate::env;
+
+/// A name that does not resolve. Because of its leading hyphen, glibc says so without asking a name server.
+pub const UNRESOLVABLE_NAME: &str = "-nowhere.invalid";
+
+/// A loopback listener that nothing may connect to, for testing that the address guard is applied.
+pub struct DeniedListener {
+    listener: std::net::TcpListener,
+    /// Leads to the listener, as the unspecified address does, but is denied even where `127.0.0.0/8` is allowed.
+    pub address: SocketAddr,
+}
+
+impl DeniedListener {
+    /// Listens on a free port.
+    pub fn bind() -> Self {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        listener.set_nonblocking(true).unwrap();
+        Self { address: (Ipv4Addr::UNSPECIFIED, listener.local_addr().unwrap().port()).into(), listener }
+    }
+
+    /// Returns the number of connections since the last call, including those that have been closed.
+    pub fn take_connections(&self) -> usize {
+        self.listener.incoming().take_while(Result::is_ok).count()
+    }
+}
 
 /// Scripted response of a [`Sink`].
 #[derive(Debug, Clone)]

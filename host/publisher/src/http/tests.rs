@@ -11,7 +11,7 @@ use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{Outcome, UncertainPolicy};
 use forebay_core::model::step::{StepCall, StepErrorKind};
 use forebay_platform::env::{Clock, ManualClock};
-use forebay_platform::outbound::testing::{Sink, SinkRequest, SinkResponse};
+use forebay_platform::outbound::testing::{Sink, SinkRequest, SinkResponse, UNRESOLVABLE_NAME};
 use forebay_platform::outbound::{Guard, client_config};
 use hmac::{Hmac, KeyInit, Mac};
 use http::{HeaderMap, Method, StatusCode, Uri};
@@ -293,7 +293,7 @@ async fn connect_failures_are_retriable() {
     let tls = super::tests::destination(&format!("https://{}/", plain.address));
     let no_tls = adapter_with_guard(loopback_allowed()).send(&tls, &[], payload(), &no_deadline()).await;
 
-    let unresolvable = super::tests::destination("http://nowhere.invalid/");
+    let unresolvable = super::tests::destination(&format!("http://{UNRESOLVABLE_NAME}/"));
     let no_name = adapter_with_guard(loopback_allowed()).send(&unresolvable, &[], payload(), &no_deadline()).await;
 
     for result in [refused, no_tls, no_name] {
@@ -302,8 +302,20 @@ async fn connect_failures_are_retriable() {
     }
 }
 
+#[test]
+fn private_addresses_fail_the_check_in_any_notation() {
+    let dialer = Dialer::new(Guard::new(&[], &[]).unwrap(), None);
+    let check = |host: &str| dialer.check(&format!("http://{host}/").parse().unwrap());
+    for host in ["[::127.0.0.1]", "[64:ff9b::7f00:1]", "[2002:7f00:1::]", "169.254.169.254", "10.0.0.1", "[fd00::1]"] {
+        assert!(matches!(check(host), Err(ConnectError::Denied(_))), "{host}");
+    }
+    for host in ["0xa000001", "10.1", "127.0.0.1."] {
+        assert!(matches!(check(host), Err(ConnectError::Host(_))), "{host}");
+    }
+}
+
 #[tokio::test]
-async fn private_addresses_are_denied_in_any_notation() {
+async fn loopback_is_not_dialled_in_any_notation() {
     let sink = Sink::start(|_| SinkResponse::status(200)).await;
     let port = sink.address.port();
     for host in [
@@ -315,17 +327,10 @@ async fn private_addresses_are_denied_in_any_notation() {
         "[::]",
         "[::ffff:127.0.0.1]",
         "[::ffff:7f00:1]",
-        "[::127.0.0.1]",
-        "[64:ff9b::7f00:1]",
-        "[2002:7f00:1::]",
-        "169.254.169.254",
-        "10.0.0.1",
-        "[fd00::1]",
         "2130706433",
         "0x7f000001",
         "0177.0.0.1",
         "127.1",
-        "127.0.0.1.",
     ] {
         let destination = destination(&format!("http://{host}:{port}/"));
         let adapter = adapter_with_guard(Guard::new(&[], &[]).unwrap());

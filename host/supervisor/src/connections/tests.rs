@@ -54,7 +54,7 @@ impl Cluster {
         let cluster = Self { fixture, hosts, id };
         let packs = Some(Some(["github", "b", "c"].map(|name| name.parse().unwrap()).into()));
         cluster.update(TenantUpdate { create: true, packs, quota_rows: Some(Some(1)), ..Default::default() }).await;
-        let (credentials, url) = (cluster.hosts[0].0.credentials(), "https://crm.example/");
+        let (credentials, url) = (cluster.hosts[0].0.credentials(), "https://localhost:9/");
         let app = json!({"type": "oauth2", "client_id": "app", "authorize_url": url, "token_url": url});
         let grant = json!({"type": "connection", "access_token": "token", "account": "7"});
         for (tenant, spec) in [(None, app), (cluster.id.tenant.clone(), grant)] {

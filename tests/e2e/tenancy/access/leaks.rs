@@ -3,6 +3,7 @@
 //! `start` (in `tenancy/access.rs`) returns a host and an API `Client` with the operator's admin token. The `scripted`
 //! pack performs the operations (`ops`) that each event lists.
 
+use forebay_platform::outbound::testing::UNRESOLVABLE_NAME;
 use futures_util::future::join_all;
 
 use super::*;
@@ -243,7 +244,7 @@ async fn errors_reveal_neither_internal_names_nor_addresses() -> anyhow::Result<
     let (harness, root) = start(&[], "").await?;
     let tenant = root.create_token("owner --role admin --tenant demo");
     let mut errors = Vec::new();
-    for (name, host) in [("demo.internal", "localhost"), ("demo.unknown", "unknown.invalid")] {
+    for (name, host) in [("demo.internal", "localhost"), ("demo.unknown", UNRESOLVABLE_NAME)] {
         tenant.expect(200, &format!("PUT destinations/{name}"), json!({"url": format!("http://{host}:9/")})).await;
         let path = send(&tenant, "demo", name).await;
         errors.push(wait_for(&tenant, &path, |message| message["error"].is_string()).await?["error"].to_string());

@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use super::{Client, start};
-use crate::support::harness::{Harness, signed};
+use crate::support::harness::{Harness, UNREACHABLE_URL, signed};
 use crate::support::wait;
 
 /// Each role, and the requirements that it meets.
@@ -145,7 +145,7 @@ async fn populate(harness: &Harness, root: &Client) -> anyhow::Result<Value> {
     root.expect(200, "POST lanes/gate", gate).await;
     root.expect(200, "PUT credentials/crm?tenant=demo", json!({"type": "bearer", "token": "secret"})).await;
     root.expect(200, "PUT tenants/demo/secrets/crm", json!({"values": ["secret"]})).await;
-    root.expect(200, "PUT destinations/demo.crm", json!({"url": "https://example.com"})).await;
+    root.expect(200, "PUT destinations/demo.crm", json!({"url": UNREACHABLE_URL})).await;
     root.expect(200, "POST lanes/gate", json!({"destination": "demo.crm", "gate": "paused"})).await;
     root.create_token("crm --role read --tenant demo");
     harness.deliver(&Webhook::signed(b"wrong", "one", "ping", "{}")).await?;
@@ -356,7 +356,7 @@ async fn connect_role_reaches_only_links_and_connections() -> anyhow::Result<()>
     let (harness, root) = start(&[], "").await?;
     let app = json!({
         "type": "oauth2", "client_id": "app", "client_secret": "secret", "account": "{/org}",
-        "authorize_url": "https://id.example/authorize", "token_url": "https://id.example/token",
+        "authorize_url": "https://id.example/authorize", "token_url": UNREACHABLE_URL,
     });
     root.expect(200, "PUT credentials/crm?shared=true", app.clone()).await;
     root.expect(200, "PUT credentials/own?tenant=demo", app).await;
@@ -364,7 +364,7 @@ async fn connect_role_reaches_only_links_and_connections() -> anyhow::Result<()>
     let app = root.get("credentials/crm?shared=true").await;
     assert_eq!(app["app"]["redirect_uri"], format!("http://{intake}/connect/crm/callback"));
     assert_eq!(app["state"], "ready");
-    let shared = json!({"url": "https://crm.example", "credential": "crm", "allow_shared_credential": true});
+    let shared = json!({"url": UNREACHABLE_URL, "credential": "crm", "allow_shared_credential": true});
     root.expect(200, "PUT destinations/crm", shared).await;
     assert_eq!(root.get("credentials/crm?shared=true").await["state"], "needs_authorization");
     let connector = root.create_token("connector --role connect");

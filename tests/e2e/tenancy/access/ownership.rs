@@ -7,6 +7,9 @@ use super::leaks::{id, script, send, wait_for};
 use super::roles::{activate_with, activate_with_route, admitted, waiting_run};
 use super::*;
 
+/// Has another origin than [`UNREACHABLE_URL`].
+const OTHER_URL: &str = "https://localhost:1";
+
 fn requests<const N: usize>(requests: [(&str, Value); N]) -> Vec<(String, Value)> {
     requests.into_iter().map(|(line, body)| (line.to_owned(), body)).collect()
 }
@@ -33,7 +36,7 @@ async fn tenant_leaves_the_work_of_packs_and_operators_alone() -> anyhow::Result
         (&format!("POST runs/{}/cancel", id(&parent["steps"][0]["child"])), Value::Null),
         ("POST runs/cancel", json!({"ids": [id(&parent)]})),
         ("POST messages", json!({"destination": "sink", "type": "forebay.run.failed", "body": 1})),
-        ("PUT destinations/demo.own", json!({"url": "https://example.com", "weight": 1_000})),
+        ("PUT destinations/demo.own", json!({"url": UNREACHABLE_URL, "weight": 1_000})),
     ]);
     for message in event["messages"].as_array().unwrap() {
         refused.push((format!("POST messages/{}/reschedule", id(message)), json!({"delay_ms": 7_200_000})));
@@ -42,7 +45,7 @@ async fn tenant_leaves_the_work_of_packs_and_operators_alone() -> anyhow::Result
     assert_eq!(admitted(&tenant, &refused).await, [""; 0]);
 
     tenant.expect(200, &format!("POST {}/cancel", send(&tenant, "demo", "sink").await), Value::Null).await;
-    tenant.expect(200, "PUT destinations/demo.own", json!({"url": "https://example.com"})).await;
+    tenant.expect(200, "PUT destinations/demo.own", json!({"url": UNREACHABLE_URL})).await;
     for gate in ["paused", "open"] {
         tenant.expect(200, "POST lanes/gate", json!({"destination": "demo.own", "gate": gate})).await;
     }
@@ -68,9 +71,9 @@ async fn tenant_undoes_no_configuration_of_an_operator() -> anyhow::Result<()> {
         ("PUT tenants/demo/secrets/billing", json!({"values": [format!("whsec_{}", "A".repeat(32))]})),
         ("PUT credentials/bank?tenant=demo", bearer.clone()),
         ("PUT credentials/invoices?shared=true", bearer.clone()),
-        ("PUT destinations/demo.paused", json!({"url": "https://example.com"})),
+        ("PUT destinations/demo.paused", json!({"url": UNREACHABLE_URL})),
         ("POST lanes/gate", json!({"destination": "demo.paused", "tenant": "demo", "gate": "paused"})),
-        ("PUT destinations/demo.weighed", json!({"url": "https://example.com", "weight": 2})),
+        ("PUT destinations/demo.weighed", json!({"url": UNREACHABLE_URL, "weight": 2})),
     ] {
         root.expect(200, line, body).await;
     }
@@ -83,8 +86,8 @@ async fn tenant_undoes_no_configuration_of_an_operator() -> anyhow::Result<()> {
         (schedule, json!({"name": "sync", "every_seconds": 0})),
         (settings, json!({"overrides": {"value": "tenant"}})),
         (settings, json!({"overrides": {"value": null}})),
-        ("PUT destinations/demo.oracle", json!({"url": "https://example.com", "secret": "billing"})),
-        ("PUT destinations/demo.thief", json!({"url": "https://example.com", "credential": "bank"})),
+        ("PUT destinations/demo.oracle", json!({"url": UNREACHABLE_URL, "secret": "billing"})),
+        ("PUT destinations/demo.thief", json!({"url": UNREACHABLE_URL, "credential": "bank"})),
         ("PUT tenants/demo/secrets/billing", json!({"values": ["known"]})),
         ("DELETE tenants/demo/secrets/billing", Value::Null),
         // This is the name of a file, which signs the messages to a shared destination.
@@ -110,7 +113,7 @@ async fn tenant_undoes_no_configuration_of_an_operator() -> anyhow::Result<()> {
         ("PUT tenants/demo/secrets/own", json!({"values": ["first"]})),
         ("DELETE tenants/demo/secrets/own", Value::Null),
         ("PATCH credentials/bank", json!({"token": "a-rotated-token"})),
-        ("PATCH destinations/demo.weighed", json!({"url": "https://example.org"})),
+        ("PATCH destinations/demo.weighed", json!({"url": OTHER_URL})),
     ] {
         tenant.expect(200, line, body).await;
     }
@@ -124,7 +127,7 @@ async fn only_an_operator_repairs_a_damaged_document() -> anyhow::Result<()> {
     let tenant = root.create_token("owner --role admin --tenant demo");
     let changes = requests([
         ("PATCH packs/scripted/settings/demo", json!({"overrides": {"value": "changed"}})),
-        ("PUT destinations/demo.own", json!({"url": "https://example.com"})),
+        ("PUT destinations/demo.own", json!({"url": UNREACHABLE_URL})),
     ]);
     activate_with(&harness, &root, "")?;
     for (line, body) in &changes {
@@ -195,9 +198,9 @@ async fn tenant_replays_nothing_that_was_given_up_or_is_a_child() -> anyhow::Res
 async fn tenant_chooses_no_lane_and_no_header_at_a_shared_destination() -> anyhow::Result<()> {
     let (_harness, root) = start(&[], "").await?;
     let tenant = root.create_token("app --role send --tenant demo");
-    root.expect(200, "PUT destinations/ordered", json!({"url": "https://example.com", "ordering": "exact"})).await;
+    root.expect(200, "PUT destinations/ordered", json!({"url": UNREACHABLE_URL, "ordering": "exact"})).await;
     root.expect(200, "PUT destinations/ordered/bindings/demo", json!({})).await;
-    root.expect(200, "PUT destinations/demo.own", json!({"url": "https://example.com"})).await;
+    root.expect(200, "PUT destinations/demo.own", json!({"url": UNREACHABLE_URL})).await;
     for (key, value) in [
         ("ordering_key", json!("k")),
         ("headers", json!({"Idempotency-Key": "invoice-7"})),
@@ -219,7 +222,7 @@ async fn tenant_chooses_no_lane_and_no_header_at_a_shared_destination() -> anyho
 async fn tenant_cannot_undo_a_postponement() -> anyhow::Result<()> {
     let (_harness, root) = start(&[], "").await?;
     let tenant = root.create_token("owner --role admin --tenant demo");
-    tenant.expect(200, "PUT destinations/demo.own", json!({"url": "https://example.com"})).await;
+    tenant.expect(200, "PUT destinations/demo.own", json!({"url": UNREACHABLE_URL})).await;
     let message = json!({"destination": "demo.own", "body": 1, "delay_ms": 3_600_000});
     let sent = tenant.expect(202, "POST messages", message).await;
     let line = format!("POST messages/{}/reschedule", id(&sent["items"][0]["messages"][0]));
@@ -274,7 +277,7 @@ async fn tenant_gets_nothing_of_the_operators_by_naming_it_first() -> anyhow::Re
     let secret = json!({"values": [format!("whsec_{}", "A".repeat(32))]});
     tenant.expect(200, "PUT tenants/demo/secrets/bank", secret.clone()).await;
     for key in ["credential", "secret"] {
-        let destination = json!({"url": "https://example.com", key: "bank"});
+        let destination = json!({"url": UNREACHABLE_URL, key: "bank"});
         tenant.expect(200, &format!("PUT destinations/demo.{key}"), destination).await;
     }
     root.expect(200, "PUT credentials/bank?tenant=demo", json!({"type": "bearer", "token": "of-the-operator"})).await;
@@ -297,13 +300,13 @@ async fn tenant_changes_only_its_own_limits() -> anyhow::Result<()> {
     let (_harness, root) = start(&[], "").await?;
     let tenant = root.create_token("owner --role admin --tenant demo");
     let line = "PATCH destinations/demo.own";
-    tenant.expect(200, "PUT destinations/demo.own", json!({"url": "https://example.com", "rate_limit": "9/s"})).await;
+    tenant.expect(200, "PUT destinations/demo.own", json!({"url": UNREACHABLE_URL, "rate_limit": "9/s"})).await;
     tenant.expect(200, line, json!({"rate_limit": "8/s"})).await;
     root.expect(200, line, json!({"rate_limit": "1/s"})).await;
-    tenant.expect(200, line, json!({"rate_limit": "1/s", "url": "https://example.org"})).await;
+    tenant.expect(200, line, json!({"rate_limit": "1/s", "url": OTHER_URL})).await;
     let refused = requests([
         (line, json!({"rate_limit": null})),
-        ("PUT destinations/demo.own", json!({"url": "https://example.com"})),
+        ("PUT destinations/demo.own", json!({"url": UNREACHABLE_URL})),
         ("DELETE destinations/demo.own", Value::Null),
     ]);
     assert_eq!(admitted(&tenant, &refused).await, [""; 0]);

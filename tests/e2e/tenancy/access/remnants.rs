@@ -34,9 +34,9 @@ async fn restored_tokens_wait_for_a_review() -> anyhow::Result<()> {
 // ACC-3
 #[tokio::test(flavor = "multi_thread")]
 async fn reused_name_inherits_no_bindings_or_gates() -> anyhow::Result<()> {
-    let configured = "[destinations.erp]\nurl = 'https://example.com'\n";
-    let (mut harness, root) = start(&[], configured).await?;
-    let settings = json!({"url": "https://example.com"});
+    let configured = format!("[destinations.erp]\nurl = '{UNREACHABLE_URL}'\n");
+    let (mut harness, root) = start(&[], &configured).await?;
+    let settings = json!({"url": UNREACHABLE_URL});
     root.expect(200, "PATCH tenants/rebound", json!({})).await;
     root.expect(200, "PUT destinations/crm", settings.clone()).await;
     for name in ["crm", "erp", "sink"] {

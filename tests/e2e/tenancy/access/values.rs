@@ -97,7 +97,7 @@ async fn monitor_neither_sees_nor_confirms_keys() -> anyhow::Result<()> {
     let monitor = root.create_token("monitor --role monitor");
     let ops = json!([{"start": {"ops": [], "source_key": "private"}}, {"wait": {"name": "n", "key": "private"}}]);
     let run = waiting_run(&harness, &root, ops, "wait").await?;
-    root.expect(200, "PUT destinations/ordered", json!({"url": "https://example.com", "ordering": "exact"})).await;
+    root.expect(200, "PUT destinations/ordered", json!({"url": UNREACHABLE_URL, "ordering": "exact"})).await;
     root.expect(200, "POST lanes/gate", json!({"destination": "ordered", "gate": "paused"})).await;
     let message = json!({"destination": "ordered", "body": 1, "idempotency_key": "private", "ordering_key": "private"});
     let sent = root.expect(202, "POST messages?tenant=demo", message).await;

@@ -4,7 +4,7 @@
 //! and is covered by the unit tests of `forebay-tenants`.
 
 use anyhow::{Context, ensure};
-use forebay_platform::outbound::testing::{Sink, SinkRequest, SinkResponse};
+use forebay_platform::outbound::testing::{DeniedListener, Sink, SinkRequest, SinkResponse};
 use forebay_testkit::github::Webhook;
 use forebay_testkit::http::{Connection, HttpResponse, get};
 use forebay_testkit::providers::Provider;
@@ -99,7 +99,7 @@ impl Scene {
             app["return_urls"] = json!([RETURN_URL]);
             app["api_url"] = "{/instance_url}".into();
             // The address guard applies even to hosts that an operator has listed.
-            app["api_hosts"] = json!(["*.crm.example", "10.0.0.1", "169.254.169.254"]);
+            app["api_hosts"] = json!(["*.crm.example", "0.0.0.0", "[::ffff:0.0.0.0]"]);
             scene.host.call(&format!("PUT credentials/{name}?shared=true"), app).await?;
         }
         scene.link("crm", "mallory").await?;
@@ -206,6 +206,8 @@ async fn neither_browser_nor_token_can_be_sent_elsewhere() -> anyhow::Result<()>
     let expected = format!("{RETURN_URL}?status=failed&error=provider_error&tenant=mallory&app=crm");
     assert_eq!(page.location().context("no redirect")?.as_str(), expected);
 
+    let denied = DeniedListener::bind();
+    let port = denied.address.port();
     for instance_url in [
         "https://evil.example",
         "https://crm.example.evil.example",
@@ -214,10 +216,10 @@ async fn neither_browser_nor_token_can_be_sent_elsewhere() -> anyhow::Result<()>
         "https://evil.example/.crm.example",
         "https://evil.example#.crm.example",
         "https://evil.example\\.crm.example",
-        "http://169.254.169.254/latest",
-        "http://10.0.0.1",
-        "http://0xa000001",
-        "http://[::ffff:10.0.0.1]",
+        &format!("http://0.0.0.0:{port}/latest"),
+        &format!("http://0.0.0.0:{port}"),
+        &format!("http://0x0:{port}"),
+        &format!("http://[::ffff:0.0.0.0]:{port}"),
         &format!("http://{}", scene.host.harness.deployment.host.admin),
         "file:///etc/passwd",
         "",
@@ -229,6 +231,7 @@ async fn neither_browser_nor_token_can_be_sent_elsewhere() -> anyhow::Result<()>
             assert_eq!(outcome(&page), "invalid_api_url", "{instance_url}");
         }
     }
+    assert_eq!(denied.take_connections(), 0);
     assert_eq!(scene.credentials().await?, before);
     Ok(())
 }
@@ -307,7 +310,7 @@ async fn tenant_cannot_make_the_host_redirect_or_leak_the_secret() -> anyhow::Re
     let line = "PUT credentials/own?tenant=mallory";
     let mut own = scene.client();
     scene.assert_refused(&admin, line, own.clone(), (422, "`token_url`")).await?;
-    own["token_url"] = "https://evil.example/token".into();
+    own["token_url"] = "https://localhost:9/token".into();
     own["authorize_url"] = "https://evil.example/sign-in".into();
     assert_eq!(scene.host.call_as(&admin, line, own).await?.0, 200);
     let (_, link) = scene.host.call_as(&admin, "POST credentials/own/links?tenant=mallory", json!({})).await?;

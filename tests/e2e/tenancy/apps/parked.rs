@@ -62,7 +62,7 @@ async fn check_roles(host: &Host) -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn parked_events_are_shown_discarded_and_handed_over_once_across_a_crash() -> anyhow::Result<()> {
     let mut host = Host::start_with_route(ROUTE).await?;
-    let url = "https://crm.example/oauth";
+    let url = "https://localhost:9/oauth";
     host.cli(&format!("app set crm oauth2 client_id=c authorize_url={url} token_url={url}"), SECRET).await?;
     // A suspended tenant takes events without running them, which keeps this test cheap.
     host.cli("tenant create acme", "").await?;

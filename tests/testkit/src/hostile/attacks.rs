@@ -146,7 +146,7 @@ impl Attacker {
             Attack::PaddedResponses => self.batch(48, |_| json!({"destination": tenant.destination("refusing"), "body": {}}))?,
             Attack::ExpandingCredential => {
                 let credential = json!({
-                    "type": "oauth2", "token_url": "https://api.example/", "client_id": "id", "client_secret": "secret",
+                    "type": "oauth2", "token_url": "https://localhost:9/", "client_id": "id", "client_secret": "secret",
                     "scopes": vec!["s"; 1_000], "scope_separator": "x".repeat(4_000),
                     "token_params": {"scope": "{scope}".repeat(1_000)},
                 });

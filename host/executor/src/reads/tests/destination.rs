@@ -73,7 +73,7 @@ async fn read_of_an_old_run_does_not_reach_the_new_account() {
         let spec: CredentialSpec = serde_json::from_value(spec).unwrap();
         credentials.submit(&id(tenant), Change::Replace(&spec), Author::Operator { force: false }).await.unwrap();
     };
-    let url = "https://crm.example/oauth";
+    let url = "https://localhost:9/oauth";
     set(None, serde_json::json!({"type": "oauth2", "authorize_url": url, "token_url": url, "client_id": "c"})).await;
     for (account, expected) in [("7", None), ("7", None), ("8", Some(FailureClass::AccountChanged))] {
         set(Some("acme"), serde_json::json!({"type": "connection", "access_token": "t", "account": account})).await;

@@ -3,7 +3,7 @@
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::outbound::testing::{Sink, SinkResponse};
+use crate::outbound::testing::{DeniedListener, Sink, SinkResponse};
 
 #[tokio::test]
 async fn any_denied_address_rejects_the_connection() {
@@ -23,6 +23,16 @@ async fn any_denied_address_rejects_the_connection() {
 
     let (_, peer) = listener.accept().await.unwrap();
     assert_eq!(peer, first.local_addr().unwrap(), "only the first dial should connect");
+}
+
+#[tokio::test]
+async fn only_the_guard_keeps_connections_from_a_denied_listener() {
+    let listener = DeniedListener::bind();
+    for (allowed, connections) in [("127.0.0.0/8", 0), ("0.0.0.0/32", 1)] {
+        let dialer = Dialer::new(Guard::new(&[allowed.to_owned()], &[]).unwrap(), None);
+        let is_connected = dialer.dial(vec![listener.address]).await.is_ok();
+        assert_eq!((usize::from(is_connected), listener.take_connections()), (connections, connections), "{allowed}");
+    }
 }
 
 #[tokio::test]
@@ -57,13 +67,17 @@ async fn proxied(status: u16, allowed: &[&str], bypass: &[&str]) -> (Sink, Diale
 
 #[tokio::test]
 async fn proxy_is_asked_only_for_allowed_addresses() {
-    let (mut proxy, dialer) = proxied(200, &[], &[]).await;
-    for url in ["http://localhost/", "http://169.254.169.254/", &format!("http://{}/", proxy.address)] {
+    let (mut proxy, dialer) = proxied(200, &["127.0.0.2/32"], &[]).await;
+    let denied = DeniedListener::bind();
+    let by_name = format!("localhost:{}", denied.address.port());
+    for authority in [by_name, denied.address.to_string(), proxy.address.to_string()] {
+        let url = format!("http://{authority}/");
         assert!(matches!(dialer.clone().connect(url.parse().unwrap()).await, Err(ConnectError::Denied(_))), "{url}");
     }
-    dialer.connect("https://1.1.1.1/".parse().unwrap()).await.unwrap();
+    assert_eq!(denied.take_connections(), 0);
+    dialer.connect("https://127.0.0.2/".parse().unwrap()).await.unwrap();
     let request = proxy.next().await;
-    assert_eq!(request.request_line, "CONNECT 1.1.1.1:443 HTTP/1.1");
+    assert_eq!(request.request_line, "CONNECT 127.0.0.2:443 HTTP/1.1");
     assert_eq!(request.header("proxy-authorization"), Some("Basic dXNlcjpwQHNz"));
 }
 
@@ -76,8 +90,8 @@ async fn proxy_never_resolves_names() {
 
 #[tokio::test]
 async fn refusing_proxy_affects_all_but_bypassed_networks() {
-    let (proxy, dialer) = proxied(407, &["127.0.0.0/8"], &["127.0.0.0/8"]).await;
-    let error = dialer.dial(vec!["1.1.1.1:80".parse().unwrap()]).await.unwrap_err();
+    let (proxy, dialer) = proxied(407, &["127.0.0.0/8"], &["127.0.0.1/32"]).await;
+    let error = dialer.dial(vec!["127.0.0.2:9".parse().unwrap()]).await.unwrap_err();
     assert_eq!(error.to_string(), "egress proxy failed: HTTP 407: check the credentials in `proxy.url`");
     dialer.dial(vec![proxy.address]).await.unwrap();
 }
@@ -106,7 +120,7 @@ fn certificate_errors_are_readable() {
 // ACC-11
 #[tokio::test]
 async fn refusing_proxy_does_not_name_the_address() {
-    let (_proxy, dialer) = proxied(403, &["10.0.0.0/8"], &[]).await;
-    let error = dialer.dial(vec!["10.1.2.3:80".parse().unwrap()]).await.unwrap_err().to_string();
-    assert!(error.contains("HTTP 403") && !error.contains("10.1"), "{error}");
+    let (_proxy, dialer) = proxied(403, &["127.0.0.0/8"], &[]).await;
+    let error = dialer.dial(vec!["127.1.2.3:9".parse().unwrap()]).await.unwrap_err().to_string();
+    assert!(error.contains("HTTP 403") && !error.contains("127.1"), "{error}");
 }

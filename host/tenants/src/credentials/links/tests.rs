@@ -594,7 +594,7 @@ async fn nothing_passes_between_the_credentials_of_an_operator_and_a_tenant() {
     (own["return_urls"], own["webhook_secrets"]) = (json!([]), json!(["signing"]));
     let mut other = own.clone();
     (other["client_secret"], other["webhook_secrets"]) = (json!("second"), json!([]));
-    other["refresh_url"] = "https://evil.example/token".into();
+    other["refresh_url"] = "https://localhost:9/token".into();
     for (first, second) in [(OPERATOR, Author::Tenant), (Author::Tenant, OPERATOR)] {
         own["refresh_token"] = "the-refresh-token".into();
         *world.refresh.lock() = tokens("a1", "1");
@@ -759,7 +759,7 @@ async fn client_credentials_reveal_the_api_url() {
     world.patch("ada", json!({"api_hosts": ["*.crm.example"]}), OPERATOR).await.unwrap();
     assert_eq!(world.request("ada").await, "https://eu.crm.example/v3 Bearer a1");
 
-    world.patch("", json!({"token_url": "https://id.crm.example/token"}), OPERATOR).await.unwrap();
+    world.patch("", json!({"token_url": "https://localhost/token"}), OPERATOR).await.unwrap();
     let import = json!({"type": "connection", "access_token": "t", "account": "1", "api_url": "http://eu.crm.example"});
     assert!(world.put("bob", import, OPERATOR).await.unwrap_err().to_string().contains("HTTPS"));
     let api_url = "https://eu.crm.example:8443";

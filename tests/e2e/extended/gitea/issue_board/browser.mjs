@@ -8,6 +8,8 @@ import { setTimeout } from "node:timers/promises";
 const WAIT_MS_MAX = 90_000;
 /** The debugging pipe makes the browser exit with its driver. */
 const ARGS = ["--headless", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--remote-debugging-pipe"];
+/** Keeps Chromium's own services and the pages from reaching other machines. */
+const ONLY_LOOPBACK = "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE localhost, EXCLUDE 127.*";
 
 /** Repeats `attempt` until it no longer throws, and returns its result. */
 export async function eventually(attempt) {
@@ -38,7 +40,7 @@ export async function startBrowser() {
     if (!response.ok) throw new Error(`${path} ${JSON.stringify(body)}: ${value.message}`);
     return value;
   }
-  const options = { "goog:chromeOptions": { args: [...ARGS, "--window-size=1200,1000"] } };
+  const options = { "goog:chromeOptions": { args: [...ARGS, ONLY_LOOPBACK, "--window-size=1200,1000"] } };
   base += `/${(await call("POST", "", { capabilities: { alwaysMatch: options } })).sessionId}`;
   const find = async (xpath) => Object.values(await call("POST", "/element", { using: "xpath", value: xpath }))[0];
 

@@ -96,7 +96,7 @@ impl Stage {
 
     async fn create_tenant(&self) -> anyhow::Result<()> {
         self.api("PATCH", "tenants/acme", json!({})).await?;
-        let url = "https://crm.example/oauth";
+        let url = "https://localhost:9/oauth";
         let app = json!({"type": "oauth2", "authorize_url": url, "token_url": url, "client_id": "c", "webhook_secrets": [SECRET]});
         self.api("PUT", "credentials/crm?shared=true", app).await?;
         let connection = json!({"access_token": "token", "account": "7"});

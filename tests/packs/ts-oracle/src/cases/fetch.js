@@ -81,7 +81,7 @@ export default {
     attempt(() => new Request("https://api.test", { body: "a" })),
     attempt(() => new Request("/relative")),
     await settled(fetch("/relative")),
-    await settled(fetch("https://api.test", { signal: AbortSignal.abort() })),
+    await settled(fetch("https://localhost", { signal: AbortSignal.abort() })),
   ],
   async "data URLs"() {
     const responses = [await fetch("data:text/html;base64,w6k="), await fetch("data:,a%20b")];
