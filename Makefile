@@ -25,6 +25,7 @@ NAMES :=
 ONLY :=
 PART :=
 export JOBS :=
+export TRACE :=
 
 FOREBAY := $(CARGO_TARGET_DIR)/debug/forebay
 PACKS := $(CARGO_TARGET_DIR)/packs
@@ -68,7 +69,7 @@ test: ## Run the tests that need no database server or browser (ONLY=TEXT select
 ifdef ONLY
 	@.ci/test --only '$(ONLY)' default
 else
-	@.ci/setup debug packs node nextest
+	@.ci/setup debug packs node nextest downloads
 	@$(MAKE) build
 	@# The SDKs' tests use only one core.
 	@.ci/beside test-quick test-sdk
@@ -114,22 +115,22 @@ test-crates: export PATH := $(CARGO_TARGET_DIR)/debug:$(PATH)
 
 .PHONY: test-sdk
 test-sdk: build ## Test the Rust and TypeScript SDKs
-	@.ci/setup packs
+	@.ci/setup packs node downloads
 	cargo build --locked --quiet --package forebay-builder --example test-packs
-	cd guest-examples && cargo test --locked --workspace --quiet --target-dir $(FOREBAY_GUEST_TARGET_DIR)
-	@if $(call provides,node); then sdk/typescript/test/run; fi
+	cd guest-examples && ../.ci/loopback cargo test --locked --workspace --quiet --target-dir $(FOREBAY_GUEST_TARGET_DIR)
+	@if $(call provides,node); then .ci/loopback sdk/typescript/test/run; fi
 
 .PHONY: test-crates
 test-crates: build ## Use common crates and API clients in Rust packs
-	@.ci/setup packs
-	for pack in tests/packs/crates tests/packs/refund-bot-rust; do forebay pack test $$pack; done
+	@.ci/setup packs all_downloads
+	for pack in tests/packs/crates tests/packs/refund-bot-rust; do .ci/loopback forebay pack test $$pack; done
 
 # For the level of optimization, see `forebay` in tests/e2e/support/programs.rs.
 .PHONY: test-tutorial
 test-tutorial: build ## Follow the tutorial and the guides as a reader would, and compile all examples in the docs
-	@if $(call provides,packs node tutorial programs); then \
+	@if $(call provides,packs node tutorial programs); then .ci/setup downloads; \
 	  CARGO_PROFILE_RELEASE_OPT_LEVEL=1 CARGO_PROFILE_RELEASE_LTO=off \
-	  node --test --test-reporter spec tests/docs/docs.test.js; fi
+	  .ci/loopback node --test --test-reporter spec tests/docs/docs.test.js; fi
 
 .PHONY: test-residency
 test-residency: test-residency-never test-residency-random ## Repeat the flow suites with runs that are replayed after every wait, and after half of them
@@ -142,7 +143,7 @@ test-faults: ENGINES ?= sqlite mariadb oceanbase patroni mariadb-replication gal
 test-faults: ## Inject each kind of fault of the chaos campaign at least once (ENGINES='postgres patroni')
 	@.ci/setup debug packs node postgres mariadb galera patroni $(filter oceanbase,$(ENGINES))
 	@tests/chaos/run build
-	@for engine in $(ENGINES); do ENGINES=$$engine tests/chaos/run short; done
+	@for engine in $(ENGINES); do ENGINES=$$engine .ci/loopback tests/chaos/run short; done
 test-faults-%:
 	@$(MAKE) test-faults ENGINES=$*
 
@@ -157,7 +158,8 @@ test-packages: dist ## Follow the tutorial with the packages of a release build,
 
 .PHONY: doctests
 doctests:
-	cargo test --locked --workspace --doc --quiet
+	@.ci/setup debug downloads
+	.ci/loopback cargo test --locked --workspace --doc --quiet
 
 .PHONY: rustdoc
 rustdoc:

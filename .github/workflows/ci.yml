@@ -26,14 +26,20 @@ jobs:
     # The tests need Debian's packages, and some need root.
     container:
       image: rust:1.95-bookworm
-      # `test-all` creates namespaces and cgroups.
-      options: --init --shm-size 4g ${{ (github.ref_type == 'tag' || github.event_name == 'schedule') && '--privileged' || '' }}
+      # The tests run in a network namespace, and `test-all` also creates other namespaces and cgroups.
+      options: >-
+        --init --shm-size 4g --cap-add SYS_ADMIN --cap-add NET_ADMIN
+        ${{ (github.ref_type == 'tag' || github.event_name == 'schedule') && '--privileged' || '' }}
     env:
       XDG_CACHE_HOME: /var/cache
     steps:
       - uses: actions/checkout@v7
         with:
+          # `tidy` compares the migrations and the recorded releases with their history.
+          fetch-depth: 0
           persist-credentials: false
+      # The checkout belongs to another user than the container's.
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/setup-node@v7
         with:
           node-version: 20

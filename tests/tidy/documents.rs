@@ -190,9 +190,17 @@ fn markdown_has_no_local_paths_or_todos() {
 fn repository_is_self_contained() {
     let external = [concat!("/wo", "rk/"), concat!("../sh", "ared")];
     let mut sources: Vec<Source> = ["rs", "md", "toml"].into_iter().flat_map(files).collect();
-    for path in
-        ["Makefile", ".ci/build-packs", ".ci/cache", ".ci/run", ".ci/setup", ".ci/steps", ".ci/test", "tests/campaign"]
-    {
+    for path in [
+        "Makefile",
+        ".ci/build-packs",
+        ".ci/cache",
+        ".ci/loopback",
+        ".ci/run",
+        ".ci/setup",
+        ".ci/steps",
+        ".ci/test",
+        "tests/campaign",
+    ] {
         let text = std::fs::read_to_string(root().join(path)).expect("failed to read file");
         sources.push(Source { path: path.to_owned(), text });
     }
