@@ -180,7 +180,8 @@ async fn host_starts_from_the_compose_file() -> anyhow::Result<()> {
     let mut config = Command::new(compose);
     config.current_dir(artifact("")).args(["--env-file", "/dev/null", "config", "--format", "json"]);
     assert!(run(&mut config).await.is_err(), "passwords must have no defaults");
-    config.env("OTEL_EXPORTER_OTLP_ENDPOINT", "http://collector.invalid:4318");
+    // Compose sends its own traces there too.
+    config.env("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:9");
     let project = run(config.env("POSTGRES_PASSWORD", "password").env("ADMIN_TOKEN", SECRET)).await?;
     let project: Value = serde_json::from_str(&project)?;
     let service = &project["services"]["forebay"];
