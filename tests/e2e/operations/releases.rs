@@ -2,6 +2,8 @@
 //! release in `tests/data/releases`.
 
 mod commands;
+mod format_0;
+mod integrations;
 mod record;
 mod scenario;
 mod site;
@@ -29,6 +31,14 @@ fn pack_file(release: &Path, name: &str) -> std::path::PathBuf {
     release.join(name).with_extension("fpk")
 }
 
+/// Returns the packs in a recording's directory, sorted by name.
+fn pack_files(release: &Path) -> anyhow::Result<Vec<std::path::PathBuf>> {
+    let mut files = fs::read_dir(release)?.map(|entry| Ok(entry?.path())).collect::<anyhow::Result<Vec<_>>>()?;
+    files.retain(|file| file.extension().is_some_and(|extension| extension == "fpk"));
+    files.sort();
+    Ok(files)
+}
+
 fn database_archive(release: &Path, product: Option<Product>) -> std::path::PathBuf {
     let engine = product.map_or_else(|| "sqlite".to_owned(), |product| format!("{product:?}").to_lowercase());
     release.join(format!("{engine}.tar.zst"))
@@ -39,8 +49,8 @@ fn database_archive(release: &Path, product: Option<Product>) -> std::path::Path
 /// Without it, each archive would be as large as the packs.
 fn archive_prefix(release: &Path) -> anyhow::Result<Vec<u8>> {
     let mut components = Vec::new();
-    for name in PACKS {
-        components.extend_from_slice(&PackFile::parse(&fs::read(pack_file(release, name))?)?.component);
+    for file in pack_files(release)? {
+        components.extend_from_slice(&PackFile::parse(&fs::read(file)?)?.component);
     }
     let (lower, upper) = (data_encoding::HEXLOWER.encode(&components), data_encoding::HEXUPPER.encode(&components));
     Ok([components, lower.into_bytes(), upper.into_bytes()].concat())
@@ -48,8 +58,8 @@ fn archive_prefix(release: &Path) -> anyhow::Result<Vec<u8>> {
 
 /// Returns the files of a release's database, and compiles the packs that it holds.
 fn read_database(release: &Path, product: Option<Product>) -> anyhow::Result<release::Files> {
-    for name in PACKS {
-        forebay_builder::testing::compile(&pack_file(release, name));
+    for file in pack_files(release)? {
+        forebay_builder::testing::compile(&file);
     }
     release::read_archive(&database_archive(release, product), &archive_prefix(release)?)
 }

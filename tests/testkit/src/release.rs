@@ -1,13 +1,11 @@
 //! Reads and writes what is recorded of each release in `tests/data/releases`, such as its interface descriptions and
-//! the checksums of its migrations. Compatibility tests compare the current code with those recordings.
+//! its databases. Compatibility tests compare the current code with those recordings.
 
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use data_encoding::HEXLOWER;
-use sha2::{Digest, Sha256};
 
 use crate::paths;
 
@@ -29,9 +27,6 @@ pub const MANIFEST: &str = "docs/reference/pack.schema.json";
 pub const METRICS: &str = "docs/reference/metrics.md";
 /// The files that describe interfaces, relative to the root of the repository.
 pub const INTERFACES: [&str; 5] = [WIT, API, CONFIGURATION, MANIFEST, METRICS];
-
-/// Name of the file with the checksums of a release's migrations, in the format of `sha256sum`.
-pub const MIGRATION_CHECKSUMS: &str = "migrations.sha256";
 
 /// A window of 32 MiB spans an archive and its prefix.
 const WINDOW_LOG: u32 = 25;
@@ -55,22 +50,6 @@ pub fn directories() -> Vec<PathBuf> {
     assert!(!directories.is_empty(), "{RECORDINGS} has no release");
     directories.sort();
     directories
-}
-
-/// Returns the text of each migration script with Unix line endings, by its path in the repository.
-pub fn migrations() -> anyhow::Result<BTreeMap<String, String>> {
-    let mut scripts = BTreeMap::new();
-    for (path, script) in read_directory(&paths::root(), "migrations")? {
-        if path.ends_with(".sql") {
-            scripts.insert(path, String::from_utf8(script)?.replace("\r\n", "\n"));
-        }
-    }
-    Ok(scripts)
-}
-
-/// Returns the line of [`MIGRATION_CHECKSUMS`] for a script.
-pub fn checksum_line(path: &str, script: &str) -> String {
-    format!("{}  {path}", HEXLOWER.encode(&Sha256::digest(script)))
 }
 
 /// Reads the regular files at or below `path`, which is relative to `root`. Links are left out.

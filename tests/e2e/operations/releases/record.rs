@@ -1,17 +1,18 @@
-//! Records the current version in `tests/data/releases`.
+//! Records the current code in `tests/data/releases`, with a directory for each scenario.
 
 use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, ensure};
 use forebay_testkit::database::Product;
-use forebay_testkit::release::{self, Files, INTERFACE_ARCHIVE, INTERFACES, MIGRATION_CHECKSUMS};
+use forebay_testkit::release::{self, Files, INTERFACE_ARCHIVE, INTERFACES};
 use forebay_wasm::PackFile;
+use serde_json::Value;
 use tokio::process::Command;
 use url::Url;
 
 use super::site::{CONFIGURATION, DUMP, RECORDING, Site};
-use super::{PACKS, archive_prefix, commands, database_archive, pack_file, scenario};
+use super::{PACKS, archive_prefix, commands, database_archive, integrations, pack_file, pack_files, scenario};
 use crate::support::paths;
 use crate::support::programs::run;
 
@@ -19,51 +20,67 @@ const ENCRYPTION_KEY: &str = "T25seSBmb3IgdGhlIHRlc3RzIG9mIGEgcmVsZWFzZS4=\n";
 
 const ENGINES: [Option<Product>; 4] = [None, Some(Product::Postgres), Some(Product::MariaDb), Some(Product::MySql)];
 
-/// With `FREEZE=1`, which `make freeze` sets, this records the current version first.
+/// With `FREEZE=NAME`, which `make freeze` sets, this first records the current code under that name.
 #[tokio::test(flavor = "multi_thread")]
 async fn releases_are_complete() -> anyhow::Result<()> {
-    if std::env::var_os("FREEZE").is_some_and(|value| value == "1") {
-        record_release().await?;
+    if let Ok(name) = std::env::var("FREEZE") {
+        freeze(&name).await?;
     }
     for release in release::directories() {
-        let named = [MIGRATION_CHECKSUMS, INTERFACE_ARCHIVE, commands::FILE].map(|name| release.join(name));
+        let named = [INTERFACE_ARCHIVE, commands::FILE].map(|name| release.join(name));
         let packs = PACKS.map(|name| pack_file(&release, name));
         for file in named.into_iter().chain(packs).chain(ENGINES.map(|product| database_archive(&release, product))) {
-            ensure!(file.is_file(), "{} is missing: restore it from the release's commit", file.display());
+            ensure!(file.is_file(), "{} is missing: a release needs every file of `make freeze`", file.display());
         }
     }
     Ok(())
 }
 
-async fn record_release() -> anyhow::Result<()> {
-    let (root, version) = (paths::root(), env!("CARGO_PKG_VERSION"));
-    let target = root.join("tests/data/releases").join(version);
-    ensure!(!target.exists(), "{version} is frozen already: raise the version, or delete it if it was never published");
-    // A recording that fails must leave nothing that looks like a release.
-    let staging = tempfile::tempdir()?;
-    let directory = staging.path();
+async fn freeze(name: &str) -> anyhow::Result<()> {
+    let version = env!("CARGO_PKG_VERSION");
+    let usage = format!("run `make freeze NAME={version}-LABEL`, with a label that says what is new");
+    ensure!(
+        name == version || name.starts_with(&format!("{version}-")),
+        "the name must begin with the version: {usage}"
+    );
+    let targets = [release::directory(name), integrations::directory(&release::directory(name))];
+    ensure!(!targets.iter().any(|target| target.exists()), "{name} is recorded already: {usage}");
 
-    let checksum = |(path, script): (String, String)| release::checksum_line(&path, &script) + "\n";
-    fs::write(
-        directory.join(MIGRATION_CHECKSUMS),
-        String::from_iter(release::migrations()?.into_iter().map(checksum)),
-    )?;
+    // A recording that fails must leave nothing that looks like a release.
+    let staging = [tempfile::tempdir()?, tempfile::tempdir()?];
+    record_interfaces(staging[0].path()).await?;
+    write_packs(staging[0].path())?;
+    record_archives(staging[0].path(), record_database).await?;
+    integrations::write_packs(staging[1].path())?;
+    record_archives(staging[1].path(), integrations::record).await?;
+
+    for (directory, target) in staging.iter().zip(targets) {
+        fs::create_dir_all(&target)?;
+        for entry in fs::read_dir(directory)? {
+            let entry = entry?;
+            fs::copy(entry.path(), target.join(entry.file_name()))?;
+        }
+    }
+    Ok(())
+}
+
+async fn record_interfaces(directory: &Path) -> anyhow::Result<()> {
     let mut interfaces = Files::new();
     for path in INTERFACES {
-        interfaces.extend(release::read_directory(&root, path)?);
+        interfaces.extend(release::read_directory(&paths::root(), path)?);
     }
     release::write_archive(&directory.join(INTERFACE_ARCHIVE), &interfaces, &[])?;
-    fs::write(directory.join(commands::FILE), commands::list().await?)?;
-    write_packs(directory)?;
-    for product in ENGINES {
-        let files = record_database(directory, product).await.with_context(|| format!("recording {product:?}"))?;
-        release::write_archive(&database_archive(directory, product), &files, &archive_prefix(directory)?)?;
-    }
+    Ok(fs::write(directory.join(commands::FILE), commands::list().await?)?)
+}
 
-    fs::create_dir_all(&target)?;
-    for entry in fs::read_dir(directory)? {
-        let entry = entry?;
-        fs::copy(entry.path(), target.join(entry.file_name()))?;
+/// Writes the archive of each engine to `directory`, which has the packs.
+async fn record_archives(
+    directory: &Path,
+    record: impl AsyncFn(&Path, Option<Product>) -> anyhow::Result<Files>,
+) -> anyhow::Result<()> {
+    for product in ENGINES {
+        let files = record(directory, product).await.with_context(|| format!("recording {product:?}"))?;
+        release::write_archive(&database_archive(directory, product), &files, &archive_prefix(directory)?)?;
     }
     Ok(())
 }
@@ -71,24 +88,42 @@ async fn record_release() -> anyhow::Result<()> {
 /// Writes the current test packs to `directory`, with the manifests of the scenario.
 pub(super) fn write_packs(directory: &Path) -> anyhow::Result<()> {
     for (name, kind) in PACKS.into_iter().zip(["rust", "typescript"]) {
-        let component = PackFile::parse(&fs::read(paths::pack(name))?)?.component;
-        fs::write(pack_file(directory, name), PackFile::encode(&scenario::manifest(name, kind), &component)?)?;
+        write_pack(directory, name, &scenario::manifest(name, kind))?;
     }
     Ok(())
 }
 
+/// Writes the test pack `name` to `directory`, with another manifest.
+pub(super) fn write_pack(directory: &Path, name: &str, manifest: &str) -> anyhow::Result<()> {
+    let component = PackFile::parse(&fs::read(paths::pack(name))?)?.component;
+    Ok(fs::write(pack_file(directory, name), PackFile::encode(manifest, &component)?)?)
+}
+
+/// Returns the files with which every recorded host starts.
+pub(super) fn initial_files(configuration: String) -> Files {
+    Files::from([
+        (CONFIGURATION.to_owned(), configuration.into_bytes()),
+        ("secrets/credentials.key".to_owned(), ENCRYPTION_KEY.into()),
+    ])
+}
+
 /// Populates a database, kills its host, and returns what another host needs to continue.
 pub(super) async fn record_database(release: &Path, product: Option<Product>) -> anyhow::Result<Files> {
-    let mut files = Files::from([
-        (CONFIGURATION.to_owned(), scenario::configuration().into_bytes()),
-        ("secrets/credentials.key".to_owned(), ENCRYPTION_KEY.into()),
-    ]);
-    let packs = PACKS.map(|name| pack_file(release, name)).into();
-    let site = Site::create(product, &files, packs, scenario::reply_before).await?.start().await?;
+    let files = initial_files(scenario::configuration());
+    let site = Site::create(product, &files, pack_files(release)?, scenario::reply_before).await?.start().await?;
     let recording = scenario::populate(&site).await.with_context(|| site.deployment.host.log_tail())?;
-    site.take_process()?.kill().await?;
+    capture(&site, product, files, &recording).await
+}
 
-    files.insert(RECORDING.to_owned(), serde_json::to_vec_pretty(&recording)?);
+/// Kills the host, and returns `files` together with the recording and everything that the host has stored.
+pub(super) async fn capture(
+    site: &Site,
+    product: Option<Product>,
+    mut files: Files,
+    recording: &Value,
+) -> anyhow::Result<Files> {
+    site.take_process()?.kill().await?;
+    files.insert(RECORDING.to_owned(), serde_json::to_vec_pretty(recording)?);
     if let Some((product, (_, url))) = product.zip(site.database.as_ref()) {
         files.insert(DUMP.to_owned(), dump(product, url).await?.into_bytes());
     }
@@ -112,7 +147,7 @@ pub(super) async fn record_database(release: &Path, product: Option<Product>) ->
 
 /// Runs the server's own dump program. MySQL needs its own, because it refuses the values of generated columns that
 /// `mariadb-dump` writes.
-async fn dump(product: Product, url: &str) -> anyhow::Result<String> {
+pub(super) async fn dump(product: Product, url: &str) -> anyhow::Result<String> {
     let (program, options) = match product {
         Product::Postgres => {
             // Unlike `COPY`, inserts can be loaded without `psql`.

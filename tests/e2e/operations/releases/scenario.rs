@@ -9,20 +9,17 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use forebay_testkit::github::Webhook;
-use forebay_testkit::http::{self, Connection, HttpResponse};
+use forebay_testkit::http::{self, HttpResponse};
 use forebay_testkit::receiver::{ReceivedRequest, Reply};
 use serde_json::{Value, json};
-use tokio::process::Command;
 
 use super::PACKS;
 use super::site::{OPERATOR_TOKEN, Site};
 use crate::support::admin::count;
 use crate::support::harness::event_ids;
-use crate::support::programs::run;
-use crate::support::{paths, wait};
+use crate::support::wait;
 
-const HOUR_MS: u64 = 3_600_000;
+pub(super) const HOUR_MS: u64 = 3_600_000;
 const PUBLIC_URL: &str = "https://hooks.example.com";
 
 /// The secrets of the tenant `acme`, which only exist encrypted in the database.
@@ -78,7 +75,7 @@ pub(super) fn ok() -> Reply {
     reply_with("ok".to_owned())
 }
 
-fn reply_with(body: String) -> Reply {
+pub(super) fn reply_with(body: String) -> Reply {
     Reply::Custom { status: ::http::StatusCode::OK, headers: ::http::HeaderMap::new(), body: body.into() }
 }
 
@@ -183,7 +180,7 @@ pub(super) async fn populate(site: &Site) -> anyhow::Result<Value> {
 
     let mut runs = Vec::new();
     for pack in PACKS.into_iter().rev() {
-        signal(site, pack, "early").await?;
+        site.signal("acme", pack, "early").await?;
         for (name, state, ops, results) in cases(pack) {
             let script = json!({"key": name.split('-').next(), "ops": ops}).to_string();
             let event = event_ids(&webhook(site, pack, name, &script).await?)?.remove(0);
@@ -276,20 +273,7 @@ pub(super) async fn finish(site: &Site, recording: &Value) -> anyhow::Result<()>
         ensure!(note == Some(&json!(run["results"].to_string())), "{run} has ended differently: {}", event["runs"]);
     }
     check_requests(site, recording)?;
-
-    // Earlier outputs can be reproduced, and the counters and indexes agree with the rows.
-    let host = &site.deployment.host;
-    let forebay = || {
-        let mut command = Command::new(paths::binary());
-        command.envs(host.env.clone()).env("FOREBAY_ADMIN_TOKEN", OPERATOR_TOKEN);
-        command
-    };
-    run(forebay().args(["event", "verify", "--last", "100", "--admin", &format!("http://{}", host.admin)])).await?;
-    ensure!(site.take_process()?.stop().await?.success());
-    let mut doctor = forebay();
-    doctor.env_remove("FOREBAY_ADMIN_TOKEN").arg("doctor").arg("--config").arg(&host.config);
-    doctor.env("FOREBAY_INTAKE_LISTEN", host.intake.to_string()).env("FOREBAY_ADMIN_LISTEN", host.admin.to_string());
-    run(doctor.arg("--data").arg(&host.data).arg("--secrets").arg(&host.secrets)).await.map(drop)
+    site.verify_and_stop().await
 }
 
 /// Sends the signals and callbacks, opens the paused lanes, and replays the dead runs.
@@ -308,7 +292,7 @@ async fn release_work(site: &Site, recording: &Value) -> anyhow::Result<()> {
     for run in list(&recording["runs"]) {
         let pack = text(&run["pack"])?;
         for _ in 0..run["late_signals"].as_u64().unwrap_or(0) {
-            signal(site, pack, "late").await?;
+            site.signal("acme", pack, "late").await?;
         }
         if run["name"] == "dead" {
             let dead = site.get(&format!("events/{}", text(&run["event"])?)).await?["runs"][0].take();
@@ -359,19 +343,13 @@ fn keys(site: &Site) -> BTreeMap<String, String> {
 }
 
 async fn webhook(site: &Site, pack: &str, id: &str, script: &str) -> anyhow::Result<HttpResponse> {
-    let webhook = Webhook::signed(WEBHOOK_SECRET.as_bytes(), id, "push", script.to_owned());
-    let request = webhook.request("localhost", &format!("/in/acme/{pack}"))?;
-    Connection::open(site.deployment.host.intake).await?.send(request).await
+    site.webhook(&format!("/in/acme/{pack}"), WEBHOOK_SECRET, id, script.to_owned()).await
 }
 
-async fn signal(site: &Site, pack: &str, key: &str) -> anyhow::Result<()> {
-    site.call("POST signals?tenant=acme", json!({"pack": pack, "name": "go", "key": key, "body": 1})).await.map(drop)
-}
-
-fn text(value: &Value) -> anyhow::Result<&str> {
+pub(super) fn text(value: &Value) -> anyhow::Result<&str> {
     value.as_str().with_context(|| format!("{value} is not a string"))
 }
 
-fn list(value: &Value) -> &[Value] {
+pub(super) fn list(value: &Value) -> &[Value] {
     value.as_array().unwrap_or_else(|| panic!("{value} is not an array"))
 }

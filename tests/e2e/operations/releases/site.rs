@@ -15,15 +15,18 @@ use forebay_platform::env::Env;
 use forebay_testkit::clock::ShiftedClock;
 use forebay_testkit::database::{self, DatabaseServer, Product, ServerOptions};
 use forebay_testkit::deployment::Deployment;
-use forebay_testkit::http::Connection;
+use forebay_testkit::github::Webhook;
+use forebay_testkit::http::{Connection, HttpResponse};
 use forebay_testkit::process::HostProcess;
 use forebay_testkit::receiver::{ReceivedRequest, Receiver, Reply};
 use forebay_testkit::release::Files;
 use http::Request;
 use parking_lot::Mutex;
-use serde_json::Value;
+use serde_json::{Value, json};
+use tokio::process::Command;
 
-use crate::support::harness;
+use crate::support::programs::run;
+use crate::support::{harness, paths};
 
 /// 2020-01-01T00:00:00Z, in seconds. Existing recordings depend on it.
 const RECORDED_AT: i64 = 1_577_836_800;
@@ -49,7 +52,8 @@ pub(super) struct Site {
     pub(super) requests: Arc<Mutex<Vec<ReceivedRequest>>>,
     /// The server and the URL of its database.
     pub(super) database: Option<(DatabaseServer, String)>,
-    _clock: ShiftedClock,
+    replies: Arc<Mutex<Replies>>,
+    clock: ShiftedClock,
 }
 
 impl Site {
@@ -94,8 +98,10 @@ impl Site {
         clock.set_offset(now_seconds - Env::system().now().as_millis() / 1_000)?;
         let requests = Arc::<Mutex<Vec<ReceivedRequest>>>::default();
         let log = Arc::clone(&requests);
+        let replies = Arc::new(Mutex::new(replies));
+        let current = Arc::clone(&replies);
         let receiver = Receiver::start(move |request| {
-            let reply = replies(&request);
+            let reply = current.lock()(&request);
             log.lock().push(request);
             reply
         })
@@ -114,17 +120,27 @@ impl Site {
         fs::write(&host.config, configuration.replace("RECEIVER", &receiver.address.to_string()))?;
         host.env.extend(clock.env());
 
-        let mut database = None;
+        let mut site =
+            Self { process: Mutex::default(), deployment, receiver, requests, database: None, replies, clock };
         if let Some(product) = product {
-            let options = ServerOptions { env: clock.env().into(), ..ServerOptions::default() };
-            let server = DatabaseServer::start_with(product, options)?;
+            let server = site.start_server(product)?;
             let url = server.create_database()?;
             create_directory(&root.join("objects"))?;
-            host.env.push(("FOREBAY_DATABASE_URL", url.clone()));
-            host.env.push(("FOREBAY_OBJECTS_LOCATION", root.join("objects").display().to_string()));
-            database = Some((server, url));
+            let env = &mut site.deployment.host.env;
+            env.push(("FOREBAY_DATABASE_URL", url.clone()));
+            env.push(("FOREBAY_OBJECTS_LOCATION", root.join("objects").display().to_string()));
+            site.database = Some((server, url));
         }
-        Ok(Self { process: Mutex::default(), deployment, receiver, requests, database, _clock: clock })
+        Ok(site)
+    }
+
+    /// Starts a database server that has the site's clock.
+    pub(super) fn start_server(&self, product: Product) -> anyhow::Result<DatabaseServer> {
+        DatabaseServer::start_with(product, ServerOptions { env: self.clock.env().into(), ..ServerOptions::default() })
+    }
+
+    pub(super) fn set_replies(&self, replies: Replies) {
+        *self.replies.lock() = replies;
     }
 
     pub(super) async fn start(self) -> anyhow::Result<Self> {
@@ -138,6 +154,43 @@ impl Site {
 
     pub(super) fn take_process(&self) -> anyhow::Result<HostProcess> {
         self.process.lock().take().context("the host is not running")
+    }
+
+    /// Checks that earlier outputs can be reproduced, stops the host, and checks that the counters and indexes agree
+    /// with the rows.
+    pub(super) async fn verify_and_stop(&self) -> anyhow::Result<()> {
+        let host = &self.deployment.host;
+        let forebay = || {
+            let mut command = Command::new(paths::binary());
+            command.envs(host.env.clone()).env("FOREBAY_ADMIN_TOKEN", OPERATOR_TOKEN);
+            command
+        };
+        run(forebay().args(["event", "verify", "--last", "100", "--admin", &format!("http://{}", host.admin)])).await?;
+        ensure!(self.take_process()?.stop().await?.success());
+        let mut doctor = forebay();
+        doctor.env_remove("FOREBAY_ADMIN_TOKEN").arg("doctor").arg("--config").arg(&host.config);
+        doctor
+            .env("FOREBAY_INTAKE_LISTEN", host.intake.to_string())
+            .env("FOREBAY_ADMIN_LISTEN", host.admin.to_string());
+        run(doctor.arg("--data").arg(&host.data).arg("--secrets").arg(&host.secrets)).await.map(drop)
+    }
+
+    /// Sends a signed webhook to `path`, with `id` as its dedup key.
+    pub(super) async fn webhook(
+        &self,
+        path: &str,
+        secret: &str,
+        id: &str,
+        body: String,
+    ) -> anyhow::Result<HttpResponse> {
+        let request = Webhook::signed(secret.as_bytes(), id, "push", body).request("localhost", path)?;
+        Connection::open(self.deployment.host.intake).await?.send(request).await
+    }
+
+    /// Sends the signal `go` with this key, and the body `1`.
+    pub(super) async fn signal(&self, tenant: &str, pack: &str, key: &str) -> anyhow::Result<()> {
+        let signal = json!({"pack": pack, "name": "go", "key": key, "body": 1});
+        self.call(&format!("POST signals?tenant={tenant}"), signal).await.map(drop)
     }
 
     /// Calls the API as the operator. `request` is a method and a path below `/api/v1/`.
