@@ -140,6 +140,7 @@ test-residency-%:
 # One engine at a time, because two cores cannot keep up with more unoptimized hosts.
 .PHONY: test-faults
 test-faults: ENGINES ?= sqlite mariadb oceanbase patroni mariadb-replication galera
+test-faults: export WITH_OCEANBASE = $(filter oceanbase,$(ENGINES))
 test-faults: ## Inject each kind of fault of the chaos campaign at least once (ENGINES='postgres patroni')
 	@.ci/setup debug packs node postgres mariadb galera patroni $(filter oceanbase,$(ENGINES))
 	@tests/chaos/run build
