@@ -297,8 +297,11 @@ impl Shared {
             return Ok(own);
         }
         self.read_file(name.as_str())?.ok_or_else(|| match tenant {
-            Some(tenant) => SecretError::Missing { tenant: tenant.clone(), name: name.clone() },
-            None => SecretError::MissingShared { name: name.clone() },
+            // No secret can be stored for a notifier, so it gets no advice to do that.
+            Some(tenant) if *tenant == tenant.real_tenant() => {
+                SecretError::Missing { tenant: tenant.clone(), name: name.clone() }
+            }
+            _ => SecretError::MissingShared { name: name.clone() },
         })
     }
 

@@ -176,3 +176,10 @@ fn key_is_never_replaced() {
     assert_eq!(fixture.secrets.encryption_keys().unwrap().unwrap()[0].expose(), b"first");
     assert_eq!(fs::read_dir(fixture.directory.path()).unwrap().count(), 1);
 }
+
+#[test]
+fn missing_secret_of_notifications_asks_for_a_file() {
+    let notifier = "acme".parse::<TenantName>().unwrap().notifier();
+    let error = Fixture::new().secrets.get(&notifier, &"notices".parse().unwrap()).unwrap_err();
+    assert_eq!(error.to_string(), "missing secret `notices`: write it to notices in the secrets directory");
+}
