@@ -256,9 +256,9 @@ advisories: ## Check the crates against RustSec's advisories and the npm package
 
 .PHONY: freeze
 freeze: export MYSQLDUMP ?= $(PROGRAMS)/mysql-client/bin/mysqldump
-freeze: ## Record this version's interfaces, packs and databases in tests/data/releases
+freeze: ## Record the interfaces, packs and databases in tests/data/releases (NAME=0.1.0-LABEL)
 	@.ci/setup debug packs node postgres mariadb mysql freeze
-	FREEZE=1 cargo test --locked --workspace --test e2e releases::record::
+	FREEZE='$(NAME)' cargo test --locked --workspace --test e2e releases::record::
 
 .PHONY: packs
 packs: build ## Build example or test packs in target/packs (NAMES='hello ts-hello')
