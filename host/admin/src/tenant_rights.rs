@@ -109,7 +109,7 @@ const ALLOWED: &[(&str, &str)] = &[
 ];
 
 /// Starts the stored form of a tenant's idempotency keys. No key that a client sends has a space.
-const TENANT_KEY_PREFIX: &str = "tenant ";
+pub(crate) const TENANT_KEY_PREFIX: &str = "tenant ";
 
 /// Returns the key under which a request is deduplicated. A tenant's tokens cannot use up the keys of the operator.
 pub(crate) fn scoped_key(caller: &Caller, key: &str) -> String {

@@ -153,6 +153,7 @@ impl TestDatabase {
                 tenant_created_at: Some(incarnation.0),
                 // Otherwise the driver would refuse the call if the database has no receipts yet.
                 is_first_use: true,
+                format_0_until: None,
             })
         } else {
             Mode::AtLeastOnce

@@ -11,10 +11,11 @@ use std::fmt::Write;
 use std::time::Duration;
 
 use clap::Args;
+use forebay_config::LogConfig;
 use forebay_core::model::names::RouteName;
 use forebay_core::model::pack::QueueClassRule;
 use forebay_platform::env::Env;
-use forebay_server::{Sources, import_blobs};
+use forebay_server::{Sources, import_blobs, telemetry};
 use forebay_store::{
     self as store, CounterMismatch, DatabaseUrl, MigrationReport, MoveStage, Moved, RepairReport, RouteRules,
     StoredBlobs,
@@ -76,11 +77,13 @@ pub(super) async fn run(Arguments { store: args, to }: Arguments) -> Result<(), 
         return move_to(&args, target).await;
     }
     let url = args.database_url()?;
+    // A migration logs its progress, as it does when a host starts.
+    telemetry::init_logging(&LogConfig::default());
     let report = store::migrate(&args.data, url.as_ref()).await?;
     let repair = store::repair(&args.data, url.as_ref(), &Env::system(), &route_rules).await?;
     let text = format_text(&report, &repair);
     let report = Report {
-        from: report.from,
+        from: report.from.unwrap_or(0),
         to: report.to,
         applied: report
             .applied
@@ -181,7 +184,7 @@ fn format_text(report: &MigrationReport, repair: &RepairReport) -> String {
         0 => format!("schema is up to date (version {})\n", report.to),
         count => {
             let migrations = plural(count, "migration");
-            format!("applied {migrations}: schema is now at version {} (was {})\n", report.to, report.from)
+            format!("applied {migrations}: schema is now at version {} (was {})\n", report.to, report.from.unwrap_or(0))
         }
     };
     if repair.coverage.repaired > 0 {

@@ -197,6 +197,7 @@ impl SqlDestination {
             // The first write leaves a mark among the receipts. Later writes wait if that is missing, because the
             // receipts have then been lost.
             is_first_use: !tenants.resources().has_had_receipts(&destination.name),
+            format_0_until: context.store.format_0().until(),
         }))
     }
 

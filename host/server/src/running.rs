@@ -278,6 +278,7 @@ impl RunningApp {
         let registry =
             DestinationRegistry::open(options::destinations(config, &secrets, &self.store, &tenants)).await?;
         tenants.credentials().follow_destinations(registry.subscribe());
+        tenants.convert_format_0().await?;
         // A binding is a tenant's overrides for a destination, and must not outlive it. On a database server, a
         // destination that this host lacks may be in the configuration of another, so its bindings are kept.
         let is_only_host = config.database_url.is_none();

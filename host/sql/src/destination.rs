@@ -23,6 +23,7 @@
 
 mod address;
 mod coercion;
+mod format_0;
 mod mysql;
 mod postgres;
 mod postgres_types;
@@ -57,6 +58,7 @@ const INTERRUPT_DELAY: Duration = Duration::from_millis(250);
 const LAST_INTERRUPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A flow's call of a statement.
+#[derive(Clone, Copy)]
 pub struct Call<'a> {
     /// What to execute.
     pub statement: &'a Statement,
@@ -241,8 +243,13 @@ trait Driver {
     /// What the server has said about a statement.
     type Prepared;
 
+    const FAMILY: Family;
+
     /// Executes statements that have no parameters.
     async fn script(&mut self, sql: &str) -> Result<(), CallError>;
+
+    /// Like [`Self::script`], and returns the rows as text, in which NULL is empty.
+    async fn select(&mut self, sql: &str) -> Result<Vec<Vec<String>>, CallError>;
 
     async fn begin(&mut self, call: &Call<'_>) -> Result<(), CallError>;
 
@@ -322,6 +329,8 @@ pub struct Session {
     meter: Meter,
     /// Whether the table of receipts is known to exist.
     has_receipts: bool,
+    /// Whether the table of [`format_0`] exists, if that is known.
+    has_format_0: Option<bool>,
     /// Whether the connection works and has no open transaction. Each operation clears this first, so that a
     /// cancellation leaves it `false`.
     is_idle: bool,
@@ -389,8 +398,12 @@ impl Session {
     pub async fn execute(&mut self, call: &Call<'_>) -> Result<Executed, CallError> {
         self.is_idle = false;
         self.meter.allow(0);
-        if let Mode::ExactlyOnce(terms) = call.mode {
+        let mut call = *call;
+        if let Mode::ExactlyOnce(terms) = &mut call.mode {
             self.ensure_receipts().await?;
+            if terms.format_0_until.is_some() && !self.has_format_0().await? {
+                terms.format_0_until = None;
+            }
             // The mark is inserted only now. If it is missing later, receipts have been lost, and calls must fail
             // instead of applying a write twice.
             if terms.is_first_use {
@@ -398,13 +411,14 @@ impl Session {
                 with_driver!(self, driver => driver.script(&insert).await).map_err(CallError::of_receipts)?;
             }
         }
-        with_driver!(self, driver => driver.begin(call).await)?;
+        with_driver!(self, driver => driver.begin(&call).await)?;
         self.may_be_running = true;
-        let result = with_driver!(self, driver => transact(&mut **driver, &self.meter, call).await);
+        let result = with_driver!(self, driver => transact(&mut **driver, &self.meter, &call).await);
         let result = result.map_err(|error| error.in_mode(call.mode));
         if matches!(result, Err(CallError::Misconfigured(_))) {
-            // The table may have been dropped.
+            // A table may have been dropped.
             self.has_receipts = false;
+            self.has_format_0 = None;
         }
         // Rolls back unless a commit is to follow. After `TooLarge`, the rest of the result would have to be read
         // first, so that session is abandoned instead.
@@ -469,6 +483,14 @@ impl Session {
         Ok(())
     }
 
+    async fn has_format_0(&mut self) -> Result<bool, CallError> {
+        let exists = match self.has_format_0 {
+            Some(exists) => exists,
+            None => with_driver!(self, driver => format_0::exists(&mut **driver).await)?,
+        };
+        Ok(*self.has_format_0.insert(exists))
+    }
+
     /// Returns what endangers the receipts. `used` is the destination if it has had receipts before, in which case its
     /// mark must exist.
     ///
@@ -479,6 +501,7 @@ impl Session {
         self.is_idle = false;
         // The table may have been dropped since this session has last seen it.
         self.has_receipts = false;
+        self.has_format_0 = None;
         self.ensure_receipts().await?;
         self.meter.allow(0);
         let problems = with_driver!(self, driver => receipts::inspect(&mut **driver, used).await)?;
@@ -486,18 +509,25 @@ impl Session {
         Ok(problems)
     }
 
-    /// Deletes a page of expired receipts. Returns `true` if more may remain.
+    /// Deletes a page of expired receipts. Returns `true` if more may remain. See [`ReceiptTerms::format_0_until`].
     ///
     /// # Errors
     ///
     /// Fails if the database does.
-    pub async fn purge_receipts(&mut self, now: Timestamp) -> Result<bool, CallError> {
+    pub async fn purge_receipts(
+        &mut self,
+        now: Timestamp,
+        format_0_until: Option<Timestamp>,
+    ) -> Result<bool, CallError> {
         self.is_idle = false;
         self.ensure_receipts().await?;
         self.meter.allow(0);
-        let deleted = with_driver!(self, driver => driver.purge(now).await)?;
+        let mut has_more = with_driver!(self, driver => driver.purge(now).await)? == PURGED_RECEIPTS_MAX;
+        if format_0_until.is_some() && self.has_format_0().await? {
+            has_more |= with_driver!(self, driver => format_0::purge(&mut **driver, now).await)?;
+        }
         self.is_idle = true;
-        Ok(deleted == PURGED_RECEIPTS_MAX)
+        Ok(has_more)
     }
 }
 
@@ -535,6 +565,11 @@ async fn transact(driver: &mut impl Driver, meter: &Meter, call: &Call<'_>) -> R
                 return Ok(Executed::Done(result));
             }
         }
+        if terms.format_0_until.is_some()
+            && let Some(result) = format_0::call_result(driver, call.tenant, terms.key).await?
+        {
+            return Ok(Executed::Done(result));
+        }
     }
     // `TooLarge` tells the flow that the call has not been applied. That is known only now that there is no earlier
     // receipt, so an exceeded meter is not reported as `TooLarge` above.
@@ -545,14 +580,14 @@ async fn transact(driver: &mut impl Driver, meter: &Meter, call: &Call<'_>) -> R
 async fn apply(driver: &mut impl Driver, call: &Call<'_>, own: Option<Receipt>) -> Result<Executed, CallError> {
     let rows = values::parse_rows(call)?;
     let (prepared, key_types) = prepare(driver, call.statement).await?;
-    let BusinessKeys { keys, mut outputs, repeats } = lock_business_keys(driver, call, &key_types, &rows).await?;
+    let BusinessKeys { keys, mut outputs, repeats, mut receipts } =
+        lock_business_keys(driver, call, &key_types, &rows).await?;
     let mut duplicates = Vec::from_iter(outputs.keys().chain(repeats.keys()).copied());
     duplicates.sort_unstable();
     let new_rows = Vec::from_iter(rows.iter().filter(|row| duplicates.binary_search(&row.index).is_err()));
     let budget = call.bytes_max.saturating_sub(Output::FRAME_BYTES);
     let new_outputs = driver.run(call.statement, &prepared, &new_rows, budget).await?;
     let only_row = if let [row] = new_rows[..] { Some(row.index) } else { None };
-    let mut receipts = Vec::new();
     for (row, output) in new_rows.iter().zip(new_outputs) {
         if call.statement.must_change && output.count == 0 {
             let reason = "it has changed no row, which `must_change` forbids: replay the run once that row exists";
@@ -595,6 +630,8 @@ struct BusinessKeys {
     outputs: BTreeMap<usize, Output>,
     /// Maps the index of each row that repeats a key within this call to that of the first row with the key.
     repeats: BTreeMap<usize, usize>,
+    /// The new receipts of the keys that were spent under [`format_0`].
+    receipts: Vec<StoredReceipt>,
 }
 
 /// Locks the receipt of each row's business key, and finds the rows that have been applied before.
@@ -618,11 +655,14 @@ async fn lock_business_keys(
     let mut keys = Vec::new();
     let mut indexes: HashMap<ReceiptId, usize> = HashMap::new();
     let mut repeats = BTreeMap::new();
+    let mut distinct = Vec::new();
     for row in rows {
         let values = row.business_key(&call.statement.key, key_types)?;
         let key = Receipt::of_key(terms.destination, call.tenant, created_at, scope, &values);
         let first = *indexes.entry(key.id).or_insert(row.index);
-        if first != row.index {
+        if first == row.index {
+            distinct.push((first, values));
+        } else {
             repeats.insert(row.index, first);
         }
         keys.push(key);
@@ -639,5 +679,13 @@ async fn lock_business_keys(
             outputs.insert(index, output);
         }
     }
-    Ok(BusinessKeys { keys, outputs, repeats })
+    // A tenant that was created after the conversion does not inherit the keys of an earlier one of its name.
+    let mut receipts = Vec::new();
+    if terms.format_0_until.is_some_and(|until| created_at <= until) {
+        distinct.retain(|(index, _)| !outputs.contains_key(index));
+        let spent = BTreeMap::from_iter(format_0::spent_keys(driver, call, &distinct).await?);
+        receipts.extend(spent.iter().map(|(index, output)| keys[*index].with_output(output)));
+        outputs.extend(spent);
+    }
+    Ok(BusinessKeys { keys, outputs, repeats, receipts })
 }

@@ -98,6 +98,7 @@ pub mod wal_checkpoint;
 mod cluster;
 pub mod destination;
 mod driver;
+pub mod heartbeats;
 pub mod horizon;
 mod meter;
 mod node;

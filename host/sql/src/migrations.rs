@@ -8,8 +8,15 @@
 //! "Schema changes" in `CONTRIBUTING.md`. Checksums keep it from running on a schema that different scripts built
 //! (MIG-3).
 
+mod format_0;
+
+use std::pin::pin;
+use std::time::Duration;
+
 use data_encoding::HEXLOWER;
+use forebay_platform::env;
 use sha2::{Digest, Sha256};
+use tokio::time::{Instant, timeout_at};
 
 use crate::connection::Connection;
 use crate::dialect::Engine;
@@ -57,9 +64,19 @@ pub const MOVE_MARKER: &str = "unfinished_move";
 
 const HISTORY: &str = "SELECT version, compatible_from, finished, checksum FROM schema_migration ORDER BY version";
 
+const RESUME_AT: &str = "SELECT statements FROM schema_migration WHERE version = :version AND finished = 0";
+
+/// The row exists only for the conversion of [`format_0`].
 const START: &str = "
     INSERT INTO schema_migration (version, compatible_from, statements, finished, checksum)
-    VALUES (:version, :compatible_from, 0, 0, :checksum)";
+    VALUES (:version, :compatible_from, 0, 0, :checksum)
+    ON CONFLICT (version) DO UPDATE SET statements = 0, finished = 0, checksum = excluded.checksum";
+
+const ADVANCE: &str = "UPDATE schema_migration SET statements = :statements WHERE version = :version";
+
+const FINISH: &str = "UPDATE schema_migration SET finished = 1, checksum = :checksum WHERE version = :version";
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 row_struct! {
     /// A migration that was started.
@@ -93,8 +110,8 @@ fn commits_each_statement(engine: Engine) -> bool {
 /// Summary of a [`migrate`](crate::migrate) run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MigrationReport {
-    /// Schema version before migrating, or 0 for a new store.
-    pub from: i64,
+    /// Schema version before migrating, or `None` for a new store.
+    pub from: Option<i64>,
     /// Schema version after migrating.
     pub to: i64,
     /// Version and description of each applied migration, in order.
@@ -123,6 +140,16 @@ pub enum MigrationError {
          from before that table was changed"
     )]
     Unrecorded,
+    #[error(
+        "the database has format 0, and a host is running on it: stop all hosts, because that release cannot work \
+         beside this one"
+    )]
+    HostRunning,
+    #[error(
+        "the database has format 0, and the name of the tenant `{0}` exceeds the 62 characters that this release \
+         allows: with the old release, move its work to another tenant and delete it"
+    )]
+    TenantNameTooLong(String),
     /// The user lacks a privilege or a schema. The message names the statement that provides it.
     #[error("{0}")]
     Forbidden(String),
@@ -159,9 +186,11 @@ pub async fn compare(
     if required > supported {
         return Err(MigrationError::Incompatible { required, supported });
     }
+    if format_0::is_recorded(&history, connection.engine()) {
+        return Ok(report(migrations, Some(0)));
+    }
     verify_checksums(&history, migrations, connection.engine())?;
-    let version = history.iter().filter(|started| started.finished).map(|started| started.version).max();
-    Ok(report(migrations, version.unwrap_or(0)))
+    Ok(report(migrations, history.iter().filter(|started| started.finished).map(|started| started.version).max()))
 }
 
 /// Fails unless `history` and `migrations` are the same scripts, up to the end of the shorter one.
@@ -184,7 +213,7 @@ fn checksum(script: &str) -> String {
     HEXLOWER.encode(&Sha256::digest(script.replace("\r\n", "\n")))
 }
 
-/// Splits a MySQL script after each line that ends with a semicolon.
+/// Splits a script after each line that ends with a semicolon.
 fn statements(script: &str) -> impl Iterator<Item = &str> {
     let mut rest = script.trim_end();
     std::iter::from_fn(move || {
@@ -201,10 +230,20 @@ fn statements(script: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-fn report(migrations: &[Migration], from: i64) -> MigrationReport {
-    let pending = migrations.iter().filter(|migration| migration.version > from);
-    let applied: Vec<_> = pending.map(|migration| (migration.version, migration.description.to_owned())).collect();
-    MigrationReport { from, to: applied.last().map_or(from, |(version, _)| *version), applied }
+/// Returns what has to be applied to a schema of version `from`, each with the migration that the history then records.
+fn plan(migrations: &[Migration], from: Option<i64>) -> Vec<(&Migration, &Migration)> {
+    let pending = migrations.iter().filter(|migration| Some(migration.version) > from);
+    let mut plan = Vec::from_iter(pending.map(|migration| (migration, migration)));
+    if from == Some(0) {
+        plan[0].0 = &format_0::CONVERSION;
+    }
+    plan
+}
+
+fn report(migrations: &[Migration], from: Option<i64>) -> MigrationReport {
+    let pending = plan(migrations, from).into_iter().map(|(migration, _)| migration);
+    let applied = Vec::from_iter(pending.map(|migration| (migration.version, migration.description.to_owned())));
+    MigrationReport { from, to: applied.last().map(|(version, _)| *version).or(from).unwrap_or(0), applied }
 }
 
 /// Returns the names of all tables in the database.
@@ -262,7 +301,7 @@ async fn inspect(connection: &mut Connection<'_>, migrations: &[Migration]) -> R
                 Err(MigrationError::Foreign("schema_migration".to_owned()))
             }
             // There are other tables, although no migration has finished or been left half applied.
-            Ok(report) if report.from == 0 && tables.len() > 1 && !is_interrupted(connection).await? => {
+            Ok(report) if report.from.is_none() && tables.len() > 1 && !is_interrupted(connection).await? => {
                 Err(MigrationError::Unrecorded)
             }
             result => result,
@@ -270,7 +309,7 @@ async fn inspect(connection: &mut Connection<'_>, migrations: &[Migration]) -> R
     }
     match tables.pop() {
         Some(table) => Err(MigrationError::Foreign(table)),
-        None => Ok(report(migrations, 0)),
+        None => Ok(report(migrations, None)),
     }
 }
 
@@ -308,24 +347,15 @@ pub async fn run(connection: &mut Connection<'_>, migrations: &[Migration]) -> R
     connection.claim_writer_node().await?;
     // Another host may have migrated while this one waited.
     let report = compare(connection, migrations).await?;
-    for migration in migrations {
-        let Migration { version, description, compatible_from, .. } = *migration;
-        if version <= report.from {
-            continue;
-        }
+    if report.from == Some(0) {
+        format_0::require_convertible(connection).await?;
+    }
+    for (migration, recorded) in plan(migrations, report.from) {
+        let Migration { version, description, .. } = *migration;
         tracing::info!(version, description, "applying schema migration");
-        let progress = query!("SELECT statements FROM schema_migration WHERE version = :version", version);
-        let resume_at: Option<i64> = connection.query_optional(progress).await?;
-        let script = migration.script(engine);
-        if resume_at.is_none() {
-            connection.modify(query!(START, version, compatible_from, checksum = checksum(script))).await?;
-        }
-        if commits_each_statement(engine) {
-            apply_by_statement(connection, version, script, resume_at).await?;
-        } else {
-            connection.execute_raw(script).await?;
-        }
-        connection.modify(query!("UPDATE schema_migration SET finished = 1 WHERE version = :version", version)).await?;
+        // The tables of a new database are empty, so its migrations take no time.
+        apply(connection, migration, report.from.map(|_| Progress::start())).await?;
+        connection.modify(query!(FINISH, version, checksum = checksum(recorded.script(engine)))).await?;
     }
     match engine {
         Engine::Sqlite => connection.execute_raw("COMMIT").await?,
@@ -349,7 +379,9 @@ async fn lock_session(connection: &mut Connection<'_>) -> Result<Option<Session>
         return Ok(Some(holder));
     }
     // The timeouts serve the same purposes as on PostgreSQL.
-    connection.execute_raw("SET SESSION wait_timeout = 60, lock_wait_timeout = 10, autocommit = 1").await?;
+    connection
+        .execute_raw("SET SESSION wait_timeout = 60, lock_wait_timeout = 10, autocommit = 1, sql_safe_updates = 0")
+        .await?;
     // Lock names are server-wide and limited to 64 characters.
     const LOCK: &str = "SELECT CAST(GET_LOCK(CONCAT('forebay.', RIGHT(DATABASE(), 56)), 10) AS SIGNED)";
     // `GET_LOCK` waits for 10 seconds, and returns 0 if the lock is still taken.
@@ -377,33 +409,81 @@ async fn lock_row(holder: &mut Connection<'_>) -> Result<(), SqlError> {
     }
 }
 
-/// Applies a script one statement at a time.
-///
-/// A data change commits together with the record of its completion. DDL commits before that record, so the first
-/// statement of a resumed migration may already have taken effect.
-async fn apply_by_statement(
+/// Records the start of a migration, and applies the statements of its script that have yet to be.
+async fn apply(
     connection: &mut Connection<'_>,
-    version: i64,
-    script: &'static str,
-    resume_at: Option<i64>,
+    migration: &Migration,
+    mut progress: Option<Progress>,
 ) -> Result<(), SqlError> {
-    // On a cluster, the writer node's lease is renewed before each statement, because a migration can outlast it.
-    for (index, statement) in (0_i64..).zip(statements(script)) {
-        if Some(index) < resume_at {
-            continue;
+    let Migration { version, compatible_from, .. } = *migration;
+    let script = migration.script(connection.engine());
+    let completed: Option<u32> = connection.query_optional(query!(RESUME_AT, version)).await?;
+    let resume_at = completed.map(|completed| completed as usize);
+    if resume_at.is_none() {
+        connection.modify(query!(START, version, compatible_from, checksum = checksum(script))).await?;
+    }
+    let total = statements(script).count();
+    for (index, statement) in statements(script).enumerate().skip(resume_at.unwrap_or(0)) {
+        let execution = async {
+            if commits_each_statement(connection.engine()) {
+                commit_statement(connection, version, index, statement, resume_at).await
+            } else {
+                connection.execute_raw(statement).await
+            }
+        };
+        match &mut progress {
+            Some(progress) => progress.log_during(execution, index + 1, total).await?,
+            None => execution.await?,
         }
-        connection.claim_writer_node().await?;
-        connection.execute_raw("START TRANSACTION").await?;
-        match connection.execute_raw(statement).await {
-            Err(error) if Some(index) == resume_at && is_already_applied(&error) => {}
-            result => result?,
-        }
-        let record =
-            query!("UPDATE schema_migration SET statements = :index + 1 WHERE version = :version", index, version);
-        connection.modify(record).await?;
-        connection.execute_raw("COMMIT").await?;
     }
     Ok(())
+}
+
+/// Applies the statement at `index` of a script for the MySQL family, and records that.
+///
+/// A data change commits together with that record. DDL commits before it, so the statement at which a migration resumes
+/// may already have taken effect.
+async fn commit_statement(
+    connection: &mut Connection<'_>,
+    version: i64,
+    index: usize,
+    statement: &'static str,
+    resume_at: Option<usize>,
+) -> Result<(), SqlError> {
+    // On a cluster, the writer node's lease is renewed before each statement, because a migration can outlast it.
+    connection.claim_writer_node().await?;
+    connection.execute_raw("START TRANSACTION").await?;
+    match connection.execute_raw(statement).await {
+        Err(error) if Some(index) == resume_at && is_already_applied(&error) => {}
+        result => result?,
+    }
+    connection.modify(query!(ADVANCE, version, statements = index as i64 + 1)).await?;
+    connection.execute_raw("COMMIT").await
+}
+
+/// Logs how far a migration has come, every [`PROGRESS_INTERVAL`].
+struct Progress {
+    started_at: Instant,
+    log_at: Instant,
+}
+
+impl Progress {
+    fn start() -> Self {
+        Self { started_at: env::instant(), log_at: env::deadline(PROGRESS_INTERVAL) }
+    }
+
+    /// Awaits the `execution` of the statement with this number, which can take minutes on a large table.
+    async fn log_during<T>(&mut self, execution: impl Future<Output = T>, statement: usize, total: usize) -> T {
+        let mut execution = pin!(execution);
+        loop {
+            if let Ok(output) = timeout_at(self.log_at, &mut execution).await {
+                return output;
+            }
+            let seconds = (env::instant() - self.started_at).as_secs();
+            tracing::info!("migrating the schema: statement {statement} of {total}, after {seconds} s");
+            self.log_at = env::deadline(PROGRESS_INTERVAL);
+        }
+    }
 }
 
 /// Returns `true` if the table (1050), column (1060) or index (1061) to create exists, or if the table (1051), column

@@ -428,11 +428,8 @@ async fn pending_migrations(connection: &mut FileConnection, path: &Path) -> Res
 pub(crate) fn migration_error(path: &Path, error: &MigrationError) -> SqlError {
     match error {
         MigrationError::Foreign(_) => foreign_error(path),
-        MigrationError::Incompatible { .. }
-        | MigrationError::Different { .. }
-        | MigrationError::Unrecorded
-        | MigrationError::Forbidden(_) => SqlError::unusable(format!("{}: {error}", path.display())),
         MigrationError::Database(error) => open_error(path, error),
+        error => SqlError::unusable(format!("{}: {error}", path.display())),
     }
 }
 

@@ -102,7 +102,8 @@ impl Source {
         let opened_with = file_states(&path);
         let mut sqlite = read_untouched(data).await?;
         let version = migrations::pending(&mut sqlite.connection(), MIGRATIONS).await;
-        require_version(version.map_err(|error| schema::migration_error(&path, &error))?.from, "the source")?;
+        let version = version.map_err(|error| schema::migration_error(&path, &error))?.from;
+        require_version(version.unwrap_or(0), "the source")?;
         let (tables, foreign_tables) = list_tables(&mut sqlite.0).await?;
         Ok(Self { sqlite, tables, foreign_tables, opened_with, dir })
     }

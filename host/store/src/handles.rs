@@ -34,6 +34,8 @@ handles! {
     cutover: Cutovers,
     /// The destinations that tenants share, and the gates that pause or close the queues of messages to them.
     destinations: Destinations,
+    /// What remains of format 0 in a database that has been converted from it.
+    format_0: Format0,
     /// Checks of the database and of what it holds.
     health: HealthChecks,
     /// The traffic history that the console shows.

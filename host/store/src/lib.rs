@@ -230,6 +230,8 @@ pub struct Store {
     env: Env,
     /// An attempt to send a request that began before this time has probably died with the previous process.
     opened_at: Timestamp,
+    /// See [`Format0::until`](handles::Format0::until).
+    format_0_until: Option<Timestamp>,
     /// Notified when this host has stored a timer that is due soon, so that the task which wakes runs does not sleep
     /// past it.
     short_timers: Arc<Notify>,
@@ -264,6 +266,7 @@ impl Store {
     async fn open_file(dir: DataDir, options: &StoreOptions, env: Env) -> Result<Self, StoreError> {
         let mut connection = schema::open(&dir).await?;
         let shards = shards::layout::open(&mut connection.connection(), options.shards).await?;
+        let format_0_until = operations::format_0::load(&mut connection.connection()).await?;
         let opened_at = env.now();
         let guard = RewindGuard::create(&mut connection.connection(), 1, options, &env).await?;
         // If the wall clock jumps, the host trusts the new time only once the store has moved all running delays by as
@@ -291,6 +294,7 @@ impl Store {
             env,
             large_finishes: writes::large_finishes(),
             opened_at,
+            format_0_until,
             short_timers: Arc::default(),
             erasures: Arc::default(),
         })
@@ -307,6 +311,7 @@ impl Store {
         let mut session = server.connect(Isolation::ReadCommitted).await?;
         let shards =
             maintenance::transfer::open_layout(&mut session.connection(), &options.data, options.shards).await?;
+        let format_0_until = operations::format_0::load(&mut session.connection()).await?;
         let opened_at = env.now();
         // The witness has a commit number for each write connection.
         let slots = writer::class::connections_max(options.writers);
@@ -351,6 +356,7 @@ impl Store {
             env,
             large_finishes: writes::large_finishes(),
             opened_at,
+            format_0_until,
             short_timers,
             erasures: Arc::default(),
         };

@@ -10,6 +10,7 @@ mod connecting;
 mod contention;
 mod differential;
 mod durability;
+mod format_0;
 mod interleavings;
 mod lifecycle;
 mod lock_order;

@@ -189,7 +189,7 @@ impl Reconciler {
         }
         for ((pack, number), error) in &state.unloadable {
             let detail = format!("generation {number} of pack `{pack}` could not be loaded: {error}");
-            let remedy = "rebuild the pack, or activate the previous generation";
+            let remedy = "rebuild the pack or activate the previous generation, and `forebay pack drain` this one";
             findings.push(Finding::critical("pack", detail).with_remedy(remedy));
         }
         findings

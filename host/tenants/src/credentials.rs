@@ -51,6 +51,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use self::apps::PreviousSecret;
+pub(crate) use self::apps::account_key;
 pub use self::apps::uses_links;
 pub(crate) use self::aws::AwsSigner;
 use self::aws::MissingScope;
@@ -289,6 +290,11 @@ impl Credentials {
             flow_check,
             destinations,
         }
+    }
+
+    /// Returns the current destinations, unless the host has yet to load them.
+    pub(crate) fn destinations(&self) -> Option<Arc<Destinations>> {
+        self.destinations.get().map(|current| Arc::clone(&current.borrow()))
     }
 
     pub(crate) fn exists(&self, id: &CredentialId) -> bool {

@@ -19,6 +19,7 @@ mod encryption_check;
 mod entry;
 mod erasure;
 mod exchange;
+mod format_0;
 mod keyring;
 mod lifecycle;
 mod presets;

@@ -132,6 +132,9 @@ async fn accept(
         Sender { caller: own_caller, tenant: own_tenant, services: own_services, now: env.now(), env }.parse(json)
     };
     let (mut request, permit) = receive(deps, caller, &tenant, headers, body, parse).await?;
+    if caller.tenant.is_some() {
+        deps.store.format_0().keep_send_keys(&mut request).await?;
+    }
     require_bindings(&services, caller, &mut request)?;
     let mut span = start_span(deps, &tenant, headers, started);
     span.span().record("forebay.messages", request.rows() as i64);

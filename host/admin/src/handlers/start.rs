@@ -41,7 +41,7 @@ use crate::error_codes as codes;
 use crate::extract::{Deps, Query, WaitTime, reject_array};
 use crate::operation::{Class, JsonContent, Operation, post};
 use crate::scope::{Caller, Role, Scope};
-use crate::tenant_rights::scoped_key;
+use crate::tenant_rights::{TENANT_KEY_PREFIX, scoped_key};
 use crate::waits::{Waits, wait_for_end};
 
 pub(super) fn operations() -> Vec<Operation> {
@@ -179,8 +179,11 @@ async fn store(
     let resources = Arc::clone(services.tenants().resources());
     let parser =
         Parser { caller: caller.clone(), tenant: tenant.clone(), routes, planner, resources, env: deps.env.clone() };
-    let (webhook, permit) =
+    let (mut webhook, permit) =
         send::receive(deps, caller, &tenant, headers, body, move |json| parse(&parser, &json)).await?;
+    if caller.tenant.is_some() {
+        deps.store.format_0().keep_event_key(&mut webhook, TENANT_KEY_PREFIX).await?;
+    }
     let pack = webhook.pack.clone();
     let route = webhook.route.clone();
     let run = webhook.events[0].work_item_id;

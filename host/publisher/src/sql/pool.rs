@@ -203,7 +203,7 @@ impl Pool {
                 timeout_at(env::deadline(PURGE_TIMEOUT), self.update_receipt_problems(session)).await??;
                 is_inspected = true;
             }
-            let page = session.purge_receipts(self.context.env.now());
+            let page = session.purge_receipts(self.context.env.now(), self.context.store.format_0().until());
             let has_more = timeout_at(env::deadline(PURGE_TIMEOUT), page).await??;
             if !has_more {
                 return Ok(());

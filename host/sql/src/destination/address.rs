@@ -141,6 +141,7 @@ impl ServerAddress {
                             server,
                             meter,
                             has_receipts: false,
+                            has_format_0: None,
                             is_idle: true,
                             may_be_running: false,
                         });

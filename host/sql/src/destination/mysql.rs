@@ -157,9 +157,16 @@ impl MySql {
 impl Driver for MySql {
     type Prepared = Conversions;
 
+    const FAMILY: Family = Family::MySql;
+
     async fn script(&mut self, sql: &str) -> Result<(), CallError> {
         self.connection.query(sql).await?;
         Ok(())
+    }
+
+    async fn select(&mut self, sql: &str) -> Result<Vec<Vec<String>>, CallError> {
+        let rows = self.connection.query(sql).await?;
+        Ok(rows.iter().map(|row| (0..row.len()).map(|index| text(row, index).to_owned()).collect()).collect())
     }
 
     async fn begin(&mut self, call: &Call<'_>) -> Result<(), CallError> {

@@ -26,7 +26,7 @@ use super::postgres_types::{Parameter, Raw, is_array, value_type};
 use super::refusal::{RAISED, by_server, problem};
 use super::statement::TENANT;
 use super::values::Row;
-use super::{Call, CallError, Driver, Mode, Output, ReceiptId, ReceiptProblem, Statement, StoredReceipt};
+use super::{Call, CallError, Driver, Family, Mode, Output, ReceiptId, ReceiptProblem, Statement, StoredReceipt};
 use crate::SqlError;
 use crate::meter::Meter;
 use crate::postgres::Login;
@@ -72,8 +72,21 @@ impl Postgres {
 impl Driver for Postgres {
     type Prepared = tokio_postgres::Statement;
 
+    const FAMILY: Family = Family::Postgres;
+
     async fn script(&mut self, sql: &str) -> Result<(), CallError> {
         Ok(self.connection.run_until(self.client.batch_execute(sql)).await?)
+    }
+
+    async fn select(&mut self, sql: &str) -> Result<Vec<Vec<String>>, CallError> {
+        let mut rows = Vec::new();
+        for message in self.connection.run_until(self.client.simple_query(sql)).await? {
+            if let SimpleQueryMessage::Row(row) = message {
+                let values = (0..row.len()).map(|index| Ok(row.try_get(index)?.unwrap_or_default().to_owned()));
+                rows.push(values.collect::<Result<_, CallError>>()?);
+            }
+        }
+        Ok(rows)
     }
 
     async fn begin(&mut self, call: &Call<'_>) -> Result<(), CallError> {
@@ -129,10 +142,10 @@ impl Driver for Postgres {
     async fn exposure(&mut self) -> Result<Vec<ReceiptProblem>, CallError> {
         let mut roles = Vec::new();
         let mut publications = Vec::new();
-        for message in self.connection.run_until(self.client.simple_query(&receipts::exposure())).await? {
-            if let SimpleQueryMessage::Row(row) = message {
-                let names = if row.try_get(0)? == Some("role") { &mut roles } else { &mut publications };
-                names.extend(row.try_get(1)?.map(str::to_owned));
+        for row in self.select(&receipts::exposure()).await? {
+            if let Ok([kind, name]) = <[String; 2]>::try_from(row) {
+                let names = if kind == "role" { &mut roles } else { &mut publications };
+                names.push(name);
             }
         }
         let mut problems = Vec::new();

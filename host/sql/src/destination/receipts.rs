@@ -53,6 +53,8 @@ pub struct ReceiptTerms<'a> {
     pub tenant_created_at: Option<Timestamp>,
     /// Whether the destination has never had receipts. Otherwise the call is refused if they are gone.
     pub is_first_use: bool,
+    /// When the host's database was converted from format 0, if it was. That format's receipts then count too.
+    pub format_0_until: Option<Timestamp>,
 }
 
 /// Why the receipts of a destination are not safe.

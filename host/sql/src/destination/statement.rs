@@ -28,6 +28,7 @@ pub enum Family {
 /// A statement in the form in which its server takes it.
 #[derive(Debug)]
 pub struct Statement {
+    pub(super) name: String,
     pub(super) sql: String,
     /// The name of each placeholder. For MySQL, a name occurs as often as in the text.
     pub(super) parameters: Vec<String>,
@@ -99,6 +100,7 @@ impl Statement {
             return Err(InvalidStatement::NeedlessTypes);
         }
         let mut statement = Self {
+            name: name.to_owned(),
             sql: String::new(),
             parameters: Vec::new(),
             offsets: Vec::new(),

@@ -155,7 +155,8 @@ impl RawConnection {
                 "INSERT INTO message_payload (ordinal, idempotency_key, content_type, headers, body_bytes, codec, body) \
                  SELECT ordinal, concat('acme:', ordinal), '', {blob}, 0, 0, {blob} FROM event"
             ),
-            "INSERT INTO run_tag SELECT id, concat('order:', ordinal), id FROM event".to_owned(),
+            "INSERT INTO run_tag (work_item_id, tag, event_id) SELECT id, concat('order:', ordinal), id FROM event"
+                .to_owned(),
         ] {
             self.execute(&statement).await;
         }

@@ -184,9 +184,9 @@ async fn migrate_reports_applied_versions() {
     empty.execute("PRAGMA journal_mode = WAL").await;
     empty.close().await;
     let first = migrate(&data, None).await.unwrap();
-    assert_eq!((first.from, first.applied.last().map(|(version, _)| *version)), (0, Some(first.to)));
+    assert_eq!((first.from, first.applied.last().map(|(version, _)| *version)), (None, Some(first.to)));
     let second = migrate(&data, None).await.unwrap();
-    assert_eq!((second.from, second.to, second.applied.len()), (first.to, first.to, 0));
+    assert_eq!((second.from, second.to, second.applied.len()), (Some(first.to), first.to, 0));
 }
 
 #[tokio::test]

@@ -44,7 +44,7 @@ async fn columns(fixture: &Fixture) -> BTreeSet<(String, String, bool)> {
 }
 
 /// Migrates through a proxy and disconnects once `arm` has frozen it. Returns `false` if the migration finished first.
-async fn interrupt(url: &str, migrations: &[Migration], arm: impl FnOnce(&Proxy)) -> bool {
+pub(super) async fn interrupt(url: &str, migrations: &[Migration], arm: impl FnOnce(&Proxy)) -> bool {
     let (proxy, url) = Proxy::for_url(url).unwrap();
     let mut session = server::session(&url.parse().unwrap()).await.unwrap();
     let mut connection = session.connection();
@@ -101,7 +101,7 @@ async fn migration_resumes_after_kill_at_every_request() {
 #[tokio::test]
 async fn real_schema_resumes_after_kill_at_every_statement() {
     let url = Backend::current().create_database();
-    // PostgreSQL receives the whole script as one request.
+    // PostgreSQL starts again each time, so one kill shows as much as any other.
     let statements = match url.starts_with("postgres") {
         true => vec!["CREATE TABLE work_item"],
         false => MIGRATIONS.iter().flat_map(|migration| migration.mysql.split_terminator(";\n")).collect(),

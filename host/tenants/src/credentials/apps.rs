@@ -262,7 +262,7 @@ fn not_an_app(name: &str) -> TenantError {
 }
 
 /// Returns the unique key of an account. It is a digest, so it has a fixed size and is compared exactly by any engine.
-pub(super) fn account_key(app: &str, account: &str) -> String {
+pub(crate) fn account_key(app: &str, account: &str) -> String {
     HEXLOWER.encode(digest(&SHA256, format!("account/{app}/{account}").as_bytes()).as_ref())
 }
 

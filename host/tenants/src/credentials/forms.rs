@@ -73,7 +73,7 @@ impl Credentials {
     /// If several destinations use the app, the one whose URL has the longest common prefix with the check's is taken.
     /// An exact match is not required, because the customer's own host may take the place of a destination's.
     fn apply_destination(&self, app: &CredentialName, check: &mut HttpTarget, path: &str) {
-        let Some(destinations) = self.destinations.get().map(|latest| Arc::clone(&latest.borrow())) else { return };
+        let Some(destinations) = self.destinations() else { return };
         let checked = format!("{}{path}", check.url.to_string().trim_end_matches('/'));
         let of_app = destinations.shared().filter(|destination| destination.access.credential.as_ref() == Some(app));
         let targets = of_app.filter_map(|destination| destination.http());

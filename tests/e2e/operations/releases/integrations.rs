@@ -15,6 +15,7 @@
 //! data needs a scenario of its own.
 
 mod expected;
+mod format_0;
 mod ledger;
 
 use std::fs;

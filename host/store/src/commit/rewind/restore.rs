@@ -5,16 +5,13 @@
 //! it, and lets the operator hold all work before any of it is repeated.
 
 use std::path::Path;
-use std::time::Duration;
 
 use forebay_api::Rewinds;
-use forebay_core::model::time::Timestamp;
-use forebay_platform::env::{self, Env};
+use forebay_platform::env::Env;
 use forebay_sql::backup::{self, CopyProgress, Restored};
 use forebay_sql::migrations::{self, MIGRATIONS};
-use forebay_sql::schema;
 use forebay_sql::sequences::Sequences;
-use forebay_sql::{Class, Connection, SqlError, query};
+use forebay_sql::{Class, Connection, SqlError, heartbeats, schema};
 
 use super::WITNESS_FILE;
 use super::record::{self, Record, Tail};
@@ -22,12 +19,6 @@ use crate::delivery::shards::layout;
 use crate::operations::maintenance::database::Database;
 use crate::operations::maintenance::transaction::in_transaction;
 use crate::{DatabaseUrl, StoreError};
-
-const LAST_HEARTBEAT: &str = "SELECT live_until FROM host WHERE live_until > {now} ORDER BY live_until DESC LIMIT 1";
-
-/// Interval and number of the checks for whether a heartbeat is being renewed.
-const HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_millis(250);
-const HEARTBEAT_POLLS_MAX: u32 = 240;
 
 /// What hosts do with the work in a restored database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,35 +69,20 @@ pub async fn record_restore(
     let mut database = Database::for_repair(data, url).await?;
     if url.is_some() {
         let mut connection = database.connection();
-        if migrations::pending(&mut connection, MIGRATIONS).await.map_err(SqlError::from)?.from == 0 {
+        if migrations::pending(&mut connection, MIGRATIONS).await.map_err(SqlError::from)?.from.is_none() {
             return Err(empty());
         }
         // This is only a check. It fails if a move from SQLite into this database has not finished.
         layout::load(&mut connection).await?;
-        require_no_host(&mut connection).await?;
-    }
-    let rewinds = add_rewind(&mut database.connection(), data, after, env).await?;
-    database.close().await?;
-    Ok(rewinds)
-}
-
-/// Fails if a host is running. Each host keeps extending `live_until` in its row, which is its *heartbeat*. A recent
-/// backup contains heartbeats that have yet to expire, so only a renewal shows that a host is running.
-async fn require_no_host(connection: &mut Connection<'_>) -> Result<(), StoreError> {
-    let first: Option<Timestamp> = connection.query_optional(query!(LAST_HEARTBEAT)).await?;
-    for _ in 0..HEARTBEAT_POLLS_MAX {
-        let last: Option<Timestamp> = connection.query_optional(query!(LAST_HEARTBEAT)).await?;
-        if last.is_none() {
-            break;
-        }
-        if last != first {
+        if heartbeats::is_host_running(&mut connection).await? {
             let reason = "a host is running on this database, so the end of the backup is no longer known: hold its \
                           work with `forebay rewind --hold`, or stop all hosts and restore the database again";
             return Err(StoreError::Rejected(reason.to_owned()));
         }
-        env::sleep(HEARTBEAT_POLL_INTERVAL).await;
     }
-    Ok(())
+    let rewinds = add_rewind(&mut database.connection(), data, after, env).await?;
+    database.close().await?;
+    Ok(rewinds)
 }
 
 async fn add_rewind(

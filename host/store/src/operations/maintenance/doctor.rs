@@ -111,8 +111,8 @@ impl Inspection {
         }
         self.findings.extend(settings.check_connections(connections));
         let schema = migrations::pending(&mut connection, MIGRATIONS).await.map_err(SqlError::from)?;
-        // The probes write to a table of ours, and a database at version 0 has no tables yet.
-        let can_probe = schema.from > 0 && !self.findings.iter().any(Finding::is_critical);
+        // The probes write to a table of ours.
+        let can_probe = schema.from.is_some() && !self.findings.iter().any(Finding::is_critical);
         let engine = if can_probe { Some(server.probe().await?.engine()) } else { None };
         self.findings.push(check_locks(engine));
         self.check_contents(&mut connection, &schema, options, env).await?;
@@ -131,7 +131,8 @@ impl Inspection {
         env: &Env,
     ) -> Result<(), StoreError> {
         self.findings.push(check_schema(schema));
-        if schema.from == 0 {
+        // The other checks read the tables of this binary's schema.
+        if !schema.applied.is_empty() {
             return Ok(());
         }
         // This fails if the database is an unfinished copy of a SQLite store, whose contents are not worth checking.
@@ -159,8 +160,10 @@ pub(super) fn check_schema(MigrationReport { from, to, applied }: &MigrationRepo
         return Finding::ok("schema", format_args!("version {to}"));
     }
     let names: Vec<String> = applied.iter().map(|(version, name)| format!("{version} {name}")).collect();
+    let from = from.unwrap_or(0);
     let detail = format!("the schema has version {from}, but this host needs {to} (pending: {})", names.join(", "));
-    Finding::warning("schema", detail).with_remedy("take a backup, then run `forebay migrate` or start the host")
+    let remedy = "read the changelog's upgrade steps and take a backup, then run `forebay migrate` or start the host";
+    Finding::warning("schema", detail).with_remedy(remedy)
 }
 
 /// Returns how far the server's clock is ahead of the local clock.

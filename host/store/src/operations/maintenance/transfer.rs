@@ -124,7 +124,7 @@ async fn reserve(url: &DatabaseUrl) -> Result<(), SqlError> {
     let mut session = server::session(url).await?;
     // This fails for the database of another program, which must stay untouched.
     let schema = migrations::pending(&mut session.connection(), MIGRATIONS).await?;
-    if schema.from == 0 {
+    if schema.from.is_none() {
         session.connection().execute_raw(CREATE_MARKER).await?;
     }
     session.close().await;

@@ -51,8 +51,9 @@ const TABLE_OPTIONS: [&str; 3] = ["AUTO_ID_CACHE", "SHARD_ROW_ID_BITS", "TIFLASH
 
 /// The functions that Forebay uses. Look a new one up in TiDB's reference before adding it.
 const FUNCTIONS: &str = "
-    abs char coalesce concat concat_ws connection_id count current_user database get_lock greatest least length
-    max min now nullif release_all_locks replace right row_count sum unhex unix_timestamp uuid values version";
+    abs char coalesce concat concat_ws connection_id count current_user database get_lock greatest json_extract
+    json_remove least length max min now nullif release_all_locks replace right row_count sum unhex unix_timestamp uuid
+    values version";
 
 /// Returns the first unsupported construct in `sql`, which may be several statements.
 pub(super) fn check(sql: &str) -> Result<(), String> {

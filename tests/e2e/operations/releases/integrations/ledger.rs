@@ -77,7 +77,12 @@ impl Ledger {
 
     /// Returns the names of the committed entries, sorted.
     pub(super) fn entries(&self) -> anyhow::Result<Vec<String>> {
-        database::query(&self.url, "SELECT name FROM entry ORDER BY name")
+        self.query("SELECT name FROM entry ORDER BY name")
+    }
+
+    /// Executes `sql`, and returns the first column of its rows.
+    pub(super) fn query(&self, sql: &str) -> anyhow::Result<Vec<String>> {
+        database::query(&self.url, sql)
     }
 
     /// Returns the files that [`Self::restore`] needs.
