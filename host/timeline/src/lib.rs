@@ -416,6 +416,11 @@ impl Timeline {
         has_peers.then(|| placement::notice_period(self.lease))
     }
 
+    /// Returns `true` if this host has given notice, and another is there to take its shards.
+    pub fn is_relieved(&self) -> bool {
+        self.leaving.is_cancelled() && self.placement.is_empty()
+    }
+
     /// Waits until the attempts of a stopped timeline have their outcomes, and it has written its last heartbeat.
     pub async fn drained(&self) {
         self.placement.clone().ended().await;

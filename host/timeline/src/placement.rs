@@ -5,7 +5,7 @@
 //! by leases, so a stale assignment only causes delay.
 //!
 //! A host releases a reassigned shard after a [`notice_period`], whatever is in flight. One that stops gives up all of its
-//! shards in the same way, and then keeps its heartbeat until its last attempt has an outcome.
+//! shards in the same way if another host serves, and keeps its heartbeat until its last attempt has an outcome.
 //!
 //! A host that cannot open a shard records a *withdrawal*, which makes every host assign that shard elsewhere. A host
 //! that has run out of disk space or file descriptors withdraws from all shards.
@@ -90,6 +90,11 @@ impl Placement {
     /// Returns `true` if the shard is assigned to this host.
     pub(super) fn is_local(&self, shard: ShardId) -> bool {
         self.shards.borrow().as_ref().is_some_and(|shards| shards.contains(&shard))
+    }
+
+    /// Returns `true` if all shards are assigned to other hosts.
+    pub(super) fn is_empty(&self) -> bool {
+        self.shards.borrow().as_ref().is_some_and(BTreeSet::is_empty)
     }
 
     /// Returns `true` once the first assignment has been computed.
@@ -251,9 +256,7 @@ impl HostHeartbeat {
                     send_renewals(&holders, &hosts, deadline);
                     let grace = self.ttl.mul_f64(OUTAGE_FRACTION);
                     outage.observe_clock(&hosts, now, grace);
-                    // A leaving host is no longer in the assignment. It keeps its old one, so that it serves its shards
-                    // until it is stopped.
-                    if host.is_some() && !is_leaving && outage.may_reassign(now, grace) {
+                    if host.is_some() && !is_stopping && outage.may_reassign(now, grace) {
                         self.update_assignment(&hosts, &assignment_tx);
                     }
                     // The shards of a host that has died are taken over as soon as their leases end.
@@ -294,7 +297,13 @@ impl HostHeartbeat {
         let has_withdrawn = |shard, host_id: &HostId| withdrawn.contains(&(ShardId(shard), *host_id));
         let owners = lanes::assign_shards(self.store.shard_count(), live, has_withdrawn);
         let local = (0..).map(ShardId).zip(owners).filter(|(_, host_id)| *host_id == Some(self.host_id));
-        let local: BTreeSet<ShardId> = local.map(|(shard, _)| shard).collect();
+        // A leaving host is not among the live ones. It can take minutes to stop, so it serves every shard if no other
+        // host is left.
+        let local: BTreeSet<ShardId> = if live.is_empty() && self.leaving.is_cancelled() {
+            (0..self.store.shard_count()).map(ShardId).collect()
+        } else {
+            local.map(|(shard, _)| shard).collect()
+        };
         assignment_tx.send_if_modified(|current| {
             let changed = current.as_ref() != Some(&local);
             if changed {
