@@ -84,6 +84,9 @@ pub struct DestinationSettings {
     pub total_rate_limit: Option<RateLimit>,
     /// Timeout for one attempt, in milliseconds. For a step, it is the time without progress.
     pub deadline_ms: u64,
+    /// Takes the place of `deadline_ms` for a step that writes to an API. Setting `deadline_ms` sets both.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub write_deadline_ms: Option<u64>,
     /// Backoff after the first failed attempt, in milliseconds.
     pub retry_initial_ms: u64,
     /// Maximum backoff between attempts, in milliseconds.
@@ -92,9 +95,16 @@ pub struct DestinationSettings {
     pub attempts_max: u32,
     /// Whether a pack may end the retries of its steps early.
     pub pack_retries: bool,
-    /// Policy for attempts with an unknown outcome.
-    // The receiver may or may not have processed such an attempt, as after a timeout.
-    pub uncertain: UncertainPolicy,
+    /// Policy for attempts with an unknown outcome. If it is absent, a step's write is held unless it is safe to repeat,
+    /// and everything else is retried.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub uncertain: Option<UncertainPolicy>,
+    /// Patterns of the writes that are safe to repeat. `/**` stands for all.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub idempotent: Vec<String>,
+    /// Hours for which the API remembers an idempotency key, if it honours them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub idempotency_key_hours: Option<u64>,
     /// HTTP statuses that fail a message at once, without a retry.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub permanent_statuses: Option<Vec<String>>,
@@ -192,6 +202,9 @@ impl From<&Destination> for DestinationSettings {
         };
         let http = destination.http();
         let sql = destination.sql();
+        let is_default_policy =
+            destination.uncertain == UncertainPolicy::Retry && http.is_some_and(|http| !http.repeats_all);
+        let key_lifetime = http.and_then(|http| http.idempotence.key_lifetime);
         let headers = http.iter().flat_map(|http| &http.headers);
         Self {
             url: match &destination.target {
@@ -205,11 +218,14 @@ impl From<&Destination> for DestinationSettings {
             rate_limit: destination.access.rate_limit,
             total_rate_limit: destination.access.total_rate_limit,
             deadline_ms: millis(destination.deadline),
+            write_deadline_ms: http.map(|_| millis(destination.write_deadline)),
             retry_initial_ms: millis(destination.retry.initial),
             retry_max_ms: millis(destination.retry.max),
             attempts_max: destination.retry.failures_max,
             pack_retries: destination.pack_retries,
-            uncertain: destination.uncertain,
+            uncertain: (!is_default_policy).then_some(destination.uncertain),
+            idempotent: http.iter().flat_map(|http| &http.idempotence.requests).map(ToString::to_string).collect(),
+            idempotency_key_hours: key_lifetime.map(|lifetime| lifetime.as_secs() / 3_600),
             permanent_statuses: http.map(|http| http.permanent_statuses.iter().map(u16::to_string).collect()),
             response_rules: http.map(|http| http.response_rules.clone()).unwrap_or_default(),
             headers: headers

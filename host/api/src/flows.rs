@@ -182,6 +182,10 @@ pub struct JournalStep {
     pub body: Body,
     /// Ranges of blobs that the host inserts into the request body.
     pub attachments: Vec<Attachment>,
+    /// Whether the request declares itself safe to repeat.
+    pub idempotent: bool,
+    /// Whether the flow handles an uncertain attempt of the request itself.
+    pub report_uncertain: bool,
     /// The response, or null if the step failed or has not finished.
     pub response: Option<StepResponse>,
     /// The error that the flow received instead of a response.
@@ -320,6 +324,8 @@ impl From<journal::Step> for JournalStep {
             headers: operation.headers().iter().cloned().map(Into::into).collect(),
             body: Body::complete(operation.body()),
             attachments: request.map(|request| request.options.attachments.clone()).unwrap_or_default(),
+            idempotent: request.is_some_and(|request| request.options.is_idempotent),
+            report_uncertain: request.is_some_and(|request| request.report_uncertain),
             response,
             error: outcome.and_then(Result::err),
             finished_at,

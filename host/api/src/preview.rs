@@ -162,6 +162,9 @@ pub struct RequestedStep {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     // An attempt is uncertain if the receiver may or may not have processed it.
     pub report_uncertain: bool,
+    /// Whether the flow declares the request safe to repeat.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub idempotent: bool,
     /// Time that the flow allows for one attempt of the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout_ms: Option<u64>,

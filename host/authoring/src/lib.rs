@@ -9,5 +9,6 @@ pub mod demo;
 pub mod dev;
 pub mod duration;
 pub mod fixture;
+pub mod held_writes;
 mod memory_host;
 pub mod test_host;

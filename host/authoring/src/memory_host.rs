@@ -37,12 +37,14 @@ use forebay_platform::env::Env;
 use forebay_publisher::simulated::SimulatedReply;
 use forebay_tenants::Settings;
 use forebay_wasm::{Deadline, LoadedGeneration, LogBuffer};
+use parking_lot::Mutex;
 
 use self::effects::Signals;
 use self::requests::{DatabaseCall, OpenRequest};
 pub(crate) use self::run::HostedRun;
 use self::stubs::Stubs;
 use crate::database::{Incarnation, TestDatabase};
+use crate::held_writes::HeldWrites;
 use forebay_executor::read_all;
 use forebay_executor::{Flow, FlowTrace, Rerun, RunInput};
 
@@ -160,6 +162,7 @@ pub(crate) struct MemoryHost {
     pub(crate) stubs: Arc<Stubs>,
     /// The databases that the author has named.
     pub(crate) databases: Vec<Arc<TestDatabase>>,
+    pub(crate) held_writes: Arc<Mutex<HeldWrites>>,
     /// Makes the tenant a new one to those databases, so that earlier tests do not affect this one.
     incarnation: Incarnation,
     /// The attempts that have begun, and have yet to reach their database.
@@ -222,6 +225,7 @@ impl MemoryHost {
             settings: Arc::new(settings),
             stubs: Arc::new(stubs),
             databases: Vec::new(),
+            held_writes: Arc::default(),
             incarnation: Incarnation::new(),
             database_calls: VecDeque::new(),
             backoffs: BTreeMap::new(),

@@ -280,6 +280,7 @@ fn format_destination(destination: &DestinationStatus) -> String {
     let subscribe = settings.and_then(|settings| join_any(&settings.subscribe, ", "));
     let permanent_statuses = settings.and_then(|settings| join_any(settings.permanent_statuses.as_ref()?, ", "));
     let redirect_hosts = settings.and_then(|settings| join_any(&settings.redirect_hosts, ", "));
+    let idempotent = settings.and_then(|settings| join_any(&settings.idempotent, ", "));
     let trusted_packs = settings.and_then(|settings| join_any(&settings.trusted_packs, ", "));
     // A SQL destination keeps a *receipt* of each write for this many days, by which a retry skips a write that has
     // been applied. With 0 days there are none.
@@ -306,11 +307,14 @@ fn format_destination(destination: &DestinationStatus) -> String {
             ("rate_limit", optional(&settings.rate_limit)),
             ("total_rate_limit", optional(&settings.total_rate_limit)),
             ("deadline_ms", Some(&settings.deadline_ms)),
+            ("write_deadline_ms", optional(&settings.write_deadline_ms)),
             ("retry_initial_ms", Some(&settings.retry_initial_ms)),
             ("retry_max_ms", Some(&settings.retry_max_ms)),
             ("attempts_max", Some(&settings.attempts_max)),
             ("pack_retries", Some(&settings.pack_retries)),
-            ("uncertain", Some(&settings.uncertain)),
+            ("uncertain", optional(&settings.uncertain)),
+            ("idempotent", optional(&idempotent)),
+            ("idempotency_key_hours", optional(&settings.idempotency_key_hours)),
             ("idempotency_header", optional(&settings.idempotency_header)),
             ("redirect_hosts", optional(&redirect_hosts)),
             ("http2", optional(&settings.http2)),

@@ -376,8 +376,8 @@ impl DevSession {
         }
         print_line(&summary);
         let follower = Arc::clone(&self.follower);
-        let name = manifest.name.clone();
-        drop(env::spawn("dev runs", async move { follower.lock().await.report_outdated(&name, generation) }));
+        let activated = Arc::clone(&manifest);
+        drop(env::spawn("dev runs", async move { follower.lock().await.activate(activated, generation) }));
         drop(env::spawn("dev types", Arc::clone(&self.builders[index]).report_types()));
         self.packs[index].manifest = Some(manifest);
         state.activated(index)

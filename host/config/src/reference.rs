@@ -82,6 +82,10 @@ fn format_type(name: &str, key: &Value) -> String {
         "object" => "table".to_owned(),
         _ if key["format"] == SOCKET_ADDRESS => "address:port".to_owned(),
         _ if !choices(key).is_empty() => format!("`{}`", choices(key).join("`, `")),
+        _ if key["anyOf"].is_array() => {
+            let variants = key["anyOf"].as_array().into_iter().flatten();
+            Vec::from_iter(variants.map(|variant| format_type(name, variant))).join(" or ")
+        }
         other => other.to_owned(),
     }
 }

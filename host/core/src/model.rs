@@ -23,6 +23,7 @@ pub mod handshake;
 pub mod hash;
 pub mod header;
 pub mod headroom;
+pub mod idempotence;
 pub mod ids;
 pub mod journal;
 pub mod keys;

@@ -136,6 +136,7 @@ impl From<&TracedStep> for api::RequestedStep {
             step.destination.clone_from(&request.destination);
             step.request = Some(format!("{} {}", request.method, request.path).trim_end().to_owned());
             step.report_uncertain = request.report_uncertain;
+            step.idempotent = request.options.is_idempotent;
             step.timeout_ms = request.options.timeout.map(|timeout| timeout.as_millis() as u64);
             step.manual_redirect = request.options.manual_redirect;
             step.store = request.options.store;

@@ -15,6 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use forebay_core::http::{Hop, PREFIX_BYTES_MAX, Redirects, Verdict};
 use forebay_core::model::destination::{Destination, HttpTarget, STEP_TIMEOUT_SETTINGS};
+use forebay_core::model::idempotence::Repetition;
 use forebay_core::model::message::UncertainPolicy;
 use forebay_core::model::query::{QUERY_HEADER, forwarded};
 use forebay_core::model::step::StepCall;
@@ -53,6 +54,8 @@ pub(super) struct Attempt<'a> {
     /// cannot take up the destination's whole concurrency.
     pub(super) origin_permit: Mutex<Option<OriginPermit<'a>>>,
     pub(super) timer: Timer,
+    /// Whether the request is safe to repeat. A message always is, because its receiver deduplicates.
+    pub(super) repetition: Repetition,
     pub(super) blobs: Option<&'a Arc<Blobs>>,
     /// The memory for the large responses of all attempts, and what this one holds of it.
     pub(super) response_memory: &'a Arc<FairSemaphore>,
@@ -252,7 +255,7 @@ impl Attempt<'_> {
         let Incomplete { accepted_with: status, cause } = *upload;
         let error = match (status, cause) {
             (Some(status), _) => format!("destination returned HTTP {status}, but the upload is incomplete: {cause}"),
-            (None, Interruption::Storage(cause)) if !was_sent || self.retries_uncertain() => {
+            (None, Interruption::Storage(cause)) if !was_sent || self.uncertain_policy() == UncertainPolicy::Retry => {
                 return self.postponed(cause);
             }
             (None, _) => format!("the upload is incomplete: {cause}"),
@@ -298,10 +301,13 @@ impl Attempt<'_> {
         }
     }
 
-    /// Returns `true` if a request that may have taken effect is sent again. The destination's policy must allow that,
-    /// and the flow must not have asked to be told of an uncertain outcome instead.
-    pub(super) fn retries_uncertain(&self) -> bool {
-        self.destination.uncertain == UncertainPolicy::Retry && !self.payload.reports_uncertain()
+    /// Returns what happens to the request if it may have taken effect.
+    pub(super) fn uncertain_policy(&self) -> UncertainPolicy {
+        match self.repetition {
+            _ if self.payload.reports_uncertain() => UncertainPolicy::End,
+            Repetition::Unsafe => self.destination.uncertain.without_retry(),
+            Repetition::Safe | Repetition::Keyed(_) => self.destination.uncertain,
+        }
     }
 
     /// Returns the report for a response that no flow receives now. What has been read of its body goes to the log.

@@ -19,7 +19,7 @@ use forebay_core::model::ids::MessageId;
 use forebay_core::model::journal::StepOutcome;
 use forebay_core::model::message::{AfterAttempt, Outcome, UncertainPolicy, after_attempt};
 use forebay_core::model::retry::{RetryPolicy, outage_wait_max};
-use forebay_core::model::step::StepError;
+use forebay_core::model::step::{StepError, StepErrorKind};
 use forebay_core::model::time::Timestamp;
 use forebay_platform::outbound::HTTP2_HINT;
 use forebay_platform::semaphore::FairPermit;
@@ -42,11 +42,6 @@ const OVERLOAD: [u16; 4] = [429, 503, 504, 529];
 /// A [waiting](AttemptReport::waiting) message is tried again after up to `2^n` seconds.
 const WAIT_EXPONENT_MAX: u32 = 6;
 
-/// The delays before the retries of a step's write that has timed out. The step fails once they are used up. Each
-/// attempt may have taken effect, so they are few, but together they outlast an outage of an hour (HTP-5).
-const UNFINISHED_WRITE_WAITS: [Duration; 4] =
-    [Duration::from_secs(10), Duration::from_secs(120), Duration::from_secs(900), Duration::from_secs(3_600)];
-
 /// What decides whether a message gets another attempt, besides its destination's policy.
 #[derive(Clone, Copy)]
 pub(super) struct RetryState {
@@ -58,8 +53,6 @@ pub(super) struct RetryState {
     pub(super) failed_attempts: u32,
     /// The limit that a pack has set for its step.
     pub(super) attempts_max: Option<u32>,
-    /// The number of earlier attempts that were [unfinished writes](AttemptReport::is_unfinished_write).
-    pub(super) unfinished_writes: u32,
     /// The start of the first of the earlier attempts.
     pub(super) failing_since: Option<Timestamp>,
     /// The duration of the current attempt.
@@ -75,7 +68,6 @@ impl RetryState {
             attempt,
             failed_attempts: payload.map_or(0, |payload| payload.failed_attempts),
             attempts_max: payload.and_then(|payload| payload.step.as_ref()?.options.retries.attempts),
-            unfinished_writes: payload.map_or(0, |payload| payload.unfinished_writes),
             failing_since: payload.and_then(|payload| payload.failing_since),
             elapsed: Duration::ZERO,
         }
@@ -96,7 +88,9 @@ pub(super) struct AttemptReport {
     pub(super) is_unrelated: bool,
     /// Whether the message must not be retried, even if it has attempts left.
     pub(super) is_last: bool,
-    /// Whether a step's write has timed out or its response was cut off, so that it has probably been carried out.
+    /// Whether the request is not safe to repeat, so that an unknown outcome holds it (HTP-5).
+    pub(super) is_unrepeatable: bool,
+    /// See [`AttemptTrace::is_unfinished_write`].
     pub(super) is_unfinished_write: bool,
     /// The entry in the destination's `response_rules` that has decided what the response means, in place of its
     /// status.
@@ -116,6 +110,7 @@ impl From<AttemptResult> for AttemptReport {
             delay: None,
             is_unrelated: false,
             is_last: false,
+            is_unrepeatable: false,
             is_unfinished_write: false,
             rule: None,
             rejected_with: None,
@@ -147,6 +142,14 @@ impl AttemptReport {
         }
         let step_outcome = payload.step.as_ref().map(|_| Err(StepError::account_changed()));
         Self { step_outcome, ..AttemptResult::invalid(error.to_string()).into() }
+    }
+
+    /// Returns the report for a step that is not sent, because an earlier step with the same request may have taken
+    /// effect.
+    pub(super) fn refused_repeat() -> Self {
+        let message = "not sent: the same request may have taken effect earlier in this run, and is not safe to repeat";
+        let error = StepError { kind: StepErrorKind::Uncertain, message: message.to_owned() };
+        Self { step_outcome: Some(Err(error)), ..AttemptResult::invalid(message).into() }
     }
 
     /// Returns `true` if the request has had no effect, and might succeed with another credential than that of `access`.
@@ -220,10 +223,7 @@ impl AttemptReport {
     pub(super) fn decide(&mut self, message: RetryState, policy: &DeliveryPolicy, now: Timestamp) -> AfterAttempt {
         let RetryState { attempt, failed_attempts, attempts_max, .. } = message;
         self.is_last |= attempts_max.is_some_and(|max| failed_attempts + 1 >= max) && self.counts_for_flow();
-        if self.is_unfinished_write {
-            self.delay = UNFINISHED_WRITE_WAITS.get(message.unfinished_writes as usize).copied();
-            self.is_last |= self.delay.is_none();
-        }
+        let uncertain = if self.is_unrepeatable { policy.uncertain.without_retry() } else { policy.uncertain };
         let mut retry = policy.retry;
         if self.is_last {
             retry.failures_max = 1;
@@ -241,8 +241,8 @@ impl AttemptReport {
         }
         let outcome = self.result.outcome();
         // With this policy, a flow must learn that the outcome is unknown, which passing on a response would hide.
-        let reports_doubt = outcome == Outcome::Unknown && policy.uncertain == UncertainPolicy::End;
-        let mut after = after_attempt(message.id, failures, message.expire_at, &outcome, &retry, policy.uncertain, now);
+        let reports_doubt = outcome == Outcome::Unknown && uncertain == UncertainPolicy::End;
+        let mut after = after_attempt(message.id, failures, message.expire_at, &outcome, &retry, uncertain, now);
         if let AfterAttempt::RetryAt(at) = &mut after
             && (outcome == Outcome::Unknown || self.result.status().is_none())
         {

@@ -27,9 +27,12 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use forebay_core::http::Hop;
-use forebay_core::model::destination::Destination;
+use forebay_core::http::{Hop, ResponseMeaning};
+use forebay_core::model::destination::{Destination, HttpTarget};
+use forebay_core::model::idempotence::Repetition;
+use forebay_core::model::message::UncertainPolicy;
 use forebay_core::model::names::TenantName;
+use forebay_core::model::time::Timestamp;
 use forebay_core::model::url;
 use forebay_platform::env::{self, Env};
 use forebay_platform::outbound::{
@@ -52,7 +55,7 @@ use super::attempt::Attempt;
 use super::attempt_result::{AttemptReport, AttemptResult};
 use super::request::Identity;
 use super::send_deadline::{DeadlineBody, DeadlineExceeded, SendDeadline};
-use super::step;
+use super::step::{self, Answer};
 use super::timer::Timer;
 use super::upload::Upload;
 use super::waits::{WaitReason, Waits};
@@ -62,17 +65,22 @@ use crate::blobs::Blobs;
 const RESPONSE_BYTES_MAX: u64 = 64 * 1024;
 /// Time after which a step gives up on an outside host that has no allowed address. It outlasts an hour without DNS.
 const UNRESOLVED_TIME_MAX: Duration = Duration::from_secs(65 * 60);
+/// Time for which a connection may have been idle when it carries a write that is not safe to repeat. Common servers
+/// close idle connections after two or five seconds, and a request that crosses the close looks like a lost response.
+const FRESH_IDLE_TIME_MAX: Duration = Duration::from_secs(1);
 /// Minimum interval between timer-driven checks of the send deadline. It is also checked on every poll.
 const DEADLINE_RECHECK_MIN: Duration = Duration::from_millis(5);
 
 /// Returns the timeout of an attempt. A step's own takes precedence over the destination's.
 pub(super) fn timeout_of(payload: &Payload, destination: &Destination) -> Duration {
-    payload.step.as_ref().and_then(|call| call.options.timeout).unwrap_or(destination.deadline)
+    payload.step.as_ref().map_or(destination.deadline, |call| call.timeout(destination.step_timeouts()))
 }
 
 /// HTTP client for all destinations with the same network policy.
 pub(super) struct HttpAdapter {
     keep_alive: Pool<DeadlineBody>,
+    /// For the writes that are not safe to repeat. See [`FRESH_IDLE_TIME_MAX`].
+    fresh: Pool<DeadlineBody>,
     /// For destinations that do not retry uncertain attempts. A request on a stale keep-alive connection cannot be told
     /// from one that was processed, so it would be held or dropped although the destination is healthy.
     single_use: Pool<DeadlineBody>,
@@ -98,9 +106,11 @@ impl HttpAdapter {
         env: Env,
     ) -> Self {
         let keep_alive = Pool::new(dialer.clone(), tls.clone(), limits);
+        let fresh = Pool::new(dialer.clone(), tls.clone(), PoolLimits { idle_time_max: FRESH_IDLE_TIME_MAX, ..limits });
         let single_use = Pool::new(dialer.clone(), tls, PoolLimits { idle_connections_max: 0, ..limits });
         Self {
             keep_alive,
+            fresh,
             single_use,
             dialer,
             outside: None,
@@ -131,6 +141,7 @@ impl HttpAdapter {
     pub(super) fn with_connections_max(self, connections_max: usize) -> Self {
         Self {
             keep_alive: self.keep_alive.with_connections_max(connections_max),
+            fresh: self.fresh.with_connections_max(connections_max),
             single_use: self.single_use.with_connections_max(connections_max),
             ..self
         }
@@ -147,13 +158,20 @@ impl HttpAdapter {
         payload: Payload,
         send_deadline: &SendDeadline,
     ) -> AttemptReport {
-        let call = payload.step.as_ref();
         let target = destination.http().expect("only HTTP destinations have this adapter");
+        let timeout = timeout_of(&payload, destination);
+        let call = payload.step.as_ref();
+        let repetition =
+            call.map_or(Repetition::Safe, |call| target.repetition(call, &payload.body, access.base_url(target)));
+        if let Some(report) = refuse_repeat(&payload, target, repetition, self.env.now() + timeout) {
+            return report;
+        }
         let mut attempt = Attempt {
             destination,
             target,
             origin_permit: Mutex::default(),
-            timer: Timer::start(timeout_of(&payload, destination)),
+            timer: Timer::start(timeout),
+            repetition,
             blobs: self.blobs.as_ref(),
             response_memory: &self.response_memory,
             response_permit: Mutex::default(),
@@ -164,6 +182,16 @@ impl HttpAdapter {
             upload: None,
             send_deadline,
         };
+        let report = self.perform(&mut attempt).await;
+        let response_permit = attempt.response_permit.into_inner();
+        AttemptReport { is_unrepeatable: repetition == Repetition::Unsafe, response_permit, ..report }
+    }
+
+    /// Sends the request, follows its redirects and judges the final response.
+    async fn perform<'a>(&'a self, attempt: &mut Attempt<'a>) -> AttemptReport {
+        let Attempt { destination, target, access, payload, identity: Identity { tenant, .. }, .. } = *attempt;
+        let call = payload.step.as_ref();
+        let started_at = self.env.clock.monotonic();
         // Attachments are blobs that are streamed from the object store into the body. They count as a transfer until
         // the attempt ends, so that an overloaded object store can postpone the tenant's further requests.
         let _transfer;
@@ -178,11 +206,12 @@ impl HttpAdapter {
             Ok(exchange) => exchange,
             Err(result) => return result.into(),
         };
-        let mut reply = match exchange.run(target, access, |hop, headers| self.send_hop(&attempt, hop, headers)).await {
+        let mut reply = match exchange.run(target, access, |hop, headers| self.send_hop(attempt, hop, headers)).await {
             Ok(reply) => reply,
             Err(ExchangeError::Invalid(error)) => return AttemptResult::invalid(error).into(),
             Err(ExchangeError::Send(report)) => return *report,
         };
+        let elapsed = self.env.clock.monotonic().saturating_sub(started_at);
         // Dropping the sender of an unfinished upload would close the connection before the response is read.
         let _unfinished_body = attempt.upload.take().map(Upload::finish);
         // The arrival of the head counts as progress, so a step gets a fresh timeout for reading the body.
@@ -205,15 +234,19 @@ impl HttpAdapter {
             return AttemptReport { rule, ..result.into() };
         }
         if let Some(call) = call {
-            let report = step::conclude(&attempt, call, reply, verdict).await;
-            return AttemptReport { rule, response_permit: attempt.response_permit.into_inner(), ..report };
+            let answer = Answer { status: reply.status, verdict, is_ruled: rule.is_some(), elapsed };
+            return AttemptReport { rule, ..step::conclude(attempt, call, reply, answer).await };
         }
         // The outcome is decided. Reading the body lets the connection be reused, unless it is long or slow.
         // That is not worth waiting for memory.
         if reply.body.try_reserve() {
             let _ = attempt.timer.limit(reply.body.fill(RESPONSE_BYTES_MAX)).await;
         }
-        AttemptReport { rule, ..attempt.report(&reply, verdict) }
+        let mut report = AttemptReport { rule, ..attempt.report(&reply, verdict) };
+        if rule.is_some_and(|rule| rule.means == ResponseMeaning::Uncertain) {
+            report.result = report.result.into_unknown();
+        }
+        report
     }
 
     /// Sends one request of an attempt, and returns its response as soon as the head has arrived.
@@ -241,7 +274,11 @@ impl HttpAdapter {
         let request = DeadlineBody::wrap(request, (*send_deadline).clone());
         let pool_key = PoolKey::of(&request);
         let client = if hop.is_outside { self.outside.as_deref().unwrap_or(self) } else { self };
-        let pool = if attempt.retries_uncertain() { &client.keep_alive } else { &client.single_use };
+        let pool = match (attempt.uncertain_policy(), attempt.destination.uncertain) {
+            (UncertainPolicy::Retry, _) => &client.keep_alive,
+            (UncertainPolicy::Hold, UncertainPolicy::Retry) => &client.fresh,
+            (UncertainPolicy::Hold | UncertainPolicy::End, _) => &client.single_use,
+        };
         let (response_future, connection) = pool.request(Some(identity.tenant), request);
         let response_future = with_send_deadline(response_future, send_deadline, || was_sent(&connection));
         let response = match upload {
@@ -305,6 +342,29 @@ impl HttpAdapter {
         *attempt.origin_permit.lock() = Some(permit);
         Ok(())
     }
+}
+
+/// Returns the report for a write that must not be sent, because it could take effect a second time (HTP-5).
+fn refuse_repeat(
+    payload: &Payload,
+    target: &HttpTarget,
+    repetition: Repetition,
+    arrives_by: Timestamp,
+) -> Option<AttemptReport> {
+    if payload.step.as_ref()?.options.is_repeat {
+        // The host gives each step a key of its own, so only a key from the flow can tell the API that this is a repeat.
+        let has_own_key = payload.headers.iter().any(|header| target.idempotency_header == *header.name);
+        if repetition == Repetition::Unsafe || repetition != Repetition::Safe && !has_own_key {
+            return Some(AttemptReport::refused_repeat());
+        }
+    }
+    // Holding a message resets `failing_since`, so one that an operator has released is sent.
+    if payload.uncertain_attempts > 0 && repetition.has_lapsed(payload.failing_since?, arrives_by) {
+        let error = "not sent again: an earlier attempt may have taken effect, and `idempotency_key_hours` have passed";
+        let report = AttemptResult::no_response(error).into();
+        return Some(AttemptReport { is_unrepeatable: true, is_unrelated: true, ..report });
+    }
+    None
 }
 
 /// Returns `true` if an HTTP/2 server has said that it has not processed the request (RFC 9113, 8.7).

@@ -6,11 +6,14 @@
 //! Unlike an ordinary message, a step needs the whole response. Any response that the host does not retry completes it,
 //! and a broken body leaves its outcome unknown.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use forebay_core::http::Verdict;
 use forebay_core::model::blob::Blob;
 use forebay_core::model::header::Header;
 use forebay_core::model::journal::StepOutcome;
+use forebay_core::model::message::UncertainPolicy;
 use forebay_core::model::step::{StepCall, StepError, StepErrorKind, StepResponse};
 use forebay_platform::outbound::BodyError;
 use forebay_tenants::Reply;
@@ -21,6 +24,34 @@ use super::attempt::{Attempt, SMALL_RESPONSE_BYTES};
 use super::attempt_result::{AttemptReport, AttemptResult};
 use super::download::{ReadError, read_body};
 
+/// A `503` within this time has refused the request. A later one may come from a gateway that gave up waiting for it.
+const REFUSAL_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// What the head of a step's response says.
+#[derive(Clone, Copy)]
+pub(super) struct Answer {
+    pub(super) status: StatusCode,
+    pub(super) verdict: Verdict,
+    /// Whether one of the destination's rules has given the verdict.
+    pub(super) is_ruled: bool,
+    /// Time from the start of the attempt until the head arrived.
+    pub(super) elapsed: Duration,
+}
+
+impl Answer {
+    /// Returns `true` if the request has failed in a way that leaves open whether it was carried out.
+    fn is_in_doubt(self, policy: UncertainPolicy) -> bool {
+        match self.verdict {
+            Verdict::Uncertain(_) => {
+                self.is_ruled || self.status != StatusCode::SERVICE_UNAVAILABLE || self.elapsed > REFUSAL_TIME_MAX
+            }
+            // The host would not repeat it, but a client library that receives the response might.
+            Verdict::Refused => policy != UncertainPolicy::Retry && !self.is_ruled && self.status.is_server_error(),
+            _ => false,
+        }
+    }
+}
+
 /// What the host does with a step's response, unless the pack or the operator has declared its status final.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Treatment {
@@ -28,22 +59,19 @@ pub(super) enum Treatment {
     Deliver,
     /// The request is repeated. The flow receives the response only if no attempt is left.
     Retry,
-    /// The request may have taken effect, and the flow has asked to be told.
+    /// The request may have taken effect, so the policy for uncertain attempts decides.
     Doubt,
 }
 
 impl Treatment {
-    pub(super) fn of(call: &StepCall, status: StatusCode, verdict: Verdict, has_authenticated: bool) -> Self {
-        // A server may fail after doing the work. A 2xx status counts as a failure if one of the destination's rules
-        // has found a transient error in the response.
-        let has_failed = status.is_server_error() || status.is_success() && matches!(verdict, Verdict::Transient(_));
-        match verdict {
-            Verdict::Throttled(_) => Self::Retry,
-            _ if call.tag.report_uncertain && has_failed => Self::Doubt,
+    pub(super) fn of(call: &StepCall, answer: Answer, policy: UncertainPolicy, has_authenticated: bool) -> Self {
+        let may_have_effect = !call.method.is_safe() || call.tag.report_uncertain;
+        match answer.verdict {
+            _ if may_have_effect && answer.is_in_doubt(policy) => Self::Doubt,
             // If the host has added a credential, an operator can correct it, so a retry may succeed. Otherwise the
             // refusal is for the flow to handle.
             Verdict::Unauthorized(_) if !has_authenticated => Self::Deliver,
-            _ if verdict.is_retried() => Self::Retry,
+            verdict if verdict.is_retried() => Self::Retry,
             _ => Self::Deliver,
         }
     }
@@ -54,10 +82,10 @@ pub(super) async fn conclude(
     attempt: &Attempt<'_>,
     call: &StepCall,
     mut reply: Reply<'_>,
-    verdict: Verdict,
+    answer: Answer,
 ) -> AttemptReport {
-    let status = reply.status;
-    let treatment = Treatment::of(call, status, verdict, attempt.has_authenticated(&reply.hop));
+    let Answer { status, verdict, .. } = answer;
+    let treatment = Treatment::of(call, answer, attempt.uncertain_policy(), attempt.has_authenticated(&reply.hop));
     let is_final = attempt.allows(status) || attempt.target.permanent_statuses.contains(&status.as_u16());
     // `unfollowed` is set for a redirect that the host could not follow. That is a failure, and no response for the
     // flow, unless the status is final.
@@ -77,7 +105,8 @@ pub(super) async fn conclude(
     }
     if treatment == Treatment::Doubt {
         report.result = report.result.into_unknown();
-    } else if treatment == Treatment::Retry && body == Ok(Ok(true)) {
+    }
+    if treatment != Treatment::Deliver && body == Ok(Ok(true)) {
         report.step_outcome = Some(Ok(into_response(attempt, reply, None).await));
     }
     report
@@ -123,6 +152,13 @@ async fn read(attempt: &Attempt<'_>, call: &StepCall, mut reply: Reply<'_>) -> A
         }
         Err(ReadError::TimedOut) => return attempt.timed_out(Some(status)).at(&reply.hop),
     };
+    // A client library would retry an error that is thrown, and so repeat the write.
+    if let Err(StepError { kind: StepErrorKind::Uncertain, message }) = &outcome
+        && attempt.uncertain_policy() == UncertainPolicy::Hold
+    {
+        let result = AttemptResult::Unknown { status: Some(status), error: message.clone() };
+        return AttemptReport { response, is_unrelated: true, ..result.into() };
+    }
     AttemptReport { response, step_outcome: Some(outcome), ..AttemptResult::Accepted(Some(status)).into() }
 }
 

@@ -21,6 +21,10 @@ use tokio::time::{Instant, timeout_at};
 const BYTES_PER_SECOND_MIN: u64 = 32 * 1024;
 /// Interval at which a paused timer checks whether it runs again.
 const PAUSE_RECHECK: Duration = Duration::from_millis(100);
+/// A timeout that is noticed this late shows that the host itself has stood still.
+const FROZEN_AFTER: Duration = Duration::from_millis(250);
+/// Time that the connection's task then gets to deliver a response that has been waiting in its socket.
+const THAW: Duration = Duration::from_secs(1);
 
 pub(super) struct Timer {
     pub(super) timeout: Duration,
@@ -65,7 +69,11 @@ impl Timer {
         let mut future = pin!(future);
         loop {
             let deadline = self.deadline.lock().unwrap_or_else(|| env::deadline(PAUSE_RECHECK));
-            let result = timeout_at(deadline, &mut future).await;
+            let was_running = !env::has_passed(deadline);
+            let mut result = timeout_at(deadline, &mut future).await;
+            if result.is_err() && was_running && env::has_passed(deadline + FROZEN_AFTER) {
+                result = timeout_at(env::deadline(THAW), &mut future).await;
+            }
             // Progress or a pause may have moved the deadline during the wait, in which case the wait goes on.
             if result.is_ok() || self.deadline.lock().is_some_and(env::has_passed) {
                 return result;
@@ -95,6 +103,20 @@ mod tests {
             timer.pause().credit.div_duration_f64(HOUR).round()
         };
         assert_eq!([1_000, 2 * HOUR.as_secs() * BYTES_PER_SECOND_MIN, 1 << 36].map(hours_after), [1.0, 3.0, 10.0]);
+    }
+
+    // HTP-5
+    #[tokio::test(start_paused = true)]
+    async fn answer_that_has_waited_through_a_freeze_beats_the_timeout() {
+        let timer = Timer::start(HOUR);
+        let (sender, answer) = tokio::sync::oneshot::channel();
+        let connection = async {
+            tokio::time::advance(2 * HOUR).await;
+            env::sleep(Duration::from_millis(10)).await;
+            sender.send(())
+        };
+        let (result, _) = tokio::join!(timer.limit(answer), connection);
+        assert_eq!(result, Ok(Ok(())));
     }
 
     // BLB-7

@@ -9,6 +9,7 @@
 
 use std::sync::LazyLock;
 
+use forebay_core::model::idempotence::Idempotence;
 use forebay_core::model::names::CredentialName;
 use forebay_core::model::pack::DeclaredDestination;
 use forebay_core::model::url;
@@ -181,19 +182,30 @@ impl ApiPreset {
         Err(PresetError::PartlyMoved { preset: self.name, moved, inherited })
     }
 
+    /// Returns the preset for a pack's destination: the one with its URL's origin or, without a URL, with its name.
+    pub fn suggest(declared: &DeclaredDestination) -> Option<&'static Self> {
+        let namesake = Self::all().iter().find(|preset| preset.name == declared.name.as_str());
+        let Some(url) = &declared.url else { return namesake };
+        namesake.into_iter().chain(Self::all()).find(|preset| {
+            let base = preset.destination.get("url").and_then(|base| url::parse(base.as_str()?).ok());
+            base.is_some_and(|base| url::is_same_origin(&base, url))
+        })
+    }
+
+    /// Returns the writes that the preset declares safe to repeat.
+    pub fn idempotence(&self) -> Idempotence {
+        let value = |key: &str| self.destination.get(key).cloned().unwrap_or_default();
+        let requests = serde_json::from_value(value("idempotent")).unwrap_or_default();
+        let key_hours = serde_json::from_value(value("idempotency_key_hours")).unwrap_or_default();
+        Idempotence::parse(&requests, key_hours).unwrap_or_default()
+    }
+
     /// Returns the command with which an operator creates a pack's destination, and thereby approves its URL.
     ///
     /// A pack only declares the destinations that it needs, and cannot create them. `app` is the OAuth2 client or form
     /// through which the pack expects tenants to connect to this one, if any.
     pub fn creation_command(declared: &DeclaredDestination, app: Option<&CredentialName>) -> String {
-        let namesake = Self::all().iter().find(|preset| preset.name == declared.name.as_str());
-        let preset = match &declared.url {
-            None => namesake,
-            Some(url) => namesake.into_iter().chain(Self::all()).find(|preset| {
-                let base = preset.destination.get("url").and_then(|base| url::parse(base.as_str()?).ok());
-                base.is_some_and(|base| url::is_same_origin(&base, url))
-            }),
-        };
+        let preset = Self::suggest(declared);
         let url = match &declared.url {
             Some(url) => Some(format!("url={url}")),
             None if preset.is_some_and(|preset| preset.destination.contains_key("url")) => None,

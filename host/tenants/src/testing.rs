@@ -24,7 +24,11 @@ pub async fn tenants(store: &Store, directory: &Path, env: &Env) -> Tenants {
         allow_networks: Vec::new(),
         ca_file: None,
         deny_addresses: Vec::new(),
-        pool: PoolLimits { idle_connections_max: 1, connection_lifetime: Duration::from_secs(1) },
+        pool: PoolLimits {
+            idle_connections_max: 1,
+            connection_lifetime: Duration::from_secs(1),
+            ..PoolLimits::DEFAULT
+        },
         proxy: None,
     };
     let clients = Client::new(&options).unwrap().into();

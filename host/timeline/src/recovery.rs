@@ -2,15 +2,18 @@
 //!
 //! The owner of a shard (a partition of the pending messages) finds them as rows in the state `publishing`
 //! (`session::resolve`). Such an attempt may or may not have reached its destination, so the destination's policy for
-//! uncertain attempts applies: retry the message, hold it for an operator, or fail it. The result is recorded in SQL
-//! before the shard's local queues are updated.
+//! uncertain attempts applies: retry the message, hold it for an operator, or fail it. A write that is not safe to repeat
+//! is never retried. The result is recorded in SQL before the shard's local queues are updated.
 //!
 //! A *timer* is a message that is delivered to a flow of this system, not over the network. Its attempt is never
 //! uncertain. Firing a timer commits in one transaction with its outcome, so a timer without an outcome has not fired.
 
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use forebay_core::model::destination::{Destinations, delivery_policy};
+use forebay_core::model::idempotence::Repetition;
+use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{AfterAttempt, MessageEntry, Outcome, UncertainPolicy, after_attempt};
 use forebay_core::model::retry::RetryPolicy;
 use forebay_core::model::time::Timestamp;
@@ -20,6 +23,9 @@ use super::clock::Interval;
 
 /// Maximum number of messages recovered per batch.
 pub(super) const ROWS_MAX: u32 = 256;
+
+/// Maximum number of payloads that are in memory at a time.
+const PAYLOADS_MAX: usize = 16;
 
 /// Longest backoff after a recovered attempt. The host failed, so there is no reason to spare the destination (TL-10).
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
@@ -38,6 +44,7 @@ pub(super) async fn recover_attempts(
     mut rows: Vec<&mut MessageEntry>,
     now: Interval,
 ) -> Result<(), StoreError> {
+    let unrepeatable = unrepeatable_steps(store, destinations, &rows).await?;
     rows.sort_by_key(|row| row.admitted_epoch);
     // An epoch is one period of ownership of the shard. The attempts of each are recorded together.
     for rows in rows.chunk_by_mut(|a, b| a.admitted_epoch == b.admitted_epoch) {
@@ -48,7 +55,7 @@ pub(super) async fn recover_attempts(
             messages = rows.len(),
             "recovering attempts without a recorded outcome"
         );
-        let outcomes: Vec<_> = rows.iter().map(|row| outcome(row, destinations, now.latest)).collect();
+        let outcomes: Vec<_> = rows.iter().map(|row| outcome(row, destinations, &unrepeatable, now.latest)).collect();
         let transitions: Vec<_> = outcomes.iter().map(|outcome| outcome.after).collect();
         // Like the sender's own outcome, this one names the attempt's epoch, so it cannot end any later attempt.
         let recorded = store.messages().record_outcomes(ShardLease { epoch, ..lease }, outcomes, now.latest).await?;
@@ -64,10 +71,42 @@ pub(super) async fn recover_attempts(
     Ok(())
 }
 
-fn outcome(row: &MessageEntry, destinations: &Destinations, now: Timestamp) -> OutcomeRecord {
+/// Returns those of `rows` that are steps which are not safe to repeat (HTP-5).
+async fn unrepeatable_steps(
+    store: &Store,
+    destinations: &Destinations,
+    rows: &[&mut MessageEntry],
+) -> Result<HashSet<MessageId>, StoreError> {
+    let steps = rows.iter().filter(|row| row.step.is_some());
+    let targets: HashMap<_, _> =
+        steps.filter_map(|row| Some((row.id, destinations.get(&row.destination)?.http()?))).collect();
+    let ids = Vec::from_iter(rows.iter().map(|row| row.id).filter(|id| targets.contains_key(id)));
+    let mut unrepeatable = HashSet::new();
+    for ids in ids.chunks(PAYLOADS_MAX) {
+        for payload in store.messages().payloads(ids).await? {
+            // The tenant's own base URL is not known here. An absolute URL below it counts as outside, and is held.
+            let target = targets[&payload.id];
+            if payload
+                .step
+                .is_some_and(|call| target.repetition(&call, &payload.body, &target.url) == Repetition::Unsafe)
+            {
+                unrepeatable.insert(payload.id);
+            }
+        }
+    }
+    Ok(unrepeatable)
+}
+
+fn outcome(
+    row: &MessageEntry,
+    destinations: &Destinations,
+    unrepeatable: &HashSet<MessageId>,
+    now: Timestamp,
+) -> OutcomeRecord {
     tracing::trace!("an attempt has no recorded outcome");
     let (retry, policy) = match delivery_policy(destinations, &row.destination) {
-        Some(destination) => (destination.retry, destination.uncertain),
+        Some(policy) if unrepeatable.contains(&row.id) => (policy.retry, policy.uncertain.without_retry()),
+        Some(policy) => (policy.retry, policy.uncertain),
         None => (NO_RETRY, UncertainPolicy::Hold),
     };
     // A flow can ask that its request is never repeated after an uncertain attempt. The message then ends, and the flow

@@ -49,6 +49,10 @@ pub fn choices(schema: &Value) -> Vec<&str> {
 pub fn coerce(schema: &Value, text: &str) -> Value {
     let trimmed = text.trim();
     match schema["type"].as_str() {
+        None if choices(schema).is_empty() && schema["anyOf"].is_array() => {
+            let mut values = variants(schema).into_iter().map(|variant| coerce(variant, text));
+            values.find(|value| !value.is_string()).unwrap_or_else(|| text.into())
+        }
         Some("integer") => trimmed.parse::<i64>().map_or_else(|_| text.into(), Value::from),
         Some("boolean") => trimmed.parse::<bool>().map_or_else(|_| text.into(), Value::from),
         Some("array") => text.split(',').map(str::trim).filter(|item| !item.is_empty()).collect(),

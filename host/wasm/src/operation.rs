@@ -15,6 +15,7 @@ use data_encoding::HEXLOWER;
 use forebay_core::model::blob::Attachment;
 use forebay_core::model::event::KEY_BYTES_MAX;
 use forebay_core::model::failure::Failure;
+use forebay_core::model::idempotence::IDEMPOTENT_HEADER;
 use forebay_core::model::ids::ParseIdError;
 use forebay_core::model::message::limits::check_content_type;
 use forebay_core::model::names::{DestinationName, RouteName, SignalName};
@@ -166,6 +167,8 @@ fn validate_request(step: steps::Request, manifest: &Manifest) -> Result<StepReq
         }
         None => String::new(),
     };
+    let declarations = headers.extract_if(.., |header| header.name.eq_ignore_ascii_case(IDEMPOTENT_HEADER));
+    let is_idempotent = declarations.last().is_some_and(|header| header.value == b"true");
     let headers = validate_headers(headers)?;
     let report_uncertain = step.options.as_ref().is_some_and(|options| options.report_uncertain);
     let registration = step.options.as_ref().and_then(|options| options.registers.clone());
@@ -173,6 +176,7 @@ fn validate_request(step: steps::Request, manifest: &Manifest) -> Result<StepReq
         Some(options) => validate_options(options, body.len()).map_err(|problem| invalid(&problem.to_string()))?,
         None => RequestOptions::default(),
     };
+    let options = RequestOptions { is_idempotent, ..options };
     let mut request =
         StepRequest { destination, method, path, content_type, headers, body: body.into(), report_uncertain, options };
     if let Some(registration) = registration {

@@ -173,15 +173,23 @@ impl<'a, R> Request<'a, R> {
         self.body(&content_type, body)
     }
 
-    /// Fails with [`StepErrorKind::Uncertain`] instead of repeating an attempt that may have taken effect.
+    /// Declares that a repeat of this request is harmless, as for a search.
     ///
-    /// Use it for writes to APIs without idempotency keys, and look for the result before trying again.
+    /// After an attempt that may have taken effect, the host retries such a request. It holds any other `POST` or
+    /// `PATCH` until somebody resolves it, unless the destination or `pack.toml` declares that safe.
+    pub fn idempotent(self) -> Self {
+        self.header("forebay-idempotent", "true")
+    }
+
+    /// Fails with [`StepErrorKind::Uncertain`] instead of repeating or holding an attempt that may have taken effect.
+    ///
+    /// Use it if the flow can look for the result before it tries again.
     pub fn report_uncertain(mut self) -> Self {
         self.options().report_uncertain = true;
         self
     }
 
-    /// Sets how long an attempt may wait for its response or for more of it, at most 15 minutes. The host then retries.
+    /// Sets how long an attempt may wait for its response or for more of it, at most 15 minutes.
     ///
     /// To give up instead, use [`Context::timeout`].
     pub fn timeout(mut self, timeout: Duration) -> Self {

@@ -8,7 +8,7 @@ import { ambient } from "./ambient.js";
 import type { HostResponse, Outcome } from "./contract.js";
 import { Failure, STEP, StepError, latestRequest } from "./failure.js";
 import { type DeliveryOptions, Payload, type RequestOptions } from "./http.js";
-import { REDIRECT_STATUSES, toHostOptions, toRequest } from "./http.js";
+import { IDEMPOTENT, REDIRECT_STATUSES, toHostOptions, toRequest } from "./http.js";
 import { type Part, copyBytes, partsOf, readParts } from "./parts.js";
 import type { Response } from "./payload.js";
 import type { Steps } from "./steps.js";
@@ -84,6 +84,7 @@ export class Destination {
       const isManual = redirect !== undefined && isManualRedirect(redirect);
       const attachments = body === undefined ? undefined : [];
       const request = toRequest(method, path, options, attachments);
+      if (options.idempotent) request.headers.push(IDEMPOTENT);
       const val = { destination, request, options: toHostOptions(options, isManual, attachments) };
       const sent: Sent = { method, destination };
       if (allow || isManual) sent.allow = isManual ? [...REDIRECT_STATUSES, ...(allow ?? [])] : allow;

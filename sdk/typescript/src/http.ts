@@ -106,8 +106,14 @@ export interface DeliveryOptions {
   /** Statuses that the flow receives at once. The host does not retry them, and a destination does not throw. */
   allow?: number[];
   /**
-   * Fail with the code `uncertain` instead of repeating an attempt that may have taken effect. Use it for writes to
-   * APIs without idempotency keys, and look for the result before trying again.
+   * Declares that a repeat of this request is harmless, as for a search. After an attempt that may have taken effect,
+   * the host retries such a request. It holds any other `POST` or `PATCH` until somebody resolves it, unless the
+   * destination or `pack.toml` declares that safe.
+   */
+  idempotent?: boolean;
+  /**
+   * Fail with the code `uncertain` instead of repeating or holding an attempt that may have taken effect. Use it if the
+   * flow can look for the result before it tries again.
    */
   reportUncertain?: boolean;
   /** Keep the body of a 2xx response in the object store, even if it is within `limits.response_kib`. */
@@ -139,6 +145,13 @@ const contentType = (value: string): Header => ({ name: "content-type", value: e
 const EMPTY = new Uint8Array();
 const JSON_TYPE = contentType("application/json");
 const FORM_TYPE = contentType("application/x-www-form-urlencoded");
+
+/**
+ * The header that carries the option `idempotent` to the host, which does not send it.
+ *
+ * @internal
+ */
+export const IDEMPOTENT: Header = { name: "forebay-idempotent", value: encodeLatin1("true") };
 
 /**
  * Encodes headers and a body. The parts of a `Blob` that are in the host's object store are added to `attachments`, for

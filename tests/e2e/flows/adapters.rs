@@ -61,6 +61,8 @@ impl Adapter {
                 response_rules: _,
                 headers: _,
                 idempotency_header: _,
+                idempotence: _,
+                repeats_all: _,
                 redirect_hosts: _,
             }) => {
                 if http2 {
@@ -156,8 +158,8 @@ impl Host {
     async fn prepare(destinations: &[String]) -> anyhow::Result<Self> {
         let routes = ["bulk", "interactive"].map(|class| {
             format!(
-                "[[routes]]\npath = '{class}'\nverify = 'plain'\nqueue_class = '{class}'\nordering = 'source'\n\
-                 source_key = {{ pointer = '/number' }}\n"
+                "[[routes]]\npath = '{class}'\nverify = 'plain'\ndedup_key = 'none'\nqueue_class = '{class}'\n\
+                 ordering = 'source'\nsource_key = {{ pointer = '/number' }}\n"
             )
         });
         let mut env = TestEnv::prepare(&format!("blob_mib = 0\n{}", routes.concat()), "").await?;

@@ -314,7 +314,7 @@ async fn templates_use_the_parameters_of_a_callback() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn route_gets_a_secret_that_no_flow_sees() -> anyhow::Result<()> {
     const CHOSEN: &str = "the-secret-of-the-provider";
-    let mut env = TestEnv::prepare(HOOK, "").await?;
+    let mut env = TestEnv::prepare(HOOK, "idempotent = true\n").await?;
     env.edit_manifest("\"api\"", "{ name = 'api', hosts = ['*'] }")?;
     env.harness.allow_loopback_for_tenants();
     env.start_hosts().await?;

@@ -72,7 +72,8 @@ fn with(mut op: Value, option: &str, value: impl Into<Value>) -> Value {
 
 impl HttpEnv {
     async fn start(tenant_networks: &str) -> anyhow::Result<Self> {
-        let mut env = TestEnv::prepare("", "credential = 'api'\npermanent_statuses = ['418']\n").await?;
+        let mut env =
+            TestEnv::prepare("", "credential = 'api'\npermanent_statuses = ['418']\nidempotent = true\n").await?;
         let server = || {
             let log = Arc::clone(&env.requests);
             Receiver::start(move |request| {

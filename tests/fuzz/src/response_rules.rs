@@ -32,6 +32,7 @@ fn check(input: &[u8]) -> bool {
         | (Some(Verdict::Unauthorized(_)), ResponseMeaning::Unauthorized)
         | (Some(Verdict::Throttled(_)), ResponseMeaning::Throttled)
         | (Some(Verdict::Transient(_)), ResponseMeaning::Transient)
+        | (Some(Verdict::Uncertain(_)), ResponseMeaning::Uncertain)
         | (Some(Verdict::Refused), ResponseMeaning::Refused) => {}
         (Some(verdict), means) => panic!("a rule that means {means} has yielded {verdict:?}"),
     }

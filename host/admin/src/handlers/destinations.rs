@@ -49,6 +49,8 @@ const AUDITED_KEYS: &[&str] = &[
     "rate_limit",
     "ordering",
     "uncertain",
+    "idempotent",
+    "idempotency_key_hours",
     "pack_retries",
     "redirect_hosts",
     "http2",

@@ -18,6 +18,7 @@ use http::{HeaderMap, StatusCode};
 use super::stubs::StubbedAttempt;
 use super::{AgendaKey, MemoryHost, Scheduled, StepKey};
 use crate::database::TestDatabase;
+use crate::held_writes;
 
 /// A request that is on the agenda.
 pub(super) struct OpenRequest {
@@ -37,11 +38,16 @@ pub(super) struct DatabaseCall {
 impl MemoryHost {
     /// Sends a new request, or postpones it until it is due.
     pub(super) fn submit_request(&mut self, step: StepKey, message: &NewMessage) {
+        let call = message.step.as_ref().expect("the message belongs to a step");
         // The flow has seen a rate limit and retries after a delay, so all requests to the destination wait that long.
-        if message.step.as_ref().is_some_and(|call| call.tag.throttles_lane) {
+        if call.tag.throttles_lane {
             self.back_off(&message.destination, message.due_at);
         }
-        let attempts = SimulatedRequest::new(message).expect("the message belongs to a step");
+        let manifest = self.flow.manifest();
+        let destination = message.destination.as_str();
+        self.held_writes.lock().observe(manifest, destination, call, &message.body);
+        let repetition = held_writes::repetition(manifest, destination, call, &message.body);
+        let attempts = SimulatedRequest::new(message, repetition).expect("the message belongs to a step");
         self.send(step, Box::new(OpenRequest { destination: message.destination.clone(), attempts }));
     }
 

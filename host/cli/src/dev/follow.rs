@@ -10,12 +10,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_api::{self as api, RunStatus, SignalState, StepState};
+use forebay_authoring::held_writes::HeldWrites;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::names::PackName;
-use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::pack::{GenerationNumber, Manifest};
 use forebay_core::model::signal::CALLBACK_SIGNAL;
-use forebay_core::model::step::StepKind;
+use forebay_core::model::step::{StepCall, StepKind};
 use forebay_platform::env;
+use http::Method;
 use tokio::sync::Mutex;
 
 use super::deliver::format_body;
@@ -37,6 +39,9 @@ pub(super) struct Follower {
     /// The events that the last poll listed.
     listed: BTreeSet<EventId>,
     followed: VecDeque<Followed>,
+    /// Those of the active generations.
+    manifests: BTreeMap<PackName, Arc<Manifest>>,
+    held_writes: HeldWrites,
 }
 
 struct Followed {
@@ -109,20 +114,29 @@ pub(super) async fn run(follower: Arc<Mutex<Follower>>) {
 impl Follower {
     /// Creates a follower. Of the events that the host already has, it follows those whose runs have not ended.
     pub(super) async fn new(client: Arc<Client>, admin_flag: String) -> Result<Self, CliError> {
-        let mut follower = Self { client, admin_flag, listed: BTreeSet::new(), followed: VecDeque::new() };
+        let mut follower = Self {
+            client,
+            admin_flag,
+            listed: BTreeSet::new(),
+            followed: VecDeque::new(),
+            manifests: BTreeMap::new(),
+            held_writes: HeldWrites::default(),
+        };
         let mut events = follower.new_events().await?;
         events.retain(|event| event.status.is_some_and(|status| !status.is_terminal()));
         follower.follow(&events);
         Ok(follower)
     }
 
-    /// Says which runs of a pack do not get the code of its new generation.
-    pub(super) fn report_outdated(&self, pack: &PackName, active: GenerationNumber) {
+    /// Takes note of a pack's new generation, and says which runs do not get its code.
+    pub(super) fn activate(&mut self, manifest: Arc<Manifest>, active: GenerationNumber) {
+        let pack = &manifest.name;
         for Followed { id, run, .. } in &self.followed {
             if let Some(run) = run.as_ref().filter(|run| run.pack == *pack && run.generation != active) {
                 print_line(&format!("  {id} goes on with {}", format_generation(pack, run.generation)));
             }
         }
+        self.manifests.insert(pack.clone(), manifest);
     }
 
     fn follow(&mut self, events: &[api::EventSummary]) {
@@ -171,7 +185,7 @@ impl Follower {
     }
 
     /// Prints what is new about an event. Returns `true` if nothing more will happen.
-    async fn show(&self, followed: &mut Followed) -> Result<bool, CliError> {
+    async fn show(&mut self, followed: &mut Followed) -> Result<bool, CliError> {
         let id = followed.id;
         let event: api::EventDetail = self.client.get(&format!("/api/v1/events/{id}")).await?.json()?;
         let Some(run) = event.runs.first() else { return Ok(false) };
@@ -185,11 +199,15 @@ impl Follower {
             return Ok(*state != SignalState::Kept);
         }
         for step in &run.steps {
-            if let Some(line) = format_step(step)
-                && followed.print_if_new(run.id, Some(step.number), &line)
-                && let Some(command) = self.command_for(run, step).await?
-            {
+            let Some(line) = format_step(step) else { continue };
+            if !followed.print_if_new(run.id, Some(step.number), &line) {
+                continue;
+            }
+            if let Some(command) = self.command_for(run, step).await? {
                 print_line(&format!("    to send it: {}", sanitize(&command)));
+            }
+            if let Some(note) = self.note_for(run, step).await? {
+                print_line(&format!("    note: {}", sanitize(&note)));
             }
         }
         if let Some(line) = format_status(run) {
@@ -224,13 +242,29 @@ impl Follower {
             }
             (StepKind::Callback, StepState::Completed) => {
                 // The URL is the step's recorded response, which only the journal has.
-                let path = format!("/api/v1/executions/{}?journal=true&from_step={}", run.id, step.number);
-                let detail: api::ExecutionDetail = self.client.get(&path).await?.json()?;
-                let url = detail.journal.and_then(|journal| journal.steps.into_iter().next()?.response);
+                let url = self.journal_step(run, step).await?.and_then(|step| step.response);
                 url.map(|url| format!("curl --json '{{}}' {}", url.body.data))
             }
             _ => None,
         })
+    }
+
+    /// Returns a note if the step is a new kind of write that the host would hold after an unknown outcome.
+    async fn note_for(&mut self, run: &api::Execution, step: &api::Step) -> Result<Option<String>, CliError> {
+        let method = step.method.as_ref().and_then(|method| method.parse::<Method>().ok());
+        let Some(method) = method.filter(|method| !method.is_idempotent()) else { return Ok(None) };
+        let Some(request) = self.journal_step(run, step).await? else { return Ok(None) };
+        let Some(manifest) = self.manifests.get(&run.pack) else { return Ok(None) };
+        let mut call = StepCall { method, path: request.path.unwrap_or_default(), ..StepCall::default() };
+        call.options.is_idempotent = request.idempotent;
+        call.tag.report_uncertain = request.report_uncertain;
+        Ok(self.held_writes.observe(manifest, &request.target, &call, request.body.data.as_bytes()))
+    }
+
+    async fn journal_step(&self, run: &api::Execution, step: &api::Step) -> Result<Option<api::JournalStep>, CliError> {
+        let path = format!("/api/v1/executions/{}?journal=true&from_step={}", run.id, step.number);
+        let detail: api::ExecutionDetail = self.client.get(&path).await?.json()?;
+        Ok(detail.journal.and_then(|journal| journal.steps.into_iter().next()))
     }
 }
 

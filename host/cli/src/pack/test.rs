@@ -76,6 +76,8 @@ struct Report {
     file: String,
     tests: Vec<TestResult>,
     fixtures: Vec<FixtureResult>,
+    /// The writes that a host would hold after an unknown outcome.
+    held_writes: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -168,7 +170,7 @@ async fn run_all(args: &Arguments) -> anyhow::Result<Report> {
         fixtures.push(result);
     }
     let pack = loaded.flow.manifest().name.to_string();
-    Ok(Report { pack, file: file.display().to_string(), tests, fixtures })
+    Ok(Report { pack, file: file.display().to_string(), tests, fixtures, held_writes: loaded.held_writes() })
 }
 
 async fn run_fixture(
@@ -204,6 +206,9 @@ fn format_report(report: &Report) -> String {
     let with_status = |status| report.fixtures.iter().filter(move |fixture| fixture.status == status);
     for fixture in with_status("blessed").filter(|fixture| fixture.has_failed_run) {
         text.push_str(&format!("note: {} now expects a run to fail\n", fixture.name));
+    }
+    for note in &report.held_writes {
+        text.push_str(&format!("note: {note}\n"));
     }
     let (count, verb) = match with_status("blessed").count() {
         0 => (with_status("same").count(), "passed"),

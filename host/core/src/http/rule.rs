@@ -62,8 +62,10 @@ pub enum ResponseMeaning {
     Unauthorized,
     /// The caller is over a rate limit, as with `429`.
     Throttled,
-    /// The request has failed but may succeed later, as with `500`.
+    /// The request was not carried out, but may succeed later, as with `408`.
     Transient,
+    /// The request has failed, but may have been carried out, as with `500`.
+    Uncertain,
     /// The request has failed for good. A message is not retried, and a step receives the response.
     Refused,
 }
@@ -156,6 +158,7 @@ impl ResponseRule {
             ResponseMeaning::Unauthorized => Verdict::Unauthorized(requested.or(wait)),
             ResponseMeaning::Throttled => Verdict::Throttled(requested.or_else(reset).or(wait)),
             ResponseMeaning::Transient => Verdict::Transient(requested.or(wait)),
+            ResponseMeaning::Uncertain => Verdict::Uncertain(requested.or(wait)),
             ResponseMeaning::Refused => Verdict::Refused,
         })
     }

@@ -27,8 +27,10 @@ pub enum Verdict {
     Success,
     /// The caller is over a rate limit, so its other requests should wait as well.
     Throttled(Option<Duration>),
-    /// The same request may succeed later.
+    /// The request was not carried out, but may succeed later.
     Transient(Option<Duration>),
+    /// The server has failed, perhaps after carrying the request out.
+    Uncertain(Option<Duration>),
     /// The credential was not accepted.
     Unauthorized(Option<Duration>),
     /// The server has said that the request must not be repeated.
@@ -61,22 +63,28 @@ impl Verdict {
         // or an exhausted quota.
         if code == 429 || requested.is_some() && THROTTLING.contains(&code) {
             Self::Throttled(delay)
-        } else if requested.is_some() || should_retry == Some(true) || matches!(code, 408 | 425 | 500..=599) {
+        } else if should_retry == Some(true) || matches!(code, 408 | 425 | 529) {
+            Self::Transient(delay)
+        } else if status.is_server_error() {
+            Self::Uncertain(delay)
+        } else if requested.is_some() {
             Self::Transient(delay)
         } else {
             Self::Answer
         }
     }
 
-    /// Returns `true` if the host repeats a step with this response, instead of passing the response to its flow.
+    /// Returns `true` if the same request may succeed later.
     pub const fn is_retried(self) -> bool {
-        matches!(self, Self::Throttled(_) | Self::Transient(_) | Self::Unauthorized(_))
+        matches!(self, Self::Throttled(_) | Self::Transient(_) | Self::Uncertain(_) | Self::Unauthorized(_))
     }
 
     /// Returns how long the server has asked the caller to wait.
     pub const fn delay(self) -> Option<Duration> {
         match self {
-            Self::Throttled(delay) | Self::Transient(delay) | Self::Unauthorized(delay) => delay,
+            Self::Throttled(delay) | Self::Transient(delay) | Self::Uncertain(delay) | Self::Unauthorized(delay) => {
+                delay
+            }
             Self::Success | Self::Refused | Self::Answer => None,
         }
     }
@@ -90,7 +98,7 @@ fn should_retry(headers: &HeaderMap) -> Option<bool> {
 
 #[cfg(test)]
 mod tests {
-    use super::Verdict::{Answer, Refused, Success, Throttled, Transient, Unauthorized};
+    use super::Verdict::{Answer, Refused, Success, Throttled, Transient, Unauthorized, Uncertain};
     use super::*;
 
     const WAIT: Option<Duration> = Some(Duration::from_secs(30));
@@ -108,17 +116,20 @@ mod tests {
         for (statuses, headers, expected) in [
             (&[200, 202][..], "retry-after: 30\nx-should-retry: true", Success),
             (&[304, 400, 403, 404, 409, 410, 420, 422], "", Answer),
-            (&[408, 425, 500, 503, 529], "", Transient(None)),
+            (&[408, 425, 529], "", Transient(None)),
+            (&[500, 502, 503, 504], "", Uncertain(None)),
             (&[429], "", Throttled(None)),
             (&[401], "x-should-retry: false", Unauthorized(None)),
             (&[400, 403, 420, 429, 503, 529], "retry-after: 30", Throttled(WAIT)),
-            (&[404, 409, 413, 423, 500, 502], "retry-after: 30", Transient(WAIT)),
+            (&[404, 409, 413, 423], "retry-after: 30", Transient(WAIT)),
+            (&[500, 502], "retry-after: 30", Uncertain(WAIT)),
             (&[403, 404], "retry-after: 0", Answer),
             (&[400, 403, 420, 429, 503], SPENT, Throttled(WAIT)),
-            (&[409, 423, 500], SPENT, Transient(WAIT)),
+            (&[409, 423], SPENT, Transient(WAIT)),
+            (&[500], SPENT, Uncertain(WAIT)),
             (&[304, 404, 422], SPENT, Answer),
             (&[403], "x-ratelimit-remaining: 0\nx-ratelimit-reset: 1699999999", Throttled(None)),
-            (&[400, 409], "acme-should-retry: true", Transient(None)),
+            (&[400, 409, 500], "acme-should-retry: true", Transient(None)),
             (&[400, 429, 500], "x-should-retry: false\nretry-after: 30", Refused),
             (&[403, 404], "x-should-retry: false\nretry-after: 30", Answer),
         ] {

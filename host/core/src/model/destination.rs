@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use super::destination_lane::Ordering;
 use super::hash::fnv1a;
+use super::idempotence::Idempotence;
 use super::message::UncertainPolicy;
 use super::names::{CredentialName, DestinationName, SecretName, TypePattern};
 use super::rate_limit::RateLimit;
@@ -163,9 +164,12 @@ pub struct Destination {
     pub access: AccessPolicy,
     /// Total timeout of one attempt: DNS, connect, TLS, response head and body.
     pub deadline: Duration,
+    /// Takes the place of `deadline` for a step that writes to an API.
+    pub write_deadline: Duration,
     /// Backoff and attempt limit.
     pub retry: RetryPolicy,
-    /// Handling of attempts with an unknown outcome.
+    /// Handling of attempts with an unknown outcome. `Retry` holds a step that is not
+    /// [safe to repeat](HttpTarget::repetition).
     pub uncertain: UncertainPolicy,
     /// Whether a pack's own limits on the retries of its steps apply. If not, only `retry` does.
     pub pack_retries: bool,
@@ -217,6 +221,10 @@ pub struct HttpTarget {
     pub headers: Vec<(http::HeaderName, http::HeaderValue)>,
     /// Header that carries a step's idempotency key.
     pub idempotency_header: http::HeaderName,
+    /// The writes that are declared safe to repeat.
+    pub idempotence: Idempotence,
+    /// Whether the operator has set `uncertain = "retry"`, and so has all other writes repeated too.
+    pub repeats_all: bool,
     /// The API's other hosts, to which it may redirect a request together with its credential.
     pub redirect_hosts: Vec<HostPattern>,
     /// Whether requests below the base URL offer HTTP/2.
@@ -233,6 +241,8 @@ impl HttpTarget {
             response_rules: Vec::new(),
             headers: Vec::new(),
             idempotency_header: http::HeaderName::from_static(DEFAULT_IDEMPOTENCY_HEADER),
+            idempotence: Idempotence::default(),
+            repeats_all: false,
             redirect_hosts: Vec::new(),
             http2: false,
         }
@@ -307,6 +317,20 @@ pub const STEP_TIMEOUT_SETTINGS: &str =
 /// Default timeout of one attempt.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(15);
 
+/// The timeouts of the steps for which the pack sets none.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StepTimeouts {
+    /// For a safe method, such as `GET`.
+    pub read: Duration,
+    /// For any other method.
+    pub write: Duration,
+}
+
+impl StepTimeouts {
+    /// A write that is cut off is either held or paid for twice, so it gets as long as a language model needs.
+    pub const DEFAULT: Self = Self { read: DEFAULT_DEADLINE, write: Duration::from_secs(300) };
+}
+
 /// Policy for timers, which are messages to a pack itself. When one is due, it is *handed off*: a transaction starts or
 /// wakes a run, and no request is sent.
 ///
@@ -337,6 +361,7 @@ impl Destination {
             subscribe: Vec::new(),
             access: AccessPolicy::default(),
             deadline: DEFAULT_DEADLINE,
+            write_deadline: StepTimeouts::DEFAULT.write,
             retry,
             uncertain,
             pack_retries: true,
@@ -366,6 +391,11 @@ impl Destination {
     /// Returns the name of the secret that signs its requests.
     pub fn signing_secret(&self) -> Option<&SecretName> {
         self.http()?.secret.as_ref()
+    }
+
+    /// Returns the timeouts of its HTTP steps.
+    pub fn step_timeouts(&self) -> StepTimeouts {
+        StepTimeouts { read: self.deadline, write: self.write_deadline }
     }
 
     /// Returns the terms under which its steps are stored now.

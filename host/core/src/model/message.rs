@@ -413,6 +413,16 @@ pub enum UncertainPolicy {
     End,
 }
 
+impl UncertainPolicy {
+    /// Returns the policy for a request that is not [safe to repeat](super::idempotence).
+    pub const fn without_retry(self) -> Self {
+        match self {
+            Self::Retry | Self::Hold => Self::Hold,
+            Self::End => Self::End,
+        }
+    }
+}
+
 /// Transition of a message after an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum AfterAttempt {

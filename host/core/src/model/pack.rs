@@ -11,10 +11,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use http::{HeaderName, Uri};
+use http::{HeaderName, Method, Uri};
 use macro_rules_attribute::apply;
 
 use super::handshake::Handshake;
+use super::idempotence::Idempotence;
 use super::names::{
     CredentialName, DestinationName, PackName, ReaderName, RouteName, SecretName, SignalName, TenantName, TypePattern,
 };
@@ -22,7 +23,7 @@ use super::queue::{QueueClass, QueueClasses};
 use super::sql::StatementSpec;
 use super::step::Retries;
 use super::step::StepResponse;
-use super::url::HostPattern;
+use super::url::{self, HostPattern};
 use super::verification::{SignedPart, Verification};
 use crate::named_enum;
 
@@ -99,8 +100,24 @@ pub struct DeclaredDestination {
     pub timeout: Option<Duration>,
     /// When the host stops retrying a step.
     pub retries: Retries,
+    /// The writes that are safe to repeat.
+    pub idempotence: Idempotence,
     /// For a database, the statements that the pack's flows call, by name.
     pub statements: BTreeMap<String, StatementSpec>,
+}
+
+impl DeclaredDestination {
+    /// Returns `true` if the manifest declares a request to this destination idempotent.
+    ///
+    /// `target` stays an absolute URL unless it is below [`Self::url`]. The pack then does not know which part of it
+    /// is the base URL, so only a declaration of all requests covers it, and not on one of the `hosts`.
+    pub fn is_idempotent(&self, method: &Method, target: &str, body: &[u8]) -> bool {
+        if !url::is_absolute(target) {
+            return self.idempotence.covers(method, target, body);
+        }
+        self.idempotence.covers_all()
+            && url::parse(target).is_ok_and(|url| !self.hosts.iter().any(|pattern| pattern.covers(&url)))
+    }
 }
 
 impl From<DestinationName> for DeclaredDestination {
@@ -111,6 +128,7 @@ impl From<DestinationName> for DeclaredDestination {
             hosts: Vec::new(),
             timeout: None,
             retries: Retries::default(),
+            idempotence: Idempotence::default(),
             statements: BTreeMap::new(),
         }
     }

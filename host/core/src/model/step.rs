@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::blob::{Attachment, Blob};
+use super::destination::StepTimeouts;
 use super::header::Header;
 use super::names::{DestinationName, RouteName, SecretName};
 use super::signal::SignalAddress;
@@ -239,8 +240,8 @@ impl Operation {
         if let Self::Request(StepRequest { method, content_type, report_uncertain, options, .. }) = self {
             add(method.as_str().as_bytes());
             add(content_type.as_bytes());
-            // The timeout and the retries are left out, so that a new version of the pack can change them for a stored
-            // step.
+            // The timeout, the retries and the idempotence are left out, so that a new version of the pack can change
+            // them for a stored step.
             add(&[*report_uncertain, options.manual_redirect, options.store].map(u8::from));
             if let Some(Registration { secret, pointer }) = options.registers.as_deref() {
                 add(secret.as_str().as_bytes());
@@ -297,7 +298,7 @@ pub struct StepRequest {
     /// Request body.
     pub body: Bytes,
     /// Whether an attempt that the receiver may or may not have processed ends the step with
-    /// [`StepErrorKind::Uncertain`] instead of being repeated.
+    /// [`StepErrorKind::Uncertain`] instead of being repeated or held.
     pub report_uncertain: bool,
     /// How the host carries the request out.
     pub options: RequestOptions,
@@ -336,6 +337,16 @@ pub struct RequestOptions {
     /// its receipt may have expired.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_unanswered: bool,
+    /// Whether the request, or in a [`StepCall`] also the manifest, declares it [safe to repeat](super::idempotence).
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_idempotent: bool,
+    /// Set in a [`StepCall`] if the manifest says for how long the API remembers an idempotency key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key_lifetime: Option<Duration>,
+    /// Whether the same request may have taken effect in an earlier step of the run, as when a client library aborts a
+    /// slow write and tries again. It is then sent only if it is safe to repeat.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_repeat: bool,
 }
 
 /// The text in a registering request that the host replaces with the route's secret. No encoding changes it.
@@ -414,6 +425,11 @@ pub struct StepCall {
 }
 
 impl StepCall {
+    /// Returns how long an attempt may wait for its response. `default` is the destination's.
+    pub fn timeout(&self, default: StepTimeouts) -> Duration {
+        self.options.timeout.unwrap_or(if self.method.is_safe() { default.read } else { default.write })
+    }
+
     /// Names the setting that a response body has exceeded if it fits neither into the journal nor into a blob.
     pub fn describe_size_limit(&self) -> String {
         match (self.blob_bytes_max, self.options.store) {
@@ -608,6 +624,7 @@ mod tests {
         let mut replayed = StepRequest { destination: None, ..original.clone() };
         replayed.options.timeout = Some(Duration::from_secs(1));
         replayed.options.retries.attempts = Some(1);
+        replayed.options.is_idempotent = true;
         assert_eq!(digest(&replayed), digest(&original));
     }
 

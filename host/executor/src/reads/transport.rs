@@ -221,10 +221,12 @@ pub(super) fn response_error(reader: &Reader, code: u16, verdict: Verdict, summa
     // `Answer` is the verdict on a response that has no special meaning, such as a `404`. `Refused` means that the
     // server has said not to repeat the request.
     match (verdict, code) {
-        (Verdict::Throttled(_) | Verdict::Transient(_), 408 | 503) => transient(CallOutcome::Unavailable, &summary),
+        (Verdict::Throttled(_) | Verdict::Transient(_) | Verdict::Uncertain(_), 408 | 503) => {
+            transient(CallOutcome::Unavailable, &summary)
+        }
         (Verdict::Throttled(_), _) => transient(CallOutcome::Throttled, &summary),
         // A single record may have caused the error.
-        (Verdict::Transient(_), _) => {
+        (Verdict::Transient(_) | Verdict::Uncertain(_), _) => {
             transient(CallOutcome::Unavailable, &summary).with_cause(SuspectedCause::KeyOrProvider)
         }
         // Retryable, because the operator can fix the credential in the meantime. A 403 can also be caused by one

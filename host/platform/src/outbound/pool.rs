@@ -85,11 +85,17 @@ pub struct PoolLimits {
     pub idle_connections_max: usize,
     /// Time after which a connection is no longer reused.
     pub connection_lifetime: Duration,
+    /// Time for which a connection may have been idle when it is reused.
+    pub idle_time_max: Duration,
 }
 
 impl PoolLimits {
     /// The limits of a pool that keeps connections alive. The lifetime bounds how long a DNS change goes unnoticed.
-    pub const DEFAULT: Self = Self { idle_connections_max: 64, connection_lifetime: Duration::from_secs(50) };
+    pub const DEFAULT: Self = Self {
+        idle_connections_max: 64,
+        connection_lifetime: Duration::from_secs(50),
+        idle_time_max: Duration::from_secs(50),
+    };
 }
 
 /// Sends requests with bodies of type `B` over guarded connections.
@@ -248,7 +254,7 @@ where
         }
         Client::builder(ChannelExecutor)
             .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(self.limits.connection_lifetime)
+            .pool_idle_timeout(self.limits.idle_time_max.min(self.limits.connection_lifetime))
             .pool_max_idle_per_host(self.limits.idle_connections_max)
             .http1_max_buf_size(HEAD_BYTES_MAX)
             .http1_max_headers(HEADERS_MAX)

@@ -213,7 +213,11 @@ impl Client {
             allow_networks: networks.iter().map(|network| (*network).to_owned()).collect(),
             ca_file: None,
             deny_addresses: Vec::new(),
-            pool: PoolLimits { idle_connections_max: 1, connection_lifetime: std::time::Duration::from_secs(1) },
+            pool: PoolLimits {
+                idle_connections_max: 1,
+                connection_lifetime: std::time::Duration::from_secs(1),
+                ..PoolLimits::DEFAULT
+            },
             proxy: None,
         };
         Self::new(&options).unwrap()

@@ -147,7 +147,6 @@ fn refunded_attempt_waits_at_most_a_tenth_of_the_outage() {
         attempt: 1,
         failed_attempts: 500,
         attempts_max: None,
-        unfinished_writes: 0,
         failing_since: Some(NOW - Duration::from_secs(200)),
         elapsed: Duration::ZERO,
     };

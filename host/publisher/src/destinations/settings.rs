@@ -15,9 +15,10 @@ use std::time::Duration;
 use forebay_core::http::ResponseRule;
 use forebay_core::model::destination::{
     ADAPTIVE_LIMIT_MAX, AccessPolicy, DEFAULT_DEADLINE, DEFAULT_DELIVERY_POLICY, DEFAULT_IDEMPOTENCY_HEADER,
-    DESTINATION_SHARE_DIVISOR, Destination, HttpTarget, LaneLimits, OWNED_ORDERING, Target,
+    DESTINATION_SHARE_DIVISOR, Destination, HttpTarget, LaneLimits, OWNED_ORDERING, StepTimeouts, Target,
 };
 use forebay_core::model::destination_lane::Ordering;
+use forebay_core::model::idempotence::{Idempotence, IdempotentRequests};
 use forebay_core::model::message::{UncertainPolicy, fold_header, is_privileged_header};
 use forebay_core::model::names::{DestinationName, SecretName};
 use forebay_core::model::redact::quotable;
@@ -73,10 +74,10 @@ section! {
         rate_limit: Option<String> = None,
         /// Like `rate_limit`, but for all tenants together.
         total_rate_limit: Option<String> = None,
-        /// Deadline for one attempt, covering DNS lookup, connect, TLS handshake, request and response.
-        #[serde(rename = "deadline_ms", with = "Millis")]
+        /// Deadline for one attempt, covering DNS lookup, connect, TLS handshake, request and response. By default it
+        /// is 15 seconds, but five minutes for a step that writes to an API.
         #[schemars(range(min = 100, max = 300_000))]
-        deadline: Duration = DEFAULT_DEADLINE,
+        deadline_ms: Option<u64> = None,
         /// Maximum backoff after the first failed attempt. Doubles with each further failure, but beyond eight seconds
         /// only up to a tenth of the time for which the message has been failing.
         #[serde(rename = "retry_initial_ms", with = "Millis")]
@@ -91,8 +92,16 @@ section! {
         #[schemars(range(min = 1, max = 1_000_000_000))]
         attempts_max: Option<u32> = None,
         /// Policy for attempts with an unknown outcome: `retry` with the same idempotency key, `hold` the message for
-        /// an operator, or `end` it as `failed`.
-        uncertain: UncertainPolicy = UncertainPolicy::Retry,
+        /// an operator, or `end` it as `failed`. By default, a step's write is held unless it is safe to repeat, and
+        /// everything else is retried.
+        uncertain: Option<UncertainPolicy> = None,
+        /// The writes that are safe to repeat after an unknown outcome: `true` for all, or patterns such as
+        /// `["/search", "PATCH /issues/*"]`. `PUT` and `DELETE` always are.
+        idempotent: IdempotentRequests = IdempotentRequests::default(),
+        /// Hours for which the API remembers an idempotency key, and for which a write is therefore safe to repeat. Set
+        /// it only if the API honours such keys.
+        #[schemars(range(min = 1, max = 8_760))]
+        idempotency_key_hours: Option<u16> = None,
         /// HTTP statuses that fail a message at once, such as `["400", "422"]`. Accepts 300 to 599. All other
         /// failures are retried.
         permanent_statuses: Vec<String> = Vec::new(),
@@ -228,14 +237,16 @@ impl RawDestination {
             total_rate_limit: parse_key(self.total_rate_limit.as_deref(), &path("total_rate_limit"), report),
         };
         let retry = RetryPolicy::outlasting_outage(self.retry_initial, self.retry_max);
+        let deadline = self.deadline_ms.map(Duration::from_millis);
         Some(Destination {
             name: parsed_name?,
             target: target?,
             subscribe,
             access,
-            deadline: self.deadline,
+            deadline: deadline.unwrap_or(DEFAULT_DEADLINE),
+            write_deadline: deadline.unwrap_or(StepTimeouts::DEFAULT.write),
             retry: RetryPolicy { failures_max: self.attempts_max.unwrap_or(retry.failures_max), ..retry },
-            uncertain: self.uncertain,
+            uncertain: self.uncertain.unwrap_or(DEFAULT_DELIVERY_POLICY.uncertain),
             pack_retries: self.pack_retries,
             // Changing the ordering rebuilds queues that all tenants share, so it is fixed for an owned destination.
             ordering: match self.ordering {
@@ -279,6 +290,8 @@ impl RawDestination {
         if idempotency_header.is_none() {
             report.reject(&path("idempotency_header"), "must be a header name that the host does not reserve");
         }
+        let idempotence = Idempotence::parse(&self.idempotent, self.idempotency_key_hours)
+            .map_err(|error| report.reject(&path("idempotent"), error));
         let mut redirect_hosts = Vec::new();
         for text in &self.redirect_hosts {
             // A redirect to these hosts keeps the credential, so a pattern as wide as `*.com` would give it to anyone.
@@ -294,6 +307,8 @@ impl RawDestination {
             response_rules: self.response_rules.clone(),
             headers,
             idempotency_header: idempotency_header?,
+            idempotence: idempotence.ok()?,
+            repeats_all: self.uncertain == Some(UncertainPolicy::Retry),
             redirect_hosts,
             http2: self.http2,
         })
@@ -306,6 +321,8 @@ impl RawDestination {
             ("response_rules", !self.response_rules.is_empty()),
             ("headers", !self.headers.is_empty()),
             ("idempotency_header", self.idempotency_header != DEFAULT_IDEMPOTENCY_HEADER),
+            ("idempotent", self.idempotent != IdempotentRequests::default()),
+            ("idempotency_key_hours", self.idempotency_key_hours.is_some()),
             ("redirect_hosts", !self.redirect_hosts.is_empty()),
             ("http2", self.http2),
         ];

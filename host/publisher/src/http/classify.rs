@@ -42,10 +42,7 @@ use forebay_platform::outbound::ConnectError;
 use crate::attempt_result::{AttemptReport, AttemptResult, GONE, describe_failure};
 
 impl AttemptReport {
-    /// Returns the report for a request that has probably been carried out, but has no complete response (HTP-5).
-    ///
-    /// A step's write is marked as such, because it gets only a few attempts that end in this way, with long waits
-    /// between them.
+    /// Returns the report for a request that has probably been carried out, but has no complete response.
     pub(crate) fn unfinished(call: Option<&StepCall>, status: Option<u16>, error: String) -> Self {
         let is_unfinished_write = call.is_some_and(|call| !call.method.is_safe());
         Self { is_unfinished_write, ..AttemptResult::Unknown { status, error }.into() }
@@ -79,7 +76,9 @@ impl AttemptResult {
             }
             (Verdict::Throttled(retry_after), _) => AttemptResult::Busy { status, retry_after },
             // A gateway error does not reveal whether the upstream server accepted the message.
-            (_, 502 | 504) => AttemptResult::Unknown { status: Some(status), error: error() },
+            (Verdict::Uncertain(_) | Verdict::Refused, 502 | 504) => {
+                AttemptResult::Unknown { status: Some(status), error: error() }
+            }
             (Verdict::Refused, _) => {
                 AttemptResult::Permanent { status: Some(status), error: format!("{} and forbids a retry", error()) }
             }

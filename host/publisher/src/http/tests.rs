@@ -20,6 +20,7 @@ use sha2::Sha256;
 use super::*;
 use crate::attempt::mask_url;
 
+mod repeats;
 mod rules;
 mod steps;
 
@@ -28,12 +29,19 @@ const DEADLINE: Duration = Duration::from_secs(2);
 const IDLE_CONNECTIONS_MAX: usize = 4;
 
 fn destination(url: &str) -> Destination {
-    Destination { deadline: DEADLINE, ..Destination::new("sink".parse().unwrap(), url.parse().unwrap()) }
+    Destination {
+        deadline: DEADLINE,
+        write_deadline: DEADLINE,
+        ..Destination::new("sink".parse().unwrap(), url.parse().unwrap())
+    }
 }
 
 fn adapter_with_guard(guard: Guard) -> HttpAdapter {
-    let limits =
-        PoolLimits { idle_connections_max: IDLE_CONNECTIONS_MAX, connection_lifetime: Duration::from_secs(60) };
+    let limits = PoolLimits {
+        idle_connections_max: IDLE_CONNECTIONS_MAX,
+        connection_lifetime: Duration::from_secs(60),
+        ..PoolLimits::DEFAULT
+    };
     let tls = client_config("publish.ca_file", None).unwrap();
     HttpAdapter::new(Dialer::new(guard, None), tls, limits, FairSemaphore::strict(64 << 20), Env::system())
 }

@@ -9,11 +9,10 @@ use super::*;
 const START: Timestamp = Timestamp::from_millis(1_000_000);
 const HOUR: Duration = Duration::from_secs(3_600);
 
-fn request(method: Method, attempts: Option<u32>) -> SimulatedRequest {
-    let mut call = StepCall { method, ..StepCall::default() };
-    call.options.retries.attempts = attempts;
+fn request(method: Method, repetition: Repetition) -> SimulatedRequest {
+    let call = StepCall { method, ..StepCall::default() };
     let message = NewMessage::new(MessageId::from_bytes([1; 16]), "api".parse().unwrap(), "", Bytes::new(), START);
-    SimulatedRequest::new(&NewMessage { step: Some(call), ..message }).unwrap()
+    SimulatedRequest::new(&NewMessage { step: Some(call), ..message }, repetition).unwrap()
 }
 
 /// Makes the next attempt, which times out unless it has a status. Returns when it began, and the step's end.
@@ -28,43 +27,44 @@ fn attempt(request: &mut SimulatedRequest, status: Option<u16>) -> (Duration, Op
                 at,
             )
         }
-        None => request.conclude(SimulatedReply::TimedOut, at + DEFAULT_DEADLINE),
+        None => request.conclude(SimulatedReply::TimedOut, at + request.timeout()),
     };
     (at.since(START), decision.outcome)
 }
 
 // HTP-5
 #[test]
-fn write_that_times_out_is_sent_five_times_in_over_an_hour_unless_its_pack_asks_for_fewer() {
-    for (attempts, expected) in [(None, vec![0, 25, 160, 1_075, 4_690]), (Some(2), vec![0, 25])] {
-        let mut request = request(Method::POST, attempts);
-        let mut sent = Vec::new();
-        let outcome = loop {
-            let (at, outcome) = attempt(&mut request, None);
-            sent.push(at.as_secs());
-            if let Some(outcome) = outcome {
-                break outcome;
-            }
-        };
-        assert_eq!((sent, outcome.unwrap_err().kind), (expected, StepErrorKind::Uncertain));
+fn write_that_may_have_been_carried_out_is_held_unless_it_is_safe_to_repeat() {
+    for status in [Some(500), Some(502), Some(504), None] {
+        let mut write = request(Method::POST, Repetition::Unsafe);
+        assert_eq!(attempt(&mut write, status).1, None);
+        assert!(write.is_held(), "{status:?}");
+        assert_eq!(write.admit(write.due_at(START)).unwrap_err().kind, StepErrorKind::Uncertain);
+
+        let mut write = request(Method::POST, Repetition::Safe);
+        for _ in 0..20 {
+            assert_eq!(attempt(&mut write, status).1, None);
+        }
+        assert!(write.due_at(START) < START + 2 * HOUR, "{status:?}");
     }
 }
 
 // HTP-5
 #[test]
-fn gateway_errors_do_not_count_as_timeouts() {
-    let mut request = request(Method::POST, None);
-    for status in [Some(502), Some(504), None].repeat(4) {
-        assert!(attempt(&mut request, status).1.is_none());
+fn write_that_was_not_carried_out_is_retried() {
+    let mut write = request(Method::POST, Repetition::Unsafe);
+    for status in [408, 425, 429, 503, 529] {
+        assert_eq!(attempt(&mut write, Some(status)).1, None);
+        assert!(!write.is_held(), "{status}");
     }
-    assert!(attempt(&mut request, None).1.is_some());
+    assert_eq!(attempt(&mut write, Some(201)).1.unwrap().unwrap().status, 201);
 }
 
 // LAN-5
 #[test]
 fn retry_follows_within_a_tenth_of_the_outage_for_72_hours() {
     for status in [Some(503), Some(502), Some(429), None] {
-        let mut request = request(Method::GET, None);
+        let mut request = request(Method::GET, Repetition::Safe);
         let shortest = Duration::from_secs(if status.is_some() { 10 } else { 16 });
         let mut attempts = 0;
         while request.due_at(START) <= START + 72 * HOUR {

@@ -178,7 +178,7 @@ async fn check(caller: Caller<'_>, target: &HttpTarget, path: String, access: &A
     let answer = format!("the check returned HTTP {}", reply.status.as_u16());
     match reply.judge(caller.env.now()).verdict {
         Verdict::Success => {}
-        Verdict::Throttled(_) | Verdict::Transient(_) => return Err(failed(answer)),
+        Verdict::Throttled(_) | Verdict::Transient(_) | Verdict::Uncertain(_) => return Err(failed(answer)),
         Verdict::Unauthorized(_) | Verdict::Refused | Verdict::Answer => return Err(FormError::KeyRejected(answer)),
     }
     let fits = reply.body.fill(oauth::RESPONSE_BYTES_MAX as u64).await.map_err(failed)?;

@@ -120,7 +120,11 @@ impl Credentials {
         match verdict {
             Verdict::Success => rejections.count.store(0, Ordering::Relaxed),
             Verdict::Unauthorized(_) => _ = rejections.count.fetch_add(1, Ordering::Relaxed),
-            Verdict::Throttled(_) | Verdict::Transient(_) | Verdict::Refused | Verdict::Answer => return,
+            Verdict::Throttled(_)
+            | Verdict::Transient(_)
+            | Verdict::Uncertain(_)
+            | Verdict::Refused
+            | Verdict::Answer => return,
         }
         let must_save = active.document.session.may_mark(rejections.is_at_limit(), self.env.now());
         if !must_save || rejections.is_saving.swap(true, Ordering::Relaxed) {

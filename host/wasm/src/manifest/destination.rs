@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use forebay_core::model::idempotence::{Idempotence, IdempotentRequests};
 use forebay_core::model::names::DestinationName;
 use forebay_core::model::pack::DeclaredDestination;
 use forebay_core::model::step::Retries;
@@ -46,6 +47,13 @@ pub(super) struct RawDestination {
     #[serde(default)]
     #[schemars(length(max = 32), inner(range(min = 100, max = 599)))]
     allow: Vec<u16>,
+    /// The writes that are safe to repeat after an unknown outcome: `true` for all, or patterns such as `/search` and
+    /// `PATCH /issues/*`. Any other `POST` or `PATCH` is held instead.
+    #[serde(default)]
+    idempotent: IdempotentRequests,
+    /// Hours for which the API remembers an idempotency key. Set it only if the API honours such keys.
+    #[schemars(range(min = 1, max = 8_760))]
+    idempotency_key_hours: Option<u16>,
 }
 
 impl DestinationEntry {
@@ -57,10 +65,13 @@ impl DestinationEntry {
 
     /// `urls` holds the URLs of the entries before this one, and receives its own.
     pub(super) fn check(self, urls: &mut Vec<(DestinationName, String)>) -> Result<DeclaredDestination, Invalid> {
-        let RawDestination { name: Parsed(name), url, hosts, timeout_ms, attempts, retry_time_ms, allow } = match self {
+        let table = match self {
             Self::Name(name) => return Ok(name.0.into()),
             Self::Table(table) => table,
         };
+        let idempotence = Idempotence::parse(&table.idempotent, table.idempotency_key_hours)
+            .or_else(|error| invalid("idempotent", error.to_string()))?;
+        let RawDestination { name: Parsed(name), url, hosts, timeout_ms, attempts, retry_time_ms, allow, .. } = table;
         let url = url.as_deref().map(check_url).transpose()?;
         // A flow can request a full URL instead of naming a destination. The host then finds the destination by this
         // key, which must therefore be unambiguous.
@@ -74,7 +85,8 @@ impl DestinationEntry {
         }
         let hosts = unique("hosts", hosts.into_iter().map(|pattern| pattern.0))?;
         let retries = Retries { attempts, time: retry_time_ms.map(Duration::from_millis), allow };
-        Ok(DeclaredDestination { url, hosts, timeout: timeout_ms.map(Duration::from_millis), retries, ..name.into() })
+        let timeout = timeout_ms.map(Duration::from_millis);
+        Ok(DeclaredDestination { url, hosts, timeout, retries, idempotence, ..name.into() })
     }
 }
 

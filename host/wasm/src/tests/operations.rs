@@ -109,6 +109,20 @@ fn retries_of_a_request_are_validated() {
     );
 }
 
+// HTP-5
+#[test]
+fn header_that_declares_a_request_idempotent_is_neither_sent_nor_compared() {
+    let with_headers = |headers| {
+        let request = types::HttpRequest { method: "POST".to_owned(), path: "/".to_owned(), headers, body: Vec::new() };
+        let destination = Some("api".to_owned());
+        validate(steps::Step::Request(steps::Request { destination, request, options: None })).unwrap()
+    };
+    let plain = with_headers(Vec::new());
+    let declared = with_headers(vec![types::Header { name: "Forebay-Idempotent".to_owned(), value: b"true".to_vec() }]);
+    assert_eq!([&plain, &declared].map(|step| step.request().unwrap().options.is_idempotent), [false, true]);
+    assert_eq!((declared.headers(), declared.digest()), (plain.headers(), plain.digest()));
+}
+
 // CHD-4, GST-4
 #[test]
 fn successor_is_validated_and_keeps_the_source() {

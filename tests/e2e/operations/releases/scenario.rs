@@ -259,6 +259,7 @@ pub(super) async fn finish(site: &Site, recording: &Value) -> anyhow::Result<()>
         ensure!(resource.pointer(pointer) == Some(&expected), "{path}: {resource}");
     }
 
+    resend_held_writes(site, recording).await?;
     release_work(site, recording).await?;
     let is_finished = |stats: &Value| {
         let runs = ["queued", "running", "waiting", "retrying"].map(|status| count(stats, "runs", status));
@@ -274,6 +275,18 @@ pub(super) async fn finish(site: &Site, recording: &Value) -> anyhow::Result<()>
     }
     check_requests(site, recording)?;
     site.verify_and_stop().await
+}
+
+/// Has the writes that the kill has cut off sent again. They are held, because nothing declares them safe to repeat.
+async fn resend_held_writes(site: &Site, recording: &Value) -> anyhow::Result<()> {
+    let paths = list(&recording["expected"]).iter().filter_map(Value::as_str);
+    let count = paths.filter(|path| path.ends_with("/steps/held")).count();
+    let list_held = async || site.get("messages?state=uncertain").await;
+    let held = wait::until("the writes are held", list_held, |held| list(&held["items"]).len() == count).await?;
+    for message in list(&held["items"]) {
+        site.call(&format!("POST messages/{}/resolve", text(&message["id"])?), json!({"as": "retry"})).await?;
+    }
+    Ok(())
 }
 
 /// Sends the signals and callbacks, opens the paused lanes, and replays the dead runs.

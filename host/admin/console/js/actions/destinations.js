@@ -32,6 +32,8 @@ function settingFields(isOwned) {
     { name: "pack_retries", label: "Packs may limit retries", options: choices(true, false) },
     { name: "permanent_statuses", label: "Permanent statuses", type: "list", placeholder: "400, 422" },
     { name: "uncertain", label: "Unknown outcomes", options: choices("retry", "hold", "end") },
+    { name: "idempotent", label: "Writes that are safe to repeat", type: "list", placeholder: "/search, PATCH /issues/*" },
+    { name: "idempotency_key_hours", label: "Hours for which the API remembers a key", type: "number" },
     { name: "in_flight_messages", label: "In flight per lane", type: "number" },
     { name: "in_flight_initial", label: "Initial adaptive limit", type: "number", when },
     { name: "total_rate_limit", label: "Total rate limit", when },

@@ -263,6 +263,10 @@ impl StepContext<'_> {
             options.timeout = options.timeout.or(declared.timeout);
             options.retries = options.retries.or(&declared.retries);
             options.hosts.clone_from(&declared.hosts);
+            if !method.is_idempotent() {
+                options.is_idempotent |= declared.is_idempotent(&method, &path, &body);
+                options.key_lifetime = declared.idempotence.key_lifetime;
+            }
         }
         if options.registers.is_some() {
             // The request subscribes a route to the provider's webhooks, and may carry the secret that will verify

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use forebay_core::http::Verdict;
 use forebay_core::model::time::Timestamp;
-use http::{HeaderMap, StatusCode};
+use http::{HeaderMap, Method, StatusCode};
 use serde_json::{Value, json};
 
 use crate::destinations::*;
@@ -52,6 +52,7 @@ fn every_preset_gives_a_destination_that_judges_its_samples() {
                 "refused" => Verdict::Refused,
                 "throttled" => Verdict::Throttled(wait),
                 "transient" => Verdict::Transient(wait),
+                "uncertain" => Verdict::Uncertain(wait),
                 "unauthorized" => Verdict::Unauthorized(wait),
                 other => panic!("{name}: unknown verdict {other}"),
             };
@@ -61,6 +62,31 @@ fn every_preset_gives_a_destination_that_judges_its_samples() {
         }
         assert_eq!(used.len(), destination.http().unwrap().response_rules.len(), "{name}: every rule needs a case");
     }
+}
+
+// HTP-5
+#[test]
+fn presets_declare_searches_safe_but_no_request_that_creates_something() {
+    let mutation = r#"{"query":"mutation { create }"}"#;
+    for (preset, safe, unsafe_path) in [
+        ("slack", "/conversations.history", "/chat.postMessage"),
+        ("hubspot", "/crm/v3/objects/contacts/search", "/crm/v3/objects/contacts"),
+        ("notion", "/v1/data_sources/7/query", "/v1/pages"),
+        ("openai", "/chat/completions", "/batches"),
+        ("github", "/graphql", "/graphql"),
+        ("shopify", "/admin/api/2026-01/graphql.json", "/admin/api/2026-01/graphql.json"),
+    ] {
+        let idempotence = parse(&json!({"preset": preset})).unwrap().http().unwrap().idempotence.clone();
+        assert!(idempotence.covers(&Method::POST, safe, br#"{"query":"{ id }"}"#), "{preset}");
+        assert!(!idempotence.covers(&Method::POST, unsafe_path, mutation.as_bytes()), "{preset}");
+        assert_eq!(idempotence.key_lifetime, None, "{preset}");
+    }
+}
+
+#[test]
+fn idempotent_is_a_flag_or_a_list_on_the_command_line() {
+    let value = |text| parse_destination_value("idempotent", text);
+    assert_eq!(["true", "/a, PATCH /b/*"].map(value), [json!(true), json!(["/a", "PATCH /b/*"])]);
 }
 
 // CRD-18
@@ -88,6 +114,8 @@ fn mistakes_name_their_key() {
         (rules(json!({"statuses": [99], "means": "refused"})), "statuses[0]` must be an integer from 200 to 599"),
         (rules(json!({"means": "refused"})), "response_rules[0].statuses` is missing"),
         (rules(json!({"statuses": [200], "pointer": "a", "means": "refused"})), "response_rules[0]` needs a `pointer`"),
+        (json!({"preset": "stripe", "idempotent": ["search"]}), "idempotent` contains `search`: expected a path"),
+        (json!({"preset": "stripe", "idempotent": "yes"}), "idempotent` must be an array of strings"),
         (headers("Authorization"), "use a `credential` instead"),
         (headers("host"), "headers.host` is reserved"),
         (headers("forebay_tenant"), "is reserved"),

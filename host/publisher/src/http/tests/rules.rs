@@ -22,7 +22,7 @@ fn step(method: Method) -> StepCall {
 /// Makes one attempt at a destination for which the value of `/error` is the meaning of a `200`.
 async fn attempt(sink: &Sink, step: Option<StepCall>, headers: Vec<Header>) -> AttemptReport {
     let (adapter, mut destination) = setup(sink.address);
-    let rules = ["unauthorized", "throttled", "transient", "refused"]
+    let rules = ["unauthorized", "throttled", "transient", "uncertain", "refused"]
         .map(|means| json!({"statuses": [200], "pointer": "/error", "equals": [means], "means": means}));
     destination.http_mut().unwrap().response_rules = serde_json::from_value(rules.into()).unwrap();
     destination.http_mut().unwrap().headers = vec![("api-version".parse().unwrap(), "3".parse().unwrap())];
@@ -45,6 +45,7 @@ async fn message_with_an_error_in_a_200_is_not_delivered() {
         ("unauthorized", RETRIABLE, true),
         ("throttled", RETRIABLE, false),
         ("transient", RETRIABLE, true),
+        ("uncertain", Outcome::Unknown, true),
         ("refused", Outcome::Permanent, true),
     ] {
         let report = report_for(error(code), None).await;
@@ -61,7 +62,12 @@ async fn message_with_an_error_in_a_200_is_not_delivered() {
 async fn step_is_retried_and_keeps_the_response_for_its_flow() {
     // The host has no credential that could be corrected.
     let passed_on = Outcome::Published;
-    for (code, outcome) in [("unauthorized", passed_on.clone()), ("transient", RETRIABLE), ("refused", passed_on)] {
+    for (code, outcome) in [
+        ("unauthorized", passed_on.clone()),
+        ("transient", RETRIABLE),
+        ("uncertain", Outcome::Unknown),
+        ("refused", passed_on),
+    ] {
         let report = report_for(error(code), Some(step(Method::POST))).await;
         assert_eq!(report.result.outcome(), outcome, "{code}");
         assert_eq!(body_for_flow(report), json!({"error": code}).to_string());
@@ -71,7 +77,7 @@ async fn step_is_retried_and_keeps_the_response_for_its_flow() {
 
     let mut once = step(Method::POST);
     once.tag.report_uncertain = true;
-    assert_eq!(report_for(error("transient"), Some(once.clone())).await.result.outcome(), Outcome::Unknown);
+    assert_eq!(report_for(error("uncertain"), Some(once.clone())).await.result.outcome(), Outcome::Unknown);
     assert_eq!(report_for(error("throttled"), Some(once)).await.result.outcome(), RETRIABLE);
 }
 

@@ -130,7 +130,8 @@ async fn stalled_streams_of_one_tenant_do_not_delay_the_large_responses_of_anoth
     let (adapter, destination) = setup(sink.address);
     let memory = FairSemaphore::new(MEMORY_BYTES as usize, TenantDirectory::default());
     let adapter = HttpAdapter { response_memory: Arc::clone(&memory), ..adapter };
-    let destination = Destination { deadline: Duration::from_secs(600), ..destination };
+    let destination =
+        Destination { deadline: Duration::from_secs(600), write_deadline: Duration::from_secs(600), ..destination };
     let call = async |tenant: &str, path: &str| {
         let payload = Payload { step: Some(StepCall { path: path.to_owned(), ..step() }), ..payload() };
         let report = adapter

@@ -1,0 +1,216 @@
+//! Decides whether a step's request is safe to repeat after an attempt that may have been carried out (HTP-5).
+//!
+//! Most APIs ignore idempotency keys, so a second `POST` sends a second email. A request is therefore repeated only if
+//! its method is idempotent, or somebody who knows the API has declared it safe: the operator or a preset, the pack's
+//! manifest, or the request itself. A declaration is about the API, and so covers nothing outside the base URL.
+
+use std::borrow::Cow;
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
+
+use http::{Method, Uri};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::destination::HttpTarget;
+use super::step::StepCall;
+use super::time::Timestamp;
+use super::url;
+
+/// The header with which a guest declares one request idempotent. The host removes it.
+///
+/// A field in the WIT's `request-options` would change that record's type, which installed packs are linked against.
+pub const IDEMPOTENT_HEADER: &str = "forebay-idempotent";
+/// Stands in a pattern's place for the method, and matches the GraphQL requests that have no mutation.
+const GRAPHQL: &str = "GRAPHQL";
+const PATTERN_BYTES_MAX: usize = 200;
+
+/// Whether a request may be sent again after an attempt that may have been carried out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Repetition {
+    /// A repeat has no further effect, or the operator accepts that it has.
+    Safe,
+    /// The API recognizes a repeat by its idempotency key, for this long after the first attempt.
+    Keyed(Duration),
+    /// A repeat could take effect again.
+    Unsafe,
+}
+
+impl Repetition {
+    /// Returns `true` if the API may have forgotten the key by `at`.
+    pub fn has_lapsed(self, first_attempt: Timestamp, at: Timestamp) -> bool {
+        matches!(self, Self::Keyed(lifetime) if first_attempt + lifetime <= at)
+    }
+}
+
+impl HttpTarget {
+    /// Classifies a step. `base` is the tenant's base URL for the destination.
+    pub fn repetition(&self, call: &StepCall, body: &[u8], base: &Uri) -> Repetition {
+        if self.repeats_all || call.method.is_idempotent() || call.options.is_idempotent {
+            return Repetition::Safe;
+        }
+        let path = if url::is_absolute(&call.path) {
+            url::parse(&call.path).ok().and_then(|url| url::relative_to(base, &url)).map(Cow::Owned)
+        } else {
+            Some(Cow::Borrowed(call.path.as_str()))
+        };
+        // A server outside the base URL does not even get the key.
+        let Some(path) = path else { return Repetition::Unsafe };
+        if self.idempotence.covers(&call.method, &path, body) {
+            return Repetition::Safe;
+        }
+        self.idempotence.key_lifetime.or(call.options.key_lifetime).map_or(Repetition::Unsafe, Repetition::Keyed)
+    }
+}
+
+/// What a destination or a manifest declares about an API.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Idempotence {
+    /// The requests that are safe to repeat whatever their method.
+    pub requests: Vec<RequestPattern>,
+    /// For how long the API remembers an idempotency key, if it honours them.
+    pub key_lifetime: Option<Duration>,
+}
+
+impl Idempotence {
+    /// Parses the keys `idempotent` and `idempotency_key_hours`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if one of the patterns is invalid.
+    pub fn parse(requests: &IdempotentRequests, key_hours: Option<u16>) -> Result<Self, InvalidPattern> {
+        let requests = match requests {
+            IdempotentRequests::All(true) => vec![RequestPattern::all()],
+            IdempotentRequests::All(false) => Vec::new(),
+            IdempotentRequests::Matching(patterns) => {
+                patterns.iter().map(|pattern| pattern.parse()).collect::<Result<_, _>>()?
+            }
+        };
+        Ok(Self { requests, key_lifetime: key_hours.map(|hours| Duration::from_secs(u64::from(hours) * 3_600)) })
+    }
+
+    /// Returns `true` if a pattern matches the request. `path` is relative to the base URL.
+    pub fn covers(&self, method: &Method, path: &str, body: &[u8]) -> bool {
+        self.requests.iter().any(|pattern| pattern.matches(method, path, body))
+    }
+
+    /// Returns `true` if every request is declared safe.
+    pub fn covers_all(&self) -> bool {
+        self.requests.contains(&RequestPattern::all())
+    }
+}
+
+/// The value of the key `idempotent`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(untagged, expecting = "must be `true`, or an array of patterns such as `[\"/search\"]`")]
+pub enum IdempotentRequests {
+    /// All requests, or none.
+    All(bool),
+    /// The requests that match one of these patterns.
+    Matching(#[schemars(length(max = 64))] Vec<String>),
+}
+
+impl Default for IdempotentRequests {
+    fn default() -> Self {
+        Self::All(false)
+    }
+}
+
+/// A set of requests, such as `PATCH /issues/*`.
+///
+/// The method is optional. `*` stands for any text within a segment, and a segment `**` for any number of segments. The
+/// pattern must match the whole path, because `/search/7/publish` need not be as harmless as `/search`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RequestPattern {
+    method: Option<String>,
+    path: String,
+}
+
+/// A text that is not a [`RequestPattern`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "contains `{0:.80}`: expected a path such as `/search` or `PATCH /issues/*`, without a query, with at most one `*` \
+     in each segment and at most one segment `**`"
+)]
+pub struct InvalidPattern(String);
+
+impl RequestPattern {
+    fn all() -> Self {
+        Self { method: None, path: "/**".to_owned() }
+    }
+
+    fn matches(&self, method: &Method, path: &str, body: &[u8]) -> bool {
+        self.matches_path(path)
+            && match self.method.as_deref() {
+                None => true,
+                Some(GRAPHQL) => is_graphql_query(body),
+                Some(name) => name == method.as_str(),
+            }
+    }
+
+    fn matches_path(&self, path: &str) -> bool {
+        let mut actual = segments(path.split_once('?').map_or(path, |(path, _)| path));
+        let (head, tail) = self.path.split_once("**").map_or((&*self.path, None), |(head, tail)| (head, Some(tail)));
+        if !segments(head).all(|pattern| matches_segment(pattern, actual.next())) {
+            return false;
+        }
+        match tail {
+            Some(tail) => segments(tail).rev().all(|pattern| matches_segment(pattern, actual.next_back())),
+            None => actual.next().is_none(),
+        }
+    }
+}
+
+impl FromStr for RequestPattern {
+    type Err = InvalidPattern;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (method, path) = match text.trim().split_once(' ') {
+            Some((method, path)) => (Some(method.to_ascii_uppercase()), path.trim_start()),
+            None => (None, text.trim()),
+        };
+        let is_valid = text.len() <= PATTERN_BYTES_MAX
+            && method.iter().flat_map(|method| method.bytes()).all(|byte| byte.is_ascii_alphabetic())
+            && path.starts_with('/')
+            && path.bytes().all(|byte| byte.is_ascii_graphic() && !b"?#{}".contains(&byte))
+            && path.matches("**").count() <= 1
+            && segments(path).all(|segment| segment == "**" || segment.matches('*').count() <= 1);
+        if is_valid { Ok(Self { method, path: path.to_owned() }) } else { Err(InvalidPattern(text.to_owned())) }
+    }
+}
+
+impl fmt::Display for RequestPattern {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.method {
+            Some(method) => write!(f, "{method} {}", self.path),
+            None => f.write_str(&self.path),
+        }
+    }
+}
+
+fn segments(path: &str) -> impl DoubleEndedIterator<Item = &str> {
+    path.split('/').filter(|segment| !segment.is_empty())
+}
+
+fn matches_segment(pattern: &str, segment: Option<&str>) -> bool {
+    let Some(segment) = segment else { return false };
+    match pattern.split_once('*') {
+        Some((start, end)) => segment.strip_prefix(start).is_some_and(|rest| rest.ends_with(end)),
+        None => segment == pattern,
+    }
+}
+
+/// Returns `true` if `body` is a GraphQL request that cannot have a mutation.
+///
+/// A mutation needs its keyword. A query that merely contains that word is taken for one, which errs on the safe side.
+fn is_graphql_query(body: &[u8]) -> bool {
+    #[derive(Deserialize)]
+    struct Request {
+        query: String,
+    }
+    serde_json::from_slice(body).is_ok_and(|Request { query }| query.contains('{') && !query.contains("mutation"))
+}
+
+#[cfg(test)]
+mod tests;
