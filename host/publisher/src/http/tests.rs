@@ -264,7 +264,7 @@ async fn unsupported_transfer_coding_ends_a_step_and_repeats_no_message() {
     assert_eq!(result_for(SinkResponse::Raw(response.to_owned())).await, AttemptResult::Accepted(Some(200)));
     let sink = Sink::start(|_| SinkResponse::Raw(response.to_owned())).await;
     let ((adapter, destination), tenant) = (setup(sink.address), "acme".parse().unwrap());
-    for (method, kind) in [(Method::POST, StepErrorKind::Uncertain), (Method::GET, StepErrorKind::Failed)] {
+    for (method, kind) in [(Method::PUT, StepErrorKind::Uncertain), (Method::GET, StepErrorKind::Failed)] {
         let step = StepCall { method, response_bytes_max: 1_000, ..StepCall::default() };
         let payload = Payload { step: Some(step), ..payload() };
         let report = adapter.call(&destination, &tenant, &Access::default(), &[], payload, &no_deadline()).await;
