@@ -162,7 +162,7 @@ impl RouteEntry {
             checks.push(SecretCheck { consumer: consumer.clone(), result });
         }
         if let Some(name) = handshake.as_ref().and_then(Handshake::secret) {
-            let result = secrets.get(tenant, name).map(drop).map_err(RouteError::Secret);
+            let result = secrets.get_for_route(tenant, name).map(drop).map_err(RouteError::Secret);
             checks.push(SecretCheck { consumer: format!("the handshake of {consumer}"), result });
         }
         checks
@@ -177,7 +177,7 @@ impl RouteEntry {
         public_url: Option<&str>,
     ) -> Result<(), RouteError> {
         self.check_public_url(public_url)?;
-        let values = secrets.get(tenant, name)?;
+        let values = secrets.get_for_route(tenant, name)?;
         verify::check_secrets(&self.route.verification, &values).map_err(|expected| RouteError::InvalidKey {
             tenant: tenant.clone(),
             name: name.clone(),

@@ -4,6 +4,9 @@
 //! `DIR/{tenant}/{name}` holds a tenant's own secret, and `DIR/{name}` is the shared fallback. A file contains
 //! one secret per line, newest first. During a rotation all of them are accepted, and messages are signed with each.
 //!
+//! Whoever knows a route's secret can forge its webhooks, so the routes of a tenant that was created at runtime fall
+//! back to a shared file only if the operator has put a file `{name}.shared` beside it ([`Secrets::get_for_route`]).
+//!
 //! A tenant's secrets can also be stored in the database ([`Secrets::with_stored`]). One that an operator has stored
 //! there takes precedence over a file, whereas one that the tenant has stored is used only if there is no file. A
 //! tenant can thus never replace a secret that an operator has chosen.
@@ -22,6 +25,7 @@ use std::time::Duration;
 
 use cap_std::fs::{Dir, MetadataExt, OpenOptions, OpenOptionsExt};
 use forebay_core::model::names::{SecretName, TenantName};
+use forebay_core::model::tenant::TenantDirectory;
 use parking_lot::Mutex;
 
 use crate::env::Env;
@@ -81,6 +85,17 @@ pub enum SecretError {
         /// Name of the secret.
         name: SecretName,
     },
+    /// A tenant that was created at runtime has no secret of its own for a route, and the shared file is not for it.
+    #[error(
+        "missing secret `{name}` for tenant `{tenant}`: run `forebay secret set {name} --tenant {tenant}`. To let all \
+         tenants use the file {name} in the secrets directory, create an empty file {name}.shared beside it"
+    )]
+    NotShared {
+        /// Tenant that needs the secret.
+        tenant: TenantName,
+        /// Name of the secret.
+        name: SecretName,
+    },
     /// The shared file does not exist.
     #[error("missing secret `{name}`: write it to {name} in the secrets directory")]
     MissingShared {
@@ -110,6 +125,8 @@ pub enum SecretError {
 pub struct Secrets {
     shared: Arc<Shared>,
     stored: Option<StoredSecrets>,
+    /// Tells which tenants were created at runtime.
+    tenants: TenantDirectory,
 }
 
 /// Looks up a secret in the database's in-memory copy. Returns `None` if it is not stored there.
@@ -136,6 +153,15 @@ struct Shared {
 struct CacheKey {
     tenant: Option<TenantName>,
     name: SecretName,
+    fallback: Fallback,
+}
+
+/// Whether the shared file applies to a tenant that has no file of its own.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Fallback {
+    Always,
+    /// Only if `{name}.shared` exists. No secret can have that name, because it contains a dot.
+    IfMarked,
 }
 
 /// Result of reading a secret. Errors are cached too, so that requests to a route with a missing secret cause no disk
@@ -162,7 +188,8 @@ impl Secrets {
             let location = format!("directory `{}`", directory.display());
             SecretError::Invalid { location, reason: format!("cannot be opened: {error}") }
         })?;
-        Ok(Self { shared: Arc::new(Shared { directory: dir, env, files: Mutex::new(HashMap::new()) }), stored: None })
+        let shared = Arc::new(Shared { directory: dir, env, files: Mutex::new(HashMap::new()) });
+        Ok(Self { shared, stored: None, tenants: TenantDirectory::default() })
     }
 
     /// Creates an instance without any secrets, for use when the directory does not exist yet.
@@ -180,9 +207,9 @@ impl Secrets {
         Self::open(empty.path(), env)
     }
 
-    /// Adds the secrets that are stored in the database.
-    pub fn with_stored(self, stored: StoredSecrets) -> Self {
-        Self { stored: Some(stored), ..self }
+    /// Adds the secrets that are stored in the database. Until then, every tenant counts as configured.
+    pub fn with_stored(self, stored: StoredSecrets, tenants: TenantDirectory) -> Self {
+        Self { stored: Some(stored), tenants, ..self }
     }
 
     /// Like [`Secrets::get`], but never reads a file. This is for names that a tenant has chosen, which could otherwise
@@ -213,8 +240,31 @@ impl Secrets {
     /// [`SecretError::Missing`] if the secret is neither stored nor in a file, and [`SecretError::Invalid`] if it is
     /// unreadable or invalid.
     pub fn get(&self, tenant: &TenantName, name: &SecretName) -> Result<Arc<[Secret]>, SecretError> {
+        self.get_with(tenant, name, Fallback::Always)
+    }
+
+    /// Like [`Secrets::get`], for a secret that verifies the requests to one of the tenant's routes.
+    ///
+    /// # Errors
+    ///
+    /// Also [`SecretError::NotShared`] if the tenant was created at runtime, and would fall back to a shared file that
+    /// is not marked for that.
+    pub fn get_for_route(&self, tenant: &TenantName, name: &SecretName) -> Result<Arc<[Secret]>, SecretError> {
+        self.get_with(
+            tenant,
+            name,
+            if self.tenants.is_configured(tenant) { Fallback::Always } else { Fallback::IfMarked },
+        )
+    }
+
+    fn get_with(
+        &self,
+        tenant: &TenantName,
+        name: &SecretName,
+        fallback: Fallback,
+    ) -> Result<Arc<[Secret]>, SecretError> {
         let stored = self.stored.as_ref().and_then(|stored| stored(tenant, name));
-        let read_file = || self.lookup(CacheKey { tenant: Some(tenant.clone()), name: name.clone() });
+        let read_file = || self.lookup(CacheKey { tenant: Some(tenant.clone()), name: name.clone(), fallback });
         match stored.transpose()? {
             None => read_file(),
             Some(stored) if stored.is_tenant_defined => match read_file() {
@@ -231,7 +281,7 @@ impl Secrets {
     ///
     /// [`SecretError::MissingShared`] if there is no file, and [`SecretError::Invalid`] if it is unreadable or invalid.
     pub fn get_shared(&self, name: &SecretName) -> Result<Arc<[Secret]>, SecretError> {
-        self.lookup(CacheKey { tenant: None, name: name.clone() })
+        self.lookup(CacheKey { tenant: None, name: name.clone(), fallback: Fallback::Always })
     }
 
     /// Reads [`ENCRYPTION_KEY_FILE`], without caching. Returns `None` if it does not exist.
@@ -276,7 +326,7 @@ impl Secrets {
         let warned = cached.is_some_and(|file| is_exposed(&file.result));
         let result = self.shared.read(&key);
         if is_exposed(&result) && !warned {
-            let CacheKey { tenant, name } = &key;
+            let CacheKey { tenant, name, .. } = &key;
             let tenant = tenant.as_ref().map(TenantName::as_str);
             tracing::warn!(tenant, %name, "secret file is world-readable; set its mode to 0600");
         }
@@ -290,19 +340,25 @@ impl Secrets {
 
 impl Shared {
     /// Reads the tenant's own file, or else the shared one.
-    fn read(&self, CacheKey { tenant, name }: &CacheKey) -> Result<SecretFile, SecretError> {
+    fn read(&self, CacheKey { tenant, name, fallback }: &CacheKey) -> Result<SecretFile, SecretError> {
         if let Some(tenant) = tenant
             && let Some(own) = self.read_file(&format!("{tenant}/{name}"))?
         {
             return Ok(own);
         }
-        self.read_file(name.as_str())?.ok_or_else(|| match tenant {
-            // No secret can be stored for a notifier, so it gets no advice to do that.
-            Some(tenant) if *tenant == tenant.real_tenant() => {
-                SecretError::Missing { tenant: tenant.clone(), name: name.clone() }
+        match (self.read_file(name.as_str())?, tenant) {
+            (Some(_), Some(tenant))
+                if *fallback == Fallback::IfMarked && !self.directory.is_file(format!("{name}.shared")) =>
+            {
+                Err(SecretError::NotShared { tenant: tenant.clone(), name: name.clone() })
             }
-            _ => SecretError::MissingShared { name: name.clone() },
-        })
+            (Some(shared), _) => Ok(shared),
+            // No secret can be stored for a notifier, so it gets no advice to do that.
+            (None, Some(tenant)) if *tenant == tenant.real_tenant() => {
+                Err(SecretError::Missing { tenant: tenant.clone(), name: name.clone() })
+            }
+            (None, _) => Err(SecretError::MissingShared { name: name.clone() }),
+        }
     }
 
     /// Reads a secret file. Returns `None` if it does not exist.

@@ -148,7 +148,7 @@ impl Tenants {
     /// Adds the stored secrets to those in `files`. One that cannot be decrypted does not fall back to a file.
     pub fn overlay(&self, files: Secrets) -> Secrets {
         let tenants = self.clone();
-        files.with_stored(Arc::new(move |tenant: &TenantName, name: &SecretName| {
+        let stored: secrets::StoredSecrets = Arc::new(move |tenant: &TenantName, name: &SecretName| {
             let entry = tenants.resources.get(&key(tenant, name))?;
             let stored = tenants.open_secret(&entry).map(|opened| secrets::StoredSecret {
                 values: Arc::clone(&opened.secrets),
@@ -158,7 +158,8 @@ impl Tenants {
                 location: format!("of tenant `{tenant}`"),
                 reason: error.to_string(),
             }))
-        }))
+        });
+        files.with_stored(stored, self.resources.tenants().clone())
     }
 
     /// Describes the secrets of a tenant, in name order.

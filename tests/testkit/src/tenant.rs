@@ -36,10 +36,11 @@ pub struct Tenant {
 }
 
 impl Tenant {
-    /// Creates the tenant and its token, as the operator.
+    /// Creates the tenant, its webhook secret and its token, as the operator.
     pub async fn create(target: &Target, name: &str) -> anyhow::Result<Self> {
         let mut tenant = Self { name: name.to_owned(), target: target.clone(), token: target.admin_token.clone() };
         tenant.call("PATCH", &format!("tenants/{name}"), &json!({})).await?;
+        tenant.call("PUT", &format!("tenants/{name}/secrets/github"), &json!({"values": [GITHUB_SECRET]})).await?;
         if target.admin_token.is_some() {
             let token = json!({"name": "customer", "roles": ["admin"]});
             let created = tenant.call("POST", &format!("tokens?tenant={name}"), &token).await?.json()?;

@@ -51,6 +51,36 @@ fn tenant_secret_overrides_shared_secret() {
     assert_eq!(fixture.get("other", "github").unwrap(), [b"shared".to_vec()]);
 }
 
+// TEN-2
+#[test]
+fn route_of_a_runtime_tenant_uses_a_shared_file_only_if_it_is_marked() {
+    let fixture = Fixture::new();
+    let secrets = fixture.secrets.clone().with_stored(
+        Arc::new(|tenant: &TenantName, _: &SecretName| {
+            let values: Arc<[Secret]> = Arc::new([Secret::new(b"chosen".as_slice())]);
+            (tenant.as_str() == "chooser").then_some(Ok(StoredSecret { values, is_tenant_defined: true }))
+        }),
+        TenantDirectory::new(["configured".parse().unwrap()]),
+    );
+    let name: SecretName = "github".parse().unwrap();
+    let get = |tenant: &str| {
+        let values = secrets.get_for_route(&tenant.parse().unwrap(), &name)?;
+        Ok::<_, SecretError>(String::from_utf8(values[0].expose().to_vec()).unwrap())
+    };
+    fixture.write("github", "shared");
+    fixture.write("filed/github", "own");
+    assert_eq!([get("configured").unwrap(), get("filed").unwrap()], ["shared", "own"]);
+    // A tenant cannot replace the operator's secret, even if that does not apply to it.
+    for tenant in ["acme", "chooser"] {
+        assert!(matches!(get(tenant), Err(SecretError::NotShared { .. })), "{tenant}");
+    }
+    assert!(secrets.get(&"acme".parse().unwrap(), &name).is_ok(), "a shared destination still signs with it");
+
+    fixture.write("github.shared", "");
+    fixture.clock.advance(RECHECK_AFTER);
+    assert_eq!([get("acme").unwrap(), get("filed").unwrap()], ["shared", "own"]);
+}
+
 #[test]
 fn parses_one_secret_per_line() {
     let fixture = Fixture::new();
