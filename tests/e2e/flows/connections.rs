@@ -46,7 +46,8 @@ impl Host {
 
     /// Follows a new link as a browser would, and returns the query of the return URL.
     async fn connect(&self, tenant: &str) -> anyhow::Result<String> {
-        let (intake, request) = (self.0.harness.deployment.host.intake, json!({"return_url": RETURN_URL}));
+        let (intake, request) =
+            (self.0.harness.deployment.host.intake, json!({"return_url": RETURN_URL, "origin": "*"}));
         let link = self.0.api("POST", &format!("connections/crm/links?tenant={tenant}"), request).await?;
         let link: http::Uri = link["url"].as_str().context("no URL")?.parse()?;
         let opened = client::get(intake, link.path()).await?;

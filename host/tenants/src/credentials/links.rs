@@ -60,6 +60,8 @@ const CONSENT_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// Unfinished links per credential. A further one displaces the one that expires first.
 const LINKS_MAX: usize = 16;
 const RETURN_URL_BYTES_MAX: usize = 2_048;
+/// The `origin` of a link that is to open from anywhere, such as from an email.
+const ANY_ORIGIN: &str = "*";
 /// The query parameters that are added to a return URL.
 const RESULT_PARAMETERS: [&str; 4] = ["status", "error", "tenant", "app"];
 
@@ -269,9 +271,7 @@ impl Credentials {
         if let Some(text) = &request.return_url {
             check_return_url(app.keys(), text)?;
         }
-        if let Some(text) = &request.origin {
-            check_origin(text)?;
-        }
+        let origin = required_origin(request)?;
         let tenants = self.resources.tenants();
         if let Some(tenant) = id.tenant.as_ref().filter(|tenant| request.create_tenant && !tenants.serves(tenant)) {
             self.resources.update_tenant(tenant, &TenantUpdate { create: true, ..TenantUpdate::default() }).await?;
@@ -290,7 +290,7 @@ impl Credentials {
             redirect_uri: redirect_uri(public_url, &provider.segment),
             provider,
             return_url: request.return_url.clone(),
-            origin: request.origin.clone(),
+            origin,
             variables,
         };
         self.change_links(id, |links| {
@@ -572,11 +572,26 @@ fn check_return_url(client: AppKeys<'_>, text: &str) -> Result<(), TenantError> 
     }
 }
 
+/// Returns the origin of the pages from which a link may be opened, or `None` if it opens from anywhere.
+fn required_origin(request: &LinkRequest) -> Result<Option<String>, TenantError> {
+    match (request.origin.as_deref(), &request.return_url) {
+        (Some(ANY_ORIGIN), _) | (None, None) => Ok(None),
+        (Some(origin), _) => check_origin(origin).map(|()| Some(origin.to_owned())),
+        (None, Some(return_url)) => {
+            let base = return_url.split_once('?').map_or(return_url.as_str(), |(base, _)| base);
+            let url = url::parse(base).map_err(|error| TenantError::Invalid(format!("`return_url`: {error}")))?;
+            Ok(Some(url::origin(&url)))
+        }
+    }
+}
+
 fn check_origin(text: &str) -> Result<(), TenantError> {
     if url::parse(text).is_ok_and(|url| url::origin(&url) == text) {
         return Ok(());
     }
-    Err(TenantError::Invalid("`origin` must be a URL without a path, such as `https://app.example.com`".to_owned()))
+    Err(TenantError::Invalid(
+        "`origin` must be a URL without a path, such as `https://app.example.com`, or `*`".to_owned(),
+    ))
 }
 
 /// Returns `true` if `referer` is a URL at `origin`.

@@ -4,7 +4,7 @@
 use anyhow::{Context, ensure};
 use forebay_platform::env;
 use forebay_testkit::deployment::{GITHUB_SECRET, TENANT};
-use http::header::{COOKIE, HOST, LOCATION, SET_COOKIE};
+use http::header::{COOKIE, HOST, LOCATION, REFERER, SET_COOKIE};
 use http::{Method, Request, Uri};
 use serde_json::{Value, json};
 
@@ -65,7 +65,8 @@ impl Stream<'_> {
         let link = self.client.call(api(Method::POST, &path, &body)?, &[200, 201]).await?.response.json()?;
         let link: Uri = link["url"].as_str().with_context(|| format!("no URL in {link}"))?.parse()?;
         let get = |path: &str| Request::get(path).header(HOST, "localhost");
-        let opened = self.client.call(get(link.path()).body(Default::default())?, &[302, 303]).await?.response;
+        let opening = get(link.path()).header(REFERER, RETURN_URL);
+        let opened = self.client.call(opening.body(Default::default())?, &[302, 303]).await?.response;
         let header = |name| opened.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
         let state = header(LOCATION).split(['?', '&']).find(|pair| pair.starts_with("state="));
         let state = state.with_context(|| format!("no state in {opened:?}"))?;

@@ -138,7 +138,7 @@ impl World {
     }
 
     async fn link(&self, tenant: &str) -> String {
-        self.link_with(tenant, json!({"return_url": RETURN_URL})).await.unwrap()
+        self.link_with(tenant, json!({"return_url": RETURN_URL, "origin": "*"})).await.unwrap()
     }
 
     async fn send(&self, host: usize, request: http::request::Builder) -> Response<Bytes> {
@@ -216,7 +216,7 @@ async fn link_connects_a_tenant_across_hosts() {
     assert!(matches!(world.link_with("new", json!({})).await, Err(TenantError::NotFound(_))));
     let request = json!({"return_url": format!("{RETURN_URL}?next=%2Fa"), "create_tenant": true});
     let link = world.link_with("new", request).await.unwrap();
-    let opened = world.send(1, Request::get(link.replace("/prefix", ""))).await;
+    let opened = world.send(1, Request::get(link.replace("/prefix", "")).header("referer", RETURN_URL)).await;
     let attributes = "; Path=/; Max-Age=3600; HttpOnly; SameSite=Lax; Secure";
     assert!(header(&opened, "set-cookie").ends_with(attributes));
     assert_eq!((header(&opened, "cache-control"), header(&opened, "referrer-policy")), ("no-store", "no-referrer"));
@@ -299,6 +299,26 @@ async fn link_is_opened_once_in_time_and_only_by_a_navigation() {
     world.fixture.clock.advance(CONSENT_TIMEOUT);
     world.hosts[0].credentials.remove_expired_links().await;
     assert!(world.hosts[0].resources.list(LINK_KIND).is_empty());
+}
+
+// APP-2
+#[tokio::test]
+async fn origin_defaults_to_that_of_the_return_url() {
+    let world = World::new().await;
+    let return_url = format!("{RETURN_URL}?next=https://mail.example/");
+    for (request, referer, expected) in [
+        (json!({"return_url": return_url}), "https://mail.example/", "wrong_origin"),
+        (json!({"return_url": return_url}), "", "wrong_origin"),
+        (json!({"return_url": return_url}), "https://app.example/settings", ""),
+        (json!({"return_url": return_url, "origin": "https://www.example"}), "https://app.example/", "wrong_origin"),
+        (json!({"return_url": return_url, "origin": "https://www.example"}), "https://www.example/", ""),
+        (json!({"return_url": return_url, "origin": "*"}), "", ""),
+        (json!({}), "", ""),
+    ] {
+        let link = world.link_with("ada", request.clone()).await.unwrap();
+        let response = world.send(0, Request::get(link).header("referer", referer)).await;
+        assert_eq!(outcome(&response), expected, "{request}, {referer}");
+    }
 }
 
 // APP-2
