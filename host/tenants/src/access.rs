@@ -218,6 +218,13 @@ impl Tenants {
             let credential = database_credential(destination).and_then(|id| self.credentials.peek(&id));
             return Ok((Access { credential, binding: bound, ..Access::default() }, limits));
         };
+        if bound.is_none() && self.resources.awaits_binding(tenant, &destination.name) {
+            return Err(Postponement::unusable(format!(
+                "the tenant's binding was removed while messages were pending: run forebay destination bind {} \
+                 --tenant {tenant}, with `--url` or `--credential` unless they are to use the destination's own",
+                destination.name
+            )));
+        }
         self.check_signing_secret(destination)?;
         let route_secrets = self.registered_secrets(tenant, &destination.name);
         let Some(id) = self.credential_id(tenant, destination, binding)? else {

@@ -89,16 +89,79 @@ async fn intake_follows_the_secrets_and_packs_of_a_tenant() -> Result<()> {
     assert_eq!(status(GITHUB_SECRET).await?, 404);
 
     run(&host, "tenant set acme --packs github")?;
+    assert_eq!(status(GITHUB_SECRET).await?, 503, "the shared file is for the configured tenants");
     let stored = run_with_input(&host, "secret set github --tenant acme", "newer\nolder\n")?;
     assert!(stored["values"] == 2 && !stored.to_string().contains("newer"), "{stored}");
     assert_eq!([status("newer").await?, status("older").await?, status(GITHUB_SECRET).await?], [202, 202, 401]);
     run(&host, "secret delete github --tenant acme")?;
-    assert_eq!([status("newer").await?, status(GITHUB_SECRET).await?], [401, 202]);
+    assert_eq!([status("newer").await?, status(GITHUB_SECRET).await?], [503, 503]);
+    assert!(run(&host, "routes --tenant acme")?.to_string().contains("github.shared"));
+    std::fs::write(host.deployment.host.secrets.join("github.shared"), "")?;
+    wait::until("the file is shared", async || status(GITHUB_SECRET).await, |status| *status == 202).await?;
 
     assert_ne!(run(&host, "routes --rejections --tenant acme")?["items"], json!([]));
     run(&host, "tenant delete acme --yes")?;
     run(&host, "tenant create acme")?;
     assert_eq!(run(&host, "routes --rejections --tenant acme")?["items"], json!([]));
+    Ok(())
+}
+
+/// Binds `demo` to the path `/own` at `crm`, and returns the path of a message that is then pending there.
+async fn send_while_bound(host: &Harness) -> Result<String> {
+    let sink = host.sink.address();
+    run(host, &format!("destination set crm url=http://{sink}/shared"))?;
+    run(host, &format!("destination bind crm --tenant demo --url http://{sink}/own"))?;
+    let message = json!({"destination": "crm", "body": 1, "delay_ms": 3_600_000});
+    ensure!(host.admin().post("/api/v1/messages?tenant=demo", message).await?.status == 202);
+    let pending = host.admin().scheduled_messages().await?.pop().context("no message")?;
+    Ok(format!("/api/v1/messages/{}", pending["id"].as_str().context("no ID")?))
+}
+
+/// Makes a message due, and checks that it waits for a binding.
+async fn assert_waits_for_a_binding(host: &Harness, path: &str) -> Result<()> {
+    host.admin().post(&format!("{path}/reschedule"), json!({"delay_ms": 0})).await?;
+    let explain = async || host.admin().get(&format!("{path}?why=true")).await;
+    let waits = |message: &Value| message["diagnosis"].to_string().contains("destination bind crm --tenant demo");
+    let message = wait::until("it is due", explain, |message| waits(message) || message["attempt"] != 0).await?;
+    assert_eq!(message["attempt"], 0, "{message}");
+    Ok(())
+}
+
+// ACC-3
+#[tokio::test(flavor = "multi_thread")]
+async fn pending_messages_wait_after_an_unbind() -> Result<()> {
+    let host = Harness::start(&[]).await?;
+    let sink = host.sink.address();
+    let message = send_while_bound(&host).await?;
+    run(&host, "destination bind crm --tenant demo --delete")?;
+    assert_waits_for_a_binding(&host, &message).await?;
+    // A client that repeats the request releases nothing.
+    run(&host, "destination bind crm --tenant demo --delete")?;
+    assert_waits_for_a_binding(&host, &message).await?;
+    assert_eq!(run(&host, "destination show crm --bindings")?["items"], json!([]));
+
+    // Another tenant neither waits, nor is kept from the shared URL by these messages.
+    run(&host, "tenant create acme")?;
+    run(&host, &format!("destination bind crm --tenant acme --url http://{sink}/acme"))?;
+    run(&host, "destination bind crm --tenant acme --delete")?;
+    host.admin().post("/api/v1/messages?tenant=acme", json!({"destination": "crm", "body": 2})).await?;
+    assert_eq!(received(&host, 1).await?, ["/shared"]);
+
+    run(&host, &format!("destination bind crm --tenant demo --url http://{sink}/moved"))?;
+    assert_eq!(received(&host, 2).await?, ["/moved", "/shared"]);
+    Ok(())
+}
+
+// ACC-3
+#[tokio::test(flavor = "multi_thread")]
+async fn pending_messages_wait_after_their_binding_went_with_its_destination() -> Result<()> {
+    let host = Harness::start(&[]).await?;
+    let message = send_while_bound(&host).await?;
+    run(&host, "destination delete crm --pending wait")?;
+    run(&host, &format!("destination set crm url=http://{}/shared", host.sink.address()))?;
+    assert_waits_for_a_binding(&host, &message).await?;
+    run(&host, "destination bind crm --tenant demo")?;
+    assert_eq!(received(&host, 1).await?, ["/shared"]);
     Ok(())
 }
 

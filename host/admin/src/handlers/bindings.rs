@@ -29,6 +29,10 @@ pub(super) fn operations() -> Vec<Operation> {
             .errors(&[codes::CONFLICT]),
         delete("/api/v1/destinations/{name}/bindings/{tenant}", "unbind_destination", unbind)
             .summary("Removes a binding")
+            .description(
+                "If it has a URL or a credential and the tenant has messages pending, the tenant's requests to the \
+                 destination wait until it is bound again.",
+            )
             .errors(&[codes::CONFLICT]),
     ]
 }

@@ -164,7 +164,10 @@ export function unbindDestination(name, tenant) {
   return actionButton("Unbind…", "danger", {
     operation: "unbind_destination",
     title: `Unbind ${name} for ${tenant}`,
-    paragraphs: ["The tenant's messages, including pending ones, will use the destination's own URL and settings."],
+    paragraphs: [
+      "The tenant will use the destination's own URL and settings.",
+      "If it has its own URL or credential and messages are pending, all of its requests wait until you bind it again.",
+    ],
     command: `forebay destination bind ${name} --tenant ${tenant} --delete`,
     run: async () => {
       await send("DELETE", "/api/v1/destinations/{name}/bindings/{tenant}", { name, tenant });

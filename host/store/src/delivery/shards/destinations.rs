@@ -105,6 +105,31 @@ impl Destinations<'_> {
         // The attempts are counted first. One that fails and becomes a message before the scan is then counted twice,
         // rather than not at all.
         let attempts = self.store.query_one(query!(DIRECT_ATTEMPTS, destination)).await?;
+        self.add_messages(attempts, None, destination).await
+    }
+
+    /// Returns `false` if `tenant` has nothing that [`Self::count_pending`] would count.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
+    pub async fn may_have_pending(
+        self,
+        tenant: &TenantName,
+        destination: &DestinationName,
+    ) -> Result<bool, StoreError> {
+        let attempts = self.store.query_one(query!(DIRECT_ATTEMPTS_OF_TENANT, tenant, destination)).await?;
+        let pending = self.add_messages(attempts, Some(tenant), destination).await?;
+        Ok(pending.messages > 0 || pending.has_more)
+    }
+
+    /// Adds the non-terminal messages to `destination`, of `tenant` or of all tenants, to a count of direct `attempts`.
+    async fn add_messages(
+        self,
+        attempts: u64,
+        tenant: Option<&TenantName>,
+        destination: &DestinationName,
+    ) -> Result<PendingMessages, StoreError> {
         let mut pending = PendingMessages { messages: attempts, has_more: false };
         let mut scanned = 0;
         // A tenant's own destination has all its messages in one shard. A shared one can have some in any.
@@ -115,10 +140,11 @@ impl Destinations<'_> {
             loop {
                 let page = self.scan_open(shard, after).await?;
                 scanned += page.len() as u64;
-                pending.messages += page.iter().filter(|(_, name)| name == destination.as_str()).count() as u64;
+                let own = page.iter().filter(|(_, owner, _)| tenant.is_none_or(|tenant| owner == tenant.as_str()));
+                pending.messages += own.filter(|(.., name)| name == destination.as_str()).count() as u64;
                 pending.has_more = pending.messages > PENDING_COUNT_MAX || scanned >= SCANNED_MAX;
                 match page.last() {
-                    Some((seq, _)) if !pending.has_more && page.len() == SCAN_PAGE_ROWS as usize => after = *seq,
+                    Some((seq, ..)) if !pending.has_more && page.len() == SCAN_PAGE_ROWS as usize => after = *seq,
                     Some(_) | None => break,
                 }
             }
@@ -129,13 +155,13 @@ impl Destinations<'_> {
         Ok(pending)
     }
 
-    /// Returns the sequence number and destination for a page of non-terminal messages.
-    async fn scan_open(self, shard: ShardId, after: i64) -> Result<Vec<(i64, String)>, StoreError> {
+    /// Returns the sequence number, tenant and destination for a page of non-terminal messages.
+    async fn scan_open(self, shard: ShardId, after: i64) -> Result<Vec<(i64, String, String)>, StoreError> {
         let page = match self.store.read_pool.engine() {
             Engine::MySql { .. } => query!(OPEN_MYSQL, shard, after, limit = SCAN_PAGE_ROWS),
             Engine::Sqlite | Engine::Postgres => query!(OPEN, shard, after, limit = SCAN_PAGE_ROWS),
         };
-        Ok(self.store.query(page).await?.all(columns!(seq, destination))?)
+        Ok(self.store.query(page).await?.all(columns!(seq, tenant, destination))?)
     }
 }
 
@@ -147,14 +173,19 @@ const ALL: &str = "
 const DIRECT_ATTEMPTS: &str =
     "SELECT count(*) FROM step {index:step_attempt} WHERE shard >= 0 AND target = :destination";
 
+const DIRECT_ATTEMPTS_OF_TENANT: &str = "
+    SELECT count(*) FROM step {index:step_attempt}
+    {join} work_item {index:work_item_id} ON work_item.id = step.work_item_id
+    WHERE step.shard >= 0 AND step.target = :destination AND work_item.tenant = :tenant";
+
 /// The `state` predicate must match the partial index `message_open`.
 const OPEN: &str = "
-    SELECT seq, destination FROM message WHERE shard = :shard AND seq > :after AND state < {message_published}
+    SELECT seq, tenant, destination FROM message WHERE shard = :shard AND seq > :after AND state < {message_published}
     ORDER BY seq LIMIT :limit";
 
 /// MySQL has no partial indexes, so this uses `open_seq`, a generated column that is NULL for terminal messages.
 const OPEN_MYSQL: &str = "
-    SELECT open_seq AS seq, destination FROM message WHERE shard = :shard AND open_seq > :after
+    SELECT open_seq AS seq, tenant, destination FROM message WHERE shard = :shard AND open_seq > :after
     ORDER BY open_seq LIMIT :limit";
 
 /// Loads the destinations of `owner`, or the shared ones, including tombstones. Their number is limited on insert.
