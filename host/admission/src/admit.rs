@@ -36,6 +36,7 @@ use forebay_platform::env::{self, Env};
 use forebay_platform::listener::{self, Connection, Listener, ServeOptions};
 use forebay_platform::rate_limited_log::RateLimitedLog;
 use forebay_platform::secrets::{Secret, Secrets};
+use forebay_platform::semaphore::FairSemaphore;
 use forebay_platform::trace::{self, Operation};
 use forebay_store::{EnqueueOutcome, Store, StoreError, Webhook};
 use forebay_tenants::LinkPage;
@@ -77,8 +78,8 @@ pub(super) struct Intake {
     pub(super) apps: Apps,
     /// Limits the writes that park events (store them until a tenant can take them) for accounts that have a tenant.
     parking: Arc<Semaphore>,
-    /// Limits the events that are being parked for accounts that no tenant has connected.
-    pub(super) parking_unknown: Arc<Semaphore>,
+    /// Limits the events that are being parked for accounts that no tenant has connected. Those accounts take turns.
+    pub(super) parking_unknown: Arc<FairSemaphore>,
     /// Limits the writes that record for which accounts a signature was first used, so that a captured request cannot
     /// be sent again for another account. It is separate, so that parking cannot delay them.
     claiming: Semaphore,
@@ -125,7 +126,7 @@ impl Intake {
             lookups: Semaphore::new(callback::LOOKUPS_MAX),
             apps,
             parking: Arc::new(Semaphore::new(distribute::WRITES_MAX)),
-            parking_unknown: Arc::new(Semaphore::new(distribute::UNKNOWN_EVENTS_MAX as usize)),
+            parking_unknown: FairSemaphore::strict(distribute::UNKNOWN_EVENTS_MAX),
             claiming: Semaphore::new(distribute::WRITES_MAX),
             unfinished: TaskTracker::new(),
             rejections,
@@ -506,7 +507,7 @@ impl Intake {
     fn lookup_secrets(&self, entry: &RouteEntry, name: Option<&SecretName>) -> Result<Arc<[Secret]>, Rejection> {
         let Some(name) = name else { return Ok(Arc::default()) };
         let secrets = match &entry.tenant {
-            Some(tenant) => self.secrets.get(tenant, name),
+            Some(tenant) => self.secrets.get_for_route(tenant, name),
             None => self.secrets.get_shared(name),
         };
         secrets.map_err(|error| self.secret_rejection(&error))

@@ -20,7 +20,7 @@ use forebay_core::model::header::Header;
 use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
 use forebay_core::model::names::{CredentialName, PackName, RouteName, TenantName};
 use forebay_core::model::pack::Route;
-use forebay_core::model::parking::{ACCOUNT_MAX, ParkedReason};
+use forebay_core::model::parking::{ACCOUNT_MAX, Amount, ParkedReason};
 use forebay_core::model::query::QUERY_HEADER;
 use forebay_core::model::storage::QuotaLevel;
 use forebay_core::model::time::Timestamp;
@@ -62,6 +62,8 @@ pub struct Apps {
     handing_over: Arc<tokio::sync::Mutex<()>>,
     /// The problems that the latest pass over the parked events has found.
     pub(super) findings: Arc<Mutex<Vec<Finding>>>,
+    /// What the connected accounts of each app had parked in that pass. The store does not know who owns an account.
+    pub(super) connected: Arc<Mutex<BTreeMap<CredentialName, Amount>>>,
     dropped: Arc<Mutex<BTreeMap<CredentialName, Dropped>>>,
 }
 
@@ -106,6 +108,7 @@ impl Apps {
             env,
             handing_over: Arc::default(),
             findings: Arc::default(),
+            connected: Arc::default(),
             dropped: Arc::default(),
         }
     }
@@ -123,6 +126,16 @@ impl Apps {
             }
         }
         findings
+    }
+
+    /// Returns the number of events of each app that this host has dropped since it started.
+    pub fn dropped(&self) -> BTreeMap<CredentialName, usize> {
+        self.dropped.lock().iter().map(|(app, dropped)| (app.clone(), dropped.events)).collect()
+    }
+
+    /// Returns what the connected accounts of `app` had parked in the latest pass.
+    pub(super) fn connected_amount(&self, app: &CredentialName) -> Amount {
+        self.connected.lock().get(app).copied().unwrap_or_default()
     }
 
     /// Reports events of unknown accounts that are acknowledged without being stored (APP-18).

@@ -8,8 +8,8 @@
 //! Invariants:
 //! - A webhook holds a permit only once it is complete and authenticated, so its client cannot prolong that (ADM-8).
 //! - If there are several tenants, each must leave part of the budget free for the others (ADM-8).
-//! - Events of unknown accounts have a budget of their own, so that a flood of them takes nothing from tenants
-//!   (APP-18).
+//! - Events of unknown accounts have a budget of their own, so that a flood of them takes nothing from tenants. They
+//!   share it as tenants share theirs, so that one account's flood takes nothing from another (APP-18).
 //! - A permit is released on drop, and lives as long as the body it accounts for.
 //! - Tenants take turns at the cores that process large bodies, and at entering the queue of the store's *writer*,
 //!   which commits the requests. That queue is served in order, so it must stay short for a small request not to wait
@@ -17,12 +17,14 @@
 
 use std::sync::Arc;
 
-use forebay_core::model::names::TenantName;
+use data_encoding::HEXLOWER;
+use forebay_core::model::names::{CredentialName, TenantName};
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env;
 use forebay_platform::quota::{Permit, Quota, QuotaError};
 use forebay_platform::semaphore::{FairPermit, FairSemaphore};
 use metrics::Gauge;
+use sha2::{Digest, Sha256};
 
 use super::IntakeOptions;
 use super::response::Rejection;
@@ -31,8 +33,12 @@ use super::response::Rejection;
 const QUEUED_BYTES: usize = 4 << 20;
 /// What each event or message counts as in [`QUEUED_BYTES`], apart from its body.
 const ROW_BYTES: usize = 1_024;
-/// Maximum number of permits of each [`AppBudget`].
+/// Number of requests that each [`AppBudget`] has room for.
 const APP_REQUESTS_MAX: usize = 256;
+/// What a request counts as in an [`AppBudget`]. The unknown accounts of one request split this among them.
+const REQUEST_UNITS: usize = 128;
+/// The least that an account counts as. The share rule guarantees one unit to any number of holders.
+const ACCOUNT_UNITS_MIN: usize = 2;
 
 /// Limits shared by all admitted requests.
 pub(super) struct Budget {
@@ -58,16 +64,23 @@ struct AppBudget {
 impl AppBudget {
     fn new(options: &IntakeOptions) -> Self {
         Self {
-            requests: Quota::new(APP_REQUESTS_MAX, Gauge::noop()),
+            requests: Quota::new(APP_REQUESTS_MAX * REQUEST_UNITS, Gauge::noop()),
             bytes: Quota::new((options.bytes_max / 8).max(options.body_bytes_max), Gauge::noop()),
         }
     }
 
-    fn admit(&self, bytes: usize) -> Result<RequestPermit, QuotaError> {
-        let request = self.requests.acquire(None, 1)?;
-        let bytes = self.bytes.acquire(None, bytes)?;
+    fn admit(&self, holder: Option<&TenantName>, units: usize, bytes: usize) -> Result<RequestPermit, QuotaError> {
+        let request = self.requests.acquire(holder, units)?;
+        let bytes = self.bytes.acquire(holder, bytes)?;
         Ok(RequestPermit { request, bytes, queue: None })
     }
+}
+
+/// Returns the name under which an unknown account takes the place of a tenant, in the limits that only such accounts
+/// share.
+pub(super) fn holder_of(app: &CredentialName, account: &str) -> TenantName {
+    let digest = Sha256::new().chain_update(app.as_str()).chain_update("/").chain_update(account).finalize();
+    HEXLOWER.encode(&digest[..16]).parse().expect("32 hexadecimal digits are a name")
 }
 
 impl Budget {
@@ -98,14 +111,27 @@ impl Budget {
     /// also have the events of other tenants, so these events fall back to the `spare` budget.
     pub(super) fn admit_connected(&self, tenant: &TenantName, bytes: usize) -> Result<RequestPermit, Rejection> {
         match self.admit(tenant, bytes) {
-            Err(Rejection::TenantFull) => self.spare.admit(bytes).map_err(|_| Rejection::TenantFull),
+            Err(Rejection::TenantFull) => {
+                self.spare.admit(None, REQUEST_UNITS, bytes).map_err(|_| Rejection::TenantFull)
+            }
             result => result,
         }
     }
 
-    /// Like [`Self::admit`], for events whose accounts belong to no tenant.
-    pub(super) fn admit_unknown(&self, bytes: usize) -> Result<RequestPermit, QuotaError> {
-        self.unknown.admit(bytes)
+    /// Like [`Self::admit`], for the events of an [unknown account](holder_of), in a request that has so many
+    /// `accounts` of that kind.
+    pub(super) fn admit_unknown(
+        &self,
+        holder: &TenantName,
+        accounts: usize,
+        bytes: usize,
+    ) -> Result<RequestPermit, QuotaError> {
+        self.unknown.admit(Some(holder), (REQUEST_UNITS / accounts.max(1)).max(ACCOUNT_UNITS_MIN), bytes)
+    }
+
+    /// Returns a measure of the requests of an unknown account that are waiting for the store.
+    pub(super) fn held_by_unknown(&self, holder: &TenantName) -> usize {
+        self.unknown.requests.held(Some(holder))
     }
 
     /// Returns a permit that holds nothing yet, for a request whose body is still arriving. The send API, through which

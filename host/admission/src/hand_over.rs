@@ -8,16 +8,16 @@
 //! Instead of following them all, every host polls the accounts that have parked events. If there are none, a pass is
 //! one empty read.
 //!
-//! Parked events are bounded for each account (`ACCOUNT_MAX`). Once an app has `UNKNOWN_MAX` of them, the events of
-//! *unknown* accounts, which no tenant has connected, are dropped. Each pass reports what is near or at a bound as a
-//! *finding*, which is an entry in the host's health report.
+//! Parked events are bounded for each account (`ACCOUNT_MAX`). For *unknown* accounts, which no tenant has connected,
+//! that bound shrinks once those of an app are `CROWDED`. Each pass reports what is near or at a bound as a *finding*,
+//! which is an entry in the host's health report.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use forebay_core::health::{Finding, Severity};
 use forebay_core::model::names::CredentialName;
-use forebay_core::model::parking::{ACCOUNT_MAX, Amount, UNKNOWN_MAX};
+use forebay_core::model::parking::{ACCOUNT_MAX, Amount, CROWDED, unknown_share};
 use forebay_platform::env;
 use forebay_platform::rate_limited_log::RateLimitedLog;
 use forebay_store::{PAGE_ROWS_MAX, PageRequest, ParkedAccount, StoreError};
@@ -64,9 +64,14 @@ pub(super) async fn pass(apps: &Apps, reported: &mut BTreeSet<CredentialName>) -
         gauge!(PARKED_EVENTS, "app" => app.to_string()).set(events as f64);
         gauge!(PARKED_BYTES, "app" => app.to_string()).set(bytes as f64);
     }
-    let mut findings = Vec::from_iter(totals.iter().filter_map(|(app, total)| check_app(app, *total)));
-    if !totals.is_empty() {
-        findings.extend(visit_accounts(apps).await?);
+    let mut findings = Vec::new();
+    if totals.is_empty() {
+        apps.connected.lock().clear();
+    } else {
+        findings = visit_accounts(apps).await?;
+    }
+    for (app, total) in &totals {
+        findings.extend(check_app(app, total.saturating_sub(apps.connected_amount(app))));
     }
     let previous = std::mem::replace(&mut *apps.findings.lock(), findings.clone());
     for finding in findings.iter().filter(|finding| !previous.contains(finding)) {
@@ -80,6 +85,7 @@ async fn visit_accounts(apps: &Apps) -> Result<Vec<Finding>, StoreError> {
     // Another host may have connected an account, so the cached owners are refreshed first.
     apps.sync().await?;
     let mut crowded = BTreeMap::new();
+    let mut connected = BTreeMap::<CredentialName, Amount>::new();
     let mut failure = None;
     let mut after = None;
     loop {
@@ -88,6 +94,9 @@ async fn visit_accounts(apps: &Apps) -> Result<Vec<Finding>, StoreError> {
             // One account's failure must not delay the others.
             if let Err(error) = drain(apps, &parked).await {
                 failure = Some(Finding::failure(CHECK, format!("failed to hand over parked events: {error}")));
+            }
+            if apps.owner(&parked.app, &parked.account).is_some() {
+                *connected.entry(parked.app.clone()).or_default() += parked.amount;
             }
             if let Some(severity) = severity(parked.amount, ACCOUNT_MAX) {
                 *crowded.entry((parked.app, severity)).or_insert(0_usize) += 1;
@@ -99,6 +108,7 @@ async fn visit_accounts(apps: &Apps) -> Result<Vec<Finding>, StoreError> {
         }
         env::sleep(PAGE_INTERVAL).await;
     }
+    *apps.connected.lock() = connected;
     let mut findings = Vec::new();
     for ((app, severity), count) in crowded {
         findings.push(crowded_accounts(&app, severity, count));
@@ -131,10 +141,15 @@ async fn drain(apps: &Apps, parked: &ParkedAccount) -> Result<(), StoreError> {
     Ok(())
 }
 
-fn check_app(app: &CredentialName, total: Amount) -> Option<Finding> {
-    let severity = severity(total, UNKNOWN_MAX)?;
-    let state = if severity == Severity::Failure { "at" } else { "near" };
-    let detail = format!("the parked events of app `{app}` are {state} the bound that drops those of unknown accounts");
+/// Reports that the `unknown` accounts of `app` have parked so much that their share has shrunk, or is about to.
+fn check_app(app: &CredentialName, unknown: Amount) -> Option<Finding> {
+    let severity = severity(unknown, CROWDED)?;
+    let state = if severity == Severity::Failure {
+        format!("can park only {} events each", unknown_share(unknown).events)
+    } else {
+        "are near the bound at which their share shrinks".to_owned()
+    };
+    let detail = format!("the accounts that no tenant has connected to app `{app}` {state}");
     Some(Finding::new(CHECK, severity, detail).with_remedy(REMEDY))
 }
 

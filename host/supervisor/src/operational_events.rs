@@ -1,9 +1,12 @@
 //! Operational events: messages that tell the operator about failed messages, stopped deliveries, lost
-//! authorizations, rewinds and storage quotas. The application learns about runs and connections from notifications.
+//! authorizations, dropped events, rewinds and storage quotas. The application learns about runs and connections from
+//! notifications.
 //!
 //! Each problem is an *incident*, identified by its kind, tenant and subject. The store counts failures as they are
 //! committed. Once per interval, every host adds the lasting conditions that it sees, such as an open circuit breaker,
 //! and offers a report of all pending incidents, with one message per kind. The store accepts one report per interval.
+//! Events are dropped when the store has no room or time for them, so each host counts those in memory and reports them
+//! by itself.
 //!
 //! A *lane* is one tenant's queue of messages to one destination. A *rewind* is the loss of the database's latest
 //! commits, as after a restore.
@@ -13,15 +16,16 @@
 //! - A body contains only the host's own IDs, configured names and counts, and never a provider's data (A13).
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forebay_admission::Apps;
 use forebay_api::{CredentialState, Rewind};
 use forebay_core::lanes::BlockReason;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{NewMessage, type_header};
-use forebay_core::model::names::TenantName;
+use forebay_core::model::names::{CredentialName, TenantName};
 use forebay_core::model::operational_events::OperationalEventOptions;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
@@ -37,6 +41,13 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(3_600);
 
 type Incident<'a> = (&'a IncidentKey, &'a Occurrences);
 
+/// The events that this host had dropped when it last reported any, by app.
+struct ReportedDrops {
+    totals: BTreeMap<CredentialName, usize>,
+    /// The last time at which there were no others.
+    at: Timestamp,
+}
+
 /// The task that sends operational events.
 pub struct OperationalEvents {
     /// Where and how often to report.
@@ -47,18 +58,21 @@ pub struct OperationalEvents {
     pub timeline: Timeline,
     /// Reports the credentials that need reconnecting.
     pub credentials: Arc<Credentials>,
+    /// Reports the events that this host has dropped.
+    pub apps: Apps,
     /// Clock and source of randomness.
     pub env: Env,
 }
 
 impl OperationalEvents {
-    /// Runs forever. It can be cancelled at any point, because all of its state is in the store.
+    /// Runs forever. It can be cancelled at any point, because what it has reported is in the store.
     pub async fn run(self) {
         let destination = &self.options.destination;
+        let mut drops = ReportedDrops { totals: BTreeMap::new(), at: self.env.now() };
         loop {
             if !self.timeline.can_deliver_to(destination) {
                 tracing::warn!(%destination, "`operational_events.destination` does not exist: create it to get events");
-            } else if let Err(error) = self.report().await {
+            } else if let Err(error) = self.report().await.and(self.report_drops(&mut drops).await) {
                 tracing::warn!(%error, "failed to store operational events; retrying");
             }
             env::sleep(self.options.interval).await;
@@ -66,7 +80,7 @@ impl OperationalEvents {
     }
 
     async fn report(&self) -> Result<(), StoreError> {
-        let conditions = [self.stopped_deliveries().await?, self.lost_authorizations().await, self.quotas()].concat();
+        let conditions = [self.stopped_deliveries().await, self.lost_authorizations().await, self.quotas()].concat();
         self.store.incidents().raise(conditions, REPEAT_INTERVAL, self.env.now()).await?;
         let pending = self.store.incidents().pending().await?;
         if pending.incidents.is_empty() {
@@ -84,24 +98,45 @@ impl OperationalEvents {
         self.store.incidents().report(pending, request, self.options.interval).await.map(drop)
     }
 
+    /// Reports the events that this host has dropped beyond those that it has `reported`.
+    async fn report_drops(&self, reported: &mut ReportedDrops) -> Result<(), StoreError> {
+        let totals = self.apps.dropped();
+        let now = self.env.now();
+        let mut drops = BTreeMap::new();
+        for (app, total) in &totals {
+            let count = total - reported.totals.get(app).copied().unwrap_or_default();
+            if count > 0 {
+                let occurrences = Occurrences { count: count as i64, since: reported.at, example: None };
+                drops.insert(IncidentKey::new(IncidentKind::DroppedEvent, "", app), occurrences);
+            }
+        }
+        if !drops.is_empty() {
+            let messages = vec![self.message(&mut Vec::from_iter(&drops), &[], now)];
+            let items = vec![SendItem { key: None, messages }];
+            if !self.store.incidents().announce(SendRequest { tenant: self.options.tenant.clone(), items, now }).await?
+            {
+                return Ok(());
+            }
+        }
+        *reported = ReportedDrops { totals, at: now };
+        Ok(())
+    }
+
     /// Returns the destinations that this host has stopped delivering to, unless an operator asked for that.
-    async fn stopped_deliveries(&self) -> Result<Vec<IncidentKey>, StoreError> {
-        // A gate says whether a lane may send. The host pauses it by itself when the destination answers `410 Gone`.
-        let gone = self.store.destinations().gates().await?.into_iter().filter(|gate| gate.gone);
-        let gone: BTreeSet<_> = gone.filter_map(|gate| Some((gate.tenant?, gate.destination))).collect();
+    async fn stopped_deliveries(&self) -> Vec<IncidentKey> {
         let mut keys = Vec::new();
         for lane in self.timeline.inspect().await.into_iter().flat_map(|(_, lanes)| lanes) {
             // `Capability` means that this host does not know how to call the destination. That is not reported for one
             // that a tenant owns, because the tenant's first messages can arrive just before this host has loaded it.
             let is_unknown = lane.blocked_by == Some(BlockReason::Capability) && !lane.destination.is_owned();
             let endpoint = (lane.tenant, lane.destination);
-            if lane.pending > 0 && (is_unknown || gone.contains(&endpoint)) {
+            if lane.pending > 0 && is_unknown {
                 keys.push(IncidentKey::of_lane(IncidentKind::BlockedDestination, &endpoint.0, &endpoint.1));
             } else if matches!(lane.circuit.as_str(), "open" | "half_open") {
                 keys.push(IncidentKey::of_lane(IncidentKind::OpenCircuit, &endpoint.0, &endpoint.1));
             }
         }
-        Ok(keys)
+        keys
     }
 
     async fn lost_authorizations(&self) -> Vec<IncidentKey> {
@@ -165,10 +200,11 @@ fn body(incidents: &mut [Incident<'_>], rewinds: &[Rewind], now: Timestamp) -> V
             ("Uncertain messages and requests", "destination", "message show --state uncertain")
         }
         IncidentKind::OpenCircuit => ("Open circuits", "destination", "lane show"),
-        IncidentKind::BlockedDestination => ("Unknown or gone destinations", "destination", "lane show"),
+        IncidentKind::BlockedDestination => ("Unknown destinations", "destination", "lane show"),
         IncidentKind::LostAuthorization => ("Credentials to reconnect", "credential", "credential show"),
         IncidentKind::Rewind => ("Times the database went back in time and lost commits", "store", "rewind"),
         IncidentKind::Quota => ("Tenants near or over their storage quota", "level", "tenant show"),
+        IncidentKind::DroppedEvent => ("Dropped events of accounts that are not connected", "app", "event parked"),
     };
     let items: Vec<_> = incidents.iter().take(ITEMS_MAX).map(|incident| item(incident, field)).collect();
     let count: i64 = incidents.iter().map(|(_, occurrences)| occurrences.count).sum();

@@ -11,8 +11,9 @@
 //! Invariants:
 //! - Accounts succeed or fail separately. If one fails, the others are still stored and the request gets a `503`.
 //! - A flood of events for unknown accounts cannot fail the request for the others. Those events come last, wait for
-//!   nothing that connected accounts need, and are dropped if there is no room or no time to park them. The request
-//!   still fails if the store does, or if an account that would be dropped turns out to have just been connected.
+//!   nothing that connected accounts need, and are dropped if they exceed their account's share of the room or of the
+//!   time to park them. The request still fails if the store does, or if an account that would be dropped turns out to
+//!   have just been connected.
 //! - The owner of an account is read after the request has arrived, so a stale cache cannot misdirect events.
 //! - An event never overtakes those that its account has parked. It is parked behind them if they cannot be handed
 //!   over.
@@ -32,13 +33,12 @@ use futures_util::future::join_all;
 use http::request::Parts;
 use metrics::counter;
 use sha2::{Digest, Sha256};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 
 use super::{Intake, Outcome};
 use crate::answers::Fallback;
 use crate::apps::{PackRoutes, webhook_for};
-use crate::budget::RequestPermit;
+use crate::budget::{RequestPermit, holder_of};
 use crate::metrics::PARKING;
 use crate::response::{self, Accepted, DedupStatus, Distribution, Rejection};
 use crate::routes::RouteEntry;
@@ -54,7 +54,7 @@ pub(super) const WRITES_MAX: usize = 16;
 
 /// Number of events of unknown accounts that are being parked at once. All parking takes one lock, so this is what a
 /// connected account's events can find ahead of them.
-pub(crate) const UNKNOWN_EVENTS_MAX: u32 = 4_096;
+pub(crate) const UNKNOWN_EVENTS_MAX: usize = 4_096;
 
 /// Time that a request may spend on handing over its account's parked events, before it is parked behind them.
 const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(1);
@@ -213,24 +213,44 @@ impl Intake {
 
     /// Stores, parks or drops the events of the accounts that had no owner in the cache.
     ///
-    /// They take one round and one permit, so that no number of them can outlast the request's deadline.
+    /// They take one round, so that no number of them can outlast the request's deadline.
     async fn store_unknown(
         &self,
         request: &AppRequest<'_>,
         routes: &PackRoutes,
-        mut accounts: Vec<AccountEvents>,
+        accounts: Vec<AccountEvents>,
         claim: Option<SignatureClaim>,
         progress: &mut Progress,
     ) -> Result<(), Rejection> {
-        let Ok(permit) = self.budget.admit_unknown(accounts.iter().map(AccountEvents::body_bytes).sum()) else {
-            return self.drop_unknown(request, &routes.app, accounts, progress).await;
-        };
-        let permit = Arc::new(permit);
-        if !self.claim_signature(claim, request.deadline).await? {
-            accounts = Vec::from_iter(disown(accounts.into_iter()));
+        let mut admitted = self.admit_unknown(request, &routes.app, accounts, progress).await?;
+        if !admitted.is_empty() && !self.claim_signature(claim, request.deadline).await? {
+            let disowned = Vec::from_iter(disown(admitted.into_iter().map(|admitted| admitted.events)));
+            admitted = self.admit_unknown(request, &routes.app, disowned, progress).await?;
         }
-        let admitted = accounts.into_iter().map(|events| Admitted { events, permit: Arc::clone(&permit) }).collect();
         self.store_accounts(request, routes, admitted, progress).await
+    }
+
+    /// Takes a permit for each unknown account, and drops the events of those that have used up their share.
+    async fn admit_unknown(
+        &self,
+        request: &AppRequest<'_>,
+        app: &CredentialName,
+        accounts: Vec<AccountEvents>,
+        progress: &mut Progress,
+    ) -> Result<Vec<Admitted>, Rejection> {
+        let count = accounts.len();
+        let mut admitted = Vec::new();
+        let mut excess = Vec::new();
+        for events in accounts {
+            match self.budget.admit_unknown(&holder_of(app, &events.account), count, events.body_bytes()) {
+                Ok(permit) => admitted.push(Admitted { events, permit: Arc::new(permit) }),
+                Err(_) => excess.push(events),
+            }
+        }
+        if !excess.is_empty() {
+            self.drop_unknown(request, app, excess, progress).await?;
+        }
+        Ok(admitted)
     }
 
     /// Drops events that have got no permit, once it is certain that their accounts are unknown. They are still
@@ -368,7 +388,7 @@ impl Intake {
         self.park(request, app, unplaced, slot).await
     }
 
-    /// Parks the events of unknown accounts, or drops them if other such events keep them waiting for too long.
+    /// Parks the events of unknown accounts, or drops them if their turn does not come in time.
     async fn park_unknown(
         &self,
         request: &AppRequest<'_>,
@@ -377,12 +397,13 @@ impl Intake {
     ) -> Result<ParkOutcome, Rejection> {
         let events: usize = unplaced.iter().map(|admitted| admitted.events.events.len()).sum();
         // The minimum weight keeps the number of concurrent writes within `WRITES_MAX`.
-        let weight_min = UNKNOWN_EVENTS_MAX / WRITES_MAX as u32;
-        let weight = u32::try_from(events).unwrap_or(u32::MAX).clamp(weight_min, UNKNOWN_EVENTS_MAX);
+        let weight = events.max(UNKNOWN_EVENTS_MAX / WRITES_MAX) as u64;
+        // The request is one write, so it takes the turn of its quietest account, which must not wait behind a flood.
+        let holders = unplaced.iter().map(|admitted| holder_of(app, &admitted.events.account));
+        let holder = holders.min_by_key(|holder| self.budget.held_by_unknown(holder));
         // The other half of the request's time is left for the commit.
         let deadline = request.deadline - self.options.deadline / 2;
-        let Ok(Ok(slot)) = timeout_at(deadline, Arc::clone(&self.parking_unknown).acquire_many_owned(weight)).await
-        else {
+        let Ok(slot) = timeout_at(deadline, self.parking_unknown.acquire(holder.as_ref(), weight)).await else {
             self.apps.record_dropped(app, events);
             return Ok(ParkOutcome { dropped: events, ..ParkOutcome::default() });
         };
@@ -395,7 +416,7 @@ impl Intake {
         request: &AppRequest<'_>,
         app: &CredentialName,
         unplaced: Vec<Admitted>,
-        slot: OwnedSemaphorePermit,
+        slot: impl Send + 'static,
     ) -> Result<ParkOutcome, Rejection> {
         let mut accounts = Vec::with_capacity(unplaced.len());
         let mut permits = Vec::with_capacity(unplaced.len());
@@ -407,7 +428,8 @@ impl Intake {
         }
         let route = &request.entry.route;
         let now = self.env.now();
-        let parking = ParkRequest { app: app.clone(), route: route.path.clone(), accounts, now };
+        let connected = self.apps.connected_amount(app);
+        let parking = ParkRequest { app: app.clone(), route: route.path.clone(), accounts, connected, now };
         let store = self.store.clone();
         // Shutdown waits for this token, and so for the write.
         let unfinished = self.unfinished.token();

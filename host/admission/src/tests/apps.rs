@@ -21,6 +21,7 @@ use serde_json::{Value, json};
 use super::client::{Reply, request};
 use super::fixture::{Harness, NOW, SECRET, Setup, manifest, options, signature, tenants};
 use crate::admit::distribute::UNKNOWN_EVENTS_MAX;
+use crate::budget::{RequestPermit, holder_of};
 use crate::validate::{Submission, resolve_aliases};
 use crate::{ActiveGeneration, IntakeOptions, RouteEntry, hand_over};
 
@@ -95,6 +96,12 @@ impl Hosts {
         let reply = self.post("/in/hooks", id, &batch(accounts)).await;
         assert_eq!(reply.status, 202, "{}", reply.body);
         ["stored", "duplicates", "parked"].map(|key| reply.json()[key].as_u64().unwrap())
+    }
+
+    /// Takes as much of the budget as the unknown `account` can get.
+    fn flood(&self, account: &str) -> Vec<RequestPermit> {
+        let holder = holder_of(&app(), account);
+        Vec::from_iter(std::iter::from_fn(|| self.harness.intake.budget.admit_unknown(&holder, 1, 0).ok()))
     }
 
     async fn pass(&self) {
@@ -224,7 +231,7 @@ async fn reused_signature_counts_against_the_budget_of_unknown_accounts() {
     hosts.connect("acme", "1").await;
     hosts.connect("beta", "2").await;
     assert_eq!(hosts.send("1", &[]).await, [1, 0, 0]);
-    let flood = Vec::from_iter(std::iter::from_fn(|| hosts.harness.intake.budget.admit_unknown(0).ok()));
+    let flood = hosts.flood("");
     assert_eq!(hosts.post("/in/hooks", "2", &batch(&[])).await.json()["dropped"], 1);
     drop(flood);
     assert_eq!(hosts.send("2", &[]).await, [0, 0, 1]);
@@ -336,12 +343,50 @@ async fn strangers_that_have_filled_the_app_fail_no_request() {
 
 // APP-18
 #[tokio::test]
+async fn floods_of_others_leave_an_unknown_account_its_share() {
+    let hosts = Hosts::start(vec![route("hooks", "github", BATCHES)]).await;
+    hosts.send("a", &[9]).await;
+    let mut raw = RawConnection::open(&hosts.harness.fixture).await;
+    raw.execute("UPDATE parked_app SET event_count = 100000").await;
+    let reply = hosts.post("/in/hooks", "b", &batch(&[vec![7; 1_002], vec![8]].concat())).await;
+    assert_eq!(
+        (reply.status, reply.json()),
+        (202, json!({"stored": 0, "duplicates": 0, "parked": 1_001, "dropped": 2}))
+    );
+}
+
+// APP-18
+#[tokio::test]
+async fn events_of_connected_accounts_take_no_room_from_unknown_ones() {
+    let hosts = Hosts::start(vec![route("hooks", "github", BATCHES)]).await;
+    hosts.connect("acme", "1").await;
+    hosts.change("acme", |tenant| tenant.state = TenantState::Disabled);
+    hosts.send("a", &[1]).await;
+    let mut raw = RawConnection::open(&hosts.harness.fixture).await;
+    for table in ["parked_app", "parked_account"] {
+        raw.execute(&format!("UPDATE {table} SET event_count = 400000")).await;
+    }
+    hosts.pass().await;
+    assert_eq!(hosts.send("b", &[8, 8]).await, [0, 0, 2]);
+}
+
+// APP-18
+#[tokio::test]
+async fn requests_of_unknown_accounts_leave_budget_for_another() {
+    let hosts = Hosts::start(vec![route("hooks", "github", BATCHES)]).await;
+    let _floods = Vec::from_iter((10..30).map(|account| hosts.flood(&account.to_string())));
+    let reply = hosts.post("/in/hooks", "a", &batch(&[10, 10, 8])).await;
+    assert_eq!((reply.status, reply.json()), (202, json!({"stored": 0, "duplicates": 0, "parked": 1, "dropped": 2})));
+}
+
+// APP-18
+#[tokio::test]
 async fn strangers_that_have_used_up_their_budget_fail_no_request() {
     let hosts = Hosts::start(vec![route("hooks", "github", BATCHES)]).await;
     hosts.connect("acme", "1").await;
     hosts.send("a", &[1]).await;
     let budget = &hosts.harness.intake.budget;
-    let _flood = Vec::from_iter(std::iter::from_fn(|| budget.admit_unknown(0).ok()));
+    let _floods = [hosts.flood("7"), hosts.flood("2")];
     let reply = hosts.post("/in/hooks", "b", &batch(&[7, 1])).await;
     assert_eq!((reply.status, reply.json()), (202, json!({"stored": 1, "duplicates": 0, "parked": 0, "dropped": 1})));
 
@@ -363,9 +408,23 @@ async fn strangers_that_wait_to_be_parked_hold_up_no_customer() {
     let hosts = Hosts::start_with(vec![route("hooks", "github", BATCHES)], options).await;
     hosts.connect("acme", "1").await;
     hosts.change("acme", |tenant| tenant.state = TenantState::Disabled);
-    let _flood = hosts.harness.intake.parking_unknown.try_acquire_many(UNKNOWN_EVENTS_MAX).unwrap();
+    let _flood = hosts.harness.intake.parking_unknown.try_acquire(None, UNKNOWN_EVENTS_MAX as u64).unwrap();
     let reply = hosts.post("/in/hooks", "a", &batch(&[7, 1])).await;
     assert_eq!((reply.status, reply.json()), (202, json!({"stored": 0, "duplicates": 0, "parked": 1, "dropped": 1})));
+}
+
+// APP-18
+#[tokio::test]
+async fn quiet_stranger_is_parked_ahead_of_a_flood() {
+    let hosts = Hosts::start(vec![route("hooks", "github", BATCHES)]).await;
+    let slots = &hosts.harness.intake.parking_unknown;
+    let noisy = holder_of(&app(), "7");
+    let capacity = UNKNOWN_EVENTS_MAX as u64;
+    let _writing = slots.try_acquire(Some(&noisy), capacity / 4 * 3).unwrap();
+    let mut waiting = std::pin::pin!(slots.acquire(Some(&noisy), capacity));
+    assert!(futures_util::FutureExt::now_or_never(&mut waiting).is_none());
+    let _flood = hosts.flood("7");
+    assert_eq!(hosts.send("a", &[8]).await, [0, 0, 1]);
 }
 
 // APP-18

@@ -99,6 +99,15 @@ impl Incidents<'_> {
             .await
     }
 
+    /// Stores `messages` about incidents that only this host knows of. Returns `false` if they are refused.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
+    pub async fn announce(self, messages: SendRequest) -> Result<bool, StoreError> {
+        self.store.write("announce_incidents", move |tx| Box::pin(store_messages(tx, messages))).await
+    }
+
     /// Atomically stores `messages` and marks `pending` as reported.
     ///
     /// Returns `false` and changes nothing if there was a report within `interval` or since `pending` was read, or if
@@ -148,10 +157,14 @@ async fn report(
     if last != pending.last_report || now.since(last).max(last.since(now)) < interval {
         return Ok(false);
     }
-    if !matches!(send::apply(tx, vec![messages], Sender::Host).await?.pop(), Some(Ok(SendOutcome::Accepted(_)))) {
+    if !store_messages(tx, messages).await? {
         return Ok(false);
     }
     tx.connection.buffer_exact(query!(SET_LAST_REPORT, now, last));
     tx.incidents.subtract_reported(pending.incidents, now);
     Ok(true)
+}
+
+async fn store_messages(tx: &mut Transaction<'_>, messages: SendRequest) -> Result<bool, SqlError> {
+    Ok(matches!(send::apply(tx, vec![messages], Sender::Host).await?.pop(), Some(Ok(SendOutcome::Accepted(_)))))
 }

@@ -62,6 +62,9 @@ pub struct ParkRequest {
     pub route: RouteName,
     /// The events of distinct accounts, with the tenants that the accounts belong to.
     pub accounts: Vec<(Option<TenantName>, AccountEvents)>,
+    /// What the app's connected accounts had parked when the host last looked. The rest of the app's events count as
+    /// those of unknown accounts.
+    pub connected: Amount,
     /// Admission time.
     pub now: Timestamp,
 }
@@ -248,7 +251,7 @@ impl ParkRequest {
 }
 
 impl ParkedEvents<'_> {
-    /// Parks events durably. The new events of one account are all stored, or none is.
+    /// Parks events durably. The new events of a connected account are all stored, or none is.
     ///
     /// # Errors
     ///
@@ -421,6 +424,7 @@ async fn park(
     let results = reads.fetch(&mut tx.connection).await?;
     let mut last: i64 = results.read(last)?.pop().ok_or_else(SqlError::no_row)?;
     let total: Amount = results.read(total)?.pop().unwrap_or_default();
+    let unknown = total.saturating_sub(request.connected);
     let on_route = results.read::<ParkedAccount, _>(parked)?.into_iter().filter(|parked| parked.route == *route);
     let parked: HashMap<String, Amount> = on_route.map(|parked| (parked.account, parked.amount)).collect();
     let mut known: HashSet<[u8; 32]> = HashSet::from_iter(results.read(known)?);
@@ -436,14 +440,19 @@ async fn park(
     let mut counters = Vec::new();
     for ((tenant, new), encoded) in request.accounts.iter().zip(encoded) {
         let tenant = tenant.as_ref().filter(|tenant| existing.check_tenant(tenant).is_ok());
-        // This compares the earlier totals with the bounds, once for the account, so its events are all stored or none.
-        let room = Room::of(tenant, parked.get(&new.account).copied().unwrap_or_default(), total);
+        let earlier = parked.get(&new.account).copied().unwrap_or_default();
         let header_bytes: usize = new.headers.iter().map(|header| header.name.len() + header.value.len()).sum();
         let account = new.account.as_str();
         // If the account's row is new, the ordinal of its first event becomes its position in the listing.
         let id = last + 1;
         let mut amount = Amount::default();
         for (event, (fingerprint, body)) in new.events.iter().zip(&encoded.events) {
+            let stored_bytes = (event.body.len() + header_bytes) as u64;
+            let room = match tenant {
+                // This ignores what the request adds, so the account's events are all stored or none.
+                Some(_) => Room::for_connected(earlier, total),
+                None => Room::for_unknown(stored_bytes, earlier + amount, unknown + added + amount),
+            };
             let skipped = match room {
                 _ if !known.insert(*fingerprint) => Some(&mut outcome.duplicates),
                 Room::Available => None,
@@ -455,7 +464,6 @@ async fn park(
                 continue;
             }
             last += 1;
-            let stored_bytes = (event.body.len() + header_bytes) as u64;
             amount += Amount { events: 1, bytes: stored_bytes };
             bodies.push((last, body.clone()));
             rows.push(query!(
@@ -577,6 +585,7 @@ mod tests {
                 app: app.parse().unwrap(),
                 route: route.parse().unwrap(),
                 accounts: Vec::new(),
+                connected: Amount::default(),
                 now: fixture.now(),
             };
             request.fingerprint(account, &fixture.event(key, Some(source), body))

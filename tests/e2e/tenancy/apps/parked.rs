@@ -7,6 +7,7 @@ use forebay_testkit::http::Connection;
 use serde_json::{Value, json};
 
 use super::{ADMIN_TOKEN, Host};
+use crate::support::harness::edit_config;
 use crate::support::wait;
 
 const SECRET: &str = "the-secret-of-the-app";
@@ -104,5 +105,28 @@ async fn parked_events_are_shown_discarded_and_handed_over_once_across_a_crash()
 
     assert_eq!(host.cli("event parked crm --all-unknown --discard", "").await?, "discarded 2 events");
     assert_eq!(host.get("parked").await?["items"], json!([]));
+    Ok(())
+}
+
+// APP-18, OBS-7
+#[tokio::test(flavor = "multi_thread")]
+async fn dropped_events_are_reported_to_the_operator() -> anyhow::Result<()> {
+    let harness = Host::prepare_with_route(ROUTE).await?;
+    edit_config(&harness, |text| text + "[operational_events]\ndestination = 'notifications'\ninterval_seconds = 1\n")?;
+    let host = Host::start_prepared(harness).await?;
+    let url = "https://localhost:9/oauth";
+    host.cli(&format!("app set crm oauth2 client_id=c authorize_url={url} token_url={url}"), SECRET).await?;
+    for id in ["a", "b"] {
+        send(&host, id, &vec![json!(1); 5_000]).await?;
+    }
+    assert_eq!(send(&host, "c", &[json!(1), json!(1), json!(2)]).await?["dropped"], 2);
+    let reports = async || {
+        let bodies = host.harness.sink.received().into_iter().map(|request| serde_json::from_slice(&request.body));
+        Ok(bodies.collect::<Result<Vec<Value>, _>>()?)
+    };
+    let report = wait::until("the drop is reported", reports, |reports| !reports.is_empty()).await?.remove(0);
+    assert_eq!(report["type"], "forebay.event.dropped");
+    assert_eq!(report["data"]["items"][0]["app"], "crm");
+    assert_eq!(report["data"]["count"], 2);
     Ok(())
 }

@@ -31,7 +31,7 @@ pub enum IncidentKind {
     /// A destination's circuit is open.
     #[strum(serialize = "forebay.circuit.open")]
     OpenCircuit,
-    /// Messages wait for a destination that is unknown or has returned `410 Gone`.
+    /// Messages wait for a destination that is unknown.
     #[strum(serialize = "forebay.destination.blocked")]
     BlockedDestination,
     /// The provider no longer accepts a credential's OAuth2 grant, so someone has to authorize it again.
@@ -43,6 +43,10 @@ pub enum IncidentKind {
     /// A tenant is near its storage quota, or over it.
     #[strum(serialize = "forebay.tenant.quota")]
     Quota,
+    /// Events of accounts that no tenant has connected were dropped. Each host counts and reports its own, so this is
+    /// never stored.
+    #[strum(serialize = "forebay.event.dropped")]
+    DroppedEvent,
 }
 
 /// Identity of an incident.

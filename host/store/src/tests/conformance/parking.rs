@@ -25,7 +25,7 @@ pub(super) fn parking(
 ) -> ParkRequest {
     let events = AccountEvents { account: account.to_owned(), content_type: String::new(), headers: vec![], events };
     let (route, accounts) = (crate::testing::ROUTE.parse().unwrap(), vec![(tenant, events)]);
-    ParkRequest { app: app(), route, accounts, now: fixture.now() }
+    ParkRequest { app: app(), route, accounts, connected: Amount::default(), now: fixture.now() }
 }
 
 async fn park(fixture: &Fixture, tenant: Option<TenantName>, account: &str, keys: &[&str]) -> [usize; 3] {
