@@ -59,6 +59,8 @@ pub struct ResourceCache {
     state: RwLock<State>,
     /// Notified when [`ResourceCache::changed_credentials`] has news.
     pub(crate) credential_changed: Notify,
+    /// The same, for the task that refreshes unused grants.
+    pub(crate) grant_changed: Notify,
     /// Notified when [`ResourceCache::changed_apps`] has news.
     pub(crate) app_changed: Notify,
 }
@@ -119,6 +121,7 @@ impl ResourceCache {
             synced: Mutex::default(),
             state: RwLock::default(),
             credential_changed: Notify::new(),
+            grant_changed: Notify::new(),
             app_changed: Notify::new(),
         }
     }
@@ -185,6 +188,7 @@ impl ResourceCache {
         if key.kind == CREDENTIAL_KIND {
             state.credential_changes.record(key.clone());
             self.credential_changed.notify_one();
+            self.grant_changed.notify_one();
             if key.tenant.is_none() {
                 state.app_changes.record(key.name.clone());
                 self.app_changed.notify_one();

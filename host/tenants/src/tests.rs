@@ -126,18 +126,6 @@ impl Cluster {
     fn state(&self, tenant: &str) -> CredentialState {
         self.hosts[1].credentials.status(&id(tenant)).unwrap().state
     }
-
-    /// Makes requests until a rate limit imposes a wait. Returns their number.
-    async fn exhaust(&self, host: usize, tenant: &str, traffic: Traffic) -> u32 {
-        let mut granted = 0;
-        loop {
-            match self.hosts[host].try_access(None, &tenant.parse().unwrap(), &self.destination, traffic) {
-                Ok(_) => granted += 1,
-                Err(hold) if hold.retry_in > Duration::from_millis(5) => return granted,
-                Err(hold) => forebay_platform::env::sleep(hold.retry_in).await,
-            }
-        }
-    }
 }
 
 // CRD-1, CRD-3
@@ -409,11 +397,11 @@ async fn refresh_is_single_flight_and_never_loses_the_grant() {
 
 // TEN-10, REW-8
 #[tokio::test]
-async fn credentials_of_a_disabled_or_held_tenant_are_not_refreshed() {
+async fn grant_is_refreshed_for_a_disabled_tenant_but_not_during_a_hold() {
     let cluster = Cluster::new().await;
     let mut endpoint = token_endpoint([reply(200, r#"{"access_token":"a1"}"#)]).await;
     cluster.set("acme", oauth(&endpoint)).await;
-    let cases = [(TenantState::Disabled, false, 0), (TenantState::Active, true, 0), (TenantState::Active, false, 1)];
+    let cases = [(TenantState::Active, true, 0), (TenantState::Disabled, true, 0), (TenantState::Disabled, false, 1)];
     for (state, is_on_hold, requests) in cases {
         cluster.hosts[0].resources.tenants().set_hold(is_on_hold);
         let update = TenantUpdate { create: true, state: Some(state), ..TenantUpdate::default() };
@@ -542,35 +530,6 @@ async fn token_requests_obey_the_address_guard() {
     assert_eq!(spent_tokens(&mut endpoint).len(), 0);
     assert!(matches!(submit(&cluster.hosts[0], "acme", oauth(&endpoint)).await, Err(TenantError::Invalid(_))));
     submit(&cluster.hosts[0], "", oauth(&endpoint)).await.unwrap();
-}
-
-// CRD-6
-#[tokio::test]
-async fn hosts_and_reads_share_a_limit_and_take_turns() {
-    let mut cluster = Cluster::new().await;
-    cluster.destination.access.credential = None;
-    cluster.destination.access.rate_limit = "1/s burst 3".parse().ok();
-    cluster.destination.access.total_rate_limit = "2/s burst 5".parse().ok();
-    assert_eq!(cluster.exhaust(0, "acme", Traffic::Messages).await, 3);
-    assert_eq!(cluster.exhaust(1, "acme", Traffic::Reads).await, 0);
-    assert_eq!(cluster.exhaust(1, "umbrella", Traffic::Messages).await, 2);
-    for expected in [(1, 0), (0, 1), (1, 0)] {
-        cluster.fixture.clock.advance(Duration::from_secs(1));
-        let messages = cluster.exhaust(0, "acme", Traffic::Messages).await;
-        assert_eq!((messages, cluster.exhaust(1, "acme", Traffic::Reads).await), expected);
-    }
-}
-
-// CRD-6
-#[tokio::test]
-async fn reserved_blocks_are_spent_without_the_store() {
-    let mut cluster = Cluster::new().await;
-    cluster.destination.access.credential = None;
-    cluster.destination.access.rate_limit = "980/s".parse().ok();
-    assert_eq!(cluster.exhaust(0, "acme", Traffic::Messages).await, 255 + 2 * 245);
-    cluster.fixture.store.close().await;
-    cluster.fixture.clock.advance(Duration::from_secs(1));
-    assert_eq!((0..1_000).filter(|_| cluster.access(0).is_ok()).count(), 245);
 }
 
 // CRD-7

@@ -273,7 +273,14 @@ impl Credentials {
         if let Some(access) = grant.access_token.clone() {
             // This only checks that the token can be put into a request.
             render(&CredentialSpec::Oauth2(*client.clone()), Some(&access), &variables)?;
-            let tokens = Tokens { access, refresh: None, lifetime: None, response: Value::Null, account: None };
+            let tokens = Tokens {
+                access,
+                refresh: None,
+                lifetime: None,
+                refresh_lifetime: None,
+                response: Value::Null,
+                account: None,
+            };
             session = self.next_session(session, Ok(tokens), self.env.now());
         } else if !session.can_refresh(&client) {
             return Err(invalid("set `refresh_token` or `access_token`"));

@@ -84,6 +84,8 @@ pub(super) struct Tokens {
     pub(super) refresh: Option<String>,
     /// Zero if the access token has already expired, and `None` if its lifetime is unknown.
     pub(super) lifetime: Option<Duration>,
+    /// The time for which the refresh token stays valid, if the provider states it.
+    pub(super) refresh_lifetime: Option<Duration>,
     /// The response, which includes the tokens. If it cannot be decoded whole, only the values that are needed.
     pub(super) response: Value,
     /// The installation that the user has chosen, and has access to.
@@ -195,6 +197,7 @@ async fn request_tokens(caller: Caller<'_>, spec: &OAuth2Spec, grant: Grant<'_>)
         // Such a provider has no refresh tokens, and issues the next access token in exchange for the current one. That
         // is therefore stored as the refresh token too.
         tokens.refresh = Some(tokens.access.clone());
+        tokens.refresh_lifetime = tokens.lifetime;
     }
     match grant {
         // The user's token only proves access to an installation. The tokens to keep are the installation's.

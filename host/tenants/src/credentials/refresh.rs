@@ -18,6 +18,8 @@
 //! - No failure is final. A grant that the provider calls revoked is still probed, less and less often.
 //! - A result is dropped if the operator replaced the grant during the call.
 
+mod idle;
+
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -43,7 +45,7 @@ use super::rejections::{Recoveries, Rejections};
 use super::render::{Rendered, render, spellings};
 use super::{CredentialId, Credentials, Document};
 use crate::entry::Entry;
-use crate::resources::{CREDENTIAL_KIND, STORE_RETRY_INTERVAL};
+use crate::resources::STORE_RETRY_INTERVAL;
 use crate::{Access, Postponement, PostponementReason, TenantError, random_token};
 
 /// Time allowed for a token request. It is generous, because giving up loses the grant if the provider still rotates
@@ -63,9 +65,6 @@ const EXPIRY_MARGIN_MAX: Duration = Duration::from_secs(30);
 const DEFAULT_LIFETIME: Duration = Duration::from_secs(3_600);
 /// A `401` does not replace a younger token, so that one bad request cannot cause a refresh loop.
 const RENEWABLE_AGE_MIN: Duration = Duration::from_secs(10);
-/// Age at which an unused grant is refreshed, because providers expire idle refresh tokens.
-const IDLE_AGE_MAX: Duration = Duration::from_secs(86_400);
-const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Longest pause between failed token requests early in an outage. An unanswered request is also repeated after this
 /// time, if that is safe. Waiting messages may take another 4 s to ask for the token, and delivery must resume within
 /// 10 s of the provider's recovery (CRD-24).
@@ -95,6 +94,9 @@ pub(super) struct Session {
     /// Changes whenever the tokens do.
     pub(super) id: String,
     pub(super) refresh_token: Option<String>,
+    /// The lifetime that the provider last stated for a refresh token. It counts from the latest token request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) refresh_lifetime: Option<Duration>,
     /// The customer's installation of an app at a provider such as GitHub, to which a user has proved access. Its ID
     /// takes the place of a refresh token, because the app's private key can get tokens for it.
     pub(super) installation: Option<String>,
@@ -201,6 +203,7 @@ impl Session {
         Self {
             id,
             refresh_token: tokens.refresh.or(self.refresh_token),
+            refresh_lifetime: tokens.refresh_lifetime.or(self.refresh_lifetime),
             installation: tokens.account.or(self.installation),
             access_token: Some(token),
             issued_tokens,
@@ -504,17 +507,10 @@ impl Credentials {
         active.document.can_refresh() && token.is_some_and(is_old)
     }
 
-    /// Refreshes unused grants daily and watches the connections until `stop` is cancelled, then waits until all new
-    /// tokens are saved.
+    /// Keeps unused grants alive and watches the connections until `stop` is cancelled, then waits until all new tokens
+    /// are saved.
     pub async fn run(self: Arc<Self>, stop: CancellationToken) {
-        let upkeep = async {
-            while !stop.is_cancelled() {
-                self.refresh_idle().await;
-                self.remove_expired_links().await;
-                stop.run_until_cancelled(env::sleep(IDLE_SCAN_INTERVAL)).await;
-            }
-        };
-        tokio::join!(upkeep, stop.run_until_cancelled(self.watch_connections()));
+        tokio::join!(self.keep_grants(&stop), stop.run_until_cancelled(self.watch_connections()));
         self.stop_refreshing();
         self.drain().await;
     }
@@ -534,33 +530,13 @@ impl Credentials {
         self.tasks.wait().await;
     }
 
-    /// Refreshes the grants that no request has needed for [`IDLE_AGE_MAX`], before their refresh tokens expire.
-    pub(crate) async fn refresh_idle(self: &Arc<Self>) {
-        for entry in self.resources.list(CREDENTIAL_KIND) {
-            // This bypasses the cache, so that unused credentials do not stay decrypted in memory.
-            if let Ok(active) =
-                self.open(&entry).and_then(|document| ActiveCredential::new(&entry.resource.key, document))
-                && active.document.session.refresh_token.is_some()
-                && active.access_token().is_none_or(|token| token.age(self.env.now()) >= IDLE_AGE_MAX)
-            {
-                // Queue one at a time, so that requests that need a token do not wait behind the scan.
-                drop(self.permits.acquire(entry.resource.key.tenant.as_ref(), 1).await);
-                self.start_refresh(&entry, &Arc::new(active));
-            }
-            tokio::task::yield_now().await;
-        }
-    }
-
-    /// Spawns a refresh, unless it is backing off, is already running, or the tenant or all delivery is stopped.
+    /// Spawns a refresh, unless it is backing off, is already running, or all delivery is held.
     fn start_refresh(self: &Arc<Self>, entry: &Arc<Entry>, active: &Arc<ActiveCredential>) {
         let session = &active.document.session;
         let has_grant = active.document.oauth2().is_some_and(|spec| session.grant(spec).is_some());
         let is_allowed = has_grant && self.resources.unchanged_for(entry) >= session.backoff(active.app_version());
-        let tenants = self.resources.tenants();
-        let is_disabled = entry.resource.key.tenant.as_ref().is_some_and(|name| tenants.is_disabled(name));
-        // An operator's *hold* stops the outgoing work of all tenants, for example after the database has been
-        // restored.
-        if !is_allowed || is_disabled || tenants.is_on_hold() {
+        // During a hold, the database may be a restored one. A refresh token in it may have been used since.
+        if !is_allowed || self.resources.tenants().is_on_hold() {
             return;
         }
         // While the store refuses writes, the host that set the mark can neither renew it nor save its tokens. It gets

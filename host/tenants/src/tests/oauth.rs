@@ -381,3 +381,54 @@ async fn rotated_token_outlasts_a_failing_database_during_a_shutdown() {
     assert_eq!(cluster.header_after(HOUR).await, "Bearer a2");
     assert_eq!(spent_tokens(&mut endpoint), ["r1"]);
 }
+
+// CRD-11
+#[tokio::test]
+async fn unused_grant_is_refreshed_halfway_through_its_stated_lifetime() {
+    for (stated, due_s) in [
+        ("refresh_expires_in=1800", 900),
+        ("refresh_token_expires_in=7200", 3_600),
+        ("x_refresh_token_expires_in=600", 300),
+        ("refresh_token_expires_in=8640000", 86_400),
+        // This means that the token never expires.
+        ("refresh_expires_in=0", 86_400),
+    ] {
+        let cluster = Cluster::new().await;
+        let first = reply(200, &format!("access_token=a1&refresh_token=r1&expires_in=300&{stated}"));
+        let mut endpoint = token_endpoint([first, reply(200, "access_token=a2&refresh_token=r2")]).await;
+        cluster.set("acme", oauth(&endpoint)).await;
+        cluster.header_after(Duration::ZERO).await;
+        assert_eq!(spent_tokens(&mut endpoint), ["r0"]);
+        for (elapsed, requests) in [((due_s - 1) * SECOND, 0), (SECOND, 1)] {
+            cluster.fixture.clock.advance(elapsed);
+            cluster.hosts[0].credentials.refresh_idle().await;
+            cluster.settle().await;
+            assert_eq!(spent_tokens(&mut endpoint).len(), requests, "{stated}");
+        }
+    }
+}
+
+// CRD-11
+#[tokio::test]
+async fn grant_that_expires_between_two_scans_is_refreshed() {
+    let cluster = Cluster::new().await;
+    let mut endpoint = Sink::start(|_| reply(200, "access_token=a1&refresh_token=r1&refresh_expires_in=4")).await;
+    let stop = tokio_util::sync::CancellationToken::new();
+    let requests = async {
+        // The first scan has passed by the time that the credential exists.
+        cluster.set("acme", oauth(&endpoint)).await;
+        assert!(cluster.access(1).is_err());
+        endpoint.next().await;
+        cluster.hosts[1].credentials.drain().await;
+        cluster.hosts[0].resources.sync().await.unwrap();
+        // The first host sees the grant before it is due, and has to wake up for it.
+        forebay_platform::env::sleep(SECOND / 10).await;
+        cluster.fixture.clock.advance(2 * SECOND);
+        let refresh = tokio::time::timeout(20 * SECOND, endpoint.next()).await;
+        stop.cancel();
+        refresh
+    };
+    let ((), refresh) = tokio::join!(Arc::clone(&cluster.hosts[0].credentials).run(stop.clone()), requests);
+    let form = String::from_utf8(refresh.unwrap().body).unwrap();
+    assert!(form.contains("refresh_token=r1"), "{form}");
+}

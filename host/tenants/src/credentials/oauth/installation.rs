@@ -73,7 +73,7 @@ pub(super) async fn issue(caller: Caller<'_>, provider: &Provider<'_>, id: &str)
         return Err(TokenError { cause, ..refusal::error(&response, &body, now) });
     };
     let lifetime = response::lifetime(&body["expires_at"], ExpiryUnit::Seconds, server_time(&response.headers, now));
-    Ok(Tokens { access, refresh: None, lifetime, response: body, account: None })
+    Ok(Tokens { access, refresh: None, lifetime, refresh_lifetime: None, response: body, account: None })
 }
 
 /// Verifies the installation that a callback names, and gets a token for it. The user's token is not kept.

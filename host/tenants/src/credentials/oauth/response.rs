@@ -19,6 +19,16 @@ const ACCESS_TOKEN_NAMES: [&str; 2] = ["access_token", "accessToken"];
 const REFRESH_TOKEN_NAMES: [&str; 2] = ["refresh_token", "refreshToken"];
 /// Lifetimes come first, because they do not depend on a clock.
 const EXPIRY_NAMES: [&str; 6] = ["expires_in", "expiresIn", "expires_at", "expiresAt", "expires_on", "expires"];
+/// The same for the refresh token. No standard names this.
+const REFRESH_EXPIRY_NAMES: [&str; 7] = [
+    "refresh_token_expires_in",
+    "refreshTokenExpiresIn",
+    "refresh_expires_in",
+    "refreshExpiresIn",
+    "x_refresh_token_expires_in",
+    "refresh_token_expires_at",
+    "refreshTokenExpiresAt",
+];
 /// A number may be a lifetime or a time of expiry. If it reads as a Unix time at most this many seconds ago, the token
 /// has expired. As a lifetime, it would be over fifty years.
 const EXPIRED_AGE_MAX_S: f64 = 365.0 * 86_400.0;
@@ -53,7 +63,9 @@ fn decode_needed(spec: &OAuth2Spec, response: &Response) -> Value {
     let configured = [&spec.access_token_pointer, &spec.refresh_token_pointer, &spec.expiry_pointer];
     let mut paths: Vec<String> = configured.into_iter().flatten().cloned().collect();
     for parent in ["", token_parent(spec)] {
-        for name in ACCESS_TOKEN_NAMES.iter().chain(&REFRESH_TOKEN_NAMES).chain(&EXPIRY_NAMES) {
+        for name in
+            ACCESS_TOKEN_NAMES.iter().chain(&REFRESH_TOKEN_NAMES).chain(&EXPIRY_NAMES).chain(&REFRESH_EXPIRY_NAMES)
+        {
             paths.push(format!("{parent}/{name}"));
         }
     }
@@ -161,7 +173,17 @@ pub(in crate::credentials) fn tokens(
         let client_id = &spec.client_id;
         tracing::warn!(client_id, "cannot read when a token expires: set `expiry_pointer` or `token_lifetime_s`");
     }
-    Ok(Tokens { access, refresh, lifetime, response: body, account: None })
+    let refresh_lifetime = refresh_lifetime(spec, parent, refresh.as_deref(), now);
+    Ok(Tokens { access, refresh, lifetime, refresh_lifetime, response: body, account: None })
+}
+
+/// Returns the lifetime that the object `parent` or the refresh `token` itself states. Zero means that there is none.
+fn refresh_lifetime(spec: &OAuth2Spec, parent: &Value, token: Option<&str>, now: Timestamp) -> Option<Duration> {
+    REFRESH_EXPIRY_NAMES
+        .iter()
+        .find_map(|name| lifetime(&parent[name], spec.expiry_unit, now))
+        .or_else(|| Some(duration(jwt::expiry(token?)? - unix_seconds(now))))
+        .filter(|stated| !stated.is_zero())
 }
 
 /// Returns the object that has a token at `pointer`, and that token.
