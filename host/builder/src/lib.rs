@@ -26,8 +26,8 @@ use std::sync::Arc;
 
 use forebay_core::model::hash::fnv1a;
 use forebay_wasm::{
-    BuildRule, LoadError, ManifestWithBuild, PackFile, PackReport, check_interfaces, check_own_component,
-    parse_with_build,
+    BuildRule, LoadError, ManifestWithBuild, PackFile, PackReport, check_interfaces, check_new_manifest,
+    check_own_component, parse_with_build,
 };
 use sha2::{Digest, Sha256};
 
@@ -159,6 +159,7 @@ pub fn rebuild_pack(
     progress: &mut dyn FnMut(&str),
 ) -> Result<BuiltPack, LoadError> {
     let manifest_text = options.read_manifest()?;
+    check_new_manifest(&manifest_text)?;
     let ManifestWithBuild { manifest, build: rule } = parse_with_build(&manifest_text)?;
     progress(&format!("compiling {} {}", manifest.name, manifest.version));
     let cache_dir = matches!(rule, BuildRule::JavaScript(_)).then(|| options.cache_dir());

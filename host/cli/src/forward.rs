@@ -56,6 +56,10 @@ pub(super) struct Arguments {
     /// Forward only this event type; can be repeated. A trailing `*` matches any suffix
     #[arg(long = "type", value_name = "TYPE", value_delimiter = ',')]
     types: Vec<String>,
+    /// What identifies a duplicate webhook: `header=NAME`, `pointer=/id`, `body` or `none`; defaults to the provider's
+    /// ID, and is required with `basic` and `plain`
+    #[arg(long, value_name = "KEY", required_if_eq_any = [("provider", "basic"), ("provider", "plain")])]
+    dedup_key: Option<String>,
     /// Private network that a URL's hostname may resolve to; not needed for localhost or IP addresses
     #[arg(long, value_name = "CIDR")]
     allow_network: Vec<String>,
@@ -133,6 +137,12 @@ impl Arguments {
             if let Some(secret) = signing_secret {
                 destination["secret"] = json!(secret);
             }
+        }
+        if let Some(key) = &self.dedup_key {
+            document["forward"][self.provider.as_str()]["dedup_key"] = match key.split_once('=') {
+                Some((location, name)) => json!({ location: name }),
+                None => json!(key),
+            };
         }
         if let Some(url) = &self.public_url {
             document["intake"]["public_url"] = json!(url);

@@ -9,6 +9,8 @@ use forebay_core::model::names::{DestinationName, SecretName};
 use forebay_core::model::pack::CONFIGURED_VERSION;
 use forebay_toml_schema::{Problem, Report, section};
 use forebay_wasm::{FORWARD_BYTES_MAX, PackFile, verify_names};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::sections::IntakeConfig;
@@ -23,6 +25,9 @@ section! {
         /// Name of the secret that verifies requests. Defaults to `NAME`. If the provider's handshake has a token of
         /// its own, that is in the secret `NAME-verify-token`.
         secret: Option<String> = None,
+        /// Identifies duplicate webhooks: `{ header = "NAME" }`, `{ pointer = "/id" }`, `body` for a hash of the body,
+        /// or `none` to forward every request. Required with `basic` and `plain`.
+        dedup_key: Option<DedupKey> = None,
         /// Event types to forward. A trailing `*` matches any suffix. If empty, all events are forwarded.
         #[schemars(length(max = 256))]
         types: Vec<String> = Vec::new(),
@@ -33,6 +38,28 @@ section! {
         /// arrival. The destinations need an `ordering` other than `none`.
         order_by: Option<String> = None,
     }
+}
+
+/// The forms of a manifest's `dedup_key` that a forward can have.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(untagged)]
+enum DedupKey {
+    Name(DedupName),
+    Location(DedupLocation),
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+enum DedupName {
+    Body,
+    None,
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+enum DedupLocation {
+    Header(String),
+    Pointer(String),
 }
 
 /// A value that should be a name, but is not. The messages are phrased to follow the key.
@@ -100,6 +127,9 @@ impl RawForward {
         if let Some(secret) = self.secret.as_deref().or((verify != "plain").then_some(name)) {
             route["secret"] = json!(secret);
         }
+        if let Some(key) = &self.dedup_key {
+            route["dedup_key"] = json!(key);
+        }
         if let Some(pointer) = &self.order_by {
             // Events with the same source key run one after another. That orders the messages that they queue, but only
             // a destination with an `ordering` also delivers them in that order.
@@ -120,9 +150,10 @@ impl RawForward {
 /// Returns the key of the table from which `manifest_key` derives, with a leading dot. It is empty for the manifest
 /// keys that derive from the table's name.
 fn source_key(manifest_key: &str) -> &'static str {
-    const KEYS: [(&str, &str); 4] = [
+    const KEYS: [(&str, &str); 5] = [
         ("destinations", ".to"),
         ("forward.types", ".types"),
+        ("routes[0].dedup_key", ".dedup_key"),
         ("routes[0].secret", ".secret"),
         ("routes[0].source_key", ".order_by"),
     ];

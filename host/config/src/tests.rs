@@ -628,6 +628,20 @@ fn forward_errors_name_the_keys_of_the_table() {
     );
 }
 
+// ADM-5
+#[test]
+fn forward_without_a_preset_names_its_dedup_key() {
+    let table = |key: &str| format!("[forward.a]\nverify = 'plain'\nto = ['x']\n{key}");
+    let error = load(&table(""), &[]).unwrap_err().to_string();
+    assert!(error.contains("`forward.a.dedup_key` is missing"), "{error}");
+    for (key, has_key) in
+        [("'none'", false), ("'body'", true), ("{ header = 'x-id' }", true), ("{ pointer = '/id' }", true)]
+    {
+        let config = load(&table(&format!("dedup_key = {key}")), &[]).unwrap();
+        assert_eq!(config.forwards[0].manifest.routes[0].dedup_key.is_some(), has_key, "{key}");
+    }
+}
+
 // FWD-2
 #[test]
 fn forward_is_the_pack_that_its_stored_manifest_describes() {

@@ -204,6 +204,14 @@ pub enum SuperviseError {
     /// Two files contain the same pack.
     #[error("pack `{0}` is specified more than once: pass only one file per pack")]
     DuplicatePack(PackName),
+    /// A new file breaks a rule for new installs.
+    #[error("cannot install pack `{pack}`: {reason}")]
+    Rejected {
+        /// Name of the pack.
+        pack: PackName,
+        /// The problems, one per line.
+        reason: String,
+    },
     /// Two routes conflict.
     #[error(transparent)]
     Conflict(#[from] RouteConflict),

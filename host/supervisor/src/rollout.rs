@@ -27,7 +27,7 @@ use forebay_core::model::statements::PendingApproval;
 use forebay_platform::env::{self, Env};
 use forebay_publisher::Databases;
 use forebay_store::{ActivateOutcome, Generation, InstallMode, InstallOutcome, Store, StoreError, StoredManifest};
-use forebay_wasm::{LoadError, PackFile, generation_label, parse_manifest};
+use forebay_wasm::{LoadError, PackFile, check_new_manifest, generation_label, parse_manifest};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::dry_run::DryRunner;
@@ -104,8 +104,18 @@ impl Rollouts {
     /// is interrupted. After [`RolloutError::Store`], the change may have been stored anyway.
     pub async fn install(&self, bytes: Bytes, _permit: &UploadPermit) -> Result<InstalledPack, RolloutError> {
         let file = parse_pack_file(bytes).await?;
+        if let Some(violation) = self.new_violation(&file).await? {
+            return Err(violation.into());
+        }
         self.loader.load_file(&file).await?;
         Ok(self.stage(file, InstallMode::Staged).await?)
+    }
+
+    /// Returns how `file` breaks the rules for new installs, unless it has been installed before.
+    pub(super) async fn new_violation(&self, file: &PackFile) -> Result<Option<LoadError>, StoreError> {
+        let Err(violation) = check_new_manifest(&file.manifest_text) else { return Ok(None) };
+        let existing = self.store.packs().generation_by_digest(&file.manifest.name, file.digest).await?;
+        Ok(existing.is_none().then_some(violation))
     }
 
     /// Stores a pack file as a generation.
@@ -193,7 +203,8 @@ impl Rollouts {
         Ok(Activation { notes, ..self.finish_switch(pack, Some(number), result).await? })
     }
 
-    /// Activates the newest earlier generation that has ever been active. `approve` is as for [`Self::approve`].
+    /// Activates the earlier generation that was active most recently, and so never one that has been rolled back.
+    /// `approve` is as for [`Self::approve`].
     ///
     /// # Errors
     ///
@@ -217,7 +228,8 @@ impl Rollouts {
         };
         let older = generations.iter();
         let older = older.filter(|generation| generation.number < active && generation.activated_at.is_some());
-        let target = older.map(|generation| generation.number).max().ok_or_else(|| {
+        let latest = older.max_by_key(|generation| (generation.activated_at, generation.number));
+        let target = latest.map(|generation| generation.number).ok_or_else(|| {
             RolloutError::Conflict(format!(
                 "cannot roll back pack `{pack}` from generation {active}: no earlier generation was ever active"
             ))

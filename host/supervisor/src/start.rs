@@ -52,7 +52,13 @@ pub(super) async fn install_packs(
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
         result => result.map_err(record_error)?,
     };
-    for pack in validate_startup_packs(store, routes, &packs, &active, &previous).await? {
+    let removed = validate_startup_packs(store, routes, &packs, &active, &previous).await?;
+    for file in &packs {
+        if let Some(violation) = rollouts.new_violation(file).await? {
+            return Err(SuperviseError::Rejected { pack: file.manifest.name.clone(), reason: violation.0 });
+        }
+    }
+    for pack in removed {
         tracing::warn!(%pack, "forward is no longer configured; closing its route");
         rollouts.unconfigure(&pack).await?;
     }

@@ -65,7 +65,8 @@ fn unloadable_pack(name: &str, route: &str) -> PackFile {
     let mut manifest = Manifest { name: name.parse().unwrap(), ..manifest(FailedHeadPolicy::DEFAULT) };
     manifest.routes[0].path = route.parse().unwrap();
     let manifest_text = format!(
-        "name = \"{name}\"\nversion = \"1.0.0\"\n[build]\nkind = \"rust\"\n[[routes]]\npath = \"{route}\"\nverify = \"plain\"\n"
+        "name = \"{name}\"\nversion = \"1.0.0\"\n[build]\nkind = \"rust\"\n\
+         [[routes]]\npath = \"{route}\"\nverify = \"plain\"\ndedup_key = \"none\"\n"
     );
     PackFile {
         manifest,

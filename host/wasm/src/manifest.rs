@@ -10,6 +10,7 @@
 mod connection;
 mod destination;
 mod forward;
+mod new_rules;
 mod presets;
 mod reader;
 mod response;
@@ -39,6 +40,8 @@ use serde_json::Value;
 use self::connection::RawConnection;
 use self::destination::DestinationEntry;
 use self::forward::RawForward;
+pub(super) use self::new_rules::check_dedup_keys;
+pub use self::new_rules::check_new_manifest;
 pub use self::presets::PRESETS;
 use self::reader::RawReader;
 use self::route::RawRoute;
@@ -496,7 +499,10 @@ impl RawManifest {
         let flows = unique("flows", self.flows.iter().map(|name| &name.0))?;
         let apps = unique("connections", self.connections.iter().map(|table| &table.app.0))?;
         if routes.is_empty() && schedules.is_empty() && flows.is_empty() && apps.is_empty() {
-            return invalid("routes", r#"is missing: add e.g. `routes = [{ path = "hooks", verify = "plain" }]`"#);
+            return invalid(
+                "routes",
+                r#"is missing: add e.g. `routes = [{ path = "hooks", verify = "plain", dedup_key = "body" }]`"#,
+            );
         }
         // Routes, schedules and flows cannot share a name, because an event records only the name of what caused it.
         if let Some(name) = schedules.iter().find(|name| routes.contains(name)) {

@@ -116,6 +116,7 @@ impl PackFile {
     /// events.
     pub fn from_document(document: &Value, report: &mut Report) -> Option<Self> {
         let manifest = manifest::from_document(document.clone(), report)?.manifest;
+        manifest::check_dedup_keys(document.clone(), report);
         if !report.is_ok() {
             return None;
         }

@@ -27,7 +27,8 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(25);
 const PAUSE: Duration = Duration::from_secs(2);
 const TIMEOUT: Duration = Duration::from_secs(300);
 
-const ROUTE: &str = "\n[[routes]]\npath = 'probe'\nverify = 'plain'\nresponse.flow.deadline_ms = 5_000\n";
+const ROUTE: &str =
+    "\n[[routes]]\npath = 'probe'\nverify = 'plain'\ndedup_key = 'none'\nresponse.flow.deadline_ms = 5_000\n";
 const LIBRARIES_PACKAGE: &str = include_str!("../../../guest-examples/refund-bot/package.json");
 const LIBRARIES_LOCK: &str = include_str!("../../../guest-examples/refund-bot/package-lock.json");
 

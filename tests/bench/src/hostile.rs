@@ -55,7 +55,7 @@ version = '1'
 imports = ['config', 'clock', 'random', 'log']
 destinations = ['api']
 limits = { fuel = 1_000_000_000_000 }
-routes = [{ path = 'flows', verify = 'plain' }]
+routes = [{ path = 'flows', verify = 'plain', dedup_key = 'none' }]
 ";
 const ADMIN_TOKEN: &str = "benchmark-admin-token";
 

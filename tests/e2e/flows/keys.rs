@@ -37,10 +37,10 @@ async fn start() -> anyhow::Result<TestEnv> {
         Backend::Sqlite => String::new(),
         server => format!("[database]\nurl = '{}'\n[store]\nshards = 1\n", server.create_database()),
     };
-    let mut env = TestEnv::prepare("", &(database + FORWARD)).await?;
+    let mut env = TestEnv::prepare("", &format!("idempotency_key_hours = 24\n{database}{FORWARD}")).await?;
     let file = env.harness.deployment.host.packs[0].clone();
     let PackFile { manifest_text, component, .. } = PackFile::parse(&fs::read(&file)?)?;
-    let manifest = format!("{manifest_text}\ndedup_key = {{ pointer = '/id' }}\n");
+    let manifest = manifest_text.replace(r#"dedup_key = "none""#, "dedup_key = { pointer = '/id' }");
     fs::write(&file, PackFile::encode(&manifest, &component)?)?;
     let dir = env.harness.deployment.path().join("pack");
     fs::create_dir_all(dir.join("fixtures"))?;

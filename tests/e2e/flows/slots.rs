@@ -57,7 +57,7 @@ impl TestEnv {
             let manifest = format!(
                 "name = '{name}'\nversion = '1'\nimports = ['config', 'clock', 'random', 'log']\ndestinations = ['api']\n\
                  limits = {{ fuel = 1_000_000_000_000, deadline_ms = 300_000 }}\n\
-                 [[routes]]\npath = '{name}'\nverify = 'plain'\n\
+                 [[routes]]\npath = '{name}'\nverify = 'plain'\ndedup_key = 'none'\n\
                  queue_class = {{ pointer = '/class', values = {{ bulk = 'bulk' }}, otherwise = 'interactive' }}"
             );
             let path = env.harness.deployment.path().join(format!("{name}.fpk"));

@@ -49,7 +49,7 @@ impl Host {
     async fn prepare_for(url: String) -> anyhow::Result<Self> {
         let route = "[[routes]]\npath = 'once'\nverify = 'plain'\ndedup_key = { pointer = '/id' }\n\
                      ordering = 'source'\nsource_key = { pointer = '/id' }\n\
-                     [[routes]]\npath = 'classed'\nverify = 'plain'\nordering = 'source'\n\
+                     [[routes]]\npath = 'classed'\nverify = 'plain'\ndedup_key = 'none'\nordering = 'source'\n\
                      source_key = { pointer = '/class' }\n\
                      queue_class = { pointer = '/class', values = { bulk = 'bulk' }, otherwise = 'interactive' }";
         let env = TestEnv::prepare(route, "").await?;

@@ -99,8 +99,11 @@ async fn each_start_applies_the_configuration() -> anyhow::Result<()> {
 // FWD-1
 #[tokio::test(flavor = "multi_thread")]
 async fn every_preset_opens_its_route_and_handshake() -> anyhow::Result<()> {
-    let tables: Vec<_> =
-        verify_names().iter().map(|name| format!("[forward.{name}]\nverify = '{name}'\nto = ['sink']\n")).collect();
+    let mut tables = Vec::new();
+    for name in verify_names() {
+        let key = if ["basic", "plain"].contains(&name) { "dedup_key = { header = 'x-id' }\n" } else { "" };
+        tables.push(format!("[forward.{name}]\nverify = '{name}'\nto = ['sink']\n{key}"));
+    }
     let mut harness =
         Harness::prepare(&[], &format!("[intake]\npublic_url = 'https://a.example'\n{}", tables.concat())).await?;
     for name in verify_names().into_iter().filter(|name| *name != "github") {
@@ -142,7 +145,8 @@ async fn configuration_errors_say_what_to_do() -> anyhow::Result<()> {
         ("verify = 'github'\nto = ['sink']\ntypes = ['*.paid']", "prefix"),
         ("verify = 'dropbox'\nto = ['sink']\ntypes = ['a']", "remove `types`"),
         ("verify = 'twilio'\nto = ['sink']", "set `intake.public_url`"),
-        ("verify = 'plain'\nto = ['sink']\n[intake]\nbody_max_mib = 64", "must not exceed 63"),
+        ("verify = 'plain'\nto = ['sink']", "`forward.a.dedup_key` is missing"),
+        ("verify = 'plain'\ndedup_key = 'none'\nto = ['sink']\n[intake]\nbody_max_mib = 64", "must not exceed 63"),
     ] {
         let harness = Harness::prepare(&[], &format!("[forward.a]\n{table}")).await?;
         let output = forebay(&harness, &["config", "--check", harness.deployment.host.config.to_str().unwrap()]);
@@ -185,7 +189,8 @@ async fn manifest_alone_is_a_pack_that_outlives_restarts() -> anyhow::Result<()>
     let mut harness = Harness::start(&[]).await?;
     let directory = harness.deployment.path().to_owned();
     let manifest = "name = 'shop'\nversion = '1'\ndestinations = ['sink']\n[forward]\n\
-        [[routes]]\npath = 'shop'\nverify = 'plain'\nordering = 'source'\nsource_key = { pointer = '/order' }";
+        [[routes]]\npath = 'shop'\nverify = 'plain'\ndedup_key = 'none'\n\
+        ordering = 'source'\nsource_key = { pointer = '/order' }";
     std::fs::write(directory.join("pack.toml"), manifest)?;
     let built = Command::new(paths::binary()).args(["pack", "build"]).arg(&directory).env("PATH", "").output().await?;
     assert!(built.status.success(), "{built:?}");
@@ -197,6 +202,35 @@ async fn manifest_alone_is_a_pack_that_outlives_restarts() -> anyhow::Result<()>
     assert_eq!(harness.deliver_to("shop", &signed("1", "", r#"{"order":"7"}"#)).await?.status, 202);
     harness.settle_all().await?;
     assert_eq!(harness.admin().get("/api/v1/messages?key=7").await?["items"][0]["state"], "published");
+    Ok(())
+}
+
+// ADM-5
+#[tokio::test(flavor = "multi_thread")]
+async fn new_route_names_its_dedup_key_or_says_that_it_has_none() -> anyhow::Result<()> {
+    let mut harness = Harness::start(&[]).await?;
+    let directory = harness.deployment.path().to_owned();
+    let manifest = "name = 'shop'\nversion = '1'\ndestinations = ['sink']\n[forward]\n\
+        [[routes]]\npath = 'shop'\nverify = 'plain'\n";
+    let file = directory.join("shop.fpk");
+    std::fs::write(directory.join("pack.toml"), manifest)?;
+    std::fs::write(&file, forebay_wasm::PackFile::encode(manifest, &[])?)?;
+    let built = Command::new(paths::binary()).args(["pack", "build"]).arg(&directory).output().await?;
+    let installed = forebay(&harness, &["pack", "install", file.to_str().unwrap()]);
+    for output in [built, installed] {
+        let text = String::from_utf8(output.stderr)?;
+        assert!(!output.status.success() && text.contains(r#"`dedup_key = "none"`"#), "{text}");
+    }
+    harness.stop().await?;
+    harness.deployment.host.packs.push(file.clone());
+    assert!(!harness.deployment.host.spawn()?.wait().await?.success());
+    assert!(harness.deployment.host.log_tail().contains("`routes[0].dedup_key` is missing"));
+
+    std::fs::write(&file, forebay_wasm::PackFile::encode(&format!("{manifest}dedup_key = 'none'"), &[])?)?;
+    harness.restart().await?;
+    for _ in 0..2 {
+        assert_eq!(harness.deliver_to("shop", &signed("1", "", "{}")).await?.json()?["duplicate"], false);
+    }
     Ok(())
 }
 
@@ -231,7 +265,8 @@ async fn only_a_host_that_had_the_forward_closes_it() -> anyhow::Result<()> {
 // FWD-3
 #[tokio::test(flavor = "multi_thread")]
 async fn runtime_tenant_gets_a_forward_only_by_name() -> anyhow::Result<()> {
-    let harness = Harness::start_with(&[], "[forward.shop]\nverify = 'plain'\nto = ['sink']").await?;
+    let harness =
+        Harness::start_with(&[], "[forward.shop]\nverify = 'plain'\ndedup_key = 'none'\nto = ['sink']").await?;
     for (command, status) in [("tenant create acme", 404), ("tenant set acme --packs forward-shop", 202)] {
         assert!(forebay(&harness, &command.split(' ').collect::<Vec<_>>()).status.success());
         assert_eq!(post(harness.deployment.host.intake, "/in/acme/shop", &[], "{}".into()).await?, status);

@@ -46,8 +46,8 @@ name = "checkout"
 version = "0.1.0"
 destinations = ["payments", "warehouse", "mail"]
 routes = [
-    { path = "orders", verify = "plain" },
-    { path = "parcels", verify = "plain", signal = "shipped", source_key = { pointer = "/order" } },
+    { path = "orders", verify = "plain", dedup_key = "none" },
+    { path = "parcels", verify = "plain", dedup_key = "none", signal = "shipped", source_key = { pointer = "/order" } },
 ]
 "#;
 const STEPS_PER_RUN: u32 = 3;

@@ -52,8 +52,9 @@ pub(super) struct RawRoute {
     handshake: Option<RawHandshake>,
     /// Splits a request into several events.
     event_list: Option<RawEventList>,
-    /// Identifies duplicate webhooks. `body` hashes the body.
-    dedup_key: Option<NameOr<BodyKey, RawKey>>,
+    /// Identifies duplicate webhooks. `body` hashes the body, and with `none` every request is new. Required unless the
+    /// preset has one.
+    dedup_key: Option<NameOr<KeyName, RawKey>>,
     /// Policy for a known dedup key with a different payload. Defaults to `new_event`.
     reused_key: Option<ReusedKey>,
     /// Location of the event's type.
@@ -94,8 +95,9 @@ struct RawEventList {
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
-enum BodyKey {
+enum KeyName {
     Body,
+    None,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -164,7 +166,12 @@ impl RawRoute {
         self.check_registered()?;
         let app = self.check_app()?;
         let verification = check_verify(self.verify, self.secret.map(|secret| secret.0))?;
-        if self.reused_key.is_some() && self.dedup_key.is_none() {
+        let dedup_key = match self.dedup_key {
+            Some(NameOr::Name(KeyName::Body)) => Some(KeyRule::Body),
+            Some(NameOr::Table(key)) => Some(key.check("dedup_key")?),
+            Some(NameOr::Name(KeyName::None)) | None => None,
+        };
+        if self.reused_key.is_some() && dedup_key.is_none() {
             return invalid("reused_key", "has no effect without a `dedup_key`: remove it or add one");
         }
         let event_list = self.event_list.map(RawEventList::check).transpose()?;
@@ -174,11 +181,7 @@ impl RawRoute {
             app,
             event_list,
             handshake,
-            dedup_key: match self.dedup_key {
-                Some(NameOr::Name(BodyKey::Body)) => Some(KeyRule::Body),
-                Some(NameOr::Table(key)) => Some(key.check("dedup_key")?),
-                None => None,
-            },
+            dedup_key,
             reused_key: self.reused_key.unwrap_or_default(),
             event_type: self.event_type.map(|key| key.check("event_type")).transpose()?,
             header_aliases: check_aliases(self.header_aliases.unwrap_or_default(), &verification)?,

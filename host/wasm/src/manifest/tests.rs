@@ -216,7 +216,9 @@ fn missing_key_error_includes_example() {
     );
     assert_rejected(
         PREAMBLE,
-        expect![[r#"pack.toml: `routes` is missing: add e.g. `routes = [{ path = "hooks", verify = "plain" }]`"#]],
+        expect![[
+            r#"pack.toml: `routes` is missing: add e.g. `routes = [{ path = "hooks", verify = "plain", dedup_key = "body" }]`"#
+        ]],
     );
     assert_route_rejected(
         "",
@@ -690,12 +692,11 @@ fn destination_is_a_name_or_a_table() {
     let keys = "name = 'b'\nurl = 'HTTPS://Bücher.example:443/v1'\nhosts = ['*.cdn.example']\ntimeout_ms = 900000\n\
                 attempts = 3\nretry_time_ms = 5000\nallow = [401, 503]";
     let expected = DeclaredDestination {
-        name: "b".parse().unwrap(),
         url: Some("https://xn--bcher-kva.example/v1".parse().unwrap()),
         hosts: vec!["*.cdn.example".parse().unwrap()],
         timeout: Some(forebay_core::model::step::TIMEOUT_MAX),
         retries: Retries { attempts: Some(3), time: Some(Duration::from_secs(5)), allow: vec![401, 503] },
-        statements: BTreeMap::new(),
+        ..DeclaredDestination::from("b".parse::<DestinationName>().unwrap())
     };
     let inline = format!("destinations = ['a', {{ {} }}]", keys.replace('\n', ", "));
     for text in [inline, format!("[[destinations]]\nname = 'a'\n[[destinations]]\n{keys}")] {

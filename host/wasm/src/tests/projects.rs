@@ -14,7 +14,8 @@ use forebay_testkit::needs;
 use super::*;
 
 /// The keys that every `pack.toml` gets.
-const MANIFEST: &str = "name = 'project'\nversion = '1'\nroutes = [{ path = 'project', verify = 'plain' }]\n";
+const MANIFEST: &str =
+    "name = 'project'\nversion = '1'\nroutes = [{ path = 'project', verify = 'plain', dedup_key = 'none' }]\n";
 
 /// Writes the files of a project, and returns the directory of its pack.
 fn unpack(project: &str, root: &Path) -> PathBuf {

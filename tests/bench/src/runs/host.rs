@@ -24,15 +24,18 @@ const ROUTES: &str = r#"
 [[routes]]
 path = "plain"
 verify = "plain"
+dedup_key = "none"
 
 [[routes]]
 path = "answering"
 verify = "plain"
+dedup_key = "none"
 response = { flow = { deadline_ms = 60_000, fallback = { status = 504 } } }
 
 [[routes]]
 path = "go"
 verify = "plain"
+dedup_key = "none"
 signal = "go"
 source_key = { pointer = "/key" }
 "#;

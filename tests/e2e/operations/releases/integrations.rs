@@ -118,7 +118,7 @@ const SYNC: &str = r#"name = "issue-sync-rust"
 version = "0.1.0"
 destinations = ["gitea", "app"]
 flows = ["round"]
-routes = [{ path = "issues", verify = "plain" }]
+routes = [{ path = "issues", verify = "plain", dedup_key = "none" }]
 "#;
 
 /// Returns the directory of this scenario for the release in `release`.

@@ -113,7 +113,7 @@ impl AgeingHost {
         }
         let mut scripts = vec![
             json!([sleep(30 * DAY_MS - NEVER_MS), call("/woken")]),
-            json!([post("/500,failing"), {"reject_unless": "never"}]),
+            json!([post("/503,failing"), {"reject_unless": "never"}]),
             json!([{"call": {"path": "/large", "store": true}}, child(&json!([call("/child")]))]),
             json!([{"set_state": "1"}, {"set_timer": {"name": "n", "ms": DAY_MS / 2, "ops": []}}]),
             json!([{"signal": {"name": "go", "key": "nobody"}}]),
@@ -241,7 +241,8 @@ async fn flood(host: &Host, round: u32, until: impl Future<Output = anyhow::Resu
 async fn retention_outruns_intake_on_a_distant_database() -> anyhow::Result<()> {
     const ROUND_TRIP: Duration = Duration::from_millis(40);
     const FLOOD_TIME: Duration = Duration::from_secs(60);
-    let mut ageing = AgeingHost::prepare("", "[forward.relay]\nverify = 'plain'\nto = ['sink']").await?;
+    let mut ageing =
+        AgeingHost::prepare("", "[forward.relay]\nverify = 'plain'\ndedup_key = 'none'\nto = ['sink']").await?;
     let (proxy, url) = Proxy::for_url(ageing.host.database_url().context("no server")?)?;
     // This overrides the first URL, which the test's own queries go on using.
     ageing.host.env.set_env(&[("FOREBAY_DATABASE_URL", &url)]);

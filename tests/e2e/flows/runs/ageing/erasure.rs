@@ -151,7 +151,8 @@ async fn erased_child_ends_its_parents_wait_and_is_never_started_again() -> anyh
 // ERA-1
 #[tokio::test(flavor = "multi_thread")]
 async fn erasure_by_key_covers_a_reused_key_and_leaves_no_ordering_key_in_the_index() -> anyhow::Result<()> {
-    let settings = "ordering = 'exact'\n[forward.relay]\nverify = 'plain'\nto = ['api']\norder_by = '/id'";
+    let settings =
+        "ordering = 'exact'\n[forward.relay]\nverify = 'plain'\ndedup_key = 'none'\nto = ['api']\norder_by = '/id'";
     let route = "[[routes]]\npath = 'keyed'\nverify = 'plain'\ndedup_key = { pointer = '/key' }\n\
         ordering = 'source'\nsource_key = { pointer = '/ops/0/result' }";
     let host = Host::launch(TestEnv::prepare(route, settings).await?, "scripted").await?;

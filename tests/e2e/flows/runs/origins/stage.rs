@@ -60,7 +60,7 @@ impl Stage {
         let manifest = format!(
             "children = 2\n[settings]\nvalue = 'one'\non_tick = '{script}'\nunsubscribe = '{gated}'\n\
              [[connections]]\napp = 'crm'\non_disconnect = 'unsubscribe'\n\
-             [[routes]]\npath = 'own'\nverify = 'plain'\n{route}\n\
+             [[routes]]\npath = 'own'\nverify = 'plain'\ndedup_key = 'none'\n{route}\n\
              [[routes]]\npath = 'shared'\nverify = 'gitlab'\napp = 'crm'\n\
              account = {{ pointer = '/account' }}\n{route}"
         );
