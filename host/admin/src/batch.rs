@@ -26,7 +26,7 @@ use crate::scope::{Caller, check_change_rights};
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Ids<Id> {
-    ids: Vec<Id>,
+    pub(crate) ids: Vec<Id>,
 }
 
 impl<Id: ToSchema> JsonContent for Ids<Id> {

@@ -198,7 +198,7 @@ impl Endpoint {
         let Some(Content::Json { .. }) = self.operation.body else { return Ok(ReceivedBody::unbuffered(body)) };
         let late =
             |_| ApiError::Invalid(format!("the request body did not arrive within {} s", BODY_TIMEOUT.as_secs()));
-        let json = timeout(BODY_TIMEOUT, read_json(body)).await.map_err(late)??;
+        let json = timeout(BODY_TIMEOUT, read_json(body, self.operation.body_bytes_max)).await.map_err(late)??;
         Ok(ReceivedBody { body: json.clone().into(), json })
     }
 

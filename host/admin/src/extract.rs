@@ -38,6 +38,8 @@ use crate::scope::Caller;
 
 /// Maximum size of a request body, except for pack uploads and sends.
 pub(crate) const REQUEST_BYTES_MAX: usize = 16 * 1_024;
+/// The same for an operation whose body can contain a payload.
+pub(crate) const PAYLOAD_REQUEST_BYTES_MAX: usize = 256 * 1_024;
 
 pub(crate) type Deps = State<AdminDeps>;
 pub(crate) type Reply<T> = Result<Json<T>, ApiError>;
@@ -274,7 +276,8 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, _state: &S) -> Result<Self, ApiError> {
-        let body = read_json(request.into_body()).await?;
+        // The endpoint has applied the limit of the operation.
+        let body = read_json(request.into_body(), PAYLOAD_REQUEST_BYTES_MAX).await?;
         // JSON Schema counts `5.0` as an integer and serde does not, so a failure is retried with such numbers
         // converted.
         let parsed = serde_json::from_slice(&body).or_else(|error| {
@@ -293,10 +296,10 @@ impl<T: JsonContent> Describe for JsonBody<T> {
 }
 
 /// Buffers a JSON request body.
-pub(crate) async fn read_json(body: Body) -> Result<Bytes, ApiError> {
+pub(crate) async fn read_json(body: Body, bytes_max: usize) -> Result<Bytes, ApiError> {
     // Buffering fails only if the body is too large or the client disconnected, in which case the response is not seen.
-    let too_large = |_| ApiError::TooLarge(REQUEST_BYTES_MAX);
-    let json = to_bytes(body, REQUEST_BYTES_MAX).await.map_err(too_large)?;
+    let too_large = |_| ApiError::TooLarge(bytes_max);
+    let json = to_bytes(body, bytes_max).await.map_err(too_large)?;
     reject_array(&json)?;
     Ok(json)
 }

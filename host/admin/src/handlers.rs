@@ -23,6 +23,7 @@ mod messages;
 mod packs;
 mod parked;
 mod records;
+mod resolve;
 mod rewinds;
 mod routes;
 mod runs;
@@ -62,6 +63,8 @@ pub(crate) fn operations() -> Arc<[Arc<Operation>]> {
         ("messages", messages::operations()),
         ("packs", packs::operations()),
         ("events", parked::operations()),
+        ("messages", resolve::message_operations()),
+        ("runs", resolve::run_operations()),
         ("host", rewinds::operations()),
         ("events", routes::operations()),
         ("runs", runs::operations()),

@@ -24,6 +24,7 @@ use utoipa::openapi::{RefOr, Schema};
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::error_codes::{self, Code};
+use crate::extract::{PAYLOAD_REQUEST_BYTES_MAX, REQUEST_BYTES_MAX};
 use crate::scope::{Caller, Role, Scope};
 use crate::tenant_rights;
 
@@ -43,6 +44,8 @@ pub(crate) struct Operation {
     pub(crate) description: Option<&'static str>,
     pub(crate) parameters: Vec<Parameter>,
     pub(crate) body: Option<Content>,
+    /// Maximum size of a JSON body.
+    pub(crate) body_bytes_max: usize,
     /// The responses other than errors.
     pub(crate) responses: Vec<(StatusCode, Content)>,
     /// Error codes in addition to those common to all operations.
@@ -209,6 +212,7 @@ impl Operation {
             description: None,
             parameters: Vec::new(),
             body: None,
+            body_bytes_max: REQUEST_BYTES_MAX,
             responses: Vec::new(),
             errors: if is_change { error_codes::WRITE_ERRORS.to_vec() } else { Vec::new() },
             skips: &[],
@@ -235,6 +239,11 @@ impl Operation {
     /// Documents a request body that the handler reads by itself.
     pub(crate) fn body(self, content: Content) -> Self {
         Self { body: Some(content), ..self }
+    }
+
+    /// Allows a larger JSON body, because it can contain a payload.
+    pub(crate) fn takes_payload(self) -> Self {
+        Self { body_bytes_max: PAYLOAD_REQUEST_BYTES_MAX, ..self }
     }
 
     /// Documents a response of a handler that returns an untyped `Response`.

@@ -4,6 +4,8 @@
 //! send, messages also carry the requests and timers of a flow's steps, and *actions*, which are timers that a pack
 //! sets for itself.
 
+use std::collections::BTreeMap;
+
 use forebay_core::lanes::BlockReason;
 use forebay_core::model::ids::{EventId, MessageId, ShardId, WorkItemId};
 use forebay_core::model::message::{MessageKind, MessageState, Resolution};
@@ -12,6 +14,7 @@ use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::time::Timestamp;
 use macro_rules_attribute::apply;
 use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
 use crate::{Body, HeaderValue};
@@ -143,6 +146,31 @@ pub struct Resolve {
     #[serde(rename = "as")]
     // An operator says what has become of a message that the receiver may or may not have processed.
     pub resolution: Resolution,
+    /// The response of a step that was carried out. Without it, the step ends with the error `uncertain`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub response: Option<SuppliedResponse>,
+}
+
+/// The response that a flow receives for a step which is resolved as `published`. It has at most one kind of body.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SuppliedResponse {
+    /// HTTP status, from 200 to 399. Defaults to 200.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub status: Option<u16>,
+    /// Up to 64 headers.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub headers: BTreeMap<String, String>,
+    /// Any JSON value but null. The `content-type` defaults to `application/json`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<serde_json::Value>)]
+    pub body: Option<Box<RawValue>>,
+    /// A text body.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub body_text: Option<String>,
+    /// A binary body, in padded base64.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub body_base64: Option<String>,
 }
 
 /// Response to `GET /api/v1/messages/{id}`.

@@ -29,7 +29,7 @@ pub enum Notification {
         /// The run.
         data: RunNotice,
     },
-    /// A run waits for a request that keeps failing, or that cannot be sent.
+    /// A run waits for a request that keeps failing, that cannot be sent, or that is held until somebody resolves it.
     #[serde(rename = "forebay.run.stuck")]
     #[strum(serialize = "forebay.run.stuck")]
     RunStuck {
@@ -86,7 +86,7 @@ pub enum Notification {
 }
 
 /// The run that a notification is about.
-#[apply(response!)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct RunNotice {
     /// Its tenant.
     pub tenant: TenantName,
@@ -100,9 +100,14 @@ pub struct RunNotice {
     pub flow: RouteName,
     /// Its status after the change.
     pub status: RunStatus,
-    /// The class of the error if it has failed. If it is stuck, `failing`, `rate_limited`, `timing_out` or `blocked`.
-    /// Otherwise null.
+    /// The class of the error if it has failed. If it is stuck, `uncertain`, `failing`, `rate_limited`, `timing_out` or
+    /// `blocked`. Otherwise null.
+    #[schema(required = true)]
     pub cause: Option<String>,
+    /// Only if it is stuck: the number of runs that are queued behind it, or behind the runs that wait for it. At most
+    /// 10,000 are counted for each of those.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub runs_behind: Option<u64>,
 }
 
 /// The connection that a notification is about.

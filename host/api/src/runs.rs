@@ -4,8 +4,9 @@
 //! *replay* is a new execution that an operator starts, usually after a failure.
 
 use forebay_core::model::failure::Failure;
-use forebay_core::model::ids::{EventId, WorkItemId};
-use forebay_core::model::names::{PackName, RouteName, TenantName};
+use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
+use forebay_core::model::message::Resolution;
+use forebay_core::model::names::{DestinationName, PackName, RouteName, TenantName};
 pub use forebay_core::model::run_status::RunStatus;
 use forebay_core::model::time::Timestamp;
 use forebay_core::named_enum;
@@ -14,7 +15,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
-use crate::BatchResult;
+use crate::{BatchResult, SuppliedResponse};
+
+/// Maximum length of [`Waiting::held`].
+pub const SHOWN_HELD_STEPS_MAX: usize = 100;
 
 /// A job: what a start, a webhook, a schedule or a timer has caused. It keeps its ID when its flow continues as a new
 /// execution, and when it is replayed after a failure.
@@ -48,15 +52,66 @@ pub struct Run {
     pub execution_id: WorkItemId,
 }
 
-/// What a run waits for. If it waits for several steps, this is a request that is failing, or else the first step.
-#[apply(response!)]
+/// What a run waits for. If it waits for several steps, this is a request that is held or failing, or else the first step.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Waiting {
     /// Why it waits.
     pub reason: WaitReason,
     /// Name of the signal, of the child's flow, of the request's destination, or of the app that has no working connection.
+    #[schema(required = true)]
     pub target: Option<String>,
     /// The end of a sleep, the timeout of a wait for a signal or child, or the time of the next attempt, if it is known.
+    #[schema(required = true)]
     pub until: Option<Timestamp>,
+    /// Only if the reason is `uncertain`: the first 100 steps that are held.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub held: Vec<HeldStep>,
+}
+
+impl Waiting {
+    /// Creates a wait without held steps.
+    pub fn new(reason: WaitReason, target: Option<String>, until: Option<Timestamp>) -> Self {
+        Self { reason, target, until, held: Vec::new() }
+    }
+}
+
+/// A request that may have been carried out, and that is not sent again until somebody resolves it.
+#[apply(response!)]
+pub struct HeldStep {
+    /// Number of the step in the run's latest execution.
+    pub step: u32,
+    /// Number of the attempt whose outcome is unknown.
+    pub attempt: u32,
+    /// ID of the message that has the request and its attempts.
+    pub message_id: MessageId,
+    /// Destination name.
+    pub destination: DestinationName,
+    /// HTTP method.
+    pub method: String,
+    /// The path without its query, or the origin of an absolute URL. Null for the role `monitor`.
+    pub path: Option<String>,
+    /// When the attempt began.
+    pub sent_at: Option<Timestamp>,
+    /// When the step ends as `uncertain`, unless it is resolved first.
+    pub expire_at: Option<Timestamp>,
+}
+
+/// Request body of `POST /api/v1/runs/{id}/resolve`.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ResolveRun {
+    /// `retry` sends the request again, `published` says that it was carried out, and `failed` fails the step.
+    #[serde(rename = "as")]
+    pub resolution: Resolution,
+    /// The step to resolve. Defaults to all that are held.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub step: Option<u32>,
+    /// Resolve a step only while it is held for this attempt. With `step`, this makes the request safe to repeat.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub attempt: Option<u32>,
+    /// The response of a single step that was carried out. Without it, the step ends with the error `uncertain`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub response: Option<SuppliedResponse>,
 }
 
 /// Why a run waits.
@@ -85,7 +140,7 @@ pub enum WaitReason {
     DestinationPaused,
     /// The destination keeps failing, or cannot be used as it is configured.
     DestinationFailing,
-    /// Nobody knows whether a request has taken effect, and an operator has to decide.
+    /// Nobody knows whether a request has taken effect, so it is held until somebody resolves it.
     Uncertain,
     /// The tenant is not connected to the app that the request needs.
     // An app is the operator's registration at a provider. Each tenant connects to it with its own tokens or key.

@@ -1,5 +1,5 @@
-//! The bulk forms of `forebay run replay`, `run cancel`, `message redrive` and `message cancel`, which act on
-//! everything that matches some filters. A *replay* here is an operator's: it executes a finished run again. A
+//! The bulk forms of `forebay run replay`, `cancel` and `resolve`, and of `message redrive`, `cancel` and `resolve`,
+//! which act on everything that matches some filters. A *replay* here is an operator's: it executes a finished run again. A
 //! *redrive* sends a failed message again.
 //!
 //! An operation runs its search to the end, sorts the matches into the order in which they were first queued, and
@@ -15,7 +15,7 @@ use std::io::{self, IsTerminal, Write};
 use clap::Args;
 use forebay_api as api;
 use forebay_core::model::ids::WorkItemId;
-use forebay_core::model::message::{MessageKind, MessageState};
+use forebay_core::model::message::{MessageKind, MessageState, Resolution};
 use forebay_store::PAGE_ROWS_MAX;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -24,7 +24,7 @@ use super::client::{ApiResponse, Client, HostArguments, Query};
 use super::conflict::format_conflict;
 use super::exit::CliError;
 use super::output::{print_as, sanitize};
-use super::search::{self, MessageFilter, RunSearch, RunSelection};
+use super::search::{self, MessageFilter, RunFilter, RunSearch, RunSelection};
 use crate::output::plural;
 
 /// Maximum number of selected items, each of which takes about 80 bytes of memory.
@@ -93,6 +93,16 @@ pub(super) struct Bulk {
     client: Client,
     json: bool,
     dry_run: bool,
+    /// The decision that accompanies each batch, if the operation resolves.
+    resolution: Option<Resolution>,
+}
+
+/// The body of a request that applies an operation.
+#[derive(Serialize)]
+struct Submission {
+    ids: Vec<String>,
+    #[serde(rename = "as", skip_serializing_if = "Option::is_none")]
+    resolution: Option<Resolution>,
 }
 
 /// A selected item.
@@ -171,7 +181,7 @@ impl Report {
 
 impl Bulk {
     pub(super) fn new(host: &HostArguments, dry_run: bool) -> Result<Self, CliError> {
-        Ok(Self { client: Client::for_packs(host)?, json: host.json, dry_run })
+        Ok(Self { client: Client::for_packs(host)?, json: host.json, dry_run, resolution: None })
     }
 
     /// Replays the matching runs.
@@ -260,6 +270,33 @@ impl Bulk {
         // between.
         let targets = self.select_messages(filter, |message| cancel_target(&message, self.dry_run)).await?;
         self.apply("/api/v1/messages/cancel", &targets, "messages", "cancelled").await
+    }
+
+    /// Resolves the matching uncertain messages.
+    pub(super) async fn resolve_messages(
+        mut self,
+        mut filter: MessageFilter,
+        resolution: Resolution,
+    ) -> Result<(), CliError> {
+        if *filter.state.get_or_insert(MessageState::Uncertain) != MessageState::Uncertain {
+            return Err(CliError::Usage("--state must be uncertain for this command".to_owned()));
+        }
+        self.resolution = Some(resolution);
+        let targets = self.select_messages(filter, |message| [message_target(&message)]).await?;
+        self.apply("/api/v1/messages/resolve", &targets, "messages", "resolved").await
+    }
+
+    /// Resolves the held steps of the matching runs.
+    pub(super) async fn resolve_runs(mut self, mut filter: RunFilter, resolution: Resolution) -> Result<(), CliError> {
+        // Every run with a held step is stuck, and that filter has an index.
+        filter.stuck = true;
+        self.resolution = Some(resolution);
+        let if_held = |api::ListedRun { run, position, .. }: api::ListedRun| {
+            let is_held = run.waiting.is_some_and(|waiting| waiting.reason == api::WaitReason::Uncertain);
+            is_held.then(|| Target { position, id: run.id.to_string() })
+        };
+        let targets = self.select(filter.into_query(), None, if_held).await?;
+        self.apply("/api/v1/runs/resolve", &targets, "runs", "resolved").await
     }
 
     /// Cancels the matching runs, with their descendants.
@@ -413,7 +450,8 @@ impl Bulk {
         if !self.dry_run {
             for batch in targets.chunks(api::BATCH_IDS_MAX) {
                 progress(&format!("{} of {matched} {verb}", report.applied));
-                let batch = api::Batch { ids: batch.iter().map(|target| target.id.clone()).collect() };
+                let ids = batch.iter().map(|target| target.id.clone()).collect();
+                let batch = Submission { ids, resolution: self.resolution };
                 let response = self.client.post_json(path, &batch).await.inspect_err(|_| {
                     note(&format!("stopped after {} of {matched}", report.applied));
                 })?;

@@ -33,6 +33,7 @@ mod migrate;
 mod output;
 mod pack;
 mod record;
+mod resolve;
 mod rewind;
 mod routes;
 mod run;

@@ -12,15 +12,14 @@ use forebay_core::lanes::BlockReason;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::MessageState;
 use forebay_core::model::time::Timestamp;
-use forebay_store::Resolution;
 
 use super::bulk::{Bulk, apply_one};
-use super::choice::one_of;
 use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;
 use super::output::{
     NONE, Table, display_or, format_fields, format_generation, format_headers_and_body, optional, plural,
 };
+use super::resolve::Decision;
 use super::search::{self, MessageFilter};
 use forebay_authoring::duration::parse_delay_ms;
 
@@ -71,17 +70,13 @@ pub(super) enum Command {
         #[arg(long)]
         include_cancelled: bool,
     },
-    /// Record the outcome of an uncertain message
+    /// Record the outcome of one uncertain message, or of all that match the filters
     #[command(after_help = RESOLVE_HELP)]
     Resolve {
-        /// Message ID
-        #[arg(value_name = "ID")]
-        id: MessageId,
-        /// Outcome to record
-        #[arg(long = "as", value_name = "OUTCOME", value_parser = one_of(Resolution::ALL))]
-        resolution: Resolution,
         #[command(flatten)]
-        host: HostArguments,
+        selection: SelectionArguments,
+        #[command(flatten)]
+        decision: Decision,
     },
 }
 
@@ -109,17 +104,19 @@ Examples:
 Exit code 4: a message has not failed, has expired, or belongs to a cancelled run.";
 
 const RESOLVE_HELP: &str = "\
-For messages that are uncertain or waiting for a retry after an uncertain attempt. Check with the receiver first.
+For messages that are uncertain or waiting for a retry after an uncertain attempt. Check with the receiver first. \
+Filters select only uncertain messages.
 
 Outcomes:
-  published  delivered: mark the message as published
+  published  delivered: mark the message as published. A step gets the response that you supply
   failed     not delivered: mark the message as failed, or fail the step whose request it is
   retry      not delivered: resend it now, with the same idempotency key
 
 Examples:
   forebay message resolve msg_019a… --as published
+  forebay message resolve --destination mail --failure 502 --as retry
 
-Exit code 4: the message has no uncertain attempt.";
+Exit code 4: a message has no uncertain attempt.";
 
 /// Builds the help for `show`, listing the reasons in order of precedence.
 fn show_help() -> String {
@@ -196,8 +193,11 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
         Command::Redrive { selection: SelectionArguments { id: None, filter, dry_run, host }, include_cancelled } => {
             Bulk::new(&host, dry_run)?.redrive(filter, &redrive_query(include_cancelled)).await
         }
-        Command::Resolve { id, resolution, host } => {
-            let request = api::Resolve { resolution };
+        Command::Resolve { selection: SelectionArguments { id: None, filter, dry_run, host }, decision } => {
+            Bulk::new(&host, dry_run)?.resolve_messages(filter, decision.resolution).await
+        }
+        Command::Resolve { selection: SelectionArguments { id: Some(id), host, .. }, decision } => {
+            let request = api::Resolve { resolution: decision.resolution, response: decision.into_response()? };
             let response = Client::new(&host)?.post_json(&format!("/api/v1/messages/{id}/resolve"), &request).await?;
             response.print(&host, format_message)
         }

@@ -1,4 +1,4 @@
-//! `forebay run`: lists, inspects, starts, signals, cancels and replays runs.
+//! `forebay run`: lists, inspects, starts, signals, cancels, resolves and replays runs.
 //!
 //! A *run* is one whole job, and consists of one or more *executions*. Runs that must execute in order queue in an
 //! *ordering lane*, whose first run is its *head*. A route can have a failed head block its lane, until an operator
@@ -18,6 +18,7 @@ pub(crate) use self::show::{format_ending, format_execution, format_refusals, fo
 use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;
 use super::output::{NONE, Table, display_or, format_generation};
+use super::resolve;
 use super::search::{self, RunFilter};
 
 pub(super) const HELP: &str = "\
@@ -90,6 +91,9 @@ pub(super) enum Command {
     /// Cancel one run, or all that match the filters
     #[command(after_help = control::CANCEL_HELP)]
     Cancel(control::CancelArguments),
+    /// Say whether the held steps of one run, or of all that match the filters, were carried out
+    #[command(after_help = resolve::RUN_HELP)]
+    Resolve(resolve::RunArguments),
     /// Replay one finished run, or all that match the filters
     #[command(after_help = replay::HELP)]
     Replay(replay::Arguments),
@@ -118,6 +122,7 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
         Command::Start(args) => control::start(args).await,
         Command::Signal(args) => control::signal(args).await,
         Command::Cancel(args) => control::cancel(args).await,
+        Command::Resolve(args) => resolve::run(args).await,
         Command::Replay(args) => replay::run(args).await,
         Command::Erase(args) => erase::run(args).await,
         Command::Skip { id, host } => {

@@ -101,9 +101,9 @@ pub(super) struct RunFilter {
     /// Filter by status
     #[arg(long, help_heading = FILTERS, value_name = "STATUS", value_parser = one_of(RunStatus::ALL))]
     pub(super) status: Option<RunStatus>,
-    /// Select runs with a request that has been failing for a minute
+    /// Select runs that need attention: a request is held, blocked or keeps failing, or a failed run blocks others
     #[arg(long, help_heading = FILTERS)]
-    stuck: bool,
+    pub(super) stuck: bool,
     /// Filter by the class of its most recent failure
     #[arg(long, help_heading = FILTERS, value_name = "CLASS", value_parser = one_of(FailureClass::stored()))]
     failure: Option<FailureClass>,

@@ -165,6 +165,11 @@ codes! {
 /// of a delayed item is its due time, so a hold is simply a delay until the year 9892 or later.
 pub const HELD_FROM: i64 = 250_000_000_000_000;
 
+/// The `failing_since` of a step's request that is stuck although it is not being retried, because it is held or cannot
+/// be sent. It puts the request into the index of the failing ones, where `failing_since < {held_from}` tells them
+/// apart. The margin allows for the shift by a clock jump.
+pub const NOT_RETRIED: i64 = HELD_FROM + 3_000_000_000_000;
+
 /// Named fragments of SQL, which may contain placeholders themselves.
 ///
 /// Some of them are the predicates of partial indexes, which SQLite uses only if a query repeats the predicate
@@ -220,11 +225,29 @@ pub const CONSTANTS: &[(&str, &str)] = &[
     ),
     // Whether a row of `step` is a write that has, or may have, taken effect, so that a replay must not repeat it
     // unasked. A response that was `too_large` still shows that the request arrived. A step that starts or calls a
-    // child run has taken effect even if the child has failed, unless the host has refused the step.
+    // child run has taken effect even if the child has failed, unless the host has refused the step. The text is that
+    // of `StepError::unresolved`.
     (
         "has_written",
         "(is_write = 1 AND (status < 400 OR coalesce(error_kind, '') IN ('uncertain', 'too_large') \
+            OR substr(coalesce(error, ''), 1, 32) = 'nobody resolved the held request' \
             OR kind IN ({step_start}, {step_call}) AND coalesce(error_kind, '') <> 'refused'))",
+    ),
+    // The start of the first failed attempt of a `message` that is being retried. See `NOT_RETRIED`.
+    ("retried_since", "(CASE WHEN failing_since < {held_from} THEN failing_since END)"),
+    // Whether a row of `work_item` is a child for which its parent still waits.
+    (
+        "is_awaited",
+        "((SELECT step.number FROM step WHERE step.work_item_id = work_item.parent_id \
+            AND step.number = work_item.parent_step AND step.finished_at IS NULL) IS NOT NULL)",
+    ),
+    // Whether a run is blocked in one of the ordering lanes of a row of `work_item`.
+    (
+        "has_followers",
+        "((SELECT behind.ordinal FROM work_item AS behind \
+                WHERE behind.waiting_source = work_item.source_lane_id LIMIT 1) IS NOT NULL \
+            OR (SELECT behind.ordinal FROM work_item AS behind \
+                WHERE behind.waiting_route = work_item.route_lane_id LIMIT 1) IS NOT NULL)",
     ),
     // The `MessageKind` of a row of `message`. `step` is null unless the message belongs to a step, and has the bit 4
     // if it is that step's timer. See `encodings` for the other bits.
@@ -257,7 +280,8 @@ pub const CONSTANTS: &[(&str, &str)] = &[
             WHEN work_item.state = {processing} THEN 'running' \
             WHEN work_item.state = {waiting} THEN coalesce(( \
                 SELECT 'retrying' FROM message AS failing {indexed_by:message_failing_event} \
-                WHERE failing.failing_event = work_item.event_id AND failing.work_item_id = work_item.id LIMIT 1 \
+                WHERE failing.failing_event = work_item.event_id AND failing.work_item_id = work_item.id \
+                    AND failing.failing_since < {held_from} LIMIT 1 \
             ), 'waiting') \
             WHEN work_item.state = {delayed} AND work_item.sort_key < {held_from} THEN 'retrying' \
             ELSE 'queued' END)",

@@ -51,6 +51,7 @@ pub(crate) mod promotion;
 pub(crate) mod supersede;
 
 pub(crate) mod dead_heads;
+mod deadlocks;
 pub(crate) mod drain;
 pub(crate) mod moves;
 pub(crate) mod rebind;

@@ -1,5 +1,6 @@
-//! The task that notifies the application of *stuck* runs: those that wait for a request which has been failing or
-//! blocked for [`STUCK_AFTER`] (NTF-2). A host runs it only if it sends notifications.
+//! The task that finds *stuck* runs: those that wait for a request which is held, or has been failing or blocked for
+//! [`STUCK_AFTER`]. It has them listed, and notifies the application (NTF-2). It also ends the waits that cannot end by
+//! themselves, which are expired holds and deadlocks.
 //!
 //! Every host cycles through the failing requests. A request can also be blocked without any attempt, because its
 //! destination's circuit breaker is open or its credential was rejected. Only the host that owns the request's shard
@@ -10,7 +11,7 @@
 //! - A round reads a bounded number of pages, and the next continues where it has stopped, so no run is passed over.
 //! - The store decides whether a run has been reported. The task can be cancelled at any point.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use forebay_api::LaneView;
@@ -28,6 +29,9 @@ use forebay_timeline::Timeline;
 const ROUND_INTERVAL: Duration = Duration::from_secs(10);
 /// Number of pages that a round reads of the failing requests, and again of each shard with a blocked lane.
 const ROUND_PAGES_MAX: usize = 40;
+
+/// Pause between two looks at the held steps and at the ordering lanes. A schedule's next tick can wait this long.
+const WAITS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A tenant and a destination.
 type Endpoint = (TenantName, DestinationName);
@@ -61,7 +65,11 @@ impl StuckRunSearch {
     }
 
     /// Runs forever.
-    pub async fn run(mut self) {
+    pub async fn run(self) {
+        tokio::join!(review_waits(self.store.clone(), self.env.clone()), self.search());
+    }
+
+    async fn search(mut self) {
         loop {
             // Unlike a plain sleep, this waits longer while the store is quiet, so that an idle host polls less.
             self.store.pause(ROUND_INTERVAL).await;
@@ -72,11 +80,13 @@ impl StuckRunSearch {
     }
 
     async fn round(&mut self) -> Result<(), StoreError> {
-        for _ in 0..ROUND_PAGES_MAX {
-            let watchdog = self.store.watchdog();
-            self.failing_cursor = watchdog.notify_of_failing_requests(self.failing_cursor, self.env.now()).await?;
-            if self.failing_cursor.is_none() {
-                break;
+        if self.store.messages().notification_destination().is_some() {
+            for _ in 0..ROUND_PAGES_MAX {
+                let watchdog = self.store.watchdog();
+                self.failing_cursor = watchdog.notify_of_failing_requests(self.failing_cursor, self.env.now()).await?;
+                if self.failing_cursor.is_none() {
+                    break;
+                }
             }
         }
         let blocked = self.blocked_endpoints().await;
@@ -97,12 +107,12 @@ impl StuckRunSearch {
 
     /// Returns the endpoints of this host's shards that have been blocked for [`STUCK_AFTER`]. Without that delay, a short
     /// outage would make a whole backlog stuck.
-    async fn blocked_endpoints(&mut self) -> BTreeMap<ShardId, BTreeSet<Endpoint>> {
+    async fn blocked_endpoints(&mut self) -> BTreeMap<ShardId, BTreeMap<Endpoint, Gate>> {
         // The Timeline runs the shards that this host owns. It returns a view of each, with the views of its lanes.
         let shards = self.timeline.inspect().await;
         let now = self.env.now();
         let previous = std::mem::take(&mut self.blocked_since);
-        let mut blocked: BTreeMap<ShardId, BTreeSet<Endpoint>> = BTreeMap::new();
+        let mut blocked: BTreeMap<ShardId, BTreeMap<Endpoint, Gate>> = BTreeMap::new();
         for lane in shards.into_iter().flat_map(|(_, lanes)| lanes) {
             tokio::task::coop::consume_budget().await;
             if !self.is_blocked(&lane) {
@@ -112,20 +122,22 @@ impl StuckRunSearch {
             // A time from the future means that the clock was set back.
             let since = previous.get(&key).map_or(now, |since| now.min(*since));
             if now.since(since) >= STUCK_AFTER {
-                blocked.entry(key.0).or_default().insert(key.1.clone());
+                blocked.entry(key.0).or_default().insert(key.1.clone(), lane.gate);
             }
             self.blocked_since.insert(key, since);
         }
         blocked
     }
 
-    /// Returns `true` if a fault keeps the lane from sending. A backlog, throttling or an operator's pause is not a
-    /// fault.
+    /// Returns `true` if a fault or an operator keeps the lane from sending. A backlog or throttling ends by itself.
     fn is_blocked(&self, lane: &LaneView) -> bool {
-        // The gate is the setting with which an operator pauses or closes a lane. A reserved tenant has only the
-        // notifications themselves, for which no run waits.
-        if lane.pending == 0 || lane.gate != Gate::Open || lane.tenant.is_reserved() {
+        // A reserved tenant has only the notifications themselves, for which no run waits.
+        if lane.pending == 0 || lane.tenant.is_reserved() {
             return false;
+        }
+        // The gate is the setting with which an operator pauses or closes a lane.
+        if lane.gate != Gate::Open {
+            return true;
         }
         // `Capability` means that this host cannot call the destination at all, for example because it is not defined.
         if lane.blocked_by == Some(BlockReason::Capability) || matches!(lane.circuit.as_str(), "open" | "half_open") {
@@ -136,5 +148,23 @@ impl StuckRunSearch {
         // The lane itself looks healthy if only the tenant's credential or its overrides for the destination are at
         // fault.
         destination.is_some_and(|destination| self.destinations.tenants().problem(&lane.tenant, destination).is_some())
+    }
+}
+
+/// Cycles through the held steps, and through the ordering lanes that may be deadlocked, a page at a time.
+async fn review_waits(store: Store, env: Env) {
+    let mut holds_after = None;
+    let mut lanes_after = 0;
+    loop {
+        store.pause(WAITS_INTERVAL).await;
+        // An expiry cannot be undone, so after a clock jump it goes by the earlier of the two times.
+        match store.watchdog().review_holds(holds_after, env.time().earliest()).await {
+            Ok(next) => holds_after = next,
+            Err(error) => tracing::debug!(%error, "failed to review the held steps; retrying"),
+        }
+        match store.work().end_deadlocks(lanes_after, env.now()).await {
+            Ok(next) => lanes_after = next,
+            Err(error) => tracing::debug!(%error, "failed to look for deadlocked runs; retrying"),
+        }
     }
 }

@@ -52,7 +52,7 @@ const CLOCK_REPORT_TIME: Duration = Duration::from_secs(600);
 
 pub(super) fn describe() {
     describe_gauge!(OVERDUE, Unit::Seconds, "Age of the oldest work that is due and has no reason to wait, by stage");
-    describe_gauge!(STUCK, "Runs that wait for a request which has been failing for over a minute, across all hosts");
+    describe_gauge!(STUCK, "Runs that wait for a held, blocked or failing request, or have failed and block others");
     describe_counter!(REPAIRS, "Repairs that the watchdog has started, by stage");
 }
 
@@ -276,11 +276,14 @@ impl Watchdog {
     async fn check_requests(&mut self, queues: &QueueProgress, now: Timestamp) -> Result<(), StoreError> {
         let groups = if queues.has_waiting_runs() { self.store.watchdog().stuck_runs(now).await? } else { Vec::new() };
         let count = BTreeSet::from_iter(groups.iter().flat_map(|group| &group.runs)).len();
-        gauge!(STUCK).set(count as f64);
+        let failed_heads = if queues.may_have_failed_heads() { self.store.watchdog().failed_heads().await? } else { 0 };
+        gauge!(STUCK).set((count as u64 + failed_heads) as f64);
         let largest = groups.iter().max_by_key(|group| group.runs.len());
         let finding = largest.map(|StuckRuns { tenant, destination, last_error, .. }| {
-            let detail = format!("runs whose requests keep failing: {count}, mostly to `{destination}` in tenant `{tenant}` ({last_error})");
-            Finding::warning("stuck runs", detail).with_remedy("see `forebay run list --status retrying`")
+            let detail = format!(
+                "runs whose requests are stuck: {count}, mostly to `{destination}` in tenant `{tenant}` ({last_error})"
+            );
+            Finding::warning("stuck runs", detail).with_remedy("see `forebay run list --stuck`")
         });
         if let Some(finding) = &finding
             && self.failing_requests.is_none()

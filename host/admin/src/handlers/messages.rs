@@ -2,7 +2,7 @@
 //!
 //! A message can be cancelled or rescheduled only until its Publish Admission, the durable record that an attempt is
 //! starting. A failed message can be *redriven*, that is, sent again. If it is unknown whether the receiver has
-//! processed an attempt, the message is *uncertain*, and an operator can *resolve* it by saying what has happened.
+//! processed an attempt, the message is *uncertain*, and `resolve` has the operations for it.
 
 use std::future::ready;
 use std::time::Duration;
@@ -15,9 +15,7 @@ use forebay_core::model::ids::{EventId, MessageId};
 use forebay_core::model::message::{MessageKind, MessageState, TooLate};
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
-use forebay_store::{
-    CancelOutcome, MessageFilter, RedriveOutcome, RescheduleOutcome, ResolveOutcome, RowId, StoredMessage,
-};
+use forebay_store::{CancelOutcome, MessageFilter, RedriveOutcome, RescheduleOutcome, RowId, StoredMessage};
 use futures_util::future::try_join_all;
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -80,11 +78,6 @@ pub(super) fn operations() -> Vec<Operation> {
             .summary("Redrives failed messages in lane order, with their original idempotency keys")
             .description("To keep the order across batches, reverse a search and sort it stably by `position`.")
             .skips(&[codes::NOT_FOUND, codes::FORBIDDEN, codes::NOT_FAILED, codes::EXPIRED, codes::RUN_CANCELLED]),
-        post("/api/v1/messages/{id}/resolve", "resolve_message", resolve)
-            .requires(Role::Operate, Scope::Message)
-            .audit_values(&["as"])
-            .summary("Records the outcome of an uncertain message")
-            .errors(&[codes::NOT_UNCERTAIN]),
     ]
 }
 
@@ -271,24 +264,6 @@ fn check_redrive(deps: &AdminDeps, id: MessageId, outcome: RedriveOutcome) -> Re
     }
 }
 
-async fn resolve(
-    State(deps): Deps,
-    caller: Caller,
-    Path(id): Path<MessageId>,
-    JsonBody(request): JsonBody<api::Resolve>,
-) -> Reply<api::MessageDetail> {
-    check_message(&deps, &caller, id, MessageChange::Resolve).await?;
-    match deps.store.messages().resolve(id, request.resolution, deps.env.now()).await? {
-        ResolveOutcome::Resolved => {}
-        ResolveOutcome::NotUncertain(state) => {
-            let message = format!("the message is {state} and has no uncertain attempt to resolve");
-            return Err(ApiError::in_state(codes::NOT_UNCERTAIN, state.as_str(), message));
-        }
-        ResolveOutcome::NotFound => return Err(deps.not_found(RowId::Message(id))),
-    }
-    Ok(Json(redact::message(&caller, find(&deps, id).await?.detail)))
-}
-
 /// Requested due time of a message.
 pub(super) enum Due {
     At(Timestamp),
@@ -336,6 +311,6 @@ pub(super) fn check_time(time: Timestamp, now: Timestamp) -> Result<Timestamp, T
     }
 }
 
-async fn find(deps: &AdminDeps, id: MessageId) -> Result<StoredMessage, ApiError> {
+pub(super) async fn find(deps: &AdminDeps, id: MessageId) -> Result<StoredMessage, ApiError> {
     deps.store.queries().message(id).await?.ok_or_else(|| deps.not_found(RowId::Message(id)))
 }

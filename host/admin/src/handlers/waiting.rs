@@ -92,7 +92,7 @@ impl Lanes<'_> {
             _ => false,
         };
         if is_held {
-            return Some(Waiting { reason: WaitReason::Hold, target: None, until: None });
+            return Some(Waiting::new(WaitReason::Hold, None, None));
         }
         // A *reader* fetches data from a provider before the flow begins. If the run is retrying because that has
         // failed, a missing connection may be the cause.
@@ -109,16 +109,17 @@ impl Lanes<'_> {
 
     async fn waiting_for_request(&mut self, stored: &StoredRun, request: &PendingRequest) -> Result<Waiting, ApiError> {
         let MessageEntry { tenant, destination, state, eligible_at, .. } = &request.entry;
-        let waiting = |reason, until| Waiting { reason, target: Some(destination.to_string()), until };
-        // It is unknown whether the receiver has processed the last attempt, and an operator has to decide.
+        let waiting = |reason, until| Waiting::new(reason, Some(destination.to_string()), until);
+        // It is unknown whether the receiver has processed the last attempt, and somebody has to decide.
         if *state == MessageState::Uncertain {
-            return Ok(waiting(WaitReason::Uncertain, None));
+            let held = stored.listed.run.waiting.as_ref().map(|waiting| waiting.held.clone()).unwrap_or_default();
+            return Ok(Waiting { held, ..waiting(WaitReason::Uncertain, None) });
         }
         let tenants = self.deps.store.tenants().directory();
         if state.is_pending()
             && (tenants.postpones_messages(tenant) || tenants.quota_postpones_runs(tenant, stored.origin))
         {
-            return Ok(Waiting { reason: WaitReason::Hold, target: None, until: None });
+            return Ok(Waiting::new(WaitReason::Hold, None, None));
         }
         // The host keeps retrying with a rejected key. An attempt in flight is checked too, so that the reason does not
         // change for the duration of each retry.
@@ -160,7 +161,7 @@ impl Lanes<'_> {
             }
             Ok(_) | Err(_) => return None,
         };
-        Some(Waiting { reason, target: Some(id.name.to_string()), until: None })
+        Some(Waiting::new(reason, Some(id.name.to_string()), None))
     }
 
     /// Returns `true` if the destination is paused or closed, for this tenant or for all.

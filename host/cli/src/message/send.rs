@@ -12,7 +12,7 @@ use forebay_core::model::time::Timestamp;
 
 use crate::client::{Client, HostArguments, Query};
 use crate::exit::CliError;
-use crate::input::read;
+use crate::input::{parse_header, read};
 use crate::output::{NONE, Table};
 use forebay_authoring::duration::parse_delay_ms;
 
@@ -125,9 +125,4 @@ impl MessageArguments {
             ..api::SendMessage::default()
         })
     }
-}
-
-fn parse_header(text: &str) -> Result<(String, String), &'static str> {
-    let (name, value) = text.split_once(':').ok_or("expected NAME:VALUE")?;
-    Ok((name.to_owned(), value.trim().to_owned()))
 }

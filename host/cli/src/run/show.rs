@@ -87,10 +87,14 @@ pub(super) fn run_table(runs: &[api::ListedRun]) -> String {
 
 /// Formats a run as name-value pairs.
 pub(super) fn format_run(run: &api::Run) -> String {
+    let held = Vec::from_iter(run.waiting.iter().flat_map(|waiting| &waiting.held).map(format_held));
+    let advice = format!("check with the API, then run: forebay run resolve {} --as retry|published|failed", run.id);
     format_fields(&[
         ("run", Some(&run.id)),
         ("status", Some(&run.status)),
         ("waiting", optional(&run.waiting.as_ref().map(format_waiting))),
+        ("held", optional(&join_any(&held, "\n"))),
+        ("advice", optional(&held.first().map(|_| &advice))),
         ("progress", optional(&run.progress)),
         ("result", optional(&run.result)),
         ("error", optional(&run.error)),
@@ -100,6 +104,12 @@ pub(super) fn format_run(run: &api::Run) -> String {
         ("started", Some(&run.created_at)),
         ("finished", optional(&run.finished_at)),
     ])
+}
+
+fn format_held(held: &api::HeldStep) -> String {
+    let api::HeldStep { step, method, destination, path, .. } = held;
+    let request = format!("{method} {destination} {}", path.as_deref().unwrap_or_default());
+    format!("step {step}, {}, may have been carried out", request.trim_end())
 }
 
 /// Formats why a run waits and until when, as in `rate limit (crm) until 2030-01-31T08:00:00.000Z`.

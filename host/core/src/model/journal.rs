@@ -24,6 +24,7 @@
 mod amendments;
 mod cursor;
 mod open;
+mod repeats;
 mod seniority;
 #[cfg(test)]
 mod tests;
@@ -392,11 +393,16 @@ impl StepEntry {
         }
         // A response that was too large to record still shows that the request arrived.
         let is_response_lost = matches!(self.error_kind(), Some(StepErrorKind::Uncertain | StepErrorKind::TooLarge));
-        self.is_write && (is_response_lost || self.finished.as_ref().is_some_and(Finished::succeeded))
+        let was_held = self.error().is_some_and(StepError::is_unresolved);
+        self.is_write && (is_response_lost || was_held || self.finished.as_ref().is_some_and(Finished::succeeded))
+    }
+
+    fn error(&self) -> Option<&StepError> {
+        self.finished.as_ref()?.outcome.as_ref()?.as_ref().err()
     }
 
     fn error_kind(&self) -> Option<StepErrorKind> {
-        Some(self.finished.as_ref()?.outcome.as_ref()?.as_ref().err()?.kind)
+        Some(self.error()?.kind)
     }
 }
 
@@ -465,9 +471,7 @@ fn header_bytes(headers: &[Header]) -> usize {
 /// cancelled. The flow must learn of the cancellation, or it would not compensate.
 pub fn step_error(message: &Lifecycle, last_error: Option<&str>) -> StepError {
     let (kind, text) = match message.state {
-        MessageState::Published => {
-            (StepErrorKind::Uncertain, "an operator confirmed delivery, but the response is lost")
-        }
+        MessageState::Published => (StepErrorKind::Uncertain, repeats::CONFIRMED),
         MessageState::Cancelled if message.uncertain_attempts > 0 => {
             (StepErrorKind::Cancelled, "the run was cancelled, but the request may have taken effect")
         }

@@ -9,11 +9,16 @@
 
 use std::sync::LazyLock;
 
+use super::keys::digest_parts;
 use super::step::{Operation, StepRequest};
 
 static CLIENT_HEADERS: LazyLock<Vec<&str>> = LazyLock::new(|| {
     include_str!("client_headers.txt").lines().filter(|line| !line.is_empty() && !line.starts_with('#')).collect()
 });
+
+/// A header with one of these words in its name may change between two attempts of one write.
+const ATTEMPT_HEADER_WORDS: [&str; 8] =
+    ["idempotency", "retry", "retries", "attempt", "date", "timestamp", "nonce", "signature"];
 
 /// Returns `true` if two requests differ at most in headers that describe the client or the attempt.
 pub fn is_same_request(stored: &Operation, new: &Operation) -> bool {
@@ -39,6 +44,27 @@ pub fn has_same_target(stored: &Operation, new: &Operation) -> bool {
     has_same_destination
         && stored_request.method == new_request.method
         && resource(&stored_request.path).eq(resource(&new_request.path))
+}
+
+/// Identifies a write across the attempts of a client library, or of a loop in a flow's code.
+///
+/// Besides the client's headers, it leaves out what such code generates for each attempt: a key, a counter, a date and
+/// the boundary of a multipart body.
+pub fn write_identity(request: &StepRequest) -> [u8; 32] {
+    let mut request = request.clone();
+    request.headers.retain(|header| {
+        let name = header.name.to_ascii_lowercase();
+        let is_per_attempt = |word| ATTEMPT_HEADER_WORDS.contains(&word);
+        !name.split('-').any(is_per_attempt) && !name.ends_with("request-id")
+    });
+    if let Some((media_type, boundary)) = request.content_type.split_once("boundary=") {
+        let boundary = boundary.split(';').next().unwrap_or_default().trim_matches('"');
+        let delimiter = format!("--{boundary}");
+        let lines = request.body.split(|byte| *byte == b'\n').filter(|line| !line.starts_with(delimiter.as_bytes()));
+        request.body = digest_parts(lines).to_vec().into();
+        request.content_type = media_type.to_owned();
+    }
+    essential_digest(&request)
 }
 
 fn essential_digest(request: &StepRequest) -> [u8; 32] {
@@ -102,6 +128,24 @@ mod tests {
         assert!(!is_same_request(&stored, &post("/a", &updated, "y")));
         assert!(!is_same_request(&stored, &post("/a?b", &updated, "x")));
         assert!(!is_same_request(&stored, &post("/a", &[("stripe-version", "2"), ("accept", "*/*")], "x")));
+    }
+
+    // HLD-2
+    #[test]
+    fn write_keeps_its_identity_across_attempts() {
+        let identity = |headers: &[(&str, &'static str)], boundary: &str, text: &str| {
+            let Operation::Request(request) = post("/a", headers, "") else { unreachable!() };
+            write_identity(&StepRequest {
+                content_type: format!("multipart/form-data; boundary={boundary}"),
+                body: format!("--{boundary}\r\n\r\n{text}\r\n--{boundary}--\r\n").into(),
+                ..request
+            })
+        };
+        let first = identity(&[("idempotency-key", "1")], "one", "x");
+        let retry = [("idempotency-key", "2"), ("x-retry-count", "1"), ("x-request-id", "2"), ("user-agent", "a")];
+        assert_eq!(identity(&retry, "two", "x"), first);
+        assert_ne!(identity(&[], "one", "y"), first);
+        assert_ne!(identity(&[("stripe-account", "a")], "one", "x"), first);
     }
 
     // STP-18

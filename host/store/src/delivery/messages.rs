@@ -33,7 +33,7 @@ pub use forebay_core::model::message::Resolution;
 use forebay_core::model::message::{AfterAttempt, MessageEntry, MessageState, NewMessage, TooLate};
 use forebay_core::model::names::TenantName;
 use forebay_core::model::origin::RunOrigin;
-use forebay_core::model::step::{StepCall, StepTag};
+use forebay_core::model::step::{StepCall, StepResponse, StepTag};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::trace::TraceContext;
 use forebay_sql::{Row, SqlError, from_row, query, row_struct};
@@ -394,7 +394,30 @@ impl Messages<'_> {
         resolution: Resolution,
         now: Timestamp,
     ) -> Result<ResolveOutcome, StoreError> {
-        self.store.command("resolve", vec![id], move |messages| messages.resolve(id, resolution, now)).await
+        Ok(self.resolve_attempts(vec![(id, None)], resolution, None, now).await?[0])
+    }
+
+    /// Resolves up to a few hundred messages in the same way. Returns one result per message, in order.
+    ///
+    /// A message that is given with the number of an attempt is resolved only while it is held for that one, so a repeated
+    /// call cannot decide about a later attempt. A step that is resolved as published ends with `response`, if there is one.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
+    pub async fn resolve_attempts(
+        self,
+        attempts: Vec<(MessageId, Option<u32>)>,
+        resolution: Resolution,
+        response: Option<StepResponse>,
+        now: Timestamp,
+    ) -> Result<Vec<ResolveOutcome>, StoreError> {
+        let ids = attempts.iter().map(|(id, _)| *id).collect();
+        self.store
+            .command("resolve", ids, move |messages| {
+                attempts.iter().map(|&attempt| messages.resolve(attempt, resolution, response.as_ref(), now)).collect()
+            })
+            .await
     }
 }
 
@@ -429,8 +452,8 @@ from_row!(|row| PlacedEntry { shard, entry: row.read()? });
 
 const PAYLOADS: &str = "
     SELECT id, failed_attempts, step, idempotency_key, content_type, headers, codec, body, traceparent, method, path,
-        response_max, blob_max, request_options, work_item_id, uncertain_attempts, unfinished_writes, failing_since,
-        accounts
+        response_max, blob_max, request_options, work_item_id, uncertain_attempts, unfinished_writes,
+        {retried_since} AS failing_since, accounts
     FROM {batch} {join} message ON id = :id {join} message_payload AS payload ON payload.ordinal = message.ordinal";
 
 /// Decodes a message's sequence number in its shard's feed. On a server, a new message gets that only later, from the

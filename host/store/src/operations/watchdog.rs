@@ -2,8 +2,9 @@
 //! that were stored while a clock was ahead (OBS-9).
 //!
 //! This module has the view of the store as a whole. `runs` has that of the queue and the schedules, `messages` that of
-//! the shards, and `stuck` reports the runs whose requests keep failing. A *shard* is a partition of the messages,
-//! which one host at a time leases and sends. A host's *heartbeat* says until when the others count it as alive.
+//! the shards, `stuck` reports the runs whose requests keep failing, and `holds` looks after the held steps. A *shard*
+//! is a partition of the messages, which one host at a time leases and sends. A host's *heartbeat* says until when the
+//! others count it as alive.
 //!
 //! Invariants:
 //! - On a server, every read is part of a write transaction. A connection that only reads could stay on a former
@@ -11,6 +12,7 @@
 //! - Every statement is an index seek or a limited index range, so the cost does not depend on the backlog.
 //! - A correction is a compare-and-swap on what was read.
 
+mod holds;
 pub(crate) mod messages;
 pub(crate) mod runs;
 mod stuck;

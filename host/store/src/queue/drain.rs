@@ -16,7 +16,7 @@
 //! after another, and a *shard* is a partition of the messages.
 
 use forebay_api::DrainOutcome;
-use forebay_core::model::failure::FailureClass;
+use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::generation::EntryPoints;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::names::PackName;
@@ -162,7 +162,8 @@ async fn apply(
             let mirrors = rows.iter().filter(|row| row.is_mirror).map(|row| (row.run.ordinal, row.epoch)).collect();
             let verdicts = ownership::take(tx, mirrors, now).await?;
             rows.retain(|row| verdicts.grants(row.run.ordinal));
-            mark_dead(tx, &rows, now).await?;
+            let message = format!("ended as failed when an operator drained generation {from}");
+            mark_dead(tx, &rows, &Failure::new(FailureClass::Host, message), now).await?;
         }
     }
     Ok(rows.len() as u64)
@@ -181,7 +182,13 @@ pub(super) fn move_to(tx: &mut Transaction<'_>, rows: &[UnfinishedRun], to: Gene
     }));
 }
 
-async fn mark_dead(tx: &mut Transaction<'_>, rows: &[UnfinishedRun], now: Timestamp) -> Result<(), SqlError> {
+/// Fails locked runs for good.
+pub(super) async fn mark_dead(
+    tx: &mut Transaction<'_>,
+    rows: &[UnfinishedRun],
+    failure: &Failure,
+    now: Timestamp,
+) -> Result<(), SqlError> {
     for row in rows {
         tx.count_work_item(&row.scope, Some(row.run.state), WorkState::Dead);
         // Before the commit, the run's outstanding steps are ended and a waiting parent is told. Callers that wait for
@@ -193,8 +200,8 @@ async fn mark_dead(tx: &mut Transaction<'_>, rows: &[UnfinishedRun], now: Timest
     tx.connection.buffer_exact(rows.iter().map(|row| {
         let Relative { ordinal, state, .. } = row.run;
         let generation = row.scope.generation;
-        let message = format!("ended as failed when an operator drained generation {generation}");
-        query!(MARK_DEAD, ordinal, generation, state, epoch = row.epoch, now, class = FailureClass::Host, message)
+        let message = failure.message.as_str();
+        query!(MARK_DEAD, ordinal, generation, state, epoch = row.epoch, now, class = failure.class, message)
     }));
     // The runs behind these in their lanes may go ahead now.
     promotion::leave(tx, rows.iter().map(|row| (row.run.ordinal, row.run.lanes)).collect()).await

@@ -70,6 +70,7 @@ pub(crate) const LOAD: &str = "
         tags, coalesce(length(progress), 0) AS progress_bytes, origin, woken AS is_woken, wake_at, has_timers, accounts,
         (SELECT current_accounts FROM tenant WHERE tenant.name = work_item.tenant) AS current_accounts,
         CASE WHEN parent_step IS NOT NULL THEN parent_id END AS awaited_by,
+        (is_skipped = 1 OR coalesces IS NOT NULL AND source_lane_id IS NULL) AS is_overtaken,
         CASE WHEN action IS NOT NULL THEN (SELECT source_key FROM event WHERE event.id = event_id) END AS timer_source,
         coalesce((SELECT kind FROM lane WHERE lane.id = source_lane_id), 0) = {projection_lane} AS is_projected
     FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
@@ -114,6 +115,8 @@ row_struct! {
         timer_source: Option<String>,
         /// Its parent, if that waits for it.
         awaited_by: Option<WorkItemId>,
+        /// Whether later ticks of its schedule have passed it, or its predecessor, while a step was held (HLD-5).
+        is_overtaken: bool,
         /// Whether the item is in a *projection*: an ordering lane that keeps only one active item of a source and the
         /// latest one that has arrived since, besides an operator's replays.
         is_projected: bool,
@@ -563,7 +566,11 @@ impl LockedItem {
         }
     }
 
-    fn run_changes(&self, changes: Box<FlowChanges>, now: Timestamp) -> RunChanges {
+    fn run_changes(&self, mut changes: Box<FlowChanges>, now: Timestamp) -> RunChanges {
+        // Only the head of a source's lane may write its state.
+        if self.is_overtaken {
+            changes.state = None;
+        }
         // A newly connected account is on trial until the pack's flow for that has succeeded. If it is then refused,
         // what its runs have overwritten must be restored, so `flows::write` has to keep copies (APP-26).
         let has_undecided_grant = self.current_accounts.0.values().any(Account::is_undecided);

@@ -22,7 +22,7 @@ use crate::commit::transaction::{Scope, Transaction};
 use crate::handles::Work;
 
 /// Maximum number of lanes of each kind checked per sweep.
-const SWEEP_LANES_MAX: usize = 32;
+pub(super) const SWEEP_LANES_MAX: usize = 32;
 
 /// A projection lane, in which a source's later event replaces a queued one, uses the same columns as a source lane,
 /// and is swept with those.
@@ -137,7 +137,11 @@ pub(crate) const SOURCE_LANES: &str = "
     LEFT JOIN lane AS other ON other.id = first.route_lane_id";
 
 /// Returns the ids of the next lanes of `kind` that have blocked items.
-async fn next_blocked_lanes(connection: &mut Connection<'_>, kind: LaneKind, after: i64) -> Result<Vec<i64>, SqlError> {
+pub(super) async fn next_blocked_lanes(
+    connection: &mut Connection<'_>,
+    kind: LaneKind,
+    after: i64,
+) -> Result<Vec<i64>, SqlError> {
     let mut lanes: Vec<i64> = Vec::new();
     while lanes.len() < SWEEP_LANES_MAX {
         let after = lanes.last().copied().unwrap_or(after);

@@ -67,7 +67,7 @@ const SUBJECTS: &str = "
     FROM {batch} {join} work_item {index:work_item_id} ON work_item.id = :id
     {join} event ON event.id = work_item.event_id";
 
-const STATES: &str = "SELECT id, state FROM {batch} {join} message ON id = :id";
+pub(crate) const STATES: &str = "SELECT id, state FROM {batch} {join} message ON id = :id";
 
 row_struct! {
     /// A WorkItem, as a notification describes it.
@@ -98,7 +98,16 @@ impl Subject {
     pub(crate) fn into_notice(self, cause: Option<&str>) -> RunNotice {
         let Self { tenant, run_id, pack, flow, status, ancestry, .. } = self;
         let root_run_id = ancestry.and_then(|ancestry| ancestry.chains().first().copied()).unwrap_or(run_id);
-        RunNotice { tenant, run_id, root_run_id, pack, flow, status, cause: cause.map(str::to_owned) }
+        RunNotice {
+            tenant,
+            run_id,
+            root_run_id,
+            pack,
+            flow,
+            status,
+            cause: cause.map(str::to_owned),
+            runs_behind: None,
+        }
     }
 
     /// Returns the notification that the end of this WorkItem deserves, if any (NTF-2).

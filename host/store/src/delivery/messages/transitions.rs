@@ -25,6 +25,8 @@
 //! | `retry_wait` after a rejection | the same, but due and in a new generation | replacement of its credential |
 //! | `dead` | `scheduled` in a new generation | redrive |
 //! | `uncertain`; `scheduled`, `retry_wait` after an uncertain attempt | `retry_wait`, `published`, `dead` | operator resolution |
+//! | `uncertain` | `published` | a step's response that arrives after its attempt was recovered |
+//! | `uncertain` | `expired` | expiry of a step, from any host |
 //!
 //! A step that becomes terminal resumes its flow. It is `handed_off` instead of `dead`, so it cannot be redriven.
 //!
@@ -33,7 +35,7 @@
 //! trusted, and all stored delays are shifted so that they keep their length. A time that a caller has read before then
 //! must be shifted too.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::journal::{StepOutcome, step_error};
@@ -42,10 +44,11 @@ use forebay_core::model::message::{
 };
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
-use forebay_core::model::step::{StepError, StepTag};
+use forebay_core::model::step::{StepError, StepResponse, StepTag};
 use forebay_core::model::storage::{QuotaLevel, Usage};
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
+use forebay_sql::codes::NOT_RETRIED;
 use forebay_sql::{FromRow, ReadBatch, ReadHandle, ReadResults, Row, SqlError, columns, from_row, query};
 
 use super::attempts::{self, AttemptTrace, FailedAttempt};
@@ -77,7 +80,8 @@ const LOAD: &str = "
     SELECT id, ordinal, shard, state, generation, attempt, due_at, eligible_at, expire_at, admitted_at, status, error,
         coalesce(lane_seq, seq) AS lane_seq, action_generation, uncertain_attempts, failed_attempts, step,
         CASE WHEN step IS NOT NULL THEN work_item_id END AS work_item_id, admitted_epoch, delayed_at, unfinished_writes,
-        logged_attempts, queued_at, failing_since, uncertain_since, tenant, destination, event_id IS NULL AS is_sent,
+        logged_attempts, queued_at, {retried_since} AS failing_since, uncertain_since, tenant, destination,
+        event_id IS NULL AS is_sent,
         CASE WHEN step IS NOT NULL THEN (
             SELECT own.is_aborted FROM step AS own
             WHERE own.work_item_id = message.work_item_id AND own.number = (message.step >> 3))
@@ -115,6 +119,10 @@ const RESEQUENCE: &str = "
 const SET_ACTION_GENERATION: &str = "
     UPDATE message {index:PRIMARY} SET action_generation = :generation
     FROM {batch} WHERE ordinal = :ordinal AND action_generation IS NOT NULL";
+
+/// Lets a run be reported as stuck on the step `:number`, even if it has been reported since it started that step.
+const REPORT_AGAIN: &str = "
+    UPDATE work_item {index:work_item_id} SET stuck_steps = :number FROM {batch} WHERE id = :id AND stuck_steps > :number";
 
 /// A loaded message row and its pending changes.
 struct Entry {
@@ -157,6 +165,11 @@ struct Entry {
     step: Option<(StepTag, WorkItemId)>,
     /// Whether it is a step that its flow has aborted.
     is_aborted: bool,
+    /// Whether this transaction has found that the request cannot be sent. Never loaded, because the next transition ends
+    /// that wait.
+    is_blocked: bool,
+    /// Whether this transaction has ended the step's hold without a decision.
+    is_unresolved: bool,
     /// For a step, the response that this transaction records.
     step_outcome: Option<StepEnd>,
     /// Whether the step's outcome has been taken for the run's journal, which must record it only once.
@@ -227,10 +240,47 @@ impl Entry {
 
     /// Returns the error of a step that has ended without a response.
     fn error_for_flow(&self) -> StepError {
-        if self.is_aborted {
-            return StepError::aborted(self.lifecycle.uncertain_attempts);
+        let error = if self.is_aborted {
+            StepError::aborted(self.lifecycle.uncertain_attempts)
+        } else {
+            step_error(&self.lifecycle, self.error.as_deref())
+        };
+        if self.is_unresolved { error.unresolved() } else { error }
+    }
+
+    /// Returns `true` for a step that waits for somebody to resolve it.
+    fn is_held_step(&self) -> bool {
+        self.step.is_some() && self.lifecycle.state == MessageState::Uncertain
+    }
+
+    /// Returns `true` if an attempt in this transaction has left the message waiting for somebody to resolve it.
+    fn is_newly_held(&self) -> bool {
+        self.lifecycle.state == MessageState::Uncertain && self.original.state != MessageState::Uncertain
+    }
+
+    /// Returns `true` if `outcome` has the response to the very attempt for which the step is held. Its host was too
+    /// slow to record it before the shard's owner recovered the attempt.
+    fn is_answered_late(&self, outcome: &OutcomeRecord) -> bool {
+        // The recovery may have discarded a blob.
+        self.is_held_step()
+            && (self.lifecycle.generation, self.lifecycle.attempt) == (outcome.generation, outcome.attempt)
+            && matches!(outcome.response(), Some(Ok(response)) if response.blob.is_none())
+    }
+
+    /// Returns the value of the column `failing_since`, whose indexes must contain only unfinished messages.
+    fn stored_failing_since(&self) -> Option<Timestamp> {
+        let state = self.lifecycle.state;
+        if self.is_held_step() || self.is_blocked && state.is_pending() {
+            return Some(Timestamp::from_millis(NOT_RETRIED));
         }
-        step_error(&self.lifecycle, self.error.as_deref())
+        self.failing_since.filter(|_| !state.is_terminal() && state != MessageState::Uncertain)
+    }
+
+    /// Ends the message in the terminal `state`, without an outcome.
+    fn give_up(&mut self, state: MessageState, now: Timestamp) {
+        self.is_unresolved = self.is_held_step();
+        self.lifecycle.finish(state, now);
+        self.change = Change::Resequenced;
     }
 
     /// Returns the failure to report to the operator, if an attempt in this transaction has left the message dead or
@@ -238,7 +288,7 @@ impl Entry {
     fn incident(&self) -> Option<(IncidentKind, Timestamp)> {
         match (self.change, self.lifecycle.state) {
             (Change::Updated, MessageState::Dead) => Some((IncidentKind::DeadMessage, self.lifecycle.finished_at?)),
-            (Change::Updated, MessageState::Uncertain) => {
+            (Change::Updated, MessageState::Uncertain) if self.is_newly_held() => {
                 Some((IncidentKind::UncertainMessage, self.lifecycle.admitted_at?))
             }
             _ => None,
@@ -318,6 +368,8 @@ impl FromRow<Self> for Entry {
             drained_to: None,
             step: Option::zip(row.get("step")?, row.get("work_item_id")?),
             is_aborted: row.get::<Option<bool>>("is_aborted")?.unwrap_or(false),
+            is_blocked: false,
+            is_unresolved: false,
             step_outcome: None,
             is_journaled: false,
             tenant: row.get("tenant")?,
@@ -331,13 +383,9 @@ impl FromRow<Self> for Entry {
 /// Like [`query!`], but first binds the parameters that [`UPDATE`] and [`RESEQUENCE`] share.
 macro_rules! update {
     ($sql:ident, $entry:ident $(, $name:ident = $value:expr)*) => {{
+        let failing_since = $entry.stored_failing_since();
         let (duration_ms, response) = $entry.success.map(|trace| (trace.duration_ms, trace.response)).unzip();
-        // The indexes on `failing_since` and `uncertain_since` must contain only unfinished messages. A held message is
-        // no longer being retried, but waits for an operator, so it does not count as failing.
-        let is_finished = $entry.lifecycle.state.is_terminal();
-        let is_held = $entry.lifecycle.state == MessageState::Uncertain;
-        let failing_since = if is_finished || is_held { None } else { $entry.failing_since };
-        let uncertain_since = if is_finished { None } else { $entry.uncertain_since };
+        let uncertain_since = if $entry.lifecycle.state.is_terminal() { None } else { $entry.uncertain_since };
         let rejected_with = if $entry.lifecycle.state == MessageState::RetryWait { $entry.rejected_with } else { None };
         query!(
             $sql,
@@ -559,7 +607,11 @@ impl<'s> MessageSet<'s> {
     pub(crate) fn record_direct(&mut self, mut request: OwnerRequest<OutcomeRecord>) {
         // A direct attempt is its step's first. If the message already has a failure, this outcome has been recorded
         // before, and the caller is repeating a write whose commit was not confirmed.
-        request.items.retain(|outcome| self.entries.get(&outcome.id).is_some_and(|entry| entry.failed_attempts == 0));
+        request.items.retain(|outcome| {
+            self.entries
+                .get(&outcome.id)
+                .is_some_and(|entry| entry.failed_attempts == 0 || entry.is_answered_late(outcome))
+        });
         self.record(request);
     }
 
@@ -576,6 +628,11 @@ impl<'s> MessageSet<'s> {
         let now = self.corrected(now);
         let Some(entry) = self.get_admitted(outcome.id, lease) else { return false };
         let sent_at = outcome.sent_at();
+        if entry.is_answered_late(&outcome) {
+            // The shard's owner has seen the step as held, and learns of its end from the feed.
+            entry.lifecycle.state = MessageState::Publishing;
+            entry.change = Change::Resequenced;
+        }
         let OutcomeRecord { generation, attempt, after, uncertain, refunded, status, error, trace, .. } = outcome;
         if !entry.lifecycle.complete_attempt(AttemptCompletion { generation, attempt, after, uncertain, refunded }, now)
         {
@@ -651,8 +708,29 @@ impl<'s> MessageSet<'s> {
         if let Some(entry) = self.entries.get_mut(&id)
             && (entry.lifecycle.state.is_pending() || entry.lifecycle.state == MessageState::Uncertain)
         {
-            entry.lifecycle.finish(MessageState::Cancelled, now);
-            entry.change = Change::Resequenced;
+            entry.give_up(MessageState::Cancelled, now);
+        }
+    }
+
+    /// Ends a held step that has expired, and otherwise makes sure that it is listed as stuck.
+    pub(crate) fn review_hold(&mut self, id: MessageId, now: Timestamp) {
+        let reached = self.database_time.map_or(self.corrected(now), |time| time.earliest);
+        let Some(entry) = self.entries.get_mut(&id).filter(|entry| entry.is_held_step()) else { return };
+        if entry.lifecycle.expire_at.is_some_and(|expire_at| expire_at <= reached) {
+            entry.give_up(MessageState::Expired, reached);
+        } else {
+            entry.mark_updated();
+        }
+    }
+
+    /// Lists a pending request as stuck until its next transition, unless it is failing anyway.
+    pub(crate) fn mark_blocked(&mut self, id: MessageId) {
+        if let Some(entry) = self.entries.get_mut(&id)
+            && entry.lifecycle.state.is_pending()
+            && entry.failing_since.is_none()
+        {
+            entry.is_blocked = true;
+            entry.mark_updated();
         }
     }
 
@@ -665,8 +743,7 @@ impl<'s> MessageSet<'s> {
                 && entry.ordinal == ordinal
                 && !entry.lifecycle.state.is_terminal()
             {
-                entry.lifecycle.finish(MessageState::Cancelled, now);
-                entry.change = Change::Resequenced;
+                entry.give_up(MessageState::Cancelled, now);
             }
         }
     }
@@ -742,13 +819,28 @@ impl<'s> MessageSet<'s> {
         }
     }
 
-    pub(crate) fn resolve(&mut self, id: MessageId, resolution: Resolution, now: Timestamp) -> ResolveOutcome {
+    /// See [`Messages::resolve_attempts`](crate::handles::Messages::resolve_attempts).
+    pub(crate) fn resolve(
+        &mut self,
+        (id, attempt): (MessageId, Option<u32>),
+        resolution: Resolution,
+        response: Option<&StepResponse>,
+        now: Timestamp,
+    ) -> ResolveOutcome {
         let now = self.time(now);
         let Some(entry) = self.entries.get_mut(&id) else { return ResolveOutcome::NotFound };
+        let is_held = entry.lifecycle.state == MessageState::Uncertain;
+        if attempt.is_some_and(|attempt| !is_held || attempt != entry.failed_attempts) {
+            return ResolveOutcome::NotUncertain(entry.lifecycle.state);
+        }
         match entry.lifecycle.resolve(resolution, now) {
             Ok(()) => {
                 entry.change = Change::Resequenced;
                 entry.queued_at = Some(now);
+                if let (Resolution::Published, Some(response)) = (resolution, response) {
+                    // The time of the hold must not count towards the flow's timeouts.
+                    entry.step_outcome = Some(StepEnd { outcome: Ok(response.clone()), sent_at: now, at: now });
+                }
                 ResolveOutcome::Resolved
             }
             Err(state) => ResolveOutcome::NotUncertain(state),
@@ -792,6 +884,7 @@ impl<'s> MessageSet<'s> {
         let mut failed = HashMap::new();
         let mut steps = Vec::new();
         let mut timers = Vec::new();
+        let mut held = BTreeSet::new();
         for (id, mut entry) in self.entries {
             // This is read first, because `finish_step` also marks a failed step as handed off.
             let has_fired = entry.lifecycle.state == MessageState::HandedOff;
@@ -803,6 +896,7 @@ impl<'s> MessageSet<'s> {
                 }
                 step => steps.extend(step),
             }
+            held.extend(entry.step.filter(|_| entry.is_newly_held()).map(|(tag, run)| (run, tag.number)));
             failed.extend(entry.incident().map(|incident| (id, incident)));
             drained_actions.extend(
                 entry.drained_to.map(|generation| query!(SET_ACTION_GENERATION, ordinal = entry.ordinal, generation)),
@@ -828,6 +922,10 @@ impl<'s> MessageSet<'s> {
         attempts::append(&mut tx.connection, self.failures);
         tx.connection.buffer(drained_actions);
         resume::finish_messages(tx, steps, timers).await?;
+        // A batch must not update a row twice, so only the first held step of each run counts.
+        let mut held = Vec::from_iter(held);
+        held.dedup_by_key(|(run, _)| *run);
+        tx.connection.buffer(held.into_iter().map(|(id, number)| query!(REPORT_AGAIN, id, number)));
         actions::hand_off(tx, handoffs).await
     }
 }

@@ -174,7 +174,7 @@ pub(super) fn status_source(status: RunStatus) -> Source {
     source
 }
 
-/// Returns the range of the Events that have a request which is being retried.
+/// Returns the range of the Events that have a request which is being retried, held or blocked.
 pub(super) fn failing_requests() -> Range {
     Range { table: "message {indexed_by:message_failing_event}", prefix: None, key: "failing_event" }
 }
@@ -218,7 +218,7 @@ pub(crate) fn key_kinds(event: &EventSummary, key: &str, wanted: Option<KeyKind>
 
 /// Returns the value of the generated column `work_item.status_key`. The missing 6 is that of a WorkItem that has been
 /// replayed, which no status finds.
-pub(super) const fn status_key(status: RunStatus) -> i64 {
+pub(crate) const fn status_key(status: RunStatus) -> i64 {
     match status {
         RunStatus::Queued => 0,
         RunStatus::Running => 1,

@@ -15,16 +15,17 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use forebay_api::{ListedRun, RawJson, Run, RunStatus, Wait, WaitReason, Waiting};
+use forebay_api::{HeldStep, ListedRun, RawJson, Run, RunStatus, SHOWN_HELD_STEPS_MAX, Wait, WaitReason, Waiting};
 use forebay_core::model::event::{API_KEY_PREFIX, CONNECTION_KEY_PREFIX};
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::ids::{EventId, ShardId, WorkItemId};
-use forebay_core::model::message::MessageEntry;
+use forebay_core::model::message::{MessageEntry, MessageState};
 use forebay_core::model::names::{PackName, RouteName};
 use forebay_core::model::origin::RunOrigin;
 use forebay_core::model::pack::Manifest;
-use forebay_core::model::step::StepKind;
+use forebay_core::model::step::{StepKind, StepTag};
 use forebay_core::model::time::Timestamp;
+use forebay_core::model::url::split_origin;
 use forebay_core::model::work_item::WorkState;
 use forebay_sql::{Connection, Engine, Query, ReadBatch, Row, SqlError, columns, from_row, query, row_struct};
 
@@ -85,11 +86,16 @@ const REPLAYS: &str = "
 const WITH_STATUS: &str = "
     SELECT id FROM {batch} {join} work_item {indexed_by:work_item_status} ON status_key = :status_key AND event_id = :id";
 
-/// Selects the runs with a request that is being retried, and has either been failing since `:failing_before` or is a
-/// write that has timed out `:timeouts` times.
+/// Selects the runs with a request that has been failing since `:failing_before`, is a write that has timed out
+/// `:timeouts` times, or is held or blocked.
 const WITH_FAILING_REQUEST: &str = "
     SELECT work_item_id FROM {batch} {join} message {indexed_by:message_failing_event} ON failing_event = :id
-        AND (failing_since <= :failing_before OR unfinished_writes >= :timeouts)";
+        AND (failing_since <= :failing_before OR failing_since >= {held_from} OR unfinished_writes >= :timeouts)";
+
+/// Selects the failed runs behind which others wait until an operator replays or skips them.
+const FAILED_HEADS: &str = "
+    SELECT id FROM {batch} {join} work_item {indexed_by:work_item_status} ON status_key = :status_key AND event_id = :id
+    WHERE {has_followers}";
 
 /// Selects the runs that are live, failed or replayed, and those that have ended since. It is one statement, so that a run
 /// which ends meanwhile is in one of its parts.
@@ -102,12 +108,20 @@ const ACTIVE: &str = "
     SELECT id FROM (SELECT event_id AS id FROM work_item {indexed_by:work_item_retention}
         WHERE retention_key >= :since ORDER BY retention_key LIMIT :limit) AS finished";
 
+/// A held request comes first, because `uncertain` has the highest code among the unfinished states.
 const FAILING_REQUEST: &str = "
-    SELECT {message_entry}, shard, status, error, failing_since FROM message {indexed_by:message_failing_event}
-    WHERE failing_event = :event AND work_item_id = :run LIMIT 1 {union_all}";
+    SELECT {message_entry}, shard, status, error, {retried_since} AS failing_since
+    FROM message {indexed_by:message_failing_event}
+    WHERE failing_event = :event AND work_item_id = :run ORDER BY state DESC LIMIT 1 {union_all}";
+
+const HELD_STEPS: &str = "
+    SELECT work_item_id, id, step, failed_attempts, destination, method, path, admitted_at, expire_at
+    FROM message {indexed_by:message_failing_event} {join} message_payload AS payload ON payload.ordinal = message.ordinal
+    WHERE failing_event = :event AND work_item_id = :run AND state = {message_uncertain}
+    ORDER BY step LIMIT :limit {union_all}";
 
 const REQUEST_OF_STEP: &str = "
-    SELECT {message_entry}, shard, status, error, failing_since FROM message
+    SELECT {message_entry}, shard, status, error, {retried_since} AS failing_since FROM message
     WHERE message.id = (SELECT own.message_id FROM step AS own WHERE own.work_item_id = :run AND own.number = :number)
     LIMIT 1 {union_all}";
 
@@ -264,6 +278,15 @@ impl Queries<'_> {
         self.store.query_optional(query!(RUN, id)).await
     }
 
+    /// Returns the first `limit` held steps of a run, whatever the run is doing.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
+    pub async fn held_steps(self, run: &ListedRun, limit: usize) -> Result<Vec<HeldStep>, StoreError> {
+        self.store.query_all(query!(HELD_STEPS, event = run.event_id, run = run.run.execution_id, limit)).await
+    }
+
     /// Lists runs, newest first. A short or empty page is not necessarily the last; check [`Page::next`].
     ///
     /// # Errors
@@ -324,10 +347,14 @@ fn sources(filter: &RunFilter) -> Vec<Source> {
         tag.as_deref().map(|tag| references_with("run_tag {indexed_by:run_tag_event}", "tag", tag)),
         failure.map(|class| references_with("work_item {indexed_by:work_item_failure}", "failure_class", class)),
         parent.map(|run| references_with("work_item {indexed_by:work_item_parent}", "parent_id", run)),
-        stuck_at.map(|_| failing_requests()),
     ];
     let mut sources = Vec::from_iter(ranges.into_iter().flatten().map(Source::from));
     sources.extend(status.map(status_source));
+    if stuck_at.is_some() {
+        let mut source = status_source(RunStatus::Failed);
+        source.ranges.push(failing_requests());
+        sources.push(source);
+    }
     if let Some(flow) = flow {
         sources.push(flow_source(BTreeSet::from([flow])));
     } else if let Some(manifests) = offered_by {
@@ -382,12 +409,24 @@ impl Listing for Search<'_> {
         positions: Vec<RunCursor>,
     ) -> Result<Vec<(RunCursor, RunRow)>, SqlError> {
         let events = BTreeSet::from_iter(positions.into_iter().map(|position| position.event));
-        let candidates: Vec<WorkItemId> = connection.query_all(candidates(self.filter, &events)).await?;
+        let mut candidates: Vec<WorkItemId> = connection.query_all(candidates(self.filter, &events)).await?;
+        let mut failed_heads = BTreeSet::new();
+        if self.filter.stuck_at.is_some() {
+            let status_key = status_key(RunStatus::Failed);
+            let lookups = Vec::from_iter(events.iter().map(|&id| query!(FAILED_HEADS, id, status_key)));
+            failed_heads.extend(connection.query_all::<WorkItemId, _>(lookups).await?);
+            candidates.extend(&failed_heads);
+        }
         let lookups = Vec::from_iter(BTreeSet::from_iter(candidates).into_iter().map(|id| query!(RUN, id)));
         let mut matches = Vec::new();
         for row in connection.query_all::<RunRow, _>(lookups).await? {
             let listed = &row.run.listed;
             let position = RunCursor { event: listed.event_id, execution: listed.run.execution_id };
+            // A run that has ended may still have a request, until its steps are wound down.
+            let has_ended = listed.run.status.is_terminal() && !failed_heads.contains(&row.requested_id);
+            if self.filter.stuck_at.is_some() && has_ended {
+                continue;
+            }
             // If the latest WorkItem is no longer the candidate, the run has just continued and has moved to another
             // position.
             if position.execution == row.requested_id && position < self.end && row.matches(self.filter) {
@@ -433,7 +472,6 @@ impl RunRow {
             // The replay of a parent takes over its children, and the replay of a child need not have a parent.
             && (admits(&filter.parent, self.parent_id.as_ref()) || filter.parent == self.first_parent_id)
             && filter.tag.as_ref().is_none_or(|tag| tags.contains(tag))
-            && (filter.stuck_at.is_none() || !run.status.is_terminal())
             && filter.active_since.is_none_or(|since| run.finished_at.is_none_or(|finished_at| finished_at >= since))
             && filter.offered_by.as_ref().is_none_or(|manifests| manifests.iter().any(|pack| start.is_offered(pack)))
     }
@@ -474,6 +512,7 @@ async fn describe(
         HashMap::<WorkItemId, PendingRequest>::from_iter(results.read_with(requests, columns!(work_item_id, request))?);
 
     let mut runs = Vec::from_iter(rows.into_iter().map(|row| row.run));
+    let mut held = held_steps(connection, &runs, &requests).await?;
     for StoredRun { listed: ListedRun { run, request_error, .. }, request, .. } in &mut runs {
         if let Some(Payloads { result, progress }) = payloads.remove(&run.execution_id) {
             run.progress = progress.as_deref().map(RawJson::new);
@@ -486,12 +525,43 @@ async fn describe(
         if let Some(request) = request {
             *request_error = request.failing_since.map(|_| request.describe_failure());
             let target = Some(request.entry.destination.to_string());
-            run.waiting = Some(Waiting { reason: WaitReason::Request, target, until: None });
+            let held = held.remove(&run.execution_id).unwrap_or_default();
+            run.waiting = Some(Waiting { reason: WaitReason::Request, target, until: None, held });
         } else if let Some(wait) = steps.remove(&run.execution_id) {
             run.waiting = Some(waiting_for_step(wait));
         }
     }
     Ok(runs)
+}
+
+/// Returns the held steps of those `runs` whose request in `requests` is one.
+async fn held_steps(
+    connection: &mut Connection<'_>,
+    runs: &[StoredRun],
+    requests: &HashMap<WorkItemId, PendingRequest>,
+) -> Result<HashMap<WorkItemId, Vec<HeldStep>>, SqlError> {
+    let mut lookups = Vec::new();
+    for StoredRun { listed, .. } in runs {
+        let run = listed.run.execution_id;
+        if requests.get(&run).is_some_and(|request| request.entry.state == MessageState::Uncertain) {
+            lookups.push(query!(HELD_STEPS, event = listed.event_id, run, limit = SHOWN_HELD_STEPS_MAX));
+        }
+    }
+    let mut steps: Vec<(WorkItemId, HeldStep)> = connection.query(lookups).await?.all(columns!(work_item_id, held))?;
+    steps.sort_unstable_by_key(|(_, held)| held.step);
+    let mut by_run = HashMap::<WorkItemId, Vec<HeldStep>>::new();
+    for (run, step) in steps {
+        by_run.entry(run).or_default().push(step);
+    }
+    Ok(by_run)
+}
+
+/// Removes the parts of a request's path or URL that can be a credential.
+fn shown_path(path: &str) -> String {
+    match split_origin(path) {
+        ("", _) => path.split('?').next().unwrap_or_default().to_owned(),
+        (origin, _) => format!("{origin}/…"),
+    }
 }
 
 fn waiting_for_step(Wait { kind, target, until, .. }: Wait) -> Waiting {
@@ -503,7 +573,7 @@ fn waiting_for_step(Wait { kind, target, until, .. }: Wait) -> Waiting {
         // The others end with the commit that stores them.
         _ => WaitReason::Queued,
     };
-    Waiting { reason, target: (!target.is_empty()).then_some(target), until }
+    Waiting::new(reason, (!target.is_empty()).then_some(target), until)
 }
 
 /// Returns what a WorkItem waits for in the queue, if it is there.
@@ -516,7 +586,7 @@ fn waiting_in_queue(row: &Row) -> Result<Option<Waiting>, SqlError> {
         WorkState::Delayed => (WaitReason::Retry, Some(row.get("run_after")?)),
         WorkState::Waiting | WorkState::Processing | WorkState::Done | WorkState::Dead => return Ok(None),
     };
-    Ok(Some(Waiting { reason, target: None, until }))
+    Ok(Some(Waiting::new(reason, None, until)))
 }
 
 /// A WorkItem keeps its last failure after it has recovered, which is no error of its run.
@@ -550,6 +620,17 @@ from_row!(|row| ListedRun {
     tags: tags(row)?,
     request_error: None,
     position: row.get("lane_ordinal")?
+});
+
+from_row!(|row| HeldStep {
+    step: row.get::<StepTag>("step")?.number,
+    attempt: row.get("failed_attempts")?,
+    message_id: row.get("id")?,
+    destination,
+    method,
+    path: Some(shown_path(&row.get::<String>("path")?)),
+    sent_at: row.get("admitted_at")?,
+    expire_at,
 });
 
 from_row!(|row| RunStart { pack, flow, origin: row.get("first_origin")?, dedup_key: row.get("first_key")? });

@@ -66,7 +66,7 @@ const COUNTERS: &str = "
     SELECT 1, state, kind, sum(count) FROM message_counter GROUP BY state, kind";
 
 const OLDEST_UNCERTAIN: &str = "SELECT (SELECT {min}(uncertain_since) FROM message WHERE uncertain_since IS NOT NULL)";
-const OLDEST_FAILING: &str = "SELECT (SELECT {min}(failing_since) FROM message WHERE failing_since IS NOT NULL)";
+const OLDEST_FAILING: &str = "SELECT (SELECT {min}(failing_since) FROM message WHERE failing_since < {held_from})";
 
 impl Default for Stats {
     /// Returns statistics with a zero count for every state.

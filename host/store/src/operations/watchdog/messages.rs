@@ -28,13 +28,13 @@ const SHARD: &str = "
 /// Selects a page of a shard's unfinished messages. `state < {message_published}` means unfinished, and is the
 /// predicate of the partial index `message_open`.
 pub(crate) const OPEN: &str = "
-    SELECT {message_entry}, admitted_at, queued_at
+    SELECT {message_entry}, admitted_at, queued_at, failing_since IS NOT NULL AS is_listed
     FROM message WHERE shard = :shard AND seq > :after AND state < {message_published}
     ORDER BY seq LIMIT :limit";
 
 /// MySQL has no partial indexes. Its `open_seq` is a generated column, which has `seq` while the message is unfinished.
 pub(super) const OPEN_MYSQL: &str = "
-    SELECT {message_entry}, admitted_at, queued_at
+    SELECT {message_entry}, admitted_at, queued_at, failing_since IS NOT NULL AS is_listed
     FROM message {index:message_open} WHERE shard = :shard AND open_seq > :after
     ORDER BY open_seq LIMIT :limit";
 

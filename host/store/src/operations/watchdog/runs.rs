@@ -12,8 +12,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use forebay_api::RunStatus;
 use forebay_core::model::destination::STEP_TIMEOUT_SETTINGS;
 use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::message::MessageState;
 use forebay_core::model::names::{DestinationName, PackName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::queue::QueueClass;
@@ -25,6 +27,7 @@ use forebay_sql::{Query, SqlError, columns, query, row_struct};
 
 use crate::commit::transaction::{Scope, Transaction};
 use crate::handles::Watchdog;
+use crate::operations::query::events::status_key;
 use crate::{ScheduleId, StoreError, StoreTime};
 
 /// Number of waiting runs that one call checks per generation and queue class.
@@ -37,7 +40,7 @@ pub const STUCK_AFTER: Duration = Duration::from_secs(60);
 /// request that may change something at its receiver. `unfinished_writes` counts its attempts that have timed out or
 /// whose response was cut off.
 pub(crate) const STUCK_AFTER_TIMEOUTS: u32 = 2;
-/// Number of failing requests that are read to find the stuck runs.
+/// Number of failing requests, and of failed runs, that are read to find the stuck runs.
 const FAILING_REQUESTS_MAX: usize = 1_000;
 /// Number of delays or leases that one call shortens per generation and queue class.
 const SHORTENED_ROWS_MAX: usize = 1_024;
@@ -96,11 +99,18 @@ const RESUME: &str = "
     UPDATE work_item {index:work_item_id}
     SET state = {ready}, attempt = greatest(attempt - 1, 0) WHERE id = :id";
 
-/// `failing_event` is a generated column, which has the run's Event while a request of that run is being retried.
+/// `failing_event` is a generated column, which has the run's Event while a request of that run is being retried,
+/// held or blocked.
 const FAILING_REQUESTS: &str = "
-    SELECT work_item_id, tenant, destination, status, failing_since, unfinished_writes
+    SELECT work_item_id, tenant, destination, state, status, {retried_since} AS failing_since, unfinished_writes
     FROM message {indexed_by:message_failing_event}
     WHERE failing_event IS NOT NULL ORDER BY failing_event LIMIT :limit";
+
+const FAILED_HEADS: &str = "
+    SELECT count(*) FROM (
+        SELECT source_lane_id, route_lane_id FROM work_item {indexed_by:work_item_status}
+        WHERE status_key = :status_key ORDER BY event_id DESC LIMIT :limit
+    ) AS work_item WHERE {has_followers}";
 
 const TICKS: &str = "
     SELECT tenant, pack, name, tick FROM schedule_tick
@@ -159,7 +169,7 @@ row_struct! {
     }
 }
 
-/// The runs of a tenant whose requests to one destination keep failing or timing out (FND-3).
+/// The runs of a tenant whose requests to one destination are held or blocked, or keep failing or timing out (FND-3).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StuckRuns {
     /// Their tenant.
@@ -177,8 +187,10 @@ row_struct! {
         work_item_id: WorkItemId,
         tenant: TenantName,
         destination: DestinationName,
+        state: MessageState,
         status: Option<u16>,
-        failing_since: Timestamp,
+        /// `None` if it is held or blocked.
+        failing_since: Option<Timestamp>,
         unfinished_writes: u32,
     }
 }
@@ -189,6 +201,12 @@ impl FailingRequest {
     }
 
     fn describe(&self) -> String {
+        if self.state == MessageState::Uncertain {
+            return "held, because it may have been carried out: see `forebay run resolve`".to_owned();
+        }
+        if self.failing_since.is_none() {
+            return "it cannot be sent: see `forebay lane show`".to_owned();
+        }
         let last = self.status.map_or("no response".to_owned(), |status| format!("status {status}"));
         if !self.keeps_timing_out() {
             return last;
@@ -255,6 +273,11 @@ impl QueueProgress {
     /// Returns `true` if any run waits for a step.
     pub fn has_waiting_runs(&self) -> bool {
         self.counts.iter().any(|count| count.state == WorkState::Waiting)
+    }
+
+    /// Returns `true` if there are both failed and blocked runs.
+    pub fn may_have_failed_heads(&self) -> bool {
+        [WorkState::Dead, WorkState::Blocked].iter().all(|state| self.counts.iter().any(|count| count.state == *state))
     }
 
     /// Returns a value that changes when a run of `pack` is executed, but not when one is added.
@@ -336,7 +359,9 @@ impl Watchdog<'_> {
     pub async fn stuck_runs(self, now: Timestamp) -> Result<Vec<StuckRuns>, StoreError> {
         let mut requests: Vec<FailingRequest> =
             self.store.query_all(query!(FAILING_REQUESTS, limit = FAILING_REQUESTS_MAX)).await?;
-        requests.retain(|request| now.since(request.failing_since) >= STUCK_AFTER || request.keeps_timing_out());
+        requests.retain(|request| {
+            request.failing_since.is_none_or(|since| now.since(since) >= STUCK_AFTER) || request.keeps_timing_out()
+        });
         // The first request describes its group. Those that keep timing out go first, because their description has a
         // remedy.
         requests.sort_by_key(|request| !request.keeps_timing_out());
@@ -351,6 +376,16 @@ impl Watchdog<'_> {
                 .insert(work_item_id);
         }
         Ok(groups.into_values().collect())
+    }
+
+    /// Returns the number of failed runs that block others in an ordering lane, among the newest 1,000 failed runs.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database cannot be read.
+    pub async fn failed_heads(self) -> Result<u64, StoreError> {
+        let status_key = status_key(RunStatus::Failed);
+        self.store.query_one(query!(FAILED_HEADS, status_key, limit = FAILING_REQUESTS_MAX)).await
     }
 
     /// Makes a waiting run ready if all its steps have finished. Returns whether it did.

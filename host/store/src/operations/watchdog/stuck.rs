@@ -1,5 +1,5 @@
 //! Finds the runs that are *stuck*, because a request of theirs has long been failing or blocked, and notifies the
-//! application of each (NTF-2).
+//! application of each (NTF-2). `holds` does the same for the requests that are held.
 //!
 //! A run becomes stuck by the passing of time, so no transaction could report it. The supervisor's `stuck_runs` task
 //! cycles through the requests in pages instead.
@@ -9,23 +9,27 @@
 //!
 //! Invariant: the transaction that stores the notification also sets `work_item.stuck_steps`, under the lock on that row.
 //! Only a step that the run starts afterwards can cause another, however many requests are stuck and hosts see them.
+//! The exception is a step that becomes held, which lowers that number.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use forebay_api::Notification;
+use forebay_api::{Notification, RunNotice};
+use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
+use forebay_core::model::lane::LaneIds;
+use forebay_core::model::message::{MessageEntry, MessageState};
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::step::StepTag;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{Engine, ReadBatch, SqlError, columns, query, row_struct};
 use strum::IntoStaticStr;
 
-use super::messages::{OPEN, OPEN_MYSQL, WatchedMessage};
+use super::messages::{OPEN, OPEN_MYSQL};
 use super::runs::{STUCK_AFTER, STUCK_AFTER_TIMEOUTS};
 use crate::commit::transaction::Transaction;
 use crate::commit::transaction::effects::LAST_STEPS;
 use crate::commit::transaction::notifications::message_id;
-use crate::delivery::messages::notifications::Subject;
+use crate::delivery::messages::notifications::{STATES, Subject};
 use crate::flows::resume::OUTSTANDING;
 use crate::handles::Watchdog;
 use crate::{ShardId, StoreError};
@@ -33,14 +37,25 @@ use crate::{ShardId, StoreError};
 /// Number of messages that one call reads, which also bounds the runs that its transaction locks.
 const PAGE_ROWS: usize = 256;
 
+/// Number of blocked runs that are counted in one ordering lane.
+const RUNS_BEHIND_MAX: usize = 10_000;
+
 const TOO_MANY_REQUESTS: u16 = 429;
 
-/// `failing_event` is a generated column, which has the run's Event while a request of that run is being retried.
+/// `failing_event` is a generated column, which has the run's Event while a request of that run is being retried,
+/// held or blocked.
 /// `unfinished_writes` counts the attempts of a writing request that have timed out or whose response was cut off.
 const FAILING: &str = "
-    SELECT failing_event AS event_id, id, work_item_id, step, status, failing_since, unfinished_writes
+    SELECT failing_event AS event_id, id, work_item_id, step, status, {retried_since} AS failing_since,
+        unfinished_writes
     FROM message {indexed_by:message_failing_event}
     WHERE failing_event IS NOT NULL AND failing_event > :after ORDER BY failing_event LIMIT :limit";
+
+const BEHIND_IN_ROUTE: &str = "
+    SELECT count(*) FROM (SELECT ordinal FROM work_item WHERE waiting_route = :lane LIMIT :limit) AS behind";
+
+const BEHIND_IN_SOURCE: &str = "
+    SELECT count(*) FROM (SELECT ordinal FROM work_item WHERE waiting_source = :lane LIMIT :limit) AS behind";
 
 const REPORTED: &str = "
     SELECT id, stuck_steps FROM {batch} {join} work_item {index:work_item_id} ON id = :id AND state < {done}";
@@ -59,15 +74,26 @@ row_struct! {
         work_item_id: WorkItemId,
         step: StepTag,
         status: Option<u16>,
-        failing_since: Timestamp,
+        /// `None` if it is held or blocked.
+        failing_since: Option<Timestamp>,
         unfinished_writes: u32,
+    }
+}
+
+row_struct! {
+    struct OpenMessage {
+        entry: MessageEntry,
+        seq: i64,
+        /// Whether it is in the index of stuck requests.
+        is_listed: bool,
     }
 }
 
 /// Why a run is stuck. Converts to the `cause` of its notification.
 #[derive(Clone, Copy, IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
-enum Cause {
+pub(super) enum Cause {
+    Uncertain { attempt: u32 },
     Failing,
     RateLimited,
     TimingOut,
@@ -75,11 +101,11 @@ enum Cause {
 }
 
 #[derive(Clone, Copy)]
-struct StuckRequest {
-    message: MessageId,
-    run: WorkItemId,
-    number: u32,
-    cause: Cause,
+pub(super) struct StuckRequest {
+    pub(super) message: MessageId,
+    pub(super) run: WorkItemId,
+    pub(super) number: u32,
+    pub(super) cause: Cause,
 }
 
 impl StuckRequest {
@@ -87,6 +113,16 @@ impl StuckRequest {
     /// has the number of steps that each unfinished run had at that notification.
     fn is_unreported(&self, stuck_steps: &HashMap<WorkItemId, u32>) -> bool {
         stuck_steps.get(&self.run).is_some_and(|steps| self.number >= *steps)
+    }
+
+    /// Derives the ID of its notification, which is therefore the same whichever host reports it.
+    fn notification_id(&self) -> MessageId {
+        let Self { message, run, cause, .. } = self;
+        let change = match cause {
+            Cause::Uncertain { attempt } => format!("{run} held {message} {attempt}"),
+            _ => format!("{run} stuck {message}"),
+        };
+        message_id(run.time(), &change)
     }
 }
 
@@ -107,9 +143,10 @@ impl Watchdog<'_> {
         let page: Vec<FailingRequest> = self.store.query_all(query!(FAILING, after, limit = PAGE_ROWS)).await?;
         let mut stuck = Vec::new();
         for request in &page {
+            let Some(failing_since) = request.failing_since else { continue };
             let cause = if request.unfinished_writes >= STUCK_AFTER_TIMEOUTS {
                 Cause::TimingOut
-            } else if now.since(request.failing_since) < STUCK_AFTER {
+            } else if now.since(failing_since) < STUCK_AFTER {
                 continue;
             } else if request.status == Some(TOO_MANY_REQUESTS) {
                 Cause::RateLimited
@@ -132,7 +169,10 @@ impl Watchdog<'_> {
 
     /// Like [`Self::notify_of_failing_requests`], for a page of the unfinished messages of `shard`, one partition of
     /// the messages. It finds the requests that have had no attempt, and so no failure, because nothing can be sent for
-    /// their tenant and destination. The caller lists those pairs in `blocked`.
+    /// their tenant and destination. The caller lists those pairs in `blocked`, each with the gate of its lane.
+    ///
+    /// The requests are listed as stuck until they are sent. The application is not notified of those whose gate is not
+    /// open, because an operator has stopped them on purpose.
     ///
     /// # Errors
     ///
@@ -140,7 +180,7 @@ impl Watchdog<'_> {
     pub async fn notify_of_blocked_requests(
         self,
         shard: ShardId,
-        blocked: &BTreeSet<(TenantName, DestinationName)>,
+        blocked: &BTreeMap<(TenantName, DestinationName), Gate>,
         after: Option<i64>,
         now: Timestamp,
     ) -> Result<Option<i64>, StoreError> {
@@ -150,24 +190,43 @@ impl Watchdog<'_> {
             Engine::MySql { .. } => query!(OPEN_MYSQL, shard, after, limit = PAGE_ROWS),
             _ => query!(OPEN, shard, after, limit = PAGE_ROWS),
         };
-        let page: Vec<WatchedMessage> = self.store.query_all(select).await?;
-        let next = page.get(PAGE_ROWS - 1).map(|last| last.cursor);
+        let page: Vec<OpenMessage> = self.store.query_all(select).await?;
+        let next = page.get(PAGE_ROWS - 1).map(|last| last.seq);
+        let mut unlisted = Vec::new();
         let mut stuck = Vec::new();
-        for WatchedMessage { entry, .. } in page {
+        for OpenMessage { entry, is_listed, .. } in page {
             // Only the requests of runs count. A step's timer, such as that of a sleep, is a message too.
             if let (Some(step), Some(run)) = (entry.step, entry.work_item_id)
                 && !step.is_timer
+                && entry.state != MessageState::Uncertain
                 && now.since(entry.due_at) >= STUCK_AFTER
-                && blocked.contains(&(entry.tenant, entry.destination))
+                && let Some(&gate) = blocked.get(&(entry.tenant, entry.destination))
             {
-                stuck.push(StuckRequest { message: entry.id, run, number: step.number, cause: Cause::Blocked });
+                if !is_listed && entry.state.is_pending() {
+                    unlisted.push(entry.id);
+                }
+                if gate == Gate::Open {
+                    stuck.push(StuckRequest { message: entry.id, run, number: step.number, cause: Cause::Blocked });
+                }
             }
+        }
+        if !unlisted.is_empty() {
+            let marking = self.store.command("mark_blocked", unlisted.clone(), move |messages| {
+                for &id in &unlisted {
+                    messages.mark_blocked(id);
+                }
+            });
+            marking.await?;
         }
         self.notify(stuck, now).await?;
         Ok(next)
     }
 
-    async fn notify(self, mut requests: Vec<StuckRequest>, now: Timestamp) -> Result<(), StoreError> {
+    /// Notifies the application of those runs of `requests` that it has not been told about.
+    pub(super) async fn notify(self, mut requests: Vec<StuckRequest>, now: Timestamp) -> Result<(), StoreError> {
+        if requests.is_empty() || self.store.messages().notification_destination().is_none() {
+            return Ok(());
+        }
         // Most of these were reported in an earlier cycle, and need no transaction.
         let runs = BTreeSet::from_iter(requests.iter().map(|request| request.run));
         let rows = self.store.query(runs.into_iter().map(|id| query!(REPORTED, id))).await?;
@@ -176,11 +235,46 @@ impl Watchdog<'_> {
         if requests.is_empty() {
             return Ok(());
         }
-        self.store.write_rows("notify_stuck", requests.len(), move |tx| Box::pin(report(tx, requests, now))).await
+        let behind = self.runs_behind(requests.iter().map(|request| request.run).collect()).await?;
+        self.store
+            .write_rows("notify_stuck", requests.len(), move |tx| Box::pin(report(tx, requests, behind, now)))
+            .await
+    }
+
+    /// Counts the runs that are blocked behind each of `runs`, or behind an ancestor that waits for it.
+    async fn runs_behind(self, runs: BTreeSet<WorkItemId>) -> Result<HashMap<WorkItemId, u64>, StoreError> {
+        let waiters = self.waiters(runs.clone()).await?;
+        let mut own = HashMap::new();
+        for (id, waiter) in &waiters {
+            own.insert(*id, self.blocked_in(waiter.lanes).await?);
+        }
+        let mut totals = HashMap::new();
+        for run in runs {
+            let chain = std::iter::successors(Some(run), |id| waiters.get(id)?.awaited_by).take(waiters.len());
+            totals.insert(run, chain.filter_map(|id| own.get(&id)).sum());
+        }
+        Ok(totals)
+    }
+
+    /// A run can be blocked in both lanes, so only the longer queue counts.
+    async fn blocked_in(self, lanes: LaneIds) -> Result<u64, StoreError> {
+        let by_route = lanes.route.map(|lane| query!(BEHIND_IN_ROUTE, lane, limit = RUNS_BEHIND_MAX));
+        let by_source = lanes.source.map(|lane| query!(BEHIND_IN_SOURCE, lane, limit = RUNS_BEHIND_MAX));
+        let mut longest = 0;
+        for count in by_route.into_iter().chain(by_source) {
+            let blocked: u64 = self.store.query_one(count).await?;
+            longest = blocked.max(longest);
+        }
+        Ok(longest)
     }
 }
 
-async fn report(tx: &mut Transaction<'_>, requests: Vec<StuckRequest>, now: Timestamp) -> Result<(), SqlError> {
+async fn report(
+    tx: &mut Transaction<'_>,
+    requests: Vec<StuckRequest>,
+    runs_behind: HashMap<WorkItemId, u64>,
+    now: Timestamp,
+) -> Result<(), SqlError> {
     if !tx.notifications.is_enabled() {
         return Ok(());
     }
@@ -190,7 +284,9 @@ async fn report(tx: &mut Transaction<'_>, requests: Vec<StuckRequest>, now: Time
     // The lock on a WorkItem protects the rows of its steps, so they are read after it is taken.
     let open = reads.add(requests.iter().map(|&StuckRequest { run, number, .. }| query!(OUTSTANDING, run, number)));
     let last_steps = reads.add(runs.iter().map(|&id| query!(LAST_STEPS, id)));
+    let sent = reads.add(requests.iter().map(|request| query!(STATES, id = request.notification_id())));
     let results = reads.fetch(&mut tx.connection).await?;
+    let sent: BTreeSet<MessageId> = BTreeSet::from_iter(results.read_with(sent, |row| row.get("id"))?);
     let stuck_steps: HashMap<WorkItemId, u32> =
         HashMap::from_iter(results.read_with(locked, columns!(id, stuck_steps))?);
     let open: BTreeSet<MessageId> = BTreeSet::from_iter(results.read_with(open, |row| row.get("message_id"))?);
@@ -206,12 +302,16 @@ async fn report(tx: &mut Transaction<'_>, requests: Vec<StuckRequest>, now: Time
     }
     let mut updates = Vec::new();
     for subject in Subject::load(tx, by_run.keys().copied().collect()).await? {
-        let StuckRequest { message, run, number, cause } = by_run[&subject.id];
+        let request = by_run[&subject.id];
+        let StuckRequest { run, number, cause, .. } = request;
         let last_step = last_steps.get(&Some(run)).copied().flatten().unwrap_or(number);
         updates.push(query!(SET_REPORTED, id = run, steps = last_step + 1));
-        // The notification's ID is derived from the run and the request, so it is the same whichever host reports them.
-        let id = message_id(run.time(), &format!("{run} stuck {message}"));
-        let data = subject.into_notice(Some(cause.into()));
+        // A held step has lowered `stuck_steps` since this request was reported.
+        let id = request.notification_id();
+        if sent.contains(&id) {
+            continue;
+        }
+        let data = RunNotice { runs_behind: runs_behind.get(&run).copied(), ..subject.into_notice(Some(cause.into())) };
         tx.notifications.complete.push((id, Notification::RunStuck { timestamp: now, data }));
     }
     tx.connection.buffer(updates);

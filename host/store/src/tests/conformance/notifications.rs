@@ -1,8 +1,7 @@
 //! Notifications: which changes cause one, and how the rules for messages apply to them.
 
-use std::collections::BTreeSet;
-
 use forebay_api::{ConnectionCause, ConnectionNotice, Notification};
+use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::erasure_key::ErasureKey;
 use forebay_core::model::message::AfterAttempt;
 use forebay_core::model::names::TenantName;
@@ -17,7 +16,7 @@ use super::coalescing::finish_with_successor;
 use super::execution::{
     Execution, SLEEP, call, cancel, children, commit_group, fire, run_with, spawn, start_with_shard, steps, successor,
 };
-use super::flows::{next_step, purge_everything, request};
+use super::flows::{answer, next_step, purge_everything, request};
 use super::publishing::{admit, outcome, record};
 use super::*;
 use crate::testing::GENERATION;
@@ -367,26 +366,125 @@ async fn rate_limit_that_lasts_has_its_own_cause() {
     assert_eq!(about_runs(&fixture).await, [notice(run, "stuck push retrying rate_limited")]);
 }
 
-// NTF-2
+async fn listed_as_stuck(fixture: &Fixture) -> Vec<WorkItemId> {
+    let filter = RunFilter { stuck_at: Some(fixture.now()), ..RunFilter::default() };
+    let page = fixture.store.queries().list_runs(&filter, PageRequest { after: None, limit: 10 }).await.unwrap();
+    page.items.iter().map(|stored| stored.listed.run.id).collect()
+}
+
+// NTF-2, FND-3
 #[apply(all_engines)]
 #[tokio::test]
 async fn request_that_cannot_be_sent_makes_its_run_stuck() {
-    let (fixture, _) = start_notifying().await;
+    let (fixture, lease) = start_notifying().await;
     let run = run_with(&fixture, [request().into(), request().into()]).await;
     run_with(&fixture, [SLEEP]).await;
     fixture.emit(vec![fixture.message("api", START)]).await;
-    let search = async |destination: &str| {
-        let blocked = BTreeSet::from([(tenant(), destination.parse().unwrap())]);
+    let search = async |destination: &str, gate: Gate| {
+        let blocked = BTreeMap::from([((tenant(), destination.parse().unwrap()), gate)]);
         let next = fixture.store.watchdog().notify_of_blocked_requests(ShardId(0), &blocked, None, fixture.now());
         assert_eq!(next.await.unwrap(), None);
-        about_runs(&fixture).await
+        (about_runs(&fixture).await, listed_as_stuck(&fixture).await)
     };
-    assert_eq!(search("api").await, []);
+    assert_eq!(search("api", Gate::Open).await, (vec![], vec![]));
     fixture.advance(MINUTE);
-    assert_eq!((search("other").await, search("timer:github").await), (vec![], vec![]));
-    for _ in 0..2 {
-        assert_eq!(search("api").await, [notice(run, "stuck push waiting blocked")]);
+    for destination in ["other", "timer:github"] {
+        assert_eq!(search(destination, Gate::Open).await, (vec![], vec![]));
     }
+    assert_eq!(search("api", Gate::Paused).await, (vec![], vec![run]));
+    for _ in 0..2 {
+        assert_eq!(search("api", Gate::Open).await, (vec![notice(run, "stuck push waiting blocked")], vec![run]));
+    }
+    assert_eq!(fixture.store.watchdog().stuck_runs(fixture.now()).await.unwrap().len(), 1);
+    assert_eq!(fixture.store.queries().oldest_failing().await.unwrap(), None);
+
+    let lease = fixture.store.renew_shard(lease, DAY, fixture.now()).await.unwrap().unwrap();
+    for step in steps(&fixture, run).await {
+        admit(&fixture, lease, step.message, 1).await;
+    }
+    assert_eq!(listed_as_stuck(&fixture).await, []);
+    fixture.assert_counters_match().await;
+}
+
+// FND-3
+#[apply(all_engines)]
+#[tokio::test]
+async fn failed_run_is_stuck_while_it_blocks_another() {
+    let fixture = start().await;
+    let item = Execution::begin(&fixture, Some("a")).await.item;
+    fixture.finish(&item, Disposition::Dead { failure: failure(), leaves_lane: false, changes: None }).await;
+    assert_eq!(listed_as_stuck(&fixture).await, []);
+    fixture.deliver("second", Some("a")).await;
+    assert_eq!(listed_as_stuck(&fixture).await, [item.id]);
+    assert_eq!(fixture.store.watchdog().failed_heads().await.unwrap(), 1);
+}
+
+// HLD-3, HLD-4
+#[apply(all_engines)]
+#[tokio::test]
+async fn each_hold_is_reported_until_the_step_expires() {
+    let (fixture, lease) = start_notifying().await;
+    let parent = Execution::begin(&fixture, Some("a")).await.start([call(None)]).suspend().await;
+    fixture.deliver("second", Some("a")).await;
+    let run = children(&fixture, parent).await[0];
+    Execution::claim(&fixture, run).await.start([request().into()]).suspend().await;
+    let id = steps(&fixture, run).await[0].message;
+    let review = async || assert_eq!(fixture.store.watchdog().review_holds(None, fixture.now()).await.unwrap(), None);
+    for attempt in 1..=2 {
+        fixture.store.messages().resolve(id, Resolution::Retry, fixture.now()).await.unwrap();
+        admit(&fixture, lease, id, 1).await;
+        assert!(record(&fixture, lease, id, attempt, AfterAttempt::Uncertain).await);
+        assert_eq!(listed_as_stuck(&fixture).await, [run]);
+        review().await;
+        review().await;
+        assert_eq!(about_runs(&fixture).await, vec![notice(run, "stuck job waiting uncertain"); attempt as usize]);
+    }
+    assert_eq!(json!(fixture.notifications().await[0].1)["data"]["runs_behind"], 1);
+
+    fixture.advance(DAY);
+    review().await;
+    assert!(steps(&fixture, run).await[0].entry().has_written());
+    assert_eq!(listed_as_stuck(&fixture).await, []);
+    fixture.assert_counters_match().await;
+}
+
+// HLD-1
+#[apply(all_engines)]
+#[tokio::test]
+async fn late_response_ends_a_hold() {
+    let (fixture, lease) = start_with_shard().await;
+    let run = run_with(&fixture, [request().into()]).await;
+    let id = steps(&fixture, run).await[0].message;
+    admit(&fixture, lease, id, 1).await;
+    assert!(record(&fixture, lease, id, 1, AfterAttempt::Uncertain).await);
+    let recorded = fixture.store.messages().record_outcomes(lease, vec![answer(id)], fixture.now()).await;
+    assert_eq!(recorded.unwrap(), [true]);
+    assert!(steps(&fixture, run).await[0].response().is_some());
+    fixture.assert_counters_match().await;
+}
+
+// CHD-3
+#[apply(all_engines)]
+#[tokio::test]
+async fn deadlock_fails_one_child_and_a_mere_queue_none() {
+    let fixture = start().await;
+    let mut runs = Vec::new();
+    for source in ["a", "b", "c"] {
+        runs.push(Execution::begin(&fixture, Some(source)).await);
+    }
+    let mut parents = Vec::new();
+    for (run, other) in runs.into_iter().zip(["b", "c", "a"]) {
+        parents.push(run.start([call(Some(other))]).suspend().await);
+        for _ in 0..2 {
+            assert_eq!(fixture.store.work().end_deadlocks(0, fixture.now()).await.unwrap(), 0);
+        }
+        let mut failed = 0;
+        for parent in &parents {
+            failed += usize::from(steps(&fixture, *parent).await[0].finished.is_some());
+        }
+        assert_eq!(failed, usize::from(parents.len() == 3));
+    }
+    fixture.assert_counters_match().await;
 }
 
 // NTF-1
