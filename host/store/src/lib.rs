@@ -240,6 +240,7 @@ pub struct Store {
     /// The bytes of large *finishes* (the commits of runs' results and steps) that may be queued for the writer. The
     /// limit leaves room for webhooks in each group commit.
     large_finishes: Arc<FairSemaphore>,
+    room_scans: Arc<operations::retention::room::RoomScans>,
 }
 
 impl Store {
@@ -293,6 +294,7 @@ impl Store {
             lease_clock,
             env,
             large_finishes: writes::large_finishes(),
+            room_scans: Arc::default(),
             opened_at,
             format_0_until,
             short_timers: Arc::default(),
@@ -355,6 +357,7 @@ impl Store {
             lease_clock,
             env,
             large_finishes: writes::large_finishes(),
+            room_scans: Arc::default(),
             opened_at,
             format_0_until,
             short_timers,

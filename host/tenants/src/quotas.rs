@@ -108,7 +108,13 @@ impl ResourceCache {
     async fn measure(&self, names: Vec<TenantName>) -> Result<(), StoreError> {
         let tenants = self.tenants();
         let limited: Vec<_> = names.iter().filter(|name| tenants.quota(name) != StorageQuota::NONE).cloned().collect();
-        let usage = self.store.tenants().usage(&limited).await?;
+        let mut usage = self.store.tenants().usage(&limited).await?;
+        // Journals give way first, so that they raise no level (QUO-6).
+        match self.store.retention().make_room(&limited, &usage).await {
+            Ok(true) => usage = self.store.tenants().usage(&limited).await?,
+            Ok(false) => {}
+            Err(error) => tracing::warn!(%error, "failed to make room in the tenants' quotas; will retry"),
+        }
         for tenant in names {
             let level = tenants.quota(&tenant).level(usage.get(&tenant));
             if tenants.set_level(&tenant, level) {

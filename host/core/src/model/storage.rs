@@ -1,7 +1,8 @@
 //! What a tenant stores, its quota, and what happens as it uses more of it (QUO-1 to QUO-4).
 //!
 //! Reaching the quota stops new input, but not the work that was accepted before. That work can store more, so two
-//! higher levels stop what could otherwise grow without end. No level deletes anything.
+//! higher levels stop what could otherwise grow without end. No level deletes anything. Only the journals of
+//! successful runs give way, well before the quota is reached (QUO-6).
 
 use std::ops::{Add, AddAssign, Neg};
 
@@ -148,6 +149,12 @@ impl StorageQuota {
     /// Returns the bytes that remain of the quota after `usage`, or `None` if that exceeds it.
     pub fn room_after(self, usage: Usage) -> Option<u64> {
         self.bytes.unwrap_or(u64::MAX).checked_sub(u64::try_from(usage.bytes).unwrap_or(0))
+    }
+
+    /// Returns how many bytes of journals must give way. They may fill three quarters of the quota, so that they do not
+    /// even cause a warning.
+    pub fn excess_bytes(self, usage: Usage) -> u64 {
+        self.bytes.map_or(0, |limit| u64::try_from(usage.bytes).unwrap_or(0).saturating_sub(limit - limit / 4))
     }
 
     /// Like [`Self::admits`], for a message that an application sends through the API. A quota of rows bounds the

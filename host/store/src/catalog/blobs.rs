@@ -50,6 +50,8 @@ const OWNER: &str = "
     FROM work_item AS run {join} tenant ON tenant.name = run.tenant AND tenant.deleted_at IS NULL
     WHERE run.id = :run";
 
+const TENANT: &str = "SELECT tenant FROM stored_blob WHERE id = :id";
+
 const EARLIER_ATTEMPTS: &str =
     "SELECT id FROM stored_blob WHERE message_id = :message AND failed_attempts < :failed_attempts";
 
@@ -201,6 +203,11 @@ impl BlobRow {
         self.id
     }
 
+    /// Returns `true` if the blob is complete and has not been discarded.
+    pub fn is_stored(&self) -> bool {
+        self.state == BlobState::Stored
+    }
+
     /// Returns the blob if it is stored, and runs of this tenant and pack may use it (BLB-3).
     pub fn usable_by(&self, tenant: &TenantName, pack: &PackName) -> Option<Blob> {
         let is_usable = self.state == BlobState::Stored && self.tenant == *tenant && self.pack == *pack;
@@ -242,14 +249,16 @@ impl Blobs<'_> {
     ///
     /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn begin(self, id: BlobId, origin: BlobOrigin, room: BlobRoom) -> Result<BlobReservation, StoreError> {
-        self.store
-            .write_rows("reserve_blob", 1, move |tx| {
-                Box::pin(async move {
-                    insert(tx, id, origin).await?;
-                    reserve(tx, id, room).await
-                })
+        let reservation = self.store.write_rows("reserve_blob", 1, move |tx| {
+            Box::pin(async move {
+                insert(tx, id, origin).await?;
+                reserve(tx, id, room).await
             })
-            .await
+        });
+        match reservation.await? {
+            BlobReservation::OverQuota => self.reserve(id, room).await,
+            reservation => Ok(reservation),
+        }
     }
 
     /// Changes the room that is reserved for a blob that is being written.
@@ -258,7 +267,16 @@ impl Blobs<'_> {
     ///
     /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn reserve(self, id: BlobId, room: BlobRoom) -> Result<BlobReservation, StoreError> {
-        self.store.write_rows("reserve_blob", 1, move |tx| Box::pin(reserve(tx, id, room))).await
+        let try_reserve = || self.store.write_rows("reserve_blob", 1, move |tx| Box::pin(reserve(tx, id, room)));
+        let reservation = try_reserve().await?;
+        if reservation != BlobReservation::OverQuota {
+            return Ok(reservation);
+        }
+        // What the blob has reserved so far counts twice here, so it may fit even if this reports no room.
+        if let Some(tenant) = self.store.query_optional::<TenantName, _>(query!(TENANT, id)).await? {
+            Box::pin(self.store.retention().make_room_for(&tenant, room.needed)).await;
+        }
+        try_reserve().await
     }
 
     /// Returns `true` if a blob is still to be written: it is not discarded, and its run is not cancelled by force.

@@ -127,9 +127,21 @@ impl Work<'_> {
     ///
     /// Fails immediately with [`StoreError::Busy`] if the writer's queue is full.
     pub async fn enqueue(self, webhook: Webhook) -> Result<EnqueueOutcome, StoreError> {
-        // The writer defers a webhook instead of waiting for a queue of runs that another transaction has locked.
-        // `until_done` then submits it again.
-        until_done(EncodedWebhook::encode(webhook).await?, |attempt| self.store.writer.enqueue(attempt)).await
+        let retention = self.store.retention();
+        let mut encoded = EncodedWebhook::encode(webhook).await?;
+        let mut copy = retention.can_make_room(&encoded.webhook.tenant).then(|| Box::new(encoded.clone()));
+        loop {
+            // The writer defers a webhook instead of waiting for a queue of runs that another transaction has locked.
+            // `until_done` then submits it again.
+            let outcome = until_done(encoded, |attempt| self.store.writer.enqueue(attempt)).await?;
+            let Some(refused) = copy.take().filter(|_| outcome == EnqueueOutcome::OverQuota) else {
+                return Ok(outcome);
+            };
+            if !Box::pin(retention.make_room_for(&refused.webhook.tenant, 0)).await {
+                return Ok(outcome);
+            }
+            encoded = *refused;
+        }
     }
 }
 
@@ -143,7 +155,16 @@ impl Messages<'_> {
     /// [`StoreError::Rejected`] if the tenant does not exist. Otherwise a [write error](StoreError#writes). After
     /// [`StoreError::Unknown`], the messages may be stored, so a retry can duplicate those that have no key.
     pub async fn send(self, request: SendRequest) -> Result<SendOutcome, StoreError> {
-        self.store.writer.submit(Request::Send, request).await
+        let retention = self.store.retention();
+        let copy = retention.can_make_room(&request.tenant).then(|| request.clone());
+        let outcome = self.store.writer.submit(Request::Send, request).await?;
+        if outcome == SendOutcome::OverQuota
+            && let Some(request) = copy
+            && Box::pin(retention.make_room_for(&request.tenant, 0)).await
+        {
+            return self.store.writer.submit(Request::Send, request).await;
+        }
+        Ok(outcome)
     }
 
     /// Moves up to `rows_max` messages from a shard's outbox to its feed. On a server, new messages wait in the

@@ -29,6 +29,7 @@ mod items;
 mod journals;
 mod lanes;
 mod messages;
+pub(crate) mod room;
 mod run_erasure;
 mod status;
 

@@ -5,6 +5,8 @@
 //! step that has its response to the webhook, which duplicates of that webhook get too. `work_item.journal_pruned`
 //! distinguishes a pruned run from one that never had steps.
 
+use std::collections::HashMap;
+
 use forebay_api::DeletedRows;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::TenantName;
@@ -48,6 +50,15 @@ row_struct! {
         kept_bytes: u64,
         response_bytes: u64,
     }
+}
+
+/// Returns those of the runs that can be pruned, by ordinal, each with the bytes that its tenant would gain.
+pub(super) async fn find_gains(
+    connection: &mut Connection<'_>,
+    ordinals: Vec<i64>,
+) -> Result<HashMap<i64, u64>, SqlError> {
+    let runs = load(connection, ordinals, Lock::None).await?;
+    Ok(runs.iter().map(|run| (run.ordinal, run.bytes.saturating_sub(run.kept_bytes + run.response_bytes))).collect())
 }
 
 /// Returns the ordinals of those runs that can be pruned, each with the size of its data.

@@ -3,7 +3,7 @@
 use forebay_api::AuditEntry;
 use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::ids::AuditId;
-use forebay_core::model::journal::RecordedInput;
+use forebay_core::model::journal::{JournalUpdate, RecordedInput};
 use forebay_core::model::message::AfterAttempt;
 use forebay_core::model::origin::RunOrigin;
 use forebay_core::model::pack::ReusedKey;
@@ -190,6 +190,53 @@ async fn new_tenant_does_not_pay_for_the_audit_entries_of_an_erased_one() {
     assert_eq!(usage(&fixture).await, Usage::default());
     assert_eq!(fixture.store.audit().purge(DAY, 64, fixture.now()).await.unwrap(), 1);
     assert_eq!(usage(&fixture).await, Usage::default());
+}
+
+/// Has a new run of `tenant` end with a journal of 1,000 bytes, and lets a minute pass.
+async fn store_journal(fixture: &Fixture, tenant: &str, end: fn(FlowChanges) -> Disposition) -> WorkItemId {
+    fixture.enqueue_for(tenant, QueueClass::Default, 1).await;
+    let journal = Some(JournalUpdate { bytes: 1_000, ..JournalUpdate::default() });
+    let run = fixture.finish_next(end(FlowChanges { journal, ..FlowChanges::default() })).await;
+    fixture.advance(Duration::from_secs(60));
+    run.id
+}
+
+// QUO-6
+#[apply(all_engines)]
+#[tokio::test]
+async fn oldest_journals_give_way_to_webhooks_and_sends() {
+    let fixture = start().await;
+    let succeed = |changes| done_with(changes, Vec::new());
+    let fail = |changes| Disposition::Dead { failure: failure(), leaves_lane: true, changes: Some(Box::new(changes)) };
+    store_journal(&fixture, "other", succeed).await;
+    store_journal(&fixture, "acme", fail).await;
+    for _ in 0..7 {
+        store_journal(&fixture, "acme", succeed).await;
+    }
+    let set_quota = |bytes| set_tenant(&fixture, TenantState::Active, StorageQuota { rows: None, bytes: Some(bytes) });
+    let assert_pruned = async |count: i64| {
+        let mut raw = RawConnection::open(&fixture).await;
+        assert_eq!(raw.count("SELECT count(*) FROM work_item WHERE journal_pruned = 1").await, count);
+        let older = "SELECT count(*) FROM work_item WHERE journal_pruned = 0
+            AND finished_at < (SELECT max(finished_at) FROM work_item WHERE journal_pruned = 1)";
+        assert_eq!(raw.count(older).await, 2, "only the other tenant's run and the failed one are passed over");
+        fixture.assert_counters_match().await;
+    };
+
+    set_quota(8_000);
+    assert!(matches!(enqueue(&fixture, "a", "body", ReusedKey::NewEvent).await, EnqueueOutcome::Stored { .. }));
+    assert_pruned(3).await;
+    set_quota(5_000);
+    assert!(send(&fixture, "a").await.is_some());
+    assert_pruned(5).await;
+    set_quota(1_000).set_hold(true);
+    assert_eq!(send(&fixture, "b").await, None);
+    assert_pruned(5).await;
+    set_quota(1_000);
+    // A search that has not made room is not repeated at once.
+    fixture.advance(Duration::from_secs(60));
+    assert_eq!(enqueue(&fixture, "b", "body", ReusedKey::NewEvent).await, EnqueueOutcome::OverQuota);
+    assert_pruned(7).await;
 }
 
 // QUO-2, QUO-3
