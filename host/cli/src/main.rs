@@ -90,13 +90,13 @@ enum Command {
     Event(event::Command),
     /// Show a tenant's webhook URLs, or recently rejected webhooks
     Routes(routes::Arguments),
-    /// List, inspect, start, signal, cancel and replay runs
+    /// List, inspect, start, signal, cancel, resolve and replay runs
     #[command(subcommand, after_help = run::HELP)]
     Run(run::Command),
     /// Inspect and delete the records of packs, and the state of their sources
     #[command(subcommand, after_help = record::HELP)]
     Record(record::Command),
-    /// Send, inspect, cancel, reschedule and redrive outgoing messages
+    /// Send, inspect, cancel, reschedule, redrive and resolve outgoing messages
     #[command(subcommand, after_help = message::HELP)]
     Message(message::Command),
     /// Create, limit, suspend, disable and delete tenants at runtime

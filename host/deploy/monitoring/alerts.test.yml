@@ -453,8 +453,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: forebay}
             exp_annotations:
-              summary: Runs wait for requests that keep failing
-              description: Run `forebay run list --status retrying` for their last errors.
+              summary: Runs are stuck and need attention
+              description: Run `forebay run list --stuck` to see what they wait for.
       - {alertname: ForebayRetentionBehind, eval_time: 45m}
       - alertname: ForebayRetentionBehind
         eval_time: 70m

@@ -151,8 +151,8 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Runs wait for requests that keep failing
-          description: Run `forebay run list --status retrying` for their last errors.
+          summary: Runs are stuck and need attention
+          description: Run `forebay run list --stuck` to see what they wait for.
 
       - alert: ForebayNotificationsDropped
         expr: sum by (job) (increase(forebay_notifications_dropped_total[30m])) > 0
