@@ -16,9 +16,11 @@ export type { Connections, Messages, Runs, Tenants };
 
 type Schemas = components["schemas"];
 export type Connection = Schemas["Connection"];
+export type HeldStep = Schemas["HeldStep"];
 export type Link = Schemas["Link"];
 export type LinkRequest = Schemas["LinkRequest"];
 export type ListedRun = Schemas["ListedRun"];
+export type Resolution = Schemas["Resolution"];
 export type Run = Schemas["Run"];
 export type RunStatus = Schemas["RunStatus"];
 export type SendMessage = Schemas["SendMessage"];
@@ -36,6 +38,9 @@ export type RunFilter = Omit<RunQuery, "tenant" | "after" | "limit"> & {
   limit?: number;
 };
 
+/** What has become of a held step, and its response if it was carried out. */
+export type Decision = Pick<Schemas["ResolveRun"], "as" | "response">;
+
 /** The options of {@link Forebay}. */
 export interface ForebayOptions extends TransportOptions {
   /** The secret of the destination that notifications go to. During a rotation, pass both. */
@@ -52,6 +57,8 @@ const PAGE_ITEMS = 100;
 const WATCH_INTERVAL_MS = 1_000;
 /** The longest wait of one request. Proxies commonly give up after a minute. */
 const WAIT_MS_MAX = 30_000;
+/** A listed step is no longer held, or the token may see its run without being allowed to resolve it. */
+const SKIPPED_CODES = ["not_uncertain", "already_ended", "not_found", "forbidden"];
 
 /** A client of one Forebay deployment. Every call is retried while the host is unreachable or busy. */
 export class Forebay {
@@ -201,6 +208,44 @@ class Runs {
    */
   async cancel(id: string, { signal }: CallOptions = {}): Promise<Run> {
     return this.#transport.call("cancel_run", { path: { id }, signal });
+  }
+
+  /**
+   * Says what has become of a step in the run's `waiting.held`, whose request may have been carried out. The decision
+   * applies only to the attempt that `held` describes, however often the request is retried.
+   *
+   * @throws {ApiError} With the code `not_uncertain` if that attempt has been resolved already.
+   */
+  async resolve(
+    id: string,
+    { step, attempt }: Pick<HeldStep, "step" | "attempt">,
+    decision: Decision,
+    { signal }: CallOptions = {},
+  ): Promise<Run> {
+    if (!Number.isInteger(step) || !Number.isInteger(attempt)) {
+      throw new TypeError("pass an element of the run's `waiting.held`");
+    }
+    return this.#transport.call("resolve_run", { path: { id }, body: { ...decision, step, attempt }, signal });
+  }
+
+  /** Resolves the held steps of a tenant's runs that match `filter`, and returns their number. */
+  async resolveAll(tenant: string, as: Resolution, filter: RunFilter = {}, options: CallOptions = {}): Promise<number> {
+    // The steps are chosen first, so that one which is held again is not resolved twice.
+    const steps: [string, HeldStep][] = [];
+    for await (const run of this.list(tenant, { ...filter, stuck: true }, options)) {
+      for (const held of run.waiting?.held ?? []) steps.push([run.id, held]);
+    }
+    let resolved = 0;
+    // The oldest run goes first.
+    for (const [id, held] of steps.reverse()) {
+      try {
+        await this.resolve(id, held, { as }, options);
+        resolved += 1;
+      } catch (error) {
+        if (!(error instanceof ApiError && SKIPPED_CODES.includes(error.code))) throw error;
+      }
+    }
+    return resolved;
   }
 
   /** Sends one signal to the run that waits for it, or that will. */

@@ -22,6 +22,7 @@ const OPERATIONS = [
   "show_run",
   "list_runs",
   "cancel_run",
+  "resolve_run",
   "send_signal",
   "send_messages",
 ];

@@ -44,6 +44,26 @@ test("each method makes its request", async (t) => {
   assert.ok(requests.every(({ headers }) => headers.authorization === "Bearer secret"));
 });
 
+// HLD-1
+test("each held step is resolved once, and only for the attempt that was listed", async (t) => {
+  const waiting = (...steps) => ({ reason: "uncertain", held: steps.map((step) => ({ step, attempt: 2 })) });
+  const items = [run("waiting", { waiting: waiting(0, 3) }), run("retrying", { waiting: { reason: "retry" } })];
+  const replies = [{ items, next: null }, error(409, "not_uncertain"), run("queued"), run("queued")];
+  const { forebay, requests } = await scripted(t, replies);
+  assert.equal(await forebay.runs.resolveAll("acme", "retry", { flow: "f" }), 1);
+  await forebay.runs.resolve("run_1", { step: 1, attempt: 1 }, { as: "published", response: { body: [7] } });
+  await assert.rejects(forebay.runs.resolve("run_1", { as: "retry" }), TypeError);
+  assert.deepEqual(
+    requests.map(({ line, body }) => `${line} ${JSON.stringify(body) ?? ""}`.trim()),
+    [
+      "GET /api/v1/runs?flow=f&stuck=true&tenant=acme&limit=100",
+      'POST /api/v1/runs/run_1/resolve {"as":"retry","step":3,"attempt":2}',
+      'POST /api/v1/runs/run_1/resolve {"as":"retry","step":0,"attempt":2}',
+      'POST /api/v1/runs/run_1/resolve {"as":"published","response":{"body":[7]},"step":1,"attempt":1}',
+    ],
+  );
+});
+
 test("a missing tenant never selects all tenants, the default one or another path", async (t) => {
   const { forebay, requests } = await scripted(t, []);
   for (const tenant of [undefined, null, "", ".."]) {

@@ -1,4 +1,4 @@
-// Bulk actions: replaying or cancelling runs, and redriving (sending again) or cancelling messages.
+// Bulk actions: replaying, cancelling or resolving runs, and redriving (sending again), cancelling or resolving messages.
 //
 // An action applies to the selected rows, or to all matches of a search. When its dialog opens, it collects the IDs and
 // shows their number. On confirmation it sends exactly those, in batches and in the order in which they were queued.
@@ -10,6 +10,7 @@ import { get, post } from "../api.js";
 import { plural } from "../format.js";
 import { ACTIVE_STATUSES, ENDED_STATUSES } from "../states.js";
 import { actionButton, shellQuote } from "./common.js";
+import { OUTCOME_FIELD } from "./messages.js";
 
 const SEARCH_PAGE_ROWS = 1_000;
 const BATCH_IDS_MAX = 256;
@@ -43,7 +44,36 @@ export const CANCEL_RUNS = {
     "Their pending steps fail, so that they can compensate, and their children and timers are cancelled too.",
 };
 
-/** @typedef {typeof REDRIVE & { isLastFirst?: boolean, usesExecutions?: boolean }} Action */
+/** The state by which the actions know a run that has a held step. */
+const HELD = "held";
+
+export const RESOLVE_RUNS = {
+  operation: "resolve_runs",
+  name: "Resolve",
+  verb: "resolved",
+  kind: "primary",
+  noun: "run",
+  states: [HELD],
+  fields: [OUTCOME_FIELD],
+  submit: (ids, values) => post("/api/v1/runs/resolve", {}, { ids, as: values.as }),
+  description: "Their held requests may have been carried out. Check with the API, then select the outcome of all.",
+};
+
+export const RESOLVE = {
+  operation: "resolve_messages",
+  name: "Resolve",
+  verb: "resolved",
+  kind: "primary",
+  noun: "message",
+  states: ["uncertain"],
+  fields: [OUTCOME_FIELD],
+  submit: (ids, values) => post("/api/v1/messages/resolve", {}, { ids, as: values.as }),
+  description: "They may have been delivered. Check with the receiver, then select the outcome of all.",
+};
+
+/**
+ * @typedef {Omit<typeof RESOLVE, "fields"> & { fields?: Input[], isLastFirst?: boolean, usesExecutions?: boolean }} Action
+ */
 
 export const REDRIVE = {
   operation: "redrive_messages",
@@ -72,7 +102,9 @@ export const CANCEL = {
  * @param {Action} action
  */
 export function applyToAll(action, filter) {
-  if (!action.states.includes(stateOf(filter))) return null;
+  // Only some of the stuck runs are held, so the others are left out of the search's results.
+  const needsHeld = action.states.includes(HELD);
+  if (needsHeld ? !filter.stuck : !action.states.includes(stateOf(filter))) return null;
   const options = Object.entries(filter).filter(([name, value]) => value && name !== "after");
   return bulkButton(`${action.name} all…`, action, {
     title: `${action.name} all matching ${action.noun}s`,
@@ -81,6 +113,7 @@ export function applyToAll(action, filter) {
       search(
         action.noun === "run" ? "/api/v1/runs" : "/api/v1/messages",
         Object.fromEntries(options),
+        needsHeld ? isHeld : () => true,
         progress,
         signal,
       ),
@@ -93,7 +126,8 @@ export function applyToAll(action, filter) {
  * @param {(Schema<"ListedRun"> | Schema<"MessageSummary">)[]} rows
  */
 export function applyToRows(action, rows) {
-  const targets = rows.filter((row) => action.states.includes(stateOf(row))).map(targetOf);
+  const suits = (row) => action.states.includes(stateOf(row)) || (action.states.includes(HELD) && isHeld(row));
+  const targets = rows.filter(suits).map(targetOf);
   if (targets.length === 0) return null;
   const title = `${action.name} ${plural(targets.length, action.noun, `${action.noun}s`)}`;
   return bulkButton(`${title}…`, action, { title, find: () => targets });
@@ -108,6 +142,8 @@ function flag([name, value]) {
 
 /** Returns the status of a run or the state of a message, from a row or a filter. */
 const stateOf = (item) => item.status ?? item.state;
+
+const isHeld = (row) => row.waiting?.reason === "uncertain";
 
 /** @param {Schema<"ListedRun"> | Schema<"MessageSummary">} item */
 const targetOf = ({ id, position, ...item }) => ({
@@ -124,7 +160,7 @@ const placeOf = (item) => `${item.tenant} ${"flow" in item ? `${item.pack} ${ite
 
 /** @param {string} text @param {Action} action @param {Options} options */
 function bulkButton(text, action, { title, command, find }) {
-  const { operation, kind, description, submit, noun, verb, isLastFirst, usesExecutions } = action;
+  const { operation, kind, description, submit, noun, verb, fields, isLastFirst, usesExecutions } = action;
   const count = (number) => plural(number, noun, `${noun}s`);
   // Kept across submissions, so that confirming again after an error continues with the failed batch.
   let ids, offset;
@@ -134,7 +170,8 @@ function bulkButton(text, action, { title, command, find }) {
     operation,
     title,
     paragraphs: [description],
-    command,
+    fields,
+    command: command && fields ? (values) => `${command} --as ${values.as}` : command,
     prepare: async (progress, signal) => {
       // Lists are newest first. Reversing before the stable sort puts the older of two equal positions first.
       const targets = (await find(progress, signal)).toReversed();
@@ -145,10 +182,10 @@ function bulkButton(text, action, { title, command, find }) {
       skipped = [];
       return `${count(ids.length)} will be ${verb}.`;
     },
-    run: async (_, progress) => {
+    run: async (values, progress) => {
       for (; offset < ids.length; offset += BATCH_IDS_MAX) {
         progress(`${offset} of ${count(ids.length)}…`);
-        const result = await submit(ids.slice(offset, offset + BATCH_IDS_MAX));
+        const result = await submit(ids.slice(offset, offset + BATCH_IDS_MAX), values);
         skipped.push(...result.skipped);
       }
       const [first] = skipped;
@@ -162,7 +199,7 @@ function bulkButton(text, action, { title, command, find }) {
 }
 
 /** Runs a search to its end. @param {"/api/v1/runs" | "/api/v1/messages"} path */
-async function search(path, filter, progress, signal) {
+async function search(path, filter, suits, progress, signal) {
   // A search by key matches keys of several kinds, such as idempotency keys and ordering keys. The same text can also
   // occur in other tenants and flows. Both checks keep the action from hitting such unrelated matches.
   if (filter.key && !filter.key_kind) {
@@ -178,7 +215,7 @@ async function search(path, filter, progress, signal) {
     if ((filter.key || filter.source_key) && places.size > 1) {
       throw new Error("The key matches in several places, where it may mean different things. Narrow the search.");
     }
-    targets.push(...page.items.map(targetOf));
+    targets.push(...page.items.filter(suits).map(targetOf));
     if (targets.length > TARGETS_MAX) throw new Error("Too many matches. Narrow the search or use the command above.");
     after = page.next ?? "";
   } while (after);

@@ -1,10 +1,11 @@
-// Buttons that cancel, reschedule and redrive (send again) one message, or resolve one whose outcome is unknown.
+// Buttons that cancel, reschedule and redrive (send again) one message, or resolve a message or a held step whose
+// outcome is unknown.
 
 import { post } from "../api.js";
 import { badge } from "../components.js";
 import { h } from "../dom.js";
 import { absolute, relative } from "../format.js";
-import { actionButton, checkApplied, stateMessage } from "./common.js";
+import { actionButton, checkApplied, shellQuote, stateMessage } from "./common.js";
 
 /** Returns the button that cancels a pending message. @param {Schema<"MessageDetail">} message */
 export function cancelMessage(message) {
@@ -74,6 +75,49 @@ export function redriveMessage(message) {
   });
 }
 
+/** The field that says what has become of an attempt. */
+export const OUTCOME_FIELD = {
+  name: "as",
+  label: "Outcome",
+  value: "retry",
+  options: [
+    ["retry", "Not delivered: retry now"],
+    ["published", "Delivered: mark as published"],
+    ["failed", "Not delivered: mark as failed"],
+  ],
+};
+
+const isPublished = (values) => values.as === "published";
+
+/** The fields with the response that the flow of a step receives. */
+const RESPONSE_FIELDS = [
+  {
+    name: "status",
+    label: "Response status",
+    type: "number",
+    when: isPublished,
+    hint: "Without a status or a body, the step ends with the error “uncertain”, and is not sent again.",
+  },
+  { name: "content_type", label: "Response content type", value: "application/json", when: isPublished },
+  { name: "body", label: "Response body", type: "lines", when: isPublished },
+];
+
+/** Returns the response in the values of `RESPONSE_FIELDS`, if they have one. */
+function responseOf(values) {
+  const { status, content_type: contentType, body } = values;
+  if (!isPublished(values) || !(status || body)) return undefined;
+  /** @type {Schema<"SuppliedResponse">} */
+  const response = { status: Number(status || 200), body_text: body ?? "" };
+  return contentType ? { ...response, headers: { "content-type": contentType } } : response;
+}
+
+/** Returns the command-line options for a decision. */
+function decisionFlags(values) {
+  const response = responseOf(values);
+  if (!response) return `--as ${values.as}`;
+  return `--as ${values.as} --response-status ${response.status} --body ${shellQuote(values.body ?? "")}`;
+}
+
 /** Returns the button that records the outcome of an uncertain message. @param {Schema<"MessageDetail">} message */
 export function resolveMessage(message) {
   return actionButton("Resolve…", "primary", {
@@ -82,23 +126,31 @@ export function resolveMessage(message) {
     paragraphs: [
       `An attempt may have reached ${message.destination}. Check whether the receiver has seen idempotency key ${message.idempotency_key}, then select the outcome.`,
     ],
-    fields: [
-      {
-        name: "as",
-        label: "Outcome",
-        value: "retry",
-        options: [
-          ["retry", "Not delivered: retry now"],
-          ["published", "Delivered: mark as published"],
-          ["failed", "Not delivered: mark as failed"],
-        ],
-      },
-    ],
-    command: (values) => `forebay message resolve ${message.id} --as ${values.as}`,
-    run: async (values) =>
-      stateMessage(
-        "The message",
-        (await post("/api/v1/messages/{id}/resolve", { id: message.id }, { as: values.as })).state,
-      ),
+    fields: message.kind === "request" ? [OUTCOME_FIELD, ...RESPONSE_FIELDS] : [OUTCOME_FIELD],
+    command: (values) => `forebay message resolve ${message.id} ${decisionFlags(values)}`,
+    run: async (values) => {
+      const request = { as: values.as, response: responseOf(values) };
+      return stateMessage("The message", (await post("/api/v1/messages/{id}/resolve", { id: message.id }, request)).state);
+    },
+  });
+}
+
+/**
+ * Returns the button that records the outcome of a run's held step.
+ * @param {Schema<"Run">} item
+ * @param {Schema<"HeldStep">} held
+ */
+export function resolveStep({ id }, { step, attempt, destination }) {
+  return actionButton(`Resolve step ${step}…`, "primary", {
+    operation: "resolve_run",
+    title: `Resolve step ${step} of run ${id}`,
+    paragraphs: [`Check whether ${destination} has carried out the request, then select the outcome.`],
+    fields: [OUTCOME_FIELD, ...RESPONSE_FIELDS],
+    command: (values) => `forebay run resolve ${id} --step ${step} ${decisionFlags(values)}`,
+    label: "Resolve",
+    run: async (values) => {
+      const request = { as: values.as, step, attempt, response: responseOf(values) };
+      return stateMessage("The run", (await post("/api/v1/runs/{id}/resolve", { id }, request)).status);
+    },
   });
 }

@@ -1,6 +1,6 @@
 // The list of messages, the outgoing requests that the host queues and delivers. Other views reuse its table.
 
-import { CANCEL, REDRIVE, applyToAll, applyToRows } from "../actions/bulk.js";
+import { CANCEL, REDRIVE, RESOLVE, applyToAll, applyToRows } from "../actions/bulk.js";
 import { aside, badge, clip, heading, idLink, table, time } from "../components.js";
 import { relative } from "../format.js";
 import { TENANT_FILTER, TIME_FILTERS, emptyText, fetchPage, filterOf, filters, pager, selection } from "../lists.js";
@@ -35,7 +35,7 @@ export async function messages({ path, query, get }) {
   const kind = /** @type {Schema<"MessageKind"> | "all"} */ (query.get("kind") ?? "message");
   const filter = { ...filterOf(query, FILTERS), kind: kind === "all" ? undefined : kind };
   const page = await fetchPage(get, "/api/v1/messages", filter);
-  const actions = [REDRIVE, CANCEL].filter((action) => can(action.operation));
+  const actions = [REDRIVE, RESOLVE, CANCEL].filter((action) => can(action.operation));
   const select = actions.length
     ? selection(page.items, (rows) => actions.map((action) => applyToRows(action, rows)))
     : null;

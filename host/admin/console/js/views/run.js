@@ -4,6 +4,7 @@
 // first execution, and `execution_id` is that of its latest. The API also finds a run by the ID of any of them.
 
 import { reconnect } from "../actions/connections.js";
+import { resolveStep } from "../actions/messages.js";
 import { cancelRun } from "../actions/work.js";
 import {
   badge,
@@ -72,8 +73,9 @@ function summary({ tenant, pack, flow, created_at: createdAt, finished_at: finis
  * @param {Schema<"Waiting">} waiting
  * @param {Schema<"Execution"> | null} latest
  */
-function waitNotice({ tenant }, waiting, latest) {
-  const { reason, target, until } = waiting;
+function waitNotice(item, waiting, latest) {
+  const { tenant } = item;
+  const { reason, target, until, held = [] } = waiting;
   const { text, event, tone } = describeWait(waiting);
   // The flow's request needs the tenant's own tokens or key for a provider. `target` then names the app, which is the
   // operator's registration there, and the button creates a link at which the customer can connect.
@@ -83,10 +85,21 @@ function waitNotice({ tenant }, waiting, latest) {
     h("p", null, h("strong", null, text), key && target !== CALLBACK ? [" with the key ", h("code", null, key)] : null),
     reason === "connection_rejected" && h("p", null, "Ask the customer to reconnect, so that the run can go on."),
     reason === "connection_missing" && h("p", null, "Ask the customer to connect, so that the run can go on."),
+    held.map((step) => heldLine(item, step)),
     until && h("p", null, event[0].toUpperCase(), event.slice(1), ": ", time(until)),
   ];
   const label = reason === "connection_rejected" ? "Reconnect" : "Connect";
   return banner(tone, content, needsConnection && target && reconnect({ tenant, app: target }, label));
+}
+
+/**
+ * Renders a request that may have been carried out, with the button that resolves it.
+ * @param {Schema<"Run">} item
+ * @param {Schema<"HeldStep">} held
+ */
+function heldLine(item, held) {
+  const request = [held.method, held.destination, held.path].filter(Boolean).join(" ");
+  return h("p", null, h("code", null, request), " may have been carried out. ", resolveStep(item, held));
 }
 
 /** @param {Schema<"Run">} item */

@@ -2,7 +2,7 @@
 //
 // A *run* is one whole job. It gets another *execution* when its flow continues afresh, or an operator replays it.
 
-import { CANCEL_RUNS, REPLAY, applyToAll, applyToRows } from "../actions/bulk.js";
+import { CANCEL_RUNS, REPLAY, RESOLVE_RUNS, applyToAll, applyToRows } from "../actions/bulk.js";
 import { aside, badge, heading, idLink, table, tenantLink, time } from "../components.js";
 import { h } from "../dom.js";
 import { count, elapsed } from "../format.js";
@@ -18,7 +18,7 @@ const FILTERS = [
   { name: "pack", label: "Pack" },
   { name: "flow", label: "Flow" },
   { name: "tag", label: "Tag" },
-  // A run is stuck if one of its requests has been failing for a minute.
+  // A run is stuck if a request of it is held, blocked or keeps failing, or if it has failed and blocks others.
   { name: "stuck", label: "Stuck", options: ["true"], more: true },
   { name: "source_key", label: "Source key", more: true },
   { name: "parent", label: "Parent", placeholder: "run_…", more: true },
@@ -38,7 +38,7 @@ export async function runs({ path, query, get }) {
   ]);
   const suggestions = [...new Set(packs.items.map(({ pack }) => pack))].sort();
   const fields = FILTERS.map((field) => (field.name === "pack" ? { ...field, suggestions } : field));
-  const actions = [REPLAY, CANCEL_RUNS].filter(({ operation }) => can(operation));
+  const actions = [REPLAY, RESOLVE_RUNS, CANCEL_RUNS].filter(({ operation }) => can(operation));
   const select = actions.length
     ? selection(page.items, (rows) => actions.map((action) => applyToRows(action, rows)))
     : null;

@@ -2,7 +2,7 @@
 //
 // A *connection* holds the tenant's tokens or key for an *app*, which is the operator's registration at a provider. A
 // *sync* is a schedule that runs only while the tenant is connected to its app. A run is *stuck* if one of its requests
-// has been failing for a minute.
+// is held, blocked or keeps failing, or if it has failed and blocks others.
 
 import { createDestination } from "../actions/destinations.js";
 import {
