@@ -225,12 +225,13 @@ pub const CONSTANTS: &[(&str, &str)] = &[
     ),
     // Whether a row of `step` is a write that has, or may have, taken effect, so that a replay must not repeat it
     // unasked. A response that was `too_large` still shows that the request arrived. A step that starts or calls a
-    // child run has taken effect even if the child has failed, unless the host has refused the step. The text is that
-    // of `StepError::unresolved`.
+    // child run has taken effect even if the child has failed, unless the host has refused the step. The texts are
+    // those of `core::model::journal::repeats`.
     (
         "has_written",
         "(is_write = 1 AND (status < 400 OR coalesce(error_kind, '') IN ('uncertain', 'too_large') \
             OR substr(coalesce(error, ''), 1, 32) = 'nobody resolved the held request' \
+            OR coalesce(error, '') = 'the flow aborted the request, which may have taken effect' \
             OR kind IN ({step_start}, {step_call}) AND coalesce(error_kind, '') <> 'refused'))",
     ),
     // The start of the first failed attempt of a `message` that is being retried. See `NOT_RETRIED`.

@@ -14,6 +14,7 @@ mod chains;
 mod children;
 mod deploys;
 mod drill;
+mod holds;
 mod one_id;
 mod ordinary_code;
 mod origins;

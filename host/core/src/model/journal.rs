@@ -391,10 +391,8 @@ impl StepEntry {
         if matches!(self.kind, StepKind::Start | StepKind::Call) {
             return self.error_kind() != Some(StepErrorKind::Refused);
         }
-        // A response that was too large to record still shows that the request arrived.
-        let is_response_lost = matches!(self.error_kind(), Some(StepErrorKind::Uncertain | StepErrorKind::TooLarge));
-        let was_held = self.error().is_some_and(StepError::is_unresolved);
-        self.is_write && (is_response_lost || was_held || self.finished.as_ref().is_some_and(Finished::succeeded))
+        let is_response_lost = self.error().is_some_and(StepError::may_have_written);
+        self.is_write && (is_response_lost || self.finished.as_ref().is_some_and(Finished::succeeded))
     }
 
     fn error(&self) -> Option<&StepError> {

@@ -79,12 +79,15 @@ async fn replay_repeats_a_write_only_if_it_is_allowed() -> anyhow::Result<()> {
 
 // RPL-6
 #[tokio::test(flavor = "multi_thread")]
-async fn write_whose_response_is_lost_is_repeated_only_with_its_key() -> anyhow::Result<()> {
+async fn write_whose_response_is_lost_is_repeated_only_if_that_is_safe_or_allowed() -> anyhow::Result<()> {
     let host = Host::buggy().await?;
     let once = |path: &str| json!({"call": {"method": "POST", "path": path, "report_uncertain": true}});
     let uncertain = host.fail_after("uncertain", once("/changed/{setting}/hangup")).await?;
     let large = host.fail_after("large", post("/changed/{setting}/huge")).await?;
     let same = host.fail_after("same", once("/same/hangup,ok")).await?;
+    let allowed = host.fail_after("allowed", once("/allowed/hangup,ok")).await?;
+    let put = json!({"call": {"method": "PUT", "path": "/safe/hangup,ok", "report_uncertain": true}});
+    let safe = host.fail_after("safe", put).await?;
     // The replay would repeat the failed read first, and forget the write's key meanwhile.
     let ops = json!([call("/find/404"), once("/create/hangup"), {"reject_unless": "fixed"}]);
     let later = host.begin_ordered("later", ops).await?;
@@ -94,8 +97,11 @@ async fn write_whose_response_is_lost_is_repeated_only_with_its_key() -> anyhow:
     for run in [uncertain, large, later, format!("{same} --from-start")] {
         host.exits_with(4, &format!("run replay {run}")).await?;
     }
-    host.exits_with(0, &format!("run replay {same}")).await?;
+    for run in [same, safe, format!("{allowed} --allow-repeats")] {
+        host.exits_with(0, &format!("run replay {run}")).await?;
+    }
     host.env.harness.settle().await?;
-    assert_eq!(["/changed", "/create", "/same"].map(|path| host.env.count(path)), [(2, 2), (1, 1), (2, 1)]);
+    let counts = ["/changed", "/create", "/same", "/safe", "/allowed"].map(|path| host.env.count(path));
+    assert_eq!(counts, [(2, 2), (1, 1), (1, 1), (2, 1), (2, 1)]);
     Ok(())
 }

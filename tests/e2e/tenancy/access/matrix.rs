@@ -52,6 +52,7 @@ const POLICY: &[(&str, bool, &str)] = &[
     ("operate", false, "skip_run delete_record delete_records"),
     ("operate", true, "replay_runs set_gate patch_schedule"),
     ("operate", true, "redrive_messages resolve_message cancel_run cancel_runs"),
+    ("operate", true, "resolve_messages resolve_run resolve_runs"),
     ("admin", true, "set_credential remove_credential patch_credential create_credential_link patch_settings"),
     ("admin", true, "list_tokens create_token revoke_token"),
     ("admin", true, "put_destination patch_destination remove_destination set_secret remove_secret"),
@@ -61,12 +62,12 @@ const POLICY: &[(&str, bool, &str)] = &[
 const ALSO_ADMITTED: [(&str, &str); 3] =
     [("show_tenant", "application"), ("list_packs", "deploy"), ("preview_pack", "deploy")];
 /// The operations that the role `send` may also call, but only for runs that it may start.
-const FOR_STARTERS: [&str; 3] = ["list_runs", "show_run", "cancel_run"];
+const FOR_STARTERS: [&str; 4] = ["list_runs", "show_run", "cancel_run", "resolve_run"];
 /// The operations that the role `send` may call only for messages that no run has emitted.
 const FOR_OWN_MESSAGES: [&str; 3] = ["cancel_message", "cancel_messages", "reschedule_message"];
 /// The operations that a tenant's token may call only for its own runs, messages and destinations.
-const FOR_OWNERS: &str =
-    "replay_runs cancel_run cancel_runs set_gate cancel_message cancel_messages redrive_messages resolve_message";
+const FOR_OWNERS: &str = "replay_runs cancel_run cancel_runs set_gate cancel_message cancel_messages redrive_messages \
+    resolve_message resolve_messages resolve_run resolve_runs";
 /// The operations that the role `connect` may also call. `options.rs` tries the schedules that are not an app's.
 const FOR_CONNECTORS: [&str; 4] = ["list_connections", "show_connection", "list_schedules", "patch_schedule"];
 
@@ -113,7 +114,8 @@ impl Attack {
         let body = match spec["requestBody"]["content"]["application/json"].get("schema") {
             Some(schema) if schema["$ref"].as_str().is_some_and(|name| name.ends_with("Ids")) => json!({"ids": [row]}),
             Some(_) if id == "set_gate" => json!({"tenant": VICTIM, "destination": "sink", "gate": "closed"}),
-            Some(_) if id == "resolve_message" => json!({"as": "retry"}),
+            Some(_) if id == "resolve_message" || id == "resolve_run" => json!({"as": "retry"}),
+            Some(_) if id == "resolve_messages" || id == "resolve_runs" => json!({"ids": [row], "as": "retry"}),
             // The empty token is refused only after the caller's rights have been checked.
             Some(_) if id == "set_credential" => json!({"type": "bearer", "token": ""}),
             Some(_) => json!({}),

@@ -62,6 +62,44 @@ async fn tenant_neither_repeats_nor_skips_a_shared_delivery() -> anyhow::Result<
     Ok(())
 }
 
+// ACC-16, HLD-1
+#[tokio::test(flavor = "multi_thread")]
+async fn tenant_resolves_only_its_own_runs_at_its_own_account() -> anyhow::Result<()> {
+    let (harness, root) = start(&["scripted"], "").await?;
+    activate_with(&harness, &root, "api.flows = ['child']")?;
+    let provider = Receiver::start(|request| match request.path.as_str() {
+        "/me" => Reply::Status(http::StatusCode::OK),
+        _ => Reply::Hangup,
+    })
+    .await?;
+    let url = format!("http://{}", provider.address);
+    let bearer = json!({"type": "bearer", "token": "{key}"});
+    let form = json!({"type": "form", "check": format!("{url}/me"), "fields": [{"name": "key"}], "credential": bearer});
+    root.expect(200, "PUT credentials/crm?shared=true", form).await;
+    root.expect(200, "PUT connections/crm?tenant=demo", json!({"fields": {"key": "0123456789"}})).await;
+
+    let tenant = root.create_token("tenant --role application --tenant demo");
+    let app = root.create_token("app --role application");
+    let monitor = root.create_token("monitor --role monitor");
+    let shared = json!({"url": url, "uncertain": "hold"});
+    let connected = json!({"url": url, "uncertain": "hold", "credential": "crm"});
+    for (destination, starter, status) in [(&shared, &tenant, 403), (&connected, &app, 403), (&connected, &tenant, 200)]
+    {
+        root.expect(200, "PUT destinations/api", destination.clone()).await;
+        let ops = json!([{"call": {"method": "POST", "path": "/mail?to=ada"}}]);
+        let start = json!({"pack": "scripted", "flow": "child", "input": {"ops": ops}});
+        let path = format!("runs/{}", id(&starter.expect(202, "POST runs?tenant=demo", start).await));
+        let run = wait_for(&app, &path, |run| run["waiting"]["reason"] == "uncertain").await?;
+        assert_eq!(run["waiting"]["held"][0]["path"], "/mail");
+        assert_eq!(monitor.get(&path).await["waiting"]["held"][0]["path"], Value::Null);
+        tenant.expect(status, &format!("POST {path}/resolve"), json!({"as": "failed"})).await;
+        app.expect(if status == 200 { 409 } else { 200 }, &format!("POST {path}/resolve"), json!({"as": "failed"}))
+            .await;
+    }
+    assert!(root.get("audit?operation=resolve_run").await.to_string().contains("demo/tenant"));
+    Ok(())
+}
+
 // ACC-15
 #[tokio::test(flavor = "multi_thread")]
 async fn manifest_says_whether_callers_may_name_a_source() -> anyhow::Result<()> {

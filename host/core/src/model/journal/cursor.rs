@@ -35,6 +35,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::open::{CompletionOrder, OpenSteps, UNPLACED};
+use super::repeats::{Precedent, Repeats};
 use super::seniority::Seniority;
 use super::timer::{NOT_IN_FLIGHT, Timer};
 use super::unsent::{Key, Pacing, Unsent};
@@ -188,6 +189,8 @@ pub struct Cursor {
     unsent: VecDeque<Unsent>,
     /// How often the guest has started each operation. The count gives identical requests different idempotency keys.
     occurrences: Occurrences,
+    /// The writes that the guest must not repeat.
+    repeats: Repeats,
     /// Size of the requests that the guest has started and of the outcomes that it has received.
     total_bytes: u64,
     /// The requests' part of `total_bytes`.
@@ -369,7 +372,11 @@ impl Cursor {
         let steps = self.open.entries().len() + self.recent.len() + self.unsent.len();
         let bookkeeping = steps as u64 * STEP_OVERHEAD_BYTES + size_of_val(&self.reversible[..]) as u64;
         let unsent_bytes: u64 = self.unsent().map(|(_, operation)| operation_bytes(operation)).sum();
-        self.open.cached_bytes() + unsent_bytes + self.occurrences.memory_bytes() + bookkeeping
+        self.open.cached_bytes()
+            + unsent_bytes
+            + self.occurrences.memory_bytes()
+            + self.repeats.memory_bytes()
+            + bookkeeping
     }
 
     /// Sets whether the steps that the guest starts from now on are carried out even if the run is cancelled.
@@ -408,8 +415,10 @@ impl Cursor {
     ) -> Result<(), StartError> {
         let number = self.started;
         let digest = operation.digest();
+        let precedent = self.repeats.start(number, operation);
         let mut replaced = None;
         let mut is_unanswered = false;
+        let mut repeats_inherited = false;
         if let Some(entry) = self.ahead.pop_front() {
             let is_same = entry.digest == digest || stored.is_some_and(|stored| self.is_equivalent(stored, operation));
             match self.match_stored(&entry, is_same)? {
@@ -417,7 +426,13 @@ impl Cursor {
                 // pack executes the run.
                 Match::Reuse => return self.reuse(entry, stored.unwrap_or(operation), limits),
                 Match::Replace(choice) => {
-                    is_unanswered = choice == KeyChoice::Kept && entry.finished.is_none_or(|end| end.status.is_none());
+                    is_unanswered =
+                        choice == KeyChoice::Kept && entry.finished.as_ref().is_none_or(|end| end.status.is_none());
+                    // Most APIs ignore the key, so the publisher must check that the write is safe to repeat. There is
+                    // no `last_write` if the operator allows repeats.
+                    repeats_inherited = choice == KeyChoice::Kept
+                        && entry.has_written()
+                        && !matches!(self.origin, Origin::Inherited { last_write: None, .. });
                     replaced = Some((choice, entry.idempotency_key));
                 }
             }
@@ -427,15 +442,19 @@ impl Cursor {
         // `Continue` starts the run's successor, a new execution with an empty journal, and ends the guest. The guest
         // never receives that refusal, so it is noted here that the cancellation has affected the run.
         self.knows_cancellation |= is_refused && operation.kind() == StepKind::Continue;
+        let mut marked = operation.clone();
+        if let Operation::Request(request) = &mut marked {
+            request.options.is_repeat = precedent.is_some() || repeats_inherited;
+        }
         self.unsent.push_back(Unsent {
             number,
             started_after: self.received,
-            operation: operation.clone(),
+            operation: marked,
             key: if let Some((KeyChoice::Kept, key)) = replaced { Key::Kept(key) } else { Key::New(occurrence) },
             retries: 0,
             pacing: Pacing::BySeniority { began_at: self.seniority.began_at },
             is_shielded: self.is_shielded,
-            error: is_refused.then(StepError::after_cancellation),
+            error: is_refused.then(StepError::after_cancellation).or_else(|| precedent.and_then(Precedent::refusal)),
             reception: None,
             read_bytes_max: match operation {
                 Operation::Records { body, .. } if !operation.is_write() => read_bytes_max(body, limits.response_bytes),
@@ -475,6 +494,12 @@ impl Cursor {
         }
         Ok(match &entry.finished {
             Some(end) if end.succeeded() || entry.position().is_some_and(|position| position < handled) => Match::Reuse,
+            Some(_) if entry.error().is_some_and(StepError::is_confirmed) => Match::Reuse,
+            // The request was held because its key does not make it safe to repeat, so the operator has to allow that.
+            Some(_) if entry.is_write && entry.error().is_some_and(StepError::is_unresolved) => {
+                self.replaced_write.get_or_insert(entry.number);
+                Match::Replace(KeyChoice::Kept)
+            }
             // A provider answers a known key with the same rejection again.
             Some(Finished { status: Some(status), .. }) if spends_key(*status) => Match::Replace(KeyChoice::New),
             // The original run's request may have taken effect, so the provider must see the same key.
@@ -570,8 +595,11 @@ impl Cursor {
             self.unsent[index].error = Some(StepError::aborted(0));
             self.settle();
         } else if self.open.entries()[&number].finished.is_some() {
+            self.repeats.abort(number);
+            self.repeats.end_aborted(number, self.open.entries()[&number].error());
             self.open.remove(number);
         } else if self.aborted.insert(number) {
+            self.repeats.abort(number);
             self.withdrawn.insert(number, Withdrawal { received: self.received, effect: Effect::Abort(number) });
         }
     }
@@ -709,6 +737,7 @@ impl Cursor {
         let entry = self.open.remove(number).expect("an available step is open");
         let arrival = arrival(&entry).expect("an available step has finished");
         let outcome = entry.finished.and_then(|finished| finished.outcome).expect("the outcome is in memory");
+        self.repeats.receive(number, &outcome);
         self.total_bytes += outcome_bytes(&outcome);
         if let Err(failure) = check_size(self.total_bytes, limits) {
             return Next::Failed(failure);
@@ -928,6 +957,7 @@ impl Cursor {
     /// Adds or updates an open step. An aborted request is dropped once it has ended, as the guest will not receive it.
     fn insert(&mut self, entry: StepEntry) {
         if entry.finished.is_some() && self.aborted.remove(&entry.number) {
+            self.repeats.end_aborted(entry.number, entry.error());
             self.open.remove(entry.number);
             return;
         }

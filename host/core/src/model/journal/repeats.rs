@@ -4,8 +4,8 @@
 //! new idempotency key, so no API could recognize it. [`Repeats`] does, by the request's [identity](write_identity). A
 //! request with `report_uncertain` is left to its flow.
 //!
-//! A step is *held* while it waits for a person to say whether it was carried out. The two ends of a hold that matter
-//! here are told from other errors by the beginning of their stored messages, which must therefore never change.
+//! A step is *held* while it waits for a person to say whether it was carried out. The errors that matter here are told
+//! from others by the beginning of their stored messages, which must therefore never change.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,9 @@ use crate::model::step::{Operation, StepError, StepErrorKind};
 
 /// The error of a held step that was resolved as carried out, without a response.
 pub(super) const CONFIRMED: &str = "an operator confirmed delivery, but the response is lost";
-/// Begins the error of a held step that has expired, or was cancelled or aborted. The SQL of `has_written` repeats it.
+/// The error of a request that was aborted after an attempt with an unknown outcome. The SQL of `has_written` repeats it.
+const ABORTED_IN_FLIGHT: &str = "the flow aborted the request, which may have taken effect";
+/// Begins the error of a held step that has expired, or was cancelled or aborted. The SQL repeats it too.
 const UNRESOLVED: &str = "nobody resolved the held request";
 
 /// Approximate size of an entry of [`Repeats`].
@@ -37,11 +39,12 @@ impl StepError {
         self.message.starts_with(CONFIRMED)
     }
 
-    /// Returns `true` if the request that has ended with this error may have been carried out.
-    fn may_have_written(&self) -> bool {
+    /// Returns `true` if the request that has ended with this error may have been carried out. A response that was too
+    /// large to record still shows that it arrived.
+    pub(super) fn may_have_written(&self) -> bool {
         match self.kind {
             StepErrorKind::Uncertain | StepErrorKind::TooLarge => true,
-            StepErrorKind::Withdrawn => *self != Self::aborted(0),
+            StepErrorKind::Withdrawn if self.message.starts_with(ABORTED_IN_FLIGHT) => true,
             _ => self.is_unresolved(),
         }
     }
@@ -120,5 +123,17 @@ impl Repeats {
 
     pub(super) fn memory_bytes(&self) -> u64 {
         (self.open.len() + self.precedents.len()) as u64 * ENTRY_BYTES
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_abort_after_an_uncertain_attempt_may_have_written() {
+        let errors =
+            [StepError::aborted(0), StepError::withdrawn(), StepError::aborted(1), StepError::aborted(0).unresolved()];
+        assert_eq!(errors.map(|error| error.may_have_written()), [false, false, true, true]);
     }
 }

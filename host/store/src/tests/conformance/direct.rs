@@ -572,7 +572,7 @@ async fn erasure_ends_a_resident_run() {
 // TL-7, STP-10
 #[apply(all_engines)]
 #[tokio::test]
-async fn former_owner_records_its_responses_until_they_are_recovered() {
+async fn former_owner_records_its_responses_even_if_a_recovery_has_held_them() {
     let fixture = start().await;
     let run = Resident::waiting(&fixture, 3).await;
     fixture.store.shards().release(run.lease).await.unwrap();
@@ -583,11 +583,9 @@ async fn former_owner_records_its_responses_until_they_are_recovered() {
     for number in 0..3 {
         run.respond(&fixture, number).await;
     }
-    assert_eq!(errors(&fixture, run.item.id).await, [None, None]);
-    assert_eq!(
-        run.feed(&fixture).await,
-        [(run.steps[1], MessageState::Published), (run.steps[2], MessageState::Uncertain)]
-    );
+    assert_eq!(errors(&fixture, run.item.id).await, [None, None, None]);
+    let entries = fixture.store.messages().entries(&run.steps[1..]).await.unwrap();
+    assert_eq!(Vec::from_iter(entries.iter().map(|entry| entry.state)), [MessageState::Published; 2]);
     fixture.assert_counters_match().await;
 }
 
