@@ -153,6 +153,18 @@ struct EncodedAccount {
     events: Vec<([u8; 32], EncodedBody)>,
 }
 
+/// What was parked before a request.
+struct Earlier {
+    /// The last ordinal.
+    last: i64,
+    /// The total of the request's app.
+    total: Amount,
+    /// The totals of the request's accounts on its route.
+    parked: HashMap<String, Amount>,
+    /// Those of the request's fingerprints that are parked.
+    known: HashSet<[u8; 32]>,
+}
+
 /// The one row that every change locks. Its value is the last ordinal that has been given to a parked event.
 const LOCK: &str = "SELECT value FROM mark WHERE name = 'parked' FOR UPDATE";
 const SET_LAST: &str = "UPDATE mark SET value = :last WHERE name = 'parked'";
@@ -406,14 +418,13 @@ impl ParkedEvents<'_> {
     }
 }
 
-async fn park(
+/// Takes the lock, and reads what decides about the events of `request`.
+async fn lock_for_parking(
     tx: &mut Transaction<'_>,
     request: &ParkRequest,
     encoded: &[EncodedAccount],
-) -> Result<ParkOutcome, SqlError> {
+) -> Result<Earlier, SqlError> {
     let app = &request.app;
-    let route = &request.route;
-    let now = request.now;
     let mut reads = ReadBatch::default();
     let last = reads.add(query!(LOCK));
     let total = reads.add(query!(APP, app));
@@ -422,12 +433,24 @@ async fn park(
     let fingerprints = encoded.iter().flat_map(|account| &account.events).map(|(fingerprint, _)| *fingerprint);
     let known = reads.add(fingerprints.map(|fingerprint| query!(FINGERPRINTS, fingerprint)));
     let results = reads.fetch(&mut tx.connection).await?;
-    let mut last: i64 = results.read(last)?.pop().ok_or_else(SqlError::no_row)?;
+    let last: i64 = results.read(last)?.pop().ok_or_else(SqlError::no_row)?;
     let total: Amount = results.read(total)?.pop().unwrap_or_default();
-    let unknown = total.saturating_sub(request.connected);
-    let on_route = results.read::<ParkedAccount, _>(parked)?.into_iter().filter(|parked| parked.route == *route);
+    let on_route = results.read::<ParkedAccount, _>(parked)?.into_iter().filter(|parked| parked.route == request.route);
     let parked: HashMap<String, Amount> = on_route.map(|parked| (parked.account, parked.amount)).collect();
-    let mut known: HashSet<[u8; 32]> = HashSet::from_iter(results.read(known)?);
+    let known: HashSet<[u8; 32]> = HashSet::from_iter(results.read(known)?);
+    Ok(Earlier { last, total, parked, known })
+}
+
+async fn park(
+    tx: &mut Transaction<'_>,
+    request: &ParkRequest,
+    encoded: &[EncodedAccount],
+) -> Result<ParkOutcome, SqlError> {
+    let app = &request.app;
+    let route = &request.route;
+    let now = request.now;
+    let Earlier { mut last, total, parked, mut known } = lock_for_parking(tx, request, encoded).await?;
+    let unknown = total.saturating_sub(request.connected);
     // Nothing would ever erase or expire the events of a tenant that has been deleted since the request was admitted.
     // They are therefore parked like those of an unknown account.
     let tenants = request.accounts.iter().filter_map(|(tenant, _)| tenant.clone()).collect();
