@@ -18,7 +18,7 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use crate::client::api;
-use crate::cluster::RETRIES;
+use crate::cluster::{HONOURS_KEYS, RETRIES};
 use crate::faults::roll_out;
 use crate::history::{Feature, Operation, Stage, Target, now};
 use crate::workload::Stream;
@@ -32,12 +32,12 @@ pub(crate) const CANARIES: [Feature; 4] =
 
 /// Start of the names of the destinations that a [`Target`] can have. The pack `ledger` lists them.
 pub(crate) const TARGET_PREFIX: &str = "watched-";
-/// The destination of [`Feature::Patient`], which has the default policies.
+/// The destination of [`Feature::Patient`], which honours keys and otherwise has the default policies.
 pub(crate) const FRAGILE: &str = "watched-fragile";
 const DIRECT: &str = "watched-direct";
 const QUEUED: &str = "watched-queued";
 /// The destination of ordered messages. It also gets the final message of each flow that has a target.
-const ORDERED: &str = "watched-ordered";
+pub(crate) const ORDERED: &str = "watched-ordered";
 const SQL: &str = "watched-sql";
 const LONG: &str = "watched-long";
 
@@ -47,13 +47,14 @@ const SLEEP_MS: i64 = 1_000;
 /// Returns the configuration of the HTTP destinations. Those of the direct canary and the long calls are spread over
 /// all `shards`, so that each shard has both kinds of work.
 pub(crate) fn destinations(receiver: SocketAddr, shards: usize) -> String {
+    let declared = |name, extra: &str| destination(name, receiver, &format!("{HONOURS_KEYS}\n{extra}"));
     [
-        destination(DIRECT, receiver, &format!("partitions = {shards}\n{RETRIES}")),
+        declared(DIRECT, &format!("partitions = {shards}\n{RETRIES}")),
         // The second of two concurrent steps finds this lane full.
-        destination(QUEUED, receiver, &format!("in_flight_messages = 1\n{RETRIES}")),
+        declared(QUEUED, &format!("in_flight_messages = 1\n{RETRIES}")),
         destination(ORDERED, receiver, &format!("ordering = 'exact'\n{RETRIES}")),
-        destination(LONG, receiver, &format!("partitions = {shards}\ndeadline_ms = 300_000\n{RETRIES}")),
-        destination(FRAGILE, receiver, ""),
+        declared(LONG, &format!("partitions = {shards}\ndeadline_ms = 300_000\n{RETRIES}")),
+        declared(FRAGILE, ""),
     ]
     .concat()
 }

@@ -7,7 +7,7 @@
 //! test flow emits at its end.
 //!
 //! Delivery is at least once, so the checker acts like a receiver that deduplicates: an effect takes place when it is
-//! first accepted, and a repetition must be identical.
+//! first accepted, and a repetition must be identical. The exception is a [write that is not safe to repeat](writes).
 
 mod compensation;
 mod excuses;
@@ -16,6 +16,7 @@ mod families;
 mod liveness;
 mod rollback;
 mod steps;
+mod writes;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
@@ -24,6 +25,8 @@ use serde::{Deserialize, Serialize};
 
 use self::rollback::Window;
 use self::steps::FaultTimes;
+pub(crate) use self::writes::ANSWERED_WRITES;
+use self::writes::{Allowances, RETRIED_WRITES};
 use crate::history::{
     Answer, Campaign, Cause, Effect, Engine, Entry, FaultKind, Feature, Language, Operation, OperationId, Receipt,
     Record, Response, Stage,
@@ -61,6 +64,9 @@ const REQUIRED_COUNTS: [&str; 23] = [
     "postponements",
     "retries",
 ];
+
+/// The further counts of a chaos test and of a simulation.
+const FAULT_COUNTS: [&str; 2] = [ANSWERED_WRITES, RETRIED_WRITES];
 
 /// The further counts of a soak.
 const SOAK_COUNTS: [&str; 9] = [
@@ -137,6 +143,8 @@ pub(crate) enum Violation {
     Diverged,
     /// A step was sent again after the run had acted on its response.
     Resent,
+    /// A write that is not safe to repeat was sent again, although it may have been carried out.
+    UnsafeRepeat,
     /// An effect that no client asked for.
     Phantom,
     /// Work stalled while all hosts were ready.
@@ -173,7 +181,7 @@ impl Violation {
             Self::SentAfterCancel => "TL-5, TMR-2, CAN-1",
             Self::Duplicated => "ADM-5, STP-4, STP-14, TMR-3, SIG-1, CHD-1, CHD-4, RPL-1, REC-1",
             Self::KeyChanged => "STP-14",
-            Self::Resent => "STP-4",
+            Self::Resent | Self::UnsafeRepeat => "STP-4",
             Self::WrongState => "STT-1",
             Self::WrongAnswer => "STP-3, CHD-4",
             Self::WrongCode => "GEN-1, GEN-2",
@@ -207,6 +215,7 @@ pub(crate) struct Checker {
     fault_times: FaultTimes,
     liveness: liveness::Liveness,
     deploys: families::Deploys,
+    allowances: Allowances,
     progress: Progress,
     window: Option<Window>,
     rollbacks: usize,
@@ -257,7 +266,9 @@ struct Requirements {
 impl Requirements {
     fn of(campaign: Campaign, engine: Engine) -> Self {
         match campaign {
-            Campaign::Chaos => Self { kinds: engine.required_faults(), counts: REQUIRED_COUNTS.to_vec() },
+            Campaign::Chaos => {
+                Self { kinds: engine.required_faults(), counts: [&REQUIRED_COUNTS[..], &FAULT_COUNTS[..]].concat() }
+            }
             Campaign::Soak => Self { kinds: Vec::new(), counts: [&REQUIRED_COUNTS[..], &SOAK_COUNTS[..]].concat() },
             Campaign::Upgrade => {
                 Self { kinds: Vec::new(), counts: [&REQUIRED_COUNTS[..], &UPGRADE_COUNTS[..]].concat() }
@@ -271,9 +282,10 @@ impl Requirements {
                 ],
                 counts: DEPLOY_COUNTS.to_vec(),
             },
-            Campaign::Simulation => {
-                Self { kinds: Vec::new(), counts: [&REQUIRED_COUNTS[..], &SIMULATION_COUNTS[..]].concat() }
-            }
+            Campaign::Simulation => Self {
+                kinds: Vec::new(),
+                counts: [&REQUIRED_COUNTS[..], &FAULT_COUNTS[..], &SIMULATION_COUNTS[..]].concat(),
+            },
         }
     }
 }
@@ -417,8 +429,10 @@ impl Checker {
                 if receipt.effect.cause == Cause::Request && receipt.response != Response::Refused {
                     self.progress.attempted.insert(receipt.effect.id.clone());
                 }
+                self.check_write(receipt);
                 self.receive(receipt, *at);
             }
+            Entry::Resolving { effect, answer } => self.resolve_write(effect, *answer),
             Entry::FamilyRequest(request) => self.receive_from_family(request),
             Entry::Deploying(deploy) => self.deploys.begin(*deploy),
             Entry::Deployed { was_retried } => self.deploys.acknowledge(self.line, *was_retried),
@@ -698,6 +712,7 @@ impl Checker {
             (_, Feature::SleepCanary) => "canaries with sleeps",
             (_, Feature::LongCall) => "long calls",
             (_, Feature::Patient) => "calls of an API with outages",
+            (_, Feature::Mail) => "flows with writes that are not safe to repeat",
         });
         let timers = &mut self.progress.streams.entry(id.stream.clone()).or_default().timers;
         if cause == Cause::Timer {

@@ -56,6 +56,18 @@ pub(crate) fn asks_for_retry(response: &HttpResponse) -> bool {
 }
 
 impl Client<'_> {
+    /// Makes one attempt at a request for the admin API. Returns `None` if it gets no response.
+    pub(crate) async fn call_once(
+        &mut self,
+        mut request: Request<Full<Bytes>>,
+    ) -> anyhow::Result<Option<HttpResponse>> {
+        authorize(&mut request)?;
+        let index = *self.driver.balancer.targets().choose(&mut self.rng).context("no hosts")?;
+        let address = self.driver.hosts[index].admin;
+        let attempt = async { Connection::open(address).await?.send(request).await };
+        Ok(within(ATTEMPT_TIMEOUT_MAX, attempt).await.flatten().ok())
+    }
+
     /// Repeats `request` until the response has one of the `expected` statuses.
     ///
     /// # Errors

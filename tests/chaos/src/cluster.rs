@@ -28,7 +28,7 @@ use crate::failover::Replicas;
 use crate::history::{Campaign, Engine};
 use crate::machine::Machine;
 use crate::receiver::{APPLICATION, OPERATIONS};
-use crate::{POLL_INTERVAL, RECOVERY_TIMEOUT, Script, Setup, deploy, within};
+use crate::{POLL_INTERVAL, RECOVERY_TIMEOUT, Script, Setup, deploy, mailer, within};
 
 /// Part of the line that a host logs when the database has lost commits.
 const REWIND_LOG: &str = "back in time";
@@ -58,6 +58,9 @@ const PARTITIONS: usize = 16;
 
 /// Retries come quickly, because the receiver fails many requests.
 pub(crate) const RETRIES: &str = "retry_initial_ms = 300\nretry_max_ms = 600";
+
+/// Declares that the receiver honours idempotency keys. No fault moves a clock by as much as this.
+pub(crate) const HONOURS_KEYS: &str = "idempotency_key_hours = 720";
 
 /// Under faults, each start of a host takes the next of these: runs stay in memory, never do, or are evicted at random.
 const RESIDENCY: [&str; 5] = ["", "memory.resident_mib = 0", "", "inbound.replay_percent = 50", ""];
@@ -138,6 +141,7 @@ impl Cluster {
             settings += &format!("shutdown.timeout_seconds = {SHUTDOWN_SECONDS_FOR_FAULTS}\n");
             settings += &format!("store.shards = {SHARDS_FOR_FAULTS}\n");
             settings += &canaries::destinations(receiver, SHARDS_FOR_FAULTS);
+            settings += &mailer::configuration(receiver, &format!("partitions = {SHARDS_FOR_FAULTS}"));
         }
         if let Script::Deploy(pace) = &setup.script {
             settings += &format!("shutdown.timeout_seconds = {}\n", deploy::shutdown_seconds(*pace));
@@ -153,7 +157,9 @@ impl Cluster {
         {
             // Steps go to all shards, because otherwise one host could happen to send everything.
             let partitions = if name == "api" && !campaign.has_faults() { PARTITIONS } else { 1 };
-            let extra = format!("ordering = '{ordering}'\npartitions = {partitions}\n{RETRIES}");
+            // An earlier release does not know that declaration.
+            let repeats = if campaign == Campaign::Upgrade { "uncertain = 'retry'" } else { HONOURS_KEYS };
+            let extra = format!("ordering = '{ordering}'\npartitions = {partitions}\n{repeats}\n{RETRIES}");
             settings += &destination(name, receiver, &extra);
         }
         let count = if engine == Engine::Sqlite { 1 } else { setup.options.hosts.get() };

@@ -111,6 +111,11 @@ pub(crate) enum Entry {
     NotFound(OperationId),
     /// A request reached the receiver.
     Received(Receipt),
+    /// The operator is about to resolve a held write: as carried out with `answer`, or else by asking for a retry.
+    Resolving {
+        effect: Effect,
+        answer: Option<u64>,
+    },
     /// A request of the pack `chains` reached the receiver.
     FamilyRequest(FamilyRequest),
     /// An activation or a drain of that pack is about to be requested.
@@ -306,6 +311,8 @@ pub(crate) enum Feature {
     LongCall,
     /// A message, or a flow with one step, that must outlast each [`Outage`] of its API.
     Patient,
+    /// A flow whose steps are writes that are not safe to repeat, to an API that ignores idempotency keys.
+    Mail,
 }
 
 /// The pack that runs the flow of an operation.
@@ -332,7 +339,7 @@ impl Feature {
     /// Returns whether the operations of a stream must arrive in order.
     pub(crate) fn is_ordered(self) -> bool {
         matches!(self, Self::Flow | Self::Bulk | Self::Plain | Self::Forward | Self::Send | Self::Tenant | Self::App)
-            || self == Self::Patient
+            || matches!(self, Self::Patient | Self::Mail)
             || self.is_canary()
     }
 
@@ -549,11 +556,12 @@ impl Cause {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Response {
-    /// `200`. A step gets the number as its answer, which differs for each request.
+    /// It took effect. A step gets the number as its answer, which differs for each request. Only the mailer may then
+    /// fail to respond with `200`.
     Accepted(u64),
-    /// `500`.
+    /// An error status. From the mailer, it is one that rules out an effect.
     Refused,
-    /// The response never came in full, so the host cannot know whether the request was processed.
+    /// It had no effect, but the host cannot know that, usually because the response never came in full.
     Dropped,
 }
 

@@ -16,6 +16,7 @@ mod failover;
 mod faults;
 mod history;
 mod machine;
+mod mailer;
 mod receiver;
 mod run;
 #[cfg(all(test, target_os = "linux"))]

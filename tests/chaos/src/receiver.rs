@@ -12,7 +12,7 @@ use anyhow::Context;
 use forebay_platform::env;
 use forebay_testkit::deployment::TENANT;
 use forebay_testkit::receiver::{Latch, ReceivedRequest, Receiver, Reply};
-use http::{HeaderMap, StatusCode};
+use http::{HeaderMap, Method, StatusCode};
 use parking_lot::Mutex;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -23,6 +23,7 @@ use crate::faults::HOSTILE_PREFIX;
 use crate::history::{
     Cause, Effect, Entry, FamilyRequest, HANG_MS, History, Outage, Receipt, Response, TIMED_OUT, Trouble, now,
 };
+use crate::mailer::{self, MAILER};
 use crate::soak::{PROBE_PREFIX, provider};
 
 /// Keeps attempts in flight long enough for faults to hit them.
@@ -103,8 +104,19 @@ impl RecordingReceiver {
             if let Some(reply) = respond_to_other(&request, &history) {
                 return reply;
             }
-            if let Some(name) = request.path.split('/').nth(1).filter(|name| name.starts_with(TARGET_PREFIX)) {
-                let is_down = name == FRAGILE && is_fragile_down.load(Ordering::Relaxed);
+            let name = request.path.split('/').nth(1).unwrap_or_default();
+            let is_down = name == FRAGILE && is_fragile_down.load(Ordering::Relaxed);
+            // A circuit's own probe.
+            if request.method == Method::HEAD {
+                return Reply::Status(if is_down { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::NOT_FOUND });
+            }
+            if name == MAILER {
+                let (entry, reply) = mailer::respond(&request, &mut rng.lock())
+                    .unwrap_or_else(|error| (Entry::Malfunction(format!("{error:#}: {request:?}")), Reply::OK));
+                history.record(entry);
+                return reply;
+            }
+            if name.starts_with(TARGET_PREFIX) {
                 let (entry, reply) = respond_as_target(&request, is_down, &mut rng.lock())
                     .unwrap_or_else(|error| (Entry::Malfunction(format!("{error:#}: {request:?}")), Reply::OK));
                 history.record(entry);
@@ -164,7 +176,7 @@ fn respond_to_other(request: &ReceivedRequest, history: &History) -> Option<Repl
     provider::respond(request).or(is_ignored.then_some(Reply::OK))
 }
 
-fn hold_back(reply: Reply, delay: Duration) -> Reply {
+pub(crate) fn hold_back(reply: Reply, delay: Duration) -> Reply {
     let latch = Latch::default();
     let held = Reply::After(latch.clone(), Box::new(reply));
     env::spawn("held response", async move {

@@ -72,7 +72,8 @@ impl Run {
         let result = match &setup.script {
             Script::Chaos { duration, pace } => {
                 let plan = Plan::new(self.engine, self.cluster.hosts.len(), StdRng::from_rng(&mut rng));
-                let neighbours = [&FEATURES[..], &[Feature::LongCall, Feature::LongCall, Feature::Patient]].concat();
+                let further = [Feature::LongCall, Feature::LongCall, Feature::Patient, Feature::Mail];
+                let neighbours = [&FEATURES[..], &further[..]].concat();
                 let workload = self.watch(neighbours, *pace, SHUTDOWN_SECONDS_FOR_FAULTS, &mut rng).await?;
                 self.driver.under_load(&workload, rng, self.inject_faults(plan, *duration, *pace)).await
             }

@@ -45,13 +45,15 @@ use rand::rngs::StdRng;
 
 use self::outage::Outage;
 use self::scenario::Scenario;
-use crate::check::KEPT_KEYS;
-use crate::history::{FaultKind, now};
+use crate::check::{ANSWERED_WRITES, KEPT_KEYS};
+use crate::history::{FaultKind, Feature, now};
 
 /// Number of ordinary seeds in `make test`.
 const SEEDS: usize = 4;
 /// Number of seeds with a rewind that may be needed until one loses a step whose request is then made again.
 const REWINDS_MAX: usize = 12;
+/// Number of seeds that may be needed until one holds a write that was carried out.
+const HOLDS_MAX: usize = 6;
 
 fn block_on<T>(future: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(future)
@@ -86,6 +88,21 @@ fn request_keeps_its_key_after_a_rewind() -> anyhow::Result<()> {
         }
     }
     bail!("no seed has repeated a request after a rewind")
+}
+
+// STP-4
+#[test]
+fn api_that_ignores_keys_sees_no_write_twice() -> anyhow::Result<()> {
+    let is_suitable = |scenario: &Scenario| {
+        let is_brief = scenario.is_short() && !scenario.has_families && scenario.rounds.concat().len() <= 2;
+        is_brief && scenario.has_client(Feature::Mail) && scenario.has(FaultKind::Kill)
+    };
+    for seed in seeds(is_suitable).take(HOLDS_MAX) {
+        if block_on(search::search([seed].into_iter(), 1))?.counts[ANSWERED_WRITES] > 0 {
+            return Ok(());
+        }
+    }
+    bail!("no seed has held a write that was carried out")
 }
 
 /// `make simulate`, which passes its variables in the environment.

@@ -30,7 +30,7 @@ use tokio::net::TcpStream;
 
 use self::measure::Recorder;
 use crate::client::{Client, api, asks_for_retry, authorize};
-use crate::cluster::{Host, RETRIES};
+use crate::cluster::{HONOURS_KEYS, Host, RETRIES};
 use crate::history::{Entry, Feature, Language, now};
 use crate::run::Run;
 use crate::workload::{FEATURES, Stream, Workload};
@@ -129,7 +129,7 @@ impl Soak {
             ("crm", "credential = 'crm'"),
         ];
         for (name, extra) in destinations {
-            settings += &destination(name, receiver, &format!("{RETRIES}\n{extra}"));
+            settings += &destination(name, receiver, &format!("{HONOURS_KEYS}\n{RETRIES}\n{extra}"));
         }
         settings
     }

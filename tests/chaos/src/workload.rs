@@ -154,6 +154,7 @@ impl<'a> Stream<'a> {
                 Feature::Flaky => _ = self.send(self.tenant, operation, json!({"destination": "flaky"})).await?,
                 Feature::Answer => self.await_answer(operation).await?,
                 Feature::Blob | Feature::Read | Feature::Authorized => self.post_to_pack("ledger", operation).await?,
+                Feature::Mail => self.mail(operation, stop).await?,
                 Feature::App => self.cycle_account(&format!("{name}-{seq}")).await?,
                 Feature::DirectCanary
                 | Feature::QueuedCanary

@@ -21,6 +21,7 @@ impl Checker {
         }
         self.progress.effects.retain(|(id, _), _| is_recent(id));
         self.progress.journals.retain(|id, _| is_recent(id));
+        self.allowances.retain(is_recent);
         self.first_keys.retain(|effect, _| is_recent(&effect.id));
         self.keys.retain(|_, effect| is_recent(&effect.id));
         let streams: HashSet<_> = self.first_seen.keys().map(|id| &id.stream).collect();

@@ -14,8 +14,7 @@ use std::fmt;
 use super::excuses::{Excuses, Repeat};
 use super::{Checker, Violation};
 use crate::history::{
-    Cause, Effect, Entry, FaultKind, Feature, HANG_MS, Operation, OperationId, Outage, Receipt, Response, Terms,
-    Trouble,
+    Cause, Effect, Entry, FaultKind, Feature, HANG_MS, Operation, OperationId, Outage, Receipt, Terms, Trouble,
 };
 
 /// The sum of the bounds on discovery (noticing due work) and on the service gap (a lane's wait for its turn). See
@@ -25,10 +24,8 @@ pub(super) const BOUND_MS: i64 = 500 + 3_000;
 const OUTAGE_MS_MAX: i64 = 3_600_000;
 /// Work is tried again within a tenth of an outage, or within this time if that is more.
 const RETRY_MS_MIN: i64 = 10_000;
-/// The default deadline of an attempt.
-const ATTEMPT_MS: i64 = 15_000;
-/// The waits of a step's write after each attempt that hung or was cut off (HTP-5). Jitter may add a quarter.
-const UNANSWERED_WAITS_MS: [i64; 4] = [10_000, 120_000, 900_000, 3_600_000];
+/// The longest default timeout of an attempt, which is that of a step's write.
+const ATTEMPT_MS: i64 = 300_000;
 
 #[derive(Default)]
 pub(super) struct Liveness {
@@ -78,8 +75,9 @@ struct Longest {
 
 impl Liveness {
     fn watch(&mut self, Operation { id, feature, due, target, .. }: &Operation, at: i64) {
-        // A lane whose own slow calls hold its permits is not healthy.
-        let Some(target) = target.as_ref().filter(|_| *feature != Feature::LongCall) else { return };
+        // A lane whose own slow calls hold its permits is not healthy, and a held write waits for the operator.
+        let is_watched = !matches!(feature, Feature::LongCall | Feature::Mail);
+        let Some(target) = target.as_ref().filter(|_| is_watched) else { return };
         let since = due.unwrap_or(at).max(at);
         self.waiting.insert(id.clone(), Waiting { feature: *feature, destination: target.destination.clone(), since });
     }
@@ -171,15 +169,12 @@ impl Checker {
     /// Ends the wait for a request once it is accepted, and begins that for the operation's next one.
     fn advance(&mut self, Receipt { effect, response, .. }: &Receipt, at: i64) {
         let Effect { id, cause, .. } = effect;
-        let Some(waiting) = self.liveness.waiting.get(id) else { return };
-        let trouble = self.liveness.outages.get(&waiting.destination).map(|outage| outage.trouble);
+        if !self.liveness.waiting.contains_key(id) {
+            return;
+        }
         self.check_wait(id, at);
         if response.is_accepted() {
             self.liveness.postpone(id, at);
-        } else if cause.is_step() && *response == Response::Dropped && trouble != Some(Trouble::Reset) {
-            let earlier = self.responses(id, *cause).iter().filter(|earlier| **earlier == Response::Dropped).count();
-            let wait_ms = UNANSWERED_WAITS_MS[earlier.min(UNANSWERED_WAITS_MS.len() - 1)];
-            self.liveness.postpone(id, at + ATTEMPT_MS + wait_ms * 5 / 4);
         }
         if *cause == Cause::Request && response.is_accepted() {
             self.liveness.waiting.remove(id);

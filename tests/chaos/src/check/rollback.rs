@@ -13,6 +13,7 @@
 //! - A message that the new primary lacks was never sent. Its flow must run again, from the state that survived, so its
 //!   count, steps and timers can repeat or differ. Its key can never stand for another body.
 //! - The new primary may not know of an attempt, and can then still cancel the message.
+//! - A write that is not safe to repeat may be sent once more.
 //! - A replay need not run.
 //! - A family makes its writes again, possibly with other code.
 
@@ -32,6 +33,7 @@ impl Checker {
             return self.report(Violation::Malfunction, "commits were lost without a cut of replication".to_owned());
         };
         self.rollbacks += 1;
+        self.forget_writes(&records);
         self.progress = before;
         // These records have already been judged and counted.
         let judged = (self.violations.clone(), self.counts.clone());

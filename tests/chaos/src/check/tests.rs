@@ -175,6 +175,22 @@ fn recovery_covers_earlier_operations_and_the_schedule() {
 }
 
 #[test]
+fn undeclared_write_is_repeated_only_after_a_refusal_a_resolution_or_a_rewind() {
+    let mail = || start().submit(Feature::Mail, 0, |operation| operation.stages = vec![Single]);
+    let attempt = |script: Script, response| script.receive_with(0, Cause::Step(0), |it| it.response = response);
+    let finish = |script: Script| script.step(0, &[], 7).end(&[(0, 7)]);
+    let retry =
+        |id| Entry::Resolving { effect: Effect { id, cause: Cause::Step(0), ..Effect::default() }, answer: None };
+    finish(attempt(mail(), Response::Refused)).assert(&[]);
+    finish(attempt(mail(), Response::Dropped)).assert(&[UnsafeRepeat]);
+    finish(attempt(mail(), OK).heal(FaultKind::Kill)).assert(&[UnsafeRepeat]);
+    finish(attempt(mail(), Response::Dropped).about(0, retry)).assert(&[]);
+    finish(attempt(attempt(mail(), Response::Dropped).about(0, retry), OK)).assert(&[UnsafeRepeat]);
+    finish(attempt(mail().cut(), OK).lose(&[], &[], &[])).assert(&[]);
+    finish(attempt(mail(), OK).cut().lose(&[], &[], &[])).assert(&[UnsafeRepeat]);
+}
+
+#[test]
 fn only_submitted_operations_may_arrive() {
     let submitted = || start().then(Entry::Submitted(Operation::new(Feature::Send, "a", 0)));
     submitted().assert(&[]);
@@ -549,6 +565,9 @@ fn vacuous_run_does_not_pass() {
     script = script.stream("h").cancellable().about(0, Entry::CancellingRun).accept(0, Cause::Undo(0));
     for (stream, feature) in [("c", Feature::Forward), ("d", Feature::Send), ("e", Feature::Tenant)] {
         script = script.stream(stream).submit(feature, 0, |_| ()).receive(0, OK);
+    }
+    for answer in [None, Some(1)] {
+        script = script.then(Entry::Resolving { effect: Effect::default(), answer });
     }
     for kind in Engine::Sqlite.required_faults() {
         script = script.then(Entry::FaultEnded { fault: fault(kind), evidence: Some(String::new()) });

@@ -16,7 +16,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use forebay_platform::env;
 use forebay_testkit::deployment::{TENANT, destination};
 use futures_util::future::try_join_all;
@@ -34,12 +34,14 @@ use super::script::Simulation;
 use super::troubled_api::{ADDRESS, KEY, TOKEN_SECONDS, TroubledApi};
 use crate::canaries::{self, CANARIES, CANARY_TENANT, FRAGILE};
 use crate::client::{ADMIN_TOKEN, Client, api};
-use crate::cluster::SETTINGS;
+use crate::cluster::{HONOURS_KEYS, SETTINGS};
 use crate::history::{self, Entry, Feature, Language, Operation, Record, Response, Stage, Target, Terms, Trouble, now};
+use crate::mailer::MAILER;
 use crate::receiver::Behaviour;
 use crate::workload::Stream;
+use crate::{RECOVERY_TIMEOUT, within};
 
-/// The tenant for which [`FRAGILE`] is bound to the [`TroubledApi`].
+/// The tenant for which [`FRAGILE`] and [`MAILER`] are bound to the [`TroubledApi`].
 const TROUBLED: &str = "troubled";
 /// The count of outages that have been judged.
 pub(super) const OUTAGES: &str = "outages under default settings";
@@ -54,6 +56,10 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const PAUSE_MS_MIN: i64 = 2_000;
 const PAUSE_MS_MAX: i64 = 600_000;
 const SHOWN_ATTEMPTS_MAX: usize = 5;
+/// Time between two writes that are not safe to repeat. The API responds sooner, so at most one is in flight.
+const MAIL_INTERVAL: Duration = Duration::from_millis(50);
+/// Number of those that an outage may leave held: the one in flight, and twenty more.
+const HELD_MAX: usize = 21;
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Outage {
@@ -63,11 +69,13 @@ pub(super) struct Outage {
     pub(super) runs: usize,
     /// The messages that are sent then.
     pub(super) messages: usize,
+    /// The further runs, whose write is not safe to repeat.
+    pub(super) mails: usize,
 }
 
 impl Outage {
     /// Enough to show whether healthy work waits at all.
-    pub(super) const BRIEF: Self = Self { trouble: Trouble::Status(503), seconds: 5, runs: 1, messages: 1 };
+    pub(super) const BRIEF: Self = Self { trouble: Trouble::Status(503), seconds: 5, runs: 1, messages: 1, mails: 0 };
 
     /// Returns the outage that a seed has instead of rounds of faults, if any.
     pub(super) fn of_seed(seed: u64) -> Option<Self> {
@@ -86,11 +94,13 @@ impl Outage {
             seconds: rng.random_range(seconds_max / 4..=seconds_max),
             runs: rng.random_range(1..=work_max),
             messages: rng.random_range(0..=work_max),
+            mails: 0,
         })
     }
 }
 
-/// Returns the host's configuration file, which changes no limit of the host and no policy of [`FRAGILE`].
+/// Returns the host's configuration file, which changes no limit of the host and no policy of [`FRAGILE`] or
+/// [`MAILER`].
 pub(super) fn configuration(receiver: SocketAddr, objects: &Path) -> String {
     let mut lines = vec![
         SETTINGS.to_owned(),
@@ -98,9 +108,10 @@ pub(super) fn configuration(receiver: SocketAddr, objects: &Path) -> String {
         format!("admin.token = '{ADMIN_TOKEN}'"),
         format!("objects.location = {objects:?}"),
         canaries::destinations(receiver, 1),
+        destination(MAILER, receiver, ""),
     ];
     for (name, ordering) in DESTINATIONS {
-        lines.push(destination(name, receiver, &format!("ordering = '{ordering}'")));
+        lines.push(destination(name, receiver, &format!("ordering = '{ordering}'\n{HONOURS_KEYS}")));
     }
     lines.join("\n")
 }
@@ -213,6 +224,20 @@ impl Simulation {
         }
         driver.history.record(Entry::OutageEnded(recorded));
         changed_at.set(now());
+        if outage.mails > 0 {
+            let held = client.resolve_held_writes().await?;
+            ensure!(held <= HELD_MAX, "the outage has left {held} writes held (STP-4)");
+            // The checker does not measure the waits of these writes.
+            let resolving = async {
+                while waiting() > 0 {
+                    env::sleep(CHECK_INTERVAL).await;
+                    client.resolve_held_writes().await?;
+                }
+                anyhow::Ok(())
+            };
+            let timeout = Duration::from_secs(outage.seconds / 10) + RECOVERY_TIMEOUT;
+            within(timeout, resolving).await.flatten().context("waiting for the writes that are not safe to repeat")?;
+        }
         // The checker ends the simulation if this takes too long.
         while waiting() > 0 {
             env::sleep(CHECK_INTERVAL).await;
@@ -233,8 +258,11 @@ impl Simulation {
             json!({"type": "bearer", "token": KEY})
         };
         self.set_credential(credential).await?;
-        let binding = json!({"url": format!("http://{ADDRESS}/{FRAGILE}"), "credential": "key"});
-        self.configure(Method::PUT, &format!("destinations/{FRAGILE}/bindings/{TROUBLED}"), binding).await
+        for name in [FRAGILE, MAILER] {
+            let binding = json!({"url": format!("http://{ADDRESS}/{name}"), "credential": "key"});
+            self.configure(Method::PUT, &format!("destinations/{name}/bindings/{TROUBLED}"), binding).await?;
+        }
+        Ok(())
     }
 
     async fn set_credential(&self, credential: Value) -> anyhow::Result<()> {
@@ -271,6 +299,14 @@ async fn submit_work(client: &mut Stream<'_>, outage: Outage) -> anyhow::Result<
         let stream = format!("{TROUBLED}-message-{index}");
         client.send(TROUBLED, fragile(Feature::Patient, &stream), json!({"destination": FRAGILE})).await?;
         streams.push(stream);
+    }
+    for index in 0..outage.mails {
+        let stream = format!("{TROUBLED}-mail-{index}");
+        let operation = Operation::new(Feature::Mail, &stream, 0);
+        let target = Some(Target::new(MAILER));
+        client.post_to_pack("ledger", Operation { stages: vec![Stage::Single], target, ..operation }).await?;
+        streams.push(stream);
+        env::sleep(MAIL_INTERVAL).await;
     }
     Ok(streams)
 }

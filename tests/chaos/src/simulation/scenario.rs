@@ -11,9 +11,11 @@ use rand::seq::IndexedRandom;
 
 use super::faults::KINDS;
 use super::outage::{self, Outage};
+use crate::canaries::ORDERED;
 use crate::client::ADMIN_TOKEN;
-use crate::cluster::{RETRIES, SETTINGS};
+use crate::cluster::{HONOURS_KEYS, RETRIES, SETTINGS};
 use crate::history::{FaultKind, Feature, Language};
+use crate::mailer;
 use crate::receiver::{APPLICATION, OPERATIONS};
 use crate::workload::{FEATURES, Workload};
 
@@ -136,7 +138,8 @@ impl Scenario {
             format!("checkpoints.interval_seconds = {}", limit(rng, 600, &[5])),
             format!("shutdown.timeout_seconds = {}", limit(rng, 25, &[1])),
         ];
-        let clients = FEATURES.into_iter().chain(FURTHER_FEATURES);
+        // The mailer's client takes the place of the first, a `Flow`, which every scenario gets below.
+        let clients = [Feature::Mail].into_iter().chain(FEATURES.into_iter().skip(1)).chain(FURTHER_FEATURES);
         Self {
             limits,
             timing,
@@ -195,6 +198,10 @@ impl Scenario {
         self.rounds.iter().any(|round| round.contains(&kind))
     }
 
+    pub(super) fn has_client(&self, feature: Feature) -> bool {
+        self.clients.contains(&feature)
+    }
+
     /// The default interval is longer than a short scenario.
     pub(super) fn makes_checkpoints(&self) -> bool {
         self.settings.iter().any(|setting| setting == "checkpoints.interval_seconds = 5")
@@ -236,13 +243,16 @@ impl Scenario {
         lines.extend(drain_budget.map(|rows| format!("inbound.max_processing_rows = {rows}")));
         lines.extend(self.settings.iter().cloned());
         let lane = in_flight_per_lane.map(|limit| format!("in_flight_messages = {limit}")).unwrap_or_default();
-        for (name, ordering) in DESTINATIONS.into_iter().chain([(OPERATIONS, "none"), (APPLICATION, "none")]) {
-            // Steps time out only in outages. These quick retries would use up the few sends of a write (HTP-5).
+        let further = [(ORDERED, "exact"), (OPERATIONS, "none"), (APPLICATION, "none")];
+        for (name, ordering) in DESTINATIONS.into_iter().chain(further) {
+            // Steps time out only in outages.
             let deadline_ms = if name == "api" { 300_000 } else { 2_000 };
-            let extra = format!("ordering = '{ordering}'\ndeadline_ms = {deadline_ms}\n{lane}\n{RETRIES}");
+            let extra =
+                format!("ordering = '{ordering}'\ndeadline_ms = {deadline_ms}\n{lane}\n{HONOURS_KEYS}\n{RETRIES}");
             lines.push(destination(name, receiver, &extra));
         }
         lines.push(destination(PATIENT, receiver, &lane));
+        lines.push(mailer::configuration(receiver, &lane));
         lines.join("\n")
     }
 }

@@ -118,7 +118,7 @@ async fn read_request(stream: &mut BufReader<DuplexStream>) -> Option<Request> {
     let (line, fields) = head.split_once("\r\n")?;
     let fields = fields.lines().filter_map(|field| field.split_once(": "));
     let headers: BTreeMap<_, _> = fields.map(|(name, value)| (name.to_lowercase(), value.to_owned())).collect();
-    let length: usize = headers["content-length"].parse().expect("a length is a number");
+    let length: usize = headers.get("content-length").map_or(0, |text| text.parse().expect("a length is a number"));
     let mut body = vec![0_u8; length];
     stream.read_exact(&mut body).await.ok()?;
     Some(Request { line: line.to_owned(), headers, body })
@@ -129,16 +129,25 @@ impl State {
         if request.line.starts_with("POST /token ") {
             return Ok(Reply::Complete(self.issue_token()));
         }
+        let trouble = match self.trouble {
+            Some(Trouble::Mixture) => MIXED.choose(&mut self.rng).copied(),
+            other => other,
+        };
+        // A circuit's own probe, which has no effect.
+        if request.line.starts_with("HEAD ") {
+            return Ok(match trouble {
+                Some(Trouble::Hang) => Reply::Nothing,
+                Some(Trouble::Reset) => Reply::Truncated(String::new()),
+                Some(Trouble::Status(status)) => Reply::Complete(http_response(status, "")),
+                _ => Reply::Complete(http_response(404, "")),
+            });
+        }
         let effect: Effect = serde_json::from_slice(&request.body)?;
         let key_header = if effect.cause.is_step() { "idempotency-key" } else { "webhook-id" };
         let key = request.headers.get(key_header).context("no idempotency key")?.clone();
         let answer = TIMED_OUT + 1 + u64::from(self.rng.random::<u32>());
         let mut success = http_response(200, &answer.to_string());
-        let trouble = match self.trouble {
-            _ if !request.is_authorized() => Some(Trouble::Status(401)),
-            Some(Trouble::Mixture) => MIXED.choose(&mut self.rng).copied(),
-            other => other,
-        };
+        let trouble = if request.is_authorized() { trouble } else { Some(Trouble::Status(401)) };
         let (response, reply) = match trouble {
             Some(Trouble::Hang) => (Response::Dropped, Reply::Nothing),
             Some(Trouble::Reset) => (Response::Dropped, Reply::Truncated(String::new())),
@@ -146,9 +155,12 @@ impl State {
                 success.truncate(if effect.cause.is_step() { success.len() - 1 } else { "HTTP/1.1 2".len() });
                 (Response::Dropped, Reply::Truncated(success))
             }
-            Some(Trouble::Status(status)) => (Response::Refused, Reply::Complete(http_response(status, ""))),
+            Some(Trouble::Status(status @ (401 | 503))) => {
+                (Response::Refused, Reply::Complete(http_response(status, "")))
+            }
+            Some(Trouble::Status(status)) => (Response::Dropped, Reply::Complete(http_response(status, ""))),
             Some(Trouble::Partial) if self.rng.random_ratio(2, 3) => {
-                (Response::Refused, Reply::Complete(http_response(500, "")))
+                (Response::Dropped, Reply::Complete(http_response(500, "")))
             }
             _ => (Response::Accepted(answer), Reply::Complete(success)),
         };

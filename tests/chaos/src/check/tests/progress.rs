@@ -87,7 +87,7 @@ fn work_is_tried_within_a_tenth_of_an_outage_or_ten_seconds() {
         (Trouble::Refusal, 70_000, 10_000),
         (Trouble::Refusal, HOUR_MS, 360_000),
         (Trouble::BadKey, HOUR_MS, 10_000),
-        (Trouble::Hang, 70_000, 25_000),
+        (Trouble::Hang, 70_000, 310_000),
     ] {
         let outage = outage(trouble);
         let down = watching(1).then(Entry::OutageBegan(outage.clone())).call(Feature::Patient, Target::new("down"));
@@ -98,20 +98,15 @@ fn work_is_tried_within_a_tenth_of_an_outage_or_ten_seconds() {
 }
 
 #[test]
-fn only_an_unanswered_write_may_wait_longer() {
-    let failed_twice = |trouble: Trouble, response: Response| {
-        let outage = outage(trouble);
-        let mut script = watching(1).then(Entry::OutageBegan(outage.clone()));
-        script = script.call(Feature::Patient, Target::new("down"));
-        for at in [0, 25_000] {
-            script = script.at(at).receive_with(0, Cause::Step(0), |receipt| receipt.response = response);
-        }
-        script.at(70_000).then(Entry::OutageEnded(outage))
-    };
-    failed_twice(Trouble::Mixture, Response::Dropped).at(160_000).answer_call().assert(&[]);
-    failed_twice(Trouble::Mixture, Response::Dropped).at(200_000).answer_call().assert(&[LateRetry]);
-    failed_twice(Trouble::Reset, Response::Dropped).at(160_000).answer_call().assert(&[LateRetry]);
-    failed_twice(Trouble::Mixture, Response::Refused).at(160_000).answer_call().assert(&[LateRetry]);
+fn unanswered_write_waits_no_longer_than_other_work() {
+    let outage = outage(Trouble::Cut);
+    let mut script = watching(1).then(Entry::OutageBegan(outage.clone())).call(Feature::Patient, Target::new("down"));
+    for at in [0, 25_000] {
+        script = script.at(at).receive_with(0, Cause::Step(0), |receipt| receipt.response = Response::Dropped);
+    }
+    let up = script.at(70_000).then(Entry::OutageEnded(outage));
+    up.clone().at(80_000 + BOUND_MS).answer_call().assert(&[]);
+    up.at(80_001 + BOUND_MS).answer_call().assert(&[LateRetry]);
 }
 
 #[test]

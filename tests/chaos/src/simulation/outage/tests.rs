@@ -13,13 +13,13 @@ fn simulate(outage: Outage) -> anyhow::Result<()> {
 // HTP-5, LAN-2, PRG-1, PRG-2
 #[test]
 fn runs_outlast_a_hang() -> anyhow::Result<()> {
-    simulate(Outage { trouble: Trouble::Hang, seconds: 70, runs: 3, messages: 1 })
+    simulate(Outage { trouble: Trouble::Hang, seconds: 70, runs: 3, messages: 1, mails: 0 })
 }
 
 // LAN-2, LAN-5, PRG-1, PRG-2
 #[test]
 fn runs_go_on_soon_after_errors() -> anyhow::Result<()> {
-    simulate(Outage { trouble: Trouble::Status(503), seconds: 70, runs: 30, messages: 0 })
+    simulate(Outage { trouble: Trouble::Status(503), seconds: 70, runs: 30, messages: 0, mails: 0 })
 }
 
 mod slow {
@@ -28,31 +28,37 @@ mod slow {
     // LAN-5, PRG-2
     #[test]
     fn backlog_goes_on_soon_after_refused_connections() -> anyhow::Result<()> {
-        simulate(Outage { trouble: Trouble::Refusal, seconds: 70, runs: 12, messages: 12 })
+        simulate(Outage { trouble: Trouble::Refusal, seconds: 70, runs: 12, messages: 12, mails: 0 })
+    }
+
+    // LAN-5, STP-4
+    #[test]
+    fn minute_of_bad_gateways_holds_few_writes() -> anyhow::Result<()> {
+        simulate(Outage { trouble: Trouble::Status(502), seconds: 60, runs: 1, messages: 0, mails: 30 })
     }
 
     // CRD-23
     #[test]
     fn work_goes_on_once_its_key_is_replaced() -> anyhow::Result<()> {
-        simulate(Outage { trouble: Trouble::BadKey, seconds: 210, runs: 2, messages: 2 })
+        simulate(Outage { trouble: Trouble::BadKey, seconds: 210, runs: 2, messages: 2, mails: 0 })
     }
 
     // CRD-24
     #[test]
     fn work_goes_on_soon_after_its_token_endpoint() -> anyhow::Result<()> {
-        simulate(Outage { trouble: Trouble::NoTokens, seconds: 70, runs: 2, messages: 2 })
+        simulate(Outage { trouble: Trouble::NoTokens, seconds: 70, runs: 2, messages: 2, mails: 0 })
     }
 
     // HTP-5, PRG-2
     #[test]
     fn runs_outlast_cut_responses() -> anyhow::Result<()> {
-        simulate(Outage { trouble: Trouble::Cut, seconds: 30, runs: 2, messages: 1 })
+        simulate(Outage { trouble: Trouble::Cut, seconds: 30, runs: 2, messages: 1, mails: 0 })
     }
 
     // HTP-5, PRG-2
     #[test]
     fn run_outlasts_a_hang_of_an_hour() -> anyhow::Result<()> {
-        simulate(Outage { trouble: Trouble::Hang, seconds: 3_600, runs: 1, messages: 0 })
+        simulate(Outage { trouble: Trouble::Hang, seconds: 3_600, runs: 1, messages: 0, mails: 0 })
     }
 }
 
@@ -61,51 +67,57 @@ mod extended {
 
     #[test]
     fn work_outlasts_an_hour_of_hangs() -> anyhow::Result<()> {
-        simulate(Outage { trouble: Trouble::Hang, seconds: 3_600, runs: 12, messages: 2 })
+        simulate(Outage { trouble: Trouble::Hang, seconds: 3_600, runs: 12, messages: 2, mails: 0 })
     }
 
     #[test]
     fn work_outlasts_an_hour_of_refused_connections() -> anyhow::Result<()> {
-        simulate(Outage { trouble: Trouble::Refusal, seconds: 3_600, runs: 12, messages: 12 })
+        simulate(Outage { trouble: Trouble::Refusal, seconds: 3_600, runs: 12, messages: 12, mails: 0 })
     }
 
     #[test]
     fn work_outlasts_an_hour_of_errors() -> anyhow::Result<()> {
-        simulate(Outage { trouble: Trouble::Status(503), seconds: 3_600, runs: 12, messages: 2 })
+        simulate(Outage { trouble: Trouble::Status(503), seconds: 3_600, runs: 12, messages: 2, mails: 0 })
     }
 
     #[test]
     fn work_outlasts_an_hour_of_gateway_timeouts() -> anyhow::Result<()> {
-        simulate(Outage { trouble: Trouble::Status(504), seconds: 3_600, runs: 2, messages: 1 })
+        simulate(Outage { trouble: Trouble::Status(504), seconds: 3_600, runs: 2, messages: 1, mails: 0 })
+    }
+
+    // LAN-5, STP-4
+    #[test]
+    fn hour_of_bad_gateways_holds_few_writes() -> anyhow::Result<()> {
+        simulate(Outage { trouble: Trouble::Status(502), seconds: 3_600, runs: 2, messages: 0, mails: 40 })
     }
 
     #[test]
     fn work_outlasts_an_hour_of_resets() -> anyhow::Result<()> {
-        simulate(Outage { trouble: Trouble::Reset, seconds: 3_600, runs: 2, messages: 1 })
+        simulate(Outage { trouble: Trouble::Reset, seconds: 3_600, runs: 2, messages: 1, mails: 0 })
     }
 
     #[test]
     fn work_outlasts_an_hour_of_cut_responses() -> anyhow::Result<()> {
-        simulate(Outage { trouble: Trouble::Cut, seconds: 3_600, runs: 2, messages: 1 })
+        simulate(Outage { trouble: Trouble::Cut, seconds: 3_600, runs: 2, messages: 1, mails: 0 })
     }
 
     #[test]
     fn work_outlasts_an_hour_of_partial_failures() -> anyhow::Result<()> {
-        simulate(Outage { trouble: Trouble::Partial, seconds: 3_600, runs: 30, messages: 30 })
+        simulate(Outage { trouble: Trouble::Partial, seconds: 3_600, runs: 30, messages: 30, mails: 0 })
     }
 
     #[test]
     fn work_outlasts_an_hour_of_mixed_failures() -> anyhow::Result<()> {
-        simulate(Outage { trouble: Trouble::Mixture, seconds: 3_600, runs: 12, messages: 12 })
+        simulate(Outage { trouble: Trouble::Mixture, seconds: 3_600, runs: 12, messages: 12, mails: 0 })
     }
 
     #[test]
     fn work_outlasts_an_hour_with_a_bad_key() -> anyhow::Result<()> {
-        simulate(Outage { trouble: Trouble::BadKey, seconds: 3_600, runs: 2, messages: 1 })
+        simulate(Outage { trouble: Trouble::BadKey, seconds: 3_600, runs: 2, messages: 1, mails: 0 })
     }
 
     #[test]
     fn work_outlasts_an_hour_without_tokens() -> anyhow::Result<()> {
-        simulate(Outage { trouble: Trouble::NoTokens, seconds: 3_600, runs: 2, messages: 1 })
+        simulate(Outage { trouble: Trouble::NoTokens, seconds: 3_600, runs: 2, messages: 1, mails: 0 })
     }
 }
