@@ -41,8 +41,8 @@ services:
     depends_on:
       postgres: { condition: service_healthy }
     restart: unless-stopped
-    # Must exceed shutdown.timeout_seconds (25) plus the 130 s that a slow refresh of a token may take.
-    stop_grace_period: 160s
+    # Must exceed the sum of the longest write (900 s), shutdown.timeout_seconds (25) and a slow token refresh (130 s).
+    stop_grace_period: 1060s
     ulimits:
       nofile: 65536
     cap_drop: [ALL]

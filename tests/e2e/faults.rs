@@ -7,3 +7,4 @@ pub(crate) mod outages;
 mod power_loss;
 mod rewind;
 mod watchdog;
+mod writes;

@@ -72,7 +72,9 @@ impl Checks {
         let stage = deps.stage.borrow().clone();
         match stage {
             Stage::Starting => findings.push(Finding::critical("lifecycle", "the host is starting")),
-            Stage::Stopping => findings.push(Finding::critical("lifecycle", "the host is shutting down")),
+            // A host that waits for its last writes still serves. It stays ready only while no other can replace it.
+            Stage::Serving(services) if services.timeline.is_relieved() => findings.push(shutting_down()),
+            Stage::Stopping => findings.push(shutting_down()),
             Stage::Serving(services) => {
                 let Services { supervisor, timeline, destinations, intake, .. } = &*services;
                 findings.extend(supervisor.findings());
@@ -118,6 +120,10 @@ impl Checks {
         *last_probe = Some(StoreProbe { ended_at: clock.monotonic(), problem: problem.clone() });
         problem
     }
+}
+
+fn shutting_down() -> Finding {
+    Finding::critical("lifecycle", "the host is shutting down")
 }
 
 /// Checks the timeline, which keeps messages until they are due, in shards that each have one owning host.

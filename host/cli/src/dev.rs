@@ -171,7 +171,7 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
     };
     session.follower_task.abort();
     print_line("stopping");
-    let shutdown_result = running.shutdown(SHUTDOWN_TIMEOUT).await.map_err(|error| CliError::Failed(error.to_string()));
+    let shutdown_result = signals.unless_forced(Box::pin(running.shutdown(SHUTDOWN_TIMEOUT))).await;
     outcome.and(shutdown_result)
 }
 

@@ -4,9 +4,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use forebay_platform::env::{self, Env};
+use forebay_platform::env;
 use forebay_server::telemetry;
-use forebay_server::{App, Config, FlagOverride, LaunchOptions, RunningApp, Sources, StartError};
+use forebay_server::{App, Config, FlagOverride, LaunchOptions, RunningApp, ShutdownError, Sources, StartError};
 use sd_notify::NotifyState;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -19,8 +19,9 @@ pub(super) const DEFAULT_DATA_DIR: &str = "forebay-data";
 const START_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 const HELP: &str = "\
-On SIGTERM or SIGINT, the host stops accepting work, finishes running work and exits with code 0 within \
-`shutdown.timeout_seconds`. A second signal exits immediately; unfinished work resumes after a restart. SIGHUP is \
+On SIGTERM or SIGINT, the host first waits for the writes in flight that are not safe to repeat, for up to 15 minutes. \
+It then stops accepting work, finishes running work and exits with code 0 within `shutdown.timeout_seconds`. A second \
+signal exits immediately; those writes are then held, and other unfinished work resumes after a restart. SIGHUP is \
 ignored.
 
 Examples:
@@ -120,21 +121,13 @@ pub(super) async fn serve(
     notify_systemd(NotifyState::Stopping);
     tracing::info!("shutting down; send a second signal to exit immediately");
     let shutdown = async {
-        // This clock starts at zero, so the export of traces gets what the shutdown has left of the timeout.
-        let clock = Env::system().clock;
         let result = running.shutdown(timeout).await;
         if let Some(traces) = traces {
-            traces.shutdown(timeout.saturating_sub(clock.monotonic())).await;
+            traces.shutdown(if result.is_ok() { timeout } else { Duration::ZERO }).await;
         }
         result
     };
-    tokio::select! {
-        result = shutdown => result.map_err(|error| CliError::Failed(error.to_string())),
-        () = signals.next() => {
-            let text = "forced shutdown; unfinished work resumes after a restart";
-            Err(CliError::Failed(text.to_owned()))
-        }
-    }
+    signals.unless_forced(Box::pin(shutdown)).await
 }
 
 /// Starts a host. With a `retry_delay`, tries again for as long as the store fails.
@@ -171,6 +164,20 @@ impl ShutdownSignals {
         tokio::select! {
             _ = self.terminate.recv() => {}
             _ = self.interrupt.recv() => {}
+        }
+    }
+
+    /// Waits for `shutdown`, which can take minutes, or for a further signal.
+    pub(super) async fn unless_forced(
+        &mut self,
+        shutdown: impl Future<Output = Result<(), ShutdownError>>,
+    ) -> Result<(), CliError> {
+        tokio::select! {
+            result = shutdown => result.map_err(|error| CliError::Failed(error.to_string())),
+            () = self.next() => {
+                let text = "forced shutdown; unfinished work resumes after a restart";
+                Err(CliError::Failed(text.to_owned()))
+            }
         }
     }
 }

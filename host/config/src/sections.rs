@@ -442,7 +442,8 @@ pub enum LogFormat {
 section! {
     /// Graceful shutdown.
     pub struct ShutdownConfig {
-        /// Graceful shutdown timeout after SIGTERM. Unfinished work is not lost; it is reclaimed later.
+        /// Time that work in progress gets after SIGTERM, once the writes that are not safe to repeat have ended.
+        /// Unfinished work is not lost; it is reclaimed later.
         #[serde(rename = "timeout_seconds", with = "Seconds")]
         #[schemars(range(min = 1, max = 3_600))]
         pub timeout: Duration = Duration::from_secs(25),

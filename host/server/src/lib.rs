@@ -3,7 +3,7 @@
 //! ```text
 //!  start   data directory ─> listeners ─> store ─> admin ─> secrets ─> guests ─> destinations ─> publisher ─> timeline ─>
 //!          supervisor ─> intake ─> retention
-//!  stop    shards ─> intake ─> retention ─> supervisor ─> requests in flight ─> admin ─> store
+//!  stop    writes that are not safe to repeat ─> shards ─> intake ─> retention ─> supervisor ─> requests in flight ─> admin ─> store
 //! ```
 //!
 //! Intake opens after the pipeline behind it and closes early, so that admitted webhooks can be processed. The admin
@@ -17,7 +17,8 @@
 //!
 //! Invariants:
 //! - A failed startup stops the components it has started, in shutdown order, and reports what has failed.
-//! - Shutdown never exceeds its timeout. Unfinished work is reclaimed when its leases expire.
+//! - Shutdown exceeds its timeout only for what could not be repeated: such writes, and the refresh of a token. Other
+//!   unfinished work is reclaimed when its leases expire.
 //! - This is the only module that sees all components. Only the CLI and tests import it.
 
 mod blobs;

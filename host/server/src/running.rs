@@ -2,8 +2,9 @@
 //!
 //! [`RunningApp::start`] builds the components from the back of the pipeline to the front: the publisher that sends
 //! messages, the timeline that keeps them in *shards* until they are due, the supervisor that runs packs, and finally
-//! intake. [`RunningApp::shutdown`] stops them within one timeout. Each is recorded in [`Components`] as soon as it has
-//! started, so the same code also cleans up after a startup that has failed halfway.
+//! intake. [`RunningApp::shutdown`] waits for the writes that are not safe to repeat, and then stops them all within one
+//! timeout. Each is recorded in [`Components`] as soon as it has started, so the same code also cleans up after a
+//! startup that has failed halfway.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,6 +13,7 @@ use std::time::Duration;
 use forebay_admin::{self as admin, AdminDeps, AdminOptions, Stage};
 use forebay_admission::{IntakeDeps, RejectionLog, RouteTable, SendAdmission};
 use forebay_core::health::Finding;
+use forebay_core::model::step;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_executor::service::WorkItemService;
 use forebay_executor::{DestinationTransport, Residents};
@@ -208,6 +210,7 @@ impl RunningApp {
         let supervisor = self.start_supervisor(launcher, &shared, guests, &publisher, &timeline).await?;
         checks::log(&checks::routes_and_destinations(config, &shared.routes, &[], &shared.secrets));
         let (intake, sends) = self.serve_intake(launcher, &shared, rejections);
+        let apps = intake.apps.clone();
         self.stage.send_replace(Stage::Serving(Arc::new(admin::Services {
             supervisor: supervisor.clone(),
             timeline: timeline.clone(),
@@ -224,16 +227,16 @@ impl RunningApp {
         let watchdog = Watchdog::new(supervisor, timeline.clone());
         self.started.watchdog = Some(AbortOnDropHandle::new(env::spawn("watchdog", watchdog.run())));
         self.start_retention(retention, &shared, options::erasure_grace(config, &store));
-        // The search for stuck runs only serves to notify the application of those whose requests keep failing.
         if config.notifications.is_some() {
             checks::log(shared.registry.check_notifications().as_slice());
-            let search = StuckRunSearch::new(store.clone(), timeline.clone(), shared.registry.clone(), env.clone());
-            self.started.stuck_runs = Some(AbortOnDropHandle::new(env::spawn("stuck runs", search.run())));
         }
+        // The search for stuck runs also ends the waits that cannot end by themselves.
+        let search = StuckRunSearch::new(store.clone(), timeline.clone(), shared.registry.clone(), env.clone());
+        self.started.stuck_runs = Some(AbortOnDropHandle::new(env::spawn("stuck runs", search.run())));
         // These are messages that tell the operator about problems, such as failed deliveries.
         if let Some(options) = config.operational_events.clone() {
             let credentials = Arc::clone(tenants.credentials());
-            let task = OperationalEvents { options, store, timeline, credentials, env: env.clone() };
+            let task = OperationalEvents { options, store, timeline, credentials, apps, env: env.clone() };
             self.started.operational_events =
                 Some(AbortOnDropHandle::new(env::spawn("operational events", task.run())));
         }
@@ -415,12 +418,14 @@ impl RunningApp {
         }));
     }
 
-    /// Stops all components in order, giving up after `timeout`.
+    /// Waits for the writes that are not safe to repeat, and then stops all components in order, giving up on that after
+    /// `timeout`.
     ///
     /// # Errors
     ///
     /// Fails if `timeout` passes first. The error names the stage that had not finished.
     pub async fn shutdown(mut self, timeout: Duration) -> Result<(), ShutdownError> {
+        self.finish_writes().await;
         let credentials = self.started_credentials();
         let activity = watch::Sender::new("starting shutdown");
         let result = tokio::time::timeout(timeout, self.stop_in_order(timeout, &activity)).await;
@@ -436,6 +441,24 @@ impl RunningApp {
                 Ok(())
             }
             Err(_) => Err(ShutdownError { timeout, activity: last_activity }),
+        }
+    }
+
+    /// Waits for the writes in flight that would be held if they were cut off, and starts no others (TL-7).
+    ///
+    /// This can take minutes, so every component keeps running. Any other host takes the shards meanwhile.
+    async fn finish_writes(&mut self) {
+        let (Some(publisher), Some((timeline, _))) = (&self.started.publisher, &self.started.timeline) else { return };
+        // It would take the writes that now wait for the next process for a stall.
+        self.started.watchdog = None;
+        timeline.give_notice();
+        tokio::select! {
+            biased;
+            () = publisher.finish_writes() => {}
+            // The store could no longer record their outcomes, or any webhook.
+            () = self.store.rewinds().watch() => {}
+            // A response that keeps arriving extends its timeout.
+            () = env::sleep(step::TIMEOUT_MAX) => {}
         }
     }
 

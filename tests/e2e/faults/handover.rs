@@ -27,6 +27,8 @@ use self::cluster::{CALLERS, Cluster, NEW, OLD, until};
 const LONG_SHUTDOWN: &str = "shutdown.timeout_seconds = 600";
 /// For tests in which no host fails. On a busy machine, a shorter lease could expire.
 const LONG_LEASE: &str = "timeline.lease_seconds = 15";
+/// The calls for which a stopping host waits before its shutdown timeout begins.
+const UNREPEATABLE: &str = "/end/step";
 /// More than three times the default lease.
 const OUTAGE: Duration = Duration::from_secs(20);
 
@@ -135,6 +137,7 @@ async fn calls_that_outlast_the_shutdown_timeout_are_recovered_before_their_dead
     let scenario = async |cluster: &mut Cluster| {
         cluster.join(NEW).await?;
         cluster.start_long_calls().await?;
+        cluster.finish_calls(UNREPEATABLE).await?;
         cluster.expect_interruption();
         cluster.signal(OLD, Signal::TERM).await?;
         check_exit(cluster, OLD, 1).await?;
@@ -221,6 +224,7 @@ async fn restart_on_sqlite_repeats_no_call_that_ends_within_the_timeout() -> any
 async fn restart_only_host(call_time: Duration) -> anyhow::Result<()> {
     let scenario = async |cluster: &mut Cluster| {
         cluster.start_long_calls().await?;
+        cluster.finish_calls(UNREPEATABLE).await?;
         cluster.signal(OLD, Signal::TERM).await?;
         let is_ready = async || Ok(cluster.admin(OLD).get("/readyz").await.is_ok());
         until("the host is stopping", is_ready, |is_ready| !is_ready).await?;

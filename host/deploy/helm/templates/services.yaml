@@ -20,6 +20,8 @@ metadata:
   annotations: {{ toJson $listener.annotations }}
 spec:
   type: {{ $listener.serviceType }}
+  # Kubernetes drops a terminating pod, but the only host still serves while it waits for its last writes.
+  publishNotReadyAddresses: {{ eq (int $.Values.replicas) 1 }}
   selector: {{- include "forebay.selector" $ | nindent 4 }}
   ports:
     - name: {{ $name }}

@@ -33,8 +33,8 @@ spec:
       automountServiceAccountToken: false
       # Service links would add FOREBAY_* variables, which the host reads as settings.
       enableServiceLinks: false
-      # A slow refresh of a token may take 130 s beyond the timeout.
-      terminationGracePeriodSeconds: {{ add .Values.shutdownTimeoutSeconds 135 }}
+      # A write may take 900 s before the timeout begins, and a slow refresh of a token 130 s beyond it.
+      terminationGracePeriodSeconds: {{ add .Values.shutdownTimeoutSeconds 1035 }}
       securityContext: {{ toJson .Values.podSecurityContext }}
       imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
       nodeSelector: {{ toJson .Values.nodeSelector }}

@@ -227,7 +227,7 @@ fn deploy(host: &str, api: &Api, settings: &str) -> anyhow::Result<Deployment> {
     let mut config = format!("tenants = {tenants:?}\nstore.shards = {SHARDS}\n{settings}\n{LOOPBACK_ALLOWED}");
     for (name, extra) in DESTINATIONS {
         let url = format!("http://{}/{host}/{name}", api.address());
-        config += &format!("[destinations.{name}]\nurl = '{url}'\ndeadline_ms = 300_000\n{extra}\n");
+        config += &format!("[destinations.{name}]\nurl = '{url}'\ndeadline_ms = 300_000\nidempotent = true\n{extra}\n");
     }
     std::fs::write(&deployment.host.config, config)?;
 

@@ -70,7 +70,8 @@ async fn steps_are_durable_before_they_are_sent() -> anyhow::Result<()> {
 async fn run_round(rng: &mut StdRng) -> anyhow::Result<()> {
     let log = Log::default();
     let receiver = start_receiver(log.clone()).await?;
-    let destinations = ["api", "ordered"].map(|name| destination(name, receiver.address, DESTINATION_SETTINGS));
+    let settings = format!("{DESTINATION_SETTINGS}\nidempotency_key_hours = 24");
+    let destinations = ["api", "ordered"].map(|name| destination(name, receiver.address, &settings));
     let mut harness = Harness::prepare(&["ledger"], &destinations.concat()).await?;
     let (intake, stop) = (harness.deployment.host.intake, AtomicBool::new(false));
     let streams: Vec<_> = (0..CLIENTS).map(|client| format!("client-{client}")).collect();
