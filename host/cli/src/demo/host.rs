@@ -160,7 +160,9 @@ pub(super) async fn serve() -> Result<(), CliError> {
         "log": { "level": "warn" },
     });
     for name in apis::NAMES {
-        document["destinations"][name] = json!({ "url": format!("http://{apis}/{name}"), "retry_initial_ms": 100 });
+        let url = format!("http://{apis}/{name}");
+        // The stand-ins honour idempotency keys, so a request that a kill has cut off is safe to repeat.
+        document["destinations"][name] = json!({ "url": url, "retry_initial_ms": 100, "idempotency_key_hours": 24 });
     }
     let config = crate::serve::load_config(Sources { document: Some(document), ..Sources::default() })?;
     let launch = LaunchOptions {

@@ -40,7 +40,11 @@ impl Scenario {
             if is_interrupted { Reply::After(Latch::default(), Box::new(reply)) } else { reply }
         })
         .await?;
-        let settings = self.destinations.map(|name| destination(name, server.address, DESTINATION_SETTINGS)).concat();
+        // The second is the operator's own API, of which the manifest can declare nothing.
+        let [first, second] = self.destinations;
+        let honours_keys = format!("{DESTINATION_SETTINGS}\nidempotency_key_hours = 24");
+        let settings = destination(first, server.address, DESTINATION_SETTINGS)
+            + &destination(second, server.address, &honours_keys);
         let mut harness = Harness::prepare(&[self.pack], &settings).await?;
         // The harness shortens the deadline of all flows.
         edit_config(&harness, |text| text.replace("deadline_ms = 2_000", ""))?;

@@ -84,7 +84,8 @@ async fn run_with_kills() -> anyhow::Result<()> {
 
 /// Starts one host on SQLite, or two on a server.
 async fn start_hosts(examples: &[(&str, &str)], services: SocketAddr) -> anyhow::Result<Vec<Harness>> {
-    let mut settings = DESTINATIONS.map(|name| destination(name, services, DESTINATION_SETTINGS)).concat();
+    let honours_keys = format!("{DESTINATION_SETTINGS}\nidempotency_key_hours = 24");
+    let mut settings = DESTINATIONS.map(|name| destination(name, services, &honours_keys)).concat();
     settings += &format!("[intake]\npublic_url = '{PUBLIC_URL}'\n");
     let mut count = 1;
     if Backend::current() != Backend::Sqlite {
