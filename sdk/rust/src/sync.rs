@@ -133,8 +133,11 @@ pub struct SyncReport {
     pub skipped: u64,
     /// The first 100 of those. The logs of the round's runs have the others.
     pub reasons: Vec<SkippedRecord>,
-    /// If `false`, the listings were short or disagreed, so the rows that they lacked are left to the next round.
+    /// If `false`, the rows that the listings lacked were kept: the listings were short, disagreed or lacked too many.
     pub complete: bool,
+    /// The number of rows that were kept because their deletion needs `confirm_deletions`, if there are any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unconfirmed: Option<u64>,
 }
 
 /// The [progress](Context::progress) that a round sets after each page. The numbers are those of the current pass.
@@ -173,6 +176,8 @@ impl<S: PagedSync> Syncer<'_, S> {
     /// Return this from one of the pack's `flows`, which then continues as itself for each page. Its input must be absent
     /// or an object, which gains the field `sync`. Give all rounds the same source, such as that of their schedule, so that
     /// they do not overlap. The run's progress is a [`SyncProgress`].
+    ///
+    /// A mass deletion is only reported, unless the input's `confirm_deletions` is at least its number of rows.
     pub async fn round(self) -> Result<(), Failure> {
         round::run(Table::new(self.ctx, self.definition)?).await
     }

@@ -2,10 +2,12 @@
 //
 // Webhooks and *rounds* (full listings of the provider's data) change the same keys concurrently. The host's key-value
 // *records* have conditional writes, so they decide which change is the newest, and the table then follows. Each key
-// has up to three records, of which the last two are its *entries*:
+// has up to four records, of which the last three are its *entries*:
 // - `NAME/KEY` has the row.
 // - `sync:NAME/seen/KEY` has the version, time and digest of a row that exists.
 // - `sync:NAME/gone/KEY` has the version and time of a deletion.
+// - `sync:NAME/past/KEY` has those of a deletion that rounds no longer revisit. It stays, because a webhook can be
+//   arbitrarily late. It counts only for webhooks, and only while the key has no other entry.
 //
 // A round finds the keys that the provider has dropped by mark and sweep. The host notes every write of a record, even
 // one of identical bytes. After its first listing, the round has the host delete the `seen` entries that nobody has
@@ -63,8 +65,8 @@ export interface Entry {
   digest?: string;
   /**
    * Set in a `gone` entry once a round has deleted the row from the table. Each round deletes the rows of the entries
-   * without it, in case the run that recorded the deletion failed before it reached the table. The entry itself stays
-   * for a week, so that a late webhook cannot bring the row back.
+   * without it, in case the run that recorded the deletion failed before it reached the table. After a week, the entry
+   * moves to `past`.
    */
   done?: boolean;
 }
@@ -84,10 +86,11 @@ type Target<Row> = Pick<Change<Row>, "key" | "row" | "digest">;
 
 /** @internal */
 export class Table<T, Row extends object> {
-  /** The prefixes of the rows, and of the two kinds of entries. */
+  /** The prefixes of the rows, and of the three kinds of entries. */
   readonly rows: string;
   readonly seen: string;
   readonly gone: string;
+  readonly past: string;
   readonly skipped: SkippedRecord[] = [];
   readonly #ctx: Context;
   readonly #definition: SyncDefinition<T, Row, any>;
@@ -98,6 +101,7 @@ export class Table<T, Row extends object> {
     this.rows = `${definition.name}/`;
     this.seen = `sync:${definition.name}/seen/`;
     this.gone = `sync:${definition.name}/gone/`;
+    this.past = `sync:${definition.name}/past/`;
   }
 
   /** Returns the key that `read` gives, or reports why it is unusable. */
@@ -143,16 +147,20 @@ export class Table<T, Row extends object> {
 
   /** Stores those of the changes that are not out of date in the records, and returns them. */
   async record(changes: Change<Row>[]): Promise<Change<Row>[]> {
+    const ofWebhooks = changes.filter(({ kind }) => kind === "edited" || kind === "deleted");
+    const pastKeys = ofWebhooks.map(({ key }) => this.past + key);
     for (let attempt = 0; attempt < ATTEMPTS_MAX; attempt++) {
-      const entries = await this.#readEntries(changes);
+      const entries = await this.#readEntries(changes, pastKeys);
       const winners: Change<Row>[] = [];
       const writes: RecordWrite[] = [];
       for (const change of changes) {
         const seen = entries.get(this.seen + change.key);
         const gone = entries.get(this.gone + change.key);
-        if (wins(change, seen?.value, gone?.value)) {
+        const past = seen ? undefined : entries.get(this.past + change.key);
+        const deletion = (gone ?? past)?.value;
+        if (wins(change, seen?.value, deletion)) {
           winners.push(change);
-          writes.push(...this.#writesOf(change, seen, gone));
+          writes.push(...this.#writesOf(change, seen, gone?.version, deletion));
         } else if (change.kind === "listed" && !gone) {
           // The provider still has the key. Write its entry again, or the round would take it for missing.
           writes.push({ key: this.seen + change.key, value: seen?.value ?? { at: 0 }, version: seen?.version ?? 0 });
@@ -199,16 +207,16 @@ export class Table<T, Row extends object> {
     return accepted;
   }
 
-  #writesOf(change: Change<Row>, seen?: StoredRecord<Entry>, gone?: StoredRecord<Entry>): RecordWrite[] {
+  #writesOf(change: Change<Row>, seen?: StoredRecord<Entry>, goneVersion = 0, deletion?: Entry): RecordWrite[] {
     const { key, kind, row, digest } = change;
     let { version, at } = change;
     const seenWrite = { key: this.seen + key, version: seen?.version ?? 0 };
-    const goneWrite = { key: this.gone + key, version: gone?.version ?? 0 };
+    const goneWrite = { key: this.gone + key, version: goneVersion };
     if (!row) {
       // A repeated deletion must not weaken the first. One without a version blocks every later webhook, so it stays
       // without one.
-      if (gone && gone.value.version === undefined) version = undefined;
-      at = Math.max(at, gone?.value.at ?? at);
+      if (deletion && deletion.version === undefined) version = undefined;
+      at = Math.max(at, deletion?.at ?? at);
       const value = { version, at };
       return [{ key: this.rows + key, delete: true }, { ...seenWrite, delete: true }, { ...goneWrite, value }];
     }
@@ -251,8 +259,9 @@ export class Table<T, Row extends object> {
     return targets;
   }
 
-  #readEntries(targets: Target<Row>[]): Promise<Map<string, StoredRecord<Entry>>> {
-    return this.#ctx.records.getMany<Entry>(targets.flatMap(({ key }) => [this.seen + key, this.gone + key]));
+  #readEntries(targets: Target<Row>[], others: string[] = []): Promise<Map<string, StoredRecord<Entry>>> {
+    const keys = targets.flatMap(({ key }) => [this.seen + key, this.gone + key]);
+    return this.#ctx.records.getMany<Entry>([...keys, ...others]);
   }
 
   #skip(fullKey: string | null, fullReason: string): undefined {

@@ -23,8 +23,10 @@ const PASSES_MAX = 4;
 const REPEATED_PAGES_MAX = 10;
 /** A provider that filters after paging can have many empty pages in a row. */
 const EMPTY_PAGES_MAX = 1_000;
-/** How long a deletion is remembered, so that a late webhook cannot bring its row back. */
+/** For how long rounds revisit a deletion. After that, only webhooks look it up. */
 const DELETION_LIFETIME_MS = 7 * 86_400_000;
+/** A round deletes fewer rows than this without a confirmation, unless no row would be left. */
+const MASS_DELETION_ROWS_MIN = 10;
 const REPORTED_RECORDS_MAX = 100;
 /** If this many records are skipped and none is saved, the round fails, because the pack is probably at fault. */
 const SUSPECT_SKIPS_MIN = 10;
@@ -82,8 +84,10 @@ export interface SyncReport {
   skipped: number;
   /** The first 100 of those. The logs of the round's runs have the others. */
   reasons: SkippedRecord[];
-  /** If `false`, the listings were short or disagreed, so the rows that they lacked are left to the next round. */
+  /** If `false`, the rows that the listings lacked were kept: the listings were short, disagreed or lacked too many. */
   complete: boolean;
+  /** The number of rows that were kept because their deletion needs `confirm_deletions`, if there are any. */
+  unconfirmed?: number;
 }
 
 /** The progress that a round sets after each page. The numbers are those of the current pass. */
@@ -108,6 +112,8 @@ export interface Sync<T> {
    * Return this from one of the pack's `flows`, which then continues as itself for each page. Its input must be absent
    * or an object, which gains the property `sync`. Give all rounds the same source, such as that of their schedule, so
    * that they do not overlap. The run's progress is a {@link SyncProgress}.
+   *
+   * A mass deletion is only reported, unless the input's `confirm_deletions` is at least its number of rows.
    */
   round(ctx: Context): Promise<SyncReport | undefined>;
   /** Saves a webhook's record, unless a newer one or its deletion is known. Returns why it was skipped, if it was. */
@@ -169,7 +175,8 @@ export function sync<T, Row extends object = object, Cursor = unknown>(
     async round(ctx) {
       const input = readInput(ctx);
       const position = input.sync ?? (await beginRound(ctx));
-      await new Round(ctx, definition, position).advance();
+      const confirmed = typeof input.confirm_deletions === "number" ? input.confirm_deletions : 0;
+      await new Round(ctx, definition, position).advance(confirmed);
       ctx.progress(progressOf(position));
       if (position.phase === "end") return endRound(ctx, position.report);
       return ctx.continueAs(ctx.event.route, { ...input, sync: position });
@@ -189,7 +196,7 @@ export function sync<T, Row extends object = object, Cursor = unknown>(
   };
 }
 
-function readInput({ event }: Context): { sync?: Position } {
+function readInput({ event }: Context): { sync?: Position; confirm_deletions?: unknown } {
   const input = event.trigger === "start" ? (event.body.length > 0 ? (event.json() ?? {}) : {}) : undefined;
   if (typeof input === "object" && !Array.isArray(input)) return input;
   throw Failure.reject("a round needs one of the pack's `flows`, with an object or no input: use `ctx.continueAs`");
@@ -210,12 +217,13 @@ function progressOf({ pass, passes, report }: Position): SyncProgress {
 }
 
 function endRound(ctx: Context, report: SyncReport): SyncReport {
-  const { saved, deleted, skipped, reasons, complete } = report;
+  const { saved, deleted, skipped, reasons, complete, unconfirmed } = report;
   if (saved + deleted === 0 && skipped >= SUSPECT_SKIPS_MIN) {
     const [{ reason }] = reasons;
     throw Failure.reject(`the round has skipped all of its ${skipped} records, the first because: ${reason}`);
   }
-  ctx.note(`saved ${saved}, deleted ${deleted}, skipped ${skipped}${complete ? "" : ", incomplete"}`);
+  const suffix = unconfirmed ? `, ${unconfirmed} deletions need confirmation` : complete ? "" : ", incomplete";
+  ctx.note(`saved ${saved}, deleted ${deleted}, skipped ${skipped}${suffix}`);
   return report;
 }
 
@@ -238,11 +246,11 @@ class Round<T, Row extends object> {
     this.#table = new Table(ctx, definition);
   }
 
-  /** Deals with one page of the current phase. */
-  async advance(): Promise<void> {
+  /** Deals with one page of the current phase. `confirmed` is the size of a mass deletion that is allowed. */
+  async advance(confirmed: number): Promise<void> {
     const { phase, report } = this.#position;
     if (phase === "list") await this.#list();
-    else if (phase === "count") await this.#count();
+    else if (phase === "count") await this.#count(confirmed);
     else if (phase === "mark") await this.#mark();
     else await this.#delete();
     report.skipped += this.#table.skipped.length;
@@ -280,7 +288,7 @@ class Round<T, Row extends object> {
    * whole pass is evidence that a row is gone. An unchanged count of missing rows shows that this pass has found none
    * of them.
    */
-  async #count(): Promise<void> {
+  async #count(confirmed: number): Promise<void> {
     const position = this.#position;
     const { pass } = position;
     const { found, missing } = await this.#findMissing();
@@ -293,8 +301,14 @@ class Round<T, Row extends object> {
     const isLast = position.passes >= PASSES_MAX;
     // A duplicate can take the place of a missed record, so the distinct rows must reach the total too. The last pass
     // does without that, because the provider's total may count the duplicates.
-    const isConfirmed = isWhole && pass.missing === position.missing && (pass.found >= (pass.total ?? 0) || isLast);
-    if (isConfirmed) {
+    const isAgreed = isWhole && pass.missing === position.missing && (pass.found >= (pass.total ?? 0) || isLast);
+    if (isAgreed && isMassDeletion(pass) && pass.missing > confirmed) {
+      position.report.complete = false;
+      position.report.unconfirmed = pass.missing;
+      const input = `{"confirm_deletions": ${pass.missing}}`;
+      console.warn(`the listings lack ${pass.missing} rows: to delete them, start a round with the input ${input}`);
+      position.phase = "delete";
+    } else if (isAgreed) {
       position.phase = "mark";
     } else if (pass.missing === 0 || isLast) {
       position.report.complete = isWhole && pass.missing === 0;
@@ -323,7 +337,7 @@ class Round<T, Row extends object> {
    */
   async #delete(): Promise<void> {
     const position = this.#position;
-    const { gone } = this.#table;
+    const { gone, past } = this.#table;
     const isExpired = ({ at }: Entry) => at + DELETION_LIFETIME_MS < position.at;
     // The row of an expired entry is deleted once more, in case a run has saved it and was cancelled before it could
     // notice the deletion.
@@ -333,8 +347,9 @@ class Round<T, Row extends object> {
     for (const { key, value, version } of due) {
       if (!accepted.has(key.slice(gone.length))) continue;
       if (!value.done) position.report.deleted += 1;
-      if (isExpired(value)) writes.push({ key, version, delete: true });
-      else writes.push({ key, version, value: { ...value, done: true } });
+      const done = { ...value, done: true };
+      if (!isExpired(value)) writes.push({ key, version, value: done });
+      else writes.push({ key, version, delete: true }, { key: past + key.slice(gone.length), value: done });
     }
     // After a conflict, the next round repeats these deletions.
     await this.#table.tryWrite(writes);
@@ -355,6 +370,14 @@ class Round<T, Row extends object> {
     this.#position.after = next;
     return records;
   }
+}
+
+/**
+ * Returns whether so many rows are missing that a fault is likelier than their deletion. A provider that has lost a
+ * permission or an index lists little or nothing, and does so consistently.
+ */
+function isMassDeletion({ found, missing }: Pass): boolean {
+  return found === 0 ? missing > 1 : missing >= Math.max(found, MASS_DELETION_ROWS_MIN);
 }
 
 /** Moves on to the page `next`, or throws if the listing would never end. */

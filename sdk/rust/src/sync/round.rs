@@ -25,8 +25,10 @@ const PASSES_MAX: u32 = 4;
 const REPEATED_PAGES_MAX: u32 = 10;
 /// A provider that filters after paging can have many empty pages in a row.
 const EMPTY_PAGES_MAX: u32 = 1_000;
-/// How long a deletion is remembered, so that a late webhook cannot bring its row back.
+/// For how long rounds revisit a deletion. After that, only webhooks look it up.
 const DELETION_LIFETIME_MS: i64 = 7 * 86_400_000;
+/// A round deletes fewer rows than this without a confirmation, unless no row would be left.
+const MASS_DELETION_ROWS_MIN: u64 = 10;
 const REPORTED_RECORDS_MAX: usize = 100;
 /// If this many records are skipped and none is saved, the round fails, because the pack is probably at fault.
 const SUSPECT_SKIPS_MIN: u64 = 10;
@@ -104,9 +106,10 @@ pub(super) async fn run<S: PagedSync>(mut table: Table<'_, S>) -> Result<(), Fai
         Some(position) => position,
         None => Position::begin(ctx).await?,
     };
+    let confirmed = rest.get("confirm_deletions").and_then(Value::as_u64).unwrap_or(0);
     match position.phase {
         Phase::List => position.list(&mut table).await?,
-        Phase::Count => position.count(&table).await?,
+        Phase::Count => position.count(&table, confirmed).await?,
         Phase::Mark => position.mark(&table).await?,
         Phase::Delete | Phase::End => position.delete(&mut table).await?,
     }
@@ -127,14 +130,18 @@ pub(super) async fn run<S: PagedSync>(mut table: Table<'_, S>) -> Result<(), Fai
 }
 
 fn end(ctx: &Context, report: &SyncReport) -> Result<(), Failure> {
-    let SyncReport { saved, deleted, skipped, complete, .. } = *report;
+    let SyncReport { saved, deleted, skipped, complete, unconfirmed, .. } = *report;
     if saved + deleted == 0 && skipped >= SUSPECT_SKIPS_MIN {
         let reason = report.reasons.first().map_or("", |first| first.reason.as_str());
         return Err(Failure::Reject(format!(
             "the round has skipped all of its {skipped} records, the first because: {reason}"
         )));
     }
-    let suffix = if complete { "" } else { ", incomplete" };
+    let suffix = match unconfirmed {
+        Some(rows) => format!(", {rows} deletions need confirmation"),
+        None if complete => String::new(),
+        None => ", incomplete".to_owned(),
+    };
     ctx.note(format!("saved {saved}, deleted {deleted}, skipped {skipped}{suffix}"));
     ctx.set_result(report)
 }
@@ -186,7 +193,8 @@ impl<C: Serialize> Position<C> {
         Ok(())
     }
 
-    async fn count<S: PagedSync>(&mut self, table: &Table<'_, S>) -> Result<(), Failure> {
+    /// `confirmed` is the size of a mass deletion that is allowed.
+    async fn count<S: PagedSync>(&mut self, table: &Table<'_, S>, confirmed: u64) -> Result<(), Failure> {
         let (found, missing) = self.find_missing(table).await?;
         self.pass.found += found;
         self.pass.missing += missing.len() as u64;
@@ -203,8 +211,15 @@ impl<C: Serialize> Position<C> {
         let is_last = self.passes >= PASSES_MAX;
         // A duplicate can take the place of a missed record, so the distinct rows must reach the total too. The last
         // pass does without that, because the provider's total may count the duplicates.
-        let is_confirmed = is_whole && self.missing == Some(missing) && (found >= total.unwrap_or(0) || is_last);
-        if is_confirmed {
+        let is_agreed = is_whole && self.missing == Some(missing) && (found >= total.unwrap_or(0) || is_last);
+        if is_agreed && self.pass.is_mass_deletion() && missing > confirmed {
+            self.report.unconfirmed = Some(missing);
+            let input = format!(r#"{{"confirm_deletions": {missing}}}"#);
+            log::warn(format!(
+                "the listings lack {missing} rows: to delete them, start a round with the input {input}"
+            ));
+            self.phase = Phase::Delete;
+        } else if is_agreed {
             self.report.complete = true;
             self.phase = Phase::Mark;
         } else if missing == 0 || is_last {
@@ -254,8 +269,12 @@ impl<C: Serialize> Position<C> {
             }
             self.report.deleted += u64::from(!entry.done);
             entry.done = true;
-            let write =
-                if entry.at < expired_before { ctx.records().delete(key) } else { ctx.records().put(key, &entry) };
+            let write = if entry.at < expired_before {
+                writes.push(ctx.records().put(table.past_key(&key[prefix_bytes..]), &entry));
+                ctx.records().delete(key)
+            } else {
+                ctx.records().put(key, &entry)
+            };
             writes.push(write.if_version(version));
         }
         // After a conflict, the next round repeats these deletions.
@@ -295,6 +314,12 @@ impl<C: Serialize> Position<C> {
 }
 
 impl Pass {
+    /// Returns whether so many rows are missing that a fault is likelier than their deletion. A provider that has lost
+    /// a permission or an index lists little or nothing, and does so consistently.
+    fn is_mass_deletion(&self) -> bool {
+        if self.found == 0 { self.missing > 1 } else { self.missing >= self.found.max(MASS_DELETION_ROWS_MIN) }
+    }
+
     /// Notes the step from one cursor to the next, as JSON, and fails if the listing would never end.
     fn turn_page(&mut self, cursor: &str, next: &str, page_keys: &BTreeSet<String>) -> Result<(), Failure> {
         let landmark = Some(fingerprint(&next));

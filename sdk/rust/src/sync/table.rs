@@ -2,11 +2,13 @@
 //!
 //! Webhooks and *rounds* (full listings of the provider's data) change the same keys concurrently. The host's key-value
 //! *records* have conditional writes, so they decide which change is the newest, and the table then follows. Each key
-//! has up to three records, of which the last two are its *entries*:
+//! has up to four records, of which the last three are its *entries*:
 //!
 //! - `NAME/KEY` has the row.
 //! - `sync:NAME/seen/KEY` has the version, time and digest of a row that exists.
 //! - `sync:NAME/gone/KEY` has the version and time of a deletion.
+//! - `sync:NAME/past/KEY` has those of a deletion that rounds no longer revisit. It stays, because a webhook can be
+//!   arbitrarily late. It counts only for webhooks, and only while the key has no other entry.
 //!
 //! A round finds the keys that the provider has dropped by mark and sweep. The host notes every write of a record, even
 //! one of identical bytes. After its first listing, the round has the host delete the `seen` entries that nobody has
@@ -59,8 +61,8 @@ pub(super) struct Entry {
     #[serde(skip_serializing_if = "Option::is_none")]
     digest: Option<String>,
     /// Set in a `gone` entry once a round has deleted the row from the table. Each round deletes the rows of the
-    /// entries without it, in case the run that recorded the deletion failed before it reached the table. The entry
-    /// itself stays for a week, so that a late webhook cannot bring the row back.
+    /// entries without it, in case the run that recorded the deletion failed before it reached the table. After a
+    /// week, the entry moves to `past`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) done: bool,
 }
@@ -100,10 +102,11 @@ pub(super) struct Target<T> {
 pub(super) struct Table<'a, S> {
     pub(super) ctx: &'a Context,
     pub(super) definition: &'a S,
-    /// The prefixes of the rows, and of the two kinds of entries.
+    /// The prefixes of the rows, and of the three kinds of entries.
     pub(super) rows: String,
     pub(super) seen: String,
     pub(super) gone: String,
+    past: String,
     pub(super) skipped: Vec<SkippedRecord>,
 }
 
@@ -116,7 +119,8 @@ impl<'a, S: PagedSync> Table<'a, S> {
         }
         let seen = format!("sync:{name}/seen/");
         let gone = format!("sync:{name}/gone/");
-        Ok(Self { ctx, definition, rows: format!("{name}/"), seen, gone, skipped: Vec::new() })
+        let past = format!("sync:{name}/past/");
+        Ok(Self { ctx, definition, rows: format!("{name}/"), seen, gone, past, skipped: Vec::new() })
     }
 
     /// Returns the key, or reports why it is unusable.
@@ -181,7 +185,9 @@ impl<'a, S: PagedSync> Table<'a, S> {
 
     /// Returns the keys whose changes are stored, or `None` if another run has changed one of the entries meanwhile.
     async fn try_record(&self, changes: &[Change<S::Row>]) -> Result<Option<BTreeSet<String>>, Failure> {
-        let entries = self.read_entries(changes.iter().map(|change| change.key.as_str())).await?;
+        let of_webhooks = changes.iter().filter(|change| matches!(change.kind, Kind::Edited | Kind::Deleted));
+        let past_keys = Vec::from_iter(of_webhooks.map(|change| self.past_key(&change.key)));
+        let entries = self.read_entries(changes.iter().map(|change| change.key.as_str()), past_keys).await?;
         let records = self.ctx.records();
         let mut winners = BTreeSet::new();
         let mut writes = Vec::new();
@@ -191,7 +197,8 @@ impl<'a, S: PagedSync> Table<'a, S> {
             let seen_version = entries.get(&seen_key).map_or(0, |it| it.version);
             let gone_version = entries.get(&gone_key).map_or(0, |it| it.version);
             let seen = entries.get(&seen_key).map(|it| &it.value);
-            let gone = entries.get(&gone_key).map(|it| &it.value);
+            let past = entries.get(&self.past_key(&change.key)).filter(|_| seen.is_none());
+            let gone = entries.get(&gone_key).or(past).map(|it| &it.value);
             if !change.wins(seen, gone) {
                 if change.kind == Kind::Listed && gone.is_none() {
                     // The change has lost, but the provider still has the key. Rewriting the entry unchanged saves it
@@ -281,7 +288,7 @@ impl<'a, S: PagedSync> Table<'a, S> {
 
     /// Returns the current targets of the keys whose records no longer agree with `written`.
     async fn find_overtaken(&self, written: &[Target<S::Row>]) -> Result<Vec<Target<S::Row>>, Failure> {
-        let entries = self.read_entries(written.iter().map(|target| target.key.as_str())).await?;
+        let entries = self.read_entries(written.iter().map(|target| target.key.as_str()), Vec::new()).await?;
         let mut targets = Vec::new();
         for Target { key, row } in written {
             let [_, seen_key, gone_key] = self.record_keys(key);
@@ -311,13 +318,23 @@ impl<'a, S: PagedSync> Table<'a, S> {
         Ok(Some(Target { key: key.to_owned(), row: Some(row) }))
     }
 
-    async fn read_entries(&self, keys: impl Iterator<Item = &str>) -> Result<BTreeMap<String, Record<Entry>>, Failure> {
-        let keys = Vec::from_iter(keys.flat_map(|key| [format!("{}{key}", self.seen), format!("{}{key}", self.gone)]));
+    /// Reads the `seen` and `gone` entries of `keys`, and the records `others`.
+    async fn read_entries(
+        &self,
+        keys: impl Iterator<Item = &str>,
+        others: Vec<String>,
+    ) -> Result<BTreeMap<String, Record<Entry>>, Failure> {
+        let entry_keys = keys.flat_map(|key| [format!("{}{key}", self.seen), format!("{}{key}", self.gone)]);
+        let keys = Vec::from_iter(entry_keys.chain(others));
         if keys.is_empty() {
             return Ok(BTreeMap::new());
         }
         let found: Vec<Record<Entry>> = self.ctx.records().get_many(keys).await?;
         Ok(found.into_iter().map(|record| (record.key.clone(), record)).collect())
+    }
+
+    pub(super) fn past_key(&self, key: &str) -> String {
+        format!("{}{key}", self.past)
     }
 
     fn record_keys(&self, key: &str) -> [String; 3] {

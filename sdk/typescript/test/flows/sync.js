@@ -59,16 +59,44 @@ test("a lower version is a lagging listing at first, and later the truth", async
 });
 
 // SYN-3
-test("a deletion keeps out late webhooks, and is forgotten after a week", async () => {
+test("a deletion keeps out late webhooks, however late", async () => {
   const { host, run, name } = createHost();
-  await run({ remove: { id: 1 } });
-  await host.advance(days(6));
-  await run({ list: [] });
-  await run({ save: { id: 1, version: 5, name: "late" } });
-  assert.equal(name(), undefined);
-  await host.advance(days(2));
-  await run({ list: [] });
-  assert.equal(host.records.size, 0);
+  await run({ remove: { id: 1, version: 5 } });
+  for (const wait of [6, 2, 400]) {
+    await host.advance(days(wait));
+    await run({ list: [] });
+    await run({ remove: { id: 1, version: 3 } });
+    await run({ save: { id: 1, version: 4, name: "late" } });
+    assert.equal(name(), undefined, `after ${wait} more days`);
+  }
+  assert.equal(host.records.size, 1);
+  await run({ save: { id: 1, version: 6, name: "restored" } });
+  await run({ save: { id: 1, version: 6, name: "edited" } });
+  assert.equal(name(), "edited");
+});
+
+// SYN-4
+test("a mass deletion needs confirmation", async () => {
+  const items = (count, first = 0) => Array.from({ length: count }, (_, index) => ({ id: first + index }));
+  for (const [before, list, missing, isMass] of [
+    [2, [], 2, true],
+    [20, items(10), 10, true],
+    [20, items(20, 100), 20, true],
+    [1, [], 1, false],
+    [10, items(1), 9, false],
+    [21, items(11), 10, false],
+  ]) {
+    const { run } = createHost();
+    await run({ list: items(before) });
+    if (isMass) {
+      for (const confirm_deletions of [undefined, missing - 1, true]) {
+        const { deleted, unconfirmed, complete } = await run({ list, confirm_deletions });
+        assert.deepEqual([deleted, unconfirmed, complete], [0, missing, false]);
+      }
+    }
+    const { deleted, unconfirmed, complete } = await run({ list, confirm_deletions: isMass ? missing : 0 });
+    assert.deepEqual([deleted, unconfirmed, complete], [missing, undefined, true]);
+  }
 });
 
 // SYN-2

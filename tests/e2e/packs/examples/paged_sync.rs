@@ -27,7 +27,7 @@ const RUST: &str = "issue-sync-rust";
 
 /// The example's statements follow. The route is unordered, so that the webhooks of one issue race too.
 const MANIFEST: &str = "name = 'issue-sync'\nversion = '0.1.0'\ndestinations = ['gitea', 'app']\nflows = ['round']\n\
-    api = { flows = ['round'] }\n[[routes]]\npath = 'issues'\nverify = 'plain'\n";
+    api = { flows = ['round'] }\n[[routes]]\npath = 'issues'\nverify = 'plain'\ndedup_key = 'none'\n";
 
 /// While `gate` has a row, saving issue 1 waits.
 const GATE: &str = "
@@ -89,7 +89,11 @@ impl Setup {
     }
 
     async fn begin_round(&self) -> anyhow::Result<String> {
-        let body = json!({"pack": "issue-sync", "flow": "round", "input": {}, "idempotency_key": unique_key()});
+        self.begin_round_with(json!({})).await
+    }
+
+    async fn begin_round_with(&self, input: Value) -> anyhow::Result<String> {
+        let body = json!({"pack": "issue-sync", "flow": "round", "input": input, "idempotency_key": unique_key()});
         let run = self.harness.admin().post(&format!("/api/v1/runs?tenant={TENANT}"), body).await?.json()?;
         Ok(run["id"].as_str().with_context(|| run.to_string())?.to_owned())
     }
@@ -259,8 +263,21 @@ async fn late_webhooks_change_nothing(setup: &Setup) -> anyhow::Result<()> {
     setup.provider.lock().edit("10", "second");
     setup.provider.lock().delete("10");
     setup.provider.lock().webhooks.pop();
+    let late = setup.provider.lock().webhooks[0].clone();
     setup.round().await?;
     setup.send_all().await?;
+    setup.harness.settle_all().await?;
+    setup.assert_equal(&[]).await?;
+
+    // Without their first digit, the times of the deletions are decades ago.
+    let store = format!("sqlite://{}", setup.harness.deployment.host.data.join("forebay.sqlite").display());
+    let age = r#"UPDATE pack_record SET document = CAST(replace(document, '"at":1', '"at": ') AS BLOB)
+        WHERE record_key LIKE '%/gone/%'"#;
+    database::execute(&store, age)?;
+    setup.round().await?;
+    let revisited = "SELECT record_key FROM pack_record WHERE kind = 0 AND record_key LIKE '%/gone/%'";
+    assert_eq!(database::query(&store, revisited)?, [""; 0]);
+    setup.send(&late).await?;
     setup.harness.settle_all().await?;
     setup.assert_equal(&[]).await
 }
@@ -385,6 +402,44 @@ async fn cursor_that_repeats_fails_the_round_in_rust() -> anyhow::Result<()> {
     setup.provider.lock().next_page = Some(|page| if page < 5 { page + 1 } else { 3 });
     let run = setup.await_round(&setup.begin_round().await?).await?;
     assert!(run["status"] == "failed" && run.to_string().contains("the listing repeats itself"), "{run}");
+    setup.assert_equal(&[]).await
+}
+
+// SYN-4
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs postgres"]
+async fn mass_deletion_needs_confirmation_in_rust() -> anyhow::Result<()> {
+    let setup = Setup::start(RUST, Provider::new(12, 50)).await?;
+    setup.round().await?;
+    setup.provider.lock().issues.clear();
+    let report = setup.round().await?;
+    assert_eq!((setup.table()?.len(), &report["complete"], &report["unconfirmed"]), (12, &json!(false), &json!(12)));
+    for (confirmed, left) in [(11, 12), (12, 0)] {
+        let run = setup.await_round(&setup.begin_round_with(json!({"confirm_deletions": confirmed})).await?).await?;
+        assert_eq!((setup.table()?.len(), &run["result"]["complete"]), (left, &json!(left == 0)), "{run}");
+    }
+    Ok(())
+}
+
+// QUO-6
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs postgres"]
+async fn rounds_never_fill_the_quota() -> anyhow::Result<()> {
+    let mut provider = Provider::new(20, 10);
+    // The listing is in the journal, but this field is in no row.
+    provider.issues.iter_mut().for_each(|issue| issue["body"] = "x".repeat(18_000).into());
+    let setup = Setup::start(RUST, provider).await?;
+    let mut admin = http::Connection::open(setup.harness.admin().address).await?;
+    let response = admin.call("PATCH", &format!("/api/v1/tenants/{TENANT}"), &json!({"quota_mib": 1})).await?;
+    ensure!(response.status.is_success(), "{response:?}");
+    for round in 0..7 {
+        setup.round().await?;
+        setup.provider.lock().edit("1", &format!("round {round}"));
+        setup.send_all().await.with_context(|| format!("after round {round}"))?;
+    }
+    setup.harness.settle_all().await?;
+    let tenant = async || setup.harness.admin().get(&format!("/api/v1/tenants/{TENANT}")).await;
+    wait::until("there is room again", tenant, |tenant| tenant["storage"]["level"] == "ok").await?;
     setup.assert_equal(&[]).await
 }
 
