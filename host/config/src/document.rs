@@ -77,8 +77,9 @@ section! {
     /// The database that hosts share.
     pub(super) struct RawDatabase {
         /// URL of the database that hosts share: `postgres://user:password@host:port/database` or the same with
-        /// `mysql://`. Append `?sslmode=verify-full` to verify the server. If unset, the host uses a private SQLite
-        /// database in its data directory. Prefer the environment variable, since the URL contains a password.
+        /// `mysql://`. A server on another machine is verified unless the URL has an `sslmode`. If unset, the host uses
+        /// a private SQLite database in its data directory. Prefer the environment variable, since the URL contains a
+        /// password.
         #[schemars(length(min = 1))]
         url: Option<String> = None,
     }

@@ -37,6 +37,7 @@ use std::time::Duration;
 
 use forebay_core::model::failure::truncate_message;
 use forebay_core::model::names::{DestinationName, TenantName};
+pub use forebay_core::model::sql::Family;
 use forebay_core::model::sql::ValueType;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env;
@@ -47,7 +48,7 @@ use self::receipts::{PURGED_RECEIPTS_MAX, Receipt, ReceiptId, StoredReceipt};
 pub use self::receipts::{ReceiptProblem, ReceiptTerms};
 use self::refusal::NO_DATA;
 pub use self::refusal::Refusal;
-pub use self::statement::{Family, InvalidStatement, Statement};
+pub use self::statement::{InvalidStatement, Statement};
 use self::values::Row;
 use crate::meter::Meter;
 use crate::{Class, SqlError};
@@ -278,6 +279,9 @@ trait Driver {
     /// Has the server parse the statement.
     async fn prepare(&mut self, statement: &Statement) -> Result<Self::Prepared, CallError>;
 
+    /// Refuses a statement that can write to a table without transactions. A transaction must be open.
+    async fn check_transactional(&mut self, statement: &Statement) -> Result<(), CallError>;
+
     /// Returns the type of the parameter `name`, unless only the server understands its values.
     fn parameter_type(statement: &Statement, prepared: &Self::Prepared, name: &str) -> Option<ValueType>;
 
@@ -465,7 +469,10 @@ impl Session {
         if let Err(error) = with_driver!(self, driver => driver.script("BEGIN").await) {
             return Err(CallError::Disconnected(SqlError::new(Class::Disconnected, error.to_string())));
         }
-        let checked = with_driver!(self, driver => prepare(&mut **driver, statement).await.map(drop));
+        let mut checked = with_driver!(self, driver => prepare(&mut **driver, statement).await.map(drop));
+        if checked.is_ok() {
+            checked = with_driver!(self, driver => driver.check_transactional(statement).await);
+        }
         checked.and(with_driver!(self, driver => driver.script("ROLLBACK").await))
     }
 
@@ -580,6 +587,10 @@ async fn transact(driver: &mut impl Driver, meter: &Meter, call: &Call<'_>) -> R
 async fn apply(driver: &mut impl Driver, call: &Call<'_>, own: Option<Receipt>) -> Result<Executed, CallError> {
     let rows = values::parse_rows(call)?;
     let (prepared, key_types) = prepare(driver, call.statement).await?;
+    // A table can lose its transactions at any time, so this precedes every write.
+    if !matches!(call.mode, Mode::Read) {
+        driver.check_transactional(call.statement).await?;
+    }
     let BusinessKeys { keys, mut outputs, repeats, mut receipts } =
         lock_business_keys(driver, call, &key_types, &rows).await?;
     let mut duplicates = Vec::from_iter(outputs.keys().chain(repeats.keys()).copied());
@@ -590,7 +601,7 @@ async fn apply(driver: &mut impl Driver, call: &Call<'_>, own: Option<Receipt>) 
     let only_row = if let [row] = new_rows[..] { Some(row.index) } else { None };
     for (row, output) in new_rows.iter().zip(new_outputs) {
         if call.statement.must_change && output.count == 0 {
-            let reason = "it has changed no row, which `must_change` forbids: replay the run once that row exists";
+            let reason = "it has changed no row: replay the run once that row exists, or set `must_change = false`";
             return Err(CallError::refused(NO_DATA, reason).in_row(row.index));
         }
         receipts.extend(keys.get(row.index).map(|key| key.with_output(&output)));

@@ -495,10 +495,7 @@ impl From<SqlError> for Failure {
             // A login also applies settings, which the server may refuse.
             Some(_) => "",
             None if error.class() == Class::MissingFile => "; check the file paths in the URL",
-            _ if message.contains("certificate") => {
-                "; set sslrootcert to the server's CA, and use a hostname that its certificate lists"
-            }
-            _ => "",
+            None => crate::postgres::tls::advice(&message),
         };
         Self::Unreachable(message + advice)
     }

@@ -113,9 +113,6 @@ impl Server {
     ///
     /// Fails as [`migrate`] or [`Server::probe`] does. Migrations may have been applied anyway.
     pub async fn open(url: &DatabaseUrl, timeouts: TransactionTimeouts) -> Result<Self, SqlError> {
-        if url.lacks_tls_mode() {
-            tracing::warn!("the database server's identity is not verified: add sslmode=verify-full to the URL");
-        }
         migrate(url).await?;
         Ok(Self { timeouts, ..Self::for_repair(url).await?.probe().await? })
     }

@@ -4,6 +4,7 @@
 //! A URL may list several hosts, of which one is the primary at any time. A [`DatabaseUrl`] has the driver's options
 //! for each of them, resolves their names, and remembers where the primary was last found, so that the next connection
 //! tries that address first. PostgreSQL URLs follow the rules of libpq, including its environment variables.
+//! Unlike libpq, a URL that says nothing about TLS verifies each server that is on another machine (SQL-3).
 
 mod error;
 
@@ -54,10 +55,6 @@ pub struct DatabaseUrl(Arc<Parsed>);
 struct Parsed {
     /// Never empty.
     hosts: Vec<Host>,
-    /// `None` if the URL says nothing about TLS.
-    tls: Option<TlsMode>,
-    /// For a destination on the MySQL family, which does not use the driver's TLS.
-    mysql_tls: Tls,
     tidb_dialect: bool,
     connect_timeout: Duration,
     allowed_unsafe: Vec<String>,
@@ -73,15 +70,17 @@ struct Host {
     /// The address, if it need not be looked up.
     ip: Option<IpAddr>,
     options: Options,
+    /// For a destination on the MySQL family, which does not use the driver's TLS.
+    mysql_tls: Tls,
 }
 
-impl Host {
-    fn is_local(&self) -> bool {
-        match self.ip {
-            Some(ip) => ip.is_loopback(),
-            None => self.name == "localhost" || self.name.starts_with('/'),
-        }
-    }
+/// Returns the mode for a host if the URL says nothing about TLS. A server on another machine must prove its identity.
+fn default_tls_mode(name: &str, ip: Option<IpAddr>) -> TlsMode {
+    let is_local = match ip {
+        Some(ip) => ip.to_canonical().is_loopback(),
+        None => name.eq_ignore_ascii_case("localhost") || name.starts_with('/'),
+    };
+    if is_local { TlsMode::Prefer } else { TlsMode::VerifyFull }
 }
 
 /// One of the hosts of a URL and, once it is resolved, one of its addresses.
@@ -186,7 +185,8 @@ impl DatabaseUrl {
 
     /// Returns the TLS parameters of a MySQL URL, and the name that the certificate at `address` must have.
     pub(crate) fn mysql_tls(&self, address: Address) -> (Tls, String) {
-        (self.0.mysql_tls.clone(), self.0.hosts[address.host].name.clone())
+        let Host { name, mysql_tls, .. } = &self.0.hosts[address.host];
+        (mysql_tls.clone(), name.clone())
     }
 
     pub(crate) fn describe(&self, address: Address) -> String {
@@ -209,11 +209,6 @@ impl DatabaseUrl {
     /// Returns `true` if the server is to be used without the features that TiDB lacks, even if it has them.
     pub(crate) fn has_tidb_dialect(&self) -> bool {
         self.0.tidb_dialect
-    }
-
-    /// Returns `true` if a server is on another machine, and the URL does not say how to protect the connection.
-    pub(crate) fn lacks_tls_mode(&self) -> bool {
-        self.0.tls.is_none() && !self.0.hosts.iter().all(Host::is_local)
     }
 
     /// Returns the database name.
@@ -259,7 +254,7 @@ impl DatabaseUrl {
         if url.path().len() <= 1 && get("dbname").is_none() {
             return Err(DatabaseUrlError::MissingDatabase);
         }
-        let tls = tls_mode(&parameters)?;
+        let mode = tls_mode(&parameters)?;
         let connect_timeout = match get("connect_timeout").map(|seconds| seconds.trim().parse::<i32>()) {
             // libpq waits forever in this case, which would never reach the next host.
             None | Some(Ok(..=0)) => None,
@@ -269,7 +264,6 @@ impl DatabaseUrl {
         let hosts = list_hosts(hosts, get("host"), get("port"), get("hostaddr"))?;
         let connect_timeout =
             connect_timeout.unwrap_or(if hosts.len() > 1 { LISTED_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT });
-        let mode = tls.unwrap_or(TlsMode::Prefer);
         let mut completed = Vec::with_capacity(hosts.len());
         for host in hosts {
             completed.push(if is_postgres {
@@ -280,8 +274,6 @@ impl DatabaseUrl {
         }
         Ok(Self(Arc::new(Parsed {
             hosts: completed,
-            tls,
-            mysql_tls: Tls::for_mysql(&parameters, mode),
             tidb_dialect: get("dialect").is_some(),
             connect_timeout,
             allowed_unsafe: get("allow_unsafe").map(split).unwrap_or_default(),
@@ -396,7 +388,7 @@ impl ListedHost {
     fn for_postgres(
         self,
         parameters: &Parameters,
-        mode: TlsMode,
+        mode: Option<TlsMode>,
         environment: Environment,
     ) -> Result<Host, DatabaseUrlError> {
         let Self { mut name, port, ip } = self;
@@ -408,46 +400,51 @@ impl ListedHost {
             let has_socket = |directory: &&str| Path::new(directory).join(format!(".s.PGSQL.{port}")).exists();
             SOCKET_DIRECTORIES.into_iter().find(has_socket).unwrap_or("localhost").clone_into(&mut name);
         }
+        let ip = ip.or(name.parse().ok());
+        let mode = mode.unwrap_or_else(|| default_tls_mode(&name, ip));
         let options = Options::Postgres(Box::new(Login::new(parameters, &name, port, mode)?));
-        Ok(Host { ip: ip.or(name.parse().ok()), name, port, options })
+        Ok(Host { name, port, ip, options, mysql_tls: Tls::for_mysql(parameters, mode) })
     }
 
-    fn for_mysql(self, url: &Url, parameters: &Parameters, mode: TlsMode) -> Result<Host, DatabaseUrlError> {
+    fn for_mysql(self, url: &Url, parameters: &Parameters, mode: Option<TlsMode>) -> Result<Host, DatabaseUrlError> {
         // The driver gets a URL with only the parameters that it should act on. The others are applied below, or are
         // Forebay's own.
         let mut url = url.clone();
         let mut query = url.query_pairs_mut();
         query.clear();
         let authorities = parameters.get("sslrootcert").filter(|path| !path.is_empty() && *path != "system");
-        if authorities.is_none() && mode == TlsMode::VerifyCa {
+        if authorities.is_none() && mode == Some(TlsMode::VerifyCa) {
             return Err(DatabaseUrlError::MissingAuthority);
         }
         query.extend_pairs(authorities.map(|path| ("ssl-ca", path)));
         query.extend_pairs(["sslcert", "sslkey", "socket"].iter().filter_map(|name| parameters.get_key_value(*name)));
         drop(query);
         // The statements contain data, so they must not be logged.
-        let mut options =
+        let options =
             MySqlConnectOptions::from_url(&url).map_err(|_| DatabaseUrlError::Malformed)?.disable_statement_logging();
+        let mut name = if self.name.is_empty() { options.get_host().to_owned() } else { self.name };
+        let port = self.port.unwrap_or(options.get_port());
+        let mut options = options.host(&name).port(port);
+        if let Some(socket) = options.get_socket() {
+            name = std::path::absolute(socket).map_err(|_| DatabaseUrlError::Malformed)?.display().to_string();
+        }
+        let ip = name.parse().ok();
+        let mode = mode.unwrap_or_else(|| default_tls_mode(&name, ip));
         // This build replaces the driver's built-in list of authorities with an empty one (see host/shims/no-roots), so
         // it has to be given the host's.
         if authorities.is_none() && mode == TlsMode::VerifyFull {
             options = options.ssl_ca_from_pem(default_authorities_pem());
         }
-        let mut name = if self.name.is_empty() { options.get_host().to_owned() } else { self.name };
-        let port = self.port.unwrap_or(options.get_port());
-        let options = options.host(&name).port(port).ssl_mode(match mode {
+        let options = options.ssl_mode(match mode {
             TlsMode::Disable => MySqlSslMode::Disabled,
             TlsMode::Allow | TlsMode::Prefer => MySqlSslMode::Preferred,
             TlsMode::Require => MySqlSslMode::Required,
             TlsMode::VerifyCa => MySqlSslMode::VerifyCa,
             TlsMode::VerifyFull => MySqlSslMode::VerifyIdentity,
         });
-        if let Some(socket) = options.get_socket() {
-            name = std::path::absolute(socket).map_err(|_| DatabaseUrlError::Malformed)?.display().to_string();
-        }
         // With a binary collation, keys that differ only in case or accents are distinct, as on the other engines.
         let options = Options::MySql(Box::new(options.charset("utf8mb4").collation("utf8mb4_bin")));
-        Ok(Host { ip: name.parse().ok(), name, port, options })
+        Ok(Host { name, port, ip, options, mysql_tls: Tls::for_mysql(parameters, mode) })
     }
 }
 
@@ -455,5 +452,42 @@ impl fmt::Debug for DatabaseUrl {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let hosts: Vec<_> = self.0.hosts.iter().map(|Host { name, port, .. }| format!("{name}:{port}")).collect();
         write!(formatter, "DatabaseUrl({}/{})", hosts.join(","), self.database())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns whether each host of `url` must prove its identity.
+    fn verified(url: &str) -> Vec<bool> {
+        let url = DatabaseUrl::parse(url, |_| None).unwrap();
+        let is_verified = |address| match url.options(address) {
+            Options::Postgres(login) => login.tls.mode == TlsMode::VerifyFull,
+            Options::MySql(options) => {
+                let by_store = matches!(options.get_ssl_mode(), MySqlSslMode::VerifyIdentity);
+                assert_eq!(url.mysql_tls(address).0.mode == TlsMode::VerifyFull, by_store, "a destination differs");
+                by_store
+            }
+        };
+        url.hosts().into_iter().map(is_verified).collect()
+    }
+
+    // SQL-3
+    #[test]
+    fn server_on_another_machine_is_verified_unless_the_url_says_otherwise() {
+        for scheme in ["postgres", "mysql"] {
+            let verified = |rest: &str| verified(&format!("{scheme}://user@{rest}"));
+            assert_eq!(verified("db.example,192.0.2.1,[2001:db8::1],localhost.example/app"), [true; 4], "{scheme}");
+            assert_eq!(verified("localhost,LOCALHOST,127.0.0.2,[::1]/app"), [false; 4], "{scheme}");
+            assert_eq!(verified("localhost,db.example/app"), [false, true], "{scheme}");
+            for mode in ["disable", "prefer", "require"] {
+                assert_eq!(verified(&format!("db.example/app?sslmode={mode}")), [false], "{scheme}");
+            }
+        }
+        assert_eq!(verified("postgres://user@localhost/app?hostaddr=192.0.2.1"), [true]);
+        assert_eq!(verified("postgres://user@db.example/app?host=/run/postgresql"), [false]);
+        assert_eq!(verified("postgres://user@/app"), [false]);
+        assert_eq!(verified("mysql://user@db.example/app?socket=/run/mysqld.sock"), [false]);
     }
 }

@@ -152,7 +152,10 @@ async fn dev_reloads_on_save_and_reports_build_errors() -> anyhow::Result<()> {
 #[ignore = "needs postgres"]
 async fn statements_run_on_the_database_that_the_author_names() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
-    let sources = scripted_pack(dir.path(), "[statements.sink.save]\nsql = 'INSERT INTO saved VALUES (:n)'\n")?;
+    let sources = scripted_pack(
+        dir.path(),
+        "[statements.sink.save]\nsql = 'INSERT INTO saved VALUES (:n)'\nall_tenants = true\n",
+    )?;
     let call = json!({"call": {"to": "sink", "method": "POST", "path": "/save", "body": r#"{"n":7}"#}});
     let fixture = json!({"body": {"key": "k", "ops": [{"try": {"ops": [call]}}]}});
     std::fs::write(sources.join("fixtures/save.request.json"), fixture.to_string())?;
@@ -180,7 +183,7 @@ async fn statements_run_on_the_database_that_the_author_names() -> anyhow::Resul
 #[ignore = "needs postgres"]
 fn fixtures_run_statements_on_the_database_that_the_author_names() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
-    let save = "[statements.sink.save]\nsql = 'INSERT INTO saved VALUES (:n)'\nkey = ['n']\nkey_scope = 'n'\n";
+    let save = "[statements.sink.save]\nsql = 'INSERT INTO saved VALUES (:n)'\nall_tenants = true\nkey = ['n']\nkey_scope = 'n'\n";
     let sources = scripted_pack(dir.path(), save)?;
     let save = |n: i32| json!({"call": {"to": "sink", "method": "POST", "path": "/save", "body": json!({"n": n}).to_string()}});
     // The stubs are for a failure, for a call that the database accepts, and for one that it refuses.

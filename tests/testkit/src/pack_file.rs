@@ -7,6 +7,7 @@ use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 /// Returns a copy of a pack file whose manifest also has `statements`, given as `{DESTINATION: {NAME: {sql, ..}}}`.
+/// A statement that does not mention `:tenant` gets `all_tenants = true`.
 ///
 /// # Errors
 ///
@@ -41,6 +42,10 @@ fn tables(statements: &Value) -> String {
     for (destination, statements) in members(statements) {
         for (name, statement) in members(statements) {
             text += &format!("\n[statements.{destination}.{name}]\n");
+            let lacks_tenant = statement["sql"].as_str().is_some_and(|sql| !sql.contains(":tenant"));
+            if lacks_tenant && statement["all_tenants"].is_null() {
+                text += "all_tenants = true\n";
+            }
             for (key, value) in members(statement) {
                 if !value.is_object() && !value.is_null() {
                     text += &format!("{key} = {value}\n");

@@ -213,12 +213,19 @@ fn describe(deps: &AdminDeps, status: GenerationStatus) -> api::Generation {
     let destinations = deps.services().map(|services| services.destinations.subscribe().borrow().clone());
     let statements = generation.statements().unwrap_or_default();
     let unapproved = statements.pending(&generation.pack, &destinations.unwrap_or_default());
+    let mut declared = manifest.as_ref().map(|manifest| describe_destinations(deps, manifest)).unwrap_or_default();
+    // The stored statements are those that run. They have the defaults with which their generation was installed.
+    for destination in &mut declared {
+        for stored in statements.on(&destination.name) {
+            destination.statements.insert(stored.name.clone(), stored.definition.clone());
+        }
+    }
     api::Generation {
         pack: generation.pack,
         generation: generation.number,
         stage,
         flows: manifest.as_ref().map(describe_flows).unwrap_or_default(),
-        destinations: manifest.as_ref().map(|manifest| describe_destinations(deps, manifest)).unwrap_or_default(),
+        destinations: declared,
         version: manifest.map(|manifest| manifest.version),
         sha256: api::hex(generation.digest),
         component_bytes: generation.component_bytes,

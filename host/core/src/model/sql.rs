@@ -4,6 +4,8 @@
 //! retry a write that has been applied. The write's transaction can therefore also insert a *receipt*: a row with its
 //! idempotency key and result. A repeated attempt finds the receipt, and does not apply the write again.
 
+pub mod tokens;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -26,13 +28,36 @@ pub struct SqlTarget {
     pub connections: u16,
 }
 
+/// A family of database servers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Family {
+    /// PostgreSQL.
+    Postgres,
+    /// MySQL, MariaDB and the servers that speak their protocol.
+    MySql,
+}
+
+impl Family {
+    /// Returns the family that the scheme of `url` names, if any.
+    pub fn of_url(url: &str) -> Option<Self> {
+        match url.split_once("://")?.0 {
+            "postgres" | "postgresql" => Some(Self::Postgres),
+            "mysql" | "mariadb" => Some(Self::MySql),
+            _ => None,
+        }
+    }
+}
+
 /// A statement that flows can call.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema, utoipa::ToSchema)]
+// The manifest's defaults have been applied to this. It is stored with its generation, which therefore keeps them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct StatementSpec {
     /// One statement, with parameters such as `:id`. The host binds `:tenant` to the name of the run's tenant.
-    #[schemars(length(min = 1, max = 16_384), example = &"DELETE FROM issue WHERE tenant = :tenant AND id = :id")]
     pub sql: String,
+    /// Whether the statement may lack `:tenant`, and so reach the rows of all tenants.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub all_tenants: bool,
     // A receipt covers the attempts of one call. A business key, such as a payment's ID, covers all calls of all runs.
     // It is *spent* once a row of arguments with that key has been applied.
     /// The parameters whose values, in this order, form a business key. A row with a spent key is never applied again.
@@ -40,7 +65,6 @@ pub struct StatementSpec {
     pub key: Vec<String>,
     /// What the business key identifies. Statements with the same scope share their keys, so it must never change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(example = &"stripe-payment")]
     pub key_scope: Option<String>,
     /// Whether a call is rolled back and fails if one of its rows changes nothing. Its keys are then not spent.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -48,6 +72,27 @@ pub struct StatementSpec {
     /// For the MySQL family: the type of each parameter, and of the result columns that are `json` or `boolean`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub types: BTreeMap<String, ValueType>,
+}
+
+impl StatementSpec {
+    /// Returns `true` if the statement has the parameter `:tenant`, outside its quotations and comments.
+    pub fn has_tenant(&self) -> bool {
+        // The MySQL family needs the type of every parameter, and PostgreSQL takes none.
+        let family = if self.types.is_empty() { Family::Postgres } else { Family::MySql };
+        let mut rest = self.sql.as_str();
+        while let Some(bytes) = tokens::token_bytes(rest, family) {
+            let token;
+            (token, rest) = rest.split_at(bytes);
+            match token {
+                ":tenant" => return true,
+                // A statement without parameters may still be for the MySQL family, where this begins a comment.
+                // PostgreSQL's operators for JSON do not.
+                "#" if !rest.starts_with(['>', '-']) => rest = rest.split_once('\n').map_or("", |(_, next)| next),
+                _ => {}
+            }
+        }
+        false
+    }
 }
 
 /// The type of a statement's parameter, which determines its form in JSON.
@@ -74,4 +119,25 @@ pub enum ValueType {
     Bytes,
     /// Any value.
     Json,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // DST-7
+    #[test]
+    fn tenant_counts_only_as_a_parameter() {
+        let has_tenant = |sql: &str| StatementSpec { sql: sql.to_owned(), ..StatementSpec::default() }.has_tenant();
+        for sql in ["SELECT :tenant::int", "SELECT j #> '{a}', :tenant", "SELECT 1 -- it's\n, :tenant;"] {
+            assert!(has_tenant(sql), "{sql}");
+        }
+        for rest in
+            ["", "-- :tenant", "/* :tenant */", "# :tenant", "':tenant'", "$$:tenant$$", ":tenant_id", "::tenant"]
+        {
+            assert!(!has_tenant(&format!("SELECT 1 {rest}")), "{rest}");
+        }
+        let types = BTreeMap::from([("tenant".to_owned(), ValueType::Text)]);
+        assert!(StatementSpec { sql: r"SELECT '\'', :tenant".to_owned(), types, ..Default::default() }.has_tenant());
+    }
 }

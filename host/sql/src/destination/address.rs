@@ -13,8 +13,9 @@ use tokio::time::timeout_at;
 
 use super::mysql::{self, MySql};
 use super::postgres::Postgres;
-use super::{Family, Server, Session};
+use super::{Server, Session};
 use crate::meter::Meter;
+use crate::postgres::tls;
 use crate::url::{Address, Options};
 use crate::{Class, DatabaseUrl, SqlError};
 
@@ -71,7 +72,8 @@ impl ConnectError {
     pub fn explain(&self) -> String {
         match self {
             Self::Denied | Self::NoAccount(_) => self.to_string(),
-            Self::Refused(error) | Self::Unreachable(error) => error.to_string(),
+            Self::Refused(error) => error.to_string(),
+            Self::Unreachable(error) => format!("{error}{}", tls::advice(&error.to_string())),
         }
     }
 }
@@ -196,16 +198,5 @@ fn is_refused_login(error: &SqlError) -> bool {
         Some(_) => false,
         // The host itself has given up, for example over a method of authentication that it does not support.
         None => error.class() == Class::Unusable,
-    }
-}
-
-impl Family {
-    /// Returns the family that the scheme of `url` names, if any.
-    pub fn of_url(url: &str) -> Option<Self> {
-        match url.split_once("://")?.0 {
-            "postgres" | "postgresql" => Some(Self::Postgres),
-            "mysql" | "mariadb" => Some(Self::MySql),
-            _ => None,
-        }
     }
 }

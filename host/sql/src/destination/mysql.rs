@@ -63,7 +63,7 @@ pub(super) struct MySql {
     /// The name of the database that has the receipts.
     receipts_database: String,
     /// How the server converts each statement's string parameters, by the statement's text and the indexes of those
-    /// parameters. An entry also means that the statement has passed [`inference::check_transactional`].
+    /// parameters.
     conversions: HashMap<(String, Vec<usize>), Conversions>,
 }
 
@@ -134,11 +134,6 @@ impl MySql {
         }
         output.count = output.count.max(reply.affected_rows);
         let warnings = reply.warnings;
-        // A table or a trigger has changed since `prepare` checked the statement. This write cannot be undone, so it
-        // should commit with its receipt. Without the cached entries, the next call is checked again and refused.
-        if self.connection.has_unsafe_write {
-            self.conversions.clear();
-        }
         // The strict mode does not apply to reads, or to a statement with `IGNORE`.
         if warnings > 0 {
             for warning in self.connection.query("SHOW WARNINGS").await? {
@@ -269,9 +264,12 @@ impl Driver for MySql {
         // MySQL silently converts a string where it expects a number or a time, and takes `7-up` for 7. This finds the
         // parameters to which that would happen, so that `bind` can refuse such values.
         let conversions = inference::infer(&mut self.connection, statement).await?;
-        inference::check_transactional(&mut self.connection, statement).await?;
         self.conversions.insert(key, conversions.clone());
         Ok(conversions)
+    }
+
+    async fn check_transactional(&mut self, statement: &Statement) -> Result<(), CallError> {
+        inference::check_transactional(&mut self.connection, statement).await
     }
 
     fn parameter_type(statement: &Statement, _: &Conversions, name: &str) -> Option<ValueType> {

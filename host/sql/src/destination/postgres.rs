@@ -158,6 +158,10 @@ impl Driver for Postgres {
         Ok(problems)
     }
 
+    async fn check_transactional(&mut self, _: &Statement) -> Result<(), CallError> {
+        Ok(())
+    }
+
     async fn prepare(&mut self, statement: &Statement) -> Result<Self::Prepared, CallError> {
         let prepared = self.prepare_alone(&statement.sql).await?;
         match prepared.columns().iter().find(|column| !Raw::accepts(column.type_())) {

@@ -7,7 +7,8 @@
 
 use std::collections::BTreeMap;
 
-use forebay_core::model::sql::{StatementSpec, ValueType};
+use forebay_core::model::sql::tokens::{is_word, token_bytes};
+use forebay_core::model::sql::{Family, StatementSpec, ValueType};
 
 /// The parameter that the host binds.
 pub(super) const TENANT: &str = "tenant";
@@ -15,15 +16,6 @@ pub(super) const TENANT: &str = "tenant";
 /// The words that a statement may start with. Any other statement could end the transaction, and so commit a write
 /// without the record that keeps a retry from repeating it.
 const VERBS: [&str; 7] = ["SELECT", "INSERT", "UPDATE", "DELETE", "WITH", "MERGE", "REPLACE"];
-
-/// A family of database servers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Family {
-    /// PostgreSQL.
-    Postgres,
-    /// MySQL, MariaDB and the servers that speak their protocol.
-    MySql,
-}
 
 /// A statement in the form in which its server takes it.
 #[derive(Debug)]
@@ -175,51 +167,13 @@ fn is_name(text: &str) -> bool {
     (1..=63).contains(&text.len()) && text.chars().all(|character| is_word(character) || character == '-')
 }
 
-fn is_word(character: char) -> bool {
-    character.is_ascii_alphanumeric() || character == '_'
-}
-
-/// Returns the length of the first token of `text`, or `None` if that is a quotation or comment without an end.
-fn token_bytes(text: &str, family: Family) -> Option<usize> {
-    let word_end = |start: usize| text.len() - text[start..].trim_start_matches(is_word).len();
-    match (text.as_bytes(), family) {
-        ([b'-', b'-', ..], Family::Postgres) | ([b'-', b'-', ..=b' ', ..] | [b'#', ..], Family::MySql) => {
-            Some(text.find('\n').unwrap_or(text.len()))
-        }
-        ([b'/', b'*', ..], _) => Some(text[2..].find("*/")? + 4),
-        ([b':', b':', ..], _) => Some(2),
-        ([b':', ..], _) => Some(word_end(1)),
-        ([b'e' | b'E', b'\'', ..], Family::Postgres) => Some(1 + escaped_quotation_bytes(&text[1..])?),
-        ([b'\'' | b'"', ..], Family::MySql) => escaped_quotation_bytes(text),
-        // A doubled quotation mark is read as two quotations, which comes to the same.
-        ([mark @ (b'\'' | b'"' | b'`'), ..], _) => Some(text[1..].find(char::from(*mark))? + 2),
-        // A dollar quotation, such as `$tag$text$tag$`.
-        ([b'$', ..], Family::Postgres) if text[word_end(1)..].starts_with('$') => {
-            let (tag, rest) = text.split_at(word_end(1) + 1);
-            Some(rest.find(tag)? + 2 * tag.len())
-        }
-        ([b'$', ..], Family::Postgres) => Some(word_end(1)),
-        _ => Some(word_end(0).max(text.chars().next()?.len_utf8())),
-    }
-}
-
-/// Returns the length of a quotation in which a backslash escapes the next byte.
-fn escaped_quotation_bytes(text: &str) -> Option<usize> {
-    let bytes = text.as_bytes();
-    let mut index = 1;
-    while *bytes.get(index)? != bytes[0] {
-        index += if bytes[index] == b'\\' { 2 } else { 1 };
-    }
-    Some(index + 1)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn parse(sql: &str, family: Family) -> Result<String, InvalidStatement> {
         let types = BTreeMap::from_iter((family == Family::MySql).then(|| ("a".to_owned(), ValueType::Integer)));
-        let spec = StatementSpec { sql: sql.to_owned(), key: Vec::new(), key_scope: None, must_change: false, types };
+        let spec = StatementSpec { sql: sql.to_owned(), types, ..StatementSpec::default() };
         Ok(Statement::parse("s", &spec, family)?.sql)
     }
 

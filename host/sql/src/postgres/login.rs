@@ -48,7 +48,7 @@ pub(crate) struct Login {
     /// Limits how much a destination's server may send. `None` for the host's own database.
     pub(crate) meter: Option<Meter>,
     config: Config,
-    tls: Tls,
+    pub(crate) tls: Tls,
     methods: AllowedMethods,
 }
 
@@ -162,7 +162,7 @@ impl Login {
                     return Ok((Box::new(socket), end_point));
                 }
                 b'N' if self.tls.mode < TlsMode::Require => {}
-                b'N' => return Err(refusal("the server does not support TLS, which sslmode requires")),
+                b'N' => return Err(refusal("the server does not support TLS")),
                 _ => return Err(refusal("the server sent an unexpected message")),
             }
         }

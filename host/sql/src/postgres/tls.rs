@@ -139,6 +139,20 @@ fn unreadable(path: &Path, reason: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::NotFound, format!("cannot read {}: {reason}", path.display()))
 }
 
+/// Returns what to append to the `message` of a login that has failed, if that is about TLS.
+///
+/// The drivers report such failures only as text.
+pub(crate) fn advice(message: &str) -> &'static str {
+    if message.contains("does not support TLS") {
+        "; enable TLS on the server, or on a network that you trust add sslmode=disable to the URL"
+    } else if message.contains("certificate") {
+        "; add sslrootcert=FILE to the URL with the server's CA, and use a hostname that its certificate lists, or on \
+         a network that you trust add sslmode=require"
+    } else {
+        ""
+    }
+}
+
 /// Says what to do about a certificate that `psql` may accept, but rustls does not.
 fn add_remedy(error: io::Error) -> io::Error {
     let Some(rustls::Error::InvalidCertificate(cause)) =

@@ -6,7 +6,7 @@
 use forebay_toml_schema::Report;
 use serde_json::Value;
 
-use super::{parse_manifest, presets};
+use super::{parse_manifest, presets, statements};
 use crate::LoadError;
 
 const DEDUP_KEY_MISSING: &str = "is missing, so a webhook that is sent again would run again: add the location of its \
@@ -18,11 +18,12 @@ const DEDUP_KEY_MISSING: &str = "is missing, so a webhook that is sent again wou
 ///
 /// Lists the problems, one per line. These include those that [`parse_manifest`] finds.
 pub fn check_new_manifest(text: &str) -> Result<(), LoadError> {
-    parse_manifest(text)?;
+    let manifest = parse_manifest(text)?;
     let mut report = Report::default();
     if let Some(document) = report.parse_toml("pack.toml", text) {
         check_dedup_keys(document, &mut report);
     }
+    statements::check_scopes(&manifest.destinations, &mut report);
     if report.is_ok() { Ok(()) } else { Err(LoadError(report.into_messages().join("\n"))) }
 }
 
@@ -55,6 +56,21 @@ mod tests {
             check_new_manifest(&declared).unwrap();
             assert_eq!(parse_manifest(&manifest(keys)).unwrap(), parse_manifest(&declared).unwrap());
         }
+    }
+
+    // DST-7, DST-9
+    #[test]
+    fn only_a_new_statement_must_mention_its_tenant() {
+        let text = "name = 'p'\nversion = '1'\nflows = ['f']\ndestinations = ['db']\n\
+                    [statements.db.pay]\nsql = 'DELETE FROM debt WHERE id = :id'\nkey = ['id']\nkey_scope = 's'";
+        let error = check_new_manifest(text).unwrap_err().0;
+        assert!(
+            error.contains("`statements.db.pay` has no `:tenant`") && error.contains("all_tenants = true"),
+            "{error}"
+        );
+        check_new_manifest(&format!("{text}\nall_tenants = true")).unwrap();
+        let must_change = |text: &str| parse_manifest(text).unwrap().destinations[0].statements["pay"].must_change;
+        assert!(must_change(text) && !must_change(&format!("{text}\nmust_change = false")));
     }
 
     // ADM-5

@@ -83,12 +83,11 @@ async fn business_key_belongs_to_its_scope_destination_and_tenant() -> anyhow::R
 // DST-9
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
-async fn row_that_must_change_spends_no_key_until_it_does() -> anyhow::Result<()> {
+async fn row_that_changes_nothing_spends_no_key() -> anyhow::Result<()> {
     let host = Host::start().await?;
     let env = &host.env;
     let sql = "UPDATE counter SET n = n + 500 WHERE tenant = :id";
-    let statement =
-        json!({"sql": sql, "key": ["id"], "key_scope": "gift", "must_change": true, "types": {"id": "text"}});
+    let statement = json!({"sql": sql, "key": ["id"], "key_scope": "gift", "types": {"id": "text"}});
     host.define(json!({"pay": statement})).await?;
     let both = execute("pay", json!([{"id": TENANT}, {"id": "late"}]));
     let refusal = env.run("k", json!([both])).await?.remove(0);
@@ -113,7 +112,7 @@ async fn key_that_is_repeated_within_a_call_is_applied_once() -> anyhow::Result<
     let host = Host::start().await?;
     let env = &host.env;
     let sql = "SELECT tenant FROM counter WHERE tenant = :id";
-    let find = json!({"sql": sql, "key": ["id"], "key_scope": "s", "types": {"id": "text"}});
+    let find = json!({"sql": sql, "key": ["id"], "key_scope": "s", "must_change": false, "types": {"id": "text"}});
     host.define(json!({"pay": keyed("payment", "id"), "find": find})).await?;
     let batch = |name: &str, ids: &[&str]| execute(name, Value::from_iter(ids.iter().map(|id| json!({"id": id}))));
 
@@ -299,7 +298,7 @@ async fn write_to_a_table_without_transactions_waits() -> anyhow::Result<()> {
 // DST-2
 #[apply(mariadb_and_mysql)]
 #[tokio::test(flavor = "multi_thread")]
-async fn table_that_loses_its_transactions_is_noticed_by_the_next_write() -> anyhow::Result<()> {
+async fn table_that_loses_its_transactions_gets_no_further_write() -> anyhow::Result<()> {
     let host = Host::start().await?;
     database::execute(&host.url, "CREATE TABLE old (n int) ENGINE = InnoDB")?;
     host.define(json!({"insert": {"sql": "INSERT INTO old VALUES (1)"}})).await?;
@@ -307,10 +306,12 @@ async fn table_that_loses_its_transactions_is_noticed_by_the_next_write() -> any
     assert_eq!(host.env.run("k", insert()).await?, [APPLIED]);
 
     database::execute(&host.url, "ALTER TABLE old ENGINE = MyISAM")?;
-    // The connection has checked the statement before, so it learns of the change only from the write itself.
-    assert_eq!(host.env.run("k", insert()).await?, [APPLIED]);
-    host.env.waits_because(&host.env.send("k", insert()).await?, "without transactions").await?;
-    assert_eq!(database::query(&host.url, "SELECT count(*) FROM old")?, ["2"]);
+    // The connection has executed the statement before.
+    let event = host.env.send("k", insert()).await?;
+    let step = host.env.item(&event, 0, |item| item["status"] == "succeeded" || item.to_string().contains("without"));
+    let step = step.await?["steps"][0].to_string();
+    assert_eq!(database::query(&host.url, "SELECT count(*) FROM old")?, ["1"]);
+    assert!(step.contains("without transactions"), "{step}");
     Ok(())
 }
 

@@ -116,6 +116,21 @@ async fn neither_a_startup_file_nor_withdrawn_trust_is_an_approval() -> anyhow::
     Ok(())
 }
 
+// DST-7
+#[tokio::test(flavor = "multi_thread")]
+async fn statement_without_the_tenant_is_not_installed() -> anyhow::Result<()> {
+    let mut env = TestEnv::prepare("", "").await?;
+    env.start_hosts().await?;
+    let pack = env.with_statements(&json!({"db": {"wipe": {"sql": "DELETE FROM counter -- of :tenant"}}}))?;
+    let response = env.harness.admin().install(&pack, "").await?;
+    let text = response.json()?.to_string();
+    assert!(!response.status.is_success() && text.contains("all_tenants = true"), "{text}");
+    let pack = env.with_statements(&json!({"db": {"wipe": {"sql": "DELETE FROM counter", "all_tenants": true}}}))?;
+    let response = env.harness.admin().install(&pack, "").await?;
+    assert!(response.status.is_success(), "{response:?}");
+    Ok(())
+}
+
 // DST-8
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]

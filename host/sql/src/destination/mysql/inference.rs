@@ -1,5 +1,6 @@
 //! Asks a destination's MySQL or MariaDB server which string parameters of a statement it would convert to another type
-//! (DST-7). This runs once for each statement and connection.
+//! (DST-7), and whether it can write to a table without transactions (DST-2). The first is asked once for each
+//! statement and connection, and the second before every write.
 //!
 //! The conversion is silent, and takes `7-up`, `07` and `7e0` all for 7. The parameter `:tenant` is the tenant's name,
 //! so this would let one tenant match another's rows. Such a parameter may therefore only have values of the type that
@@ -68,6 +69,8 @@ pub(super) async fn infer(connection: &mut Connection, statement: &Statement) ->
 /// Refuses a statement that writes to a table without transactions, which a rollback would leave changed (DST-2).
 ///
 /// To plan a statement, the server opens every table that it may write to, also through views, triggers and functions.
+/// Their definitions then stay locked until the transaction ends. A rollback to a savepoint would release those locks,
+/// but not once the transaction has locked a row, as a call has done with its receipt.
 pub(super) async fn check_transactional(connection: &mut Connection, statement: &Statement) -> Result<(), CallError> {
     // The check relies on the server's report of what the transaction has opened, which not every server or proxy
     // gives.

@@ -97,7 +97,7 @@ impl Login {
         let Greeting { capabilities, challenge } = Greeting::parse(plain.receive().await?)?;
         let is_encrypted = self.tls.mode != TlsMode::Disable && capabilities & SSL != 0;
         if !is_encrypted && self.tls.mode >= TlsMode::Require {
-            return Err(Error::connection("the server does not support TLS, which sslmode requires"));
+            return Err(Error::connection("the server does not support TLS"));
         }
         let capabilities = (capabilities & CAPABILITIES) | if is_encrypted { SSL } else { 0 };
         let mut response = [capabilities.to_le_bytes(), PACKET_BYTES_MAX.to_le_bytes()].concat();
