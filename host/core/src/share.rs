@@ -84,6 +84,14 @@ impl<K: Clone + Eq + Hash> Ledger<K> {
         self.holding(holder).amount
     }
 
+    /// Returns `true` unless another holder has several units, and more for its weight than `holder`.
+    pub fn holds_most(&self, holder: &K) -> bool {
+        let own = self.holding(holder);
+        let weighted = |amount: u64, weight: u32| u128::from(amount) * u128::from(weight.max(1));
+        let has_more = |other: &Holding| weighted(other.amount, own.weight) > weighted(own.amount, other.weight);
+        !self.holdings.values().any(|other| other.amount > 1 && has_more(other))
+    }
+
     /// Returns the most that `holder` may hold while the others keep what they have, apart from a first request.
     pub fn limit(&self, holder: &K, weight: u32) -> u64 {
         self.limit_of(self.holding(holder), weight)

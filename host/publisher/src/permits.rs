@@ -11,6 +11,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use forebay_core::lanes::{InFlightLimits, POLL_INTERVAL, PermitAllocator, StreamId, StreamSpec};
 use forebay_core::model::destination::Destinations;
@@ -20,6 +21,11 @@ use forebay_store::ShardId;
 use metrics::Gauge;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+
+/// For how long a call keeps its connection in any case. Interrupting a short statement would free it no sooner.
+const RECALL_DELAY: Duration = Duration::from_secs(1);
+/// Interval at which a longer call checks whether its connection is recalled.
+const RECALL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The in-flight permits of a host. Clones share the pool.
 #[derive(Clone)]
@@ -209,6 +215,21 @@ pub(super) struct ConnectionPermit {
     destination: DestinationName,
     /// `None` for the host's own upkeep of the database.
     tenant: Option<TenantName>,
+}
+
+impl ConnectionPermit {
+    /// Returns a future that completes if the connection must be given to a tenant that has none (DST-5).
+    pub(super) fn recalled(&self) -> impl Future<Output = ()> + use<> {
+        let shared = Arc::clone(&self.shared);
+        let destination = self.destination.clone();
+        let tenant = self.tenant.clone();
+        async move {
+            env::sleep(RECALL_DELAY).await;
+            while !shared.state.lock().allocator.try_recall_connection(&destination, tenant.clone()) {
+                env::sleep(RECALL_INTERVAL).await;
+            }
+        }
+    }
 }
 
 impl Drop for ConnectionPermit {

@@ -14,6 +14,7 @@
 //! | no connection, or lost before the commit      | retriable               | failed       |
 //! | connection lost, or timeout, in the commit    | unknown                 | rejected     |
 //! | login refused                                 | retriable, refunded     | failed       |
+//! | connection is recalled for another tenant     | retriable, refunded     | not called   |
 //! | statement is missing, unapproved or rejected  | retriable, refunded     | not called   |
 
 mod databases;
@@ -243,9 +244,19 @@ impl SqlAttempt<'_> {
         let tenant = Some(self.call.tenant);
         let waits = &self.pool.context.waits;
         let destination = &self.pool.destination.name;
+        let recalled = connection.recalled();
         let mut reservation = self.pool.reserve(connection);
         let deadline = env::deadline(self.call.timeout);
-        let executed = match timeout_at(deadline, self.execute(&mut reservation)).await {
+        let executed = tokio::select! {
+            biased;
+            executed = timeout_at(deadline, self.execute(&mut reservation)) => executed,
+            // Nothing has been committed, and dropping the reservation interrupts the statement.
+            () = recalled => {
+                let reason = format!("statement `{}` was rolled back, as another tenant had no connection", self.name);
+                return AttemptResult::Aborted(reason).into();
+            }
+        };
+        let executed = match executed {
             Ok(Ok(executed)) => executed,
             Ok(Err(error @ ConnectError::Denied)) => return AttemptResult::Denied(error.to_string()).into(),
             Ok(Err(error @ (ConnectError::NoAccount(_) | ConnectError::Refused(_)))) => {

@@ -289,6 +289,12 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
         self.connections.get(destination).is_some_and(|Connections { ledger, .. }| ledger.total() > ledger.capacity())
     }
 
+    /// Returns `true` if `tenant` must give up the statement on one of its connections, because another tenant waits
+    /// that has none. Each waiting tenant causes one such result.
+    pub fn try_recall_connection(&mut self, destination: &DestinationName, tenant: Option<TenantName>) -> bool {
+        self.connections.get_mut(destination).is_some_and(|connections| connections.try_recall(&tenant))
+    }
+
     /// Releases a connection of a tenant or the host. The [ready shards](Self::ready_shards) should then poll.
     pub fn release_connection(&mut self, destination: &DestinationName, tenant: Option<TenantName>) {
         let connections = self.connections.get_mut(destination).expect("they are kept while one is held");

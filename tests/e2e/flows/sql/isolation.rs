@@ -74,6 +74,36 @@ async fn backlog_waits_in_its_lane_where_classes_and_pauses_apply() -> anyhow::R
     Ok(())
 }
 
+// DST-5
+#[apply(local_servers)]
+#[tokio::test(flavor = "multi_thread")]
+async fn hanging_statements_give_a_connection_to_a_tenant_that_has_none() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    let env = &host.env;
+    let (sleep, running) = if host.is_postgres() {
+        ("pg_sleep", "pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'")
+    } else {
+        ("sleep", "information_schema.processlist WHERE db = database() AND state = 'User sleep'")
+    };
+    host.define(json!({"hang": {"sql": format!("SELECT {sleep}(200)")}})).await?;
+    let mut hang = query("hang", "{}");
+    hang["call"]["timeout_ms"] = 200_000.into();
+    // An interruption must not spend this attempt.
+    hang["call"]["attempts"] = 1.into();
+    let count = async || database::query(&host.url, &format!("SELECT count(*) FROM {running}"));
+    env.forebay("tenant create acme").await?;
+    let mut events = Vec::new();
+    for (tenant, total) in [("other", "3"), ("acme", "4")] {
+        events.push(env.send_to(tenant, json!({"key": "k", "ops": [{"join": vec![hang.clone(); 3]}]})).await?);
+        wait::until("the statements hang", &count, |count| *count == [total]).await?;
+    }
+    env.run("k", json!([add(1)])).await?;
+    assert_eq!((host.counter()?, count().await?), (1, vec!["3".to_owned()]));
+    let run = env.item(&events[0], 0, |item| item["steps"].to_string().contains("another tenant")).await?;
+    assert_eq!(run["pending_step_count"], 3, "{run}");
+    Ok(())
+}
+
 async fn refuse_large_rows(queries: usize, tens_of_megabytes: usize) -> anyhow::Result<()> {
     let host = Host::start().await?;
     host.define(json!({"large": Host::large_row(tens_of_megabytes)})).await?;

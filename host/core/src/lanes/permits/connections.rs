@@ -3,10 +3,9 @@
 //! A *stream* is the traffic of one tenant to the destination on one shard. The permit allocator takes a connection
 //! here before it gives such a stream a permit to send.
 //!
-//! Unlike permits, connections cannot be handed out beyond their limit to give a newcomer its share. Busy tenants must
-//! leave some free instead. A tenant that holds nothing gets any free connection. One that holds some gets another only
-//! if that leaves [spare capacity](crate::share), which means that it then holds at most three times its weight for
-//! each connection that stays free.
+//! Unlike permits, connections cannot be handed out beyond their limit to give a newcomer its share. A quarter of them
+//! is instead reserved for the tenants that hold none. If even those are in use, a tenant that holds none has one
+//! *recalled* from the tenant that holds most, whose statement is rolled back and tried again later.
 //!
 //! Invariant: the allocator calls [`Connections::grant_next`] after each release, so no waiting tenant is admissible,
 //! and a request that is admissible overtakes nobody.
@@ -16,7 +15,10 @@ use std::collections::VecDeque;
 use super::StreamId;
 use crate::lanes::drr::WEIGHT_MAX;
 use crate::model::names::TenantName;
-use crate::share::{Ledger, leaves_spare_capacity};
+use crate::share::Ledger;
+
+/// The capacity divided by this is reserved for the tenants that hold no connection.
+const RESERVE_DIVISOR: u64 = 4;
 
 /// A tenant, or `None` for the host itself, which needs a connection for its upkeep of the database.
 pub(super) type Holder = Option<TenantName>;
@@ -34,6 +36,8 @@ struct Waiter {
     weight: u32,
     /// One for each shard that waits. Never empty.
     streams: VecDeque<StreamId>,
+    /// Whether a connection has been recalled for it.
+    has_recalled: bool,
 }
 
 impl Connections {
@@ -43,7 +47,7 @@ impl Connections {
 
     /// Takes a connection if the tenant's share admits it, and returns whether it did.
     pub(super) fn try_take(&mut self, tenant: &Holder, weight: u32) -> bool {
-        let is_admitted = self.admits(tenant, weight);
+        let is_admitted = self.admits(tenant);
         if is_admitted {
             self.ledger.take(tenant, weight, 1);
         }
@@ -57,7 +61,12 @@ impl Connections {
                 waiter.weight = weight;
                 waiter.streams.push_back(stream);
             }
-            None => self.waiters.push_back(Waiter { tenant, weight, streams: VecDeque::from([stream]) }),
+            None => self.waiters.push_back(Waiter {
+                tenant,
+                weight,
+                streams: VecDeque::from([stream]),
+                has_recalled: false,
+            }),
         }
     }
 
@@ -73,7 +82,7 @@ impl Connections {
         // Only `total` connections are held, so one of the first `total + 1` waiters holds none. No later waiter can
         // rank before that one.
         let candidates = self.waiters.iter().enumerate().take(self.ledger.total() as usize + 1);
-        let admitted = candidates.filter(|(_, waiter)| self.admits(&waiter.tenant, waiter.weight));
+        let admitted = candidates.filter(|(_, waiter)| self.admits(&waiter.tenant));
         let (index, _) = admitted.min_by_key(|(_, waiter)| {
             self.ledger.held(&waiter.tenant) * u64::from(WEIGHT_MAX) / u64::from(waiter.weight.max(1))
         })?;
@@ -81,14 +90,27 @@ impl Connections {
         self.ledger.take(&waiter.tenant, waiter.weight, 1);
         let stream = waiter.streams.pop_front();
         if !waiter.streams.is_empty() {
-            self.waiters.push_back(waiter);
+            self.waiters.push_back(Waiter { has_recalled: false, ..waiter });
         }
         stream
     }
 
-    fn admits(&self, tenant: &Holder, weight: u32) -> bool {
-        let Some(free) = self.ledger.capacity().checked_sub(self.ledger.total() + 1) else { return false };
-        let held = self.ledger.held(tenant);
-        held == 0 || leaves_spare_capacity(held + 1, weight.max(1), free)
+    /// Returns `true` if `holder` must give a connection back, for a tenant that has none. It always keeps one.
+    pub(super) fn try_recall(&mut self, holder: &Holder) -> bool {
+        let recalled = self.waiters.iter().filter(|waiter| waiter.has_recalled).count() as u64;
+        if self.ledger.held(holder) <= recalled + 1 || !self.ledger.holds_most(holder) {
+            return false;
+        }
+        let ledger = &self.ledger;
+        let needy = self.waiters.iter_mut().find(|waiter| !waiter.has_recalled && ledger.held(&waiter.tenant) == 0);
+        let Some(waiter) = needy else { return false };
+        waiter.has_recalled = true;
+        true
+    }
+
+    fn admits(&self, tenant: &Holder) -> bool {
+        let capacity = self.ledger.capacity();
+        let Some(free) = capacity.checked_sub(self.ledger.total() + 1) else { return false };
+        self.ledger.held(tenant) == 0 || free >= capacity.div_ceil(RESERVE_DIVISOR)
     }
 }

@@ -300,8 +300,8 @@ fn finish_call(host: &mut Host, id: StreamId) {
 // DST-5
 #[test]
 fn connections_are_shared_and_never_overdrawn() {
-    for (connections, expected) in [(16, [12, 3, 1, 0]), (4, [3, 1, 0, 0])] {
-        let (mut host, streams) = database(connections, ["a", "b", "c", "d"]);
+    for (connections, expected) in [(16, [12, 1, 1, 1, 1, 0]), (4, [3, 1, 0, 0, 0, 0])] {
+        let (mut host, streams) = database(connections, ["a", "b", "c", "d", "e", "f"]);
         assert_eq!(streams.map(|id| host.fill(id, 1)), expected);
         // Their waits do not even make another destination of the same tenant queue.
         let api = host.weighted((0, 1), ("a", 1), "api");
@@ -310,6 +310,24 @@ fn connections_are_shared_and_never_overdrawn() {
         let first_without = expected.iter().position(|held| *held == 0).unwrap();
         assert_eq!(Vec::from_iter(host.allocator.ready_shards()), [first_without]);
     }
+}
+
+// DST-5
+#[test]
+fn tenant_without_a_connection_has_one_recalled_from_the_tenant_with_most() {
+    let (mut host, [a, b, c, d, e]) = database(8, ["a", "b", "c", "d", "e"]);
+    let recalled = |host: &mut Host| {
+        let mut recall = |name: &str| host.allocator.try_recall_connection(&"db".parse().unwrap(), name.parse().ok());
+        Vec::from_iter(["b", "c", "d", "a", "a"].into_iter().filter(|name| recall(name)))
+    };
+    assert!(host.acquire(b, 1, 1) && host.acquire(b, 1, 1));
+    assert_eq!([a, c, d].map(|id| host.fill(id, 1)), [4, 1, 1]);
+    assert_eq!(recalled(&mut host), [""; 0], "every tenant that waits has a connection");
+    assert_eq!(host.fill(e, 1), 0);
+    assert_eq!(recalled(&mut host), ["a"]);
+    finish_call(&mut host, a);
+    assert_eq!(host.fill(e, 1), 1);
+    assert_eq!(recalled(&mut host), [""; 0]);
 }
 
 // DST-5, SHR-4
