@@ -7,16 +7,17 @@
 //! requests in the store and spends it from memory. Blocks double while they are used up, and shrink when they expire.
 //! The reservations of all consumers share one store request, sent at most once per [`FLUSH_INTERVAL`].
 //!
-//! A consumer has one block at a time and buckets serve reservations in order, so busy consumers alternate. A block
-//! waits for the tenant's limit before it queues for the total one, so a throttled tenant takes nothing from the
-//! others.
+//! A consumer has one block at a time and buckets serve reservations in order, so busy consumers alternate.
+//!
+//! Invariant: a block is used only within the time that the store has granted it for. `forebay_core::model::rate_limit`
+//! explains why no period then has more requests than the limit.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_core::model::names::{DestinationName, TenantName};
-use forebay_core::model::rate_limit::RateLimit;
+use forebay_core::model::rate_limit::{BlockReply, BlockRequest, RateLimit, Stage};
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::{self, Env};
 use forebay_store::{RateReservation, Store};
@@ -30,10 +31,10 @@ const REPLY_WAIT_MIN: Duration = Duration::from_millis(5);
 const FAILURE_BACKOFF: Duration = Duration::from_millis(500);
 /// Maximum reservations per store request.
 const FLUSH_RESERVATIONS_MAX: usize = 1_024;
-/// Time for which a block stays usable, so that unused requests cannot be saved up for a larger burst.
-const BLOCK_TTL: Duration = Duration::from_secs(1);
+/// The most by which the grant of a slow consumer is extended, unless a single request takes the limit longer.
+const GRACE_MAX: Duration = Duration::from_secs(2);
 /// Time after which a consumer that has not come back for its block is forgotten. It outlasts the longest delay before
-/// a read is retried, so that the retry still finds the block that was reserved for it.
+/// a read is retried, so that the retry still finds the turn that was reserved for it.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2 * 3_600);
 
 /// Kind of request. Each kind reserves its own blocks, so that a backlog of messages cannot starve reads.
@@ -65,28 +66,52 @@ struct Consumer {
 /// A number of requests that a consumer has reserved, or is reserving.
 struct Block {
     limits: Limits,
-    /// The limits under which the block has yet to be reserved.
-    unreserved: Limits,
     size: u32,
     used: u32,
+    /// Set if the consumer came too late for its previous block. It extends this one's grant.
+    grace: Option<Duration>,
     phase: Phase,
 }
 
-/// Progress of a block's latest reservation, in monotonic time.
+/// Progress of a block's reservation, in monotonic time.
 #[derive(Clone, Copy)]
 enum Phase {
+    /// The store is to be asked for this stage, from this time on.
+    Due(Stage, Duration),
     /// The store has not replied yet.
     RequestedAt(Duration),
-    /// The store has granted the reservation from this time on.
+    /// The store has granted the block from this time on.
     UsableAt(Duration),
 }
 
+impl Limits {
+    fn iter(self) -> impl Iterator<Item = RateLimit> {
+        self.tenant.into_iter().chain(self.total)
+    }
+}
+
 impl Block {
-    fn new(limits: Limits, mut size: u32, now: Duration) -> Self {
-        for limit in limits.tenant.iter().chain(&limits.total) {
-            size = size.min(limit.block_max());
+    fn new(limits: Limits, size: u32, now: Duration) -> Self {
+        let size = limits.iter().map(RateLimit::block_max).fold(size, u32::min);
+        Self { limits, size, used: 0, grace: None, phase: Phase::Due(Stage::TenantTurn, now) }
+    }
+
+    /// Returns the block that follows this one, if its grant has been used up or has expired.
+    fn successor(&self, now: Duration) -> Option<Self> {
+        let Phase::UsableAt(at) = self.phase else { return None };
+        let ttl = self.limits.iter().map(RateLimit::grant_ttl).min()? + self.grace.unwrap_or_default();
+        if now < at + ttl {
+            return (self.used == self.size).then(|| Self::new(self.limits, self.size * 2, now));
         }
-        Self { limits, unreserved: limits, size, used: 0, phase: Phase::UsableAt(now) }
+        if self.used > 0 {
+            return Some(Self::new(self.limits, self.used, now));
+        }
+        // A consumer that is always late would never get to send. A longer grant delays all others, so it is given only
+        // after the second miss in a row.
+        let grace_max = self.limits.iter().map(RateLimit::spacing).min()?.max(GRACE_MAX);
+        let lateness = now.saturating_sub(at);
+        let grace = if self.grace.is_some() { (lateness * 3 / 2).min(grace_max) } else { Duration::ZERO };
+        Some(Self { grace: Some(grace), ..Self::new(self.limits, self.size, now) })
     }
 }
 
@@ -128,32 +153,31 @@ impl RateLimiter {
         let State { blocks, queued, is_flushing, .. } = &mut *self.state.lock();
         let now = self.env.clock.monotonic();
         let block = blocks.entry(consumer.clone()).or_insert_with(|| Block::new(limits, 1, now));
-        match block.phase {
-            // Back off exponentially while the store is slow.
-            Phase::RequestedAt(at) => return Err(now.saturating_sub(at).clamp(REPLY_WAIT_MIN, FAILURE_BACKOFF)),
-            Phase::UsableAt(_) if block.limits != limits => *block = Block::new(limits, 1, now),
-            Phase::UsableAt(at) if now < at => return Err(at - now),
-            // The block has expired unused. A consumer that always comes back late would never get to send, so it keeps
-            // one request of the block.
-            Phase::UsableAt(at) if now > at + BLOCK_TTL && block.used == 0 => block.size = 1,
-            // The next block is only as large as the part of the expired one that was used.
-            Phase::UsableAt(at) if now > at + BLOCK_TTL => *block = Block::new(limits, block.used, now),
-            Phase::UsableAt(_) if block.used == block.size => *block = Block::new(limits, block.size * 2, now),
-            Phase::UsableAt(_) => {}
+        if block.limits != limits && !matches!(block.phase, Phase::RequestedAt(_)) {
+            *block = Block::new(limits, 1, now);
+        } else if let Some(successor) = block.successor(now) {
+            *block = successor;
         }
-        // The block is reserved under one limit at a time, and can be used once none is left.
-        let (tenant, limit) = if let Some(limit) = block.unreserved.tenant.take() {
-            (Some(tenant.clone()), limit)
-        } else if let Some(limit) = block.unreserved.total.take() {
-            (None, limit)
-        } else {
-            block.used += 1;
-            return Ok(());
+        let stage = match block.phase {
+            // Back off exponentially while the store is slow, but not so far as to miss the grant.
+            Phase::RequestedAt(at) => return Err((now.saturating_sub(at) / 4).clamp(REPLY_WAIT_MIN, FAILURE_BACKOFF)),
+            Phase::Due(_, at) | Phase::UsableAt(at) if now < at => return Err(at - now),
+            Phase::UsableAt(_) => {
+                block.used += 1;
+                return Ok(());
+            }
+            Phase::Due(stage, _) => stage,
         };
         block.phase = Phase::RequestedAt(now);
-        let destination = destination.clone();
-        let requests = block.size;
-        queued.push((consumer, RateReservation { destination, tenant, limit, requests, now: self.env.now() }));
+        let reservation = RateReservation {
+            destination: destination.clone(),
+            tenant: tenant.clone(),
+            tenant_limit: limits.tenant,
+            total_limit: limits.total,
+            block: BlockRequest { stage, requests: block.size, grace: block.grace.unwrap_or_default() },
+            now: self.env.now(),
+        };
+        queued.push((consumer, reservation));
         if !*is_flushing {
             *is_flushing = true;
             env::spawn_on(&self.runtime, "rate limiter", Arc::clone(self).flush());
@@ -164,12 +188,12 @@ impl RateLimiter {
     /// Sends the queued reservations until there are none.
     async fn flush(self: Arc<Self>) {
         while let Some((consumers, reservations)) = self.next_batch() {
-            let waits = self.store.rate_limits().reserve(reservations).await;
-            if let Err(error) = &waits {
+            let replies = self.store.rate_limits().reserve(reservations).await;
+            if let Err(error) = &replies {
                 tracing::warn!(%error, "failed to reserve rate limit capacity; holding the requests");
                 env::sleep(FAILURE_BACKOFF).await;
             }
-            self.complete(&consumers, &waits.unwrap_or_default());
+            self.complete(&consumers, &replies.unwrap_or_default());
             env::sleep(FLUSH_INTERVAL).await;
         }
     }
@@ -185,19 +209,27 @@ impl RateLimiter {
         Some(state.queued.drain(..count).unzip())
     }
 
-    /// Applies the store's reply. `waits` is empty if the request failed.
-    fn complete(&self, consumers: &[Consumer], waits: &[Duration]) {
+    /// Applies the store's reply. `replies` is empty if the request failed.
+    fn complete(&self, consumers: &[Consumer], replies: &[BlockReply]) {
         let State { blocks, swept_at, .. } = &mut *self.state.lock();
         let now = self.env.clock.monotonic();
         for (index, consumer) in consumers.iter().enumerate() {
-            match blocks.get_mut(consumer).zip(waits.get(index)) {
-                Some((block, wait)) => block.phase = Phase::UsableAt(now + *wait),
+            match blocks.get_mut(consumer).zip(replies.get(index)) {
+                Some((block, BlockReply { wait, next })) => {
+                    let at = now + *wait;
+                    block.phase = next.map_or(Phase::UsableAt(at), |stage| Phase::Due(stage, at));
+                }
                 None => _ = blocks.remove(consumer),
             }
         }
         if now > *swept_at + IDLE_TIMEOUT {
             *swept_at = now;
-            blocks.retain(|_, block| !matches!(block.phase, Phase::UsableAt(at) if now > at + IDLE_TIMEOUT));
+            blocks.retain(
+                |_, block| !matches!(block.phase, Phase::Due(_, at) | Phase::UsableAt(at) if now > at + IDLE_TIMEOUT),
+            );
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

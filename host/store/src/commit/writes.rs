@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use forebay_core::model::ids::{HostId, MessageId, WorkItemId};
 use forebay_core::model::names::TenantName;
+use forebay_core::model::rate_limit::BlockReply;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::ClaimedWorkItem;
@@ -428,12 +429,12 @@ impl Shards<'_> {
 }
 
 impl RateLimits<'_> {
-    /// Reserves requests under rate limits, and returns how long each reservation must wait before it is used.
+    /// Reserves requests under rate limits, and returns the reply to each reservation.
     ///
     /// # Errors
     ///
     /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
-    pub async fn reserve(self, reservations: Vec<RateReservation>) -> Result<Vec<Duration>, StoreError> {
+    pub async fn reserve(self, reservations: Vec<RateReservation>) -> Result<Vec<BlockReply>, StoreError> {
         self.store.writer.submit(Request::ReserveRates, reservations).await
     }
 }

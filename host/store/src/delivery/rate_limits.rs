@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use forebay_core::model::names::{DestinationName, TenantName};
-use forebay_core::model::rate_limit::{Bucket, RateLimit};
+use forebay_core::model::rate_limit::{BlockReply, BlockRequest, Bucket, Buckets, RateLimit};
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{SqlError, columns, from_row, query};
 
@@ -21,22 +21,33 @@ use crate::handles::RateLimits;
 pub struct RateReservation {
     /// Destination that is limited.
     pub destination: DestinationName,
-    /// Tenant that is limited, or `None` for all of them together.
-    pub tenant: Option<TenantName>,
-    /// Current limit.
-    pub limit: RateLimit,
-    /// Number of requests to reserve.
-    pub requests: u32,
+    /// Tenant that sends.
+    pub tenant: TenantName,
+    /// The tenant's current limit.
+    pub tenant_limit: Option<RateLimit>,
+    /// The current limit for all tenants together.
+    pub total_limit: Option<RateLimit>,
+    /// What to reserve.
+    pub block: BlockRequest,
     /// Current time.
     pub now: Timestamp,
 }
 
+/// A limit, and the IDs of the rows of its [`Buckets`].
+struct BucketIds {
+    limit: RateLimit,
+    turns: String,
+    grants: String,
+}
+
 impl RateReservation {
-    fn bucket_id(&self) -> String {
-        match &self.tenant {
-            Some(tenant) => format!("{tenant}/{}", self.destination),
-            None => self.destination.to_string(),
-        }
+    /// Returns the buckets of the tenant's limit and of the total one.
+    fn bucket_ids(&self) -> [Option<BucketIds>; 2] {
+        let ids = |limit, turns: String| BucketIds { limit, grants: format!("{turns}#grants"), turns };
+        [
+            self.tenant_limit.map(|limit| ids(limit, format!("{}/{}", self.tenant, self.destination))),
+            self.total_limit.map(|limit| ids(limit, self.destination.to_string())),
+        ]
     }
 }
 
@@ -79,21 +90,32 @@ impl RateLimits<'_> {
     }
 }
 
-/// Applies batches of reservations in order, and returns the wait of each.
+/// Applies batches of reservations in order, and returns the reply to each.
 pub(crate) async fn apply(
     tx: &mut Transaction<'_>,
     batches: Vec<Vec<RateReservation>>,
-) -> Result<Results<Vec<Duration>>, SqlError> {
-    let loaded = lock(tx, batches.iter().flatten().map(RateReservation::bucket_id).collect()).await?;
-    let mut buckets = loaded.clone();
-    let mut reserve = |reservation: RateReservation| {
-        let bucket = buckets.entry(reservation.bucket_id()).or_default();
-        // `tx.time` prefers the database's clock, so a host whose own is ahead cannot refill a bucket early.
-        bucket.reserve(reservation.limit, reservation.requests, tx.time(reservation.now).now)
-    };
-    let waits = batches.into_iter().map(|batch| Ok(batch.into_iter().map(&mut reserve).collect())).collect();
-    save(tx, &loaded, buckets);
-    Ok(waits)
+) -> Result<Results<Vec<BlockReply>>, SqlError> {
+    let limits = batches.iter().flatten().flat_map(RateReservation::bucket_ids).flatten();
+    let ids: BTreeSet<String> = limits.flat_map(|ids| [ids.turns, ids.grants]).collect();
+    let loaded = lock(tx, ids).await?;
+    let mut rows = loaded.clone();
+    // `tx.time` prefers the database's clock, so a host whose own is ahead cannot refill a bucket early.
+    let mut reply = |reservation: &RateReservation| reserve(&mut rows, reservation, tx.time(reservation.now).now);
+    let replies = batches.iter().map(|batch| Ok(batch.iter().map(&mut reply).collect())).collect();
+    save(tx, &loaded, rows);
+    Ok(replies)
+}
+
+fn reserve(rows: &mut BTreeMap<String, Bucket>, reservation: &RateReservation, now: Timestamp) -> BlockReply {
+    let ids = reservation.bucket_ids();
+    let row = |id: &String| rows.get(id).copied().unwrap_or_default();
+    let load = |ids: &BucketIds| Buckets { limit: ids.limit, turns: row(&ids.turns), grants: row(&ids.grants) };
+    let [mut tenant, mut total] = ids.each_ref().map(|ids| ids.as_ref().map(load));
+    let reply = reservation.block.apply(tenant.as_mut(), total.as_mut(), now);
+    for (ids, buckets) in ids.into_iter().flatten().zip(tenant.into_iter().chain(total)) {
+        rows.extend([(ids.turns, buckets.turns), (ids.grants, buckets.grants)]);
+    }
+    reply
 }
 
 async fn lock(tx: &mut Transaction<'_>, ids: BTreeSet<String>) -> Result<BTreeMap<String, Bucket>, SqlError> {
@@ -113,6 +135,9 @@ fn save(tx: &mut Transaction<'_>, loaded: &BTreeMap<String, Bucket>, buckets: BT
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use forebay_core::model::rate_limit::{BlockRequest, Stage};
     use forebay_core::testing::assert_parts_matter;
     use forebay_testkit::{all_engines, apply};
 
@@ -143,14 +168,22 @@ mod tests {
     #[test]
     fn bucket_depends_on_the_tenant_and_the_destination() {
         assert_parts_matter(|[tenant, destination]| {
-            let reservation = RateReservation {
-                destination: destination.parse().unwrap(),
-                tenant: Some(tenant.parse().unwrap()),
-                limit: "1/s".parse().unwrap(),
-                requests: 1,
-                now: START,
-            };
-            reservation.bucket_id()
+            let [ids, _] = RateReservation::of_one(tenant, destination, "1/s", START).bucket_ids();
+            ids.unwrap().grants
         });
+    }
+
+    impl RateReservation {
+        /// Returns the reservation of one request under a tenant's limit.
+        pub(crate) fn of_one(tenant: &str, destination: &str, limit: &str, now: super::Timestamp) -> Self {
+            Self {
+                destination: destination.parse().unwrap(),
+                tenant: tenant.parse().unwrap(),
+                tenant_limit: Some(limit.parse().unwrap()),
+                total_limit: None,
+                block: BlockRequest { stage: Stage::TenantTurn, requests: 1, grace: Duration::ZERO },
+                now,
+            }
+        }
     }
 }

@@ -417,10 +417,8 @@ async fn skip_races_replay_on_dead_head() {
 async fn purge_keeps_a_rate_bucket_that_is_used_meanwhile() {
     let (first, second) = two_hosts().await;
     let reserve = async |now: Timestamp| {
-        let destination = "api".parse().unwrap();
-        let reservation =
-            RateReservation { destination, tenant: None, limit: "1/d".parse().unwrap(), requests: 1, now };
-        first.store.rate_limits().reserve(vec![reservation]).await.unwrap()[0]
+        let reservation = RateReservation::of_one("acme", "api", "1/d", now);
+        first.store.rate_limits().reserve(vec![reservation]).await.unwrap()[0].wait
     };
     reserve(START).await;
     let now = START + Duration::from_secs(8 * 86_400);
@@ -428,7 +426,7 @@ async fn purge_keeps_a_rate_bucket_that_is_used_meanwhile() {
     let (wait, purged) = run_in_order(&first, "SELECT id FROM rate_bucket", reserve(now), purge).await;
     purged.unwrap();
     assert_eq!(wait, Duration::ZERO);
-    assert_eq!(RawConnection::open(&first).await.count("SELECT count(*) FROM rate_bucket WHERE debt > 0").await, 1);
+    assert_eq!(RawConnection::open(&first).await.count("SELECT count(*) FROM rate_bucket WHERE debt > 0").await, 2);
 }
 
 // TL-7

@@ -193,7 +193,7 @@ async fn destination_supplies_base_url_credential_and_rate_limit() {
         Sink::start(|_| SinkResponse::Raw(format!("HTTP/1.1 200 OK\r\ncontent-length: 12\r\n\r\n{TOKEN}"))).await;
     let mut api = destination(&sink);
     api.access.credential = "api".parse().ok();
-    api.access.rate_limit = "1/h burst 2".parse().ok();
+    api.access.rate_limit = "3/h burst 2".parse().ok();
     let transport = transport(&fixture, api, LOOPBACK);
     let reader = reader(10);
     let call = |path| call(&transport, &reader, path);

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_core::model::ids::{MessageId, WorkItemId};
+use forebay_core::model::rate_limit::BlockReply;
 use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_sql::SqlError;
 use forebay_sql::witness::LiveWitness;
@@ -196,7 +197,7 @@ requests! {
     direct_outcomes: RecordDirect(OwnerRequest<DirectOutcome>) => ();
     sequencings: Sequence(Sequence) => Option<FeedSegment>;
     commands: Command(Command) => Output;
-    rates: ReserveRates(Vec<RateReservation>) => Vec<Duration>;
+    rates: ReserveRates(Vec<RateReservation>) => Vec<BlockReply>;
     expiries: Expire(OwnerRequest<AdmissionRequest>) => Vec<bool>;
     admissions: Admit(OwnerRequest<AdmissionRequest>) => Vec<Admission>;
     claims: Claim(ClaimRequest) => Vec<ClaimedWorkItem>;

@@ -163,15 +163,9 @@ async fn unique_key_has_one_holder_until_it_is_released() {
 #[tokio::test]
 async fn rate_reservations_queue_per_bucket() {
     let fixture = start().await;
-    let reservation = |tenant: &str| RateReservation {
-        destination: "crm".parse().unwrap(),
-        tenant: tenant.parse().ok(),
-        limit: "1/s".parse().unwrap(),
-        requests: 1,
-        now: fixture.now(),
-    };
-    for expected in [[0, 0, 1, 0], [2, 1, 3, 1]] {
-        let waits = fixture.store.rate_limits().reserve(["a", "b", "a", ""].map(reservation).into()).await.unwrap();
-        assert_eq!(waits, expected.map(std::time::Duration::from_secs));
+    let reservation = |tenant: &str| RateReservation::of_one(tenant, "crm", "1/s", fixture.now());
+    for expected in [[0, 0, 1], [2, 1, 3]] {
+        let replies = fixture.store.rate_limits().reserve(["a", "b", "a"].map(reservation).into()).await.unwrap();
+        assert_eq!(Vec::from_iter(replies.iter().map(|reply| reply.wait.as_secs())), expected);
     }
 }

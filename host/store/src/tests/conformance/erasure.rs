@@ -67,7 +67,7 @@ async fn write_stragglers(fixture: &Fixture, tenant: &TenantName) {
     store.shards().record_service_windows(vec![window]).await.unwrap();
     let incident = crate::IncidentKey::new(crate::IncidentKind::OpenCircuit, tenant, "api");
     store.incidents().raise(vec![incident], DAY, now).await.unwrap();
-    let (gate, origin) = (Gate::Paused, GateOrigin::Destination);
+    let (gate, origin) = (Gate::Paused, GateOrigin::Tenant);
     store
         .destinations()
         .set_gate(GateChange {
@@ -85,9 +85,7 @@ async fn write_stragglers(fixture: &Fixture, tenant: &TenantName) {
 }
 
 async fn use_rate_limit(fixture: &Fixture, tenant: &TenantName) {
-    let (destination, limit) = ("api".parse().unwrap(), "1/s".parse().unwrap());
-    let reservation =
-        RateReservation { destination, tenant: Some(tenant.clone()), limit, requests: 1, now: fixture.now() };
+    let reservation = RateReservation::of_one(tenant.as_str(), "api", "1/s", fixture.now());
     fixture.store.rate_limits().reserve(vec![reservation]).await.unwrap();
 }
 
@@ -314,7 +312,7 @@ async fn deleted_tenant_refuses_hosts_that_have_not_noticed() {
 async fn unused_rate_buckets_are_deleted() {
     let fixture = start().await;
     use_rate_limit(&fixture, &tenant()).await;
-    for (days, purged) in [(6, 0), (8, 1), (9, 0)] {
+    for (days, purged) in [(6, 0), (8, 2), (9, 0)] {
         assert_eq!(fixture.store.rate_limits().purge(64, START + days * DAY).await.unwrap(), purged);
     }
 }

@@ -1,0 +1,141 @@
+//! Two hosts on one store, with a manual clock.
+
+use forebay_core::model::time::Timestamp;
+use forebay_store::testing::Fixture;
+
+use super::*;
+
+const TICK: Duration = Duration::from_millis(50);
+const SECOND: Duration = Duration::from_secs(1);
+
+/// A host's number, a tenant and its kind of requests.
+type Caller = (usize, &'static str, Traffic);
+
+struct Cluster {
+    fixture: Fixture,
+    hosts: [Arc<RateLimiter>; 2],
+    limits: Limits,
+    /// Every request that has been allowed.
+    sent: Vec<(Timestamp, Caller)>,
+}
+
+impl Cluster {
+    /// An empty limit stands for none.
+    async fn new(tenant: &str, total: &str) -> Self {
+        let fixture = Fixture::new().await;
+        let host =
+            |_| Arc::new(RateLimiter::new(fixture.store.clone(), TenantDirectory::default(), fixture.env.clone()));
+        let hosts = std::array::from_fn(host);
+        let limits = Limits { tenant: tenant.parse().ok(), total: total.parse().ok() };
+        Self { fixture, hosts, limits, sent: Vec::new() }
+    }
+
+    fn try_send(&mut self, caller: Caller) -> Result<(), Duration> {
+        let (host, tenant, traffic) = caller;
+        // The test takes the place of the flushing task, which sleeps in real time.
+        self.hosts[host].state.lock().is_flushing = true;
+        self.hosts[host].try_acquire(&tenant.parse().unwrap(), &"api".parse().unwrap(), traffic, self.limits)?;
+        self.sent.push((self.fixture.now(), caller));
+        Ok(())
+    }
+
+    /// Sends a host's reservations to the store. Returns `false` if it has none.
+    async fn flush(&self, host: usize) -> bool {
+        let Some((consumers, reservations)) = self.hosts[host].next_batch() else { return false };
+        self.hosts[host].complete(&consumers, &self.fixture.store.rate_limits().reserve(reservations).await.unwrap());
+        true
+    }
+
+    /// Lets each caller send as much as it may, at every `tick` of `duration`.
+    async fn flood(&mut self, callers: &[Caller], tick: Duration, duration: Duration) {
+        let end = self.fixture.now() + duration;
+        while self.fixture.now() < end {
+            for &caller in callers {
+                while self.try_send(caller).is_ok() || self.flush(caller.0).await {}
+            }
+            self.fixture.clock.advance(tick);
+        }
+    }
+
+    /// Returns the most requests that the selected callers have sent in any one period.
+    fn peak(&self, period: Duration, is_selected: impl Fn(&Caller) -> bool) -> usize {
+        let times = Vec::from_iter(self.sent.iter().filter(|(_, caller)| is_selected(caller)).map(|(at, _)| *at));
+        let from = |(index, at): (usize, &Timestamp)| times[index..].partition_point(|other| *other < *at + period);
+        times.iter().enumerate().map(from).max().unwrap_or(0)
+    }
+
+    fn count(&self, caller: Caller) -> usize {
+        self.sent.iter().filter(|(_, other)| *other == caller).count()
+    }
+}
+
+const ACME: [Caller; 2] = [(0, "acme", Traffic::Messages), (1, "acme", Traffic::Reads)];
+const UMBRELLA: Caller = (1, "umbrella", Traffic::Messages);
+
+// CRD-6
+#[tokio::test]
+async fn no_period_has_more_requests_than_the_limit() {
+    for (limit, requests, seconds) in
+        [("10/s", 10, 1), ("100/s", 100, 1), ("20/2s burst 5", 20, 2), ("4/s burst 9", 4, 1)]
+    {
+        let mut cluster = Cluster::new(limit, "").await;
+        let period = seconds * SECOND;
+        // The pause fills the bucket, and leaves both hosts with reservations that they have not used.
+        for _ in 0..2 {
+            cluster.flood(&ACME, TICK, 2 * period).await;
+            cluster.fixture.clock.advance(10 * period);
+        }
+        assert!(cluster.peak(period, |_| true) <= requests, "{limit}: {}", cluster.peak(period, |_| true));
+        assert!(cluster.sent.len() >= 5 * requests / 2, "{limit}: {}", cluster.sent.len());
+    }
+}
+
+// CRD-6
+#[tokio::test]
+async fn both_limits_hold_together_and_callers_take_turns() {
+    let mut cluster = Cluster::new("2/s", "3/s").await;
+    let callers = [ACME[0], ACME[1], UMBRELLA];
+    cluster.flood(&callers, TICK, 10 * SECOND).await;
+    assert!(cluster.peak(SECOND, |_| true) <= 3);
+    assert!(cluster.peak(SECOND, |caller| caller.1 == "acme") <= 2);
+    let counts = callers.map(|caller| cluster.count(caller));
+    assert!(counts.iter().all(|count| *count >= 5), "{counts:?}");
+}
+
+// CRD-6
+#[tokio::test]
+async fn callers_that_come_back_late_do_not_send_together() {
+    let mut cluster = Cluster::new("", "1/m").await;
+    let callers = [ACME[0], ACME[1], UMBRELLA];
+    cluster.flood(&callers, SECOND, SECOND).await;
+    cluster.fixture.clock.advance(600 * SECOND);
+    cluster.flood(&callers, SECOND, 70 * SECOND).await;
+    assert_eq!((cluster.peak(60 * SECOND, |_| true), cluster.sent.len()), (1, 3));
+}
+
+// CRD-6
+#[tokio::test]
+async fn caller_that_is_always_slow_still_sends() {
+    let mut cluster = Cluster::new("10/s", "").await;
+    for _ in 0..30 {
+        while cluster.try_send(ACME[0]).is_ok() {}
+        cluster.flush(0).await;
+        cluster.flood(&ACME[1..], TICK, SECOND / 2).await;
+    }
+    assert!(cluster.count(ACME[0]) >= 3, "{}", cluster.count(ACME[0]));
+    assert!(cluster.peak(SECOND, |_| true) <= 10);
+}
+
+// CRD-6
+#[tokio::test]
+async fn reserved_blocks_are_spent_without_the_store() {
+    let mut cluster = Cluster::new("1000/s", "").await;
+    let mut reservations = 0;
+    while cluster.sent.len() < 1_000 {
+        if cluster.try_send(ACME[0]).is_err() {
+            reservations += usize::from(cluster.flush(0).await);
+            cluster.fixture.clock.advance(TICK / 5);
+        }
+    }
+    assert!(reservations <= 70, "{reservations}");
+}
