@@ -134,8 +134,6 @@ pub struct GateStatus {
     pub gate: Gate,
     /// Reason recorded when the gate was set. A tenant's token sees it only for its own destinations.
     pub reason: Option<String>,
-    /// Whether the host paused the lanes because the destination returned `410 Gone`.
-    pub gone: bool,
     /// When the gate was last changed.
     pub changed_at: Timestamp,
 }

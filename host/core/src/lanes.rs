@@ -14,6 +14,7 @@
 //!   share.
 //! - [`SharedLimits`] bound the unordered lanes of an endpoint together. Unless a limit is configured, they adapt to
 //!   the load that its API can take.
+//! - [`WriteGuard`] stops the writes that an outage would leave uncertain; [`Withholding`] says for how long.
 //! - [`Layout`] assigns executors to queue classes.
 //! - [`assign_shards`] assigns shards to hosts; [`ShardEpoch`] identifies one host's lease of a shard, so that an
 //!   attempt in flight stays with its sender when the shard moves.
@@ -41,7 +42,9 @@ mod shared_limits;
 #[cfg(any(test, feature = "test-util"))]
 mod testing;
 mod turn;
+mod withholding;
 mod work;
+mod write_guard;
 
 pub use adaptive::{LimitReason, Load};
 pub use block_reason::BlockReason;
@@ -62,4 +65,6 @@ pub use shared_limits::{Demand, SharedLimits};
 #[cfg(any(test, feature = "test-util"))]
 pub use testing::{Share, work_until};
 pub use turn::{MESSAGE_COST_MAX, Offer, Turn, TurnLimits, message_cost};
+pub use withholding::Withholding;
 pub use work::{Amount, WORK_CLASS_COUNT, WorkClass, WorkPlan, WorkPlanError, WorkScheduler, WorkShare};
+pub use write_guard::{GuardTicket, Passage, Witness, WriteGuard};

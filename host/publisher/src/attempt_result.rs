@@ -28,8 +28,6 @@ use forebay_tenants::{Access, MatchedRule};
 
 use super::message::ClaimedMessage;
 
-/// `410 Gone` (RFC 9110, 15.5.11).
-pub(super) const GONE: u16 = 410;
 /// `505 HTTP Version Not Supported` (RFC 9110, 15.6.6).
 const VERSION_NOT_SUPPORTED: u16 = 505;
 /// Statuses besides `401` with which APIs answer a wrong key or signature, or one that lacks a permission.
@@ -283,8 +281,6 @@ pub(super) enum AttemptResult {
     Failed { status: Option<u16>, error: String },
     /// The request was at least partly sent and may have been accepted.
     Unknown { status: Option<u16>, error: String },
-    /// The destination returned `410 Gone`, which pauses its lanes until an operator resumes them.
-    Gone,
     /// The message was rejected permanently.
     Permanent { status: Option<u16>, error: String },
     /// The host refused to connect, because the address is one that this destination may not reach.
@@ -324,7 +320,6 @@ impl AttemptResult {
             AttemptResult::HandedOff => Outcome::HandedOff,
             AttemptResult::Busy { retry_after, .. } => Outcome::Retriable { retry_after: *retry_after },
             AttemptResult::Failed { .. }
-            | AttemptResult::Gone
             | AttemptResult::Denied(_)
             | AttemptResult::Misconfigured(_)
             | AttemptResult::Aborted(_) => Outcome::Retriable { retry_after: None },
@@ -341,7 +336,6 @@ impl AttemptResult {
             | AttemptResult::Unknown { status, .. }
             | AttemptResult::Permanent { status, .. } => *status,
             AttemptResult::Busy { status, .. } => Some(*status),
-            AttemptResult::Gone => Some(GONE),
             AttemptResult::HandedOff
             | AttemptResult::Denied(_)
             | AttemptResult::Misconfigured(_)
@@ -357,7 +351,6 @@ impl AttemptResult {
                 Some(delay) => format!("{} and asks to wait {} ms", describe_failure(*status), delay.as_millis()),
                 None => describe_failure(*status),
             }),
-            AttemptResult::Gone => Some(format!("destination returned HTTP {GONE} Gone; lane paused")),
             AttemptResult::Failed { error, .. }
             | AttemptResult::Unknown { error, .. }
             | AttemptResult::Permanent { error, .. }
@@ -388,7 +381,7 @@ impl AttemptResult {
             AttemptResult::Accepted(_)
             | AttemptResult::HandedOff
             | AttemptResult::Permanent { status: Some(_), .. } => lanes::AttemptHealth::Healthy,
-            AttemptResult::Busy { .. } | AttemptResult::Gone => lanes::AttemptHealth::Inconclusive,
+            AttemptResult::Busy { .. } => lanes::AttemptHealth::Inconclusive,
             AttemptResult::Failed { status: None, .. } => lanes::AttemptHealth::Failed,
             AttemptResult::Failed { .. } | AttemptResult::Unknown { .. } if attempt > 1 => {
                 lanes::AttemptHealth::Repeated
@@ -408,13 +401,7 @@ impl AttemptResult {
     /// Returns `true` if the attempt counts against the retry budget. Throttled and aborted attempts and those that
     /// need operator action are refunded.
     pub(super) fn consumes_attempt(&self) -> bool {
-        !matches!(
-            self,
-            AttemptResult::Busy { .. }
-                | AttemptResult::Gone
-                | AttemptResult::Misconfigured(_)
-                | AttemptResult::Aborted(_)
-        )
+        !matches!(self, AttemptResult::Busy { .. } | AttemptResult::Misconfigured(_) | AttemptResult::Aborted(_))
     }
 }
 

@@ -30,10 +30,10 @@
 //! its outcome.
 
 use std::collections::HashMap;
+use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::message::{MessageEntry, MessageKind, MessageState, Outcome, UncertainPolicy};
 use forebay_core::model::step::StepCall;
@@ -41,18 +41,17 @@ use forebay_core::model::storage::QuotaLevel;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 use forebay_platform::rate_limited_log::RateLimitedLog;
-use forebay_store::{
-    Admission, AdmissionRequest, Backoff, GateChange, GateOrigin, OutcomeRecord, Payload, ShardLease, Store, StoreError,
-};
+use forebay_store::{Admission, AdmissionRequest, Backoff, OutcomeRecord, Payload, ShardLease, Store, StoreError};
 use forebay_tenants::{Postponement, PostponementReason};
 use futures_util::future::{join, join_all};
 use metrics::{Counter, Histogram};
 use tokio::runtime::Handle;
+use tokio_util::task::TaskTracker;
 
 use super::aborts::Aborts;
 use super::adapter::CAPABILITY_LOST;
 use super::admission::{AdmissionBatch, AdmissionQueue, SizeClass};
-use super::attempt_result::{AttemptReport, AttemptResult, GONE, RetryState, describe_failure};
+use super::attempt_result::{AttemptReport, AttemptResult, RetryState};
 use super::backoffs::BackoffWriter;
 use super::claim::{Claim, TimeUpperBound};
 use super::message::{ClaimResult, ClaimedMessage};
@@ -79,6 +78,10 @@ pub(super) struct Engine {
     pub(super) service_gaps: Histogram,
     pub(super) service_log: Arc<ServiceLog>,
     pub(super) routes: Routes,
+    /// The number of hosts that share the database.
+    pub(super) hosts: AtomicU32,
+    /// The writes in flight that are not safe to repeat. Closed once the host is stopping, and starts no further one.
+    pub(super) risky_writes: TaskTracker,
     /// Takes the responses of steps straight to the runs that are still in memory.
     pub(super) runs: OnceLock<Recipient>,
     pub(super) runtime: Handle,
@@ -113,9 +116,10 @@ impl Engine {
     pub(super) async fn publish(self: Arc<Self>, class: SizeClass) {
         while let Some((mut batches, call_permit)) = self.admission_queues[class as usize].next_batches().await {
             for AdmissionBatch { latest, claims, .. } in &mut batches {
-                // This comes first, so that a postponed step takes nothing from a rate limit.
+                // These come first, so that a postponed step takes nothing from a rate limit.
                 Box::pin(self.postpone_steps_over_quota(claims)).await;
-                let RoutedClaims { mut granted, postponed } = self.refresh_routes(std::mem::take(claims), |_| None);
+                let screened = self.screen(std::mem::take(claims)).await;
+                let RoutedClaims { mut granted, postponed } = self.refresh_routes(screened, |_| None);
                 if !postponed.is_empty() {
                     granted.extend(Box::pin(self.connect_steps(postponed)).await);
                 }
@@ -345,7 +349,7 @@ impl Engine {
     }
 
     /// Loads payloads. Returns an empty map if the store keeps failing, and the attempts then end without being sent.
-    async fn payloads(&self, ids: Vec<MessageId>) -> HashMap<MessageId, Payload> {
+    pub(super) async fn payloads(&self, ids: Vec<MessageId>) -> HashMap<MessageId, Payload> {
         if ids.is_empty() {
             return HashMap::new();
         }
@@ -376,12 +380,21 @@ impl Engine {
         let step = payload.as_ref().and_then(|payload| Some((payload.work_item_id?, call?.tag.number)));
         let reports_uncertain = payload.as_ref().is_some_and(Payload::reports_uncertain);
         let timeout = claim.route.adapter.timeout(payload.as_ref());
+        let profile =
+            claim.route.screen.as_ref().zip(payload.as_ref()).map(|(screen, payload)| screen.profile(payload));
         let id = claim.message.id;
         let kind = if step.is_some() { MessageKind::Request } else { MessageKind::Message };
 
         let connection = claim.permit.as_mut().and_then(InFlightPermit::take_connection);
         let latency = self.service_log.await_response(lease.shard, &claim.message, kind);
-        let report = self.call_adapter(&claim, attempt, connection, payload, send_deadline).await;
+        let writing = profile.as_ref().filter(|profile| profile.is_risky).map(|_| self.risky_writes.token());
+        let report = if writing.is_some() && self.risky_writes.is_closed() {
+            // It was screened just before the host began to stop.
+            Some(AttemptResult::Aborted("the host is stopping".to_owned()).into())
+        } else {
+            self.call_adapter(&claim, attempt, connection, payload, send_deadline).await
+        };
+        drop(writing);
         latency.complete();
         let is_aborted = report.is_none();
         // The request was dropped in flight, so it may have arrived. That says nothing about the destination's health.
@@ -389,12 +402,6 @@ impl Engine {
             is_unrelated: true,
             ..AttemptResult::no_response("the request was aborted").into()
         });
-        // *Notifications* tell the operator's application about runs and connections, and are sent under reserved
-        // tenant names. The application may answer one with 410 because one user is gone. That must not pause the lane,
-        // which no real tenant could resume (NTF-3).
-        if report.result == AttemptResult::Gone && claim.message.tenant.is_reserved() {
-            report.result = AttemptResult::Failed { status: Some(GONE), error: describe_failure(GONE) };
-        }
         let mut policy = claim.route.policy;
         // A request that may have arrived is not repeated if its flow has aborted it, or has asked to be told of an
         // uncertain outcome.
@@ -404,19 +411,16 @@ impl Engine {
         let elapsed = self.env.clock.monotonic().saturating_sub(started_at);
         claim.route.metrics.record_attempt(kind, &report.result, elapsed);
         let finished_at = latest.now(&*self.env.clock);
-        let gone = report.result == AttemptResult::Gone;
-        if gone {
-            self.pause(&claim.message).await;
-        }
+        let lane_delay = self.learn(&mut claim, profile.filter(|_| !is_aborted), &report, started_at);
 
         // The lane learns of the result from `claim_result`, and the store from `record`.
         let after = report.decide(RetryState { elapsed, ..retries }, &policy, finished_at);
-        let backoff_until = report.lane_delay(&policy.retry).map(|delay| finished_at + delay);
+        let backoff_until = lane_delay.map(|delay| finished_at + delay);
         if let Some(until) = backoff_until {
             self.store_backoff(&claim.message, finished_at, until);
         }
         let load = report.load(attempt, elapsed, timeout);
-        let claim_result = ClaimResult::Outcome { after, backoff_until, health: report.health(attempt), load, gone };
+        let claim_result = ClaimResult::Outcome { after, backoff_until, health: report.health(attempt), load };
         let outcome = report.result.outcome();
         let record = OutcomeRecord {
             id,
@@ -501,32 +505,6 @@ impl Engine {
                 started_at: now,
                 ends_at: until.min(now + Backoff::REQUESTED_MAX),
             });
-        }
-    }
-
-    /// Pauses the tenant's lanes to a destination that returned 410, until an operator resumes them.
-    ///
-    /// The *gate*, which says whether lanes are open or paused, is written to the store, where shards pick it up like
-    /// any operator change.
-    async fn pause(&self, message: &ClaimedMessage) {
-        let tenant = &message.tenant;
-        let destination = &message.destination;
-        tracing::error!("destination returned 410 Gone; pausing its lanes");
-        let change = GateChange {
-            destination: destination.clone(),
-            tenant: Some(tenant.clone()),
-            gate: Gate::Paused,
-            reason: Some("destination returned HTTP 410 Gone".to_owned()),
-            origin: GateOrigin::Destination,
-            now: self.env.now(),
-        };
-        let mut retry = StoreRetry::brief(&self.store);
-        while let Err(error) = self.store.destinations().set_gate(change.clone()).await {
-            if !retry.wait(&error).await {
-                // The next 410 response triggers another try.
-                tracing::warn!(%error, "failed to pause lanes");
-                return;
-            }
         }
     }
 }

@@ -23,6 +23,7 @@ use super::adapter::Adapter;
 use super::message::{ClaimKind, ClaimResult, ClaimedMessage};
 use super::metrics::DestinationMetrics;
 use super::permits::InFlightPermit;
+use super::screen::{Screen, Ticket};
 use super::send_deadline::SendDeadline;
 use super::service_log::Stopwatch;
 
@@ -34,6 +35,8 @@ pub(super) struct Route {
     pub(super) adapter: Box<dyn Adapter>,
     pub(super) policy: DeliveryPolicy,
     pub(super) metrics: DestinationMetrics,
+    /// `None` unless it is an HTTP destination.
+    pub(super) screen: Option<Arc<Screen>>,
 }
 
 /// Reports the result of a [`ClaimedMessage`] to its shard, which then releases the claim's permits.
@@ -71,6 +74,8 @@ pub(super) struct Claim {
     pub(super) claimed_at: Duration,
     /// Measures the time from the claim until its admission, which is part of its lane's wait for service.
     pub(super) gap: Stopwatch,
+    /// Set if it is a write that tests whether its API has recovered.
+    pub(super) trial: Option<Ticket>,
     /// What the claim reports when it is dropped.
     pub(super) result: ClaimResult,
     pub(super) settlements: mpsc::Sender<Settlement>,
@@ -95,6 +100,8 @@ impl Claim {
 
 impl Drop for Claim {
     fn drop(&mut self) {
+        // The shard's next claim must find the trial refunded.
+        self.trial = None;
         send_settlement(&self.settlements, &self.message, self.result, self.permit.take());
     }
 }

@@ -19,6 +19,7 @@
 //!
 //! Scheduling, fairness and lane limits belong to the timeline, which acquires a permit for each message before handing
 //! it over. The publisher reports failures and rate limit waits to the timeline, which suspends the lanes.
+//! The exception is a wait that depends on a request's payload, which `screen` decides.
 
 pub mod blobs;
 pub mod destinations;
@@ -35,6 +36,8 @@ mod message;
 mod outcomes;
 mod permits;
 mod routes;
+mod screen;
+mod screening;
 mod step_lanes;
 mod step_path;
 mod store_retry;
@@ -62,6 +65,7 @@ pub mod testing;
 #[cfg(test)]
 mod tests;
 
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -189,7 +193,7 @@ impl Publisher {
     ) -> Result<Self, ClientError> {
         let ClientOptions { allow_networks, ca_file, deny_addresses, pool, proxy } = &options.outbound;
         let tls = outbound::client_config("publish.ca_file", ca_file.as_deref())?;
-        let response_memory = FairSemaphore::new(options.response_bytes_max, tenants);
+        let response_memory = FairSemaphore::new(options.response_bytes_max, tenants.clone());
         let waits = Arc::<Waits>::default();
         let client = |networks: &[String]| -> Result<_, ClientError> {
             let guard = Guard::new(networks, deny_addresses)?;
@@ -225,7 +229,7 @@ impl Publisher {
             let http = Arc::clone(if destination.name.is_owned() { &owned } else { &shared });
             adapter(Clients { http, sql: Arc::clone(&sql_context) }, Arc::clone(destination))
         };
-        let routes = Routes::new(destinations, Box::new(make_adapter));
+        let routes = Routes::new(destinations, Box::new(make_adapter), tenants);
         set_spreads(&store, destinations);
         Ok(Self {
             permit_pool,
@@ -241,6 +245,8 @@ impl Publisher {
                 lateness: histogram!(metrics::LATENESS),
                 service_gaps: histogram!(metrics::SERVICE_GAP),
                 routes,
+                hosts: AtomicU32::new(1),
+                risky_writes: TaskTracker::new(),
                 runs: OnceLock::new(),
                 runtime: Handle::current(),
                 direct_steps: counter!(metrics::DIRECT_STEPS),
@@ -260,6 +266,17 @@ impl Publisher {
         set_spreads(&self.engine.store, destinations);
         self.permit_pool.set_destinations(destinations);
         self.engine.routes.set_destinations(destinations);
+    }
+
+    /// Says how many hosts share the database. They divide the writes that an outage may leave uncertain (LAN-10).
+    pub fn set_hosts(&self, hosts: u32) {
+        self.engine.hosts.store(hosts, Ordering::Relaxed);
+    }
+
+    /// Starts no further write that would not be repeated if it were cut off, and waits for those in flight.
+    pub async fn finish_writes(&self) {
+        self.engine.risky_writes.close();
+        self.engine.risky_writes.wait().await;
     }
 
     /// Checks a URL against the address guard, without resolving DNS names.
@@ -369,6 +386,7 @@ impl Publisher {
                 access: Access::default(),
                 send_deadline: send_deadline.clone(),
                 claimed_at: now,
+                trial: None,
                 result: ClaimResult::NotAdmitted,
                 settlements: settlements.clone(),
                 permit: Some(permit),

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use forebay_core::lanes::{AttemptHealth, Load};
+use forebay_core::lanes::{AttemptHealth, Load, Withholding};
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::message::AfterAttempt;
 use forebay_core::model::names::{DestinationName, TenantName};
@@ -112,6 +112,8 @@ pub enum ClaimResult {
     /// flows that try the new credential may use it, which can be in the same lane. The message's run may be over a
     /// storage quota. Or the clock has jumped back to before the message's due time.
     Postponed,
+    /// Not admitted: requests like this one must wait, but the rest of its lane may go on. The message is unchanged.
+    Withheld(Withholding),
     /// Admitted, and the outcome is durable.
     Outcome {
         /// Transition applied to the message.
@@ -123,8 +125,6 @@ pub enum ClaimResult {
         /// What the attempt shows about the destination's load, to which the lane adapts its number of requests in
         /// flight.
         load: Load,
-        /// Whether the destination returned `410 Gone`, which pauses its lanes.
-        gone: bool,
     },
     /// Possibly admitted, but no outcome was recorded. The message may still be `publishing`, so the shard must look it
     /// up and recover the attempt.

@@ -10,11 +10,13 @@ use std::sync::Arc;
 
 use forebay_core::model::destination::{Destination, Destinations, TIMER_DELIVERY_POLICY};
 use forebay_core::model::names::DestinationName;
+use forebay_core::model::tenant::TenantDirectory;
 use parking_lot::{Mutex, RwLock};
 
 use super::adapter::{Adapter, TimerAdapter};
 use super::claim::Route;
 use super::metrics::DestinationMetrics;
+use super::screen::Screen;
 
 /// Creates the adapter for a destination.
 type MakeAdapter = Box<dyn Fn(&Arc<Destination>) -> Box<dyn Adapter> + Send + Sync>;
@@ -28,17 +30,24 @@ pub(super) struct Routes {
     /// due, it is handed to a flow instead of being sent, so it needs no settings.
     timers: Arc<Route>,
     make_adapter: MakeAdapter,
+    tenants: TenantDirectory,
 }
 
 impl Routes {
-    pub(super) fn new(destinations: &Destinations, make_adapter: MakeAdapter) -> Self {
+    pub(super) fn new(destinations: &Destinations, make_adapter: MakeAdapter, tenants: TenantDirectory) -> Self {
         let timers = Route {
             adapter: Box::new(TimerAdapter),
             policy: TIMER_DELIVERY_POLICY,
             metrics: DestinationMetrics::for_timers(),
+            screen: None,
         };
-        let routes =
-            Self { table: RwLock::default(), applied: Mutex::default(), timers: Arc::new(timers), make_adapter };
+        let routes = Self {
+            table: RwLock::default(),
+            applied: Mutex::default(),
+            timers: Arc::new(timers),
+            make_adapter,
+            tenants,
+        };
         routes.set_destinations(destinations);
         routes
     }
@@ -51,6 +60,7 @@ impl Routes {
                 adapter: (self.make_adapter)(destination),
                 policy: destination.policy(),
                 metrics: DestinationMetrics::new(name.metric_label()),
+                screen: Screen::of(destination, &self.tenants),
             });
             match route {
                 Some(route) => self.table.write().insert(name.clone(), Arc::new(route)),

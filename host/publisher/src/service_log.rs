@@ -205,15 +205,20 @@ impl Stopwatch {
             Awaited::Response(kind) => service.steps += u64::from(kind == MessageKind::Request),
         }
     }
-}
 
-impl Drop for Stopwatch {
-    fn drop(&mut self) {
+    /// Ends the measurement, although what it awaits has not happened.
+    pub(super) fn stop(&self) {
         let now = self.log.clock.monotonic();
         let mut state = self.log.state.lock();
         // A claim that was not admitted does not count as an admission, but its lane's wait still counts.
         if let Some(Measurement { endpoint, began_at, awaited }) = state.open.remove(&self.number) {
             state.ended.entry(endpoint).or_default().add_time(awaited, now.saturating_sub(began_at));
         }
+    }
+}
+
+impl Drop for Stopwatch {
+    fn drop(&mut self) {
+        self.stop();
     }
 }

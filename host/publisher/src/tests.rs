@@ -397,6 +397,7 @@ async fn run_with_faults(seed: u64) {
             | ClaimResult::NotAdmitted
             | ClaimResult::LanePostponed(_)
             | ClaimResult::Postponed
+            | ClaimResult::Withheld(_)
             | ClaimResult::Recalled => {
                 matches!(state, MessageState::Scheduled | MessageState::Cancelled)
             }

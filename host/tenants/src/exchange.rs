@@ -78,7 +78,8 @@ pub struct Judgement {
 /// One of a destination's `response_rules`, as an error message names it.
 #[derive(Debug, Clone, Copy)]
 pub struct MatchedRule {
-    index: usize,
+    /// Its position among them.
+    pub index: usize,
     /// What the rule says of the response.
     pub means: ResponseMeaning,
 }

@@ -45,10 +45,7 @@ use forebay_publisher::{ClaimKind, ClaimResult, ClaimedMessage, InFlightPermit, 
 /// multiple of the limit.
 pub(super) const OVERDRAFT_MAX: usize = 4;
 /// The longest time for which a message is [postponed](ClaimResult::Postponed).
-pub(super) const POSTPONEMENT_MAX: Duration = Duration::from_secs(5);
-/// Backoff after `410 Gone`. That response pauses the destination's lanes through a setting in the store (their
-/// *gate*), and this is long enough for the shard to observe it.
-const GONE_BACKOFF: Duration = Duration::from_secs(5);
+const POSTPONEMENT_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 struct Claim {
@@ -430,6 +427,11 @@ impl Claims {
                 let delay = Duration::from_millis(batch.lane(entry.lane).pending());
                 Disposition::RequeueAt(now + delay.clamp(Postponement::CONNECTING_WAIT, POSTPONEMENT_MAX))
             }
+            ClaimResult::Withheld(withholding) => {
+                let until = now + withholding.delay(entry.id, batch.lane(entry.lane).pending());
+                schedule.record_withholding(entry.lane, withholding.reason, until);
+                Disposition::RequeueAt(until)
+            }
             ClaimResult::MaybeExpired => Disposition::AwaitExpiry,
         };
         if matches!(result, ClaimResult::NotAdmitted | ClaimResult::Recalled) && !superseded {
@@ -521,12 +523,7 @@ fn pace_lane(schedule: &mut Schedule, lane: LaneNumber, result: ClaimResult, now
     if let ClaimResult::LanePostponed(delay) = result {
         schedule.back_off(lane, now + delay, now);
     }
-    if let ClaimResult::Outcome { after, backoff_until, gone, .. } = result {
-        if gone {
-            // The pause takes effect only when the shard reads it from the store, so the lane backs off until then. If
-            // storing the pause has failed, the next attempt triggers it again.
-            schedule.back_off(lane, now + GONE_BACKOFF, now);
-        }
+    if let ClaimResult::Outcome { after, backoff_until, .. } = result {
         if let Some(until) = backoff_until {
             schedule.back_off(lane, until.min(now + Backoff::REQUESTED_MAX), now);
         }
@@ -549,6 +546,7 @@ fn attempt_signals(result: &ClaimResult) -> (AttemptHealth, Load) {
         | ClaimResult::Recalled
         | ClaimResult::LanePostponed(_)
         | ClaimResult::Postponed
+        | ClaimResult::Withheld(_)
         | ClaimResult::Unrecorded => (AttemptHealth::NotCalled, Load::Unknown),
     }
 }

@@ -254,6 +254,7 @@ impl HostHeartbeat {
                     // This comes first, because a shard uses its epoch's deadline as soon as it sees its lease renewed.
                     self.epochs.record_heartbeat(&epochs, &hosts, deadline, now);
                     send_renewals(&holders, &hosts, deadline);
+                    self.reports.peers.update(&hosts);
                     let grace = self.ttl.mul_f64(OUTAGE_FRACTION);
                     outage.observe_clock(&hosts, now, grace);
                     if host.is_some() && !is_stopping && outage.may_reassign(now, grace) {
@@ -282,6 +283,7 @@ impl HostHeartbeat {
                     // Removing an epoch from the list lets the next owner deal with any attempts that it has left.
                     () = self.epochs.ended.notified() => break,
                     () = self.renewals.heartbeat_now.notified() => break,
+                    () = self.reports.outage_began.notified(), if host.is_some() => break,
                     () = self.store.pause_between(earliest.saturating_sub(now), latest.saturating_sub(now)) => {}
                     Ok(()) = self.wake.changed() => {}
                 }

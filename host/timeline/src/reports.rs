@@ -10,6 +10,8 @@
 //! The metrics recorder never forgets a series, and any number of tenants may be among the worst at some time. The
 //! series of lanes are therefore made anew for each scrape, from the reports.
 
+mod peers;
+
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,7 +23,11 @@ use forebay_platform::{env, recorder};
 use forebay_store::{BlockedLane, ShardId};
 use metrics::{Unit, describe_gauge, gauge};
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio::time::Instant;
+
+use self::peers::PeerReports;
+pub(super) use self::peers::Peers;
 
 /// Number of endpoints per shard that have their own series. The rest are summed as `other`.
 const LABELED_ENDPOINTS_MAX: usize = 64;
@@ -41,7 +47,12 @@ const WRITE_LIMIT: &str = "forebay_timeline_lane_write_limit";
 
 /// The reports of a host's shards.
 #[derive(Default)]
-pub(super) struct LaneReports(Mutex<BTreeMap<ShardId, ShardReport>>);
+pub(super) struct LaneReports {
+    shards: Mutex<BTreeMap<ShardId, ShardReport>>,
+    /// Notified when a shard has more failing endpoints than before, which the other hosts should learn soon.
+    pub outage_began: Notify,
+    pub peers: PeerReports,
+}
 
 struct ShardReport {
     /// The endpoints with the largest backlogs and the longest lags, which get their own series.
@@ -94,6 +105,8 @@ pub(super) struct EndpointReport {
     /// adapt to the destination, so each comes with the reason for its value.
     pub limit: (u32, LimitReason),
     pub write_limit: (u32, LimitReason),
+    /// Whether its circuit allows only probes, or its writes are withheld because they keep failing.
+    pub is_failing: bool,
     pub sums: LaneSums,
 }
 
@@ -188,15 +201,19 @@ impl LaneReports {
             }
         }
         let has_long_lag = endpoints.iter().any(|endpoint| endpoint.long_lag().is_some());
-        let mut reports = self.0.lock();
+        let mut reports = self.shards.lock();
         let previous = reports.get(&shard).and_then(|report| report.findings_from);
         let findings_from = has_long_lag.then(|| previous.unwrap_or_else(|| env::deadline(LASTING_LAG)));
+        let failing = |endpoints: &[EndpointReport]| endpoints.iter().filter(|endpoint| endpoint.is_failing).count();
+        if failing(&endpoints) > reports.get(&shard).map_or(0, |report| failing(&report.worst)) {
+            self.outage_began.notify_one();
+        }
         reports.insert(shard, ShardReport { worst: endpoints, other, busy_tenants, findings_from });
     }
 
     /// Describes the longest lasting wait for each reason (OBS-16).
     pub(super) fn findings(&self) -> Vec<Finding> {
-        let reports = self.0.lock();
+        let reports = self.shards.lock();
         let mut waits = Vec::new();
         for report in reports.values().filter(|report| report.findings_from.is_some_and(env::has_passed)) {
             waits.extend(report.worst.iter().filter_map(|endpoint| Some((endpoint.long_lag()?, endpoint))));
@@ -222,7 +239,7 @@ impl LaneReports {
     /// Returns the tenants that have messages due or in flight on any shard.
     pub(super) fn busy_tenants(&self) -> BTreeMap<TenantName, BusyTenant> {
         let mut tenants = BTreeMap::<TenantName, (u32, BusyTenant)>::new();
-        for (name, part) in self.0.lock().values().flat_map(|report| &report.busy_tenants) {
+        for (name, part) in self.shards.lock().values().flat_map(|report| &report.busy_tenants) {
             let (shards, sum) = tenants.entry(name.clone()).or_default();
             *shards += 1;
             sum.lanes += part.lanes;
@@ -240,19 +257,19 @@ impl LaneReports {
     /// Returns the lanes that have waited longest for a reason that only this host knows.
     pub(super) fn blocked_lanes(&self) -> Vec<BlockedLane> {
         let mut lanes = Vec::new();
-        for (&shard, report) in self.0.lock().iter() {
-            for EndpointReport { tenant, destination, sums, .. } in &report.worst {
-                // Every host can read from the database that a lane is closed or paused. And that one ordering key
-                // waits for its first message says nothing about the endpoint's other keys.
-                if let Some((lag, reason)) = sums.lag
-                    && lag >= BLOCKED_AFTER
-                    && !matches!(reason, BlockReason::LaneClosed | BlockReason::LanePaused | BlockReason::OrderingHead)
-                {
-                    lanes.push((
-                        lag,
-                        BlockedLane { shard, tenant: tenant.clone(), destination: destination.clone(), reason },
-                    ));
-                }
+        for (&shard, report) in self.shards.lock().iter() {
+            for EndpointReport { tenant, destination, is_failing, sums, .. } in &report.worst {
+                let reason = match sums.lag {
+                    // Every host can read from the database that a lane is closed or paused.
+                    Some((_, BlockReason::LaneClosed | BlockReason::LanePaused)) => continue,
+                    // The other hosts restrain their own lanes, even if nothing is due here at the moment.
+                    _ if *is_failing && sums.pending > 0 => BlockReason::CircuitOpen,
+                    // That one ordering key waits for its first message says nothing about the endpoint's other keys.
+                    Some((lag, reason)) if lag >= BLOCKED_AFTER && reason != BlockReason::OrderingHead => reason,
+                    Some(_) | None => continue,
+                };
+                let lane = BlockedLane { shard, tenant: tenant.clone(), destination: destination.clone(), reason };
+                lanes.push((sums.lag(), lane));
             }
         }
         lanes.sort_by_key(|(lag, _)| Reverse(*lag));
@@ -273,7 +290,7 @@ impl LaneReports {
             describe_gauge!(LAG, Unit::Seconds, "Time for which the oldest message of a lane has been eligible");
             describe_gauge!(LIMIT, "Present limit on unordered messages in flight");
             describe_gauge!(WRITE_LIMIT, "Present limit on unordered writes in flight");
-            for (&shard, report) in self.0.lock().iter() {
+            for (&shard, report) in self.shards.lock().iter() {
                 if let Some(other) = report.other {
                     other.record(shard, "other", "other");
                 }

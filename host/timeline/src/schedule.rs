@@ -46,6 +46,7 @@ use super::gates::Gates;
 use super::index::{Index, IndexBatch, Lane, RELEASED};
 use super::keys::{LaneNumber, Position};
 use super::reconcile_progress::ReconcileProgress;
+use super::reports::Peers;
 use super::values::{Entry, belongs_in_queue};
 use forebay_publisher::{InFlightPermit, ShardPermits};
 use forebay_store::Backoff;
@@ -109,6 +110,8 @@ pub(super) struct Schedule {
     pub reconciliation: ReconcileProgress,
     /// Latest gate snapshot, applied to new lanes on registration.
     gates: Arc<Gates>,
+    /// What the other hosts have last reported.
+    pub peers: Arc<Peers>,
     /// Backoffs that the other shards have yet to be told about.
     new_backoffs: Vec<Backoff>,
     tenants: TenantDirectory,
@@ -133,6 +136,7 @@ impl Schedule {
             endpoints: Endpoints::new(),
             reconciliation: ReconcileProgress::default(),
             gates: Arc::default(),
+            peers: Arc::default(),
             new_backoffs: Vec::new(),
             revision: tenants.revision(),
             tenants,
@@ -193,6 +197,16 @@ impl Schedule {
         }
     }
 
+    /// Notes that the publisher has withheld one of a lane's messages until the given time.
+    pub(super) fn record_withholding(&mut self, number: LaneNumber, reason: BlockReason, until: Timestamp) {
+        self.endpoints.record_withholding(self.lane_endpoint(number), reason, until);
+    }
+
+    /// Returns why messages of a lane's endpoint are withheld, if any are.
+    pub(super) fn withholding_reason(&self, number: LaneNumber, now: Timestamp) -> Option<BlockReason> {
+        self.endpoints.withholding_reason(self.lane_endpoint(number), now)
+    }
+
     /// Returns the highest-priority reason why a lane is blocked at `now`, if any.
     pub(super) fn block_reason(&self, number: LaneNumber, now: Timestamp) -> Option<BlockReason> {
         self.reason_if_reconciled(number, now).into_iter().chain(self.lane_block_reason(number)).min()
@@ -204,7 +218,7 @@ impl Schedule {
     /// recovering.
     pub(super) fn reported_reason(&self, number: LaneNumber, lane: &Lane, now: Timestamp) -> Option<BlockReason> {
         if lane.eligible_from().is_some_and(|at| at > now) {
-            return self.reason_if_reconciled(number, now);
+            return self.reason_if_reconciled(number, now).or_else(|| self.withholding_reason(number, now));
         }
         self.block_reason(number, now)
     }
@@ -310,6 +324,7 @@ impl Schedule {
         permits: &ShardPermits,
         now: Timestamp,
     ) -> Option<(Permit, InFlightPermit)> {
+        self.endpoints.heed_peers(self.lane_endpoint(number), &self.peers, now);
         if self.block_reason(number, now).is_some() {
             return None;
         }

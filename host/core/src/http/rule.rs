@@ -52,6 +52,12 @@ pub struct ResponseRule {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 86_400_000))]
     pub wait_ms: Option<u32>,
+    /// For `throttled`, the starts of the paths that each have a limit of their own, such as `/search`. A segment `*`
+    /// stands for a limit for each of its values. The first that matches applies, and all other paths share one limit.
+    /// By default, all requests share one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 32))]
+    pub scopes: Vec<String>,
 }
 
 /// The meaning of a response that matches a rule.
@@ -97,6 +103,12 @@ pub enum RuleError {
     /// The rule sets the delay of a retry that never happens.
     #[error("must not have `wait_ms`, because a refused request is not repeated")]
     WaitAfterRefusal,
+    /// A scope is not the start of a path.
+    #[error("needs `scopes` such as `/search` or `/*`, without a query, and with `*` only as a whole segment")]
+    InvalidScope,
+    /// The rule divides a limit, but is not about one.
+    #[error("must not have `scopes` unless it means `throttled`")]
+    ScopesWithoutLimit,
 }
 
 impl ResponseRule {
@@ -106,8 +118,8 @@ impl ResponseRule {
     ///
     /// Returns the first constraint that is violated.
     pub fn check(&self) -> Result<(), RuleError> {
-        let Self { methods, header, pointer, equals, contains, .. } = self;
-        let mut values = methods.iter().chain(header).chain(pointer).chain(equals).chain(contains);
+        let Self { methods, header, pointer, equals, contains, scopes, .. } = self;
+        let mut values = methods.iter().chain(header).chain(pointer).chain(equals).chain(contains).chain(scopes);
         if values.any(|text| text.len() > TEXT_BYTES_MAX) {
             return Err(RuleError::ValueTooLong);
         }
@@ -128,7 +140,22 @@ impl ResponseRule {
         if self.means == ResponseMeaning::Refused && self.wait_ms.is_some() {
             return Err(RuleError::WaitAfterRefusal);
         }
+        let is_segment = |text: &str| text == "*" || !text.is_empty() && !text.contains(['*', '?', '#', ' ']);
+        if !scopes.iter().all(|scope| scope.strip_prefix('/').is_some_and(|rest| rest.split('/').all(is_segment))) {
+            return Err(RuleError::InvalidScope);
+        }
+        if self.means != ResponseMeaning::Throttled && !scopes.is_empty() {
+            return Err(RuleError::ScopesWithoutLimit);
+        }
         Ok(())
+    }
+
+    /// Returns the start of `path` that names its limit, which is empty for the paths that match no scope, or `None` if
+    /// the rule has no scopes. `path` is relative to the base URL, and may have a query.
+    pub fn scope_of<'a>(&self, path: &'a str) -> Option<&'a str> {
+        let path = path.split_once('?').map_or(path, |(path, _)| path);
+        let start = self.scopes.iter().find_map(|scope| matching_start(scope, path));
+        (!self.scopes.is_empty()).then(|| start.unwrap_or_default())
     }
 
     /// Returns `true` if the rule concerns a response with this status, to a request with this method.
@@ -179,6 +206,16 @@ impl ResponseRule {
         (self.equals.is_empty() || self.equals.iter().any(|expected| expected == value))
             && self.contains.as_deref().is_none_or(|text| value.contains(text))
     }
+}
+
+/// Returns the segments at the start of `path` that `scope` matches.
+fn matching_start<'a>(scope: &str, path: &'a str) -> Option<&'a str> {
+    let mut segments = path.strip_prefix('/')?.split('/');
+    let mut bytes = 0;
+    for expected in scope.split('/').skip(1) {
+        bytes += 1 + segments.next().filter(|segment| expected == "*" || expected == *segment)?.len();
+    }
+    path.get(..bytes)
 }
 
 #[cfg(test)]
@@ -257,6 +294,23 @@ mod tests {
         }
     }
 
+    // LAN-11
+    #[test]
+    fn scope_is_the_first_matching_start_of_a_path() {
+        let scoped = rule(json!({"scopes": ["/search/code", "/search", "/channels/*"]}));
+        for (path, scope) in [
+            ("/search/code?q=/a", "/search/code"),
+            ("/search/issues", "/search"),
+            ("/searches", ""),
+            ("/channels/7/messages", "/channels/7"),
+            ("/channels", ""),
+            ("?a=/search", ""),
+        ] {
+            assert_eq!(scoped.scope_of(path), Some(scope), "{path}");
+        }
+        assert_eq!(rule(json!({})).scope_of("/search"), None);
+    }
+
     #[test]
     fn contradictory_rules_are_rejected() {
         for keys in [
@@ -268,6 +322,9 @@ mod tests {
             json!({"pointer": "/a", "equals": ["a"], "contains": "a"}),
             json!({"contains": "a".repeat(TEXT_BYTES_MAX + 1)}),
             json!({"means": "refused", "wait_ms": 1}),
+            json!({"scopes": ["search"]}),
+            json!({"scopes": ["/search/**"]}),
+            json!({"means": "transient", "scopes": ["/search"]}),
         ] {
             assert!(rule(keys.clone()).check().is_err(), "{keys}");
         }

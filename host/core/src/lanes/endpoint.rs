@@ -39,6 +39,8 @@ const SELECTIVE_REJECTIONS_MAX: u32 = 256;
 const SELECTIVE_DECAY: u32 = 8;
 /// The oldest and the newest messages of a doubted backlog may each use the destination's concurrency divided by this.
 const BACKLOG_DIVISOR: u32 = 3;
+/// A success within this time outweighs another host's report of an outage.
+const OWN_EVIDENCE_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// How a message was chosen for an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,6 +71,9 @@ pub struct Endpoint {
     /// Rejections that open the circuit, if that is more than `failures_to_open`.
     tolerance: u32,
     doubt: Option<Doubt>,
+    succeeded_at: Option<Timestamp>,
+    /// The last outage that another host has reported.
+    heeded_outage: Option<u64>,
     pub(super) shared: SharedLimits,
 }
 
@@ -116,6 +121,8 @@ impl Endpoint {
             unreachable_since: None,
             tolerance: 0,
             doubt: None,
+            succeeded_at: None,
+            heeded_outage: None,
             shared: SharedLimits::new(),
         }
     }
@@ -175,6 +182,16 @@ impl Endpoint {
         self.in_flight = in_flight;
         self.backoff_until = backoff_until;
         self.shared = shared;
+    }
+
+    /// Ramps up from one attempt, because another host's circuit is open. Each `outage` does so only once, since its
+    /// cause may be that host's alone.
+    pub fn heed_peer(&mut self, outage: u64, now: Timestamp) {
+        let is_new = self.heeded_outage.replace(outage) != Some(outage);
+        let is_healthy = self.succeeded_at.is_some_and(|at| now.since(at) < OWN_EVIDENCE_AGE_MAX);
+        if is_new && !is_healthy && matches!(self.circuit, Circuit::Closed { .. } | Circuit::Ramping { .. }) {
+            self.circuit = Circuit::ramp(&self.policy, 1, 0);
+        }
     }
 
     /// Returns the circuit state.
@@ -338,6 +355,7 @@ impl Endpoint {
         }
         match health {
             AttemptHealth::Healthy => {
+                self.succeeded_at = Some(now);
                 // A success right after errors shows that the destination is up, and fails only certain messages.
                 let is_selective = self.errors != RecentErrors::default();
                 self.errors = RecentErrors::default();

@@ -173,7 +173,7 @@ impl fmt::Display for LaneName {
 pub enum Gate {
     /// The lane is scheduled normally.
     Open,
-    /// Paused by an operator, or because the destination responded with `410 Gone`.
+    /// Paused by an operator, or by the tenant that owns the destination.
     Paused,
     /// Closed by an operator.
     Closed,

@@ -39,16 +39,15 @@ fn statuses_map_to_outcome_and_health() {
     let retriable = Outcome::Retriable { retry_after: None };
     for (statuses, outcome, health) in [
         (vec![200, 201, 202, 204, 299], Outcome::Published, Healthy),
-        (vec![410, 429], retriable.clone(), Inconclusive),
+        (vec![429], retriable.clone(), Inconclusive),
         (vec![502, 504], Outcome::Unknown, Rejected),
         (vec![400, 409, 413, 415, 422], retriable.clone(), Invalid),
-        (vec![101, 301, 302, 307, 401, 403, 404, 408, 499, 500, 503, 599, 999], retriable, Rejected),
+        (vec![101, 301, 302, 307, 401, 403, 404, 408, 410, 499, 500, 503, 599, 999], retriable, Rejected),
     ] {
         for status in statuses {
             let result = classify(status, None);
             assert_eq!(result.outcome(), outcome, "{status}");
             assert_eq!(result.health(1), health, "{status}");
-            assert_eq!(result == AttemptResult::Gone, status == 410);
             assert_eq!(result.status(), Some(status));
             assert_eq!(result.error().is_none(), outcome == Outcome::Published, "{status}");
             assert_eq!(result.consumes_attempt(), health != Inconclusive);

@@ -13,7 +13,6 @@
 //! | one of `permanent_statuses`            | permanent           | healthy      |
 //! | told not to retry                      | permanent           | healthy      |
 //! | throttled                              | retriable, refunded | inconclusive |
-//! | 410 (also pauses the lane)             | retriable, refunded | inconclusive |
 //! | 502, 504                               | unknown             | rejected*    |
 //! | no response after sending              | unknown             | rejected*    |
 //! | a head that cannot be read             | unknown             | rejected*    |
@@ -39,7 +38,7 @@ use forebay_core::http::{Hop, Verdict};
 use forebay_core::model::step::StepCall;
 use forebay_platform::outbound::ConnectError;
 
-use crate::attempt_result::{AttemptReport, AttemptResult, GONE, describe_failure};
+use crate::attempt_result::{AttemptReport, AttemptResult, describe_failure};
 
 impl AttemptReport {
     /// Returns the report for a request that has probably been carried out, but has no complete response.
@@ -82,8 +81,6 @@ impl AttemptResult {
             (Verdict::Refused, _) => {
                 AttemptResult::Permanent { status: Some(status), error: format!("{} and forbids a retry", error()) }
             }
-            // The receiver wants no more messages, so the lane is paused until an operator resumes it.
-            (_, GONE) => AttemptResult::Gone,
             // Includes non-standard status codes.
             _ => AttemptResult::Failed { status: Some(status), error: error() },
         }

@@ -100,7 +100,6 @@ async fn retry_after_delays_lane_up_to_max() {
             backoff_until: Some(until),
             health: AttemptHealth::Inconclusive,
             load: forebay_core::lanes::Load::Overloaded,
-            gone: false,
         };
         assert_eq!(fixture.publish_one(&message).await, expected);
     }
@@ -199,7 +198,7 @@ async fn missing_secret_consumes_no_attempts() {
 #[tokio::test]
 async fn unconfirmed_refund_is_recorded_once() {
     for loss in CommitFault::ALL {
-        let (mut sink, permits) = held_sink("410 Gone").await;
+        let (mut sink, permits) = held_sink("429 Too Many Requests").await;
         let fixture = Fixture::new(&sink).await;
         let message = fixture.emit(1).await.remove(0);
         let mut settlements = fixture.start_publish(vec![message.clone()]);
@@ -207,7 +206,7 @@ async fn unconfirmed_refund_is_recorded_once() {
         fixture.store.inject_fault(loss);
         permits.add_permits(1);
         assert!(
-            matches!(settlements.recv().await.unwrap().result, ClaimResult::Outcome { gone: true, .. }),
+            matches!(settlements.recv().await.unwrap().result, ClaimResult::Outcome { backoff_until: Some(_), .. }),
             "{loss:?}"
         );
         let entry = fixture.stored(message.id).await.entry;

@@ -81,7 +81,6 @@ fn retry_at(at: Timestamp) -> ClaimResult {
         backoff_until: None,
         health: AttemptHealth::Healthy,
         load: Load::Unknown,
-        gone: false,
     }
 }
 
@@ -90,7 +89,6 @@ const PUBLISHED: ClaimResult = ClaimResult::Outcome {
     backoff_until: None,
     health: AttemptHealth::Healthy,
     load: Load::Unknown,
-    gone: false,
 };
 
 fn destination(name: &str) -> Destination {

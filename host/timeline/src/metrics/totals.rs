@@ -140,6 +140,8 @@ impl LaneTotals {
             weight: schedule.endpoints.weight(schedule.lane_endpoint(number)),
             limit: limits.limit(),
             write_limit: limits.write_limit(),
+            is_failing: matches!(schedule.circuit(number), Circuit::Open { .. } | Circuit::HalfOpen { .. })
+                || schedule.withholding_reason(number, now.earliest) == Some(BlockReason::CircuitOpen),
             sums: LaneSums::default(),
         });
         // The scheduler charges a message by its size. `cost_max` is this lane's mean cost, of which `add` keeps the

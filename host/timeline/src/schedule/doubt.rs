@@ -44,6 +44,7 @@ impl Schedule {
         now: Timestamp,
     ) -> Result<Choice, IndexError> {
         let endpoint = self.lane_endpoint(head.lane);
+        self.endpoints.heed_peers(endpoint, &self.peers, now);
         let state = self.endpoints.endpoint(endpoint);
         let Some(since) = state.in_doubt_since() else { return Ok(Choice::Send(head, Pick::Oldest)) };
         // The endpoint alternates between its oldest message and an untried one. This says that an untried one is next.

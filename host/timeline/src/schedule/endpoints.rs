@@ -13,7 +13,9 @@
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
-use forebay_core::lanes::{Circuit, CircuitPolicy, Drr, DrrStart, Endpoint, MESSAGE_DRR_OPTIONS, StreamId, StreamSpec};
+use forebay_core::lanes::{
+    BlockReason, Circuit, CircuitPolicy, Drr, DrrStart, Endpoint, MESSAGE_DRR_OPTIONS, StreamId, StreamSpec,
+};
 use forebay_core::model::destination_lane::LaneClass;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::tenant::TenantDirectory;
@@ -21,6 +23,7 @@ use forebay_core::model::time::Timestamp;
 use slab::Slab;
 
 use crate::keys::LaneNumber;
+use crate::reports::Peers;
 use forebay_publisher::{InFlightPermit, ShardPermits};
 
 /// Number of idle endpoints that may keep their streams. Each takes memory in the permit allocator.
@@ -57,6 +60,8 @@ struct ScheduledEndpoint {
     /// End of the latest backoff that was taken over from SQL, where shards store them for each other. Each is applied
     /// only once, so that one which a change of URL has lifted does not come back.
     adopted_backoff: Option<Timestamp>,
+    /// Until when the publisher has withheld some of its messages, and why it last has.
+    withheld: Option<(Timestamp, BlockReason)>,
     lanes: Vec<LaneNumber>,
     /// Those of them that are unordered, indexed by class: one for ordinary work and one for bulk runs.
     unordered_lanes: [Option<LaneNumber>; 2],
@@ -136,6 +141,7 @@ impl Endpoints {
                 resumed_at: Timestamp::from_millis(i64::MIN),
                 saturated_at: Timestamp::from_millis(i64::MIN),
                 adopted_backoff: None,
+                withheld: None,
                 lanes: Vec::new(),
                 unordered_lanes: [None; 2],
                 recent_lanes: VecDeque::new(),
@@ -238,6 +244,23 @@ impl Endpoints {
             self.endpoints[number.0].adopted_backoff = Some(until);
             self.update(number, now, |endpoint| endpoint.back_off(until));
         }
+    }
+
+    /// Restrains an endpoint if another host reports an outage of it.
+    pub(super) fn heed_peers(&mut self, number: EndpointNumber, peers: &Peers, now: Timestamp) {
+        let StreamSpec { tenant, destination, .. } = &self.endpoints[number.0].spec;
+        if let Some(outage) = peers.outage(tenant, destination) {
+            self.update(number, now, |endpoint| endpoint.heed_peer(outage, now));
+        }
+    }
+
+    pub(super) fn record_withholding(&mut self, number: EndpointNumber, reason: BlockReason, until: Timestamp) {
+        let withheld = &mut self.endpoints[number.0].withheld;
+        *withheld = Some((withheld.map_or(until, |(earlier, _)| earlier.max(until)), reason));
+    }
+
+    pub(super) fn withholding_reason(&self, number: EndpointNumber, now: Timestamp) -> Option<BlockReason> {
+        self.endpoints[number.0].withheld.filter(|(until, _)| now < *until).map(|(_, reason)| reason)
     }
 
     /// The caller must follow up with [`Self::update_suspension`].

@@ -7,12 +7,11 @@
 //! The *index* is the shard's local copy of its pending messages, queued by lane. A message is *claimed* from when it
 //! leaves its queue to be sent until its outcome is known.
 
-use forebay_core::lanes::BlockReason;
+use forebay_core::lanes::{BlockReason, Withholding};
 use forebay_core::model::message::{MessageEntry, MessageState};
 use forebay_core::model::time::Timestamp;
 
 use super::queues::Queues;
-use crate::claims::POSTPONEMENT_MAX;
 use crate::database::IndexError;
 use crate::request::Verdict;
 use crate::values::EntryState;
@@ -30,11 +29,11 @@ pub(super) fn verdict(
     }
     // The index contradicts the row in three cases. A `publishing` row must have a claim, and this one has none. A
     // different generation means that the index has missed a reschedule or a resend. And an entry may be due later than
-    // its row only by a postponement, a short wait that the host imposes without storing it in SQL. It may well be due
-    // earlier, because an index that was restored from an older copy learns of past attempts lazily.
+    // its row only by a postponement, a bounded wait that the host imposes without storing it in SQL. It may well be
+    // due earlier, because an index that was restored from an older copy learns of past attempts lazily.
     if row.state == MessageState::Publishing
         || entry.generation != row.generation
-        || entry.eligible_at > row.eligible_at.max(now + POSTPONEMENT_MAX)
+        || entry.eligible_at > row.eligible_at.max(now + Withholding::DELAY_MAX)
     {
         return Ok(Verdict::Unknown);
     }

@@ -74,6 +74,7 @@ impl<'s> Claimer<'s> {
         // anything is claimed, so that the steps of younger runs do not overtake it.
         queues.restore_ranks(now)?;
         self.activate_due_lanes(queues, now);
+        self.follow_peers(queues);
         queues.claims.set_limit(self.limit(&queues.claims, pressure));
         if queues.schedule.is_idle() && !queues.schedule.endpoints.has_waiters() {
             return Ok(Amount::default());
@@ -127,6 +128,7 @@ impl<'s> Claimer<'s> {
         now: Interval,
     ) -> Result<usize, IndexError> {
         let publisher = &self.ctx.publisher;
+        self.follow_peers(queues);
         if queues.restore_ranks(now)? {
             // A retry that has got its place back may now be first in its lane, so the next turn must look at that lane
             // again.
@@ -157,6 +159,12 @@ impl<'s> Claimer<'s> {
             _ = reply.send(publisher.claim_steps(lease, send_deadline, steps, latest, &self.settlement_tx));
         }
         Ok(claimed)
+    }
+
+    /// Passes on what the last heartbeat has learned about the other hosts.
+    fn follow_peers(&self, queues: &mut Queues) {
+        queues.schedule.peers = self.ctx.reports.peers.latest();
+        self.ctx.publisher.set_hosts(queues.schedule.peers.hosts);
     }
 
     /// Activates the lanes that are due at `now` and schedules the next claim turn.

@@ -289,7 +289,6 @@ async fn success_of_a_direct_attempt_wakes_the_queue_behind_it() {
         backoff_until: None,
         health: AttemptHealth::Healthy,
         load: Load::Unknown,
-        gone: false,
     };
     session.inbox.settlement_tx.try_send(Settlement { id: step.id, kind: DIRECT, result, permit: None }).unwrap();
     run_one(&mut session, WorkClass::OutcomeAndControl).await;

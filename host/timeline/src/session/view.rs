@@ -109,7 +109,15 @@ fn lane_view(
     now: Timestamp,
 ) -> LaneView {
     let state = schedule.lane(number);
-    let circuit = schedule.circuit(number);
+    let circuit = match schedule.circuit(number) {
+        // To an operator, a guard that lets only single writes through is a circuit that probes.
+        Circuit::Closed { .. } | Circuit::Ramping { .. }
+            if schedule.withholding_reason(number, now) == Some(BlockReason::CircuitOpen) =>
+        {
+            Circuit::HalfOpen { probing: 0, successes: 0, openings: 0 }
+        }
+        circuit => circuit,
+    };
     // An *unresolved* head has had an attempt with an unknown outcome, and blocks its ordered lane until an operator
     // decides. Its time is only a placeholder for "never", so `eligible_from` omits it.
     let head_reason = lane.is_head_unresolved().then_some(BlockReason::OrderingHead);
@@ -158,6 +166,7 @@ pub(super) fn block_reason(
     }
     let lane_reason = queues.schedule.reported_reason(entry.lane, queues.index.lane(entry.lane), now);
     let is_behind_head = queues.index.head_id(&entry)? != Some(message.id);
+    let is_postponed = entry.eligible_at > message.eligible_at.max(now);
     let is_in_backoff = message.state == MessageState::RetryWait && message.eligible_at > now;
     // Reasons are ordered by priority, so the least one is reported.
     let reasons = [
@@ -167,6 +176,7 @@ pub(super) fn block_reason(
         // The wall clock has jumped, and the host has not accepted the new time yet. A message waits if it would be
         // expired, or not yet due, by one of the two times.
         time.holds_back(entry.eligible_at, entry.expire_at).then_some(BlockReason::ClockUntrusted),
+        queues.schedule.withholding_reason(entry.lane, now).filter(|_| is_postponed),
         is_in_backoff.then_some(BlockReason::RetryBackoff),
     ];
     // If nothing blocks the message, it only waits while other lanes have their turns.

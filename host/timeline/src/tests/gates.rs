@@ -100,63 +100,6 @@ async fn message_expires_in_paused_lane() {
     host.stop().await;
 }
 
-// LAN-3
-#[tokio::test(flavor = "multi_thread")]
-async fn gone_response_pauses_lane_without_losing_messages() {
-    let mut harness = Harness::new().await;
-    harness.add_destination("gone", "gone", |destination| {
-        destination.limits.messages = 1;
-        destination.retry.failures_max = 1;
-    });
-    let host = harness.start().await;
-    let ids = harness.emit((0..5).map(|_| harness.message("gone", harness.now())).collect()).await;
-    wait_until(async || !harness.store.destinations().gates().await.unwrap().is_empty()).await;
-    host.advance(10 * SECOND);
-    harness.barrier().await;
-    let gate = harness.store.destinations().gates().await.unwrap().remove(0);
-    assert_eq!((gate.destination.as_str(), gate.gate), ("gone", Gate::Paused));
-    assert!(gate.tenant.is_some() && gate.reason.unwrap().contains("410"));
-    for id in &ids {
-        assert!(!harness.entry(*id).await.state.is_terminal());
-    }
-    harness.receiver.recover();
-    harness.set_gate("gone", None, Gate::Open).await;
-    for id in ids {
-        wait_until(async || {
-            host.advance(SECOND / 10);
-            env::sleep(Duration::from_millis(2)).await;
-            harness.entry(id).await.state == MessageState::Published
-        })
-        .await;
-    }
-    host.stop().await;
-}
-
-// LAN-3
-#[tokio::test(flavor = "multi_thread")]
-async fn lane_can_be_resumed_despite_late_gone_responses() {
-    let mut harness = Harness::new().await;
-    // All messages are in flight when the first 410 arrives.
-    harness.add_destination("gone", "gone", |destination| destination.limits.messages = 8);
-    let host = harness.start().await;
-    let ids = harness.emit((0..8).map(|_| harness.message("gone", harness.now())).collect()).await;
-    wait_until(async || !harness.store.destinations().gates().await.unwrap().is_empty()).await;
-    // Late responses may pause the gate again, so keep reopening it. The stored gate is authoritative.
-    harness.receiver.recover();
-    for id in ids {
-        wait_until(async || {
-            harness.set_gate("gone", None, Gate::Open).await;
-            let tenant = harness.entry(id).await.tenant;
-            harness.set_gate("gone", Some(tenant.as_str()), Gate::Open).await;
-            host.advance(SECOND / 10);
-            env::sleep(Duration::from_millis(2)).await;
-            harness.entry(id).await.state == MessageState::Published
-        })
-        .await;
-    }
-    host.stop().await;
-}
-
 // LAN-4
 #[tokio::test(flavor = "multi_thread")]
 async fn ordered_lane_keeps_order_across_failures_and_restart() {

@@ -7,7 +7,10 @@
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 use forebay_platform::outbound::testing::{Sink, SinkResponse};
+use forebay_store::testing::tenant;
+use forebay_testkit::{apply, only_mariadb};
 
+use super::placement::{advance_until, wait_for_placement};
 use super::*;
 
 impl Harness {
@@ -22,7 +25,12 @@ impl Harness {
     }
 
     /// Advances the clock in small steps until all messages satisfy `condition`. Panics if one of them dies.
-    async fn run_until(&self, host: &TestHost, ids: &[MessageId], condition: impl Fn(&MessageEntry) -> bool) {
+    pub(super) async fn run_until(
+        &self,
+        host: &TestHost,
+        ids: &[MessageId],
+        condition: impl Fn(&MessageEntry) -> bool,
+    ) {
         wait_until(async || {
             let entries = self.store.messages().entries(ids).await.unwrap();
             assert!(entries.iter().all(|entry| entry.state != MessageState::Dead), "{entries:?}");
@@ -72,6 +80,58 @@ async fn retries_of_poison_messages_leave_the_circuit_closed() {
         host.advance(SECOND + SECOND / 4);
     }
     host.stop().await;
+}
+
+// LAN-3, LAN-5
+#[tokio::test(flavor = "multi_thread")]
+async fn delivery_resumes_by_itself_after_410() {
+    let mut harness = Harness::new().await;
+    harness.add_destination("gone", "gone", |_| {});
+    let host = harness.start().await;
+    let ids = harness.emit((0..20).map(|_| harness.message("gone", harness.now())).collect()).await;
+    harness.wait_for_state(ids[0], MessageState::RetryWait).await;
+    assert_eq!(harness.store.destinations().gates().await.unwrap(), []);
+    harness.receiver.recover();
+    harness.run_until(&host, &ids, |entry| entry.state == MessageState::Published).await;
+    host.stop().await;
+}
+
+// LAN-3, STP-17
+#[apply(only_mariadb)]
+#[tokio::test(flavor = "multi_thread")]
+async fn open_circuit_of_one_host_restrains_the_other() {
+    let mut harness = Harness::with_fixture(Fixture::on_server().await).await;
+    let mut peer = Harness::with_fixture(harness.fixture.peer(0).await).await;
+    // The first host sees the API fail. The second one's requests hang, so it learns nothing by itself.
+    harness.add_destination("api", "fail", |destination| destination.partitions = 2);
+    peer.add_destination("api", "hold", |destination| destination.partitions = 2);
+    let first = harness.start().await;
+    peer.clock.jump_to(harness.clock.now());
+    let second = peer.start_with("timeline", Arc::clone(&peer.clock), 1_024).await;
+    let hosts = [&first, &second];
+    wait_for_placement(&harness, hosts, [1, 1]).await;
+    let emit_on = async |host: &TestHost| {
+        let messages = std::iter::repeat_with(|| harness.message("api", harness.now()));
+        let local = messages.filter(|message| {
+            let shard = harness.store.shard_of_new(&tenant(), message);
+            host.timeline.shards[usize::from(shard.0)].status.is_active()
+        });
+        harness.emit(local.take(20).collect()).await;
+    };
+    let lane_of = async |host: &TestHost| host.timeline.inspect().await.into_iter().flat_map(|(_, lanes)| lanes).next();
+
+    emit_on(&first).await;
+    advance_until(&harness, hosts, async || lane_of(&first).await.is_some_and(|lane| lane.circuit != "closed")).await;
+    let told_by = harness.now() + LEASE;
+    advance_until(&harness, hosts, async || harness.now() >= told_by).await;
+    emit_on(&second).await;
+    advance_until(&harness, hosts, async || peer.receiver.hanging() > Some(0)).await;
+    assert_eq!(lane_of(&second).await.unwrap().in_flight_messages, 1);
+
+    peer.receiver.release();
+    advance_until(&harness, hosts, async || lane_of(&second).await.is_some_and(|lane| lane.pending == 0)).await;
+    first.stop().await;
+    second.stop().await;
 }
 
 mod extended {

@@ -4,6 +4,8 @@
 //!
 //! The parent module's `Harness` has a real store and a loopback receiver, and starts the timeline under test.
 
+mod screening;
+
 use std::sync::atomic::{self, AtomicU32};
 
 use forebay_core::model::destination_lane::Gate;

@@ -59,7 +59,7 @@ async fn storm_before_a_crash_is_one_event_whose_failure_causes_no_more() -> any
 
 // OBS-7
 #[tokio::test(flavor = "multi_thread")]
-async fn gone_and_removed_destinations_are_reported_but_paused_ones_are_not() -> anyhow::Result<()> {
+async fn failing_and_removed_destinations_are_reported_but_paused_ones_are_not() -> anyhow::Result<()> {
     let receiver = Receiver::start(|_| Reply::Status(StatusCode::GONE)).await?;
     let (gone, removed) = (destination("gone", receiver.address, ""), destination("removed", receiver.address, ""));
     let mut host = Harness::start_with(&[], &format!("{gone}{removed}{SETTINGS}")).await?;
@@ -68,14 +68,14 @@ async fn gone_and_removed_destinations_are_reported_but_paused_ones_are_not() ->
         let later = json!({"destination": destination, "body": 1, "delay_ms": 3_600_000});
         assert_eq!(host.admin().post("/api/v1/messages?tenant=demo", later).await?.status, 202);
     }
-    send(&host, "gone", 1).await?;
-    assert_eq!(reported(&host, "destination.blocked", 1).await?["destination"], "gone");
+    send(&host, "gone", 20).await?;
+    assert_eq!(reported(&host, "circuit.open", 1).await?["destination"], "gone");
     host.stop().await?;
     assert!(std::fs::read_to_string(&host.deployment.host.log)?.contains("delivery attempt failed"));
 
     crate::support::harness::edit_config(&host, |text| text.replace(&removed, ""))?;
     host.restart().await?;
-    assert_eq!(reported(&host, "destination.blocked", 2).await?["destination"], "removed");
+    assert_eq!(reported(&host, "destination.blocked", 1).await?["destination"], "removed");
     Ok(())
 }
 

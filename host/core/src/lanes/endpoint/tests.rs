@@ -138,3 +138,21 @@ fn reset_clears_state_and_ignores_attempts_in_flight() {
     }
     assert_eq!((endpoint.circuit(), endpoint.in_flight), (Circuit::CLOSED, 0));
 }
+
+// LAN-3
+#[test]
+fn outage_on_another_host_restarts_the_ramp_once() {
+    let mut endpoint = Endpoint::new(POLICY);
+    endpoint.heed_peer(1, NOW);
+    assert_eq!(endpoint.available(NOW), 1);
+    for _ in 0..3 {
+        attempt(&mut endpoint, AttemptHealth::Healthy, NOW);
+    }
+    endpoint.heed_peer(2, NOW);
+    assert_eq!(endpoint.circuit(), Circuit::CLOSED, "its own requests have just succeeded");
+    let later = NOW + Duration::from_secs(60);
+    endpoint.heed_peer(2, later);
+    assert_eq!(endpoint.circuit(), Circuit::CLOSED);
+    endpoint.heed_peer(3, later);
+    assert_eq!(endpoint.available(later), 1);
+}

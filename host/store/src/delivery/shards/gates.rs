@@ -1,7 +1,7 @@
 //! Stores what stops a Destination Lane, the queue of one tenant's messages to one destination, on all hosts at once.
 //!
-//! A *gate* says whether the lane is open, paused or closed. An operator or the owning tenant sets it, or the host does
-//! when the destination responds that it is gone. A *backoff* is a temporary pause that the destination has asked for.
+//! A *gate* says whether the lane is open, paused or closed. An operator or the owning tenant sets it. A *backoff* is a
+//! temporary pause that the destination has asked for.
 //!
 //! Only paused and closed gates and recent backoffs have rows. Every change increments one version number, which each
 //! host polls. It reads all rows again when that has changed.
@@ -28,9 +28,7 @@ const GATES_MAX: u32 = 1 << 20;
 pub enum GateOrigin {
     /// An operator. Opening a whole destination also opens the gates of all its tenants.
     Operator,
-    /// A response from the destination. Never overrides a gate set by an operator.
-    Destination,
-    /// The tenant that owns the destination. Never overrides a gate set by an operator either.
+    /// The tenant that owns the destination. Never overrides a gate set by an operator.
     Tenant,
 }
 
@@ -39,7 +37,6 @@ impl GateOrigin {
     fn code(self) -> u32 {
         match self {
             Self::Operator => 0,
-            Self::Destination => 1,
             Self::Tenant => 2,
         }
     }
@@ -164,8 +161,10 @@ const VERSION: &str = "SELECT value FROM mark WHERE name = 'gates'";
 const INCREMENT_VERSION: &str = "UPDATE mark SET value = value + 1 WHERE name = 'gates'";
 
 /// In these statements, `origin` is a `GateOrigin::code`, and an empty `tenant` stands for the whole destination.
+///
+/// Origin 1 marks a pause that an earlier release has stored after a `410`. It is ignored.
 const GATES: &str = "
-    SELECT destination, tenant, gate, reason, origin = 1 AS gone, changed_at FROM destination_gate
+    SELECT destination, tenant, gate, reason, changed_at FROM destination_gate WHERE origin <> 1
     ORDER BY destination, tenant LIMIT :limit";
 
 const OPEN: &str = "DELETE FROM destination_gate WHERE destination = :destination AND tenant = :tenant";
@@ -205,14 +204,7 @@ impl Backoff {
     }
 }
 
-from_row!(|row| GateStatus {
-    destination,
-    tenant: row.get::<OptionalTenant>("tenant")?.0,
-    gate,
-    reason,
-    gone,
-    changed_at
-});
+from_row!(|row| GateStatus { destination, tenant: row.get::<OptionalTenant>("tenant")?.0, gate, reason, changed_at });
 
 /// Makes all hosts reload the gates after this transaction. Call it before changing any gate, so that all transactions
 /// lock the version's row first and cannot deadlock.
@@ -222,20 +214,11 @@ pub(crate) fn begin_change(tx: &mut Transaction<'_>) {
 }
 
 async fn set(tx: &mut Transaction<'_>, change: GateChange) -> Result<(), SqlError> {
-    // A response can arrive after its tenant was deleted, and must not leave a row behind then.
-    if let (GateOrigin::Destination, Some(tenant)) = (change.origin, &change.tenant) {
-        let mut senders = vec![tenant.clone()];
-        retain_existing(&mut tx.connection, &mut senders, |sender| sender).await?;
-        if senders.is_empty() {
-            return Ok(());
-        }
-    }
     begin_change(tx);
     let GateChange { ref destination, tenant, gate, reason, origin, now } = change;
     let tenant = tenant.as_ref().map_or("", TenantName::as_str);
     // `INSERT` leaves an existing row alone, so each origin first deletes the rows that it may override.
     match (origin, gate, tenant) {
-        (GateOrigin::Destination, _, _) => {}
         (GateOrigin::Tenant, _, _) => tx.connection.buffer(query!(OPEN_AS_TENANT, destination, tenant)),
         (GateOrigin::Operator, Gate::Open, "") => tx.connection.buffer(query!(OPEN_ALL, destination)),
         (GateOrigin::Operator, _, _) => tx.connection.buffer(query!(OPEN, destination, tenant)),

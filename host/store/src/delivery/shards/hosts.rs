@@ -55,6 +55,8 @@ pub struct Membership {
     pub has_clock_jump: bool,
     /// Each shard that a host cannot open and leaves to the others for now, with that host.
     pub withdrawn: Vec<(ShardId, HostId)>,
+    /// The tenants and destinations whose circuits are open on other hosts.
+    pub open_circuits: BTreeSet<(TenantName, DestinationName)>,
     /// For each of [`Heartbeat::leases`], the extended lease, or `None` if it has been lost.
     pub renewed: Vec<Option<ShardLease>>,
 }
@@ -115,6 +117,7 @@ row_struct! {
         live_epochs: Option<String>,
         /// The jump of the database's clock that it has pending, or 0.
         clock_jump_ms: i64,
+        blocked_lanes: Option<String>,
     }
 }
 
@@ -142,7 +145,8 @@ const UPSERT: &str = "
         blocked_lanes = excluded.blocked_lanes";
 
 const SELECT_ALL: &str = "
-    SELECT id, live_until, steady_since, is_leaving, live_epochs, clock_jump_ms FROM host ORDER BY id LIMIT :limit";
+    SELECT id, live_until, steady_since, is_leaving, live_epochs, clock_jump_ms, blocked_lanes
+    FROM host ORDER BY id LIMIT :limit";
 
 const BLOCKED_LANES: &str = "SELECT blocked_lanes FROM host WHERE id = :id AND blocked_lanes IS NOT NULL";
 
@@ -160,9 +164,13 @@ impl Shards<'_> {
     /// A [read error](StoreError#reads).
     pub async fn blocked_lanes(self, id: HostId) -> Result<Vec<BlockedLane>, StoreError> {
         let json: Option<String> = self.store.query_optional(query!(BLOCKED_LANES, id)).await?;
-        // A newer release may give reasons that this one does not know.
-        Ok(json.and_then(|json| serde_json::from_str(&json).ok()).unwrap_or_default())
+        Ok(parse_blocked_lanes(json.as_deref()))
     }
+}
+
+fn parse_blocked_lanes(json: Option<&str>) -> Vec<BlockedLane> {
+    // A newer release may give reasons that this one does not know.
+    json.and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default()
 }
 
 /// Makes a starting host doubt the database's clock if the latest heartbeats show that it has just jumped (TL-14). It
@@ -264,6 +272,9 @@ async fn list(
         }
         if host.live_until > now {
             membership.next_expiry = membership.next_expiry.into_iter().chain([host.live_until.since(now)]).min();
+            let lanes = parse_blocked_lanes(host.blocked_lanes.as_deref()).into_iter();
+            let open = lanes.filter(|lane| lane.reason == BlockReason::CircuitOpen);
+            membership.open_circuits.extend(open.map(|lane| (lane.tenant, lane.destination)));
         }
         let is_dead = vouched_until.is_some_and(|until| host.live_until <= until);
         if !is_dead && host.live_epochs.is_some() {

@@ -45,16 +45,14 @@ async fn gate_persists_until_opened() {
     assert!(changes.has_changed().unwrap());
     changes.mark_unchanged();
     set("sink", Some("acme"), Gate::Closed, GateOrigin::Operator).await;
-    set("sink", Some("acme"), Gate::Paused, GateOrigin::Destination).await;
-    set("sink", Some("umbrella"), Gate::Paused, GateOrigin::Destination).await;
-    // A late response must not leave a row behind for a tenant that no longer exists.
-    set("sink", Some("erased"), Gate::Paused, GateOrigin::Destination).await;
+    set("sink", Some("acme"), Gate::Paused, GateOrigin::Tenant).await;
+    set("sink", Some("umbrella"), Gate::Paused, GateOrigin::Tenant).await;
     let all = [
         row(None, Gate::Paused, "Operator"),
         row(Some("acme"), Gate::Closed, "Operator"),
-        row(Some("umbrella"), Gate::Paused, "Destination"),
+        row(Some("umbrella"), Gate::Paused, "Tenant"),
     ];
-    assert_eq!(gates(&fixture).await, all, "a destination cannot override an operator's gate");
+    assert_eq!(gates(&fixture).await, all, "a tenant cannot override an operator's gate");
 
     set("sink", Some("acme"), Gate::Open, GateOrigin::Operator).await;
     set("sink", None, Gate::Closed, GateOrigin::Operator).await;

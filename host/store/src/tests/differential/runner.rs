@@ -307,7 +307,7 @@ impl Runner {
                     tenant: tenant.then(crate::testing::tenant),
                     gate: *gate,
                     reason: by_operator.then(|| "maintenance".to_owned()),
-                    origin: if *by_operator { GateOrigin::Operator } else { GateOrigin::Destination },
+                    origin: if *by_operator { GateOrigin::Operator } else { GateOrigin::Tenant },
                     now,
                 };
                 format!("{:?}", store.destinations().set_gate(change).await)

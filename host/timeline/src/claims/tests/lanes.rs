@@ -54,7 +54,6 @@ fn circuit_limits_attempts_across_ordered_lanes() {
         backoff_until: None,
         health: AttemptHealth::Failed,
         load: Load::Unknown,
-        gone: false,
     };
     // A lone tenant may hold three quarters of the permits, so eight.
     harness.set_limits(InFlightLimits { messages: 11, bytes: 1 << 20 });
@@ -113,7 +112,6 @@ fn active_lanes_resume_after_circuit_opens() {
         backoff_until: None,
         health: AttemptHealth::Failed,
         load: Load::Unknown,
-        gone: false,
     };
     let mut attempts = 0;
     while let [(id, generation)] = harness.claim()[..] {
@@ -131,25 +129,18 @@ fn active_lanes_resume_after_circuit_opens() {
     harness.assert_empty();
 }
 
-// LAN-3
+// LAN-10, LAN-11, OBS-4
 #[test]
-fn gone_response_backs_off_without_changing_gate() {
+fn withheld_message_waits_with_a_reason_while_its_lane_goes_on() {
     let mut harness = harness_with_claim();
+    let wait = Duration::from_secs(30);
+    let reason = forebay_core::lanes::BlockReason::Throttled;
+    harness.settle(1, 1, ClaimResult::Withheld(forebay_core::lanes::Withholding { reason, min: wait, max: wait }));
+    let lane = LaneNumber(0);
+    assert_eq!(harness.schedule.reported_reason(lane, harness.index.lane(lane), NOW), Some(reason));
     harness.apply(&[row(2, 11, 1, MessageState::Scheduled)]);
-    // The store's gate stays open, as if an operator had resumed the lane or pausing it had failed.
-    let gone = ClaimResult::Outcome {
-        after: AfterAttempt::RetryAt(NOW),
-        backoff_until: None,
-        health: AttemptHealth::Healthy,
-        load: Load::Unknown,
-        gone: true,
-    };
-    assert_eq!(harness.claim().len(), 1);
-    harness.settle(1, 1, gone);
-    harness.settle(2, 1, retry_at(NOW));
-    assert_eq!(harness.schedule.lane(LaneNumber(0)).gate(), Gate::Open);
-    assert_eq!(harness.claim(), []);
-    assert_eq!(harness.claim_at(NOW + GONE_BACKOFF).len(), 2, "lane should resume automatically");
+    assert_eq!(harness.claim(), [(MessageId::from_bytes([2; 16]), 1)]);
+    assert_eq!(harness.claim_at(NOW + wait), [(MessageId::from_bytes([1; 16]), 1)]);
 }
 
 // LAN-3, WRK-1
@@ -162,7 +153,6 @@ fn gates_apply_incrementally_and_to_new_lanes() {
     };
     harness.apply(&[row_to("a", 1), row_to("b", 2)]);
     let paused = |name: &str| GateStatus {
-        gone: false,
         destination: name.parse().unwrap(),
         tenant: None,
         gate: Gate::Paused,
@@ -229,7 +219,6 @@ fn only_rows_that_are_reads_use_the_limit_that_reads_have_earned() {
         backoff_until: None,
         health: AttemptHealth::Healthy,
         load: Load::Answered { elapsed: TTL, timeout: 100 * TTL },
-        gone: false,
     };
     for (is_read, expected) in [(true, 100), (false, 64)] {
         let limits = LaneLimits { messages: 64, adaptive_max: Some(100), bytes: 1 << 20 };

@@ -88,7 +88,6 @@ impl Simulation {
                         backoff_until: lane_until,
                         health: AttemptHealth::Failed,
                         load: Load::Unknown,
-                        gone: false,
                     }
                 }
                 _ => PUBLISHED,

@@ -68,7 +68,6 @@ fn harness_with_blocked_lanes() -> Harness {
             backoff_until: lane_until,
             health: AttemptHealth::Failed,
             load: Load::Unknown,
-            gone: false,
         };
         harness.settle(number, 1, failed);
     }
@@ -76,13 +75,7 @@ fn harness_with_blocked_lanes() -> Harness {
     harness.settle(
         11,
         1,
-        ClaimResult::Outcome {
-            after,
-            backoff_until: lane_until,
-            health: AttemptHealth::Healthy,
-            load: Load::Unknown,
-            gone: false,
-        },
+        ClaimResult::Outcome { after, backoff_until: lane_until, health: AttemptHealth::Healthy, load: Load::Unknown },
     );
     harness.emit("nowhere", 16, None);
     harness.emit("closed", 17, None);
@@ -154,13 +147,7 @@ fn reports_retry_backoff_and_the_messages_behind_it() {
     harness.settle(
         1,
         1,
-        ClaimResult::Outcome {
-            after,
-            backoff_until: lane_until,
-            health: AttemptHealth::Failed,
-            load: Load::Unknown,
-            gone: false,
-        },
+        ClaimResult::Outcome { after, backoff_until: lane_until, health: AttemptHealth::Failed, load: Load::Unknown },
     );
     let output = render(|metrics| harness.report(metrics, None, NOW + 60 * SECOND));
     assert_has_lines(&output, &blocked_lines(&[("retry_backoff", 1), ("ordering_head", 2), ("fairness", 0)]));

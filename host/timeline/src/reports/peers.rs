@@ -1,0 +1,51 @@
+//! Keeps what the other hosts' heartbeats say about their circuits.
+//!
+//! A tenant's requests to one destination can be spread over the shards of several hosts, and each shard has its own
+//! circuit. A shard that learns of another host's open circuit does not open its own, because the fault may be that
+//! host's alone. It ramps up from one request instead (`Endpoint::heed_peer`).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_store::Membership;
+use parking_lot::Mutex;
+
+/// The latest [`Peers`].
+#[derive(Default)]
+pub(crate) struct PeerReports(Mutex<Arc<Peers>>);
+
+/// The other hosts, as of one heartbeat.
+#[derive(Debug, Default)]
+pub(crate) struct Peers {
+    /// The number of hosts that take shards, including this one.
+    pub hosts: u32,
+    /// The number of this heartbeat.
+    round: u64,
+    /// The heartbeat since which each circuit has been open on some other host.
+    open_circuits: BTreeMap<TenantName, BTreeMap<DestinationName, u64>>,
+}
+
+impl Peers {
+    /// Identifies the outage that another host reports for a tenant and destination, if any does.
+    pub(crate) fn outage(&self, tenant: &TenantName, destination: &DestinationName) -> Option<u64> {
+        self.open_circuits.get(tenant)?.get(destination).copied()
+    }
+}
+
+impl PeerReports {
+    pub(crate) fn latest(&self) -> Arc<Peers> {
+        Arc::clone(&self.0.lock())
+    }
+
+    pub(crate) fn update(&self, membership: &Membership) {
+        let previous = self.latest();
+        let hosts = u32::try_from(membership.live.len()).unwrap_or(u32::MAX);
+        let mut peers = Peers { hosts, round: previous.round + 1, open_circuits: BTreeMap::new() };
+        for (tenant, destination) in &membership.open_circuits {
+            let since = previous.outage(tenant, destination).unwrap_or(peers.round);
+            peers.open_circuits.entry(tenant.clone()).or_default().insert(destination.clone(), since);
+        }
+        *self.0.lock() = Arc::new(peers);
+    }
+}
