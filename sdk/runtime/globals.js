@@ -16,6 +16,7 @@ import { console } from "./console.js";
 import { building, finishLoading, needClock, needHost } from "./load-time.js";
 import { ambient } from "./sdk/ambient.js";
 import { provideSettings } from "./sdk/config.js";
+import { inspector } from "./sdk/dependents.js";
 import { objectStore } from "./sdk/parts.js";
 import { watchedCombinators } from "./sdk/race.js";
 import { Steps } from "./sdk/steps.js";
@@ -74,6 +75,8 @@ ambient.steps = steps;
 objectStore.readBlob = (id, offset, length) => stepHost.readBlob(id, BigInt(offset), length);
 
 Object.assign(Promise, watchedCombinators(Promise));
+inspector.describeListeners = forebayEngine.describeListeners;
+inspector.observePromise = forebayEngine.observePromise;
 
 function now() {
   if (building) {

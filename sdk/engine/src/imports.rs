@@ -8,6 +8,7 @@ use crate::jobs;
 use crate::json;
 use crate::keys;
 use crate::progress;
+use crate::promises;
 use crate::values::{Wit, with_bytes};
 
 /// Bytes that are passed on without a copy.
@@ -25,6 +26,8 @@ macro_rules! object {
 pub(crate) fn create<'js>(ctx: &Ctx<'js>) -> Result<Object<'js>> {
     let engine = object!(ctx,
         "runJobs": jobs::run,
+        "describeListeners": promises::listeners,
+        "observePromise": promises::observe,
         "encodeUtf8": |Wit::<String>(text)| Wit(text.into_bytes()),
         "decodeUtf8": decode_utf8,
         "encodePlainJson": json::encode_plain,

@@ -14,6 +14,7 @@ mod json;
 mod keys;
 mod memory;
 mod progress;
+mod promises;
 mod snapshot;
 mod values;
 

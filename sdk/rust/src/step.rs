@@ -8,6 +8,9 @@
 //! withdrawn, and it is polled again after each completion. The host repeats the completions in the same order on a replay,
 //! so the flow takes the same path. A completion wakes only its own future, so its cost does not depend on the others.
 //!
+//! A flow can keep a future without polling it, and such a wait must not consume a signal (SIG-3). So before the executor
+//! waits, it *probes* the waits: it wakes them, and withdraws those that are then not polled.
+//!
 //! All timeouts share the host's one timer. The executor adds up how long that has run, and sets it to the next
 //! deadline.
 //!
@@ -18,7 +21,7 @@
 mod linger;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -33,6 +36,9 @@ use crate::bindings::forebay::connector::types::Due;
 use crate::encode::write_json;
 use crate::time::millis;
 use crate::{Connector, Context, Failure, Output, Timestamp, clock};
+
+/// Bounds how many waits are probed each time that the flow is idle. If it has more, they take turns.
+const PROBED_WAITS_MAX: usize = 64;
 
 /// The reason why a step did not succeed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -97,6 +103,8 @@ pub(crate) struct StepQueue {
     starts: RefCell<Vec<(Step, Rc<Slot>)>>,
     /// The handle and class of each step whose future was dropped after the host had started it.
     withdrawals: RefCell<Vec<(u32, Class)>>,
+    /// The waits that may be pending, in the order in which they are to be probed.
+    waits: RefCell<VecDeque<Rc<Slot>>>,
     /// Set while a [compensation](Context::compensate) is polled.
     pub(crate) is_shielded: Cell<bool>,
     /// The compensations that have begun and not ended.
@@ -120,6 +128,18 @@ pub(crate) struct StepQueue {
 }
 
 impl StepQueue {
+    /// Gives up a step, unless it has ended or cannot be withdrawn.
+    fn discard(&self, slot: &Slot) {
+        match slot.state.get() {
+            State::Queued => slot.state.set(State::Discarded),
+            State::Started(handle) if slot.class != Class::Immediate => {
+                slot.state.set(State::Discarded);
+                self.withdrawals.borrow_mut().push((handle, slot.class));
+            }
+            State::Started(_) | State::Completed(_) | State::Discarded => {}
+        }
+    }
+
     /// Notes a change of the flow's messages, timers or state. After a cancellation, only a compensation may make one.
     pub(crate) fn add_output(&self) {
         if self.is_cancelled.get() && !self.is_shielded.get() {
@@ -201,7 +221,7 @@ impl Slot {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
     Queued,
-    /// Its future was dropped, so it is not started or is withdrawn.
+    /// Its future was dropped, or is a wait that is no longer polled. So it is not started, or is withdrawn.
     Discarded,
     Started(u32),
     Completed(u32),
@@ -248,6 +268,17 @@ impl<'a, D> StepFuture<'a, D> {
         self.error.take().map_or(Ok(draft), Err)
     }
 
+    /// Returns `true` for a wait that was withdrawn because it was not being polled.
+    pub(crate) fn is_discarded(&self) -> bool {
+        self.slot.as_ref().is_some_and(|slot| slot.state.get() == State::Discarded)
+    }
+
+    /// Makes the next poll start another step.
+    pub(crate) fn restart(&mut self, draft: D) {
+        self.draft = Some(draft);
+        self.slot = None;
+    }
+
     pub(crate) fn is_terminated(&self) -> bool {
         self.draft.is_none() && self.slot.is_none()
     }
@@ -278,6 +309,9 @@ impl<'a, D> StepFuture<'a, D> {
             let slot = Slot::new(step.class(), self.queue.is_shielded.get());
             self.label = label;
             self.slot = Some(Rc::clone(&slot));
+            if slot.class == Class::Wait {
+                self.queue.waits.borrow_mut().push_back(Rc::clone(&slot));
+            }
             self.queue.starts.borrow_mut().push((step, slot));
         }
         Ok(())
@@ -332,17 +366,10 @@ impl<'a, D> StepFuture<'a, D> {
 
 impl<D> Drop for StepFuture<'_, D> {
     fn drop(&mut self) {
-        if self.is_detached {
-            return;
-        }
-        let Some(slot) = &self.slot else { return };
-        match slot.state.get() {
-            State::Queued => slot.state.set(State::Discarded),
-            State::Started(handle) if slot.class != Class::Immediate => {
-                slot.state.set(State::Discarded);
-                self.queue.withdrawals.borrow_mut().push((handle, slot.class));
-            }
-            State::Started(_) | State::Completed(_) | State::Discarded => {}
+        if !self.is_detached
+            && let Some(slot) = &self.slot
+        {
+            self.queue.discard(slot);
         }
     }
 }
@@ -372,9 +399,32 @@ struct Executor<'a> {
     is_shielded: bool,
     /// How far `linger.rs` has moved the clocks ahead.
     skips: Skips,
+    /// The waits that have been woken to see whether they are polled.
+    probed: Vec<Rc<Slot>>,
 }
 
 impl Executor<'_> {
+    /// Begins a probe and returns `true`, after which the flow must be polled. The next call ends it.
+    fn probe_waits(&mut self) -> bool {
+        let mut waits = self.queue.waits.borrow_mut();
+        if self.probed.is_empty() {
+            let pending = std::iter::from_fn(|| waits.pop_front()).filter(|slot| slot.is_pending());
+            self.probed.extend(pending.take(PROBED_WAITS_MAX));
+            self.probed.iter().filter_map(|slot| slot.waker.take()).for_each(Waker::wake);
+            return !self.probed.is_empty();
+        }
+        for slot in self.probed.drain(..) {
+            // A poll has stored a waker again.
+            if let Some(waker) = slot.waker.take() {
+                slot.waker.set(Some(waker));
+                waits.push_back(slot);
+            } else {
+                self.queue.discard(&slot);
+            }
+        }
+        false
+    }
+
     /// Tells the host whether the next steps are shielded, if that has changed.
     fn shield(&mut self, is_shielded: bool) {
         if self.is_shielded != is_shielded {
@@ -490,8 +540,13 @@ pub(crate) fn drive<C: Connector>(ctx: &Context) -> Result<Output, Failure> {
     let waker = Waker::from(Arc::clone(&woken));
     let cx = &mut task::Context::from_waker(&waker);
     let mut flow = pin!(C::run(ctx));
-    let mut executor =
-        Executor { queue: &ctx.steps, outstanding: BTreeMap::new(), is_shielded: false, skips: Skips::default() };
+    let mut executor = Executor {
+        queue: &ctx.steps,
+        outstanding: BTreeMap::new(),
+        is_shielded: false,
+        skips: Skips::default(),
+        probed: Vec::new(),
+    };
     // The loop goes on after the flow has returned, for as long as its spawned tasks have work to do.
     let mut returned = None;
     let mut result = loop {
@@ -514,7 +569,7 @@ pub(crate) fn drive<C: Connector>(ctx: &Context) -> Result<Output, Failure> {
         if !has_tasks && let Some(result) = returned {
             break result.and(ctx.tasks.failure.take().map_or(Ok(()), Err));
         }
-        if woken.take() {
+        if woken.take() || executor.probe_waits() {
             continue;
         }
         if returned.is_none() {

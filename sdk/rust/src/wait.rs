@@ -19,7 +19,7 @@ use crate::bindings::forebay::connector::steps::{Address, Response};
 use crate::decode::{charset, read_json_body, read_text};
 use crate::event::{find_header, read_query};
 use crate::step::{Step, StepFuture, UnreadWait};
-use crate::{Context, Due, Failure, Form, Header, StepErrorKind, Timestamp};
+use crate::{Context, Due, Failure, Form, Header, StepErrorKind, Timestamp, clock};
 
 /// Bounds how often a wait yields to those with earlier signals, which the flow may not be polling at all.
 const YIELDS_MAX: usize = 32;
@@ -180,7 +180,8 @@ impl Origin {
 
 /// Signals that the host has delivered to waits which were dropped before they returned them.
 ///
-/// This happens if the flow holds a wait while it awaits something else. It is then too late to withdraw the wait.
+/// This happens if a signal arrives together with a timeout, or before the executor has noticed that its wait is no
+/// longer polled. It is then too late to withdraw the wait.
 #[derive(Default)]
 pub(crate) struct UnreadSignals(RefCell<Vec<UnreadSignal>>);
 
@@ -203,14 +204,15 @@ impl UnreadSignals {
 ///
 /// Without a [timeout](Self::timeout), it fails with [`StepErrorKind::TimedOut`] at the flow's maximum age.
 ///
-/// Dropping it withdraws the wait, so one that loses a race leaves its signal available. If the flow keeps the future while
-/// it awaits something else, a signal that arrives meanwhile belongs to this run. Should the future then be dropped, the
-/// run's next wait for that name and key returns the signal.
+/// It consumes a signal only while it is awaited, so one that loses a race leaves its signal available. If the flow keeps
+/// the future and awaits it again later, the wait continues with its original deadline.
 #[must_use = "a wait does nothing unless it is awaited"]
 pub struct Wait<'a> {
     unread: &'a UnreadSignals,
     origin: Origin,
     step: StepFuture<'a, Option<Due>>,
+    /// The time of its timeout, from the first poll on.
+    deadline: Option<Timestamp>,
     /// The number of earlier signals that were *unread* at the last poll: the host had delivered them to other waits of
     /// this flow, which had not returned them yet.
     rank: usize,
@@ -220,7 +222,8 @@ pub struct Wait<'a> {
 
 impl<'a> Wait<'a> {
     fn new(ctx: &'a Context, origin: Origin) -> Self {
-        Self { unread: &ctx.unread_signals, origin, step: StepFuture::new(&ctx.steps, None), rank: 0, yields: 0 }
+        let step = StepFuture::new(&ctx.steps, None);
+        Self { unread: &ctx.unread_signals, origin, step, deadline: None, rank: 0, yields: 0 }
     }
 
     /// Gives up after a [`Duration`] or at a [`Timestamp`], and then returns `None`. A later signal stays available.
@@ -234,7 +237,16 @@ impl Future for Wait<'_> {
     type Output = Result<Signal, Failure>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Self::Output> {
-        let Self { unread, origin, step, rank, yields } = self.get_mut();
+        let Self { unread, origin, step, deadline, rank, yields } = self.get_mut();
+        if step.is_discarded() {
+            step.restart(deadline.map(Due::At));
+        } else if step.is_draft() {
+            *deadline = step.draft().map(|due| match due {
+                Due::Now => clock::now(),
+                Due::After(delay) => clock::now() + delay,
+                Due::At(time) => time,
+            });
+        }
         // An earlier wait of this run may have received the signal and been dropped. The host will not deliver it
         // again.
         if step.is_draft()

@@ -5,11 +5,13 @@
 // code depends on it, so steps.ts returns these promises as `Watched`, which counts its listeners.
 //
 // The runtime replaces the *combinators* (`Promise.race`, `any`, `all` and `allSettled`) with versions that stop
-// listening to their arguments, the *entrants*, once they have settled. There is no way to tell what an `async`
-// function is waiting for, so an `await` is a listener that never leaves.
+// listening to their arguments, the *entrants*, once they have settled. An `await` is a listener that never
+// leaves, so the sleeps and calls of an `async` function go on. For waits, dependents.ts looks beyond it.
 //
 // A *step* is an operation that the host carries out for the flow. A *wait* is a step that ends when a *signal*, an
 // event with its name and key, arrives. The host delivers each signal to only one wait.
+
+import { SETTLES } from "./dependents.js";
 
 /**
  * A promise that depends on such a step, and reports when its last listener leaves and when another one arrives.
@@ -126,15 +128,17 @@ function watching(combine: Combinator, { hasLosers }: { hasLosers: boolean }): C
       watched = [];
     };
     // `then` would delay the result by a job, which can change the winner of an enclosing race.
-    const result = new this((resolve, reject) => {
+    const combined = {} as { result: Promise<unknown> };
+    combined.result = new this((resolve, reject) => {
       let isDecided = false;
       const deciding = (settle: Settle) => (outcome: unknown) => {
         if (!isDecided) Promise.resolve().then(leave);
         isDecided = true;
         settle(outcome);
       };
-      combine.call(settlingWith(deciding(resolve), deciding(reject)), promises);
+      const fulfill = Object.assign(deciding(resolve), { [SETTLES]: combined });
+      combine.call(settlingWith(fulfill, deciding(reject)), promises);
     });
-    return new Watched(result, listen);
+    return new Watched(combined.result, listen);
   };
 }

@@ -17,6 +17,7 @@
 // is measured by an *alarm*: a sleep step that the flow's own code did not start.
 
 import type { Completion, HostDue, HostErrorKind, HostResponse, Outcome, Step, StepHost } from "./contract.js";
+import { Dependents } from "./dependents.js";
 import { type Due, checkDue, minutes, toHostDue } from "./duration.js";
 import { Failure, StepError, findCancellation, unwrapFailure } from "./failure.js";
 import { Watched } from "./race.js";
@@ -87,6 +88,8 @@ keepShapes(Object.assign(Promise.resolve(), { [RESOLVERS]: null, [READER]: null,
 interface Wait {
   promise: StepPromise;
   isSleep: boolean;
+  /** Not set for a sleep. */
+  dependents?: Dependents;
   deadline: number;
   /** Returns the step with its original deadline. */
   restart(): Step;
@@ -150,7 +153,7 @@ export class Steps {
   #awaitedCount = 0;
   /** The sleeps and waits whose result the flow wants. */
   #waits?: Map<StepPromise, Wait>;
-  /** The waits that have gained or lost their listeners since the flow last waited. */
+  /** The waits that are new, or may have gained or lost their listeners since the flow last waited. */
   #changed?: Set<Wait>;
   /** The flow's answer to the request that caused it. */
   #response?: StepPromise;
@@ -225,7 +228,7 @@ export class Steps {
   }
 
   /**
-   * Starts a sleep or wait. A wait is withdrawn while nothing listens to it after a race, and keeps its deadline.
+   * Starts a sleep or wait. A wait is withdrawn while nothing awaits it, and keeps its deadline.
    *
    * Otherwise it would consume a signal that is meant for a later wait. A step that is restarted or held back gets its
    * deadline as a time, because a delay would count from the later start.
@@ -237,14 +240,19 @@ export class Steps {
     const step = due === undefined || this.#skip ? restart() : toStep(toHostDue(due));
     const promise = this.#createPromise(read, context);
     promise[ROLE] = "pause";
-    const wait = { promise, isSleep: step.tag === "sleep", deadline, restart };
+    const wait: Wait = { promise, isSleep: step.tag === "sleep", deadline, restart };
     const waits = (this.#waits ??= new Map()).set(promise, wait);
     this.#begin(step, promise);
+    const onChange = () => void (this.#changed ??= new Set()).add(wait);
+    if (!wait.isSleep) {
+      wait.dependents = new Dependents(promise, onChange);
+      onChange();
+    }
     return new Watched(promise, (isWanted) => {
       if (!promise[RESOLVERS]) return;
       if (isWanted) waits.set(promise, wait);
       else waits.delete(promise);
-      if (!wait.isSleep) (this.#changed ??= new Set()).add(wait);
+      if (!wait.isSleep) onChange();
     });
   }
 
@@ -407,9 +415,10 @@ export class Steps {
     const timers = this.timers?.unfinished();
     const isCall = (step: StepPromise) => step[ROLE] === "detached" && step !== this.#response;
     const calls = this.inFlightCount > 0 ? Object.values(this.#inFlight).filter(isCall) : undefined;
-    if (!timers?.length && !this.#waits?.size && !calls?.length) return;
+    const waits = this.#waits && [...this.#waits.values()].filter(({ dependents }) => !dependents?.hasLost());
+    if (!timers?.length && !waits?.length && !calls?.length) return;
     const names = new Set(timers);
-    for (const promise of this.#waits?.keys() ?? []) names.add(`a ${promise[CONTEXT]}`);
+    for (const { promise } of waits ?? []) names.add(`a ${promise[CONTEXT]}`);
     for (const promise of calls ?? []) names.add(`a call of \`${promise[CONTEXT]}\``);
     const list = [...names].slice(0, 10).join(", ") + (names.size > 10 ? " and more" : "");
     console.warn(`the run has ended without waiting for ${list}: await what must finish, and clear other timers`);
@@ -481,12 +490,12 @@ export class Steps {
     });
   }
 
-  /** Withdraws the waits that have lost their listeners, and restarts those that have gained one again. */
+  /** Withdraws the waits that are not awaited, and restarts those that are awaited again. */
   #updateWaits(changed: Set<Wait>): void {
     this.#changed = undefined;
-    for (const { promise, restart } of changed) {
-      if (!promise[RESOLVERS]) continue;
-      if (!this.#waits!.has(promise)) this.#withdraw(promise);
+    for (const { promise, dependents, restart } of changed) {
+      if (!promise[RESOLVERS]) dependents!.stopObserving();
+      else if (!this.#waits!.has(promise) || !dependents!.isAwaited()) this.#withdraw(promise);
       else if (promise[HANDLE] === undefined) this.#begin(restart(), promise);
     }
   }

@@ -58,6 +58,12 @@ test("the waits of earlier rounds do not swallow a signal", async () => {
     (wait) => wait.then((signal) => signal).finally(() => {}),
     (wait) => Promise.race([wait]),
     (wait) => Promise.all([wait]).then(([signal]) => signal),
+    async (wait) => wait,
+    async (wait) => await wait,
+    async (wait) => (await Promise.allSettled([(async () => await wait)()]))[0].value,
+    async (wait) => (await Promise.all([wait]))[0],
+    (wait) => Promise.any([Promise.resolve(wait)]).finally(() => {}),
+    (wait) => new Promise((resolve, reject) => wait.then(resolve, reject)),
   ];
   for (const shape of shapes) {
     const host = new TestHost({
@@ -73,6 +79,61 @@ test("the waits of earlier rounds do not swallow a signal", async () => {
     withResponses(host, minutes(15), minutes(15)).signal("x", "k", { delayMs: minutes(140) });
     assert.equal(await resultOf(host), 2.5);
   }
+});
+
+// SIG-3
+test("a wait that nobody reads leaves its signal, until it is read", async () => {
+  const host = new TestHost({
+    async run(ctx) {
+      const [, late] = [ctx.waitFor("x", "k"), ctx.waitFor("x", "late")];
+      const signal = await ctx.waitFor("x", "k", { timeout: hours(2) });
+      await ctx.sleep(hours(2));
+      return [signal?.text(), (await late).text()];
+    },
+  });
+  for (const key of ["k", "late"]) host.signal("x", key, { body: key, delayMs: hours(1) });
+  assert.deepEqual(await resultOf(host), ["k", "late"]);
+});
+
+// SIG-3
+test("a function that has lost a race consumes no signal, until it is awaited again", async () => {
+  const races = [
+    (ctx, entrant) => Promise.race([entrant, ctx.sleep(minutes(1))]),
+    (ctx, entrant) => Promise.any([entrant, (async () => ctx.sleep(minutes(1)))()]),
+    (ctx, entrant) => new Promise((resolve) => [entrant, ctx.sleep(minutes(1))].forEach((each) => each.then(resolve))),
+  ];
+  for (const race of races) {
+    // It waits from before or only from after its defeat.
+    for (const delay of [0, minutes(2)]) {
+      const host = new TestHost({
+        async run(ctx) {
+          const receive = async (delay) => (await ctx.sleep(delay), (await ctx.waitFor("x", "k")).json());
+          const loser = receive(delay);
+          await race(ctx, loser);
+          return [await receive(minutes(5)), await loser];
+        },
+      });
+      host.signal("x", "k", { json: 1, delayMs: hours(1) }).signal("x", "k", { json: 2, delayMs: hours(2) });
+      assert.deepEqual(await resultOf(host), [1, 2]);
+    }
+  }
+});
+
+// SIG-3
+test("a function keeps waiting in the background, and after a failure of `Promise.all`", async () => {
+  const host = new TestHost({
+    async run(ctx) {
+      const heard = [];
+      const listen = async (key) => heard.push((await ctx.waitFor("x", key)).text());
+      listen("a");
+      await Promise.all([listen("b"), Promise.reject(1)]).catch(() => {});
+      await Promise.all([listen("c"), ctx.sleep(1), Promise.reject(1)]).catch(() => {});
+      await ctx.sleep(hours(2));
+      return heard.sort();
+    },
+  });
+  for (const key of "abc") host.signal("x", key, { body: key, delayMs: hours(1) });
+  assert.deepEqual(await resultOf(host), ["a", "b", "c"]);
 });
 
 // SLP-1, SIG-3

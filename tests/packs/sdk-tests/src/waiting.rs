@@ -79,6 +79,33 @@ fn signal_of_a_wait_that_is_dropped_unread_goes_to_the_next_wait() {
     assert_eq!(result.as_deref(), Ok("[1,2,null]"));
 }
 
+// SIG-3
+#[cfg_attr(test, test)]
+fn wait_that_is_kept_but_not_awaited_leaves_its_signal() {
+    let mut host = TestHost::new().signal("n", "k", &1).after(SECOND * 2).signal("n", "k", &2).after(SECOND * 4);
+    let result = run!(host, |ctx| {
+        let mut kept = ctx.wait_for("n", "k");
+        assert!(matches!(race(&mut kept, ctx.sleep(SECOND)).await, Either::Right(Ok(()))));
+        let first = receive(ctx, 2).await?;
+        ctx.sleep(SECOND * 5).await?;
+        first
+    });
+    assert_eq!((result.as_deref(), host.unconsumed_signals()), (Ok("1"), 1));
+}
+
+// SIG-3
+#[cfg_attr(test, test)]
+fn wait_that_is_awaited_again_keeps_its_deadline() {
+    let mut host = TestHost::new();
+    let result = run!(host, |ctx| {
+        let mut kept = ctx.wait_for("n", "k").timeout(SECOND * 5);
+        assert!(matches!(race(&mut kept, ctx.sleep(SECOND)).await, Either::Right(Ok(()))));
+        ctx.sleep(SECOND).await?;
+        kept.await?.is_none()
+    });
+    assert_eq!((result.as_deref(), host.elapsed()), (Ok("true"), SECOND * 5));
+}
+
 #[cfg_attr(test, test)]
 fn withdrawn_step_is_not_awaited() {
     let failure = run!(TestHost::new(), |ctx| {
