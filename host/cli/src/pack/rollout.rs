@@ -55,8 +55,8 @@ be loaded or a statement is rejected. Other hosts that share the database switch
 Runs and timers that have not started move to it, and so does the next execution of each run, if it has their flow, or \
 their route with the same keys, ordering and use of state. The command says what stays, and why.
 
-PACK@previous rolls back to the latest earlier generation that was active. PACK@none closes the pack's routes: \
-webhooks then get a 404, which most providers do not retry.
+PACK@previous rolls back to the earlier generation that was active most recently, and skips those that were rolled back. \
+PACK@none closes the pack's routes: webhooks then get a 404, which most providers do not retry.
 
 Examples:
   forebay pack activate orders@3

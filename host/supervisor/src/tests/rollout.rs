@@ -166,6 +166,9 @@ async fn rollback_activates_earlier_generation() {
     assert_eq!(active_and_previous(&rollback().await.unwrap()), (Some(1), Some(2)));
     let error = rollback().await.unwrap_err().to_string();
     assert!(error.ends_with("no earlier generation was ever active"), "{error}");
+    // The second and the third have been rolled back.
+    host.roll_out(version(4)).await;
+    assert_eq!(active_and_previous(&rollback().await.unwrap()), (Some(1), Some(4)));
     host.supervisor.drain().await;
 }
 

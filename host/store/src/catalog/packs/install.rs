@@ -100,6 +100,11 @@ const SET_MOVES_RUNS: &str = "UPDATE pack SET moves_runs = :moves_runs WHERE nam
 
 const SET_ACTIVATED_AT: &str = "UPDATE generation SET activated_at = :now WHERE pack = :pack AND number = :number";
 
+const LAST_ACTIVATED_AT: &str = "
+    SELECT activated_at FROM generation WHERE pack = :pack AND activated_at >= :now ORDER BY activated_at DESC LIMIT 1";
+
+const BACKDATE: &str = "UPDATE generation SET activated_at = activated_at - :shift_ms WHERE pack = :pack";
+
 impl Packs<'_> {
     /// Creates the tenants that do not exist yet.
     ///
@@ -249,7 +254,7 @@ async fn install(
     }
     keep(tx, pack, number, now);
     if mode == InstallMode::Active {
-        set_active(tx, pack, Some(number), now);
+        set_active(tx, pack, Some(number), now).await?;
         tx.connection.buffer(query!(SET_MOVES_RUNS, pack, moves_runs = true));
     }
     Ok(Ok(InstallOutcome { number, is_new: existing.is_none() }))
@@ -285,17 +290,27 @@ async fn activate(
     if active == number {
         return Ok(ActivateOutcome::AlreadyActive);
     }
-    set_active(tx, &pack, number, now);
+    set_active(tx, &pack, number, now).await?;
     Ok(ActivateOutcome::Activated { previous: active })
 }
 
-fn set_active(tx: &mut Transaction<'_>, pack: &PackName, number: Option<GenerationNumber>, now: Timestamp) {
+async fn set_active(
+    tx: &mut Transaction<'_>,
+    pack: &PackName,
+    number: Option<GenerationNumber>,
+    now: Timestamp,
+) -> Result<(), SqlError> {
     tx.connection.buffer(query!(RETIRE_ACTIVE, pack, now));
     tx.connection.buffer(query!(SET_ACTIVE, pack, number = number.unwrap_or(NONE_ACTIVE)));
     if let Some(number) = number {
+        // A rollback follows the order of these times, which must be right even if a clock has gone back.
+        if let Some(last) = tx.connection.query_optional::<Timestamp, _>(query!(LAST_ACTIVATED_AT, pack, now)).await? {
+            tx.connection.buffer(query!(BACKDATE, pack, shift_ms = last.as_millis() - now.as_millis() + 1));
+        }
         tx.connection.buffer(query!(SET_ACTIVATED_AT, pack, number, now));
         keep(tx, pack, number, now);
     }
+    Ok(())
 }
 
 /// Protects a generation from retention: reopens it if it was closed for deletion, restarts its retention period and

@@ -31,8 +31,9 @@ use crate::handles::Packs;
 /// Selects the generations that are closed, or have expired. The target of a rollback never expires, and neither does
 /// anything of an inactive pack. It is one statement, so a timer that becomes a run meanwhile is seen as one or the other.
 ///
-/// An inactive pack has 0 as its `active_generation`. The target of a rollback is the newest generation below the
-/// active one that has ever been active.
+/// An inactive pack has 0 as its `active_generation`. The target of a rollback is the generation below the active one
+/// that was active most recently. Once `later` has been rolled back, the generation that replaced it stays for as long
+/// as `later` does, or a further rollback could choose `later`.
 ///
 /// `is_named` is true if the counters show any run of the generation, if it has a claimable run (the counters can be
 /// wrong), or if a timer's message names it. It is also true while the pack is in a *cutover* from a legacy worker, an
@@ -47,9 +48,13 @@ const CANDIDATES: &str = "
         OR EXISTS (SELECT 1 FROM cutover WHERE cutover.pack = generation.pack AND mode <> 'native') AS is_named
     FROM generation JOIN pack ON pack.name = generation.pack
     WHERE (:pack IS NULL OR generation.pack = :pack) AND generation.number <> active_generation
-        AND (closed_at IS NOT NULL OR used_at < :before AND active_generation <> 0 AND generation.number <> (
-            SELECT coalesce(max(earlier.number), 0) FROM generation AS earlier
-            WHERE earlier.pack = pack.name AND earlier.number < active_generation AND earlier.activated_at IS NOT NULL))";
+        AND (closed_at IS NOT NULL OR used_at < :before AND active_generation <> 0 AND generation.number <> coalesce((
+                SELECT earlier.number FROM generation AS earlier
+                WHERE earlier.pack = pack.name AND earlier.number < active_generation AND earlier.activated_at IS NOT NULL
+                ORDER BY earlier.activated_at DESC, earlier.number DESC LIMIT 1), 0)
+            AND (SELECT later.number FROM generation AS later WHERE later.pack = pack.name
+                AND later.number > generation.number AND later.number < active_generation
+                AND later.activated_at < generation.activated_at LIMIT 1) IS NULL)";
 
 const CLOSE: &str = "UPDATE generation SET closed_at = :now WHERE pack = :pack AND number = :number";
 const DELETE: &str = "DELETE FROM generation WHERE pack = :pack AND number = :number";
