@@ -86,10 +86,10 @@ pub struct Remnant {
 /// What a [`Remnant`] is.
 #[apply(named_enum!)]
 pub enum RemnantKind {
-    /// The journal of a run that has started an erased one. It has the child's input and result.
+    /// A run that has started an erased one. It loses the child's input and result, but not its own event and requests.
     // A journal is the record of a run's steps, with their inputs and results.
     ParentJournal,
-    /// The journal of a run that has sent or received an erased signal.
+    /// A run that has sent or received an erased signal. It loses the signal, but not its own event and requests.
     SignalJournal,
     /// The records of a pack.
     Records,

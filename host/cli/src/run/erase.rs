@@ -133,9 +133,9 @@ fn format_report(report: &api::RunErasure, verb: &str) -> String {
 /// Says how to remove a remnant. *Retention* is the cleanup that deletes finished work after a configured period.
 fn remedy(kind: RemnantKind) -> &'static str {
     match kind {
-        // Another run has recorded the data in its journal of steps, as a child's input and result or as a signal.
+        // The erasure removes what the two runs have exchanged, but not what the other has fetched or sent by itself.
         RemnantKind::ParentJournal | RemnantKind::SignalJournal => {
-            "erase that run too; by default, a failed run never expires"
+            "if its own event or requests have the data, erase it too"
         }
         RemnantKind::Records | RemnantKind::State => "see `forebay record delete`",
         // One webhook can contain several events, which share its headers.

@@ -126,11 +126,13 @@ impl EventIdentity {
 
 impl Retention<'_> {
     /// Deletes the hashes of up to `limit` Events that were erased more than `period` ago, and returns their number.
+    /// First erases the copies of erased data that other runs have needed until they ended.
     ///
     /// # Errors
     ///
     /// Fails if the database does.
     pub async fn purge_erased(self, period: Duration, limit: u32, now: Timestamp) -> Result<usize, StoreError> {
+        self.erase_deferred_copies().await?;
         let before = self.store.retention_time(now).await? - period;
         let hashes: Vec<[u8; 32]> = self.store.query_all(query!(EXPIRED, before, limit)).await?;
         self.store

@@ -84,12 +84,13 @@ pub(crate) const CONSUMED: &str = "
 const RELEASE: &str = "
     UPDATE signal_event {index:PRIMARY} SET is_consumed = 0, consumed_by = NULL FROM {batch} WHERE event_id = :event_id";
 
-/// The body of a released signal stays in the step's row, because the size of the journal still includes it.
+/// The body of a released signal is deleted, because an erasure of that signal could no longer find this step. The size
+/// of the journal still includes it.
 /// `changed_epoch` lets a host that has kept the waiting run in memory find the steps that have changed since.
 const WITHDRAW: &str = "
     UPDATE step {index:PRIMARY}
     SET finished_at = :now, error_kind = :error_kind, error = :error, status = NULL, signal_id = NULL,
-        changed_epoch = {changed_epoch}
+        response_headers = NULL, response_body = NULL, changed_epoch = {changed_epoch}
     FROM {batch} WHERE (work_item_id = :run AND number = :number)";
 
 /// A step that has just begun to wait.

@@ -7,7 +7,8 @@
 //! 1. Its unfinished runs are cancelled by force, and whatever else derives from it is listed too.
 //! 2. Its pending messages are cancelled. An attempt that is in flight is waited for.
 //! 3. Its blobs are discarded, and its messages deleted once their shards have dropped them.
-//! 4. It is replaced with a tombstone (see `queue::erased`), and its empty ordering lanes are deleted.
+//! 4. It is replaced with a tombstone (see `queue::erased`), its `copies` in the journals of other runs are erased,
+//!    and its empty ordering lanes are deleted.
 //! 5. On SQLite, the WAL is emptied, which is the last place where its rows are (ERA-6).
 //!
 //! What *derives* from a run are its later executions, its children, the signals that it has sent or received, and the
@@ -20,6 +21,7 @@
 //! - A run is deleted only by a transaction that lists what derives from it, so nothing becomes unreachable.
 //! - A row of `erasure` holds only IDs, and is deleted after the last row and object of its chain.
 
+mod copies;
 mod family;
 mod report;
 
@@ -317,6 +319,7 @@ async fn bury(
     // On SQLite, this keeps the ordinals of the deleted rows from being allocated again.
     tx.sequences.persist(&mut tx.connection);
     tx.connection.buffer(members.iter().map(|event| event.identity.bury(secret, now)));
+    copies::erase_of(tx, members).await?;
     events::erase(tx, members.iter().map(|event| event.ordinal).collect()).await?;
     // The row of an ordering lane has the source's key, which may identify the subject, so it must not stay behind.
     let keys = members.iter().flat_map(|event| event.ordering.lanes(&event.identity.tenant, &event.identity.pack));

@@ -10,6 +10,7 @@ use forebay_core::model::generation::UnstartedRuns;
 use forebay_core::model::pack::ReusedKey;
 use forebay_core::model::retention::DAY;
 
+use super::execution::{Execution, call, children, outcomes, send_signal, spawn, wait_for};
 use super::retention::{POLICY, run_retention};
 use super::*;
 
@@ -126,6 +127,23 @@ async fn generation_is_closed_and_then_deleted_unless_something_names_it() {
 // RET-9
 #[apply(all_engines)]
 #[tokio::test]
+async fn generation_that_a_rollback_went_to_outlasts_the_one_that_it_left() {
+    let fixture = start().await;
+    fixture.install(2).await;
+    let (packs, first) = (fixture.store.packs(), GenerationNumber(1));
+    packs.activate(&pack(), Some(first), None, UnstartedRuns::Keep, fixture.now()).await.unwrap();
+    for digest in 3..=4 {
+        fixture.install(digest).await;
+    }
+    fixture.advance(31 * DAY);
+    packs.keep(&pack(), GenerationNumber(2), fixture.now()).await.unwrap();
+    // Without the first, two rollbacks would end at the second.
+    assert_eq!(purge_generations(&fixture, &mut ClosedGenerations::default()).await, [1, 2, 3, 4]);
+}
+
+// RET-9
+#[apply(all_engines)]
+#[tokio::test]
 async fn removed_pack_outlasts_its_runs_and_never_reuses_a_number() {
     let fixture = start().await;
     let packs = fixture.store.packs();
@@ -203,4 +221,51 @@ async fn erasure_of_a_failed_head_unblocks_its_lane_and_needs_the_key_from_then_
     let fixture = fixture.into_reopened().await;
     let again = fixture.webhook(vec![fixture.event("erased", Some("shared"), "erased")]);
     assert!(matches!(fixture.store.work().enqueue(again).await, Err(StoreError::Rejected(_))));
+}
+
+/// Counts the steps that have a child's input or source key, or a signal's key.
+async fn inputs(fixture: &Fixture) -> i64 {
+    count(fixture, "step WHERE length(request_body) > 0 OR path <> ''").await
+}
+
+// ERA-1
+#[apply(all_engines)]
+#[tokio::test]
+async fn erasure_reaches_the_journals_of_a_failed_parent_and_its_replay() {
+    let fixture = start().await;
+    let operations = [call(Some("ada")), call(Some("bob")), spawn(Some("ada")), wait_for("ada")];
+    let parent = Execution::begin(&fixture, None).await.start(operations).suspend().await;
+    for (child, result) in children(&fixture, parent).await.into_iter().zip(["of ada", "of bob"]) {
+        Execution::claim(&fixture, child).await.complete(result).await;
+    }
+    send_signal(&fixture, "ada", "from ada").await;
+    Execution::resume(&fixture, parent).await.fail().await;
+    let replay = fixture.replay_first(parent).await;
+    Execution::claim(&fixture, replay).await.fail().await;
+
+    erase_source(&fixture, "ada").await;
+    for run in [parent, replay] {
+        let outcomes = outcomes(&fixture, run).await;
+        assert_eq!([&outcomes[0], &outcomes[1], &outcomes[3]], ["cancelled", "of bob", "cancelled"]);
+    }
+    assert_eq!(inputs(&fixture).await, 2, "only those of the other child should be left");
+    let error = fixture.store.queries().run(parent).await.unwrap().unwrap().listed.run.error.unwrap();
+    assert!(error.message.contains("erased"), "{error:?}");
+}
+
+// ERA-1
+#[apply(all_engines)]
+#[tokio::test]
+async fn unfinished_parent_keeps_the_result_of_an_erased_child_until_it_ends() {
+    let fixture = start().await;
+    let parent = Execution::begin(&fixture, None).await.start([call(Some("ada"))]).suspend().await;
+    Execution::claim(&fixture, children(&fixture, parent).await[0]).await.complete("of ada").await;
+    erase_source(&fixture, "ada").await;
+    let retention = fixture.store.retention();
+    retention.purge_erased(POLICY.events, 64, fixture.now()).await.unwrap();
+    assert_eq!((inputs(&fixture).await, outcomes(&fixture, parent).await), (0, vec!["of ada".to_owned()]));
+
+    Execution::claim(&fixture, parent).await.fail().await;
+    retention.purge_erased(POLICY.events, 64, fixture.now()).await.unwrap();
+    assert_eq!(outcomes(&fixture, parent).await, ["cancelled"]);
 }

@@ -13,6 +13,7 @@ use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::names::PackName;
 use forebay_sql::{Connection, Lock, ReadBatch, SqlError, columns, query};
 
+use super::copies::SIGNAL_PARTIES;
 use super::family::{self, Member, Members};
 use super::{ErasureSelector, PAGE_ROWS};
 use crate::handles::Retention;
@@ -34,8 +35,6 @@ const BLOB_COUNT: &str =
     "SELECT count(*) FROM stored_blob WHERE work_item_id = :run AND state < {blob_discarded} {union_all}";
 
 const EXISTING_RUN: &str = "SELECT id FROM {batch} {join} work_item {index:work_item_id} ON id = :run";
-
-const SIGNAL_PARTIES: &str = "SELECT sent_by, consumed_by FROM {batch} {join} signal_event ON event_id = :id";
 
 const SIBLINGS: &str = "SELECT receipt, id FROM {batch} {join} event {index:event_by_receipt} ON receipt = :receipt";
 
