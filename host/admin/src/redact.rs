@@ -206,20 +206,23 @@ pub(crate) async fn runs(
     caller: &Caller,
     stored: Vec<StoredRun>,
 ) -> Result<Vec<api::ListedRun>, ApiError> {
-    let mut manifests = Vec::new();
+    let mut offers = Vec::new();
     if caller.only_monitors() && caller.has_role(Role::Send) {
-        manifests = deps.services()?.supervisor.active_manifests();
+        offers = deps.services()?.supervisor.offers(None).await?;
     }
     let mut runs = Vec::new();
     let mut with_diagnostics = Vec::new();
     for StoredRun { mut listed, start, .. } in stored {
         // Only a monitor needs this check. Any other token without `read` has been admitted only for runs that it may
         // start.
-        if caller.only_monitors() && !manifests.iter().any(|manifest| start.is_offered(manifest)) {
+        if caller.only_monitors() && !start.is_offered(&offers) {
             listed.source_key = None;
             listed.tags.clear();
             listed.run.result = None;
             listed.run.progress = None;
+            for held in listed.run.waiting.iter_mut().flat_map(|waiting| &mut waiting.held) {
+                held.path = None;
+            }
             if let Some(error) = &mut listed.run.error {
                 NEEDS_READ.clone_into(&mut error.message);
             }

@@ -255,13 +255,13 @@ pub(crate) fn check_connector(deps: &AdminDeps, caller: &Caller, tenant: &Tenant
 
 /// Returns `true` if the role `send` suffices for a request about the run `id` (ACC-15).
 ///
-/// That role may read every run that it could have started: the runs of the flows that the manifest offers in
+/// That role may read every run that it could have started, now or when the run began: the runs of the flows in
 /// `api.flows`, and those of the schedules that work for a tenant's account at a provider. It may cancel only the
 /// former, because the run of a schedule belongs to the pack, even if an application has requested it.
 pub(crate) async fn admits_starter(deps: &AdminDeps, id: WorkItemId, method: &Method) -> Result<bool, ApiError> {
     let start = deps.store.queries().run_start(id).await?.ok_or_else(|| deps.not_found(RowId::WorkItem(id)))?;
-    let Some(manifest) = deps.services()?.supervisor.active_manifest(&start.pack) else { return Ok(false) };
-    Ok(if method.is_safe() { start.is_offered(&manifest) } else { start.is_offered_flow(&manifest) })
+    let offers = deps.services()?.supervisor.offers(Some(&start.pack)).await?;
+    Ok(if method.is_safe() { start.is_offered(&offers) } else { start.is_offered_flow(&offers) })
 }
 
 /// Returns the run `{id}` of a request.

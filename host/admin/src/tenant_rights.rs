@@ -60,6 +60,8 @@ const ALLOWED: &[(&str, &str)] = &[
     ("send_signal", "tenant pack name key body idempotency_key"),
     ("cancel_run", ""),
     ("cancel_runs", "ids"),
+    ("resolve_run", "as step attempt response"),
+    ("resolve_runs", "ids as"),
     ("replay_runs", "ids dry_run"),
     // Messages and lanes.
     ("list_messages", "tenant destination event type key key_kind kind state failure since until after limit"),
@@ -72,7 +74,8 @@ const ALLOWED: &[(&str, &str)] = &[
     ("cancel_message", ""),
     ("cancel_messages", "ids"),
     ("redrive_messages", "ids dry_run"),
-    ("resolve_message", "as"),
+    ("resolve_message", "as response"),
+    ("resolve_messages", "ids as"),
     ("list_lanes", "tenant destination degraded"),
     ("set_gate", "tenant destination gate reason"),
     // What packs keep for the tenant.
@@ -105,7 +108,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("remove_secret", ""),
     ("list_tokens", "tenant after limit"),
     ("create_token", "tenant name roles expires_at"),
-    ("revoke_token", "tenant"),
+    ("revoke_token", "tenant successor"),
 ];
 
 /// Starts the stored form of a tenant's idempotency keys. No key that a client sends has a space.
@@ -184,7 +187,7 @@ pub(crate) async fn check_cancel(deps: &AdminDeps, caller: &Caller, id: WorkItem
     if let Some(StoredRun { listed, start, .. }) = deps.store.queries().run(id).await?
         && start.origin == RunOrigin::Api
         && start.dedup_key.contains(TENANT_KEY_PREFIX)
-        && services.supervisor.active_manifest(&start.pack).is_some_and(|manifest| start.is_offered_flow(&manifest))
+        && start.is_offered_flow(&services.supervisor.offers(Some(&start.pack)).await?)
     {
         // Cancelling a run that has ended would cancel the children and timers that it has left, which belong to the
         // pack.

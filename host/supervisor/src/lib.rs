@@ -544,11 +544,6 @@ impl Supervisor {
         destinations
     }
 
-    /// Returns the manifests of the active generations whose routes are open.
-    pub fn active_manifests(&self) -> Vec<Arc<Manifest>> {
-        self.shared.routes.open().into_iter().map(|active| active.manifest).collect()
-    }
-
     /// Returns the manifest of a pack's active generation, if its routes are open.
     pub fn active_manifest(&self, pack: &PackName) -> Option<Manifest> {
         let active = self.shared.routes.open().into_iter().find(|active| active.pack == *pack)?;

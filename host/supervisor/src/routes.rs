@@ -5,13 +5,18 @@
 //! the table, which they are unless its manifest is invalid or they conflict with another pack's. The other components
 //! of the supervisor also get the active manifests from here.
 
+use super::Supervisor;
 use super::loader::GenerationKey;
 use forebay_admission::{ActiveGeneration, RouteConflict, RouteTable};
 use forebay_core::health::Finding;
+use forebay_core::model::generation::Offer;
+use forebay_core::model::names::PackName;
+use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_store::{ServingGeneration, Store, StoreError};
 use forebay_wasm::parse_manifest;
 use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// The sole writer of this host's route table.
@@ -20,7 +25,12 @@ pub(super) struct Routes {
     table: RouteTable,
     tenants: TenantDirectory,
     state: Mutex<State>,
+    /// The offers of the stored generations.
+    offers: Mutex<BTreeMap<StoredGeneration, Arc<Offer>>>,
 }
+
+/// A generation with its digest, because a rewind can give its number to another pack file.
+type StoredGeneration = (PackName, GenerationNumber, [u8; 32]);
 
 #[derive(Default)]
 struct State {
@@ -32,9 +42,20 @@ struct State {
     route_errors: Vec<String>,
 }
 
+impl Supervisor {
+    /// Returns what the generations of `pack`, or of all packs, offer to applications.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database cannot be read.
+    pub async fn offers(&self, pack: Option<&PackName>) -> Result<Vec<Arc<Offer>>, StoreError> {
+        self.shared.routes.offers(pack).await
+    }
+}
+
 impl Routes {
     pub(super) fn new(store: Store, table: RouteTable, tenants: TenantDirectory) -> Self {
-        Self { store, table, tenants, state: Mutex::default() }
+        Self { store, table, tenants, state: Mutex::default(), offers: Mutex::default() }
     }
 
     /// Replaces the route table with the routes of the active generations.
@@ -95,6 +116,27 @@ impl Routes {
             }
         }
         Ok((generations, errors))
+    }
+
+    async fn offers(&self, pack: Option<&PackName>) -> Result<Vec<Arc<Offer>>, StoreError> {
+        let is_selected = |name: &PackName| pack.is_none_or(|pack| pack == name);
+        let active = self.open().into_iter().filter(|active| is_selected(&active.pack));
+        let mut offers = Vec::from_iter(active.map(|active| Arc::new(Offer::new(&active.manifest, None))));
+        let mut stored = self.store.packs().digests(pack).await?;
+        stored.sort_unstable();
+        self.offers.lock().retain(|key, _| !is_selected(&key.0) || stored.binary_search(key).is_ok());
+        for key in stored {
+            let cached = self.offers.lock().get(&key).cloned();
+            if let Some(offer) = cached {
+                offers.push(offer);
+            } else if let Some(generation) = self.load_manifests(&[(key.0.clone(), key.1)]).await?.0.pop() {
+                let offer = Arc::new(Offer::new(&generation.manifest, Some(generation.number)));
+                self.offers.lock().insert(key, Arc::clone(&offer));
+                offers.push(offer);
+            }
+        }
+        offers.retain(|offer| !offer.flows.is_empty() || !offer.schedules.is_empty());
+        Ok(offers)
     }
 
     /// Checks that the given generations have no conflicting routes.

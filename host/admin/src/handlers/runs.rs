@@ -48,8 +48,8 @@ pub(super) fn operations() -> Vec<Operation> {
             .large()
             .summary("Lists runs, newest first")
             .description(
-                "The order, `since` and `until` refer to the event of a run's latest execution. The run of a timer is \
-                 listed only with `stuck`, or with a `status` of `failed` or `retrying`.",
+                "The order, `since` and `until` refer to the event of a run's latest execution, as of the first page. \
+                 The run of a timer is listed only with `stuck`, or with a `status` of `failed` or `retrying`.",
             ),
         get("/api/v1/runs/{id}", "show_run", show)
             .requires(Role::Monitor, Scope::Run)
@@ -136,11 +136,11 @@ async fn list(
     let mut offered_by = None;
     if !caller.has_role(role_for_all_runs) {
         // A token with the role `send` may still list the runs that it could have started. Those are the runs of the
-        // flows that the active manifests *offer* to applications.
+        // flows that are *offered* to applications, or were when the runs began.
         if !caller.has_role(Role::Send) {
             return Err(ApiError::Forbidden("`tag` and `source_key` require the role `read` or `send`".to_owned()));
         }
-        offered_by = Some(deps.services()?.supervisor.active_manifests());
+        offered_by = Some(deps.services()?.supervisor.offers(pack.as_ref()).await?);
     }
     let filter = RunFilter {
         tenant,
@@ -167,19 +167,27 @@ async fn list(
     Ok(Paged(api::List { items, next: page.next.map(|cursor| format_cursor(&cipher, cursor)) }))
 }
 
-/// Formats a cursor as `EVENT.EXECUTION`. Only the event is encrypted, because it may be another tenant's. The
-/// execution is either one that the caller has been shown, or zero for the position before all runs of the event.
-fn format_cursor(cipher: &CursorCipher, RunCursor { event, execution }: RunCursor) -> String {
-    format!("{}.{execution}", EventId::from_bytes(cipher.encrypt(event.as_bytes())))
+/// Formats a cursor as `EVENT.RUN.HORIZON`. The event and the horizon are encrypted, because they may describe another
+/// tenant's rows. The run is either one that the caller has been shown, or zero for the position before all runs of
+/// the event.
+fn format_cursor(cipher: &CursorCipher, RunCursor { event, run, horizon }: RunCursor) -> String {
+    let event = EventId::from_bytes(cipher.encrypt(event.as_bytes()));
+    format!("{event}.{run}.{:032x}", u128::from_be_bytes(cipher.encrypt(&horizon)))
 }
 
 fn parse_cursor(cipher: &CursorCipher, text: &str) -> Result<RunCursor, ApiError> {
-    let (event, execution) = text.split_once('.').unwrap_or_default();
-    let (Ok(event), Ok(execution)) = (event.parse::<EventId>(), execution.parse()) else {
-        // The cursor is opaque, so any string matches the parameter's schema, and this is not a `400`.
-        return Err(ApiError::Unprocessable("parameter `after`: must be the `next` of an earlier page".to_owned()));
+    let parse = || {
+        let (event, rest) = text.split_once('.')?;
+        let (run, horizon) = rest.split_once('.')?;
+        Some(RunCursor {
+            event: EventId::from_bytes(cipher.decrypt(event.parse::<EventId>().ok()?.as_bytes())),
+            run: run.parse().ok()?,
+            horizon: cipher.decrypt(&u128::from_str_radix(horizon, 16).ok()?.to_be_bytes()),
+        })
     };
-    Ok(RunCursor { event: EventId::from_bytes(cipher.decrypt(event.as_bytes())), execution })
+    // The cursor is opaque, so any string matches the parameter's schema, and this is not a `400`.
+    let message = "parameter `after`: must be the `next` of an earlier page";
+    parse().ok_or_else(|| ApiError::Unprocessable(message.to_owned()))
 }
 
 async fn show(

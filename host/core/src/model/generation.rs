@@ -21,9 +21,35 @@ use macro_rules_attribute::apply;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::names::RouteName;
-use super::pack::{KeyRule, Manifest, Route};
+use super::names::{PackName, RouteName};
+use super::pack::{GenerationNumber, KeyRule, Manifest, Route};
 use crate::named_enum;
+
+/// What a generation lets applications start, and so follow (ACC-15).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Offer {
+    /// Its pack.
+    pub pack: PackName,
+    /// The generation to whose runs it applies. `None` for the active one, whose offer applies to all runs of the pack.
+    pub generation: Option<GenerationNumber>,
+    /// The flows in `api.flows`.
+    pub flows: Vec<RouteName>,
+    /// The schedules of connections.
+    pub schedules: Vec<RouteName>,
+}
+
+impl Offer {
+    /// Returns what a manifest offers.
+    pub fn new(manifest: &Manifest, generation: Option<GenerationNumber>) -> Self {
+        let schedules = manifest.schedules.iter().filter(|schedule| schedule.app.is_some());
+        Self {
+            pack: manifest.name.clone(),
+            generation,
+            flows: manifest.api.flows.clone(),
+            schedules: schedules.map(|schedule| schedule.name.clone()).collect(),
+        }
+    }
+}
 
 /// Lifecycle stage of a generation.
 #[apply(named_enum!)]

@@ -158,6 +158,18 @@ impl Packs<'_> {
         self.store.query_all(query!(SERVING)).await
     }
 
+    /// Returns the pack, number and digest of every generation of `pack`, or of all packs.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
+    pub async fn digests(
+        self,
+        pack: Option<&PackName>,
+    ) -> Result<Vec<(PackName, GenerationNumber, [u8; 32])>, StoreError> {
+        Ok(self.store.query(query!(DIGESTS, pack)).await?.all(columns!(pack, number, digest))?)
+    }
+
     /// Returns those of `packs` that have no generation.
     ///
     /// # Errors
@@ -299,6 +311,8 @@ const GENERATION: &str = "
 /// `:pack IS NOT NULL` leaves out the rows of NULLs with which a batch is padded on SQLite.
 const WITHOUT_GENERATIONS: &str = "
     SELECT :pack AS pack FROM {batch} WHERE :pack IS NOT NULL AND NOT EXISTS (SELECT 1 FROM generation WHERE pack = :pack)";
+
+const DIGESTS: &str = "SELECT pack, number, digest FROM generation WHERE :pack IS NULL OR pack = :pack";
 
 const BY_DIGEST: &str = "
     SELECT coalesce((SELECT number FROM generation WHERE pack = :pack AND digest = :digest),

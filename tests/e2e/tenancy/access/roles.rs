@@ -222,6 +222,30 @@ async fn applications_reach_only_the_flows_and_signals_that_a_pack_offers() -> a
     Ok(())
 }
 
+// ACC-15
+#[tokio::test(flavor = "multi_thread")]
+async fn application_keeps_its_runs_when_their_flow_is_no_longer_offered() -> anyhow::Result<()> {
+    let (harness, root) = start(&["scripted"], "").await?;
+    offer(&harness, &root)?;
+    let app = root.create_token("app --role send --tenant demo");
+    let flow = json!({"pack": "scripted", "flow": "child", "input": {"ops": [{"sleep": 3_600_000}]}});
+    let own = app.expect(202, "POST runs", flow.clone()).await;
+    wait_for(&app, &format!("runs/{}", id(&own)), |run| run["waiting"]["reason"] == "sleep").await?;
+
+    activate_with(&harness, &root, "api = { signals = ['go'] }")?;
+    app.expect(403, "POST runs", flow.clone()).await;
+    let other = root.expect(202, "POST runs?tenant=demo", flow).await;
+    for command in ["pack show", "pack activate scripted@none"] {
+        assert_eq!(root.cli(command).0, 0);
+        app.get(&format!("runs/{}", id(&own))).await;
+        app.expect(403, &format!("GET runs/{}", id(&other)), Value::Null).await;
+        let listed = app.get("runs").await;
+        assert_eq!((&listed["items"][0]["id"], &listed["items"][1]), (&own["id"], &Value::Null));
+    }
+    app.expect(200, &format!("POST runs/{}/cancel", id(&own)), Value::Null).await;
+    Ok(())
+}
+
 // ADM-9
 #[tokio::test(flavor = "multi_thread")]
 async fn no_rule_of_a_manifest_reaches_a_secret() -> anyhow::Result<()> {

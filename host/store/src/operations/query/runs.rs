@@ -5,24 +5,27 @@
 //!
 //! A search uses `scan`, for which each filter becomes a [`Source`]: an index of the Events that may match it. A run's
 //! position in the list is therefore the Event of its latest WorkItem. Several runs can share an Event, and are then
-//! ordered by the IDs of their WorkItems.
+//! ordered by their own IDs. So that a run keeps its position while a caller pages, only the Events count that existed
+//! when the first page was read (see `Horizon`).
 //!
 //! That happens because an Event has, besides its *original* WorkItem, those of its replays and of the *timers* that
 //! its flow has set. A successor has an Event of its own.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_api::{HeldStep, ListedRun, RawJson, Run, RunStatus, SHOWN_HELD_STEPS_MAX, Wait, WaitReason, Waiting};
 use forebay_core::model::event::{API_KEY_PREFIX, CONNECTION_KEY_PREFIX};
 use forebay_core::model::failure::{Failure, FailureClass};
+use forebay_core::model::generation::Offer;
 use forebay_core::model::ids::{EventId, ShardId, WorkItemId};
 use forebay_core::model::message::{MessageEntry, MessageState};
 use forebay_core::model::names::{PackName, RouteName};
 use forebay_core::model::origin::RunOrigin;
-use forebay_core::model::pack::Manifest;
+use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::step::{StepKind, StepTag};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::url::split_origin;
@@ -48,13 +51,15 @@ use crate::queue::postponements::is_postponed;
 /// after a failure, unless that is the first. `work_item` is thus the latest in either case. A successor's Event has
 /// the flow with which the chain began in `chain_route`.
 pub(crate) const RUN: &str = "
-    SELECT own.id AS requested_id, coalesce(work_item.chain_id, work_item.id) AS id, work_item.id AS execution_id,
+    SELECT own.id AS requested_id, own.event_id AS requested_event,
+        coalesce(work_item.chain_id, work_item.id) AS id, work_item.id AS execution_id,
         work_item.event_id, event.ordinal AS event_ordinal, work_item.tenant, work_item.pack,
         coalesce(event.chain_route, event.route) AS flow, event.source_key, {run_status} AS status, work_item.state,
         work_item.sort_key, work_item.run_after, work_item.origin, work_item.failure_class, work_item.failure_message,
         work_item.tags, work_item.finished_at, work_item.parent_id, original.parent_id AS first_parent_id,
         original.lane_ordinal, coalesce(first_item.created_at, work_item.created_at) AS created_at,
-        coalesce(first_item.origin, work_item.origin) AS first_origin, coalesce(first_event.dedup_key, '') AS first_key
+        coalesce(first_item.origin, work_item.origin) AS first_origin, coalesce(first_event.dedup_key, '') AS first_key,
+        first_receipt.generation AS accepted_by, first_item.generation AS executed_by
     FROM {batch} {join} work_item AS own {index:work_item_id} ON own.id = :id
     LEFT JOIN work_item AS later {index:work_item_chain} ON later.chain_id = coalesce(own.chain_id, own.id)
         AND later.is_continued = 0 AND (later.state <> {dead} OR later.replayed_at IS NULL)
@@ -62,26 +67,42 @@ pub(crate) const RUN: &str = "
     {join} event {index:event_id} ON event.id = work_item.event_id
     {join} work_item AS original {index:PRIMARY} ON original.ordinal = {original_item}
     LEFT JOIN work_item AS first_item {index:work_item_id} ON first_item.id = coalesce(work_item.chain_id, work_item.id)
-    LEFT JOIN event AS first_event {index:event_id} ON first_event.id = first_item.event_id";
+    LEFT JOIN event AS first_event {index:event_id} ON first_event.id = first_item.event_id
+    LEFT JOIN receipt AS first_receipt ON first_receipt.ordinal = first_event.receipt";
 
 /// A search checks many more rows than it returns, so these are read afterwards.
 const PAYLOADS: &str = "
     SELECT id, progress, CASE WHEN length(result) <= :bytes_max THEN result END AS result
     FROM {batch} {join} work_item {index:work_item_id} ON id = :id";
 
-/// Selects an Event's original WorkItem if that is the latest of its run. A *signal*, which is an Event that only ends
-/// a wait in another run, has a placeholder there and is left out.
+/// Selects an Event's original WorkItem, unless that has failed and been replayed. A *signal*, which is an Event that
+/// only ends a wait in another run, has a placeholder there and is left out.
 const ORIGINAL: &str = "
-    SELECT work_item.id FROM {batch} {join} event {index:event_id} ON event.id = :id
+    SELECT work_item.id, work_item.is_continued
+    FROM {batch} {join} event {index:event_id} ON event.id = :id AND event.ordinal <= :ordinal_max
     {join} work_item {index:PRIMARY} ON work_item.ordinal = {original_item}
-        AND work_item.conclusion <> {conclusion_signal} AND {is_latest}";
+        AND work_item.conclusion <> {conclusion_signal} AND (work_item.is_continued = 1 OR {is_latest})";
 
-/// Selects those of an Event's replays that are the latest of their runs. The `work_type` leaves out timers.
+/// Selects an Event's replays under the same condition. The `work_type` leaves out timers.
 const REPLAYS: &str = "
-    SELECT work_item.id FROM {batch} {join} event {index:event_id} ON event.id = :id
+    SELECT work_item.id, work_item.is_continued
+    FROM {batch} {join} event {index:event_id} ON event.id = :id AND event.ordinal <= :ordinal_max
     {join} work_item AS original {index:PRIMARY} ON original.ordinal = {original_item} AND original.replayed_at IS NOT NULL
     {join} work_item {indexed_by:work_item_replays} ON work_item.replay_event = event.ordinal
-        AND work_item.work_type = {connector_event} AND {is_latest}";
+        AND work_item.work_type = {connector_event} AND (work_item.is_continued = 1 OR {is_latest})";
+
+/// Selects the Event in which a WorkItem has continued. Its ID is the key of the WorkItem's last step.
+const SUCCESSOR: &str = "
+    SELECT :run AS predecessor, event.id, event.ordinal FROM event
+    WHERE event.id = (SELECT step.idempotency_key FROM step WHERE step.work_item_id = :run ORDER BY step.number DESC LIMIT 1)
+    LIMIT 1 {union_all}";
+
+/// Selects the runs that have ended since `:since`, with an Event only for those that have continued.
+const RECENTLY_CONTINUED: &str = "
+    SELECT CASE WHEN is_continued = 1 THEN event_id END AS id FROM work_item {indexed_by:work_item_retention}
+    WHERE retention_key >= :since ORDER BY retention_key LIMIT :limit";
+
+const LAST_ORDINAL: &str = "SELECT ordinal FROM event ORDER BY ordinal DESC LIMIT 1";
 
 const WITH_STATUS: &str = "
     SELECT id FROM {batch} {join} work_item {indexed_by:work_item_status} ON status_key = :status_key AND event_id = :id";
@@ -125,22 +146,69 @@ const REQUEST_OF_STEP: &str = "
     WHERE message.id = (SELECT own.message_id FROM step AS own WHERE own.work_item_id = :run AND own.number = :number)
     LIMIT 1 {union_all}";
 
-/// Precedes the IDs of all WorkItems.
-const NO_EXECUTION: WorkItemId = WorkItemId::from_bytes([0; 16]);
+/// Precedes the IDs of all runs.
+const NO_RUN: WorkItemId = WorkItemId::from_bytes([0; 16]);
+/// How much earlier than a [`Horizon`] the end of a WorkItem may be dated that was committed after it.
+const COMMIT_DELAY_MAX: Duration = Duration::from_secs(2);
+
+/// Where a list of runs goes on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RunCursor {
+    /// The Event at which the page has ended.
+    pub event: EventId,
+    /// The last run of that Event on the page, or zeros if the page has covered all of them.
+    pub run: WorkItemId,
+    /// Describes the newest Event of any tenant at the time of the first page.
+    pub horizon: [u8; 16],
+}
 
 /// A position in a list of runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct RunCursor {
-    /// The Event of a run's latest WorkItem.
-    pub event: EventId,
-    /// That WorkItem.
-    pub execution: WorkItemId,
+struct Position {
+    event: EventId,
+    run: WorkItemId,
 }
 
-impl RunCursor {
+impl Position {
     /// Returns the position that precedes all runs of `event`.
     const fn start_of(event: EventId) -> Self {
-        Self { event, execution: NO_EXECUTION }
+        Self { event, run: NO_RUN }
+    }
+}
+
+/// The highest time and ordinal among the Events at the time of a list's first page. A run that has continued since
+/// keeps the position of its last WorkItem whose Event is within the horizon.
+///
+/// Whatever exceeds either value was stored later. On SQLite the converse holds too, because ordinals are in the order
+/// of commits. On a server, hosts allocate them in blocks, so the time is needed.
+#[derive(Clone, Copy)]
+struct Horizon {
+    time: Timestamp,
+    ordinal: i64,
+}
+
+impl Horizon {
+    async fn read(connection: &mut Connection<'_>) -> Result<Self, SqlError> {
+        let engine = connection.engine();
+        let mut reads = ReadBatch::default();
+        let ordinal = reads.add(query!(LAST_ORDINAL));
+        let id = reads.add(all_events(engine).ids_below(engine, EventId::from_bytes([u8::MAX; 16]), 1));
+        let results = reads.fetch(connection).await?;
+        let time = results.read::<EventId, _>(id)?.pop().map_or(Timestamp::from_millis(0), |id| id.time());
+        Ok(Self { time, ordinal: results.read::<i64, _>(ordinal)?.pop().unwrap_or(0) })
+    }
+
+    fn includes(self, event: EventId, ordinal: i64) -> bool {
+        event.time() <= self.time && ordinal <= self.ordinal
+    }
+
+    fn encode(self) -> [u8; 16] {
+        ((i128::from(self.time.as_millis()) << 64) | i128::from(self.ordinal.cast_unsigned())).to_be_bytes()
+    }
+
+    fn decode(bytes: [u8; 16]) -> Self {
+        let number = i128::from_be_bytes(bytes);
+        Self { time: Timestamp::from_millis((number >> 64) as i64), ordinal: number as i64 }
     }
 }
 
@@ -170,6 +238,8 @@ pub struct RunStart {
     pub origin: RunOrigin,
     /// The dedup key of that WorkItem's Event.
     pub dedup_key: String,
+    /// The generation that has accepted that Event, and the one that has executed the WorkItem.
+    pub generations: [Option<GenerationNumber>; 2],
 }
 
 impl RunStart {
@@ -181,9 +251,9 @@ impl RunStart {
         self.dedup_key.starts_with(API_KEY_PREFIX) && !self.dedup_key.starts_with(CONNECTION_KEY_PREFIX)
     }
 
-    /// Returns `true` if it came from the API, for a flow that `manifest` offers there (ACC-15).
-    pub fn is_offered_flow(&self, manifest: &Manifest) -> bool {
-        manifest.name == self.pack && self.is_from_api() && manifest.api.flows.contains(&self.flow)
+    /// Returns `true` if it came from the API, for a flow that is offered there or was when the run began (ACC-15).
+    pub fn is_offered_flow(&self, offers: &[Arc<Offer>]) -> bool {
+        self.is_from_api() && offers.iter().any(|offer| self.falls_under(offer) && offer.flows.contains(&self.flow))
     }
 
     /// Returns `true` if an application could have started it: as an offered flow, or as the schedule of a connection.
@@ -191,11 +261,14 @@ impl RunStart {
     /// An *application* is a client of the API, and with the role `send` it may see only such runs. The schedule of a
     /// connection is one with an `app`, which ticks only for the tenants that have connected an account at that
     /// provider.
-    pub fn is_offered(&self, manifest: &Manifest) -> bool {
-        let is_tick = manifest.name == self.pack
-            && matches!(self.origin, RunOrigin::Schedule | RunOrigin::Api)
-            && manifest.schedule(&self.flow).is_some_and(|schedule| schedule.app.is_some());
-        is_tick || self.is_offered_flow(manifest)
+    pub fn is_offered(&self, offers: &[Arc<Offer>]) -> bool {
+        let is_tick = matches!(self.origin, RunOrigin::Schedule | RunOrigin::Api)
+            && offers.iter().any(|offer| self.falls_under(offer) && offer.schedules.contains(&self.flow));
+        is_tick || self.is_offered_flow(offers)
+    }
+
+    fn falls_under(&self, offer: &Offer) -> bool {
+        (offer.generation.is_none() || self.generations.contains(&offer.generation)) && offer.pack == self.pack
     }
 }
 
@@ -233,6 +306,7 @@ row_struct! {
     struct RunRow {
         run: StoredRun,
         requested_id: WorkItemId,
+        requested_event: EventId,
         event_ordinal: i64,
         state: WorkState,
         failure_class: Option<FailureClass>,
@@ -253,7 +327,8 @@ row_struct! {
 struct Search<'a> {
     filter: &'a RunFilter,
     /// The exclusive end of the page. It can lie between two runs of one Event, which the indexes cannot express.
-    end: RunCursor,
+    end: Position,
+    horizon: Horizon,
 }
 
 impl Queries<'_> {
@@ -306,24 +381,29 @@ pub(crate) async fn list(
     filter: &RunFilter,
     page: PageRequest<RunCursor>,
 ) -> Result<Page<StoredRun, RunCursor>, SqlError> {
-    let start = RunCursor::start_of(filter.since.map_or(EventId::from_bytes([0; 16]), first_id_at));
-    let mut end = RunCursor::start_of(filter.until.map_or(EventId::from_bytes([u8::MAX; 16]), first_id_at));
-    if let Some(after) = page.after {
-        end = end.min(after);
-    }
+    let start = Position::start_of(filter.since.map_or(EventId::from_bytes([0; 16]), first_id_at));
+    let mut end = Position::start_of(filter.until.map_or(EventId::from_bytes([u8::MAX; 16]), first_id_at));
+    let horizon = match page.after {
+        Some(RunCursor { event, run, horizon }) => {
+            end = end.min(Position { event, run });
+            Horizon::decode(horizon)
+        }
+        None => Horizon::read(connection).await?,
+    };
     let everything = vec![all_events(connection.engine())];
     let limit = page.limit.clamp(1, PAGE_ROWS_MAX) as usize;
-    let search = Search { filter, end };
-    let Page { mut items, next } =
-        scan::search(connection, &search, sources(filter), everything, start..end, limit).await?;
+    let search = Search { filter, end, horizon };
+    let sources = sources(filter, page.after.map(|_| horizon));
+    let Page { mut items, next } = scan::search(connection, &search, sources, everything, start..end, limit).await?;
+    let next = next.map(|Position { event, run }| RunCursor { event, run, horizon: horizon.encode() });
     // The IDs of one millisecond are in random order, except for those of one webhook. Within the page, such Events are
     // therefore sorted by their ordinals, which are allocated as they are stored.
     items.sort_by_key(|row| Reverse((row.run.listed.event_id.time(), row.event_ordinal)));
     Ok(Page { items: describe(connection, items, LISTED_RESULT_BYTES_MAX).await?, next })
 }
 
-/// Returns the sources of all filters but the period.
-fn sources(filter: &RunFilter) -> Vec<Source> {
+/// Returns the sources of all filters but the period. `horizon` is set from the second page on.
+fn sources(filter: &RunFilter, horizon: Option<Horizon>) -> Vec<Source> {
     // Every field is named, so that a new filter does not compile without an index.
     let RunFilter {
         tenant,
@@ -349,7 +429,15 @@ fn sources(filter: &RunFilter) -> Vec<Source> {
         parent.map(|run| references_with("work_item {indexed_by:work_item_parent}", "parent_id", run)),
     ];
     let mut sources = Vec::from_iter(ranges.into_iter().flatten().map(Source::from));
-    sources.extend(status.map(status_source));
+    if let Some(status) = *status {
+        let mut source = status_source(status);
+        // The index has the status of a run that has continued only under its new Event.
+        if let (Some(horizon), RunStatus::Queued | RunStatus::Running | RunStatus::Waiting) = (horizon, status) {
+            let since = horizon.time.max(Timestamp::from_millis(0)) - COMMIT_DELAY_MAX;
+            source.lookups.push(query!(RECENTLY_CONTINUED, since, limit = LOOKUP_ROWS_MAX));
+        }
+        sources.push(source);
+    }
     if stuck_at.is_some() {
         let mut source = status_source(RunStatus::Failed);
         source.ranges.push(failing_requests());
@@ -357,8 +445,8 @@ fn sources(filter: &RunFilter) -> Vec<Source> {
     }
     if let Some(flow) = flow {
         sources.push(flow_source(BTreeSet::from([flow])));
-    } else if let Some(manifests) = offered_by {
-        sources.push(flow_source(offered_flows(manifests)));
+    } else if let Some(offers) = offered_by {
+        sources.push(flow_source(offers.iter().flat_map(|offer| offer.flows.iter().chain(&offer.schedules)).collect()));
     }
     if let Some(since) = *active_since {
         let active = query!(ACTIVE, since, succeeded = status_key(RunStatus::Succeeded), limit = LOOKUP_ROWS_MAX);
@@ -377,39 +465,28 @@ fn flow_source(flows: BTreeSet<&RouteName>) -> Source {
     Source { ranges, lookups: Vec::new() }
 }
 
-/// Returns the flows and schedules that applications may start.
-fn offered_flows(manifests: &[Arc<Manifest>]) -> BTreeSet<&RouteName> {
-    let mut flows = BTreeSet::new();
-    for manifest in manifests {
-        flows.extend(&manifest.api.flows);
-        flows
-            .extend(manifest.schedules.iter().filter(|schedule| schedule.app.is_some()).map(|schedule| &schedule.name));
-    }
-    flows
-}
-
 impl Listing for Search<'_> {
-    type Position = RunCursor;
+    type Position = Position;
     type Item = RunRow;
 
-    fn read(engine: Engine, range: &Range, before: RunCursor, limit: usize) -> Query {
+    fn read(engine: Engine, range: &Range, before: Position, limit: usize) -> Query {
         // A page that has ended with a run may have left out others of the same Event.
-        let includes_event = before.execution != NO_EXECUTION;
+        let includes_event = before.run != NO_RUN;
         let end = u128::from_be_bytes(*before.event.as_bytes()).saturating_add(includes_event.into());
         range.ids_below(engine, EventId::from_bytes(end.to_be_bytes()), limit)
     }
 
-    fn position(row: &Row) -> Result<Option<RunCursor>, SqlError> {
-        Ok(row.get::<Option<EventId>>("id")?.map(RunCursor::start_of))
+    fn position(row: &Row) -> Result<Option<Position>, SqlError> {
+        Ok(row.get::<Option<EventId>>("id")?.map(Position::start_of))
     }
 
     async fn load(
         &self,
         connection: &mut Connection<'_>,
-        positions: Vec<RunCursor>,
-    ) -> Result<Vec<(RunCursor, RunRow)>, SqlError> {
+        positions: Vec<Position>,
+    ) -> Result<Vec<(Position, RunRow)>, SqlError> {
         let events = BTreeSet::from_iter(positions.into_iter().map(|position| position.event));
-        let mut candidates: Vec<WorkItemId> = connection.query_all(candidates(self.filter, &events)).await?;
+        let mut candidates: Vec<WorkItemId> = self.candidates(connection, &events).await?;
         let mut failed_heads = BTreeSet::new();
         if self.filter.stuck_at.is_some() {
             let status_key = status_key(RunStatus::Failed);
@@ -418,28 +495,53 @@ impl Listing for Search<'_> {
             candidates.extend(&failed_heads);
         }
         let lookups = Vec::from_iter(BTreeSet::from_iter(candidates).into_iter().map(|id| query!(RUN, id)));
-        let mut matches = Vec::new();
+        let mut matches = BTreeMap::new();
         for row in connection.query_all::<RunRow, _>(lookups).await? {
             let listed = &row.run.listed;
-            let position = RunCursor { event: listed.event_id, execution: listed.run.execution_id };
+            let position = Position { event: row.requested_event, run: listed.run.id };
             // A run that has ended may still have a request, until its steps are wound down.
             let has_ended = listed.run.status.is_terminal() && !failed_heads.contains(&row.requested_id);
             if self.filter.stuck_at.is_some() && has_ended {
                 continue;
             }
-            // If the latest WorkItem is no longer the candidate, the run has just continued and has moved to another
-            // position.
-            if position.execution == row.requested_id && position < self.end && row.matches(self.filter) {
-                matches.push((position, row));
+            // Otherwise the run has its position at a later Event.
+            let is_here =
+                listed.event_id == position.event || !self.horizon.includes(listed.event_id, row.event_ordinal);
+            if is_here && position < self.end && row.matches(self.filter) {
+                matches.insert(position, row);
             }
         }
-        Ok(matches)
+        Ok(Vec::from_iter(matches))
     }
 }
 
-/// Selects the WorkItems of `events` that may match. An Event can have any number of timers, so their runs are not read
-/// one by one. They are found only if the filter asks for stuck, failed or retrying runs, which have indexes.
-fn candidates(filter: &RunFilter, events: &BTreeSet<EventId>) -> Vec<Query> {
+impl Search<'_> {
+    /// Returns the WorkItems of `events` whose runs may match, and may have their positions there.
+    async fn candidates(
+        &self,
+        connection: &mut Connection<'_>,
+        events: &BTreeSet<EventId>,
+    ) -> Result<Vec<WorkItemId>, SqlError> {
+        if let Some(lookups) = troubled_candidates(self.filter, events) {
+            return connection.query_all(lookups).await;
+        }
+        let Horizon { time, ordinal: ordinal_max } = self.horizon;
+        let events = Vec::from_iter(events.iter().copied().filter(|id| id.time() <= time));
+        let mut lookups = Vec::from_iter(events.iter().map(|&id| query!(ORIGINAL, id, ordinal_max)));
+        lookups.extend(events.iter().map(|&id| query!(REPLAYS, id, ordinal_max)));
+        let found: Vec<(WorkItemId, bool)> = connection.query(lookups).await?.all(columns!(id, is_continued))?;
+        let (continued, latest): (Vec<_>, Vec<_>) = found.into_iter().partition(|(_, is_continued)| *is_continued);
+        let lookups = Vec::from_iter(continued.into_iter().map(|(run, _)| query!(SUCCESSOR, run)));
+        let mut successors: Vec<(WorkItemId, EventId, i64)> =
+            connection.query(lookups).await?.all(columns!(predecessor, id, ordinal))?;
+        successors.retain(|&(_, event, ordinal)| !self.horizon.includes(event, ordinal));
+        Ok(latest.into_iter().map(|(id, _)| id).chain(successors.into_iter().map(|(id, ..)| id)).collect())
+    }
+}
+
+/// Selects the WorkItems of `events` that may match, if the filter asks for stuck, failed or retrying runs. Those have
+/// indexes, which also find the runs of timers. An Event can have any number of timers, so other searches omit them.
+fn troubled_candidates(filter: &RunFilter, events: &BTreeSet<EventId>) -> Option<Vec<Query>> {
     let mut lookups = Vec::new();
     if let Some(now) = filter.stuck_at {
         let failing_before = now - STUCK_AFTER;
@@ -454,10 +556,9 @@ fn candidates(filter: &RunFilter, events: &BTreeSet<EventId>) -> Vec<Query> {
             lookups.extend(events.iter().map(|&id| query!(WITH_FAILING_REQUEST, id, failing_before, timeouts = 0_u32)));
         }
     } else {
-        lookups.extend(events.iter().map(|&id| query!(ORIGINAL, id)));
-        lookups.extend(events.iter().map(|&id| query!(REPLAYS, id)));
+        return None;
     }
-    lookups
+    Some(lookups)
 }
 
 impl RunRow {
@@ -473,7 +574,7 @@ impl RunRow {
             && (admits(&filter.parent, self.parent_id.as_ref()) || filter.parent == self.first_parent_id)
             && filter.tag.as_ref().is_none_or(|tag| tags.contains(tag))
             && filter.active_since.is_none_or(|since| run.finished_at.is_none_or(|finished_at| finished_at >= since))
-            && filter.offered_by.as_ref().is_none_or(|manifests| manifests.iter().any(|pack| start.is_offered(pack)))
+            && filter.offered_by.as_ref().is_none_or(|offers| start.is_offered(offers))
     }
 }
 
@@ -633,6 +734,12 @@ from_row!(|row| HeldStep {
     expire_at,
 });
 
-from_row!(|row| RunStart { pack, flow, origin: row.get("first_origin")?, dedup_key: row.get("first_key")? });
+from_row!(|row| RunStart {
+    pack,
+    flow,
+    origin: row.get("first_origin")?,
+    dedup_key: row.get("first_key")?,
+    generations: [row.get("accepted_by")?, row.get("executed_by")?],
+});
 
 from_row!(|row| StoredRun { listed, start, origin, request: None });

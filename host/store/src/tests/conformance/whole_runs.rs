@@ -122,6 +122,37 @@ async fn replay_of_a_run_that_has_succeeded_is_another_run() {
     assert_eq!(list(&fixture, &RunFilter::default()).await, runs);
 }
 
+// RUN-7
+#[apply(all_engines)]
+#[tokio::test]
+async fn run_that_continues_between_pages_is_listed_once() {
+    let fixture = start().await;
+    let mut runs = Vec::new();
+    for key in ["a", "b", "c", "d"] {
+        fixture.advance(Duration::from_millis(1));
+        runs.push(fixture.deliver(key, None).await.1);
+    }
+    runs.reverse();
+    let mut executions = runs.clone();
+    for status in [None, Some(RunStatus::Queued)] {
+        let filter = RunFilter { status, ..RunFilter::default() };
+        let mut listed = Vec::new();
+        let mut after = None;
+        loop {
+            let page = fixture.store.queries().list_runs(&filter, PageRequest { after, limit: 1 }).await.unwrap();
+            listed.extend(page.items.iter().map(|stored| stored.listed.run.id));
+            after = page.next;
+            if after.is_none() {
+                break;
+            }
+            for execution in executions.iter_mut().rev() {
+                *execution = continue_run(&fixture, *execution).await;
+            }
+        }
+        assert_eq!(listed, runs, "{status:?}");
+    }
+}
+
 // RUN-6
 #[apply(all_engines)]
 #[tokio::test]
