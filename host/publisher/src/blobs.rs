@@ -1,11 +1,12 @@
 //! Blobs: response bodies in the object store, which flows read in ranges and attach to later requests.
 //!
 //! The store's catalog decides which blobs exist and who may use them. This module moves their contents, at
-//! `{location}/{store}/{id}`. `writer` stores a response, `attachments` builds a request's body, and `cleanup` deletes.
-//! `inspection` checks that the hosts share the location, and `load` postpones requests while the object store is busy.
+//! `{location}/{store}/{id}`. `writer` stores a response, the `spool` keeps it while the object store fails,
+//! `attachments` builds a request's body, and `cleanup` deletes. `inspection` checks that the hosts share the location,
+//! and `load` postpones requests while the object store is busy.
 //!
 //! Invariants:
-//! - A blob is returned to the publisher only when its object and its row are durable (BLB-2).
+//! - A blob is returned to the publisher only when its row, and its object or its file in the spool, are durable (BLB-2).
 //! - A transfer buffers one part at a time, and holds a permit for that memory unless it is small (BLB-1).
 //! - A read returns exactly the bytes that were asked for, or fails with [`Unavailable`], which is never the fault of a
 //!   pack or a destination (BLB-6).
@@ -15,6 +16,8 @@ mod cleanup;
 mod import;
 mod inspection;
 mod load;
+mod object;
+mod spool;
 #[cfg(test)]
 mod tests;
 mod writer;
@@ -50,6 +53,7 @@ use tokio::time::timeout_at;
 pub(crate) use writer::{NewBlob, WriteError};
 
 use self::load::ObjectLoad;
+use self::spool::Spool;
 use crate::objects::{ObjectLocation, OpenError};
 
 /// Memory that the tenants share for the buffers of transfers. The responses to requests that write have a second
@@ -83,6 +87,8 @@ pub struct BlobOptions {
     pub location: ObjectLocation,
     /// Free space that blobs leave on the disk of a directory, in bytes.
     pub disk_reserve_bytes: u64,
+    /// The local directory in which the responses to writes wait for the object store.
+    pub spool: PathBuf,
 }
 
 /// A problem of the host that may pass. The message is fit for tenants. The details are in the log and in `doctor`.
@@ -138,6 +144,7 @@ enum Backend {
 pub struct Blobs {
     objects: Arc<dyn ObjectStore>,
     backend: Backend,
+    spool: Spool,
     pub(crate) load: ObjectLoad,
     /// For transfers that can be repeated if they get no buffer.
     buffers: Arc<FairSemaphore>,
@@ -172,6 +179,9 @@ pub enum OpenBlobsError {
     /// The bucket's second client, which is for multipart uploads, cannot be created.
     #[error(transparent)]
     Bucket(OpenError),
+    /// The spool cannot be created or listed.
+    #[error("failed to open `spool` in the data directory: {0}")]
+    Spool(std::io::Error),
 }
 
 impl Blobs {
@@ -179,12 +189,15 @@ impl Blobs {
     ///
     /// # Errors
     ///
-    /// Fails if the store's identity cannot be read or the location cannot be opened.
+    /// Fails if the store's identity cannot be read or the location or the spool cannot be opened.
     pub async fn open(options: BlobOptions, store: Store, env: Env) -> Result<Arc<Self>, OpenBlobsError> {
         // Restoring a backup gives the store a new identity. The paths keep the first one, so that blobs are still
         // found.
         let identity = store.blobs().original_identity().await?;
-        let location = options.location.join(&HEXLOWER.encode(&identity));
+        let prefix = HEXLOWER.encode(&identity);
+        let spool = Spool::open(&options.spool.join(&prefix), options.disk_reserve_bytes);
+        let spool = spool.map_err(OpenBlobsError::Spool)?;
+        let location = options.location.join(&prefix);
         let objects = location.open().map_err(OpenBlobsError::Location)?;
         let backend = match location {
             ObjectLocation::Directory(path) => Backend::Directory { path, reserve_bytes: options.disk_reserve_bytes },
@@ -193,6 +206,7 @@ impl Blobs {
         Ok(Arc::new(Self {
             objects,
             backend,
+            spool,
             load: ObjectLoad::default(),
             buffers: FairSemaphore::new(BUFFER_BYTES_MAX, store.tenants().directory()),
             write_response_buffers: FairSemaphore::new(BUFFER_BYTES_MAX, store.tenants().directory()),
@@ -221,6 +235,12 @@ impl Blobs {
     /// [`Unavailable::Missing`] if the object is absent or yields too few bytes, and [`Unavailable::Objects`] if the
     /// object store fails or times out.
     pub async fn read(&self, blob: Blob, range: Range<u64>) -> Result<Bytes, Unavailable> {
+        // The file can move to the object store at any time.
+        if self.spool.contains(blob.id)
+            && let Ok(bytes) = self.read_spooled(blob.id, range.clone()).await
+        {
+            return Ok(bytes);
+        }
         let length = range.end - range.start;
         let bytes = self.attempt(blob.id, self.objects.get_range(&object_path(blob.id), range)).await?;
         if bytes.len() as u64 != length {

@@ -219,7 +219,8 @@ fn checkpoints(config: &Config, directories: &Directories) -> CheckpointOptions 
 
 pub(super) fn blobs(config: &Config, directories: &Directories) -> BlobOptions {
     let location = object_store(config, directories).join(BLOB_DIRECTORY);
-    BlobOptions { location, disk_reserve_bytes: config.objects.reserve_bytes as u64 }
+    let spool = directories.data.join("spool");
+    BlobOptions { location, disk_reserve_bytes: config.objects.reserve_bytes as u64, spool }
 }
 
 fn object_store(config: &Config, directories: &Directories) -> ObjectLocation {

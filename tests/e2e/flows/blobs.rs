@@ -224,7 +224,7 @@ async fn missing_blob_delays_runs_until_it_is_restored() -> anyhow::Result<()> {
 
     env.harness.stop().await?;
     env.forebay(&format!("restore {arguments}")).await?;
-    // Nothing more fits on the disk. A write is not repeated for that, whereas a read is.
+    // Nothing more fits on the disk. The response to a write waits in the spool, whereas a read is repeated.
     reconfigure(&env, "reserve_mib = 0", "reserve_mib = 1_000_000_000")?;
     env.harness.restart().await?;
     env.run("c", signals).await?;
@@ -232,7 +232,7 @@ async fn missing_blob_delays_runs_until_it_is_restored() -> anyhow::Result<()> {
     assert_eq!(env.results(&events[1]).await?[2], "read 0");
     let write = json!({"call": {"method": "POST", "path": format!("/full/{MIB}")}});
     env.send("e", json!([get("full", MIB)])).await?;
-    assert_eq!(env.run("d", json!([write])).await?, ["error uncertain"]);
+    assert_eq!(env.run("d", json!([write])).await?[0], env.results(&events[0]).await?[0]);
     wait::until("the read is repeated", async || Ok(api.count("GET full")), |count| *count > 5).await?;
     assert_eq!(api.count("POST full"), 1);
     Ok(())

@@ -74,7 +74,9 @@ impl Blobs {
         pieces.push(Piece::Inline(body));
         // Finding a missing object only during the upload would leave a partly sent request, whose outcome is unknown.
         for blob in usable.values() {
-            if self.attempt(blob.id, self.objects.head(&object_path(blob.id))).await?.size != blob.size {
+            if !self.spool.contains(blob.id)
+                && self.attempt(blob.id, self.objects.head(&object_path(blob.id))).await?.size != blob.size
+            {
                 return Err(self.fail(Unavailable::Missing, format!("{} has the wrong size", blob.id)).into());
             }
         }

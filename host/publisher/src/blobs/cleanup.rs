@@ -16,13 +16,14 @@ use forebay_core::model::retention::DAY;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env;
 use forebay_store::BlobRow;
-use futures_util::StreamExt as _;
+use futures_util::{StreamExt as _, TryFutureExt as _};
 use metrics::counter;
 use object_store::multipart::MultipartStore as _;
 use object_store::{MultipartId, ObjectMeta, ObjectStoreExt as _};
 use tokio::time::timeout_at;
 use tokio_util::sync::CancellationToken;
 
+use super::object::io_error;
 use super::{BLOBS, Backend, Blobs, OPERATION_TIMEOUT, Unavailable, object_path};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -34,7 +35,7 @@ const ORPHAN_AGE_MIN: Duration = Duration::from_secs(7 * 86_400);
 const PAGE_OBJECTS: usize = 128;
 
 impl Blobs {
-    /// Deletes objects until `stop` is cancelled. Failures are reported, and made up for by the next round.
+    /// Deletes objects and empties the spool until `stop` is cancelled. Failures are reported, and made up for by the next round.
     pub async fn run_cleanup(self: Arc<Self>, stop: CancellationToken) {
         let discarded = async {
             loop {
@@ -53,7 +54,7 @@ impl Blobs {
                 env::sleep(DAY).await;
             }
         };
-        stop.run_until_cancelled(async { tokio::join!(discarded, orphans) }).await;
+        stop.run_until_cancelled(async { tokio::join!(discarded, orphans, self.run_spool()) }).await;
     }
 
     /// Deletes the objects of discarded blobs, and then their rows. The store reports its own failures.
@@ -117,8 +118,14 @@ impl Blobs {
         object.location.filename()?.parse().ok()
     }
 
-    /// Deletes an object and the parts of its upload, if they exist.
+    /// Deletes a blob's contents from this host's spool and from the object store.
     pub(super) async fn delete(&self, id: BlobId, upload: Option<MultipartId>) -> Result<(), Unavailable> {
+        self.attempt(id, self.spool.remove(id).map_err(io_error)).await?;
+        self.delete_object(id, upload).await
+    }
+
+    /// Deletes an object and the parts of its upload, if they exist.
+    pub(super) async fn delete_object(&self, id: BlobId, upload: Option<MultipartId>) -> Result<(), Unavailable> {
         let path = object_path(id);
         let unless_gone = |result| match result {
             Err(object_store::Error::NotFound { .. }) => Ok(()),

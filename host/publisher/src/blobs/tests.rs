@@ -30,7 +30,7 @@ impl Harness {
             Some(endpoint) => ObjectLocation::S3(fake_s3::location(endpoint)),
             None => ObjectLocation::Directory(fixture.directory.path().join("blobs")),
         };
-        let options = BlobOptions { location, disk_reserve_bytes };
+        let options = BlobOptions { location, disk_reserve_bytes, spool: fixture.directory.path().join("spool") };
         let blobs = Blobs::open(options, fixture.store.clone(), fixture.env.clone()).await.unwrap();
         let (_, run) = fixture.deliver("a", None).await;
         Self { fixture, blobs, run }
@@ -62,7 +62,10 @@ impl Harness {
 
     /// Deletes what is discarded, and returns the number of objects and the bytes that count towards the quota.
     async fn remaining(&self) -> (usize, i64) {
+        self.blobs.empty_spool().await;
         self.blobs.delete_discarded().await;
+        let spools = std::fs::read_dir(self.fixture.directory.path().join("spool")).unwrap();
+        assert_eq!(spools.flat_map(|spool| std::fs::read_dir(spool.unwrap().path()).unwrap()).count(), 0);
         assert_eq!((self.fixture.store.blobs().discarded(None).await.unwrap(), self.blobs.buffers.held()), (vec![], 0));
         assert_eq!(self.fixture.store.health().counter_mismatches().await.unwrap(), []);
         let usage = self.fixture.store.tenants().usage(&[tenant()]).await.unwrap().get(&tenant());
@@ -140,9 +143,10 @@ async fn download_does_not_keep_waiting_for_reads_that_fail() {
 
 // BLB-6, PRG-2
 #[tokio::test]
-async fn only_the_response_to_a_write_waits_for_its_bucket() {
+async fn only_the_response_to_a_write_is_offered_to_its_bucket_again() {
     // The client library does not retry this status by itself.
-    let refusals = Arc::new(Mutex::new(vec![http::StatusCode::FORBIDDEN; 4]));
+    let remaining = Arc::new(Mutex::new(vec![http::StatusCode::FORBIDDEN; 3]));
+    let refusals = Arc::clone(&remaining);
     let router = axum::Router::new().fallback(move |method: http::Method, _body: Bytes| {
         let refusal = if method == http::Method::PUT { refusals.lock().pop() } else { None };
         std::future::ready((refusal.unwrap_or(http::StatusCode::OK), [(http::header::ETAG, "\"1\"")]))
@@ -154,9 +158,51 @@ async fn only_the_response_to_a_write_waits_for_its_bucket() {
     assert_eq!(harness.write(&content(7)).await, Err(Unavailable::Objects.into()));
     let tenant = tenant();
     let response_to_write = NewBlob { is_repeatable: false, ..harness.new_blob(&tenant, 1) };
-    let late = NewBlob { wait_until: env::instant(), ..response_to_write };
-    assert_eq!(harness.blobs.write(late, chunks(&content(7))).await, Err(Unavailable::Objects.into()));
     assert_eq!(harness.blobs.write(response_to_write, chunks(&content(7))).await.unwrap().size, 7);
+    for held in [7, 0] {
+        harness.blobs.empty_spool().await;
+        assert_eq!((remaining.lock().len(), harness.blobs.spool.held_by(&tenant)), (0, held));
+    }
+}
+
+// BLB-6
+#[tokio::test(flavor = "multi_thread")]
+async fn response_to_a_write_reaches_the_bucket_with_and_without_the_spool() {
+    let (tenant, bytes) = (tenant(), content(BUCKET_PART_BYTES + 1));
+    for has_spool in [true, false] {
+        let harness = Harness::open(Some(format!("http://{}", fake_s3::start().await)), 0).await;
+        if !has_spool {
+            let spool = std::fs::read_dir(harness.fixture.directory.path().join("spool")).unwrap().next().unwrap();
+            std::fs::remove_dir(spool.unwrap().path()).unwrap();
+        }
+        let response_to_write = NewBlob { is_repeatable: false, ..harness.new_blob(&tenant, 1) };
+        let blob = harness.blobs.write(response_to_write, chunks(&bytes)).await.unwrap();
+        assert!(harness.blobs.read(blob, 0..blob.size).await.unwrap() == bytes);
+        assert_eq!(harness.remaining().await, (1, bytes.len() as i64));
+    }
+}
+
+// BLB-6, PRG-2
+#[tokio::test]
+async fn response_to_a_write_outlasts_an_outage_of_the_object_store() {
+    let (harness, tenant, bytes) = (Harness::open(None, 0).await, tenant(), content(3 * FILE_PART_BYTES));
+    let location = harness.fixture.directory.path().join("blobs");
+    let unmounted = harness.fixture.directory.path().join("unmounted");
+    std::fs::rename(&location, &unmounted).unwrap();
+    assert_eq!(harness.write(&bytes).await, Err(Unavailable::Objects.into()));
+    let response_to_write = NewBlob { is_repeatable: false, ..harness.new_blob(&tenant, 1) };
+    let kept = harness.blobs.write(response_to_write, chunks(&bytes)).await.unwrap();
+    let erased = harness.blobs.write(response_to_write, chunks(&bytes)).await.unwrap();
+    harness.fixture.store.blobs().discard(erased.id).await.unwrap();
+    assert_eq!(harness.splice("", &[attach(0, kept, 7..1_000)]).await.unwrap(), bytes.slice(7..1_000));
+
+    std::fs::rename(&unmounted, &location).unwrap();
+    let Fixture { store, env, directory, .. } = &harness.fixture;
+    let spool = directory.path().join("spool");
+    let options = BlobOptions { location: ObjectLocation::Directory(location), disk_reserve_bytes: 0, spool };
+    let restarted = Harness { blobs: Blobs::open(options, store.clone(), env.clone()).await.unwrap(), ..harness };
+    assert_eq!(restarted.remaining().await, (1, bytes.len() as i64));
+    assert!(restarted.blobs.read(kept, 0..kept.size).await.unwrap() == bytes);
 }
 
 // TL-16
@@ -185,7 +231,8 @@ async fn blobs_of_a_data_directory_are_imported_into_a_bucket() {
     for data in [directory.path(), &directory.path().join("empty")] {
         assert_eq!(import(&stored, data, &bucket, &|_, _, _| {}).await.unwrap(), 1);
     }
-    let options = BlobOptions { location: bucket.join("blobs"), disk_reserve_bytes: 0 };
+    let options =
+        BlobOptions { location: bucket.join("blobs"), disk_reserve_bytes: 0, spool: directory.path().join("spool") };
     let blobs = Blobs::open(options, store.clone(), env.clone()).await.unwrap();
     assert!(blobs.read(blob, 0..blob.size).await.unwrap() == bytes);
 }
@@ -324,7 +371,8 @@ async fn bucket_that_is_emptied_or_read_only_fails_the_check() {
     bucket.clone().check().await.unwrap();
     bucket.access_key_id = "read-only-key".to_owned();
     assert!(bucket.clone().check().await.unwrap_err().to_string().starts_with("failed to write"));
-    let options = BlobOptions { location: ObjectLocation::S3(bucket), disk_reserve_bytes: 0 };
+    let spool = harness.fixture.directory.path().join("spool");
+    let options = BlobOptions { location: ObjectLocation::S3(bucket), disk_reserve_bytes: 0, spool };
     let read_only = Blobs::open(options, harness.fixture.store.clone(), harness.fixture.env.clone()).await.unwrap();
     assert!(report(&read_only).await.starts_with("failed to write"));
 }

@@ -8,15 +8,13 @@
 //!                 ^────────────────────────────────────┘
 //! ```
 //!
-//! A file is written under its final name, because its row says whether it is complete. The ID of a multipart upload is
-//! recorded before its first part. Whatever a crash leaves behind can therefore be found from the row.
+//! The response to a write takes that path into the [spool](super::spool), and is uploaded from there. If the spool
+//! fails or has no room, the writer starts again in the object store, with what it has received so far.
 //!
 //! The writer confirms that its blob is still wanted after it has created the file or the upload, and before it writes to
 //! it. Whoever discards the blob later on finds something to delete, so nothing can be added after an erasure (BLB-5).
 
-use std::io;
-use std::path::Path;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -24,21 +22,16 @@ use bytes::Bytes;
 use forebay_core::model::blob::Blob;
 use forebay_core::model::ids::BlobId;
 use forebay_core::model::names::TenantName;
-use forebay_core::model::retry::Backoff;
 use forebay_core::share::leaves_spare_capacity;
 use forebay_platform::env;
 use forebay_store::{BlobOrigin, BlobReservation, BlobRoom, StoreError};
-use futures_util::{Stream, StreamExt as _, TryFutureExt as _};
+use futures_util::{Stream, StreamExt as _, stream};
 use metrics::counter;
-use object_store::aws::AmazonS3;
-use object_store::multipart::{MultipartStore as _, PartId};
-use object_store::prefix::PrefixStore;
-use object_store::{MultipartId, ObjectStoreExt as _};
-use tokio::fs::File;
-use tokio::io::AsyncWriteExt as _;
 use tokio::time::{Instant, timeout_at};
 
-use super::{BLOBS, BUCKET_PART_BYTES, BYTES, Backend, Blobs, OPERATION_TIMEOUT, Unavailable, object_path};
+use super::object::NewObject;
+use super::spool::SpoolEntry;
+use super::{BLOBS, BUCKET_PART_BYTES, BYTES, Backend, Blobs, OPERATION_TIMEOUT, Unavailable};
 use crate::store_retry::StoreRetry;
 
 /// The least that a blob of unknown size reserves beyond what it needs. A larger one asks for a quarter of its size.
@@ -54,11 +47,6 @@ const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 /// After a confirmation has failed, the writer does not ask again for this long.
 const CONFIRM_PAUSE: Duration = Duration::from_secs(10);
-/// Bounds of the delay before the response to a write is offered to its bucket again.
-const PUT_BACKOFF_INITIAL: Duration = Duration::from_millis(100);
-const PUT_BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// A file is synced after this many bytes, so that no single sync holds up the database's commits for long.
-const SYNC_BYTES: u64 = 16 << 20;
 
 /// A response body that is to be stored.
 #[derive(Debug, Clone, Copy)]
@@ -74,8 +62,7 @@ pub(crate) struct NewBlob<'a> {
     pub(crate) inline_bytes_max: u64,
     /// Whether the request can be sent again if its response is not stored.
     pub(crate) is_repeatable: bool,
-    /// The end of any wait for a bucket. An attempt that lasted longer might be taken for lost, and its request
-    /// repeated.
+    /// The end of any wait for an upload from the spool. An attempt that lasted longer might be taken for lost.
     pub(crate) wait_until: Instant,
 }
 
@@ -101,16 +88,15 @@ struct Writer<'a> {
     blobs: &'a Blobs,
     new: NewBlob<'a>,
     id: BlobId,
-    /// Number of bytes that have been passed to the object store.
-    written: u64,
+    object: NewObject<'a>,
+    /// What has been received but not written: the part that is being written, and the rest of its last chunk.
+    unwritten: [Bytes; 2],
     /// The size that the blob may reach, or `None` before it is recorded.
     reserved: Option<u64>,
     /// Total size of the tenant's other blobs and reservations, when the database was last consulted.
     other_bytes: u64,
     /// The end of the latest [`CONFIRM_PAUSE`].
     unconfirmed_until: Option<Instant>,
-    file: Option<File>,
-    upload: Option<(MultipartId, Vec<PartId>)>,
 }
 
 impl Blobs {
@@ -126,16 +112,17 @@ impl Blobs {
             return Err(self.fail(Unavailable::Isolated, "a download was postponed").into());
         }
         let id = BlobId::new(self.env.now(), self.env.id_entropy());
+        let _entry = (!new.is_repeatable).then(|| SpoolEntry { spool: &self.spool, tenant: new.tenant, id });
+        let backend = if new.is_repeatable { &self.backend } else { &self.spool.backend };
         let mut writer = Writer {
             blobs: self,
             new,
             id,
-            written: 0,
+            object: NewObject::new(self, backend, id),
+            unwritten: Default::default(),
             reserved: None,
             other_bytes: 0,
             unconfirmed_until: None,
-            file: None,
-            upload: None,
         };
         let result = writer.write(body).await;
         match &result {
@@ -148,24 +135,75 @@ impl Blobs {
         }
         result
     }
+
+    /// Makes an idempotent write to the database, and retries for as long as that is unavailable, so that an outage
+    /// does not lose the response (TL-16). The attempt's timeout does not run meanwhile.
+    pub(super) async fn record<T, F>(&self, write: impl Fn() -> F) -> Result<T, Unavailable>
+    where
+        F: Future<Output = Result<T, StoreError>>,
+    {
+        let mut retry = StoreRetry::until_closed(&self.store);
+        loop {
+            let error = match write().await {
+                Ok(output) => return Ok(output),
+                Err(error) => error,
+            };
+            if !retry.wait(&error).await {
+                return Err(self.database_failed(&error));
+            }
+        }
+    }
 }
 
 impl Writer<'_> {
     async fn write<E>(&mut self, body: impl Stream<Item = Result<Bytes, E>>) -> Result<Blob, WriteError<E>> {
+        let Self { blobs, id, .. } = *self;
+        self.reserve(self.new.expected_bytes.unwrap_or(0)).await?;
+        let mut body = pin!(body.map(|chunk| chunk.map_err(WriteError::Source)).fuse());
+        match self.receive(body.as_mut()).await {
+            Ok(()) if self.is_spooling() => self.upload().await?,
+            Err(WriteError::Unavailable(Unavailable::Disk | Unavailable::Objects)) if self.is_spooling() => {
+                let spooled = std::mem::replace(&mut self.object, NewObject::new(blobs, &blobs.backend, id)).written;
+                let [part, chunk] = std::mem::take(&mut self.unwritten);
+                let received = stream::iter((0..spooled).step_by(SMALL_PART_BYTES))
+                    .then(move |start| blobs.read_spooled(id, start..spooled.min(start + SMALL_PART_BYTES as u64)))
+                    .chain(stream::iter([Ok(part), Ok(chunk)]))
+                    .map(|chunk| chunk.map_err(WriteError::Unavailable));
+                Box::pin(self.receive(pin!(received.chain(body)))).await?;
+                self.finish().await?;
+            }
+            result => {
+                result?;
+                self.finish().await?;
+            }
+        }
+        let blob = Blob { id, size: self.object.written };
+        let is_stored = blobs.record(|| blobs.store.blobs().complete(blob)).await?;
+        if is_stored { Ok(blob) } else { Err(Unavailable::Abandoned.into()) }
+    }
+
+    fn is_spooling(&self) -> bool {
+        std::ptr::eq(self.object.backend, &self.blobs.spool.backend)
+    }
+
+    /// Writes all of `body` to the object, but does not make that durable.
+    async fn receive<E>(
+        &mut self,
+        mut body: Pin<&mut impl Stream<Item = Result<Bytes, WriteError<E>>>>,
+    ) -> Result<(), WriteError<E>> {
         let blobs = self.blobs;
         let NewBlob { tenant, expected_bytes, inline_bytes_max, is_repeatable, .. } = self.new;
-        self.reserve(expected_bytes.unwrap_or(0)).await?;
         self.check_disk(expected_bytes.unwrap_or(0))?;
-        let part_bytes = if matches!(blobs.backend, Backend::Bucket(_)) { BUCKET_PART_BYTES } else { SMALL_PART_BYTES };
+        let is_bucket = matches!(self.object.backend, Backend::Bucket(_));
+        let part_bytes = if is_bucket { BUCKET_PART_BYTES } else { SMALL_PART_BYTES };
         // A response that cannot be fetched again has its own budget, so that downloads cannot take its memory.
         let buffers = if is_repeatable { &blobs.buffers } else { &blobs.write_response_buffers };
-        let mut body = pin!(body);
         let mut part = Vec::new();
         let mut permit = None;
         let mut confirm_at = env::deadline(CONFIRM_INTERVAL);
         loop {
             let mut chunk = match timeout_at(confirm_at, body.next()).await {
-                Ok(Some(chunk)) => chunk.map_err(WriteError::Source)?,
+                Ok(Some(chunk)) => chunk?,
                 Ok(None) => break,
                 Err(_) => {
                     self.confirm_briefly().await?;
@@ -175,8 +213,7 @@ impl Writer<'_> {
             };
             while !chunk.is_empty() {
                 if part.len() == part_bytes {
-                    self.prepare(part.len(), false).await?;
-                    self.write_part(std::mem::take(&mut part)).await?;
+                    self.write_part(std::mem::take(&mut part), chunk.clone()).await?;
                     part.reserve_exact(part_bytes);
                 }
                 part.extend_from_slice(&chunk.split_to(chunk.len().min(part_bytes - part.len())));
@@ -185,38 +222,58 @@ impl Writer<'_> {
                 }
             }
         }
-        self.prepare(part.len(), true).await?;
-        self.finish(part).await?;
-        let blob = Blob { id: self.id, size: self.written };
-        let is_stored = self.record(|| blobs.store.blobs().complete(blob)).await?;
-        if is_stored { Ok(blob) } else { Err(Unavailable::Abandoned.into()) }
+        self.write_part(part, Bytes::new()).await
     }
 
-    /// Checks that the next part may be written, and creates the file or the upload for it.
-    async fn prepare<E>(&mut self, part_bytes: usize, is_last: bool) -> Result<(), WriteError<E>> {
-        let blobs = self.blobs;
-        let id = self.id;
-        let size = self.written + part_bytes as u64;
+    /// Checks that a part may be written, and writes it. `next` is what follows it, and is empty after the last part.
+    async fn write_part<E>(&mut self, part: Vec<u8>, next: Bytes) -> Result<(), WriteError<E>> {
+        let part = Bytes::from(part);
+        let is_last = next.is_empty();
+        self.unwritten = [part.clone(), next];
+        let written = self.object.written;
+        let size = written + part.len() as u64;
         self.reserve(size).await?;
-        match &blobs.backend {
-            Backend::Directory { path, .. } if self.written == 0 => {
-                self.file = Some(blobs.attempt(id, create(&path.join(id.to_string())).map_err(io_error)).await?);
-            }
-            // A body that fits in one part needs no multipart upload, because `finish` stores it with one request.
-            Backend::Bucket(bucket) if self.written == 0 && !is_last => {
-                let upload = blobs.attempt(id, bucket.create_multipart(&object_path(id))).await?;
-                self.upload = Some((upload.clone(), Vec::new()));
-                self.record(|| blobs.store.blobs().set_upload(id, &upload)).await?;
-            }
-            Backend::Directory { .. } | Backend::Bucket(_) => {}
-        }
         // Only the first confirmation has no timeout, because it is what keeps data from being added after an erasure.
-        if self.written == 0 {
+        if written == 0 {
+            self.object.create(is_last).await?;
             self.confirm().await?;
-        } else if self.written.is_multiple_of(CONFIRM_BYTES) {
+        } else if written.is_multiple_of(CONFIRM_BYTES) {
             self.confirm_briefly().await?;
         }
-        Ok(self.check_disk(size)?)
+        self.check_disk(size)?;
+        self.object.write_part(part).await?;
+        self.unwritten = Default::default();
+        Ok(())
+    }
+
+    /// Makes the object in the object store durable, after which the spool needs no copy.
+    async fn finish(&self) -> Result<(), Unavailable> {
+        self.object.finish().await?;
+        counter!(BYTES, "direction" => "written").increment(self.object.written);
+        if !self.new.is_repeatable {
+            let _ = self.blobs.spool.remove(self.id).await;
+        }
+        Ok(())
+    }
+
+    /// Moves the complete file from the spool to the object store, or else makes it durable in the spool.
+    async fn upload(&self) -> Result<(), Unavailable> {
+        let Self { blobs, id, new: NewBlob { tenant, inline_bytes_max, wait_until, .. }, .. } = *self;
+        let size = self.object.written;
+        let upload = async {
+            let mut _permit = None;
+            if size.min(blobs.part_bytes() as u64) > inline_bytes_max {
+                _permit = Some(blobs.acquire_buffer(&blobs.write_response_buffers, tenant, Some(size)).await?);
+            }
+            blobs.upload(Blob { id, size }).await
+        };
+        // The rest of the time is for the sync.
+        let deadline = wait_until.checked_sub(OPERATION_TIMEOUT).unwrap_or(wait_until);
+        if !matches!(timeout_at(deadline, upload).await, Ok(Ok(()))) {
+            return self.object.finish().await;
+        }
+        let _ = blobs.spool.remove(id).await;
+        Ok(())
     }
 
     /// Fails if the blob is no longer wanted. Also updates how much the tenant's other blobs take, for `check_disk`.
@@ -264,9 +321,9 @@ impl Writer<'_> {
             // The row may exist even if the next write fails, so `abandon` must discard it from here on.
             self.reserved = Some(0);
             let reservation = if is_recorded {
-                self.record(|| blobs.store.blobs().reserve(id, room)).await?
+                blobs.record(|| blobs.store.blobs().reserve(id, room)).await?
             } else {
-                self.record(|| blobs.store.blobs().begin(id, origin, room)).await?
+                blobs.record(|| blobs.store.blobs().begin(id, origin, room)).await?
             };
             match reservation {
                 BlobReservation::Granted { bytes, other_bytes } => {
@@ -286,10 +343,15 @@ impl Writer<'_> {
     fn check_disk(&self, size: u64) -> Result<(), Unavailable> {
         let blobs = self.blobs;
         let tenant = self.new.tenant;
-        let Backend::Directory { path, reserve_bytes } = &blobs.backend else { return Ok(()) };
+        let Backend::Directory { path, reserve_bytes } = self.object.backend else { return Ok(()) };
         let Some(disk) = env::disk(path) else { return Ok(()) };
-        let spare = disk.free.checked_sub(reserve_bytes.saturating_add(size - self.written));
-        let held = self.other_bytes + size;
+        let free = disk.free.checked_sub(size.saturating_sub(self.object.written));
+        let mut spare = free.and_then(|free| free.checked_sub(*reserve_bytes));
+        let mut held = self.other_bytes + size;
+        if self.is_spooling() {
+            spare = spare.max(free.and_then(|free| blobs.spool.spare_reserve(*reserve_bytes, size, free)));
+            held = blobs.spool.held_by(tenant) + size;
+        }
         let weight = blobs.store.tenants().directory().weight(tenant);
         // A tenant may have at most a multiple of the space that then remains free, so it cannot fill the disk for
         // others.
@@ -300,123 +362,15 @@ impl Writer<'_> {
         Err(blobs.fail(Unavailable::Disk, detail))
     }
 
-    async fn write_part(&mut self, part: Vec<u8>) -> Result<(), Unavailable> {
-        let blobs = self.blobs;
-        let id = self.id;
-        let length = part.len() as u64;
-        match &blobs.backend {
-            Backend::Directory { .. } => blobs.attempt(id, self.append(&part).map_err(io_error)).await?,
-            Backend::Bucket(bucket) => {
-                let path = object_path(id);
-                let (upload, parts) = self.upload.as_mut().expect("the upload has been created");
-                parts.push(blobs.attempt(id, bucket.put_part(&path, upload, parts.len(), part.into())).await?);
-            }
-        }
-        self.count(length);
-        Ok(())
-    }
-
-    async fn append(&mut self, part: &[u8]) -> io::Result<()> {
-        let file = self.file.as_mut().expect("the file has been created");
-        file.write_all(part).await?;
-        // Tokio writes in the background, and a sync does not report a failure of the last write.
-        file.flush().await?;
-        if (self.written + part.len() as u64) / SYNC_BYTES > self.written / SYNC_BYTES {
-            file.sync_data().await?;
-        }
-        Ok(())
-    }
-
-    /// Writes the last part, and makes the object durable.
-    async fn finish(&mut self, part: Vec<u8>) -> Result<(), Unavailable> {
-        let blobs = self.blobs;
-        let id = self.id;
-        let path = object_path(id);
-        if let (Backend::Bucket(bucket), None) = (&blobs.backend, &self.upload) {
-            self.count(part.len() as u64);
-            return self.put(bucket, part.into()).await;
-        }
-        self.write_part(part).await?;
-        match (&blobs.backend, &self.file, &self.upload) {
-            (Backend::Directory { path, .. }, Some(file), _) => {
-                blobs.attempt(id, sync(file, path).map_err(io_error)).await
-            }
-            (Backend::Bucket(bucket), _, Some((upload, parts))) => {
-                blobs.attempt(id, bucket.complete_multipart(&path, upload, parts.clone())).await.map(drop)
-            }
-            _ => unreachable!("a part has been written"),
-        }
-    }
-
-    /// Stores a body that has only one part. If the body cannot be requested again, a failed upload is retried until
-    /// shortly before `wait_until`.
-    async fn put(&mut self, bucket: &PrefixStore<AmazonS3>, body: Bytes) -> Result<(), Unavailable> {
-        let blobs = self.blobs;
-        let path = object_path(self.id);
-        let mut backoff = Backoff::new(PUT_BACKOFF_INITIAL, PUT_BACKOFF_MAX);
-        loop {
-            let result = blobs.attempt(self.id, bucket.put(&path, body.clone().into())).await.map(drop);
-            // There must be time for another upload, and for the cleanup if that fails too.
-            let is_late = env::deadline(2 * OPERATION_TIMEOUT) > self.new.wait_until;
-            if result.is_ok() || self.new.is_repeatable || is_late || blobs.store.is_closed() {
-                return result;
-            }
-            env::sleep(backoff.next_delay()).await;
-            self.confirm().await?;
-        }
-    }
-
-    fn count(&mut self, bytes: u64) {
-        self.written += bytes;
-        counter!(BYTES, "direction" => "written").increment(bytes);
-    }
-
-    /// Makes an idempotent write to the database, and retries for as long as that is unavailable, so that an outage
-    /// does not lose the response (TL-16). The attempt's timeout does not run meanwhile.
-    async fn record<T, F>(&self, write: impl Fn() -> F) -> Result<T, Unavailable>
-    where
-        F: Future<Output = Result<T, StoreError>>,
-    {
-        let mut retry = StoreRetry::until_closed(&self.blobs.store);
-        loop {
-            let error = match write().await {
-                Ok(output) => return Ok(output),
-                Err(error) => error,
-            };
-            if !retry.wait(&error).await {
-                return Err(self.blobs.database_failed(&error));
-            }
-        }
-    }
-
     /// Cleans up after a failure. Periodic sweeps of the rows and of the object store make up for whatever fails here.
     async fn abandon(self) {
-        let Self { blobs, id, reserved, written, file, upload, .. } = self;
+        let Self { blobs, id, reserved, object, .. } = self;
         if reserved.is_some() {
             let _ = blobs.store.blobs().discard(id).await;
         }
         // A sweep may have deleted the row already, and then nobody else knows of the object.
-        if written > 0 || file.is_some() || upload.is_some() {
-            drop(file);
-            let _ = blobs.delete(id, upload.map(|(upload, _)| upload)).await;
+        if object.is_created {
+            let _ = blobs.delete(id, object.into_upload()).await;
         }
     }
-}
-
-/// Creates a file that only the host's user can read.
-async fn create(path: &Path) -> io::Result<File> {
-    File::options().write(true).create_new(true).mode(0o600).open(path).await
-}
-
-/// Syncs a file, its directory, and the two above it, which the host may have created.
-async fn sync(file: &File, directory: &Path) -> io::Result<()> {
-    file.sync_all().await?;
-    for directory in directory.ancestors().take(3).filter(|path| !path.as_os_str().is_empty()) {
-        File::open(directory).await?.sync_all().await?;
-    }
-    Ok(())
-}
-
-fn io_error(error: io::Error) -> object_store::Error {
-    object_store::Error::Generic { store: "directory", source: error.into() }
 }

@@ -141,7 +141,7 @@ mod tests {
     async fn joining_host_wakes_the_check_of_the_object_store() {
         let fixture = Fixture::new().await;
         let location = ObjectLocation::Directory(fixture.directory.path().join("blobs"));
-        let options = BlobOptions { location, disk_reserve_bytes: 0 };
+        let options = BlobOptions { location, disk_reserve_bytes: 0, spool: fixture.directory.path().join("spool") };
         let blobs = Blobs::open(options, fixture.store.clone(), fixture.env.clone()).await.unwrap();
         let (sender, mut results) = watch::channel(Results::new());
         let join = async {
