@@ -64,6 +64,16 @@ pub struct CreatedToken {
     pub token: String,
 }
 
+/// A token that has been revoked.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct RevokedToken {
+    /// Fields shared with list responses.
+    #[serde(flatten)]
+    pub details: Token,
+    /// The tokens that it had created, directly or through others. One that is limited to a tenant is `TENANT/NAME`.
+    pub also_revoked: Vec<String>,
+}
+
 /// A request that read a payload, changed something, or tried to change it.
 #[apply(response!)]
 #[derive(Eq)]

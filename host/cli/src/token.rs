@@ -41,6 +41,11 @@ Examples:
   forebay token create prometheus --role monitor
   forebay token create billing --role read,send --tenant acme --expires-in 90d";
 
+const DELETE_HELP: &str = "\
+Examples:
+  forebay token delete billing --tenant acme
+  forebay token delete ops-2030 --successor ops-2031";
+
 /// Subcommands of `forebay token`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -69,9 +74,15 @@ pub(super) enum Command {
         #[command(flatten)]
         host: HostArguments,
     },
-    /// Delete a token, which revokes it on all hosts
-    #[command(after_help = "Examples:\n  forebay token delete billing --tenant acme")]
-    Delete(Target),
+    /// Delete a token and the tokens that it has created, which revokes them on all hosts
+    #[command(after_help = DELETE_HELP)]
+    Delete {
+        #[command(flatten)]
+        target: Target,
+        /// Token that stays valid, together with those that it has created
+        #[arg(long, value_name = "NAME")]
+        successor: Option<TokenName>,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -99,9 +110,13 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
             Client::new(&host)?.get("/api/v1/whoami").await?.print(&host, format_identity)
         }
         Command::Show { tenant, host, .. } => search::list_all(&host, tokens.param("tenant", tenant), table).await,
-        Command::Delete(Target { name, tenant, host }) => {
+        Command::Delete { target: Target { name, tenant, host }, successor } => {
             let query = Query::new(format!("/api/v1/tokens/{name}")).param("tenant", tenant);
-            Client::new(&host)?.delete(query.as_str()).await?.print(&host, |_: api::Token| format!("deleted {name}\n"))
+            let response = Client::new(&host)?.delete(query.param("successor", successor).as_str()).await?;
+            response.print(&host, |revoked: api::RevokedToken| {
+                let others = revoked.also_revoked.iter().map(|other| format!("deleted {}\n", sanitize(other)));
+                others.fold(format!("deleted {name}\n"), |text, line| text + &line)
+            })
         }
     }
 }

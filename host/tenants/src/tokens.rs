@@ -3,14 +3,17 @@
 //! A token has the form `fbt.[TENANT.]NAME.SECRET`. It names its own resource, so verifying it takes one lookup in
 //! memory and one hash. The secret has 256 random bits, which makes a salt or a slow hash unnecessary.
 
+use std::collections::HashMap;
+
 use data_encoding::HEXLOWER;
-use forebay_api::{Rewinds, Token};
+use forebay_api::{RevokedToken, Rewinds, Token};
 use forebay_core::model::names::{TenantName, TokenName};
 use forebay_core::model::role::Role;
 use forebay_core::model::time::Timestamp;
-use forebay_store::{REWINDS_KIND, ResourceChange, ResourceKey, ResourceOp, ResourceOutcome, TOKEN_KIND};
+use forebay_store::{REWINDS_KIND, Resource, ResourceChange, ResourceKey, ResourceOp, ResourceOutcome, TOKEN_KIND};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use crate::entry::Entry;
 use crate::resources::{Listing, ResourceCache};
@@ -51,7 +54,7 @@ impl PresentedToken {
 impl ResourceCache {
     /// Returns the stored token that matches, even if it has expired, unless its tenant is being deleted (ACC-4).
     pub fn verify_token(&self, presented: &PresentedToken) -> Option<Token> {
-        let (token, sha256) = load(&*self.get(&presented.key)?)?;
+        let (token, sha256) = load(&self.get(&presented.key)?.resource)?;
         let has_tenant = token.tenant.iter().all(|tenant| self.tenants().serves(tenant));
         // Comparing digests reveals nothing useful through timing.
         (sha256 == presented.sha256 && has_tenant).then_some(token)
@@ -69,7 +72,7 @@ impl ResourceCache {
 
     /// Lists tokens.
     pub fn tokens(&self, listing: &Listing) -> Vec<Token> {
-        self.page(TOKEN_KIND, listing, |entry| Some(load(entry)?.0))
+        self.page(TOKEN_KIND, listing, |entry| Some(load(&entry.resource)?.0))
     }
 
     /// Stores a new token, and returns the text that clients send.
@@ -108,35 +111,97 @@ impl ResourceCache {
         Err(TenantError::Conflict(conflict))
     }
 
-    /// Deletes a token and returns it.
+    /// Deletes a token, the tokens that it has created, and so on. The `successor`, a token of the same tenant, is spared
+    /// with those that it has created.
     ///
     /// # Errors
     ///
-    /// [`TenantError::NotFound`] if there is no such token, or if it was damaged, in which case it is still deleted.
-    /// After [`TenantError::Store`], the change may have been stored anyway.
-    pub async fn revoke_token(&self, tenant: Option<&TenantName>, name: &TokenName) -> Result<Token, TenantError> {
-        let key = ResourceKey::new(TOKEN_KIND, tenant, name.as_str());
-        let mut revoked = None;
-        let purge = |entry: Option<&Entry>| {
-            revoked = entry.and_then(load);
-            Ok(entry.map(|_| ResourceOp::Purge))
-        };
-        self.update(&key, purge).await?;
+    /// [`TenantError::NotFound`] if there is no such token or successor, or if the token was damaged, in which case it is
+    /// still deleted. After [`TenantError::Store`], the change may have been stored anyway.
+    pub async fn revoke_token(
+        &self,
+        tenant: Option<&TenantName>,
+        name: &TokenName,
+        successor: Option<&TokenName>,
+    ) -> Result<RevokedToken, TenantError> {
+        let key = |name: &TokenName| ResourceKey::new(TOKEN_KIND, tenant, name.as_str());
+        let revocation = Revocation { token: key(name), successor: successor.map(key) };
+        let planned = revocation.clone();
+        let tokens = self.store.resources().change_tokens(tenant, move |tokens| planned.changes(tokens)).await?;
+        self.sync().await?;
         let scope = tenant.map_or("all tenants".to_owned(), |tenant| format!("tenant `{tenant}`"));
-        let (token, _) = revoked.ok_or_else(|| TenantError::NotFound(format!("token `{name}` for {scope}")))?;
-        Ok(token)
+        let find = |name: &TokenName| {
+            let token = tokens.iter().find(|token| token.key == key(name));
+            token.ok_or_else(|| TenantError::NotFound(format!("token `{name}` for {scope}")))
+        };
+        successor.map(find).transpose()?;
+        let (details, _) =
+            load(find(name)?).ok_or_else(|| TenantError::NotFound(format!("token `{name}` for {scope}")))?;
+        let changes = revocation.changes(&tokens).into_iter().skip(1);
+        let deleted = changes.filter(|(_, document)| document.is_none());
+        Ok(RevokedToken { details, also_revoked: deleted.map(|(token, _)| caller_name(&token.key)).collect() })
     }
 }
 
+/// A request to revoke a token.
+#[derive(Clone)]
+struct Revocation {
+    token: ResourceKey,
+    successor: Option<ResourceKey>,
+}
+
+impl Revocation {
+    /// Returns the tokens to delete, beginning with the revoked one, and the new document of the successor. Returns
+    /// nothing unless both of those exist.
+    fn changes<'a>(&self, tokens: &'a [Resource]) -> Vec<(&'a Resource, Option<String>)> {
+        let find = |key: &ResourceKey| tokens.iter().find(|token| token.key == *key);
+        let Some(revoked) = find(&self.token) else { return Vec::new() };
+        if self.successor.as_ref().is_some_and(|successor| find(successor).is_none()) {
+            return Vec::new();
+        }
+        // A token that this host cannot load may work on a newer one, so only its creator is read.
+        let parse = |token: &Resource| serde_json::from_str::<Value>(&token.document).unwrap_or_default();
+        let mut by_creator = HashMap::<String, Vec<&Resource>>::new();
+        for token in tokens {
+            if let Some(creator) = parse(token)["created_by"].as_str() {
+                by_creator.entry(creator.to_owned()).or_default().push(token);
+            }
+        }
+        let mut changes = Vec::new();
+        let mut pending = vec![revoked];
+        while let Some(token) = pending.pop() {
+            if self.successor.as_ref() == Some(&token.key) {
+                // It takes the place of the revoked token, so that revoking the creator of that still reaches it.
+                let mut document = parse(token);
+                if let Some(creator) = parse(revoked).get("created_by") {
+                    document["created_by"] = creator.clone();
+                }
+                changes.push((token, Some(document.to_string())));
+                continue;
+            }
+            changes.push((token, None));
+            // A token that is older than its creator comes from an earlier one of the same name.
+            let created = by_creator.remove(&caller_name(&token.key)).into_iter().flatten();
+            pending.extend(created.filter(|created| created.id > token.id));
+        }
+        changes
+    }
+}
+
+/// Returns the name under which a token's requests are recorded, also as the `created_by` of other tokens.
+fn caller_name(ResourceKey { tenant, name, .. }: &ResourceKey) -> String {
+    tenant.as_ref().map_or_else(|| name.clone(), |tenant| format!("{tenant}/{name}"))
+}
+
 /// Returns a token and its hash, or `None` if this host cannot parse the document.
-fn load(entry: &Entry) -> Option<(Token, String)> {
-    let Document { sha256, roles, created_by, expires_at } = entry.parse().ok()?;
+fn load(resource: &Resource) -> Option<(Token, String)> {
+    let Document { sha256, roles, created_by, expires_at } = serde_json::from_str(&resource.document).ok()?;
     let token = Token {
-        tenant: entry.resource.key.tenant.clone(),
-        name: entry.resource.key.name.parse().ok()?,
+        tenant: resource.key.tenant.clone(),
+        name: resource.key.name.parse().ok()?,
         // A role that this host does not know is left out, which can only reduce what the token may do.
         roles: roles.iter().filter_map(|role| role.parse().ok()).collect(),
-        created_at: entry.resource.changed_at,
+        created_at: resource.changed_at,
         created_by,
         expires_at: expires_at.map(Timestamp::from_millis),
     };

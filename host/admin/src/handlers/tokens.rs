@@ -9,9 +9,11 @@ use forebay_api::{self as api, Token};
 use forebay_core::model::names::{TenantName, TokenName};
 use forebay_core::model::time::Timestamp;
 use forebay_tenants::{Listing, TenantError};
+use http::HeaderMap;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
+use crate::access::reauthenticate;
 use crate::error::ApiError;
 use crate::error_codes as codes;
 use crate::extract::{Deps, JsonBody, Page, Paged, Path, Query, Reply, TenantFilter};
@@ -31,7 +33,11 @@ pub(super) fn operations() -> Vec<Operation> {
         delete("/api/v1/tokens/{name}", "revoke_token", revoke)
             .requires(Role::Admin, Scope::Tenant)
             .summary("Revokes an API token")
-            .description("Other hosts follow within seconds. Tokens that it has created stay valid.")
+            .audit_values(&["successor"])
+            .description(
+                "Also revokes the tokens that it has created, and theirs, apart from `successor`. Other hosts follow \
+                 within seconds.",
+            )
             .errors(&[codes::CONFLICT]),
     ]
 }
@@ -41,6 +47,13 @@ pub(super) fn operations() -> Vec<Operation> {
 struct Owner {
     /// Tenant that the token is limited to.
     tenant: Option<TenantName>,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct Succession {
+    /// A token of the same tenant that stays valid, together with those that it has created.
+    successor: Option<TokenName>,
 }
 
 async fn list(
@@ -58,6 +71,7 @@ async fn create(
     State(deps): Deps,
     caller: Caller,
     Query(Owner { tenant }): Query<Owner>,
+    headers: HeaderMap,
     JsonBody(request): JsonBody<api::NewToken>,
 ) -> Reply<api::CreatedToken> {
     let api::NewToken { name, mut roles, expires_at } = request;
@@ -74,8 +88,15 @@ async fn create(
         let message = "this host allows everything without a token: set `admin.token` or `admin.token_file` first";
         return Err(TenantError::Conflict(message.to_owned()).into());
     }
-    let token = Token { tenant, name, roles, created_at, created_by: caller.name, expires_at };
+    let token = Token { tenant, name, roles, created_at, created_by: caller.name.clone(), expires_at };
     let secret = deps.services()?.resources().create_token(&token).await?;
+    // A revocation of the caller that was committed first has missed the new token, and this host may not have known.
+    let services = deps.synced_services().await?;
+    if let Err(refusal) = reauthenticate(&deps, &caller, &headers) {
+        // If this fails, the token stays in the list, but nobody has its secret.
+        let _ = services.resources().revoke_token(token.tenant.as_ref(), &token.name, None).await;
+        return Err(refusal);
+    }
     Ok(Json(api::CreatedToken { details: token, token: secret }))
 }
 
@@ -84,7 +105,11 @@ async fn revoke(
     caller: Caller,
     Path(name): Path<TokenName>,
     Query(Owner { tenant }): Query<Owner>,
-) -> Reply<Token> {
+    Query(Succession { successor }): Query<Succession>,
+) -> Reply<api::RevokedToken> {
+    if successor.as_ref() == Some(&name) {
+        return Err(ApiError::Unprocessable("`successor` must be another token".to_owned()));
+    }
     // A tenant's token may revoke itself, and the tokens that the tenant has created. It may not revoke others, because
     // the operator's own application may depend on a token that is limited to the tenant.
     // A caller that is limited to a tenant is named `TENANT/NAME`, which is also what `created_by` records.
@@ -97,7 +122,7 @@ async fn revoke(
             caller.require_host("revoke another token that an operator has created")?;
         }
     }
-    Ok(Json(deps.services()?.resources().revoke_token(tenant.as_ref(), &name).await?))
+    Ok(Json(deps.services()?.resources().revoke_token(tenant.as_ref(), &name, successor.as_ref()).await?))
 }
 
 /// Returns the expiry of a new token, which defaults to its creator's.

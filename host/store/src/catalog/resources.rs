@@ -184,6 +184,14 @@ const CHANGED: &str = "
 const LOCK: &str = "
     SELECT id, version, removed FROM resource WHERE kind = :kind AND tenant = :tenant AND name = :name FOR UPDATE";
 
+const LOCK_KIND: &str = "
+    SELECT kind, tenant, name, id, document, unique_key, version, removed, changed_at FROM resource WHERE kind = :kind
+    FOR UPDATE";
+
+const LOCK_KIND_OF_TENANT: &str = "
+    SELECT kind, tenant, name, id, document, unique_key, version, removed, changed_at FROM resource
+    WHERE kind = :kind AND tenant = :tenant FOR UPDATE";
+
 const COUNT_OTHERS: &str = "SELECT count(*) FROM resource WHERE kind = :kind AND tenant = :tenant AND name <> :name";
 
 const LOCK_HOLDER: &str = "SELECT id FROM resource WHERE unique_key = :unique_key FOR UPDATE";
@@ -229,6 +237,56 @@ impl Resources<'_> {
         let notifies = self.store.messages().notification_destination().is_some();
         let rows = if removes_tenant && notifies { TENANT_REMOVAL_ROWS } else { 1 };
         self.store.write_rows("change_resource", rows, move |tx| Box::pin(apply(tx, change))).await
+    }
+
+    /// Changes the tokens of `tenant`, or any tokens, in one transaction, so that none is created meanwhile. Returns
+    /// them as they were before.
+    ///
+    /// `decide` gets those tokens, and returns the ones to replace or, without a document, to delete.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
+    pub async fn change_tokens(
+        self,
+        tenant: Option<&TenantName>,
+        decide: impl Fn(&[Resource]) -> Vec<(&Resource, Option<String>)> + Clone + Send + Sync + 'static,
+    ) -> Result<Vec<Resource>, StoreError> {
+        let kind = TOKEN_KIND;
+        let lock = match tenant {
+            Some(tenant) => query!(LOCK_KIND_OF_TENANT, kind, tenant),
+            None => query!(LOCK_KIND, kind),
+        };
+        let write = self.store.write("change_tokens", move |tx| {
+            Box::pin(async move {
+                let head = lock_all(tx).await?;
+                let tokens: Vec<Resource> = tx.connection.query_all(lock).await?;
+                let mut version = head;
+                let mut purged = Vec::new();
+                for (Resource { key, id, changed_at, .. }, document) in decide(&tokens) {
+                    let tenant = key.tenant();
+                    let name = key.name.as_str();
+                    if let Some(document) = document {
+                        version += 1;
+                        let unique_key = None::<&str>;
+                        // A token's `changed_at` is shown as the time of its creation.
+                        let now = *changed_at;
+                        tx.connection.buffer(query!(UPDATE, kind, tenant, name, document, unique_key, version, now));
+                    } else {
+                        purged.push(*id);
+                        tx.connection.buffer(query!(PURGE, kind, tenant, name));
+                    }
+                }
+                if version > head {
+                    advance_head(tx, head, version);
+                }
+                if !purged.is_empty() {
+                    log_purges(tx, version, purged);
+                }
+                Ok(tokens)
+            })
+        });
+        write.await
     }
 
     /// Returns the changes after version `after`. With 0, returns all resources.

@@ -62,3 +62,31 @@ async fn reused_name_inherits_no_bindings_or_gates() -> anyhow::Result<()> {
     assert_eq!(root.get("lanes").await["gates"], json!([]));
     Ok(())
 }
+
+// ACC-1
+#[tokio::test(flavor = "multi_thread")]
+async fn revocation_reaches_created_tokens_apart_from_a_successor() -> anyhow::Result<()> {
+    let (_harness, root) = start(&[], "").await?;
+    let names = async || {
+        let tokens = root.get("tokens").await;
+        Vec::from_iter(tokens["items"].as_array().unwrap().iter().map(|token| token["name"].clone()))
+    };
+    let leaked = root.create_token("leaked --role admin");
+    let grandchild = leaked.create_token("owner --role admin --tenant demo").create_token("app --role send");
+    let first = root.create_token("first --role admin");
+    root.expect(200, "DELETE tokens/leaked", Value::Null).await;
+    grandchild.expect(401, "GET whoami", Value::Null).await;
+    assert_eq!(names().await, ["first"]);
+
+    let old = first.create_token("old --role admin");
+    old.create_token("sibling --role read");
+    old.create_token("new --role admin").create_token("kept --role read");
+    root.expect(404, "DELETE tokens/old?successor=mistyped", Value::Null).await;
+    let (code, output) = old.cli("token delete old --successor new");
+    assert_eq!((code, output.as_str()), (0, "deleted old\ndeleted sibling\n"));
+    assert_eq!(names().await, ["first", "kept", "new"]);
+    // The successor has taken the place of its creator.
+    root.expect(200, "DELETE tokens/first", Value::Null).await;
+    assert!(names().await.is_empty());
+    Ok(())
+}

@@ -46,10 +46,13 @@ export function revokeToken({ name, tenant }) {
   return actionButton("Revoke…", "danger", {
     operation: "revoke_token",
     title: `Revoke ${name}`,
-    paragraphs: ["All hosts refuse the token within seconds. This cannot be undone."],
-    command: `forebay token delete ${name}${tenant ? ` --tenant ${tenant}` : ""}`,
-    run: async () => {
-      await send("DELETE", "/api/v1/tokens/{name}", { name, tenant });
+    paragraphs: ["All hosts refuse the token, and those that it has created, within seconds. This cannot be undone."],
+    fields: [{ name: "successor", label: "Successor", hint: "Optional. The name of a token that stays valid." }],
+    command: ({ successor }) =>
+      `forebay token delete ${name}${tenant ? ` --tenant ${tenant}` : ""}` +
+      (successor ? ` --successor ${successor}` : ""),
+    run: async ({ successor }) => {
+      await send("DELETE", "/api/v1/tokens/{name}", { name, tenant, successor: successor || undefined });
       return "The token is revoked.";
     },
   });
