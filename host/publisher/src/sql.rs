@@ -333,8 +333,7 @@ impl SqlAttempt<'_> {
             // The server has rolled back, as for a deferred constraint or a serialization failure.
             Ok(Err(error)) => self.report(error),
             Err(_elapsed) => AttemptReport {
-                // A write that has probably been carried out gets only a few more attempts. With a receipt, a repeat
-                // has no effect, so it needs no such limit.
+                // Without a receipt, each repeat may take effect, so the run is soon reported as stuck.
                 is_unfinished_write: matches!(self.call.mode, Mode::AtLeastOnce),
                 ..AttemptResult::no_response("the commit was not confirmed in time").into()
             },

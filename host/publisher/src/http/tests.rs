@@ -75,7 +75,6 @@ fn payload() -> Payload {
         body: Bytes::from_static(br#"{"a":1}"#),
         failed_attempts: 0,
         uncertain_attempts: 0,
-        unfinished_writes: 0,
         accounts: Default::default(),
         failing_since: None,
         step: None,

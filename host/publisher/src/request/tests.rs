@@ -23,7 +23,6 @@ fn payload(headers: &[(&str, &[u8])]) -> Payload {
         body: Bytes::from_static(b"{}"),
         failed_attempts: 0,
         uncertain_attempts: 0,
-        unfinished_writes: 0,
         accounts: Default::default(),
         failing_since: None,
         step: None,
