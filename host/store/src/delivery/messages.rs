@@ -120,9 +120,6 @@ pub struct Payload {
     pub failed_attempts: u32,
     /// Number of those attempts that may have taken effect.
     pub uncertain_attempts: u32,
-    /// Number of those that were [unfinished writes](crate::AttemptTrace::is_unfinished_write): a step's writes that
-    /// timed out, or whose response was cut off. It determines the wait after the next one.
-    pub unfinished_writes: u32,
     /// The start of the first unsuccessful attempt.
     pub failing_since: Option<Timestamp>,
     /// Set if a flow is waiting for the response.
@@ -154,7 +151,6 @@ impl Payload {
             body: message.body.clone(),
             failed_attempts: 0,
             uncertain_attempts: 0,
-            unfinished_writes: 0,
             failing_since: None,
             step: message.step.clone(),
             work_item_id: Some(work_item_id),
@@ -452,7 +448,7 @@ from_row!(|row| PlacedEntry { shard, entry: row.read()? });
 
 const PAYLOADS: &str = "
     SELECT id, failed_attempts, step, idempotency_key, content_type, headers, codec, body, traceparent, method, path,
-        response_max, blob_max, request_options, work_item_id, uncertain_attempts, unfinished_writes,
+        response_max, blob_max, request_options, work_item_id, uncertain_attempts,
         {retried_since} AS failing_since, accounts
     FROM {batch} {join} message ON id = :id {join} message_payload AS payload ON payload.ordinal = message.ordinal";
 
@@ -493,7 +489,6 @@ from_row!(|row| Payload {
     body: bodies::first_part(row)?,
     failed_attempts,
     uncertain_attempts,
-    unfinished_writes,
     failing_since,
     trace: row.get("traceparent")?,
     step: decode_call(row)?,

@@ -135,7 +135,7 @@ struct Entry {
     admitted_epoch: u64,
     status: Option<u16>,
     error: Option<String>,
-    /// The attempts of a write that got no complete response. They have a retry limit of their own.
+    /// The attempts of a write that got no complete response. Two of them make its run stuck.
     unfinished_writes: u32,
     failed_attempts: u32,
     logged_attempts: u32,
