@@ -116,8 +116,8 @@ async fn every_write_is_sent_once_to_an_api_that_always_fails() {
 // LAN-11
 #[tokio::test(flavor = "multi_thread")]
 async fn rate_limit_postpones_only_the_requests_in_its_scope() {
-    const SLACK: &str = "429 No\r\nretry-after: 600";
-    const GITHUB: &str = "403 No\r\nx-ratelimit-remaining: 0\r\nx-ratelimit-reset: 600";
+    const SLACK: &str = "429 No\r\nretry-after: 30";
+    const GITHUB: &str = "403 No\r\nx-ratelimit-remaining: 0\r\nx-ratelimit-reset: 30";
     for (preset, head, [limited, same_scope, other_scope]) in [
         ("slack", SLACK, ["/conversations.history?cursor=1", "/conversations.history", "/chat.postMessage"]),
         ("github", GITHUB, ["/search/issues?q=a", "/search/users", "/repos/a/b/issues"]),
@@ -125,8 +125,9 @@ async fn rate_limit_postpones_only_the_requests_in_its_scope() {
     ] {
         let mut harness = Harness::new().await;
         let refusal = SinkResponse::Raw(format!("HTTP/1.1 {head}\r\ncontent-length: 0\r\n\r\n"));
-        let respond = move |request: &SinkRequest| {
-            if request.request_line.contains(limited) { refusal.clone() } else { SinkResponse::status(200) }
+        let is_first = AtomicBool::new(true);
+        let respond = move |_: &SinkRequest| {
+            if is_first.swap(false, SeqCst) { refusal.clone() } else { SinkResponse::status(200) }
         };
         let _sink = harness.add_server(json!({"preset": preset, "credential": null}), respond).await;
         let host = harness.start().await;
@@ -135,10 +136,9 @@ async fn rate_limit_postpones_only_the_requests_in_its_scope() {
 
         let waiting = harness.queue_steps(6, &Method::GET, same_scope).await;
         let reply = harness.queue_steps(1, &Method::POST, other_scope).await;
-        harness.run_for(&host, &reply, 20 * SECOND).await;
+        harness.run_for(&host, &reply, 5 * SECOND).await;
         assert_eq!(harness.count_in(&reply, MessageState::Published).await, 1, "{limited}");
         assert_eq!(harness.count_in(&waiting, MessageState::Scheduled).await, waiting.len(), "{limited}");
-        host.advance(600 * SECOND);
         harness.run_until(&host, &waiting, |entry| entry.state == MessageState::Published).await;
         host.stop().await;
     }
