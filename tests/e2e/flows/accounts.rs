@@ -214,6 +214,10 @@ async fn nothing_that_began_under_one_account_reaches_the_next() -> anyhow::Resu
     for run in [successor, env.finished(&timed, 1).await?] {
         assert!(run["note"].to_string().contains("error refused"), "{run}");
     }
+    // The lost write is held. Sending it again must not reach the new account either.
+    let lost = env.item(&in_flight, 0, Value::is_object).await?;
+    let resolve = format!("runs/{}/resolve", lost["id"].as_str().unwrap_or_default());
+    wait::until("it is resolved", async || env.api("POST", &resolve, json!({"as": "retry"})).await, |_| true).await?;
     assert_eq!(env.results(&in_flight).await?, ["error uncertain"]);
     let is_refused = |message: &&Value| message["state"] == "failed" && message["kind"] == "message";
     let messages = async || env.harness.admin().messages().await;
