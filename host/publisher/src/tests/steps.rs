@@ -24,7 +24,7 @@ impl Fixture {
             headers: Vec::new(),
             body: Bytes::new(),
             report_uncertain: false,
-            options: RequestOptions { retries, ..RequestOptions::default() },
+            options: RequestOptions { retries, is_idempotent: true, ..RequestOptions::default() },
         };
         let mut cursor = Cursor::new(Origin::Own, Vec::new(), START);
         (0..count).for_each(|_| cursor.start(&request.clone().into(), &GuestLimits::DEFAULT).unwrap());
@@ -95,7 +95,7 @@ async fn exhaust(response: Option<SinkResponse>, retries: Retries) -> (u32, Resu
 
 // FND-3, HTP-5
 #[tokio::test]
-async fn write_is_stuck_from_its_second_cut_response_and_ends_with_the_fifth() {
+async fn write_that_is_safe_to_repeat_is_stuck_from_its_second_cut_response() {
     const RESETS: usize = 3;
     let requests = Arc::new(AtomicUsize::new(0));
     let sink = Sink::start(move |_| {
@@ -114,7 +114,7 @@ async fn write_is_stuck_from_its_second_cut_response_and_ends_with_the_fifth() {
         assert_eq!(stuck.iter().any(|group| group.last_error.contains("`timeout_ms`")), sent >= RESETS + 2, "{sent}");
         fixture.publish_one(&claims[0]).await;
     }
-    assert_eq!(fixture.ending(run, 0).await, Some(Err(StepErrorKind::Uncertain)));
+    assert_eq!(fixture.ending(run, 0).await, None);
 }
 
 // STP-5

@@ -141,7 +141,7 @@ async fn callback_urls_are_masked_for_tokens_that_only_read() -> anyhow::Result<
     let viewer = root.create_token("viewer --role read");
     let ops = json!(["callback", {"call": {"to": "sink", "method": "POST", "body": "{callback}"}}, "return_results"]);
     // A step that is retried gets a message.
-    harness.sink.set_reply(Reply::Status(StatusCode::BAD_GATEWAY));
+    harness.sink.set_reply(Reply::Status(StatusCode::REQUEST_TIMEOUT));
     let recover = async {
         wait_for(&root, "messages", |list| list["items"][0].is_object()).await?;
         harness.sink.set_reply(Reply::OK);
