@@ -188,6 +188,7 @@ pub struct Destination {
 
 /// The server behind a destination. Each kind has an *adapter*, which is the code that sends an attempt to it.
 #[derive(Clone, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "a destination is shared behind an `Arc`, and most are HTTP")]
 pub enum Target {
     /// An API or a receiver of webhooks.
     Http(HttpTarget),

@@ -14,6 +14,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::destination::HttpTarget;
+use super::redact::quotable;
 use super::step::StepCall;
 use super::time::Timestamp;
 use super::url;
@@ -130,7 +131,7 @@ pub struct RequestPattern {
 /// A text that is not a [`RequestPattern`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "contains `{0:.80}`: expected a path such as `/search` or `PATCH /issues/*`, without a query, with at most one `*` \
+    "contains `{0}`: expected a path such as `/search` or `PATCH /issues/*`, without a query, with at most one `*` \
      in each segment and at most one segment `**`"
 )]
 pub struct InvalidPattern(String);
@@ -176,7 +177,7 @@ impl FromStr for RequestPattern {
             && path.bytes().all(|byte| byte.is_ascii_graphic() && !b"?#{}".contains(&byte))
             && path.matches("**").count() <= 1
             && segments(path).all(|segment| segment == "**" || segment.matches('*').count() <= 1);
-        if is_valid { Ok(Self { method, path: path.to_owned() }) } else { Err(InvalidPattern(text.to_owned())) }
+        if is_valid { Ok(Self { method, path: path.to_owned() }) } else { Err(InvalidPattern(quotable(text))) }
     }
 }
 

@@ -88,8 +88,8 @@ fn key_counts_only_where_it_is_sent_and_declared_and_while_it_lasts() {
 }
 
 #[test]
-fn invalid_pattern_is_quoted() {
+fn invalid_pattern_is_refused() {
     for text in ["search", "/a?b=1", "/issues/{id}", "/a b", "/**/a/**", "/a**", "/*a*", "https://api.example/a", ""] {
-        assert_eq!(text.parse::<RequestPattern>(), Err(InvalidPattern(text.to_owned())));
+        assert_eq!(text.parse::<RequestPattern>(), Err(InvalidPattern(quotable(text))));
     }
 }
