@@ -297,7 +297,7 @@ impl Endpoint {
             && !scope::admits_starter(deps, scope::run_in_path(deps, parts).await?, &parts.method).await?
         {
             let reason = "the role `send` does not allow this for the run: it reads and cancels only runs that the API \
-                          has started for a flow in the active pack's `api.flows`, and reads those of connections' \
+                          has started for a flow in the pack's `api.flows`, and reads those of connections' \
                           schedules";
             return Err(denied(ApiError::Forbidden(reason.to_owned())));
         }

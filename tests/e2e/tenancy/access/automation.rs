@@ -121,7 +121,9 @@ async fn application_follows_only_offered_flows_and_sees_no_execution() -> anyho
     assert_eq!(app.cli(&format!("run replay {run}")).0, 1);
 
     activate_with(&harness, &root, "api = { signals = ['go'] }")?;
-    let withdrawn = app.expect(403, &format!("GET runs/{run}"), Value::Null).await;
+    app.get(&format!("runs/{run}")).await;
+    let later = root.expect(202, "POST runs?tenant=demo", request).await;
+    let withdrawn = app.expect(403, &format!("GET runs/{}", id(&later)), Value::Null).await;
     assert!(withdrawn.to_string().contains("api.flows"), "{withdrawn}");
     Ok(())
 }
