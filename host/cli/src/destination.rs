@@ -99,6 +99,7 @@ Exit code 4: messages are pending, version mismatch, or the destination is defin
 
 const BIND_HELP: &str = "\
 The command replaces the tenant's whole binding, so an omitted option returns to the destination's own setting.
+
 If a binding with a URL or a credential is deleted while messages are pending, they wait until you bind again.
 
 Examples:

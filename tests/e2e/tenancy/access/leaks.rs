@@ -334,6 +334,7 @@ async fn commands_suit_a_tenant_created_at_runtime() -> anyhow::Result<()> {
     let lacks_secret = |readiness: &Value| readiness.to_string().contains("missing secret `github`");
     wait_for(&root, "/readyz", lacks_secret).await?;
     tenant.expect(200, "PUT tenants/acme/secrets/github", json!({"values": ["own"]})).await;
-    assert!(!lacks_secret(&root.get("/readyz").await));
+    // The host may not have noticed yet that the shared file is gone for this tenant too.
+    wait_for(&root, "/readyz", |readiness| !lacks_secret(readiness)).await?;
     Ok(())
 }
