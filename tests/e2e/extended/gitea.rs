@@ -164,6 +164,7 @@ async fn start_connectors(gitea: &Gitea, proxy: &Proxy) -> anyhow::Result<Harnes
     let sink = Arc::new(Sink::start().await?);
     let others = ["chat", "archive"].map(|name| destination(name, sink.address(), "retry_initial_ms = 50")).concat();
     let forge = format!("url = 'http://{}/api/v1'\ncredential = 'gitea'\nretry_initial_ms = 50", proxy.address());
+    let forge = format!("{forge}\nidempotent = ['PATCH /repos/*/*/issues/comments/*']");
     let mut harness = Harness::prepare_with_sink(sink, &["pr-bot"], &format!("{others}[destinations.forge]\n{forge}"))?;
     add_pack(&mut harness, "comment-poller", |text| {
         text.replace("octo/hello", "tester/demo").replace("\"50\"", "'2'").replace("seconds = 60", "seconds = 1")

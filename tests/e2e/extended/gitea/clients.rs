@@ -75,7 +75,8 @@ impl Servers {
             ("openai", format!("{}/v1", self.openai), KEY),
         ];
         let settings = destinations.each_ref().map(|(name, url, _)| {
-            format!("[destinations.{name}]\nurl = 'http://{url}'\ncredential = '{name}'\nretry_initial_ms = 50\n")
+            let keys = if *name == "stripe" { "idempotency_key_hours = 24\n" } else { "" };
+            format!("[destinations.{name}]\nurl = 'http://{url}'\ncredential = '{name}'\nretry_initial_ms = 50\n{keys}")
         });
         let mut harness = Harness::prepare_with_sink(Arc::new(Sink::start().await?), packs, &settings.concat())?;
         harness.restart().await?;
