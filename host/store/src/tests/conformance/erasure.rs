@@ -1,7 +1,6 @@
 //! Deletion and erasure of tenants.
 
 use forebay_api::ServiceWindow;
-use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::erasure_key::ErasureKey;
 use forebay_core::model::flow::{FlowChanges, TimerKey};
 use forebay_core::model::journal::RecordedInput;
@@ -67,19 +66,6 @@ async fn write_stragglers(fixture: &Fixture, tenant: &TenantName) {
     store.shards().record_service_windows(vec![window]).await.unwrap();
     let incident = crate::IncidentKey::new(crate::IncidentKind::OpenCircuit, tenant, "api");
     store.incidents().raise(vec![incident], DAY, now).await.unwrap();
-    let (gate, origin) = (Gate::Paused, GateOrigin::Tenant);
-    store
-        .destinations()
-        .set_gate(GateChange {
-            destination: destination(),
-            tenant: Some(tenant.clone()),
-            gate,
-            reason: None,
-            origin,
-            now,
-        })
-        .await
-        .unwrap();
     let (name, op) = (format!("{tenant}.hooks").parse().unwrap(), ResourceOp::Set("{}".to_owned()));
     store.destinations().change(DestinationChange { name, op, expected: None, now }).await.unwrap();
 }
