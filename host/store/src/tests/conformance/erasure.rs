@@ -129,6 +129,7 @@ pub(super) async fn populate(fixture: &Fixture, tenant: &TenantName, lease: Shar
     let mut raw = RawConnection::open(fixture).await;
     for insert in [
         "destination_gate (destination, tenant, gate, changed_at) SELECT 'NAME.hooks', '', 1, 0",
+        "destination_gate (destination, tenant, gate, changed_at) SELECT 'api', tenant, 1, 0",
         "lane_backoff (tenant, destination, started_at, ends_at) SELECT tenant, 'api', 0, 0",
         "blob_reference (holder_id, blob_id) SELECT id, id",
         "work_hold (tenant, pack, origin, claims) SELECT tenant, 'p', 1, 1",
