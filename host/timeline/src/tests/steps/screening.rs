@@ -36,6 +36,7 @@ impl Harness {
             let call = step.step.as_mut().unwrap();
             call.method = method.clone();
             call.path = path.to_owned();
+            call.options.is_idempotent = false;
             // Other runs may have been woken by their responses, and would be claimed in place of a new one.
             self.fixture.claim(64).await;
             self.suspend(&self.run_of("acme").await, &step, None, Vec::new()).await;
