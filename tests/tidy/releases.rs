@@ -20,6 +20,9 @@ use super::source::{assert_no_findings, root};
 /// Describes how the second version of a file breaks the users of the first.
 type Comparison = fn(&str, &str) -> Vec<String>;
 
+/// Deliberate breaks: a part of each finding, and the words with which the changelog announces it.
+const BREAKS: &[(&str, &str)] = &[("gates > each item > gone ", "a gate has no field `gone`")];
+
 /// Returns each release's directory name, and its copy of the file at `path`.
 fn released(path: &str) -> Vec<(String, String)> {
     let read = |directory: std::path::PathBuf| {
@@ -32,12 +35,17 @@ fn released(path: &str) -> Vec<(String, String)> {
 
 fn assert_compatible(path: &str, compare: Comparison) {
     let current = fs::read_to_string(root().join(path)).expect("failed to read the interface");
+    let changelog = fs::read_to_string(root().join("CHANGELOG.md")).expect("failed to read the changelog");
+    let is_announced =
+        |finding: &String| BREAKS.iter().any(|(part, words)| finding.contains(part) && changelog.contains(words));
     for (version, old) in released(path) {
         let remedy = format!(
             "{path} breaks users of {version}. Keep the old form and add the new one beside it, as \
              docs/reference/compatibility.md describes:"
         );
-        assert_no_findings(compare(&old, &current), &remedy);
+        let mut findings = compare(&old, &current);
+        findings.retain(|finding| !is_announced(finding));
+        assert_no_findings(findings, &remedy);
     }
 }
 

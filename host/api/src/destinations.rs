@@ -95,10 +95,11 @@ pub struct DestinationSettings {
     pub attempts_max: u32,
     /// Whether a pack may end the retries of its steps early.
     pub pack_retries: bool,
-    /// Policy for attempts with an unknown outcome. If it is absent, a step's write is held unless it is safe to repeat,
-    /// and everything else is retried.
+    /// Policy for attempts with an unknown outcome, apart from the exception in `holds_writes`.
+    pub uncertain: UncertainPolicy,
+    /// Set if `uncertain` has not been configured. A step's write is then held unless it is safe to repeat.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub uncertain: Option<UncertainPolicy>,
+    pub holds_writes: Option<bool>,
     /// Patterns of the writes that are safe to repeat. `/**` stands for all.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub idempotent: Vec<String>,
@@ -202,7 +203,7 @@ impl From<&Destination> for DestinationSettings {
         };
         let http = destination.http();
         let sql = destination.sql();
-        let is_default_policy =
+        let holds_writes =
             destination.uncertain == UncertainPolicy::Retry && http.is_some_and(|http| !http.repeats_all);
         let key_lifetime = http.and_then(|http| http.idempotence.key_lifetime);
         let headers = http.iter().flat_map(|http| &http.headers);
@@ -223,7 +224,8 @@ impl From<&Destination> for DestinationSettings {
             retry_max_ms: millis(destination.retry.max),
             attempts_max: destination.retry.failures_max,
             pack_retries: destination.pack_retries,
-            uncertain: (!is_default_policy).then_some(destination.uncertain),
+            uncertain: destination.uncertain,
+            holds_writes: holds_writes.then_some(true),
             idempotent: http.iter().flat_map(|http| &http.idempotence.requests).map(ToString::to_string).collect(),
             idempotency_key_hours: key_lifetime.map(|lifetime| lifetime.as_secs() / 3_600),
             permanent_statuses: http.map(|http| http.permanent_statuses.iter().map(u16::to_string).collect()),

@@ -11,6 +11,7 @@ export const ROUTES = {
   start_run: ["POST", "/api/v1/runs"],
   show_run: ["GET", "/api/v1/runs/{id}"],
   cancel_run: ["POST", "/api/v1/runs/{id}/cancel"],
+  resolve_run: ["POST", "/api/v1/runs/{id}/resolve"],
   send_signal: ["POST", "/api/v1/signals"],
   delete_tenant: ["DELETE", "/api/v1/tenants/{tenant}"],
   set_tenant: ["PATCH", "/api/v1/tenants/{tenant}"],
@@ -28,6 +29,7 @@ export type ErrorCode =
   | "invalid"
   | "not_found"
   | "not_serving"
+  | "not_uncertain"
   | "quota_exceeded"
   | "rejected"
   | "store_busy"
@@ -140,6 +142,31 @@ export interface components {
         };
         /** @enum {string} */
         FailureClass: "retry" | "rejected" | "invalid_input" | "panic" | "exception" | "trap" | "out_of_fuel" | "deadline" | "memory" | "bad_output" | "non_deterministic" | "repeated_write" | "account_changed" | "read_failed" | "read_rejected" | "flow_limit" | "host_crash" | "host";
+        /** A request that may have been carried out, and that is not sent again until somebody resolves it. */
+        HeldStep: {
+            /**
+             * Format: uint32
+             * Number of the attempt whose outcome is unknown.
+             */
+            attempt: number;
+            /** Destination name. */
+            destination: components["schemas"]["DestinationName"];
+            /** When the step ends as `uncertain`, unless it is resolved first. */
+            expire_at: components["schemas"]["Timestamp"] | null;
+            /** ID of the message that has the request and its attempts. */
+            message_id: components["schemas"]["MessageId"];
+            /** HTTP method. */
+            method: string;
+            /** The path without its query, or the origin of an absolute URL. Null for the role `monitor`. */
+            path: string | null;
+            /** When the attempt began. */
+            sent_at: components["schemas"]["Timestamp"] | null;
+            /**
+             * Format: uint32
+             * Number of the step in the run's latest execution.
+             */
+            step: number;
+        };
         /** A link at which a customer gives consent. */
         Link: {
             /** When the link stops working, unless it has been opened. */
@@ -153,7 +180,7 @@ export interface components {
         LinkRequest: {
             /** Create the tenant if it does not exist. The default is `false`. */
             create_tenant?: boolean;
-            /** If set, the link only works from a page at this origin, such as `https://app.example.com`. A customer then cannot pass it to a victim. */
+            /** The link only works from a page at this origin, such as `https://app.example.com`, so that a customer cannot pass it to a victim. Defaults to the origin of `return_url`. With `*`, or with neither field, it works from anywhere. */
             origin?: string | null;
             /** Where the browser goes afterwards: one of the app's `return_urls`, optionally with a query. The host adds `status`, `error`, `tenant` and `app`. Without it, the host shows the result on a page of its own. */
             return_url?: string | null;
@@ -261,7 +288,7 @@ export interface components {
              */
             type: "forebay.run.failed";
         };
-        /** A run waits for a request that keeps failing, or that cannot be sent. */
+        /** A run waits for a request that keeps failing, that cannot be sent, or that is held until somebody resolves it. */
         NotificationRunStuck: {
             /** The run. */
             data: components["schemas"]["RunNotice"];
@@ -279,6 +306,28 @@ export interface components {
          * @enum {string}
          */
         QuotaLevel: "ok" | "near" | "reached" | "overrun" | "runaway";
+        /**
+         * An operator's decision about a message with an uncertain attempt.
+         * @enum {string}
+         */
+        Resolution: "retry" | "published" | "failed";
+        /** Request body of `POST /api/v1/runs/{id}/resolve`. */
+        ResolveRun: {
+            /** `retry` sends the request again, `published` says that it was carried out, and `failed` fails the step. */
+            as: components["schemas"]["Resolution"];
+            /**
+             * Format: uint32
+             * Resolve a step only while it is held for this attempt. With `step`, this makes the request safe to repeat.
+             */
+            attempt?: number | null;
+            /** The response of a single step that was carried out. Without it, the step ends with the error `uncertain`. */
+            response?: components["schemas"]["SuppliedResponse"] | null;
+            /**
+             * Format: uint32
+             * The step to resolve. Defaults to all that are held.
+             */
+            step?: number | null;
+        };
         RouteName: string;
         /** A job: what a start, a webhook, a schedule or a timer has caused. It keeps its ID when its flow continues as a new execution, and when it is replayed after a failure. */
         Run: {
@@ -310,7 +359,7 @@ export interface components {
         RunId: string;
         /** The run that a notification is about. */
         RunNotice: {
-            /** The class of the error if it has failed. If it is stuck, `failing`, `rate_limited`, `timing_out` or `blocked`. Otherwise null. */
+            /** The class of the error if it has failed. If it is stuck, `uncertain`, `failing`, `rate_limited`, `timing_out` or `blocked`. Otherwise null. */
             cause: string | null;
             /** The flow, route or schedule with which it began. */
             flow: components["schemas"]["RouteName"];
@@ -320,6 +369,11 @@ export interface components {
             root_run_id: components["schemas"]["RunId"];
             /** The ID that its start has returned. */
             run_id: components["schemas"]["RunId"];
+            /**
+             * Format: uint64
+             * Only if it is stuck: the number of runs that are queued behind it, or behind the runs that wait for it. At most 10,000 are counted for each of those.
+             */
+            runs_behind?: number | null;
             /** Its status after the change. */
             status: components["schemas"]["RunStatus"];
             /** Its tenant. */
@@ -427,6 +481,24 @@ export interface components {
             /** Runs of the pack with the same key execute one at a time, in order, and share their state. 1 to 512 bytes. Except for an operator of all tenants, the flow must be in the manifest's `api.with_source_key`. */
             source_key?: string | null;
         };
+        /** The response that a flow receives for a step which is resolved as `published`. It has at most one kind of body. */
+        SuppliedResponse: {
+            /** Any JSON value but null. The `content-type` defaults to `application/json`. */
+            body?: unknown;
+            /** A binary body, in padded base64. */
+            body_base64?: string | null;
+            /** A text body. */
+            body_text?: string | null;
+            /** Up to 64 headers. */
+            headers?: {
+                [key: string]: string;
+            };
+            /**
+             * Format: uint32
+             * HTTP status, from 200 to 399. Defaults to 200.
+             */
+            status?: number | null;
+        };
         /** A tenant and its settings. */
         Tenant: {
             /** Whether the tenant is in this host's configuration file, and so cannot be deleted. */
@@ -517,8 +589,10 @@ export interface components {
         };
         /** Format: date-time */
         Timestamp: string;
-        /** What a run waits for. If it waits for several steps, this is a request that is failing, or else the first step. */
+        /** What a run waits for. If it waits for several steps, this is a request that is held or failing, or else the first step. */
         Waiting: {
+            /** Only if the reason is `uncertain`: the first 100 steps that are held. */
+            held?: components["schemas"]["HeldStep"][];
             /** Why it waits. */
             reason: components["schemas"]["WaitReason"];
             /** Name of the signal, of the child's flow, of the request's destination, or of the app that has no working connection. */
@@ -824,6 +898,31 @@ export interface operations {
             cookie?: never;
         };
         requestBody?: never;
+        responses: {
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Run"];
+                };
+            };
+        };
+    };
+    resolve_run: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["ResolveRun"];
+            };
+        };
         responses: {
             200: {
                 headers: {

@@ -43,7 +43,7 @@ impl Receiver {
         let (sender, received) = mpsc::unbounded_channel();
         let hanging = watch::Sender::new(Some(0));
         let shared = Arc::new(Shared { clock, received: sender, hanging, is_failing: AtomicBool::new(true) });
-        let router = Router::new().route("/{behavior}", post(handle).put(handle)).with_state(Arc::clone(&shared));
+        let router = Router::new().route("/{behavior}", post(handle)).with_state(Arc::clone(&shared));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         env::spawn("test receiver", async move { axum::serve(listener, router).await });

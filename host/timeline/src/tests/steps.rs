@@ -60,7 +60,8 @@ impl Harness {
     fn step(&self, destination: &str) -> NewMessage {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let tag = StepTag { number: NUMBER.fetch_add(1, atomic::Ordering::Relaxed), ..StepTag::default() };
-        let call = StepCall { tag, method: http::Method::PUT, response_bytes_max: 1_024, ..StepCall::default() };
+        let mut call = StepCall { tag, method: http::Method::POST, response_bytes_max: 1_024, ..StepCall::default() };
+        call.options.is_idempotent = true;
         NewMessage { due_after: Some(Duration::ZERO), step: Some(call), ..self.message(destination, self.now()) }
     }
 

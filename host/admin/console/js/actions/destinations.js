@@ -89,9 +89,11 @@ export function createDestination(tenant) {
  * @param {Schema<"DestinationStatus">} destination
  */
 export function editDestination({ name, version, settings }) {
+  // Choosing `retry` would also repeat the writes that the default holds, so it must not appear to be chosen.
+  const shown = settings?.holds_writes ? { ...settings, uncertain: undefined } : settings;
   const fields = [
     { ...URL_FIELD, placeholder: settings?.url, hint: "Leave empty to keep the URL. Its path is never shown." },
-    ...settingFields(() => name.includes(".")).map((field) => ({ ...field, value: toText(settings?.[field.name]) })),
+    ...settingFields(() => name.includes(".")).map((field) => ({ ...field, value: toText(shown?.[field.name]) })),
   ];
   // `ordering` decides which queue each message waits in. If it changes, delivery is interrupted while the pending
   // messages are sorted into their new queues, so the host does that only if it is asked to.

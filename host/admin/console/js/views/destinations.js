@@ -154,7 +154,7 @@ function settingSection(item) {
     ["Connections per host", settings.connections],
     ["Response rules", settings.response_rules?.length],
     ["Headers", settings.headers && JSON.stringify(settings.headers)],
-    ["Unknown outcomes", settings.uncertain ?? "Hold the writes that are not safe to repeat, and retry the rest"],
+    ["Unknown outcomes", settings.holds_writes ? "hold the writes that are not safe to repeat" : settings.uncertain],
     ["Safe to repeat", settings.idempotent?.join(", ")],
     ["Hours for which the API remembers a key", settings.idempotency_key_hours],
     ["Ordering", settings.ordering],

@@ -1,6 +1,7 @@
 //! Deletion and erasure of tenants.
 
 use forebay_api::ServiceWindow;
+use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::erasure_key::ErasureKey;
 use forebay_core::model::flow::{FlowChanges, TimerKey};
 use forebay_core::model::journal::RecordedInput;
@@ -125,11 +126,19 @@ pub(super) async fn populate(fixture: &Fixture, tenant: &TenantName, lease: Shar
     use_rate_limit(fixture, tenant).await;
     let parked = parking(fixture, Some(tenant.clone()), "1", vec![fixture.event("parked", None, "")]);
     store.parked().park(crate::ParkRequest { app: tenant.as_str().parse().unwrap(), ..parked }).await.unwrap();
+    let pause = GateChange {
+        destination: "api".parse().unwrap(),
+        tenant: Some(tenant.clone()),
+        gate: Gate::Paused,
+        reason: None,
+        origin: GateOrigin::Operator,
+        now: fixture.now(),
+    };
+    store.destinations().set_gate(pause).await.unwrap();
 
     let mut raw = RawConnection::open(fixture).await;
     for insert in [
         "destination_gate (destination, tenant, gate, changed_at) SELECT 'NAME.hooks', '', 1, 0",
-        "destination_gate (destination, tenant, gate, changed_at) SELECT 'api', tenant, 1, 0",
         "lane_backoff (tenant, destination, started_at, ends_at) SELECT tenant, 'api', 0, 0",
         "blob_reference (holder_id, blob_id) SELECT id, id",
         "work_hold (tenant, pack, origin, claims) SELECT tenant, 'p', 1, 1",
