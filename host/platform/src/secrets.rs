@@ -230,6 +230,11 @@ impl Secrets {
         self.shared.directory.is_file(format!("{tenant}/{name}")) || self.shared.directory.is_file(name.as_str())
     }
 
+    /// Returns `true` if the directory has anything for `tenant` alone.
+    pub fn has_own_files(&self, tenant: &TenantName) -> bool {
+        self.shared.directory.read_dir(tenant.as_str()).is_ok_and(|mut entries| entries.next().is_some())
+    }
+
     /// Returns the values of a secret, newest first. The list is never empty.
     ///
     /// Reads a small local file at most once per [`RECHECK_AFTER`] and otherwise uses the cache, so it may be called
