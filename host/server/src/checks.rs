@@ -261,7 +261,7 @@ async fn check_stored_data(
 
 /// Restates the settings that are valid whatever their value, but that an operator should know.
 fn summarize(config: &Config) -> Vec<Finding> {
-    let token = if config.admin.has_token() { "configured" } else { "not set (admin listener is on loopback)" };
+    let token = if config.admin.has_token() { "configured" } else { "generated, as admin.token in the data directory" };
     let RetentionConfig { events_days, messages_days, failed_days, .. } = config.retention;
     let failed = match failed_days {
         0 => "until resolved".to_owned(),
