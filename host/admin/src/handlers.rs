@@ -5,6 +5,7 @@
 
 mod audit;
 mod bindings;
+mod body;
 mod cancel;
 mod catalog;
 mod clock;

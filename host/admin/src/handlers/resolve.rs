@@ -6,8 +6,6 @@
 
 use axum::Json;
 use axum::extract::State;
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use forebay_api as api;
 use forebay_core::model::header::Header;
@@ -19,6 +17,7 @@ use forebay_core::model::step::{StepCall, StepResponse};
 use forebay_store::{ResolveOutcome, RowId};
 use http::{HeaderName, HeaderValue};
 
+use super::body::GivenBody;
 use super::{messages, runs};
 use crate::batch::{Batch, Ids};
 use crate::deps::AdminDeps;
@@ -221,15 +220,8 @@ fn parse_response(supplied: api::SuppliedResponse, call: &StepCall) -> Result<St
     if body.is_some() && headers.iter().all(|header| header.name != "content-type") {
         headers.push(Header { name: "content-type".to_owned(), value: "application/json".into() });
     }
-    let body: Bytes = match (body, body_text, body_base64) {
-        (None, None, None) => Bytes::new(),
-        (Some(json), None, None) => json.get().to_owned().into(),
-        (None, Some(text), None) => text.into(),
-        (None, None, Some(text)) => {
-            STANDARD.decode(text).map_err(|_| unprocessable("`body_base64` is not padded base64"))?.into()
-        }
-        _ => return Err(unprocessable("specify at most one of `body`, `body_text` and `body_base64`")),
-    };
+    let body = GivenBody::decode(body, body_text, body_base64).map_err(|error| unprocessable(&error.to_string()))?;
+    let body = body.map_or_else(Bytes::new, |body| body.bytes);
     if body.len() as u64 > call.response_bytes_max {
         let bytes_max = call.response_bytes_max;
         return Err(unprocessable(&format!("the body exceeds the pack's `limits.response_kib` ({bytes_max} bytes)")));

@@ -13,8 +13,6 @@ use axum::Json;
 use axum::body::{Body, Bytes};
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use forebay_admission::{SendPermit, retry_after};
 use forebay_api as api;
 use forebay_core::model::header::Header;
@@ -36,6 +34,7 @@ use serde::Deserialize;
 use sha2::{Digest, Sha256};
 use utoipa::IntoParams;
 
+use super::body::{BodyError, GivenBody};
 use super::messages::{Due, TimeError, check_time, parse_due};
 use crate::access::reauthenticate;
 use crate::deps::{AdminDeps, Services};
@@ -270,9 +269,9 @@ enum InvalidMessage {
     #[error("specify `destination` or `type`")]
     NoRecipient,
     #[error("specify exactly one of `body`, `body_text` and `body_base64`")]
-    NotExactlyOneBody,
-    #[error("`body_base64` is not padded base64")]
-    MalformedBase64,
+    NoBody,
+    #[error(transparent)]
+    Body(#[from] BodyError),
     #[error("give the destination a credential instead of setting `authorization`")]
     AuthorizationHeader,
     #[error("use `type` instead of setting `{TYPE_HEADER}`")]
@@ -339,14 +338,8 @@ impl Sender {
             let content = serde_json::to_vec(&message).expect("all map keys are strings");
             SendKey::new(&self.tenant, &scoped_key(&self.caller, key), Sha256::digest(content).into())
         });
-        let (body, default_type): (Bytes, _) = match (message.body, message.body_text, message.body_base64) {
-            (Some(json), None, None) => (Box::<str>::from(json).into_string().into(), "application/json"),
-            (None, Some(text), None) => (text.into(), "text/plain; charset=utf-8"),
-            (None, None, Some(text)) => {
-                (STANDARD.decode(text).map_err(|_| InvalidMessage::MalformedBase64)?.into(), "application/octet-stream")
-            }
-            _ => return Err(InvalidMessage::NotExactlyOneBody),
-        };
+        let body = GivenBody::decode(message.body, message.body_text, message.body_base64)?;
+        let GivenBody { bytes: body, content_type: default_type } = body.ok_or(InvalidMessage::NoBody)?;
         let content_type = check_content_type(message.content_type.unwrap_or_else(|| default_type.to_owned()))?;
         let mut headers = message.headers.into_iter().map(custom_header).collect::<Result<Vec<_>, _>>()?;
         headers.extend(message.event_type.as_ref().map(MessageType::as_str).map(type_header));
