@@ -34,7 +34,10 @@ impl RawNotifications {
     /// Returns a warning if there are operational events but no notifications. An operator who has asked to be told of
     /// problems would otherwise take silence to mean that no run has failed.
     pub(super) fn warning(&self, events: Option<&OperationalEventOptions>) -> Option<String> {
-        let taken = &events.filter(|_| self.destination.is_none())?.destination;
+        if self.destination.is_some() {
+            return None;
+        }
+        let taken = &events?.destination;
         Some(format!(
             "operational events do not report failed or stuck runs, or rejected connections: add `[notifications]` \
              with `destination = \"NAME\"`, naming a destination other than `{taken}`"
