@@ -6,7 +6,7 @@
 
 import type { components } from "./api.js";
 import { VerificationError } from "./errors.js";
-import { parseJson } from "./transport.js";
+import { parseJson } from "./json.js";
 
 /** How far a request's timestamp may be from our clock. It bounds the time for which a captured request works. */
 const TOLERANCE_SECONDS = 5 * 60;

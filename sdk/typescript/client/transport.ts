@@ -4,6 +4,7 @@
 
 import { ROUTES, type operations } from "./api.js";
 import { ApiError, UnreachableError } from "./errors.js";
+import { parseJson, stringifyJson } from "./json.js";
 
 const RETRY_FOR_MS = 60_000;
 /** The host gives up on a request after 30 seconds, and its answer is more useful than our own timeout. */
@@ -82,7 +83,7 @@ export class Transport {
       if (value !== undefined && value !== null) url.searchParams.set(name, String(value));
     }
     const timeoutMs = this.#timeoutMs + Number(url.searchParams.get("wait_ms"));
-    const body = JSON.stringify(call.body);
+    const body = stringifyJson(call.body);
     // Following a redirect could turn a POST into a GET, whose success would mean nothing.
     const request: RequestInit = { method, headers: this.#headers, body, redirect: "manual" };
 
@@ -167,19 +168,6 @@ function interpret(response: Response, text: string): Attempt {
       ? new ApiError(status, body.error.code, body.error.message)
       : new ApiError(status, "unexpected_response", `the response, with status ${status}, is not from Forebay's API`);
   return { error, retryAfterMs: parseRetryAfter(response.headers.get("retry-after") ?? "") };
-}
-
-/**
- * Returns `undefined` unless `text` is JSON.
- *
- * @internal
- */
-export function parseJson(text: string): any {
-  try {
-    return JSON.parse(text);
-  } catch {
-    return undefined;
-  }
 }
 
 /** Returns the delay in milliseconds. A host sends seconds, but a proxy may send a date. */
