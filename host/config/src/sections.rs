@@ -399,7 +399,7 @@ section! {
         /// Human-readable text, or one JSON object per line. Logs go to standard error.
         pub format: LogFormat = LogFormat::Text,
         /// Minimum log level: `error`, `warn`, `info`, `debug` or `trace`. Levels for single modules can follow, as in
-        /// `info,forebay_timeline=debug`.
+        /// `info,forebay_timeline=debug`. What flows log is left out unless `guest` is named, as in `info,guest=info`.
         pub level: String = "info".to_owned(),
     }
 }

@@ -61,7 +61,9 @@ fn install(config: &LogConfig, export: Option<&TraceExport>) {
         LogFormat::Json => format.json().flatten_event(true).with_span_list(false).boxed(),
     };
     // The level selects only events, so that a warning has its run's IDs even if `info` is off.
-    let events = EnvFilter::new(&config.level).and(filter_fn(|metadata| !metadata.is_span()));
+    // What flows log is provider data, which no erasure or role would reach here (OBS-3). A later directive replaces an
+    // earlier one, so a level that names `guest` turns it on.
+    let events = EnvFilter::new(format!("guest=off,{}", config.level)).and(filter_fn(|metadata| !metadata.is_span()));
     let spans = filter_fn(trace::is_logged).with_max_level_hint(LevelFilter::INFO);
     let mut layers = vec![format.with_filter(events.or(spans)).boxed()];
     layers.extend(export.map(TraceExport::layer));

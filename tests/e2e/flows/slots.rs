@@ -51,6 +51,7 @@ impl TestEnv {
     /// Starts hosts whose packs have no limit on fuel. Each has the name of its route, whose events select a class.
     async fn with_packs(names: &[&str], entry: Entry, settings: &[(&'static str, &str)]) -> anyhow::Result<Self> {
         let mut env = Self::prepare("", "").await?;
+        env.set_env(&[("FOREBAY_LOG_LEVEL", "info,guest=info")]);
         env.set_env(settings);
         let component = PackFile::parse(&std::fs::read(paths::pack("scripted"))?)?.component;
         let write = |name: &&str| -> anyhow::Result<PathBuf> {

@@ -137,7 +137,7 @@ mod smoke {
     // GST-2, GST-3, SCH-5, CLM-7
     #[tokio::test(flavor = "multi_thread")]
     async fn guest_failures_are_isolated_and_reported() -> anyhow::Result<()> {
-        let mut harness = Harness::prepare(&["github", "hostile"], "").await?;
+        let mut harness = Harness::prepare(&["github", "hostile"], "[log]\nlevel = 'info,guest=info'\n").await?;
         // Each guest must reach its own limit first, even on a loaded machine.
         edit_config(&harness, |text| text.replace("deadline_ms = 2_000", "deadline_ms = 30_000"))?;
         harness.restart().await?;

@@ -24,6 +24,7 @@ async fn await_in_flight(host: &Harness, count: u64, reason: &str) -> anyhow::Re
 impl TestEnv {
     async fn with_hosts(api_settings: &str, settings: &[(&'static str, &str)]) -> anyhow::Result<Self> {
         let mut env = Self::prepare_defaults(&format!("deadline_ms = 300_000\n{api_settings}"), "").await?;
+        env.set_env(&[("FOREBAY_LOG_LEVEL", "info,guest=info")]);
         env.set_env(settings);
         env.start_hosts().await?;
         Ok(env)

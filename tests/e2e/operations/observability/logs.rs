@@ -36,3 +36,18 @@ async fn lines_about_runs_and_messages_carry_their_ids_at_any_level() -> anyhow:
     assert_eq!((&message["tenant"], &message["destination"]), (&json!("demo"), &json!("sink")));
     Ok(())
 }
+
+// OBS-3
+#[tokio::test(flavor = "multi_thread")]
+async fn log_of_a_flow_stays_with_its_run() -> anyhow::Result<()> {
+    const LINE: &str = "the order of a customer";
+    let mut host = Harness::start_with(&["scripted"], "[log]\nlevel = 'debug'\n").await?;
+    start_flow(&host, "a", json!([{"log": LINE}])).await?;
+    host.settle_all().await?;
+    let runs = host.admin().get("/api/v1/runs").await?;
+    let id = runs["items"][0]["id"].as_str().context("no run")?;
+    assert!(host.admin().get(&format!("/api/v1/executions/{id}")).await?.to_string().contains(LINE));
+    host.stop().await?;
+    assert!(!std::fs::read_to_string(&host.deployment.host.log)?.contains(LINE));
+    Ok(())
+}

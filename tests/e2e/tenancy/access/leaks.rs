@@ -118,7 +118,7 @@ async fn cut_of_an_excerpt_neither_confirms_a_guess_nor_reveals_a_secret() -> an
 // OBS-12
 #[tokio::test(flavor = "multi_thread")]
 async fn untrusted_text_cannot_forge_log_lines_or_control_a_terminal() -> anyhow::Result<()> {
-    let (harness, root) = start(&["scripted"], "").await?;
+    let (harness, root) = start(&["scripted"], "[log]\nlevel = 'info,guest=info'\n").await?;
     let text = "a\nFORGED audit\rFORGED\u{2028}FORGED\u{9b}2J\u{202e}";
     let event = script(&harness, &root, json!([{"log": text}])).await?;
     let run = id(&event["runs"][0]);

@@ -129,7 +129,7 @@ async fn cursors_and_positions_reveal_nothing_of_other_tenants() -> anyhow::Resu
 // OBS-15
 #[tokio::test(flavor = "multi_thread")]
 async fn guest_log_has_a_rate_per_tenant() -> anyhow::Result<()> {
-    let (harness, root) = start(&["scripted"], "").await?;
+    let (harness, root) = start(&["scripted"], "[log]\nlevel = 'info,guest=info'\n").await?;
     let round = json!({"seq": [{"repeat": {"times": 4_000, "op": {"log": "flood"}}}, {"sleep": 0}]});
     script(&harness, &root, json!(vec![round; 8])).await?;
     root.expect(200, "PATCH tenants/other", json!({})).await;
