@@ -212,12 +212,13 @@ fn check_registration(
     if request.options.store || !request.options.attachments.is_empty() {
         return Err("and so cannot send or store a blob");
     }
-    let mut parts =
-        request.headers.iter().map(|header| &header.value[..]).chain([request.path.as_bytes(), &request.body]);
-    let has_placeholder = parts.any(|part| String::from_utf8_lossy(part).contains(ROUTE_SECRET_PLACEHOLDER));
+    let parts = request.headers.iter().map(|header| &header.value[..]).chain([request.path.as_bytes(), &request.body]);
+    let copies: usize = parts.map(|part| String::from_utf8_lossy(part).matches(ROUTE_SECRET_PLACEHOLDER).count()).sum();
     match &pointer {
-        None if !has_placeholder => Err("and so needs the SDK's `ROUTE_SECRET`, or a pointer to the provider's secret"),
-        Some(_) if has_placeholder => Err("and has both `ROUTE_SECRET` and a pointer: remove one"),
+        // A customer could have put the second copy into a name, which the provider would then show with the secret.
+        None if copies > 1 => Err("and has `ROUTE_SECRET` more than once: send one subscription in each request"),
+        None if copies == 0 => Err("and so needs the SDK's `ROUTE_SECRET`, or a pointer to the provider's secret"),
+        Some(_) if copies > 0 => Err("and has both `ROUTE_SECRET` and a pointer: remove one"),
         Some(pointer) if !pointer.starts_with('/') || pointer.len() > KEY_BYTES_MAX => {
             Err("and needs a JSON pointer such as `/secret`")
         }

@@ -326,12 +326,10 @@ async fn route_gets_a_secret_that_no_flow_sees() -> anyhow::Result<()> {
     };
     let register = |path: &str| json!({"call": {"method": "POST", "path": path, "body": "FOREBAY_ROUTE_SECRET", "registers": "hook"}});
     assert!(!accepts(TENANT, "FOREBAY_ROUTE_SECRET").await?);
-    assert_eq!(
-        env.run("k", json!([register("/500,FOREBAY_ROUTE_SECRET")])).await?,
-        [format!("200 {}", "*".repeat(48))]
-    );
-    let secret = String::from_utf8(env.requests.lock()[0].body.to_vec())?;
-    assert_eq!(env.requests.lock()[1].body, secret);
+    let in_path = json!({"call": {"method": "POST", "path": "/500,FOREBAY_ROUTE_SECRET", "registers": "hook"}});
+    assert_eq!(env.run("k", json!([in_path, register("/ok")])).await?[0], format!("200 {}", "*".repeat(48)));
+    let secret = String::from_utf8(env.requests.lock()[2].body.to_vec())?;
+    assert!(env.requests.lock()[..2].iter().all(|request| request.path.ends_with(&secret)));
     assert!(accepts(TENANT, &secret).await? && !accepts("other", &secret).await?);
 
     let outside = format!("http://{}/outside", env.api.address);

@@ -73,6 +73,42 @@ fn steps_on_records_are_validated() {
     assert_eq!(stored.body(), br#"{"write":[{"key":"a","value":null},{"key":"b","value":"\ud83d"}]}"#);
 }
 
+// APP-23
+#[test]
+fn request_has_one_place_for_the_secret_of_a_route() {
+    const SECRET: &str = forebay_core::model::step::ROUTE_SECRET_PLACEHOLDER;
+    let text = "name = 'p'\nversion = '1'\ndestinations = ['api']\n\
+                routes = [{ path = 'hook', verify = 'gitlab', registered = true }]";
+    let manifest = parse_manifest(text).unwrap();
+    let register = |path: &str, body: &str| {
+        let request = types::HttpRequest {
+            method: "POST".to_owned(),
+            path: format!("/{path}"),
+            headers: Vec::new(),
+            body: body.into(),
+        };
+        let options = steps::RequestOptions {
+            registers: Some(steps::Registration { route: "hook".to_owned(), pointer: None }),
+            report_uncertain: false,
+            timeout: None,
+            manual_redirect: false,
+            store: false,
+            attachments: Vec::new(),
+            attempts: None,
+            retry_time: None,
+            allow: Vec::new(),
+        };
+        let request = steps::Request { destination: Some("api".to_owned()), request, options: Some(options) };
+        validate_step(steps::Step::Request(request), &manifest, Timestamp::default()).map_err(|failure| failure.message)
+    };
+    register("", SECRET).unwrap();
+    register(SECRET, "").unwrap();
+    for (path, body) in [(SECRET, SECRET), ("", &format!("secret={SECRET}&name={SECRET}"))] {
+        let message = register(path, body).map(drop).unwrap_err();
+        assert!(message.contains("more than once"), "{message}");
+    }
+}
+
 // STP-5, GST-4
 #[test]
 fn retries_of_a_request_are_validated() {
