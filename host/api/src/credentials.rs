@@ -14,6 +14,8 @@ use macro_rules_attribute::apply;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::tenants::present;
+
 /// The status of a credential or an app. Its secrets are never returned.
 #[apply(response!)]
 pub struct Credential {
@@ -124,18 +126,23 @@ pub struct Rekeyed {
     pub remaining: usize,
 }
 
-/// A tenant's overrides for a destination. Omitted keys keep the destination's setting.
+/// Changes to a tenant's overrides for a destination. An omitted key is unchanged, and null restores the destination's
+/// setting.
 #[derive(Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BindingUpdate {
     /// Base URL.
-    pub url: Option<String>,
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub url: Option<Option<String>>,
     /// Name of one of the tenant's credentials.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<CredentialName>)]
-    pub credential: Option<String>,
+    pub credential: Option<Option<String>>,
     /// Request rate, such as `100/10s`.
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<RateLimit>)]
-    pub rate_limit: Option<String>,
+    pub rate_limit: Option<Option<String>>,
 }
 
 /// A tenant's overrides for a destination. Null means that the destination's setting applies.

@@ -98,7 +98,7 @@ Examples:
 Exit code 4: messages are pending, version mismatch, or the destination is defined in the configuration.";
 
 const BIND_HELP: &str = "\
-The command replaces the tenant's whole binding, so an omitted option returns to the destination's own setting.
+An omitted option is unchanged, and an empty one (--url=) returns to the destination's own setting.
 
 If a binding with a URL or a credential is deleted while messages are pending, they wait until you bind again.
 
@@ -162,7 +162,7 @@ pub(super) struct BindArguments {
     /// Request rate, such as 100/10s
     #[arg(long, value_name = "RATE")]
     rate_limit: Option<String>,
-    /// Delete the binding; the tenant's pending messages go to the destination's own URL
+    /// Delete the binding
     #[arg(long, conflicts_with_all = ["url", "credential", "rate_limit"])]
     delete: bool,
 }
@@ -208,6 +208,8 @@ async fn bind(args: BindArguments) -> Result<(), CliError> {
     if delete {
         return client.delete(&path).await?.print(&host, |_: Binding| format!("unbound {name} from {tenant}\n"));
     }
+    let [url, credential, rate_limit] =
+        [url, credential, rate_limit].map(|option| option.map(|text| Some(text).filter(|text| !text.is_empty())));
     let response = client.put(&path, &BindingUpdate { url, credential, rate_limit }).await?;
     response.print(&host, |binding| binding_table(&[binding]))
 }

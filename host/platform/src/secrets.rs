@@ -6,6 +6,7 @@
 //!
 //! Whoever knows a route's secret can forge its webhooks, so the routes of a tenant that was created at runtime fall
 //! back to a shared file only if the operator has put a file `{name}.shared` beside it ([`Secrets::get_for_route`]).
+//! The same holds for the secret that signs messages to a tenant's own server ([`Secrets::get_own`]).
 //!
 //! A tenant's secrets can also be stored in the database ([`Secrets::with_stored`]). One that an operator has stored
 //! there takes precedence over a file, whereas one that the tenant has stored is used only if there is no file. A
@@ -85,7 +86,7 @@ pub enum SecretError {
         /// Name of the secret.
         name: SecretName,
     },
-    /// A tenant that was created at runtime has no secret of its own for a route, and the shared file is not for it.
+    /// A tenant needs a secret of its own, because the shared file is not for it.
     #[error(
         "missing secret `{name}` for tenant `{tenant}`: run `forebay secret set {name} --tenant {tenant}`. To let all \
          tenants use the file {name} in the secrets directory, create an empty file {name}.shared beside it"
@@ -260,6 +261,15 @@ impl Secrets {
             name,
             if self.tenants.is_configured(tenant) { Fallback::Always } else { Fallback::IfMarked },
         )
+    }
+
+    /// Like [`Secrets::get`], for a secret that the server of this one tenant has to know.
+    ///
+    /// # Errors
+    ///
+    /// Also [`SecretError::NotShared`] if the tenant would fall back to a shared file that is not marked for that.
+    pub fn get_own(&self, tenant: &TenantName, name: &SecretName) -> Result<Arc<[Secret]>, SecretError> {
+        self.get_with(tenant, name, Fallback::IfMarked)
     }
 
     fn get_with(

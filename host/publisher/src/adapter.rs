@@ -142,7 +142,8 @@ impl Adapter for HttpDestination {
                 }
                 report
             };
-            let secrets = match signing_secrets(destination, tenant, secrets) {
+            let receiver = if access.has_bound_url() { Receiver::Bound } else { Receiver::Configured };
+            let secrets = match signing_secrets(destination, tenant, receiver, secrets) {
                 Ok(secrets) => secrets,
                 // Never fall back to sending unsigned.
                 Err(error) => return marked(AttemptResult::Misconfigured(error.to_string()).into(), &[]),
@@ -188,27 +189,52 @@ impl Adapter for HttpDestination {
     }
 
     fn next_fingerprint(&self, tenant: &TenantName) -> Option<u64> {
-        let secrets = signing_secrets(&self.destination, tenant, &self.secrets).ok()?;
+        let secrets = signing_secrets(&self.destination, tenant, self.receiver(tenant), &self.secrets).ok()?;
         self.tenants.next_fingerprint(tenant, &self.destination, &secrets)
     }
 
     fn config_error(&self, tenant: &TenantName) -> Option<String> {
-        let secret_error =
-            || check_secret(&self.destination, tenant, &self.secrets).err().map(|error| error.to_string());
-        self.tenants.problem(tenant, &self.destination).or_else(secret_error)
+        self.tenants.problem(tenant, &self.destination).or_else(|| {
+            let checked = check_secret_for(&self.destination, tenant, self.receiver(tenant), &self.secrets);
+            checked.err().map(|error| error.to_string())
+        })
     }
+}
+
+impl HttpDestination {
+    fn receiver(&self, tenant: &TenantName) -> Receiver {
+        match self.tenants.resources().binding(tenant, &self.destination.name) {
+            Ok(Some(binding)) if binding.url.is_some() => Receiver::Bound,
+            Ok(_) | Err(_) => Receiver::Configured,
+        }
+    }
+}
+
+/// The server that verifies the signatures of a tenant's requests.
+#[derive(Clone, Copy)]
+enum Receiver {
+    /// The one at the destination's URL.
+    Configured,
+    /// The tenant's own, which its binding names.
+    Bound,
 }
 
 /// Returns the secrets that sign the requests of `tenant`. There are none if the destination names no secret.
 fn signing_secrets(
     destination: &Destination,
     tenant: &TenantName,
+    receiver: Receiver,
     secrets: &Secrets,
 ) -> Result<Arc<[Secret]>, SecretError> {
     let Some(name) = destination.signing_secret() else { return Ok(Arc::default()) };
-    // An *owned* destination is one that belongs to a tenant. The tenant chooses the secret's name, so only secrets
-    // that are stored for it count, and not the operator's files.
-    if destination.name.is_owned() { secrets.get_stored(tenant, name) } else { secrets.get(tenant, name) }
+    match receiver {
+        // An *owned* destination is one that belongs to a tenant. The tenant chooses the secret's name, so only secrets
+        // that are stored for it count, and not the operator's files.
+        _ if destination.name.is_owned() => secrets.get_stored(tenant, name),
+        // Whoever can verify a signature can also forge one, so this server must not need the secret of other tenants.
+        Receiver::Bound => secrets.get_own(tenant, name),
+        Receiver::Configured => secrets.get(tenant, name),
+    }
 }
 
 /// The reason why a tenant's requests to a destination cannot be signed.
@@ -237,8 +263,17 @@ pub fn check_secret(
     tenant: &TenantName,
     secrets: &Secrets,
 ) -> Result<(), SigningSecretError> {
+    check_secret_for(destination, tenant, Receiver::Configured, secrets)
+}
+
+fn check_secret_for(
+    destination: &Destination,
+    tenant: &TenantName,
+    receiver: Receiver,
+    secrets: &Secrets,
+) -> Result<(), SigningSecretError> {
     let Some(name) = destination.signing_secret() else { return Ok(()) };
-    let keys = signing_secrets(destination, tenant, secrets)?;
+    let keys = signing_secrets(destination, tenant, receiver, secrets)?;
     match Signer::new(&keys, "", 0) {
         Ok(_) => Ok(()),
         Err(InvalidSecret) => Err(SigningSecretError::Invalid { name: name.clone(), tenant: tenant.clone() }),

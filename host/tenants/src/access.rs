@@ -13,6 +13,7 @@
 //! [`Exchange`](crate::Exchange) then uses the [`Access`] to add the credential to each *hop* (the request itself, or a
 //! redirect that follows it), and to *mask* the response, which overwrites every copy of a secret with asterisks.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,7 +30,7 @@ use forebay_platform::offload;
 use forebay_platform::outbound::AllowHttp2;
 use forebay_platform::secrets::Secret;
 use forebay_platform::semaphore::FairSemaphore;
-use http::{HeaderMap, HeaderName, HeaderValue, Request, Uri};
+use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode, Uri};
 use memchr::memmem;
 use metrics::counter;
 
@@ -39,6 +40,8 @@ use crate::{Binding, TenantError, Tenants, Traffic};
 
 /// Longest postponement, and thus the delay before a postponed request notices an operator's change.
 const POSTPONEMENT_MAX: Duration = Duration::from_secs(2);
+/// Size from which a segment of a base URL's path is taken for a token.
+const PATH_TOKEN_BYTES_MIN: usize = 20;
 
 /// Permission to send one request, with its base URL and credential. The default adds nothing to the request.
 #[derive(Clone, Default)]
@@ -49,6 +52,8 @@ pub struct Access {
     /// The name of the credential, if it belongs to an account at that app.
     app: Option<CredentialName>,
     signer: Option<Arc<AwsSigner>>,
+    /// The secrets that the credential had until recently.
+    retired_secrets: Vec<String>,
     /// The webhook secrets that the tenant's flows have registered at the destination. Any response may repeat them.
     route_secrets: Vec<String>,
     /// Whether a tenant has chosen the secrets of the credential for a shared destination. A response that contains one
@@ -403,6 +408,12 @@ fn effective_url(destination: &HttpTarget, binding: Option<&Binding>, api_url: O
     }
 }
 
+/// Returns `true` if a segment of a path is long, and more than lowercase words.
+fn may_be_token(segment: &str) -> bool {
+    segment.len() >= PATH_TOKEN_BYTES_MIN
+        && segment.bytes().any(|byte| byte.is_ascii_digit() || byte.is_ascii_uppercase())
+}
+
 /// Replaces the copies of `secrets` in the first `end` bytes of `body` with asterisks.
 fn overwrite<'a>(mut body: Bytes, end: usize, secrets: impl Iterator<Item = &'a str>) -> Bytes {
     for secret in secrets.filter(|secret| secret.len() <= end) {
@@ -477,7 +488,8 @@ impl Access {
         })?;
         let signer = credentials.signer(name, &credential, &url)?;
         let app = credential.app_account().map(|_| name.clone());
-        Ok(Self { url: Some(url), credential: Some(credential), app, signer, ..Self::default() })
+        let retired_secrets = credentials.retired_secrets(&credential);
+        Ok(Self { url: Some(url), credential: Some(credential), app, signer, retired_secrets, ..Self::default() })
     }
 
     /// Checks that a run or message may use the credential (APP-24). Its `stamp` records which of the customer's
@@ -499,6 +511,20 @@ impl Access {
         self.route_secrets.push(secret);
     }
 
+    /// Returns the access that masks a response with this `status`.
+    ///
+    /// A long random segment of the base URL's path may be a token, as in a chat's incoming webhook, and error pages
+    /// quote the path. It may also be an account's ID, so a successful response keeps it.
+    pub(crate) fn for_response(&self, status: StatusCode) -> Cow<'_, Self> {
+        let mut access = Cow::Borrowed(self);
+        if !status.is_success() {
+            for segment in self.url.iter().flat_map(|url| url.path().split('/')).filter(|part| may_be_token(part)) {
+                access.to_mut().hide(segment.to_owned());
+            }
+        }
+        access
+    }
+
     /// Builds the request for a hop. Below the base URL, it has the credential's client certificate, and may use
     /// HTTP/2. A hop that `is_outside` has left the base URL, and must carry no part of the credential.
     pub fn request<B>(&self, target: &HttpTarget, hop: Hop, headers: HeaderMap, body: B) -> Request<B> {
@@ -516,6 +542,11 @@ impl Access {
     /// Returns `true` if the tenant has a binding for the destination.
     pub fn is_bound(&self) -> bool {
         self.binding.is_some()
+    }
+
+    /// Returns `true` if the tenant's binding has chosen the base URL.
+    pub fn has_bound_url(&self) -> bool {
+        self.binding.as_ref().is_some_and(|binding| binding.url.is_some())
     }
 
     /// Returns `true` if the host adds a credential to the requests below the base URL.
@@ -720,8 +751,8 @@ impl Access {
         self.credential_secrets().chain(self.route_secrets())
     }
 
-    /// Returns the credential, and each `name=value` of the base URL's query. A bare value or the path is not masked,
-    /// because these often hold an account ID that responses rightly contain.
+    /// Returns the credential, and each `name=value` of the base URL's query. A bare value is not masked,
+    /// because it often holds an account ID that responses rightly contain. For the path, see [`Self::for_response`].
     fn credential_secrets(&self) -> impl Iterator<Item = &str> {
         let parameters = self.url.iter().filter_map(Uri::query).flat_map(|query| query.split('&'));
         parameters.chain(self.own_secrets()).filter(|secret| secret.len() >= Self::MASKED_BYTES_MIN)
@@ -730,7 +761,8 @@ impl Access {
     /// Returns the secrets of the credential itself, of any length.
     fn own_secrets(&self) -> impl Iterator<Item = &str> {
         let secrets = self.credential.iter().flat_map(|credential| &credential.rendered.secrets);
-        secrets.chain(self.signer.iter().flat_map(|signer| signer.secrets())).map(String::as_str)
+        let of_signer = self.signer.iter().flat_map(|signer| signer.secrets());
+        secrets.chain(of_signer).chain(&self.retired_secrets).map(String::as_str)
     }
 
     fn short_secrets(&self) -> impl Iterator<Item = &str> {

@@ -6,10 +6,13 @@
 //!
 //! Messages that were queued for a tenant's own server or account must not reach the destination's when the binding
 //! goes. If there are any, the binding leaves a *tombstone*, and the tenant's requests wait until it is bound again.
+//!
+//! A URL often contains a token, so a binding that has one is stored encrypted.
 
 use std::fmt::Display;
 use std::sync::Arc;
 
+use forebay_api::BindingUpdate;
 use forebay_core::model::names::{CredentialName, DestinationName, TenantName};
 use forebay_core::model::rate_limit::RateLimit;
 use forebay_core::model::url;
@@ -19,13 +22,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::TenantError;
 use crate::entry::Entry;
+use crate::keyring::{Keyring, key_id};
 use crate::resources::{Listing, ResourceCache, not_found};
 
 /// Resource kind of bindings. Each has the name of its destination.
 pub const BINDING_KIND: &str = "binding";
 
 /// A tenant's overrides for one destination. `None` keeps the destination's setting.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct Binding {
     /// Base URL.
     pub url: Option<Uri>,
@@ -54,12 +58,24 @@ enum Stored {
 }
 
 impl Binding {
-    /// Parses and validates the fields of a binding.
+    /// Returns this binding with the keys that `update` has.
     ///
     /// # Errors
     ///
     /// [`TenantError::Invalid`], which names the first malformed field.
-    pub fn parse(url: Option<&str>, credential: Option<&str>, rate_limit: Option<&str>) -> Result<Self, TenantError> {
+    pub fn updated(self, update: &BindingUpdate) -> Result<Self, TenantError> {
+        let BindingUpdate { url, credential, rate_limit } = update;
+        let [new_url, new_credential, new_rate_limit] =
+            [url, credential, rate_limit].map(|value| value.as_ref().and_then(Option::as_deref));
+        let new = Self::parse(new_url, new_credential, new_rate_limit)?;
+        Ok(Self {
+            url: if url.is_some() { new.url } else { self.url },
+            credential: if credential.is_some() { new.credential } else { self.credential },
+            rate_limit: if rate_limit.is_some() { new.rate_limit } else { self.rate_limit },
+        })
+    }
+
+    fn parse(url: Option<&str>, credential: Option<&str>, rate_limit: Option<&str>) -> Result<Self, TenantError> {
         fn field<T>(name: &str, value: Option<Result<T, impl Display>>) -> Result<Option<T>, TenantError> {
             value.transpose().map_err(|error| TenantError::Invalid(format!("`{name}`: {error}")))
         }
@@ -72,12 +88,13 @@ impl Binding {
 }
 
 impl Stored {
-    fn of(entry: &Entry) -> Result<Self, TenantError> {
-        entry.derived(Self::load).map(Arc::unwrap_or_clone)
+    fn of(entry: &Entry, keyring: &Keyring) -> Result<Self, TenantError> {
+        entry.derived(|entry| Self::load(entry, keyring)).map(Arc::unwrap_or_clone)
     }
 
-    fn load(entry: &Entry) -> Result<Self, TenantError> {
-        let Document { url, credential, rate_limit, is_tombstone } = entry.parse()?;
+    fn load(entry: &Entry, keyring: &Keyring) -> Result<Self, TenantError> {
+        let Document { url, credential, rate_limit, is_tombstone } =
+            if key_id(entry).is_some() { keyring.open(entry)? } else { entry.parse()? };
         if is_tombstone {
             return Ok(Self::Tombstone);
         }
@@ -91,7 +108,12 @@ fn key(tenant: &TenantName, destination: &DestinationName) -> ResourceKey {
 }
 
 fn is_tombstone(entry: &Entry) -> bool {
-    matches!(Stored::of(entry), Ok(Stored::Tombstone))
+    entry.parse::<Document>().is_ok_and(|document| document.is_tombstone)
+}
+
+/// Returns `true` if an earlier release has stored the URL of this binding unencrypted.
+pub(crate) fn has_plain_url(entry: &Entry) -> bool {
+    entry.parse::<Document>().is_ok_and(|document| document.url.is_some())
 }
 
 impl ResourceCache {
@@ -99,13 +121,14 @@ impl ResourceCache {
     ///
     /// # Errors
     ///
-    /// [`TenantError::Conflict`] if the stored binding is damaged or from a newer host.
+    /// [`TenantError::Conflict`] if the stored binding is damaged, from a newer host, or cannot be decrypted.
     pub fn binding(
         &self,
         tenant: &TenantName,
         destination: &DestinationName,
     ) -> Result<Option<Arc<Binding>>, TenantError> {
-        Ok(match self.get(&key(tenant, destination)).as_deref().map(Stored::of).transpose()? {
+        let stored = self.get(&key(tenant, destination)).map(|entry| Stored::of(&entry, &self.keyring));
+        Ok(match stored.transpose()? {
             Some(Stored::Live(binding)) => Some(binding),
             Some(Stored::Tombstone) | None => None,
         })
@@ -124,26 +147,57 @@ impl ResourceCache {
         })
     }
 
-    /// Creates or replaces a binding.
+    /// Creates a binding, or changes the keys that `update` has. Returns the result.
     ///
     /// # Errors
     ///
-    /// [`TenantError::NotFound`] if the tenant does not exist, and [`TenantError::Conflict`] if it has too many
-    /// bindings. After [`TenantError::Store`], the change may have been stored anyway.
+    /// [`TenantError::Invalid`] for a malformed key, [`TenantError::NotFound`] if the tenant does not exist, and
+    /// [`TenantError::Conflict`] if it has too many bindings, the host has no usable key, or a change of the rate limit
+    /// would redirect pending messages. After [`TenantError::Store`], the change may have been stored anyway.
     pub async fn bind(
         &self,
         tenant: &TenantName,
         destination: &DestinationName,
-        binding: &Binding,
-    ) -> Result<(), TenantError> {
-        let document = Document {
-            url: binding.url.as_ref().map(Uri::to_string),
-            credential: binding.credential.as_ref().map(CredentialName::to_string),
-            rate_limit: binding.rate_limit.as_ref().map(RateLimit::to_string),
-            is_tombstone: false,
-        };
-        let op = ResourceOp::Set(serde_json::json!(document).to_string());
-        self.update(&key(tenant, destination), |_| Ok(Some(op.clone()))).await
+        update: &BindingUpdate,
+    ) -> Result<Binding, TenantError> {
+        if matches!(update.url, Some(Some(_))) {
+            self.generate_key_if_missing();
+        }
+        let key = key(tenant, destination);
+        let mut binding = Binding::default();
+        self.update(&key, |entry| {
+            binding = self.binding_to_update(entry, update)?.updated(update)?;
+            let document = Document {
+                url: binding.url.as_ref().map(Uri::to_string),
+                credential: binding.credential.as_ref().map(CredentialName::to_string),
+                rate_limit: binding.rate_limit.as_ref().map(RateLimit::to_string),
+                is_tombstone: false,
+            };
+            match document.url {
+                Some(_) => self.keyring.seal(&key, &document).map(Some),
+                None => Ok(Some(ResourceOp::Set(serde_json::json!(document).to_string()))),
+            }
+        })
+        .await?;
+        Ok(binding)
+    }
+
+    /// Returns the binding whose keys `update` keeps if it omits them.
+    fn binding_to_update(&self, entry: Option<&Entry>, update: &BindingUpdate) -> Result<Binding, TenantError> {
+        let BindingUpdate { url, credential, rate_limit } = update;
+        match entry.map(|entry| Stored::of(entry, &self.keyring)) {
+            Some(Ok(Stored::Live(binding))) => Ok(Arc::unwrap_or_clone(binding)),
+            Some(Ok(Stored::Tombstone)) if rate_limit.is_some() && url.is_none() && credential.is_none() => {
+                Err(TenantError::Conflict(
+                    "the tenant's binding was removed while messages were pending: also set `url` or `credential`, \
+                     to null (`--url=`) if they are to use the destination's own"
+                        .to_owned(),
+                ))
+            }
+            // An unreadable binding can be replaced by one that names both the server and the account.
+            Some(Err(error)) if url.is_none() || credential.is_none() => Err(error),
+            Some(Ok(Stored::Tombstone) | Err(_)) | None => Ok(Binding::default()),
+        }
     }
 
     /// Deletes the bindings that have outlived their destination, so that no other inherits them (ACC-3). Returns their
@@ -199,7 +253,7 @@ impl ResourceCache {
     /// Returns `false` and changes nothing if `entry` is no longer its latest version.
     async fn end_binding(&self, entry: &Entry) -> Result<bool, StoreError> {
         let key = &entry.resource.key;
-        let is_redirecting = match Stored::of(entry) {
+        let is_redirecting = match Stored::of(entry, &self.keyring) {
             Ok(Stored::Live(binding)) => binding.url.is_some() || binding.credential.is_some(),
             Ok(Stored::Tombstone) | Err(_) => true,
         };

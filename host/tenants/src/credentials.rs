@@ -26,6 +26,7 @@ mod phases;
 mod refresh;
 mod rejections;
 mod render;
+mod retired;
 mod revealed;
 mod spec;
 mod template;
@@ -65,6 +66,7 @@ use self::phases::{FlowCheck, Phase};
 pub use self::phases::{PendingPhase, PhaseKind, PhaseWatch, Removal};
 pub(crate) use self::refresh::ActiveCredential;
 use self::refresh::{REQUEST_TIMEOUT, Session};
+use self::retired::RetiredSecret;
 pub(crate) use self::revealed::rebase;
 use self::revealed::{Refusal, Revealed};
 use self::template::Variables;
@@ -163,6 +165,9 @@ struct Document {
     grant_outcome: Option<ConnectionCause>,
     /// For an app, the client secret that was last replaced, which still verifies webhooks for a while.
     previous_secret: Option<PreviousSecret>,
+    /// The secrets that recent changes have removed, which are still masked.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    retired: Vec<RetiredSecret>,
     /// What a later release has added, which must survive a refresh by this one.
     #[serde(flatten)]
     unknown: serde_json::Map<String, serde_json::Value>,
@@ -191,6 +196,7 @@ impl Document {
             reported_rejection: None,
             grant_outcome: None,
             previous_secret: None,
+            retired: Vec::new(),
             unknown: serde_json::Map::new(),
             resolved: None,
         }
@@ -242,6 +248,8 @@ struct Resolved {
     secrets: Vec<String>,
     /// For a connection to a form, the secrets that the operator has put into its template.
     app_secrets: Vec<String>,
+    /// For a connection, the retired secrets of its app.
+    app_retired: Vec<RetiredSecret>,
 }
 
 /// A grant that a provider has accepted, and that is not stored yet.

@@ -13,9 +13,9 @@ use forebay_platform::secrets::{ENCRYPTION_KEY_FILE, Secrets};
 use forebay_store::Resource;
 use serde::de::IgnoredAny;
 
-use crate::Tenants;
 use crate::keyring::{self, KeyFileError, Keys, Unreadable};
 use crate::resources::{ENCRYPTED_KINDS, LINK_KIND};
+use crate::{BINDING_KIND, Tenants};
 
 const NAME: &str = "encryption key";
 const LISTED_MAX: usize = 3;
@@ -42,7 +42,10 @@ type Results = HashMap<u64, Result<(), Unreadable>>;
 
 /// Checks `resources` of any kind against the key file in `secrets`.
 pub fn check_encryption(secrets: &Secrets, resources: &[Resource]) -> Vec<Finding> {
-    let encrypted = resources.iter().filter(|resource| ENCRYPTED_KINDS.contains(&&*resource.key.kind));
+    let encrypted = resources.iter().filter(|resource| {
+        let kind = &*resource.key.kind;
+        ENCRYPTED_KINDS.contains(&kind) || (kind == BINDING_KIND && keyring::is_sealed(resource))
+    });
     check(&keyring::read(secrets), encrypted, &mut Results::new())
 }
 

@@ -155,7 +155,10 @@ impl Exchange<'_> {
         };
         let (mut head, source) = response.into_parts();
         let is_withheld = access.must_withhold_headers(&head.headers);
-        access.mask_headers(&mut head.headers);
+        let masking = access.for_response(head.status);
+        // A flow that follows a redirect itself needs the path in its `location`.
+        let for_headers = if head.status.is_redirection() { access } else { &*masking };
+        for_headers.mask_headers(&mut head.headers);
         let is_exempt = hop.is_outside || destination.permanent_statuses.contains(&head.status.as_u16());
         Ok(Reply {
             status: head.status,
@@ -163,7 +166,7 @@ impl Exchange<'_> {
             body: ReplyBody {
                 source,
                 window: None,
-                access,
+                access: masking,
                 buffer: BytesMut::new(),
                 is_complete: false,
                 is_withheld,
@@ -258,7 +261,7 @@ pub struct ReplyBody<'a> {
     source: DecodedBody,
     /// The memory for the decoder of `source`.
     window: Option<FairPermit>,
-    access: &'a Access,
+    access: Cow<'a, Access>,
     /// Bytes that have been read but not returned. They are masked on their way out.
     buffer: BytesMut,
     is_complete: bool,
@@ -325,7 +328,7 @@ impl ReplyBody<'_> {
 
     /// Fails if the response is withheld. This precedes every return of the buffered bytes, except as an excerpt.
     async fn check_buffer(&mut self) -> Result<(), BodyError> {
-        let access = self.access;
+        let access = &self.access;
         if access.has_tenant_secrets && !self.is_withheld {
             let buffer = &self.buffer;
             self.is_withheld = access.offload_masking(buffer.len(), || access.must_withhold(buffer)).await;
@@ -369,7 +372,8 @@ impl ReplyBody<'_> {
         self.fill(self.lookahead_bytes()).await?;
         self.check_buffer().await?;
         let mask = if self.is_complete { Access::mask_end } else { Access::mask_start };
-        let Self { access, buffer, .. } = self;
+        let access: &Access = &self.access;
+        let buffer = &mut self.buffer;
         let mut masked = access.offload_masking(buffer.len(), || mask(access, buffer.split().freeze())).await;
         if !self.is_complete {
             self.buffer.extend_from_slice(&masked.split_off(masked.len() - held_bytes));
@@ -388,6 +392,6 @@ impl ReplyBody<'_> {
         let is_whole = self.is_complete && window.len() == self.buffer.len();
         let safe_bytes = if is_whole { window.len() } else { window.len().saturating_sub(held_bytes) };
         let mask = if is_whole { Access::mask_end } else { Access::mask_start };
-        self.access.mask_words(mask(self.access, Bytes::copy_from_slice(window))).slice(..safe_bytes.min(bytes_max))
+        self.access.mask_words(mask(&self.access, Bytes::copy_from_slice(window))).slice(..safe_bytes.min(bytes_max))
     }
 }

@@ -198,6 +198,11 @@ pub(crate) fn key_id(entry: &Entry) -> Option<String> {
     Some(entry.parse::<Sealed>().ok()?.key_id)
 }
 
+/// Returns `true` if a resource has the form of an encrypted one.
+pub(crate) fn is_sealed(resource: &Resource) -> bool {
+    serde_json::from_str::<Sealed>(&resource.document).is_ok()
+}
+
 /// Derives a key's cipher, its fingerprint key and its public ID from one line of the key file.
 fn derive_key(line: &Secret) -> Result<Key, KeyFileError> {
     let line = line.expose().trim_ascii();

@@ -157,29 +157,14 @@ impl ApiPreset {
         if document.get("type").is_some_and(|own| own != kind) {
             return Err(PresetError::OtherType { preset: preset.name, kind });
         }
-        preset.check_endpoints(document)?;
+        if let Some((moved, inherited)) = partial_move(&preset.credential, document) {
+            return Err(PresetError::PartlyMoved { preset: preset.name, moved, inherited });
+        }
         add_defaults(document, &preset.credential);
         match preset.required.iter().find(|key| !is_supplied(document, key)) {
             Some(key) => Err(PresetError::MissingKey { preset: preset.name, key: key.clone() }),
             None => Ok(()),
         }
-    }
-
-    /// Fails if `document` moves an endpoint away from the host that issues the preset's tokens, but would inherit
-    /// others. Tokens from a self-hosted server could otherwise be sent to the public service to be refreshed or
-    /// revoked.
-    fn check_endpoints(&self, document: &Document) -> Result<(), PresetError> {
-        let Some(issuer) = origin(&self.credential, "token_url") else { return Ok(()) };
-        let is_moved = |key: &&str| {
-            origin(&self.credential, key) == Some(issuer) && origin(document, key).is_some_and(|own| own != issuer)
-        };
-        let Some(moved) = ENDPOINTS.into_iter().find(is_moved) else { return Ok(()) };
-        let is_inherited = |key: &&str| self.credential.contains_key(*key) && !document.contains_key(*key);
-        let inherited = Vec::from_iter(ENDPOINTS.into_iter().filter(is_inherited));
-        if inherited.is_empty() {
-            return Ok(());
-        }
-        Err(PresetError::PartlyMoved { preset: self.name, moved, inherited })
     }
 
     /// Returns the preset for a pack's destination: the one with its URL's origin or, without a URL, with its name.
@@ -223,6 +208,19 @@ impl ApiPreset {
         let name = document.remove("preset").filter(|name| !name.is_null());
         name.map(|name| Self::find(name.as_str().unwrap_or_default())).transpose()
     }
+}
+
+/// Returns an endpoint that `change` moves away from the host that issues the tokens of `base`, and the endpoints that it
+/// would inherit, if there are both. Tokens from a self-hosted server could then be sent to the public service to be
+/// refreshed or revoked.
+pub(crate) fn partial_move(base: &Document, change: &Document) -> Option<(&'static str, Vec<&'static str>)> {
+    let issuer = origin(base, "token_url")?;
+    let is_moved =
+        |key: &&str| origin(base, key) == Some(issuer) && origin(change, key).is_some_and(|own| own != issuer);
+    let moved = ENDPOINTS.into_iter().find(is_moved)?;
+    let is_inherited = |key: &&str| origin(base, key).is_some() && !change.contains_key(*key);
+    let inherited = Vec::from_iter(ENDPOINTS.into_iter().filter(is_inherited));
+    (!inherited.is_empty()).then_some((moved, inherited))
 }
 
 fn origin<'a>(document: &'a Document, key: &str) -> Option<&'a str> {

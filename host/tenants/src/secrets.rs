@@ -25,6 +25,7 @@ use forebay_store::{ResourceKey, ResourceOp};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::bindings::{BINDING_KIND, has_plain_url};
 use crate::entry::Entry;
 use crate::keyring::{Keyring, key_id};
 use crate::resources::{Listing, ResourceCache, SECRET_KIND, not_found};
@@ -374,7 +375,7 @@ impl Tenants {
             .await
     }
 
-    /// Re-encrypts a batch of credentials and secrets with the current key. Skips those that this host cannot decrypt.
+    /// Re-encrypts a batch of resources with the current key. Skips those that this host cannot decrypt.
     ///
     /// # Errors
     ///
@@ -384,7 +385,8 @@ impl Tenants {
         let current = self.keyring.reload()?;
         let mut outdated = self.resources.encrypted();
         outdated.retain(|entry| key_id(entry).as_ref() != Some(&current));
-        let readable = outdated.iter().filter(|entry| self.keyring.open::<Value>(entry).is_ok());
+        outdated.extend(self.resources.list(BINDING_KIND).into_iter().filter(|entry| has_plain_url(entry)));
+        let readable = outdated.iter().filter(|entry| self.plaintext(entry).is_ok());
         let batch: Vec<_> = readable.take(REKEY_BATCH_MAX).collect();
         for entry in &batch {
             self.resources.update(&entry.resource.key, |latest| self.reseal(latest)).await?;
@@ -401,10 +403,19 @@ impl Tenants {
     /// Returns the write that encrypts a resource with the current key, or `None` if it has been removed meanwhile.
     fn reseal(&self, entry: Option<&Entry>) -> Result<Option<ResourceOp>, TenantError> {
         let Some(entry) = entry else { return Ok(None) };
-        let value: Value = self.keyring.open(entry)?;
+        // A binding that has lost its URL meanwhile needs no encryption.
+        if key_id(entry).is_none() && !has_plain_url(entry) {
+            return Ok(None);
+        }
+        let value = self.plaintext(entry)?;
         // A credential can have a unique key, which keeps two tenants from connecting the same account at a provider.
         // The write has to repeat that key, or it would be removed.
         self.keyring.seal_unique(&entry.resource.key, &value, entry.resource.unique_key.clone()).map(Some)
+    }
+
+    fn plaintext(&self, entry: &Entry) -> Result<Value, TenantError> {
+        let is_plain = entry.resource.key.kind == BINDING_KIND && has_plain_url(entry);
+        if is_plain { entry.parse() } else { self.keyring.open(entry) }
     }
 
     fn open_secret(&self, entry: &Entry) -> Result<Arc<Opened>, TenantError> {

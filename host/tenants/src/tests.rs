@@ -189,6 +189,30 @@ async fn streamed_body_is_masked_across_chunks() {
 
 // CRD-1
 #[tokio::test]
+async fn token_in_the_path_is_masked_in_an_error() {
+    const PATH: &str = "/organization_memberships/T0123/x9Kq2mVb7RtY4wLp8NcZ1aHs";
+    let cluster = Cluster::new().await;
+    let destination = Destination::new("hook".parse().unwrap(), format!("http://a.example{PATH}").parse().unwrap());
+    let access = cluster.hosts[0].try_access(None, &tenant(), &destination, Traffic::Messages).unwrap();
+    let client = Client::allowing(&["127.0.0.0/8"]);
+    // A successful response keeps the segment, which may be an account's ID.
+    for (status, expected) in [(404, "/organization_memberships/T0123/************************"), (200, PATH)] {
+        let sink = token_endpoint([reply(status, PATH)]).await;
+        let send = |_, _| {
+            let request = http::Request::get(format!("http://{}/", sink.address)).body(Default::default()).unwrap();
+            client.send(None, request, forebay_platform::env::deadline(Duration::from_secs(60)))
+        };
+        let (method, redirects) = (http::Method::GET, forebay_core::http::Redirects::All);
+        let exchange = Exchange { method, target: "".into(), headers: HeaderMap::new(), hosts: &[], redirects };
+        let mut body = exchange.run(destination.http().unwrap(), &access, send).await.unwrap().body;
+        assert_eq!(body.fill(1_000).await, Ok(true));
+        assert_eq!(body.excerpt(1_000), expected);
+        assert_eq!(body.into_bytes().await, expected);
+    }
+}
+
+// CRD-1
+#[tokio::test]
 async fn header_with_the_credential_in_its_name_is_removed() {
     let cluster = Cluster::new().await;
     cluster.set("acme", bearer("Mixed-Case-Token")).await;
@@ -279,7 +303,7 @@ async fn shared_credential_needs_consent_and_ignores_bindings() {
     assert_eq!(cluster.header(), "credential `api` is not set: run forebay credential set api --tenant acme");
     cluster.destination.access.allow_shared_credential = true;
     assert_eq!(cluster.header(), "Bearer shared");
-    let binding = Binding::parse(Some("https://acme.example/"), None, None).unwrap();
+    let binding = serde_json::from_value(json!({"url": "https://acme.example/"})).unwrap();
     cluster.hosts[1].resources.bind(&tenant(), &cluster.destination.name, &binding).await.unwrap();
     assert!(cluster.header().contains("is not set"));
     cluster.set("acme", bearer("own")).await;
@@ -316,6 +340,27 @@ async fn ciphertext_is_bound_to_its_owner_and_keys_rotate() {
     assert_eq!((progress.rekeyed, progress.remaining), (1, 1));
     write_keys(&new);
     assert_eq!(cluster.header(), format!("Bearer {TOKEN}"));
+}
+
+// CRD-2
+#[tokio::test]
+async fn rekey_encrypts_the_url_of_an_old_binding_and_rotates_its_key() {
+    let cluster = Cluster::new().await;
+    cluster.set("acme", bearer(TOKEN)).await;
+    let (host, url) = (&cluster.hosts[0], format!("https://acme.example/{TOKEN}"));
+    let key = ResourceKey::new(BINDING_KIND, Some(&tenant()), "api");
+    let old = json!({"url": url, "credential": null, "rate_limit": null}).to_string();
+    host.resources.compare_and_swap(&key, 0, ResourceOp::Set(old)).await.unwrap();
+    cluster.settle().await;
+    let bound_url = || host.base_url(&tenant(), &cluster.destination).unwrap().to_string();
+    assert_eq!(bound_url(), url);
+    assert_eq!(host.rekey().await.unwrap().rekeyed, 1);
+    assert!(!host.resources.get(&key).unwrap().resource.document.contains(TOKEN));
+
+    let file = cluster.fixture.directory.path().join(ENCRYPTION_KEY_FILE);
+    std::fs::write(&file, format!("{}\n{}", "n".repeat(32), std::fs::read_to_string(&file).unwrap())).unwrap();
+    assert_eq!(host.rekey().await.unwrap().rekeyed, 2);
+    assert_eq!(bound_url(), url);
 }
 
 // CRD-20

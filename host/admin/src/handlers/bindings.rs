@@ -62,18 +62,18 @@ async fn bind(
     State(deps): Deps,
     Path(name): Path<Name>,
     Path(tenant): Path<TenantName, 1>,
-    JsonBody(api::BindingUpdate { url, credential, rate_limit }): JsonBody<api::BindingUpdate>,
+    JsonBody(update): JsonBody<api::BindingUpdate>,
 ) -> Reply<api::Binding> {
     let name = parse_shared(name)?;
-    let binding = Binding::parse(url.as_deref(), credential.as_deref(), rate_limit.as_deref())?;
+    let given = Binding::default().updated(&update)?;
     let services = deps.synced_services().await?;
     services.check_tenant(&tenant)?;
-    if let Some(url) = &binding.url {
+    if let Some(url) = &given.url {
         // This reports an address that the SSRF filter denies now, instead of at the first delivery.
         services.publisher.check(url).map_err(|reason| ApiError::Unprocessable(format!("`url`: {reason}")))?;
     }
     check_destination_exists(&deps, &services, &name).await?;
-    services.resources().bind(&tenant, &name, &binding).await?;
+    let binding = services.resources().bind(&tenant, &name, &update).await?;
     // Removing a destination deletes its bindings, but a concurrent removal may have missed this one.
     if let Err(error @ ApiError::NotFound(_)) = check_destination_exists(&deps, &services, &name).await {
         services.resources().unbind(&tenant, &name).await?;

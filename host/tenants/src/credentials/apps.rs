@@ -172,9 +172,10 @@ impl Credentials {
     /// Fails if a connection no longer fits its app.
     pub(super) fn resolve(&self, key: &ResourceKey, document: &mut Document) -> Result<(), TenantError> {
         let name = &key.name;
-        let (client, app_version) = match &document.spec {
+        let (client, app_version, app_retired) = match &document.spec {
             CredentialSpec::Connection(_) => {
                 let (app, version) = self.app(name)?;
+                let app_retired = self.active(&*self.app_entry(name)?)?.document.retired.clone();
                 // The client ID is stored with a grant, so it is missing only if no grant has been kept.
                 if document.client_id.is_none() {
                     return Err(TenantError::Conflict(format!(
@@ -190,17 +191,17 @@ impl Credentials {
                     TenantError::Conflict(format!("{refusal}: change app `{name}`, or connect again"))
                 })?;
                 match app {
-                    AppSpec::Consent(client) => (*client, Some(version)),
+                    AppSpec::Consent(client) => (*client, Some(version), app_retired),
                     AppSpec::Form(form) => {
                         let resolved = fields::resolve(&form, &document.fields).map_err(|error| {
                             TenantError::Conflict(format!("app `{name}` has changed, and now {error}: connect again"))
                         })?;
-                        document.resolved = Some(Resolved { app_version: Some(version), ..resolved });
+                        document.resolved = Some(Resolved { app_version: Some(version), app_retired, ..resolved });
                         return Ok(());
                     }
                 }
             }
-            CredentialSpec::Oauth2(client) if !document.variables.is_empty() => (client.clone(), None),
+            CredentialSpec::Oauth2(client) if !document.variables.is_empty() => (client.clone(), None, Vec::new()),
             _ => return Ok(()),
         };
 
@@ -216,6 +217,7 @@ impl Credentials {
             app_version,
             secrets: Vec::new(),
             app_secrets: Vec::new(),
+            app_retired,
         });
         Ok(())
     }

@@ -84,7 +84,7 @@ pub(crate) struct MissingScope {
 pub(crate) struct AwsKey {
     spec: AwsSpec,
     /// Strings to mask in responses.
-    secrets: Vec<String>,
+    pub(super) secrets: Vec<String>,
 }
 
 impl AwsKey {

@@ -28,6 +28,7 @@ use super::template::{self, CALLBACK_PREFIX, Variables};
 use super::variables::{MissingVariable, callback_variables, check_variables, endpoints};
 use super::{CredentialId, Credentials, Document, NewGrant, invalid, spec};
 use crate::entry::Entry;
+use crate::presets::partial_move;
 use crate::resources::not_found;
 use crate::{TenantError, random_token};
 
@@ -148,6 +149,7 @@ impl Credentials {
         if let Some(old) = &old {
             self.check_replaceable(id, old, &spec, author)?;
         }
+        let replaced = old.clone();
         // Nothing is inherited between a tenant's definition and an operator's. A tenant's keys could send an
         // operator's grant anywhere, and an operator's keys would make a URL trusted that a tenant's server has named.
         let old = old.filter(|old| old.is_tenant_defined == is_tenant_defined);
@@ -158,6 +160,9 @@ impl Credentials {
         // A key that takes the place of a connection may belong to any account.
         if is_new && document.account.is_some() {
             document.begin_grant(&key.name, None, Succession::Fresh);
+        }
+        if let Some(replaced) = &replaced {
+            self.retire(&key, replaced, &mut document);
         }
         Ok(document)
     }
@@ -305,6 +310,7 @@ impl Credentials {
         NewGrant { mut session, variables, fields, revealed }: NewGrant,
     ) -> Result<Document, Refusal> {
         old.check_idle()?;
+        let replaced = old.clone();
         let client_id = old.is_connection().then(|| client.client_id.to_owned());
         // A variable names the customer's site or company, so another value is more than a new key.
         let has_moved = old.variables.iter().any(|(name, old)| variables.get(name).is_some_and(|new| new != old));
@@ -342,6 +348,7 @@ impl Credentials {
         if document.is_connection() {
             document.begin_grant(&key.name, named.as_deref(), succession);
         }
+        self.retire(key, &replaced, &mut document);
         Ok(document)
     }
 }
@@ -412,9 +419,31 @@ fn patched(old: &Document, patch: &Map<String, Value>, author: Author) -> Result
         }
     }
     let mut keys = serde_json::json!(old.spec);
+    check_endpoints(&keys, patch)?;
+    // A form has the keys of its client in a table.
+    if let Some(Value::Object(patch)) = patch.get("credential") {
+        check_endpoints(&keys["credential"], patch)?;
+    }
     merge(&mut keys, patch);
     // The stored keys are valid, so an error can only quote the patch.
     serde_json::from_value(keys).map_err(|error| TenantError::Invalid(format!("invalid change: {error}")))
+}
+
+/// Fails if `patch` moves a client to another server, but leaves an endpoint of `stored` that would get its tokens.
+fn check_endpoints(stored: &Value, patch: &Map<String, Value>) -> Result<(), TenantError> {
+    let Some((moved, mut left)) = stored.as_object().and_then(|stored| partial_move(stored, patch)) else {
+        return Ok(());
+    };
+    // Only the customer's browser goes there.
+    left.retain(|key| *key != "authorize_url");
+    if left.is_empty() {
+        return Ok(());
+    }
+    Err(invalid(format!(
+        "`{moved}` has another host, whose grants must not reach the old one: also set `{}`, or remove a key with null \
+         (`KEY=` on the command line)",
+        left.join("`, `")
+    )))
 }
 
 /// Applies a JSON merge patch (RFC 7396).

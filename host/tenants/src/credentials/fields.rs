@@ -130,7 +130,7 @@ pub(super) fn resolve(form: &FormSpec, stored: &Variables) -> Result<Resolved, T
     }
     let secrets = form.fields.iter().filter(|field| field.kind == FieldKind::Secret);
     let secrets = form.webhook_secrets.iter().chain(secrets.map(|field| &values[&field.name])).cloned().collect();
-    Ok(Resolved { spec, app_version: None, secrets, app_secrets })
+    Ok(Resolved { spec, app_version: None, secrets, app_secrets, app_retired: Vec::new() })
 }
 
 /// Fails if a value with a `{` would be put into one of the `OAUTH2_TEMPLATE_KEYS`. The second expansion would take it

@@ -65,6 +65,10 @@ const EXPIRY_MARGIN_MAX: Duration = Duration::from_secs(30);
 const DEFAULT_LIFETIME: Duration = Duration::from_secs(3_600);
 /// A `401` does not replace a younger token, so that one bad request cannot cause a refresh loop.
 const RENEWABLE_AGE_MIN: Duration = Duration::from_secs(10);
+/// That age doubles with each valid token beyond this number that was issued within [`RENEWALS_WINDOW`]. A flow that
+/// provokes a `401` thus gets about 21 tokens a day, and cannot push one of them out of [`ISSUED_TOKENS_MAX`].
+const QUICK_RENEWALS_MAX: usize = 8;
+const RENEWALS_WINDOW: Duration = Duration::from_secs(24 * 3_600);
 /// Longest pause between failed token requests early in an outage. An unanswered request is also repeated after this
 /// time, if that is safe. Waiting messages may take another 4 s to ask for the token, and delivery must resume within
 /// 10 s of the provider's recovery (CRD-24).
@@ -86,7 +90,7 @@ const EXPIRED_TOKENS_MAX: u32 = 3;
 const SAVE_ATTEMPTS_MAX: u32 = 86_400;
 /// Maximum number of a session's access tokens that are masked, including the current one. Every response is searched
 /// for each of them.
-const ISSUED_TOKENS_MAX: usize = 8;
+const ISSUED_TOKENS_MAX: usize = 32;
 
 /// The tokens of an OAuth2 credential.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -145,6 +149,7 @@ impl Session {
         let issued = self.issued_tokens.iter().map(|token| &token.value);
         issued
             .filter(move |token| Some(*token) != current)
+            .chain(self.issued_tokens.iter().filter_map(|token| token.rotated.as_ref()))
             .chain(&client.private_key)
             .chain(&client.webhook_secrets)
             .chain(client.secret_params.values())
@@ -167,6 +172,14 @@ impl Session {
     /// Returns `true` if a refresh can be expected to succeed.
     pub(super) fn can_refresh(&self, spec: &OAuth2Spec) -> bool {
         !self.is_revoked && self.grant(spec).is_some()
+    }
+
+    /// Returns the age from which a `401` replaces the access token.
+    fn renewable_age(&self, now: Timestamp) -> Duration {
+        let is_recent =
+            |token: &&AccessToken| token.age(now) < token.lifetime.unwrap_or(DEFAULT_LIFETIME).min(RENEWALS_WINDOW);
+        let excess = self.issued_tokens.iter().filter(is_recent).count().saturating_sub(QUICK_RENEWALS_MAX);
+        RENEWABLE_AGE_MIN.saturating_mul(2_u32.saturating_pow(excess.try_into().unwrap_or(u32::MAX)))
     }
 
     /// Returns the time for which this session must stay unchanged before a host refreshes it.
@@ -195,10 +208,12 @@ impl Session {
         let failures = if lifetime == Some(Duration::ZERO) { self.failures.saturating_add(1) } else { 0 };
         let error = "the provider issues tokens that have already expired: if it means that they never do, set \
                      `expiry_pointer` to an empty string";
-        let token = AccessToken { value: tokens.access, requested_at: requested_at.as_millis(), lifetime };
+        let token =
+            AccessToken { value: tokens.access, requested_at: requested_at.as_millis(), lifetime, rotated: None };
+        let rotated = self.refresh_token.clone().filter(|old| tokens.refresh.as_ref().is_some_and(|new| new != old));
         let mut issued_tokens = self.issued_tokens;
         issued_tokens.retain(|earlier| earlier.value != token.value && !earlier.has_surely_expired(requested_at));
-        issued_tokens.insert(0, token.clone());
+        issued_tokens.insert(0, AccessToken { rotated, ..token.clone() });
         issued_tokens.truncate(ISSUED_TOKENS_MAX);
         Self {
             id,
@@ -263,6 +278,10 @@ pub(super) struct AccessToken {
     /// Unix time in milliseconds.
     requested_at: i64,
     lifetime: Option<Duration>,
+    /// In [`Session::issued_tokens`], the refresh token that was replaced when this token was issued. Some providers go
+    /// on accepting it, so it is masked too.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    rotated: Option<String>,
 }
 
 impl AccessToken {
@@ -501,10 +520,10 @@ impl Credentials {
 
     /// Returns `true` if a `401` should replace the credential's access token.
     pub(crate) fn is_renewable(&self, active: &ActiveCredential) -> bool {
-        let token = active.document.session.access_token.as_ref();
+        let session = &active.document.session;
         let now = self.env.now();
-        let is_old = |token: &AccessToken| token.age(now) >= RENEWABLE_AGE_MIN || token.is_misdated(now);
-        active.document.can_refresh() && token.is_some_and(is_old)
+        let is_old = |token: &AccessToken| token.age(now) >= session.renewable_age(now) || token.is_misdated(now);
+        active.document.can_refresh() && session.access_token.as_ref().is_some_and(is_old)
     }
 
     /// Keeps unused grants alive and watches the connections until `stop` is cancelled, then waits until all new tokens

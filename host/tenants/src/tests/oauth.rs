@@ -254,31 +254,91 @@ async fn secrets_that_only_the_token_endpoint_gets_are_masked() {
 
 // CRD-1
 #[tokio::test]
-async fn latest_access_tokens_are_masked_on_every_host_until_they_expire() {
+async fn forced_refreshes_leave_no_valid_token_unmasked_on_any_host() {
     let cluster = Cluster::new().await;
     let token = |number: usize| format!("access-token-{number:02}");
-    let responses: [_; 10] =
-        std::array::from_fn(|number| reply(200, &format!("access_token={}&expires_in=3600", token(number))));
+    let responses: [_; 42] = std::array::from_fn(|number| {
+        reply(200, &format!("access_token={}&refresh_token=refresh-token-{number:02}&expires_in=3600", token(number)))
+    });
     let endpoint = token_endpoint(responses).await;
     cluster.set("acme", oauth(&endpoint)).await;
     let masked = |host: &Tenants| {
-        Vec::from_iter((0..10).filter(|number| is_masked(host, &cluster.destination, &token(*number))))
+        Vec::from_iter((0..42).filter(|number| is_masked(host, &cluster.destination, &token(*number))))
     };
     cluster.header_after(Duration::ZERO).await;
-    for latest in 1..=8_usize {
+    let mut latest = 0;
+    for _ in 0..40 {
         cluster.fixture.clock.advance(60 * SECOND);
-        assert!(cluster.access(1).unwrap().report(forebay_core::http::Verdict::Unauthorized(None)));
+        latest += usize::from(cluster.access(1).unwrap().report(forebay_core::http::Verdict::Unauthorized(None)));
         assert_eq!(cluster.header_after(Duration::ZERO).await, format!("Bearer {}", token(latest)));
         for host in &cluster.hosts {
-            assert_eq!(masked(host), Vec::from_iter(latest.saturating_sub(7)..=latest));
+            assert_eq!(masked(host), Vec::from_iter(0..=latest));
         }
     }
+    assert!((10..20).contains(&latest), "rejected tokens are replaced ever more rarely: {latest}");
     let restarted = open_host(&cluster.fixture, cluster.fixture.env.clone());
     restarted.resources.sync().await.unwrap();
-    assert_eq!(masked(&restarted), Vec::from_iter(1..=8_usize));
+    assert_eq!(masked(&restarted), Vec::from_iter(0..=latest));
+    assert!(is_masked(&restarted, &cluster.destination, "refresh-token-00"));
 
     cluster.header_after(2 * HOUR).await;
-    assert_eq!(masked(&cluster.hosts[1]), [9]);
+    assert_eq!(masked(&cluster.hosts[1]), [latest + 1]);
+}
+
+// CRD-1
+#[tokio::test]
+async fn replaced_keys_are_masked_for_a_day() {
+    let cluster = Cluster::new().await;
+    let aws = json!({"type": "aws_sigv4", "access_key_id": "ID", "secret_access_key": "the-first-secret-key"});
+    for spec in [aws, bearer("the-second-secret-key"), bearer(TOKEN)] {
+        cluster.set("acme", spec).await;
+    }
+    let masked = || {
+        ["the-first-secret-key", "the-second-secret-key", TOKEN]
+            .map(|secret| is_masked(&cluster.hosts[1], &cluster.destination, secret))
+    };
+    assert_eq!(masked(), [true; 3]);
+    cluster.fixture.clock.advance(25 * HOUR);
+    assert_eq!(masked(), [false, false, true]);
+}
+
+// CRD-1
+#[tokio::test]
+async fn earlier_grant_and_client_secret_of_a_connection_are_masked() {
+    let cluster = Cluster::new().await;
+    let endpoint = token_endpoint([]).await;
+    let app = |secret: &str| with(oauth(&endpoint), json!({"refresh_token": null, "client_secret": secret}));
+    cluster.set("", app("the-old-client-secret")).await;
+    for age in ["old", "new"] {
+        let (access, refresh) = (format!("the-{age}-access-token"), format!("the-{age}-refresh-token"));
+        cluster.set("acme", json!({"type": "connection", "access_token": access, "refresh_token": refresh})).await;
+    }
+    cluster.set("", app("the-new-client-secret")).await;
+    for secret in ["the-old-access-token", "the-old-refresh-token", "the-old-client-secret"] {
+        assert!(is_masked(&cluster.hosts[1], &cluster.destination, secret), "{secret}");
+    }
+}
+
+// CRD-18
+#[tokio::test]
+async fn patch_cannot_move_only_some_endpoints_of_a_server() {
+    let cluster = Cluster::new().await;
+    let spec = json!({
+        "type": "oauth2", "client_id": "c", "client_secret": "s",
+        "token_url": "https://old.example/token", "revoke_url": "https://old.example/revoke",
+    });
+    cluster.set("acme", spec).await;
+    let patch = async |keys: Value| {
+        let change = Change::Patch(keys.as_object().unwrap());
+        cluster.hosts[0].credentials.submit(&id("acme"), change, Author::Operator { force: false }).await
+    };
+    for (moved, left) in [("token_url", "revoke_url"), ("revoke_url", "token_url")] {
+        let error = patch(json!({moved: "https://new.example/a"})).await.unwrap_err().to_string();
+        assert!(error.contains(&format!("also set `{left}`")), "{error}");
+    }
+    patch(json!({"token_url": "https://old.example/v2/token"})).await.unwrap();
+    patch(json!({"token_url": "https://new.example/token", "revoke_url": "https://new.example/revoke"})).await.unwrap();
+    patch(json!({"token_url": "https://third.example/token", "revoke_url": null})).await.unwrap();
 }
 
 // CRD-23

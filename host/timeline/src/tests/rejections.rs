@@ -4,7 +4,7 @@ use forebay_core::model::destination_lane::Gate;
 use forebay_platform::outbound::testing::{Sink, SinkResponse};
 use forebay_platform::secrets::RECHECK_AFTER;
 use forebay_store::testing::tenant;
-use forebay_tenants::{Author, Binding, Change, CredentialId};
+use forebay_tenants::{Author, Change, CredentialId};
 use tokio::sync::Semaphore;
 
 use super::*;
@@ -103,7 +103,8 @@ async fn rejection_that_arrives_after_a_new_binding_is_due() {
     harness.wait_for_state(late, MessageState::Publishing).await;
     slow.next().await;
 
-    let binding = Binding::parse(None, Some("spare"), None).unwrap();
+    let binding =
+        forebay_api::BindingUpdate { url: None, credential: Some(Some("spare".to_owned())), rate_limit: None };
     tenants.resources().bind(&tenant(), &"api".parse().unwrap(), &binding).await.unwrap();
     harness.wait_for_state(early, MessageState::Published).await;
     latch.add_permits(1);

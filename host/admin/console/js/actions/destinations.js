@@ -147,7 +147,7 @@ export function bindDestination(name) {
   return actionButton("Bind…", "primary", {
     operation: "bind_destination",
     title: `Bind ${name} for a tenant`,
-    paragraphs: ["Replaces the tenant's overrides. Empty fields use the destination's settings."],
+    paragraphs: ["Sets the tenant's overrides. Empty fields stay as they are. To remove an override, unbind first."],
     fields: [{ ...tenantField(), required: true }, ...overrides],
     run: async (values) => {
       await send(

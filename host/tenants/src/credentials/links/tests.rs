@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::{Author, Binding, Change, Tenants, Traffic};
+use crate::{Author, Change, Tenants, Traffic};
 
 const PUBLIC_URL: &str = "https://hooks.example/prefix";
 const RETURN_URL: &str = "https://app.example/done";
@@ -572,7 +572,8 @@ async fn tenant_cannot_claim_an_account_or_redirect_anything() {
     assert!(world.patch("ada", json!({"account": "2"}), Author::Tenant).await.is_err());
     let (ada, name) = ("ada".parse().unwrap(), world.destination.name.clone());
     for (url, credential) in [(Some("https://evil.example"), None), (None, Some("other"))] {
-        world.hosts[0].resources.bind(&ada, &name, &Binding::parse(url, credential, None).unwrap()).await.unwrap();
+        let binding = serde_json::from_value(json!({"url": url, "credential": credential})).unwrap();
+        world.hosts[0].resources.bind(&ada, &name, &binding).await.unwrap();
         assert!(world.request("ada").await.contains("only works with a shared destination"));
     }
     world.destination.name = "ada.own".parse().unwrap();
