@@ -199,7 +199,8 @@ impl DevSession {
                 setup::generate_secrets(manifest, &secrets, &env)?;
             }
         }
-        let config = load_config(args, document)?;
+        let mut config = load_config(args, document)?;
+        config.stand_in = receiver.as_ref().map(|receiver| destinations.stand_in(receiver.address));
         let tenant = config.tenants[0].to_string();
         let public_url = config.intake.public_url.clone();
         let launch = LaunchOptions { data: data.clone(), secrets: Some(secrets.clone()), packs: Vec::new() };

@@ -11,11 +11,11 @@ use forebay_core::lanes::{Envelope, WEIGHT_MAX};
 use forebay_core::model::destination::Destinations;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::operational_events::OperationalEventOptions;
-use forebay_core::model::redact::quotable;
 use forebay_core::model::retention::EVENTS_DAYS_MIN;
 use forebay_core::model::url;
 use forebay_platform::outbound::{IpNet, Proxy};
 use forebay_platform::secrets::Secret;
+use forebay_publisher::StandIn;
 use forebay_publisher::destinations::{InFlightMax, RawDestination};
 use forebay_toml_schema::{Report, schema, section};
 use forebay_wasm::{CompileLimits, PackFile};
@@ -133,6 +133,8 @@ pub struct Config {
     pub publish: PublishConfig,
     /// Egress proxy for messages and reads.
     pub proxy: Option<Proxy>,
+    /// The receiver that takes the place of the `hosts` of packs. It has no key, and only `forebay dev` sets it.
+    pub stand_in: Option<StandIn>,
     /// Retention periods.
     pub retention: RetentionConfig,
     /// Memory limits.
@@ -165,12 +167,13 @@ impl Config {
     /// Fails if a source cannot be read or parsed, or a key is invalid. The error lists the problems found.
     pub fn load(sources: &Sources<'_>) -> Result<Self, ConfigError> {
         let mut report = Report::default();
-        if let Some((document, warnings)) = sources.merge(&SCHEMA, &mut report)
-            && let Some(raw) = report.deserialize(document)
-        {
-            return check(raw, report, warnings);
+        let Some((document, warnings)) = sources.merge(&SCHEMA, &mut report) else {
+            return Err(ConfigError { problems: report.into_messages() });
+        };
+        match report.deserialize(document.clone()) {
+            Some(raw) => check(raw, &document, report, warnings),
+            None => Err(ConfigError::new(report, &document, Vec::new())),
         }
-        Err(ConfigError { problems: report.into_messages() })
     }
 
     /// Returns the in-flight limits shared by all destinations.
@@ -201,6 +204,14 @@ pub struct ConfigError {
     pub(super) problems: Vec<String>,
 }
 
+impl ConfigError {
+    /// Lists the problems of `document` without quoting its values (OBS-3), and then the `warnings`.
+    fn new(mut report: Report, document: &Value, warnings: Vec<String>) -> Self {
+        report.unquote(document);
+        Self { problems: [report.into_messages(), warnings].concat() }
+    }
+}
+
 /// Why `intake.public_url` is invalid. The messages are phrased to follow the key's name.
 #[derive(Debug, thiserror::Error)]
 enum PublicUrlError {
@@ -219,7 +230,12 @@ fn parse_public_url(text: &str) -> Result<String, PublicUrlError> {
 }
 
 /// Builds a [`Config`] from a document whose types and ranges have already been checked.
-fn check(mut raw: RawConfig, mut report: Report, mut warnings: Vec<String>) -> Result<Config, ConfigError> {
+fn check(
+    mut raw: RawConfig,
+    document: &Value,
+    mut report: Report,
+    mut warnings: Vec<String>,
+) -> Result<Config, ConfigError> {
     check_constraints(&raw, &mut report);
     if let Some(url) = raw.intake.public_url.take() {
         match parse_public_url(&url) {
@@ -248,7 +264,7 @@ fn check(mut raw: RawConfig, mut report: Report, mut warnings: Vec<String>) -> R
     warnings.extend(forwards.iter().flat_map(|pack| check_destinations(pack, &destinations)));
     if !report.is_ok() {
         // A misspelled variable may be the reason why a setting is missing.
-        return Err(ConfigError { problems: [report.into_messages(), warnings].concat() });
+        return Err(ConfigError::new(report, document, warnings));
     }
     Ok(Config {
         tenants,
@@ -267,6 +283,7 @@ fn check(mut raw: RawConfig, mut report: Report, mut warnings: Vec<String>) -> R
         objects,
         publish: raw.publish,
         proxy,
+        stand_in: None,
         retention: raw.retention,
         memory: raw.memory,
         compiler: raw.compiler.limits(),
@@ -340,10 +357,8 @@ fn check_shard_weights(entries: &[String], shards: Option<u16>, report: &mut Rep
                 }
             }
             Some(_) | None => {
-                let entry = quotable(entry);
-                let reason = format!(
-                    "has invalid entry `{entry}`: expected `shard=weight` with a weight from 1 to {WEIGHT_MAX}"
-                );
+                let reason =
+                    format!("contains `{entry}`, which is not `shard=weight` with a weight from 1 to {WEIGHT_MAX}");
                 report.reject(KEY, reason);
             }
         }
@@ -368,7 +383,6 @@ fn check_networks(key: &str, networks: &[String], report: &mut Report) -> Vec<Ip
         if let Ok(parsed) = network.parse::<IpNet>() {
             valid.push(parsed);
         } else {
-            let network = quotable(network);
             let reason = format!("contains `{network}`, which is not a CIDR network such as 10.20.0.0/16 or fd00::/8");
             report.reject(key, reason);
         }

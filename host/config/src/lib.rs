@@ -24,6 +24,7 @@ mod tests;
 
 pub use admin::{AdminConfig, TOKEN_BYTES_MIN};
 pub use document::{Config, ConfigError, SCHEMA};
+pub use forebay_publisher::StandIn;
 pub use forebay_publisher::destinations::parse_destination_value;
 pub use objects::{CheckpointsConfig, ObjectsConfig};
 pub use reference::reference;

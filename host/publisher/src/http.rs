@@ -55,6 +55,7 @@ use super::attempt::Attempt;
 use super::attempt_result::{AttemptReport, AttemptResult};
 use super::request::Identity;
 use super::send_deadline::{DeadlineBody, DeadlineExceeded, SendDeadline};
+use super::stand_in::StandIn;
 use super::step::{self, Answer};
 use super::timer::Timer;
 use super::upload::Upload;
@@ -89,6 +90,7 @@ pub(super) struct HttpAdapter {
     /// The client for requests outside the base URL, which has the guard for tenants' URLs. `None` if this is that
     /// client.
     outside: Option<Arc<HttpAdapter>>,
+    stand_in: Option<StandIn>,
     origins: OriginShares,
     waits: Arc<Waits>,
     pub(super) blobs: Option<Arc<Blobs>>,
@@ -114,6 +116,7 @@ impl HttpAdapter {
             single_use,
             dialer,
             outside: None,
+            stand_in: None,
             origins: OriginShares::default(),
             waits: Arc::default(),
             blobs: None,
@@ -125,6 +128,11 @@ impl HttpAdapter {
     /// Sends the requests that are outside their destination's base URL through `outside`.
     pub(super) fn with_outside(self, outside: Arc<Self>) -> Self {
         Self { outside: Some(outside), ..self }
+    }
+
+    /// Sends the requests that are outside their destination's base URL to `stand_in`.
+    pub(super) fn with_stand_in(self, stand_in: Option<StandIn>) -> Self {
+        Self { stand_in, ..self }
     }
 
     /// Lets steps store their responses in `blobs`, and attach those to requests.
@@ -258,6 +266,9 @@ impl HttpAdapter {
     ) -> Result<Response<DecodedBody>, Box<AttemptReport>> {
         let Attempt { identity, payload, send_deadline, .. } = attempt;
         let upload = if hop.is_retrieval { None } else { attempt.upload.as_ref() };
+        if let Some(stand_in) = &self.stand_in {
+            stand_in.divert(&attempt.destination.name, &mut hop);
+        }
         // An outside server gets only a share of the tenant's concurrent requests to the destination, so that it cannot
         // block them all by hanging. A retrieval is exempt: postponing it would take another attempt, which would
         // repeat the write.

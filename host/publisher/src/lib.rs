@@ -51,6 +51,7 @@ mod request;
 mod send_deadline;
 mod sign;
 mod sql;
+mod stand_in;
 mod step;
 mod timer;
 mod upload;
@@ -99,6 +100,7 @@ pub use send_deadline::SendDeadline;
 pub use service_log::{ServedEndpoint, Service, ServiceLog};
 pub use sql::{Databases, Preparation};
 use sql::{SqlContext, SqlDestination, StatementCache};
+pub use stand_in::StandIn;
 pub use step_lanes::{DIRECT_STEPS_MAX, NewStep, PermitChannel, PermitRequest, StepLanes};
 pub use step_path::{Answer, ClaimedSteps, OFFER_TIME_MAX, Offer, ReusablePermit, StepPermit};
 use tokio::runtime::Handle;
@@ -125,6 +127,8 @@ pub struct PublishOptions {
     pub tenant_connections_max: usize,
     /// Where large responses go. With `None`, every pack behaves as if its `limits.blob_mib` were 0.
     pub blobs: Option<Arc<Blobs>>,
+    /// The receiver that takes the place of the `hosts` of packs, on a development host.
+    pub stand_in: Option<StandIn>,
 }
 
 /// Current resource usage of the publisher.
@@ -206,7 +210,8 @@ impl Publisher {
         // `owned` is the client with that guard. `shared` serves the operator's destinations, and passes any request
         // that leaves their base URL to `owned`.
         let owned = Arc::new(client(&options.tenant_networks)?.with_connections_max(options.tenant_connections_max));
-        let shared = Arc::new(client(allow_networks)?.with_outside(Arc::clone(&owned)));
+        let shared =
+            Arc::new(client(allow_networks)?.with_outside(Arc::clone(&owned)).with_stand_in(options.stand_in.clone()));
         let http = Arc::clone(&shared);
         let tenant_http = Arc::clone(&owned);
         let guard = Guard::new(allow_networks, deny_addresses)?;

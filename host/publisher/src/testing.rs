@@ -34,6 +34,7 @@ pub fn options(in_flight_max: usize) -> PublishOptions {
         tenant_networks: Vec::new(),
         tenant_connections_max: 256,
         blobs: None,
+        stand_in: None,
     }
 }
 

@@ -147,6 +147,7 @@ pub(super) fn publish(config: &Config, deny_addresses: [SocketAddr; 2], blobs: A
         tenant_networks: config.publish.tenant_networks.clone(),
         tenant_connections_max: ConnectionLimits::current(config).tenant_destinations,
         blobs: Some(blobs),
+        stand_in: config.stand_in.clone(),
     }
 }
 

@@ -11,6 +11,8 @@ use toml::de::{DeTable, DeValue};
 const PROBLEMS_MAX: usize = 50;
 /// Paths are truncated to this length, which bounds the memory that a hostile document can use.
 const PATH_CHARS_MAX: usize = 200;
+/// No message cuts a value that it quotes to less than this.
+const TRUNCATED_CHARS_MIN: usize = 40;
 
 /// The problems found in a document, and the source of each key. Keys are paths such as `routes[0].verify`.
 #[derive(Debug, Clone, Default)]
@@ -114,6 +116,36 @@ impl Report {
         self.problems.push((Source::Unknown, Problem { key: None, reason }));
     }
 
+    /// Makes the problems so far refer to the strings of `document` by position instead of quoting them.
+    ///
+    /// A secret can be pasted into any key, and nothing about it has to look like one.
+    pub fn unquote(&mut self, document: &Value) {
+        self.unquote_at("", document, "the value");
+    }
+
+    fn unquote_at(&mut self, path: &str, value: &Value, position: &str) {
+        match value {
+            Value::String(text) => {
+                for (_, Problem { key, reason }) in &mut self.problems {
+                    if key.as_ref().is_some_and(|key| path.starts_with(key)) {
+                        *reason = replace_quote(reason, text, position);
+                    }
+                }
+            }
+            Value::Array(items) => {
+                for (index, item) in items.iter().enumerate() {
+                    self.unquote_at(&format!("{path}[{index}]"), item, &format!("entry {}", index + 1));
+                }
+            }
+            Value::Object(table) => {
+                for (key, value) in table {
+                    self.unquote_at(&join(path, key), value, "the value");
+                }
+            }
+            Value::Null | Value::Bool(_) | Value::Number(_) => {}
+        }
+    }
+
     /// Returns `true` if no problem has been reported.
     pub fn is_ok(&self) -> bool {
         self.problems.is_empty()
@@ -139,6 +171,16 @@ impl Report {
             Source::Unknown => problem.to_string(),
         });
         messages.chain((omitted > 0).then(|| format!("and {omitted} more"))).collect()
+    }
+}
+
+/// Replaces `text` in backticks with `position`. A long text may have been quoted without its end.
+fn replace_quote(reason: &str, text: &str, position: &str) -> String {
+    let starts = text.char_indices().map(|(end, _)| &text[..end]).skip(TRUNCATED_CHARS_MIN);
+    let mut quotes = starts.take_while(|start| reason.contains(start)).chain([text]).map(|start| format!("`{start}`"));
+    match quotes.find(|quote| reason.contains(quote)) {
+        Some(quote) => reason.replace(&quote, position),
+        None => reason.to_owned(),
     }
 }
 

@@ -11,6 +11,7 @@ use std::net::SocketAddr;
 
 use clap::Args;
 use forebay_api::{CredentialSpec, DestinationUpdated};
+use forebay_config::StandIn;
 use forebay_core::model::pack::Manifest;
 use forebay_tenants::ApiPreset;
 use serde_json::{Value, json};
@@ -152,6 +153,11 @@ impl DevDestinations {
             }
         }
         Ok(())
+    }
+
+    /// Sends the requests for a destination's `hosts` to the local receiver too, unless it has been given a URL.
+    pub(super) fn stand_in(&self, receiver: SocketAddr) -> StandIn {
+        StandIn { address: receiver, exempt: self.urls.keys().cloned().collect() }
     }
 
     /// Returns `true` if all destinations use the local receiver.

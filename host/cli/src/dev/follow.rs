@@ -305,7 +305,8 @@ fn format_status(run: &api::Execution) -> Option<String> {
         },
         RunStatus::Ignored => format!("ignored{note}"),
         RunStatus::Failed => format!("failed: {failure}"),
-        RunStatus::Retrying => format!("retrying: {failure}"),
+        // Without a failure of its own, the run waits for a request whose step has been printed with its error.
+        RunStatus::Retrying => format!("retrying: {}", run.failure.as_ref()?),
         RunStatus::Cancelling => run.status.to_string(),
         RunStatus::Cancelled => {
             format_refusals(run).map_or("cancelled".to_owned(), |text| format!("cancelled; {text}"))

@@ -176,6 +176,24 @@ async fn outside_host_affects_neither_circuit_nor_lane() {
     }
 }
 
+#[tokio::test]
+async fn stand_in_gets_the_requests_for_other_hosts() {
+    for (exempt, expected) in [("other", "GET /127.0.0.1/file?a=1 "), ("sink", "GET /file?a=1 ")] {
+        let mut receiver = Sink::start(|_| SinkResponse::status(200)).await;
+        let mut outside = Sink::start(|_| SinkResponse::status(200)).await;
+        let (adapter, destination) = setup(receiver.address);
+        let stand_in = StandIn { address: receiver.address, exempt: [exempt.to_owned()].into() };
+        let adapter = adapter.with_stand_in(Some(stand_in));
+        let path = format!("http://{}/file?a=1", outside.address);
+        let mut step = StepCall { method: Method::GET, path, ..StepCall::default() };
+        step.options.hosts = vec!["127.0.0.1:*".parse().unwrap()];
+        adapter.send(&destination, &[], Payload { step: Some(step), ..payload() }, &no_deadline()).await;
+        assert_eq!(receiver.received.len() + outside.received.len(), 1);
+        let called = if exempt == "sink" { &mut outside } else { &mut receiver };
+        assert!(called.received.try_recv().unwrap().request_line.starts_with(expected));
+    }
+}
+
 // TL-6
 #[tokio::test]
 async fn missing_response_has_unknown_outcome() {
