@@ -57,6 +57,7 @@ use super::body;
 use super::budget::{Budget, RequestPermit};
 use super::handshake;
 use super::metrics::{BYTES_IN_FLIGHT, IN_FLIGHT, IntakeMetrics, UPLOAD_BYTES, WAITING};
+use super::pages;
 use super::rejections::RejectionLog;
 use super::response::{self, Accepted, DedupStatus, HandshakeReply, Rejection};
 use super::routes::{RouteEntry, RouteTable};
@@ -318,9 +319,15 @@ impl Intake {
         span: Operation,
         deadline: Instant,
     ) -> Result<Accepted, Rejection> {
+        let bytes = self.permit_bytes(body_bytes, webhook.events.len());
         let permit =
-            self.budget.admit(&webhook.tenant, body_bytes).inspect_err(|rejection| span.fail(rejection.reason()))?;
+            self.budget.admit(&webhook.tenant, bytes).inspect_err(|rejection| span.fail(rejection.reason()))?;
         self.store_webhook(webhook, permit, span, deadline).await
+    }
+
+    /// Returns what a request counts as in the budget. That is no more than the largest body, for which there is room.
+    fn permit_bytes(&self, body_bytes: usize, events: usize) -> usize {
+        (body_bytes + pages::waiting_bytes(events)).min(self.options.body_bytes_max)
     }
 
     /// Stores a webhook that already has a permit, and records the result in its span.
@@ -448,45 +455,66 @@ impl Intake {
     /// Stores a webhook in a separate task, so that dropping the request cannot cancel the write.
     async fn enqueue(
         &self,
-        webhook: Webhook,
+        mut webhook: Webhook,
         permit: impl Borrow<RequestPermit> + Send + 'static,
         deadline: Instant,
     ) -> Result<Accepted, Rejection> {
         let receipt_id = webhook.receipt_id;
         let first_event = webhook.events[0].id;
         let first_run = webhook.events[0].work_item_id;
+        let later = pages::split_off(&mut webhook, &self.env);
         let store = self.store.clone();
         let unfinished = self.unfinished.token();
         let task = env::spawn("intake enqueue", async move {
-            // The store's writer serves its queue in order, so tenants take turns at entering that queue.
-            let queued = RequestPermit::wait_for_writer(permit.borrow(), webhook.events.len()).await;
-            let _span = tracing::trace_span!("webhook", tenant = %webhook.tenant);
-            let result = store.work().enqueue(webhook).await;
+            let mut results = Vec::with_capacity(1 + later.len());
+            for page in std::iter::once(webhook).chain(later) {
+                // The store's writer serves its queue in order, so tenants take turns at entering that queue.
+                let _queued = RequestPermit::wait_for_writer(permit.borrow(), page.events.len()).await;
+                let _span = tracing::trace_span!("webhook", tenant = %page.tenant);
+                let result = store.work().enqueue(page).await;
+                let is_durable = matches!(result, Ok(EnqueueOutcome::Stored { .. } | EnqueueOutcome::Duplicate { .. }));
+                results.push(result);
+                if !is_durable {
+                    break;
+                }
+            }
             // The budget and a drain must count this write until the store responds, even if the client has gone.
-            drop((queued, permit, unfinished));
-            result
+            drop((permit, unfinished));
+            results
         });
-        let enqueued = match timeout_at(deadline, task).await {
+        let results = match timeout_at(deadline, task).await {
             Err(_) => return Err(Rejection::CommitTimeout),
             // The task panicked. The panic hook has already reported it.
             Ok(Err(_)) => return Err(Rejection::StoreUnknown),
-            Ok(Ok(result)) => result.map_err(|error| self.store_rejection(&error))?,
+            Ok(Ok(results)) => results,
         };
-        let (receipt_id, events, counts, dedup) = match enqueued {
-            EnqueueOutcome::Stored { events, counts } => (receipt_id, events, counts, DedupStatus::Stored),
-            EnqueueOutcome::Duplicate { receipt_id, events, counts } => {
-                (receipt_id, events, counts, DedupStatus::Duplicate)
-            }
-            EnqueueOutcome::OverQuota => return Err(Rejection::QuotaExceeded),
-            // Routes never refuse a reused dedup key, so this is a second request to a callback URL.
-            EnqueueOutcome::Conflict => return Err(Rejection::CallbackUsed),
-        };
-        self.metrics.record_events(&counts);
+        let mut accepted =
+            Accepted { receipt_id, events: Vec::new(), duplicates: 0, new_run: None, dedup: DedupStatus::Duplicate };
+        for result in results {
+            let (events, counts) = match result.map_err(|error| self.store_rejection(&error))? {
+                EnqueueOutcome::Stored { events, counts } => {
+                    accepted.dedup = DedupStatus::Stored;
+                    (events, counts)
+                }
+                EnqueueOutcome::Duplicate { receipt_id, events, counts } => {
+                    // The response names the receipt of the first page.
+                    if accepted.events.is_empty() {
+                        accepted.receipt_id = receipt_id;
+                    }
+                    (events, counts)
+                }
+                EnqueueOutcome::OverQuota => return Err(Rejection::QuotaExceeded),
+                // Routes never refuse a reused dedup key, so this is a second request to a callback URL.
+                EnqueueOutcome::Conflict => return Err(Rejection::CallbackUsed),
+            };
+            self.metrics.record_events(&counts);
+            accepted.events.extend(events);
+            // A variant has the dedup key of an earlier event, but another body. It is kept, but starts no run.
+            accepted.duplicates += (counts.duplicates + counts.variants) as usize;
+        }
         // For a duplicate, the store returns the ID of the earlier Event, and this request has created no run.
-        let new_run = (events[0] == first_event).then_some(first_run);
-        // A variant has the dedup key of an earlier event, but another body. It is kept, but starts no run.
-        let duplicates = (counts.duplicates + counts.variants) as usize;
-        Ok(Accepted { receipt_id, events, duplicates, new_run, dedup })
+        accepted.new_run = (accepted.events[0] == first_event).then_some(first_run);
+        Ok(accepted)
     }
 
     fn route_secrets(&self, entry: &RouteEntry) -> Result<Arc<[Secret]>, Rejection> {

@@ -50,7 +50,7 @@ pub(super) enum Extent {
     Request,
     /// The batch element at this position.
     Element(usize),
-    /// A batch that could not be split, or the remainder of one.
+    /// A batch that could not be split.
     Unsplit,
 }
 

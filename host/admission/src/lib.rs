@@ -48,6 +48,7 @@ mod hand_over;
 mod handshake;
 mod keys;
 mod metrics;
+mod pages;
 mod query;
 mod recipient;
 mod rejections;

@@ -3,7 +3,8 @@
 //! Flows and operators can read a stored query, and some providers put their token or signature into it. This module
 //! says which parameters a route or a run's callback URL knows to be secret, and [`retain`] masks their values.
 
-use forebay_core::model::query::{RetainedQuery, retain};
+use forebay_core::model::header::Header;
+use forebay_core::model::query::{QueryTooLong, retain};
 use forebay_core::model::signal::CallbackToken;
 use forebay_core::model::verification::{SignedPart, Verification};
 use forebay_platform::secrets::Secret;
@@ -12,9 +13,13 @@ use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
 /// Masks the parameters that are named after the route's means of verification, or that equal one of its `secrets`.
-pub(super) fn of_webhook(query: &str, verification: &Verification, secrets: &[Secret]) -> RetainedQuery {
+pub(super) fn of_webhook(
+    query: &str,
+    verification: &Verification,
+    secrets: &[Secret],
+) -> Result<Option<Header>, QueryTooLong> {
     if query.is_empty() {
-        return RetainedQuery::default();
+        return Ok(None);
     }
     let names = match verification {
         Verification::Plain | Verification::Basic { .. } => Vec::new(),
@@ -35,7 +40,7 @@ pub(super) fn of_webhook(query: &str, verification: &Verification, secrets: &[Se
 
 /// Masks the parameters that contain `token`, which is the secret part of the URL at which a run waits for a request. A
 /// sender may repeat the whole URL in a parameter.
-pub(super) fn of_callback(query: &str, token: &CallbackToken) -> RetainedQuery {
+pub(super) fn of_callback(query: &str, token: &CallbackToken) -> Result<Option<Header>, QueryTooLong> {
     let token = token.to_string();
     retain(query, &[], |text| percent_decode_str(text).decode_utf8_lossy().contains(&token))
 }

@@ -10,13 +10,12 @@
 //! a single-use URL that a run has handed out, is stored as such a signal. A *tick* is one firing of a schedule.
 
 use bytes::Bytes;
-use forebay_core::model::anomaly::{Anomalies, Anomaly};
-use forebay_core::model::event::{API_KEY_PREFIX, CONNECTION_KEY_PREFIX, CONTENT_TYPE_BYTES_MAX};
+use forebay_core::model::anomaly::Anomalies;
+use forebay_core::model::event::{API_KEY_PREFIX, CONNECTION_KEY_PREFIX};
 use forebay_core::model::flow::tick_body;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
 use forebay_core::model::message::fold_header;
-use forebay_core::model::message::limits::HEADERS_MAX;
 use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::{Coalescing, GenerationNumber, Ordering, ReusedKey};
 use forebay_core::model::query::is_credential_name;
@@ -29,6 +28,7 @@ use http::HeaderMap;
 use http::request::Parts;
 use sha2::{Digest, Sha256};
 
+use super::response::Rejection;
 use super::{query, validate};
 
 /// Headers that describe the connection or are stored separately.
@@ -115,17 +115,20 @@ impl Recipient {
     }
 
     /// Returns the Event of the request to a callback URL. Its dedup key makes it the only one.
-    pub(super) fn callback(self, token: &CallbackToken, request: &Parts, body: Bytes, env: &Env) -> Webhook {
+    pub(super) fn callback(
+        self,
+        token: &CallbackToken,
+        request: &Parts,
+        body: Bytes,
+        env: &Env,
+    ) -> Result<Webhook, Rejection> {
         let address = SignalAddress::for_callback(token);
-        let mut content_type = validate::content_type(&request.headers);
-        content_type.truncate(content_type.floor_char_boundary(CONTENT_TYPE_BYTES_MAX));
+        let content_type = validate::storable_content_type(&request.headers)?;
         let query = query::of_callback(request.uri.query().unwrap_or_default(), token);
         let mut headers = callback_headers(&request.headers, token);
-        headers.extend(query.header);
+        headers.extend(query.map_err(|_| Rejection::QueryTooLong)?);
         let dedup_key = address.key.clone();
-        let mut webhook = Webhook { content_type, headers, ..self.signal_with_key(address, dedup_key, body, env) };
-        webhook.events[0].anomalies = query.is_truncated.then_some(Anomaly::QueryTruncated).into_iter().collect();
-        webhook
+        Ok(Webhook { content_type, headers, ..self.signal_with_key(address, dedup_key, body, env) })
     }
 
     /// Returns the dedup key of a request to the API. Without an idempotency key, it is unique.
@@ -205,7 +208,6 @@ fn callback_headers(headers: &HeaderMap, token: &CallbackToken) -> Vec<Header> {
             && !name.contains("forebay-")
             && !String::from_utf8_lossy(value.as_bytes()).contains(&token)
     });
-    let retained = retained.take(HEADERS_MAX);
     retained.map(|(name, value)| Header { name: name.to_string(), value: value.as_bytes().to_vec().into() }).collect()
 }
 

@@ -130,6 +130,18 @@ rejections! {
         /// The body exceeds the size limit.
         TooLarge "too_large"
     }
+    PAYLOAD_TOO_LARGE "too_large" "The batch has too many events, or too much JSON around them. Send smaller batches." {
+        /// The batch exceeds a limit of `split`.
+        BatchTooLarge "batch_too_large"
+    }
+    URI_TOO_LONG "too_large" "The query exceeds the size limit." {
+        /// The query is too long once it is masked and escaped.
+        QueryTooLong "query_too_long"
+    }
+    REQUEST_HEADER_FIELDS_TOO_LARGE "too_large" "Content-Type exceeds the size limit." {
+        /// The content type is longer than an Event's can be.
+        ContentTypeTooLong "content_type_too_long"
+    }
     UNSUPPORTED_MEDIA_TYPE "content_encoding"
     "Content-Encoding is not supported. Send the body uncompressed." {
         /// The body is compressed, and the signature does not match the compressed bytes.

@@ -57,16 +57,16 @@ impl Sample<'_> {
     /// Returns the events in payload order, with deterministic ids, and the anomalies among them.
     ///
     /// Does not verify the signature. On the route of an app, the events are grouped by account, and the tenant gets
-    /// those of every account.
+    /// those of every account. A request that intake refuses as too large has none.
     pub fn events(self) -> (Vec<Event>, Anomalies) {
         let submission = self.submission();
         let webhooks = match &self.route.app {
-            None => vec![submission.to_webhook(self.tenant)],
+            None => Vec::from_iter(submission.to_webhook(self.tenant).ok()),
             Some(app) => {
                 let receipt_id = ReceiptId::new(self.received_at, self.entropy);
                 let to_webhook =
                     |events| webhook_for(&submission.entry, self.tenant.clone(), receipt_id, self.received_at, events);
-                submission.to_accounts(app).into_iter().map(to_webhook).collect()
+                submission.to_accounts(app).unwrap_or_default().into_iter().map(to_webhook).collect()
             }
         };
         let mut events = Vec::new();
@@ -80,7 +80,7 @@ impl Sample<'_> {
     /// Returns the events of each account, or nothing unless the route belongs to an app. Does not verify the
     /// signature.
     pub fn accounts(self) -> Vec<AccountEvents> {
-        self.route.app.as_ref().map(|app| self.submission().to_accounts(app)).unwrap_or_default()
+        self.route.app.as_ref().and_then(|app| self.submission().to_accounts(app).ok()).unwrap_or_default()
     }
 
     pub(super) fn submission(&self) -> Submission {

@@ -7,7 +7,7 @@
 //! Invariants:
 //! - Elements are never re-serialized. Each is a slice of the body, preserving numbers, member order and whitespace.
 //! - No element is dropped. Whatever cannot be split becomes one event, which is flagged with an `Anomaly`, because the
-//!   content of an authentic webhook is never a reason to reject it (ADM-7).
+//!   content of an authentic webhook is never a reason to reject it (ADM-7). Only its size is.
 
 use std::fmt;
 
@@ -20,14 +20,17 @@ use serde_json::value::RawValue;
 use super::keys::Extent;
 use super::pointer::{find_raw, strip_bom};
 
-/// Maximum number of elements that become separate events. Bounds the size of a request's transaction.
-const ELEMENTS_MAX: usize = 5_000;
+/// Maximum number of elements. Bounds the memory of a request's events, and the time that storing them takes.
+const ELEMENTS_MAX: usize = 50_000;
 
 /// Name of the header under which events carry their companion context.
 pub(super) const COMPANION_HEADER: &str = "forebay-companion";
 
 /// Maximum size of the companion context, which is loaded with each event of the request.
-pub(super) const COMPANION_BYTES_MAX: usize = 16 * 1_024;
+const COMPANION_BYTES_MAX: usize = 1 << 20;
+
+/// Maximum size of the companion context of all events together, since each is charged for it and may get a copy.
+const COMPANION_COPIES_BYTES_MAX: usize = 256 << 20;
 
 /// The contents of a request body.
 pub(super) struct Split {
@@ -35,6 +38,16 @@ pub(super) struct Split {
     pub(super) parts: Vec<Part>,
     /// The document around the event list, in which the list is empty. `None` if there is nothing around it.
     pub(super) companion: Option<Bytes>,
+}
+
+impl Split {
+    /// Returns `true` if the batch exceeds a limit. `parts` may then be incomplete, so the request must be refused.
+    pub(super) fn is_too_large(&self) -> bool {
+        let companion_bytes = self.companion.as_ref().map_or(0, Bytes::len);
+        self.parts.len() > ELEMENTS_MAX
+            || companion_bytes > COMPANION_BYTES_MAX
+            || companion_bytes * self.parts.len() > COMPANION_COPIES_BYTES_MAX
+    }
 }
 
 /// The body of one event.
@@ -59,13 +72,6 @@ fn split_list(body: &Bytes, list: &EventList) -> Result<Split, Anomaly> {
     let elements = elements.ok().filter(|elements| !elements.is_empty()).ok_or(Anomaly::EventListMissing)?;
     let mut parts = Vec::with_capacity(elements.len());
     for (position, element) in elements.into_iter().map(RawValue::get).enumerate() {
-        if position == ELEMENTS_MAX {
-            // This element and all that follow stay together, as an array of their own.
-            let rest = &array[offset_in(array, element)..];
-            let body = format!("[{rest}").into();
-            parts.push(Part { body, extent: Extent::Unsplit, anomaly: Some(Anomaly::BatchRemainder) });
-            break;
-        }
         // `events_max` is only what the route expects. Further elements still become events, but are flagged.
         let anomaly = if position >= list.events_max as usize { Some(Anomaly::TooManyEvents) } else { None };
         parts.push(Part { body: body.slice_ref(element.as_bytes()), extent: Extent::Element(position), anomaly });
@@ -80,7 +86,7 @@ fn offset_in(whole: &str, part: &str) -> usize {
     part.as_ptr().addr() - whole.as_ptr().addr()
 }
 
-/// Collects up to [`ELEMENTS_MAX`] array elements, and the first one of the remainder.
+/// Collects up to [`ELEMENTS_MAX`] array elements, and one more to show that there are too many.
 struct Elements;
 
 impl<'de> Visitor<'de> for Elements {

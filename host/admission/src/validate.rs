@@ -2,8 +2,9 @@
 //!
 //! Intake builds a [`Submission`] once it has the whole body. [`Submission::validate`] checks the signature, answers a
 //! provider's URL verification (a *handshake*), splits a batch into events, and gives each its IDs and keys. Whatever
-//! is odd about an authentic request becomes an [`Anomaly`], a flag on the stored event, and never a rejection. On the
-//! route of an *app*, which all tenants share, the events are grouped by the provider's *account* that each names.
+//! is odd about an authentic request becomes an [`Anomaly`], a flag on the stored event, and never a rejection. Only a
+//! request that is too large to be kept whole is refused. On the route of an *app*, which all tenants share, the events
+//! are grouped by the provider's *account* that each names.
 //!
 //! This module uses no I/O, clock or random source, so large bodies can be validated on the blocking pool.
 
@@ -32,7 +33,7 @@ use super::keys::Extent;
 use super::pointer::strip_bom;
 use super::response::{HandshakeReply, Rejection};
 use super::routes::RouteEntry;
-use super::split::{COMPANION_BYTES_MAX, COMPANION_HEADER, Part, Split, split};
+use super::split::{COMPANION_HEADER, Part, split};
 use super::verify::{SignedDigest, SignedRequest, passes_max, signed_digest, verify};
 use super::{form, handshake, keys, query};
 
@@ -143,21 +144,21 @@ impl Submission {
                 // If the account is named in an unsigned header, the caller uses this digest to notice that the same
                 // signed message is sent again for another account.
                 let digest = signed_digest(&app.name, &self.entry.route.verification, signed, now)?;
-                Ok(ValidatedRequest::Accounts(self.to_accounts(app), digest))
+                Ok(ValidatedRequest::Accounts(self.to_accounts(app)?, digest))
             }
-            (None, Some(tenant)) => Ok(ValidatedRequest::Webhook(self.to_webhook(tenant.clone()))),
+            (None, Some(tenant)) => Ok(ValidatedRequest::Webhook(self.to_webhook(tenant.clone())?)),
             (None, None) => Err(Rejection::NoRoute),
         }
     }
 
     /// Splits the body into events and derives their keys. Does not verify the signature.
-    pub(super) fn to_webhook(&self, tenant: TenantName) -> Webhook {
-        let (Envelope { content_type, companion, query, anomalies, .. }, parts) = self.open();
+    pub(super) fn to_webhook(&self, tenant: TenantName) -> Result<Webhook, Rejection> {
+        let (Envelope { content_type, companion, query, anomalies, .. }, parts) = self.open()?;
         let is_kept = |name: &HeaderName| self.entry.route.keep_headers.contains(name);
         let headers = retained_headers(&self.headers, is_kept, companion, query);
         let receipt_id = ReceiptId::new(self.time.trusted, self.entropy[0]);
         let events = self.events(parts, anomalies, &self.entropy);
-        Webhook { content_type, headers, ..self.entry.webhook(tenant, receipt_id, self.time.trusted, events) }
+        Ok(Webhook { content_type, headers, ..self.entry.webhook(tenant, receipt_id, self.time.trusted, events) })
     }
 
     /// Like [`Self::to_webhook`], but groups the events by account.
@@ -165,8 +166,8 @@ impl Submission {
     /// Each group is numbered as if it had been the whole batch, so that it reveals nothing about the others (APP-16).
     /// It also has the headers that the route's rules read. An event that no tenant can take yet is *parked* (stored
     /// without a run), and the rules are applied to it again when it is handed to its tenant.
-    pub(super) fn to_accounts(&self, app: &AppRoute) -> Vec<AccountEvents> {
-        let (Envelope { body, content_type, companion, query, anomalies }, parts) = self.open();
+    pub(super) fn to_accounts(&self, app: &AppRoute) -> Result<Vec<AccountEvents>, Rejection> {
+        let (Envelope { body, content_type, companion, query, anomalies }, parts) = self.open()?;
         let route = &*self.entry.route;
         // Such a body may have been signed for another purpose than a webhook, so its events get no account.
         let is_foreign = self.has_unsigned_account(app.account.location()) && !is_json_container(&body);
@@ -205,7 +206,7 @@ impl Submission {
             let content_type = content_type.clone();
             accounts.push(AccountEvents { account, content_type, headers: headers.clone(), events });
         }
-        accounts
+        Ok(accounts)
     }
 
     /// Returns `true` if `rule` reads a header of this request that its signature does not cover.
@@ -219,27 +220,26 @@ impl Submission {
     }
 
     /// Separates the bodies of the events from what they have in common.
-    fn open(&self) -> (Envelope, Vec<Part>) {
+    fn open(&self) -> Result<(Envelope, Vec<Part>), Rejection> {
         let route = &self.entry.route;
         let payload = if route.verification.signs_payload() { form::payload(&self.body) } else { None };
-        let (body, mut content_type) = match payload {
+        let (body, content_type) = match payload {
             // The form around the payload is not authenticated.
             Some(payload) => (payload.into(), "application/json".to_owned()),
-            None => (self.body.clone(), content_type(&self.headers)),
+            None => (self.body.clone(), storable_content_type(&self.headers)?),
         };
-        let truncated = (content_type.len() > CONTENT_TYPE_BYTES_MAX).then_some(Anomaly::ContentTypeTruncated);
-        content_type.truncate(content_type.floor_char_boundary(CONTENT_TYPE_BYTES_MAX));
-        let encoded = is_encoded(&self.headers).then_some(Anomaly::ContentEncoded);
-        let Split { parts, mut companion } = split(body.clone(), route.event_list.as_ref());
+        let mut batch = split(body.clone(), route.event_list.as_ref());
         // The JSON around the list may describe the other accounts of the batch.
         if route.app.as_ref().is_some_and(|app| !app.shares_companion) {
-            companion = None;
+            batch.companion = None;
         }
-        let oversized = companion.take_if(|json| json.len() > COMPANION_BYTES_MAX).map(|_| Anomaly::CompanionTooLarge);
+        if batch.is_too_large() {
+            return Err(Rejection::BatchTooLarge);
+        }
         let query = query::of_webhook(&self.query, &route.verification, &self.secrets);
-        let anomalies = [truncated, encoded, oversized, query.is_truncated.then_some(Anomaly::QueryTruncated)];
-        let anomalies = anomalies.into_iter().flatten().collect();
-        (Envelope { body, content_type, companion, query: query.header, anomalies }, parts)
+        let query = query.map_err(|_| Rejection::QueryTooLong)?;
+        let anomalies = is_encoded(&self.headers).then_some(Anomaly::ContentEncoded).into_iter().collect();
+        Ok((Envelope { body, content_type, companion: batch.companion, query, anomalies }, batch.parts))
     }
 
     /// Derives the keys and IDs of the events of one receipt. Each also gets the `common` anomalies.
@@ -326,6 +326,12 @@ pub(super) fn order_ids(events: Vec<&mut NewEvent>) {
 /// Returns the `Content-Type`. Providers do not sign it, so it is untrusted even after verification.
 pub(super) fn content_type(headers: &HeaderMap) -> String {
     headers.get(CONTENT_TYPE).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned()).unwrap_or_default()
+}
+
+/// Like [`content_type`], but refuses one that an Event cannot hold.
+pub(super) fn storable_content_type(headers: &HeaderMap) -> Result<String, Rejection> {
+    let content_type = content_type(headers);
+    if content_type.len() > CONTENT_TYPE_BYTES_MAX { Err(Rejection::ContentTypeTooLong) } else { Ok(content_type) }
 }
 
 fn is_encoded(headers: &HeaderMap) -> bool {

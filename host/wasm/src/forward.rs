@@ -6,10 +6,9 @@
 use forebay_core::model::event::Event;
 use forebay_core::model::failure::Failure;
 use forebay_core::model::header::Header;
-use forebay_core::model::message::limits::{HEADERS_MAX, check_header};
+use forebay_core::model::message::limits::{HEADERS_MAX, check_received_header};
 use forebay_core::model::message::{MESSAGE_BYTES_MAX, TYPE_HEADER, type_header};
 use forebay_core::model::pack::{Forward, Manifest, Ordering};
-use forebay_core::model::query::QUERY_HEADER;
 use forebay_core::model::time::Due;
 
 use super::output::bad_output;
@@ -32,6 +31,9 @@ pub(super) fn run(forward: &Forward, manifest: &Manifest, event: &Event) -> Resu
     let is_serial = manifest.routes.iter().any(|route| route.path == event.route && route.ordering == Ordering::Route);
     let ordering_key = if is_serial { Some(event.route.to_string()) } else { event.source_key.clone() };
     let headers = headers(event);
+    if headers.len() > HEADERS_MAX {
+        return Err(bad_output(format!("cannot forward {} headers (maximum {HEADERS_MAX})", headers.len())));
+    }
     let messages = manifest.destination_names().map(|destination| EmittedMessage {
         destination: destination.clone(),
         body: event.body.clone(),
@@ -45,14 +47,17 @@ pub(super) fn run(forward: &Forward, manifest: &Manifest, event: &Event) -> Resu
     Ok(RunOutcome::Completed(FlowOutput { messages: messages.collect(), ..FlowOutput::EMPTY }))
 }
 
-/// Returns the event's type, query and kept headers. One that cannot be sent is dropped, so that the body still arrives.
+/// Returns the event's type and its stored headers, apart from those that only the host may set.
 ///
-/// The type and the query travel as headers. The latter is not sent, but appended to the destination's URL.
+/// The query is one of them. It is not sent as a header, but appended to the destination's URL.
 fn headers(event: &Event) -> Vec<Header> {
-    // The query is last among the event's headers, where `HEADERS_MAX` could cut it off.
-    let query = event.headers.iter().find(|header| header.name == QUERY_HEADER);
-    let others = event.headers.iter().filter(|header| ![TYPE_HEADER, QUERY_HEADER].contains(&header.name.as_str()));
-    let kept = query.into_iter().chain(others).cloned();
+    let kept = event.headers.iter().filter(|header| header.name != TYPE_HEADER).map(on_one_line);
     let all = event.event_type.as_deref().map(type_header).into_iter().chain(kept);
-    all.filter_map(|header| check_header(&header.name, header.value).ok()).take(HEADERS_MAX).collect()
+    all.filter_map(|header| check_received_header(&header.name, header.value).ok()).collect()
+}
+
+/// Replaces line breaks by spaces. Only the JSON around an event list can have any, where they are whitespace.
+fn on_one_line(header: &Header) -> Header {
+    let value = header.value.iter().map(|byte| if b"\r\n".contains(byte) { b' ' } else { *byte });
+    Header { name: header.name.clone(), value: value.collect() }
 }

@@ -14,7 +14,7 @@ use forebay_core::pointer::strip_bom;
 use http::HeaderMap;
 use serde_json::Value;
 
-use crate::keys::{ELEMENTS_MAX, assert_key};
+use crate::keys::assert_key;
 use crate::{Subject, route, sample, split_lines};
 
 /// The properties above, and their seeds.
@@ -40,9 +40,6 @@ fn check(input: &[u8]) -> bool {
         assert!(list.is_empty() || groups[0].account.is_empty(), "an account got a body that was not split");
         return false;
     };
-    if elements.len() > ELEMENTS_MAX {
-        return false;
-    }
     let mut distributed = Vec::new();
     for group in &groups {
         let mut later = elements.iter();

@@ -22,9 +22,6 @@ use crate::{Subject, route, sample, split_lines};
 /// The properties above, and their seeds.
 pub const SUBJECT: Subject = Subject::new(check, seeds);
 
-/// Intake keeps the rest of a longer batch in one event.
-pub(crate) const ELEMENTS_MAX: usize = 5_000;
-
 static ROUTE: LazyLock<Route> =
     LazyLock::new(|| route("verify = 'plain'\nordering = 'source'\nsource_key = { pointer = '/id' }"));
 
@@ -55,8 +52,8 @@ fn check(input: &[u8]) -> bool {
     match document.pointer(list).and_then(Value::as_array).filter(|elements| !elements.is_empty()) {
         None => assert!(batch.len() == 1 && batch[0].body == body, "the body was altered"),
         Some(elements) => {
-            assert_eq!(batch.len(), elements.len().min(ELEMENTS_MAX + 1));
-            for (event, element) in batch.iter().zip(elements).take(ELEMENTS_MAX) {
+            assert_eq!(batch.len(), elements.len());
+            for (event, element) in batch.iter().zip(elements) {
                 assert_eq!(serde_json::from_slice::<Value>(&event.body).unwrap(), *element);
                 assert_keys(event, element);
             }

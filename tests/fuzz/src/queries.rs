@@ -21,7 +21,7 @@ const SECRET: &str = "s3cr3t";
 fn check(input: &[u8]) -> bool {
     let Some(([base, query], _)) = split_lines(input) else { return false };
     let Ok(base) = normalize(base).and_then(|base| parse_base(&base)) else { return false };
-    let Some(stored) = retain(query, &[], |text| text.contains(SECRET)).header else { return false };
+    let Ok(Some(stored)) = retain(query, &[], |text| text.contains(SECRET)) else { return false };
     let stored = str::from_utf8(&stored.value).unwrap();
     assert!(stored.len() <= QUERY_BYTES_MAX && stored.bytes().all(|byte| byte.is_ascii_graphic()), "{stored}");
     assert!(!stored.contains(SECRET), "{stored}");

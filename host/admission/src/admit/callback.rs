@@ -52,7 +52,7 @@ impl Intake {
         }?;
         let body_bytes = bytes.len();
         let received = self.monotonic();
-        let webhook = recipient.callback(&token, parts, bytes, &self.env);
+        let webhook = recipient.callback(&token, parts, bytes, &self.env)?;
         let span = self.start_span(parts, &webhook, started, received);
         let accepted = self.accept(webhook, body_bytes, span, deadline).await?;
         // Another request may have used the URL since it was verified.

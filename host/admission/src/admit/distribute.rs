@@ -28,7 +28,7 @@ use forebay_core::model::ids::ReceiptId;
 use forebay_core::model::names::{CredentialName, TenantName};
 use forebay_core::model::pack::AckResponse;
 use forebay_platform::env;
-use forebay_store::{AccountEvents, ParkOutcome, ParkRequest};
+use forebay_store::{AccountEvents, ParkOutcome, ParkRequest, Store, StoreError};
 use futures_util::future::join_all;
 use http::request::Parts;
 use metrics::counter;
@@ -40,6 +40,7 @@ use crate::answers::Fallback;
 use crate::apps::{PackRoutes, webhook_for};
 use crate::budget::{RequestPermit, holder_of};
 use crate::metrics::PARKING;
+use crate::pages;
 use crate::response::{self, Accepted, DedupStatus, Distribution, Rejection};
 use crate::routes::RouteEntry;
 use crate::verify::SignedDigest;
@@ -152,7 +153,8 @@ impl Intake {
         while !connected.is_empty() {
             let mut admitted = Vec::new();
             for (tenant, events) in connected.drain(..connected.len().min(ACCOUNTS_PER_ROUND)) {
-                if let Some(permit) = progress.check(self.budget.admit_connected(&tenant, events.body_bytes())) {
+                let bytes = self.permit_bytes(events.body_bytes(), events.events.len());
+                if let Some(permit) = progress.check(self.budget.admit_connected(&tenant, bytes)) {
                     admitted.push(Admitted { events, permit: Arc::new(permit) });
                 }
             }
@@ -165,8 +167,12 @@ impl Intake {
                 unknown.extend(disown(admitted.into_iter().map(|admitted| admitted.events)));
             }
         }
-        if !unknown.is_empty() {
-            self.store_unknown(&request, &routes, unknown, claim, &mut progress).await?;
+        for page in pages::of_accounts(unknown) {
+            self.store_unknown(&request, &routes, page, claim, &mut progress).await?;
+            // The provider will send the request again, and later pages must not overtake this one.
+            if progress.rejection.is_some() {
+                break;
+            }
         }
         if let Some(rejection) = progress.rejection {
             return Err(rejection);
@@ -213,7 +219,7 @@ impl Intake {
 
     /// Stores, parks or drops the events of the accounts that had no owner in the cache.
     ///
-    /// They take one round, so that no number of them can outlast the request's deadline.
+    /// Each page of them takes one round, so that their number cannot outlast the request's deadline.
     async fn store_unknown(
         &self,
         request: &AppRequest<'_>,
@@ -418,23 +424,23 @@ impl Intake {
         unplaced: Vec<Admitted>,
         slot: impl Send + 'static,
     ) -> Result<ParkOutcome, Rejection> {
-        let mut accounts = Vec::with_capacity(unplaced.len());
-        let mut permits = Vec::with_capacity(unplaced.len());
-        for Admitted { events, permit } in unplaced {
-            // The owner decides what happens at a bound on parked events: the store drops those of an unknown account,
-            // and refuses those of a connected one, so that the provider retries.
-            accounts.push((self.apps.owner(app, &events.account), events));
-            permits.push(permit);
-        }
-        let route = &request.entry.route;
+        let (accounts, permits): (Vec<_>, Vec<_>) =
+            unplaced.into_iter().map(|Admitted { events, permit }| (events, permit)).unzip();
         let now = self.env.now();
         let connected = self.apps.connected_amount(app);
-        let parking = ParkRequest { app: app.clone(), route: route.path.clone(), accounts, connected, now };
+        let mut parkings = Vec::new();
+        for page in pages::of_accounts(accounts) {
+            // The owner decides what happens at a bound on parked events: the store drops those of an unknown account,
+            // and refuses those of a connected one, so that the provider retries.
+            let accounts = page.into_iter().map(|events| (self.apps.owner(app, &events.account), events)).collect();
+            let route = request.entry.route.path.clone();
+            parkings.push(ParkRequest { app: app.clone(), route, accounts, connected, now });
+        }
         let store = self.store.clone();
         // Shutdown waits for this token, and so for the write.
         let unfinished = self.unfinished.token();
         let task = env::spawn("intake park", async move {
-            let result = store.parked().park(parking).await;
+            let result = park_in_order(&store, parkings).await;
             drop((slot, permits, unfinished));
             result
         });
@@ -445,6 +451,22 @@ impl Intake {
         counter!(PARKING, "outcome" => "refused").increment(outcome.refused as u64);
         Ok(outcome)
     }
+}
+
+/// Parks the pages of a request, up to the first one with an event that is refused.
+async fn park_in_order(store: &Store, pages: Vec<ParkRequest>) -> Result<ParkOutcome, StoreError> {
+    let mut total = ParkOutcome::default();
+    for page in pages {
+        let ParkOutcome { parked, duplicates, dropped, refused } = store.parked().park(page).await?;
+        total.parked += parked;
+        total.duplicates += duplicates;
+        total.dropped += dropped;
+        total.refused += refused;
+        if refused > 0 {
+            break;
+        }
+    }
+    Ok(total)
 }
 
 /// Identifies the accounts that a request names.

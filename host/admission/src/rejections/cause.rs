@@ -133,6 +133,12 @@ fn general_advice(rejection: Rejection) -> &'static str {
              needs a `handshake`."
         }
         Rejection::TooLarge => "The body exceeds the size limit. Raise `intake.body_max_mib`.",
+        Rejection::BatchTooLarge => {
+            "The batch has over 50,000 events, or too much JSON around them. Lower the sender's batch size, or remove \
+             the route's `event_list`."
+        }
+        Rejection::QueryTooLong => "The query exceeds 32 KiB once it is masked and escaped. Send the data in the body.",
+        Rejection::ContentTypeTooLong => "`Content-Type` exceeds 1,024 bytes. Check the sender and any proxy.",
         Rejection::ContentEncoding => "The body is compressed. Turn off compression at the sender or proxy.",
         Rejection::Truncated => "The sender or a proxy closed the connection mid-body. Check their timeouts.",
         Rejection::BodyTimeout => "The body arrived too slowly. If the sender is genuine, raise `intake.deadline_ms`.",

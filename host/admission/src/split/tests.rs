@@ -39,10 +39,10 @@ fn missing_or_invalid_event_list_is_an_anomaly() {
 
 // ADM-6, ADM-7
 #[test]
-fn remainder_of_huge_list_is_one_event() {
-    let body = format!(r#"{{"e":[{} 2, [3] ],"after":4}}"#, "1,".repeat(ELEMENTS_MAX));
-    let parts = split(body.into(), Some(&list("/e", 3))).parts;
-    assert_eq!((parts[2].anomaly, parts[3].anomaly), (None, Some(Anomaly::TooManyEvents)));
-    let [rest] = &parts[ELEMENTS_MAX..] else { panic!("{} parts", parts.len()) };
-    assert_eq!((&rest.body[..], rest.anomaly), (&b"[2, [3] ]"[..], Some(Anomaly::BatchRemainder)));
+fn long_list_is_split_completely_up_to_the_limit() {
+    let of_length = |elements: usize| split(format!("[{}2]", "1,".repeat(elements - 1)).into(), Some(&list("", 3)));
+    let longest = of_length(ELEMENTS_MAX);
+    assert_eq!((longest.parts[2].anomaly, longest.parts[3].anomaly), (None, Some(Anomaly::TooManyEvents)));
+    assert_eq!((longest.is_too_large(), &longest.parts[ELEMENTS_MAX - 1].body[..]), (false, &b"2"[..]));
+    assert!(of_length(ELEMENTS_MAX + 1).is_too_large());
 }

@@ -288,13 +288,28 @@ async fn url_signature_uses_configured_public_url() {
 
 // ADM-7
 #[tokio::test]
-async fn long_content_type_is_truncated() {
+async fn content_type_is_kept_whole_or_refused() {
     let harness = Harness::start(Setup::default()).await;
-    for bytes in [1_024, 1_025, 7_000] {
+    for (bytes, status) in [(1_024, 202), (1_025, 431)] {
         let content_type = "x".repeat(bytes);
         let reply = harness.send(&request("POST", "/in/acme/plain", &[("content-type", &content_type)], b"body")).await;
-        assert_eq!(reply.status, 202, "{bytes}");
+        assert_eq!(reply.status, status, "{bytes}");
     }
-    assert_eq!(harness.anomaly_count("content_type_truncated"), 2);
-    assert!(harness.events().await.iter().all(|event| event.content_type.len() == 1_024));
+    assert_eq!(Vec::from_iter(harness.events().await.iter().map(|event| event.content_type.len())), [1_024]);
+}
+
+// ADM-7, FWD-4
+#[tokio::test]
+async fn query_is_kept_whole_or_refused() {
+    let harness = Harness::start(Setup::default()).await;
+    let long = format!("a=1&long={}&b=2", "x".repeat(30_000));
+    // Masking makes the second one longer than any head.
+    for (query, status) in [(&long, 202), (&"key=1&".repeat(3_000), 414)] {
+        assert_eq!(
+            harness.send(&request("POST", &format!("/in/acme/plain?{query}"), &[], b"body")).await.status,
+            status
+        );
+    }
+    let events = harness.events().await;
+    assert!(events.len() == 1 && events[0].headers[0].value == long);
 }

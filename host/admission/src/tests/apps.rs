@@ -152,6 +152,17 @@ async fn each_tenant_gets_only_its_own_part_of_a_batch() {
     assert_eq!(hosts.parked().await, [(2, ParkedReason::AccountMissing)]);
 }
 
+// ADM-6, APP-15
+#[tokio::test]
+async fn long_batch_is_stored_or_parked_element_by_element() {
+    let hosts = Hosts::start(vec![route("hooks", "github", BATCHES)]).await;
+    hosts.connect("acme", "1").await;
+    let accounts = [vec![2; 5_001], vec![1; 2]].concat();
+    assert_eq!(hosts.send("a", &accounts).await, [2, 0, 5_001]);
+    assert_eq!(hosts.send("a", &accounts).await, [0, 5_003, 0]);
+    assert_eq!(hosts.parked().await, [(5_001, ParkedReason::NotConnected)]);
+}
+
 // APP-15
 #[tokio::test]
 async fn only_the_app_can_sign_and_only_at_the_shared_url() {
@@ -469,7 +480,7 @@ fn accounts_on(route: Route, body: &str) -> Vec<(String, bool)> {
         time: NOW.into(),
         entropy: Default::default(),
     };
-    let groups = submission.to_accounts(submission.entry.route.app.as_ref().unwrap());
+    let groups = submission.to_accounts(submission.entry.route.app.as_ref().unwrap()).unwrap();
     let describe = |group: forebay_store::AccountEvents| {
         let has_companion = group.headers.iter().any(|header| header.name == "forebay-companion");
         vec![(group.account, has_companion); group.events.len()]
@@ -505,8 +516,6 @@ fn accounts_are_found_where_providers_put_them() {
     }
     let outer = "event_list = { pointer = '/events' }\naccount = { outer = '/team' }";
     assert_eq!(accounts("github", outer, r#"{"team":1,"events":[{"team":2}]}"#), [("1".to_owned(), true)]);
-    let remainder = accounts("hubspot", "", &json!(vec![json!({"portalId": 1}); 5_002]).to_string());
-    assert_eq!((remainder.len(), &remainder[5_000].0), (5_001, &String::new()));
 }
 
 // APP-21

@@ -3,12 +3,13 @@
 use forebay_core::model::event::Event;
 use forebay_core::model::pack::{EventList, GenerationNumber, KeyRule, Ordering, Route};
 use forebay_core::model::time::Timestamp;
+use forebay_store::testing::RawConnection;
 use http::{HeaderMap, HeaderName};
 use serde_json::json;
 
 use super::client::request;
-use super::fixture::{Harness, Setup, plain_route};
-use crate::Sample;
+use super::fixture::{Harness, Setup, options, plain_route};
+use crate::{IntakeOptions, Sample};
 
 fn pointer(text: &str) -> Option<KeyRule> {
     Some(KeyRule::Pointer(text.to_owned()))
@@ -121,10 +122,37 @@ async fn header_key_is_suffixed_with_event_position() {
 async fn elements_carry_the_rest_of_the_body_as_companion_context() {
     let harness = start(pointer("/id")).await;
     send(&harness, r#"{"account":7,"events":[{"id":"a"},{"id":"b"}], "page":1}"#).await;
-    send(&harness, &json!({"events": [{"id": "c"}], "padding": "x".repeat(16_384)}).to_string()).await;
+    let large = format!(r#"{{"events":[],"padding":"{}"}}"#, "x".repeat(20 << 10));
+    send(&harness, &large.replace("[]", r#"[{"id":"c"}]"#)).await;
     let companion =
         |event: Event| Some(event.headers.into_iter().find(|header| header.name == "forebay-companion")?.value);
     let companions: Vec<_> = oldest_first(&harness).await.into_iter().map(companion).collect();
     let expected = Some(bytes::Bytes::from(r#"{"account":7,"events":[], "page":1}"#));
-    assert_eq!(companions, [expected.clone(), expected, None]);
+    assert_eq!(companions, [expected.clone(), expected, Some(large.into())]);
+}
+
+// ADM-6
+#[tokio::test]
+async fn elements_beyond_one_transaction_are_stored_and_deduplicated_one_by_one() {
+    let harness = start(Some(KeyRule::Header("x-id".parse().unwrap()))).await;
+    let body = json!({"events": vec![0; 5_002]}).to_string();
+    let (status, first) = send(&harness, &body).await;
+    assert_eq!((status, first["events"].as_array().unwrap().len()), (202, 5_002));
+    let (_, second) = send(&harness, &body).await;
+    assert!(
+        second["duplicate"] == true && second["receipt"] == first["receipt"] && second["events"] == first["events"]
+    );
+    assert_eq!(RawConnection::open(&harness.fixture).await.count("SELECT count(*) FROM event").await, 5_002);
+}
+
+// ADM-7
+#[tokio::test]
+async fn batch_that_cannot_be_kept_whole_is_refused() {
+    let options = IntakeOptions { body_bytes_max: 2 << 20, ..options() };
+    let harness = Harness::start(Setup { routes: vec![batch_route(None)], options, ..Setup::default() }).await;
+    for (elements, padding) in [(50_001, 0), (1, 1 << 20), (600, 512 << 10)] {
+        let body = json!({"events": vec![0; elements], "padding": "x".repeat(padding)});
+        assert_eq!(send(&harness, &body.to_string()).await.0, 413, "{elements}, {padding}");
+    }
+    assert!(harness.events().await.is_empty());
 }

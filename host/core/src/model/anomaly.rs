@@ -26,15 +26,15 @@ pub enum Anomaly {
     EventListMissing,
     /// The event's position in its batch is beyond the route's maximum.
     TooManyEvents,
-    /// The batch is too long to split completely. The Event holds an array of the remaining elements.
+    /// Only on old Events: it holds an array of the elements after the first 5,000 of a batch.
     BatchRemainder,
-    /// The content type was too long and was truncated.
+    /// Only on old Events: the content type was truncated.
     ContentTypeTruncated,
     /// The request has a `Content-Encoding`. The body is stored without decoding it.
     ContentEncoded,
-    /// The JSON around the event list is too large to keep as companion context.
+    /// Only on old Events: the JSON around the event list was not kept.
     CompanionTooLarge,
-    /// The query was too long, and some of its parameters were left out.
+    /// Only on old Events: some parameters of the query were left out.
     QueryTruncated,
     /// The route of an app finds no account in the event, so it stays parked.
     // The route of an app receives the webhooks of all tenants at one URL, and finds the tenant by the provider's

@@ -4,7 +4,8 @@
 //! message. Whatever stores, shows, copies or counts headers therefore handles it too, and a request without a query
 //! costs nothing.
 //!
-//! The sender chooses the query, and most signatures do not cover it. It never makes a request or a message fail.
+//! The sender chooses the query, and most signatures do not cover it. Once it is stored, it never makes a
+//! message invalid.
 
 use std::fmt::Write;
 
@@ -16,8 +17,8 @@ use super::url::{ReservedNames, parameter_names};
 /// Header that carries a query, without its `?`. A message's is appended to its destination's URL, and is not sent.
 pub const QUERY_HEADER: &str = "forebay-query";
 
-/// Maximum length of a stored query. It leaves room for a destination's URL in the 8 KiB that servers commonly accept.
-pub const QUERY_BYTES_MAX: usize = 4_096;
+/// Maximum length of a stored query. It is that of a request's head, so only masking and escaping can exceed it.
+pub const QUERY_BYTES_MAX: usize = 32 * 1_024;
 
 /// Replaces a secret. A sender cannot imitate it, because `<` is escaped.
 const MASK: &str = "<redacted>";
@@ -40,22 +41,26 @@ pub fn is_credential_name(name: &str) -> bool {
     CREDENTIAL_NAME_PARTS.iter().any(|part| name.contains(part))
 }
 
-/// What is stored of a request's query.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub struct RetainedQuery {
-    /// The [`QUERY_HEADER`], unless there are no parameters.
-    pub header: Option<Header>,
-    /// Whether parameters were left out because of [`QUERY_BYTES_MAX`].
-    pub is_truncated: bool,
-}
+/// A query exceeds [`QUERY_BYTES_MAX`] in its stored form.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the query exceeds {QUERY_BYTES_MAX} bytes")]
+pub struct QueryTooLong;
 
-/// Masks the secrets in a query, and escapes what a URL cannot contain.
+/// Masks the secrets in a query, and escapes what a URL cannot contain. Returns the [`QUERY_HEADER`], unless there
+/// are no parameters.
 ///
 /// A value is masked if its name suggests a credential or is one of `secret_names`. A parameter for which
 /// `reveals_secret` returns `true` is masked too, and is left out if the secret is in its name.
-pub fn retain(query: &str, secret_names: &[&str], reveals_secret: impl Fn(&str) -> bool) -> RetainedQuery {
+///
+/// # Errors
+///
+/// Fails if the result exceeds [`QUERY_BYTES_MAX`].
+pub fn retain(
+    query: &str,
+    secret_names: &[&str],
+    reveals_secret: impl Fn(&str) -> bool,
+) -> Result<Option<Header>, QueryTooLong> {
     let mut kept = String::new();
-    let mut is_truncated = false;
     for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
         let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
         if reveals_secret(name) {
@@ -65,14 +70,12 @@ pub fn retain(query: &str, secret_names: &[&str], reveals_secret: impl Fn(&str) 
             && (parameter_names(parameter).any(|name| is_secret_name(&name, secret_names)) || reveals_secret(value));
         let parameter = if is_secret { format!("{}={MASK}", escape(name)) } else { escape(parameter) };
         let separator = if kept.is_empty() { "" } else { "&" };
-        if kept.len() + separator.len() + parameter.len() > QUERY_BYTES_MAX {
-            is_truncated = true;
-        } else {
-            kept.extend([separator, &parameter]);
-        }
+        kept.extend([separator, &parameter]);
     }
-    let header = (!kept.is_empty()).then(|| Header { name: QUERY_HEADER.to_owned(), value: kept.into() });
-    RetainedQuery { header, is_truncated }
+    if kept.len() > QUERY_BYTES_MAX {
+        return Err(QueryTooLong);
+    }
+    Ok((!kept.is_empty()).then(|| Header { name: QUERY_HEADER.to_owned(), value: kept.into() }))
 }
 
 /// Returns `true` if the decoded name of a parameter suggests a credential, or is one of `secret_names`.
@@ -122,7 +125,7 @@ mod tests {
     use crate::model::url::join;
 
     fn retained(query: &str) -> String {
-        let header = retain(query, &["X-Shop"], |text| text == "hunter2").header;
+        let header = retain(query, &["X-Shop"], |text| text == "hunter2").unwrap();
         header.map(|header| String::from_utf8(header.value.into()).unwrap()).unwrap_or_default()
     }
 
@@ -136,14 +139,14 @@ mod tests {
         }
         assert_eq!(retained("a=1;token=x&b=hunter2&hunter2"), "a=<redacted>&b=<redacted>");
         assert_eq!(retained("a=<redacted>&é=\" #"), "a=%3Credacted%3E&%C3%A9=%22%20%23");
-        assert_eq!(retain("&&", &[], |_| false), RetainedQuery::default());
+        assert_eq!(retain("&&", &[], |_| false), Ok(None));
     }
 
     #[test]
-    fn parameter_that_does_not_fit_is_left_out_whole() {
-        let query = format!("a=1&long={}&b=2", "x".repeat(QUERY_BYTES_MAX));
-        assert!(retain(&query, &[], |_| false).is_truncated);
-        assert_eq!(retained(&query), "a=1&b=2");
+    fn query_is_kept_whole_or_refused() {
+        let query = format!("a={}", "x".repeat(QUERY_BYTES_MAX - 2));
+        assert_eq!(retained(&query), query);
+        assert_eq!(retain(&format!("{query}x"), &[], |_| false), Err(QueryTooLong));
     }
 
     // FWD-4

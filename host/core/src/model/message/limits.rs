@@ -8,6 +8,7 @@ use http::{HeaderName, HeaderValue};
 use super::is_reserved_header;
 use crate::model::event::CONTENT_TYPE_BYTES_MAX;
 use crate::model::header::Header;
+use crate::model::query::{QUERY_BYTES_MAX, QUERY_HEADER};
 
 /// Maximum number of custom headers per request. Servers commonly accept about 100 headers in total.
 pub const HEADERS_MAX: usize = 64;
@@ -81,9 +82,20 @@ pub fn check_content_type(content_type: String) -> Result<String, MessagePartErr
 pub fn check_header(name: &str, value: Bytes) -> Result<Header, MessagePartError> {
     let name_bytes = name.len();
     let value_bytes = value.len();
-    if name_bytes > HEADER_NAME_BYTES_MAX || value_bytes > HEADER_VALUE_BYTES_MAX {
+    // A flow can pass on the query of any event.
+    let value_bytes_max = if name == QUERY_HEADER { QUERY_BYTES_MAX } else { HEADER_VALUE_BYTES_MAX };
+    if name_bytes > HEADER_NAME_BYTES_MAX || value_bytes > value_bytes_max {
         return Err(MessagePartError::HeaderTooLong { name_bytes, value_bytes });
     }
+    check_received_header(name, value)
+}
+
+/// Like [`check_header`], for a header whose size intake has already bounded.
+///
+/// # Errors
+///
+/// Fails if the name is reserved, or the name or the value is invalid.
+pub fn check_received_header(name: &str, value: Bytes) -> Result<Header, MessagePartError> {
     let name = HeaderName::from_bytes(name.as_bytes()).map_err(|_| MessagePartError::InvalidHeaderName)?;
     if is_reserved_header(name.as_str()) {
         return Err(MessagePartError::ReservedHeader(name));
