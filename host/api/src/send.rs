@@ -78,7 +78,7 @@ pub struct SendMessage {
     /// Time in RFC 3339 format from which the message is no longer sent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expire_at: Option<Timestamp>,
-    /// On an ordered destination, messages with the same key are delivered in order. 1 to 255 bytes.
+    /// Messages with the same key are delivered in order, unless the destination's `ordering` is `none`. 1 to 255 bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ordering_key: Option<String>,
     /// Makes retries safe: the tenant's first use of a key is the only one that stores anything.

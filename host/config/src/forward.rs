@@ -168,7 +168,7 @@ pub(super) fn check_destinations(pack: &PackFile, destinations: &Destinations) -
         let problem = match destinations.get(name) {
             None => "is missing: forwarded events wait unless the API has created it",
             Some(destination) if is_ordered && destination.ordering == Ordering::None => {
-                "ignores the order of `order_by`: add `ordering = \"exact\"`"
+                "ignores the order of `order_by`: remove `ordering = \"none\"`"
             }
             Some(_) => continue,
         };

@@ -24,14 +24,17 @@ use std::time::Duration;
 
 use forebay_api::{DestinationOrigin, DestinationStatus, MissingSecret};
 use forebay_core::health::{self, Finding};
-use forebay_core::model::destination::{Destination, Destinations, OWNED_ORDERING};
+use forebay_core::model::destination::{DEFAULT_ORDERING, Destination, Destinations, OWNED_ORDERING};
 use forebay_core::model::destination_lane::Ordering;
 use forebay_core::model::names::{DestinationName, PackName, TenantName};
 use forebay_core::model::pack::DeclaredDestination;
+use forebay_core::model::url;
 use forebay_platform::env::{self, TaskDisabled};
 use forebay_platform::secrets::Secrets;
+use forebay_sql::destination::Family;
 use forebay_store::{DestinationRow, Store, StoreError};
 use forebay_tenants::{ApiPreset, Tenants};
+use serde_json::Value;
 use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -277,6 +280,7 @@ impl DestinationRegistry {
             origin,
             version: row.map(|row| row.version),
             settings: destination.as_ref().map(Into::into),
+            stored_settings: row.filter(|_| error.is_some()).and_then(|row| redact_settings(&row.document)),
             error,
             missing_secrets: destination.iter().flat_map(|destination| self.missing_secrets(destination)).collect(),
             pending: None,
@@ -332,7 +336,7 @@ impl DestinationRegistry {
             match resources.owned_destination(name, |document| self.parse_or_log(name, document)) {
                 Some(destination) => destinations.insert(destination),
                 // It is removed or invalid. All owned destinations have the same ordering, so none is remembered.
-                None => destinations.remove(name, Ordering::None),
+                None => destinations.remove(name, DEFAULT_ORDERING),
             }
         }
         self.apply(destinations, publisher);
@@ -426,6 +430,21 @@ fn secret_finding(destination: &Destination, tenants: &[TenantName], secrets: &S
     destination.signing_secret()?;
     let lookups = tenants.iter().map(|tenant| (tenant, check_secret(destination, tenant, secrets)));
     Some(health::check_secret(format_args!("destination `{}`", destination.name), lookups))
+}
+
+/// Returns the keys of a stored `document` that may be invalid, without the parts of its URL that may be secret.
+fn redact_settings(document: &str) -> Option<BTreeMap<String, Value>> {
+    let mut keys: BTreeMap<String, Value> = serde_json::from_str(document).ok()?;
+    keys.remove(forebay_tenants::TENANT_KEYS);
+    if let Some(Value::String(text)) = keys.get_mut("url") {
+        match url::parse(text) {
+            Ok(url) => *text = forebay_api::redact_url(&url),
+            // A database's login is a credential, and so is not in its URL.
+            Err(_) if Family::of_url(text).is_some() && !text.contains('@') => {}
+            Err(_) => "…".clone_into(text),
+        }
+    }
+    Some(keys)
 }
 
 fn duplicate_warning(name: &DestinationName) -> Finding {

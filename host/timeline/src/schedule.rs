@@ -509,7 +509,10 @@ impl Schedule {
         destinations: &Destinations,
     ) -> LaneNumber {
         batch.set_ordering(&name.destination, mode);
-        let number = batch.get_or_create_lane(name);
+        // The keys of an unknown destination must not evade the limits that it will have. An owned one has key lanes.
+        let destination = destinations.get(&name.destination);
+        let has_key_lanes = destination.map_or(name.destination.is_owned(), |destination| destination.has_key_lanes);
+        let number = if has_key_lanes { batch.get_or_create_lane(name) } else { batch.get_or_overflow(name) };
         self.register(number, &batch.lane(number).name, destinations);
         number
     }

@@ -179,7 +179,7 @@ async fn measure(args: &Arguments, build: &Build, host_count: u8, env: &Env) -> 
         reply.clone()
     })
     .await?;
-    let limit = format!("in_flight_messages = {limit}\ndeadline_ms = 300_000");
+    let limit = format!("ordering = 'none'\nin_flight_messages = {limit}\ndeadline_ms = 300_000");
     let mut settings = format!("{LOOPBACK_ALLOWED}{}", destination("notifications", receiver.address, &limit));
     let server = start_server(args.database)?;
     let (mut proxy, mut snapshot_url) = (None, None);

@@ -102,7 +102,7 @@ async fn messages_wait_while_destination_is_missing() -> anyhow::Result<()> {
     // The message due tomorrow is still pending.
     let (code, _, error) = run(&harness, &["destination", "delete", "notifications"]);
     assert!(code == Some(4) && error.contains("1 message is pending for `notifications`"), "{error}");
-    let (code, _, error) = run(&harness, &["destination", "set", "notifications", "ordering=exact"]);
+    let (code, _, error) = run(&harness, &["destination", "set", "notifications", "ordering=none"]);
     assert!(code == Some(4) && error.contains("1 message is pending"), "{error}");
     let (code, response, _) = run(&harness, &["destination", "delete", "notifications", "--pending", "wait", "--json"]);
     assert_eq!((code, &response["pending"]["messages"]), (Some(0), &1.into()));

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use crate::support::cli;
 use crate::support::harness::{Harness, edit_config, signed};
 use crate::support::partial_request::PartialRequest;
-use crate::support::received;
+use crate::support::{received, wait};
 
 async fn post(harness: &Harness, body: Value) -> anyhow::Result<HttpResponse> {
     harness.admin().post("/api/v1/messages?tenant=demo", body).await
@@ -78,6 +78,25 @@ async fn cli_sends_exact_bodies_in_order() -> anyhow::Result<()> {
     harness.settle_all().await?;
     let expected = bodies.into_iter().map(String::into_bytes).chain([binary]);
     assert!(harness.sink.received().into_iter().map(|request| request.body).eq(expected));
+    Ok(())
+}
+
+// LAN-4, LAN-7
+#[tokio::test(flavor = "multi_thread")]
+async fn keyed_messages_are_in_order_by_default_and_block_no_others() -> anyhow::Result<()> {
+    let mut harness = Harness::prepare(&[], "").await?;
+    edit_config(&harness, |text| text + &destination("wide", harness.sink.address(), "partitions = 2"))?;
+    harness.restart().await?;
+    let keyed = |key: Value, body: &str| json!({"destination": "wide", "ordering_key": key, "body_text": body});
+    let mut messages = Vec::from_iter((0..8).map(|number| keyed(json!("k"), &number.to_string())));
+    messages[0]["delay_ms"] = json!(3_600_000);
+    messages.extend([keyed(json!("other"), "free"), keyed(Value::Null, "free")]);
+    let results = send(&harness, json!({ "messages": messages })).await?;
+    let bodies = || Vec::from_iter(harness.sink.received().into_iter().map(|request| request.body));
+    wait::until("the others have arrived", async || Ok(bodies().len()), |count| *count >= 2).await?;
+    harness.admin().post(&format!("/api/v1/messages/{}/cancel", id(&results[0])), json!({})).await?.json()?;
+    harness.settle_all().await?;
+    assert_eq!(bodies(), ["free", "free", "1", "2", "3", "4", "5", "6", "7"]);
     Ok(())
 }
 

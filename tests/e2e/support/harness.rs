@@ -70,8 +70,10 @@ impl Harness {
 
     /// Like [`Self::prepare`], but uses an existing sink, which other hosts may share.
     pub(crate) fn prepare_with_sink(sink: Arc<Sink>, packs: &[&str], settings: &str) -> anyhow::Result<Self> {
-        let destinations =
-            ["notifications", "sink"].map(|name| destination(name, sink.address(), DESTINATION_SETTINGS));
+        // The pack `github` keys its messages by repository, and the tests of one repository need them concurrent.
+        let unordered = format!("ordering = 'none'\n{DESTINATION_SETTINGS}");
+        let destinations = [("notifications", unordered.as_str()), ("sink", DESTINATION_SETTINGS)]
+            .map(|(name, settings)| destination(name, sink.address(), settings));
         let settings = format!("{NO_EGRESS}{SETTINGS}{LOOPBACK_ALLOWED}{}{settings}", destinations.concat());
         Ok(Self { deployment: deployment(packs, &settings)?, sink, host: None })
     }

@@ -69,7 +69,7 @@ struct MessageArguments {
     /// Time from which the message is no longer sent (RFC 3339)
     #[arg(long, value_name = "TIME")]
     expire_at: Option<Timestamp>,
-    /// On an ordered destination, messages with the same key are delivered in order
+    /// Messages with the same key are delivered in order
     #[arg(long, value_name = "KEY")]
     ordering_key: Option<String>,
     /// Makes the command safe to repeat

@@ -30,6 +30,9 @@ pub const OWNED_DESTINATIONS_MAX: usize = 16;
 /// makes the shards rebuild their indexes of the pending messages, which all tenants share.
 pub const OWNED_ORDERING: Ordering = Ordering::Exact;
 
+/// Ordering of a shared destination that sets none. An unknown one has it too, so that defining it moves no message.
+pub const DEFAULT_ORDERING: Ordering = Ordering::Exact;
+
 /// Number of buckets for owned destinations. Bucket 0 has the shared ones.
 const OWNED_BUCKETS: u64 = 128;
 
@@ -115,7 +118,7 @@ impl Destinations {
         Arc::make_mut(bucket).insert(destination.name.clone(), destination);
     }
 
-    /// Removes a destination. Its pending messages keep `ordering`; with [`Ordering::None`] it is forgotten entirely.
+    /// Removes a destination. Its pending messages keep `ordering`; with the default it is forgotten entirely.
     pub fn remove(&mut self, name: &DestinationName, ordering: Ordering) {
         if let Some(bucket) = self.active.get_mut(&bucket_of(name)) {
             Arc::make_mut(bucket).remove(name);
@@ -123,20 +126,23 @@ impl Destinations {
                 self.active.remove(&bucket_of(name));
             }
         }
-        if ordering == Ordering::None {
+        if ordering == DEFAULT_ORDERING {
             self.removed.remove(name);
         } else {
             self.removed.insert(name.clone(), ordering);
         }
     }
 
-    /// Returns the ordering of a destination, or [`Ordering::None`] if it is shared and unknown.
+    /// Returns the ordering of a destination, or [`DEFAULT_ORDERING`] if it is shared and unknown.
     pub fn ordering_of(&self, name: &DestinationName) -> Ordering {
         if name.is_owned() {
             return OWNED_ORDERING;
         }
+        if name.is_timer() {
+            return TIMER_DELIVERY_POLICY.ordering;
+        }
         let active = self.get(name).map(|destination| destination.ordering);
-        active.or_else(|| self.removed.get(name).copied()).unwrap_or(Ordering::None)
+        active.or_else(|| self.removed.get(name).copied()).unwrap_or(DEFAULT_ORDERING)
     }
 }
 
@@ -175,6 +181,9 @@ pub struct Destination {
     pub pack_retries: bool,
     /// Ordering guarantee.
     pub ordering: Ordering,
+    /// Whether an `exact` key may get a lane of its own. If not, the keys share the overflow lane and its limits, so
+    /// that many keys do not mean as many concurrent requests.
+    pub has_key_lanes: bool,
     /// In-flight limits for the destination's lanes.
     pub limits: LaneLimits,
     /// Whether the limit on bytes is configured. A configured limit holds for all hosts together, while the default one
@@ -182,7 +191,7 @@ pub struct Destination {
     pub has_byte_limit: bool,
     /// Scheduling weight relative to other destinations; at least 1.
     pub weight: u32,
-    /// Number of shards that each tenant's messages are spread over; 1 if the destination is ordered.
+    /// Number of shards that each tenant's unordered messages are spread over.
     pub partitions: u16,
 }
 
@@ -306,7 +315,7 @@ pub struct DeliveryPolicy {
 pub const DEFAULT_DELIVERY_POLICY: DeliveryPolicy = DeliveryPolicy {
     retry: RetryPolicy::outlasting_outage(Duration::from_secs(1), Duration::from_secs(3_600)),
     uncertain: UncertainPolicy::Retry,
-    ordering: Ordering::None,
+    ordering: DEFAULT_ORDERING,
     limits: LaneLimits::exact(64, 16 << 20),
     weight: 1,
 };
@@ -353,9 +362,9 @@ pub fn delivery_policy(destinations: &Destinations, name: &DestinationName) -> O
 }
 
 impl Destination {
-    /// Creates an unsigned destination with [`DEFAULT_DELIVERY_POLICY`] and [`DEFAULT_DEADLINE`].
+    /// Creates an unsigned, unordered destination with [`DEFAULT_DEADLINE`] and otherwise [`DEFAULT_DELIVERY_POLICY`].
     pub fn new(name: DestinationName, url: http::Uri) -> Self {
-        let DeliveryPolicy { retry, uncertain, ordering, limits, weight } = DEFAULT_DELIVERY_POLICY;
+        let DeliveryPolicy { retry, uncertain, limits, weight, .. } = DEFAULT_DELIVERY_POLICY;
         Self {
             name,
             target: Target::Http(HttpTarget::new(url)),
@@ -366,7 +375,8 @@ impl Destination {
             retry,
             uncertain,
             pack_retries: true,
-            ordering,
+            ordering: Ordering::None,
+            has_key_lanes: true,
             limits,
             has_byte_limit: false,
             weight,
@@ -406,11 +416,10 @@ impl Destination {
 
     /// Returns which shards the destination's messages may be stored in.
     pub fn spread(&self) -> Spread {
-        // Order and a configured limit are enforced only within a shard, so a step may change its shard only if neither
-        // applies. The limit on messages is adaptive exactly if none is configured.
-        let keeps_steps_local =
-            self.ordering == Ordering::None && self.limits.adaptive_max.is_some() && !self.has_byte_limit;
-        Spread { partitions: self.partitions, keeps_steps_local }
+        // A configured limit is enforced only within a shard, so a step may change its shard only if there is none. The
+        // limit on messages is adaptive exactly if none is configured.
+        let keeps_steps_local = self.limits.adaptive_max.is_some() && !self.has_byte_limit;
+        Spread { partitions: self.partitions, keeps_steps_local, is_ordered: self.ordering != Ordering::None }
     }
 
     /// Returns the delivery policy.
@@ -433,11 +442,13 @@ pub struct Spread {
     /// Whether a step goes to a shard of its run's host, if another host owns the chosen one (STP-17). The host that
     /// has the flow in memory then sends the request and receives the response itself.
     pub keeps_steps_local: bool,
+    /// Whether messages with an ordering key stay in the home shard, because order holds only within one.
+    pub is_ordered: bool,
 }
 
 impl Spread {
     /// All of them are in one shard.
-    pub const NONE: Self = Self { partitions: 1, keeps_steps_local: false };
+    pub const NONE: Self = Self { partitions: 1, keeps_steps_local: false, is_ordered: true };
 }
 
 /// A lane's in-flight limits may be at most `1 / DESTINATION_SHARE_DIVISOR` of the host's. Even a lone tenant gets only
@@ -482,15 +493,15 @@ mod tests {
     #[test]
     fn removed_destination_keeps_its_ordering() {
         let name: DestinationName = "orders".parse().unwrap();
-        let mut destinations: Destinations = [destination("orders", Ordering::Exact)].into_iter().collect();
-        destinations.remove(&name, Ordering::Exact);
+        let mut destinations: Destinations = [destination("orders", Ordering::None)].into_iter().collect();
+        destinations.remove(&name, Ordering::None);
         assert_eq!((destinations.len(), delivery_policy(&destinations, &name)), (0, None));
-        assert_eq!(destinations.ordering_of(&name), Ordering::Exact);
+        assert_eq!(destinations.ordering_of(&name), Ordering::None);
         destinations.insert(destination("orders", Ordering::Hashed { domains: 4 }));
         assert_eq!(destinations.ordering_of(&name), Ordering::Hashed { domains: 4 });
-        assert_eq!(destinations.ordering_of(&"other".parse().unwrap()), Ordering::None);
-        destinations.remove(&name, Ordering::None);
-        assert_eq!(destinations, Destinations::default(), "a removed unordered destination is forgotten");
+        assert_eq!(destinations.ordering_of(&"other".parse().unwrap()), DEFAULT_ORDERING);
+        destinations.remove(&name, DEFAULT_ORDERING);
+        assert_eq!(destinations, Destinations::default(), "one with the default ordering is forgotten");
     }
 
     // TEN-9
@@ -500,7 +511,7 @@ mod tests {
         let mut after = before.clone();
         after.insert(destination("crm", Ordering::None));
         after.get_mut(&"t1.hooks".parse().unwrap()).unwrap().weight = 2;
-        after.remove(&"t2.hooks".parse().unwrap(), Ordering::None);
+        after.remove(&"t2.hooks".parse().unwrap(), DEFAULT_ORDERING);
         let changed: Vec<_> = after.changed_since(&before).into_iter().map(DestinationName::as_str).collect();
         assert_eq!(changed, ["crm", "t1.hooks", "t2.hooks"]);
         assert!(after.unshared_names(&before).count() < 250);

@@ -15,7 +15,8 @@ use std::time::Duration;
 use forebay_core::http::ResponseRule;
 use forebay_core::model::destination::{
     ADAPTIVE_LIMIT_MAX, AccessPolicy, DEFAULT_DEADLINE, DEFAULT_DELIVERY_POLICY, DEFAULT_IDEMPOTENCY_HEADER,
-    DESTINATION_SHARE_DIVISOR, Destination, HttpTarget, LaneLimits, OWNED_ORDERING, StepTimeouts, Target,
+    DEFAULT_ORDERING, DESTINATION_SHARE_DIVISOR, Destination, HttpTarget, LaneLimits, OWNED_ORDERING, StepTimeouts,
+    Target,
 };
 use forebay_core::model::destination_lane::Ordering;
 use forebay_core::model::idempotence::{Idempotence, IdempotentRequests};
@@ -136,9 +137,10 @@ section! {
         /// For a database: maximum number of connections from each host.
         #[schemars(range(min = 1, max = 64))]
         connections: u16 = 16,
-        /// Exact limit on each tenant's unordered messages and steps in flight. Must not exceed half of
-        /// `publish.in_flight_max`. By default the limit follows the destination: it grows up to 1,024
-        /// while that raises throughput, and shrinks when requests are refused or come near their timeout.
+        /// Exact limit on each tenant's unordered messages and steps in flight. Unless `ordering` is set, it also
+        /// applies, separately, to the messages with an ordering key. Must not exceed half of `publish.in_flight_max`.
+        /// By default the limit follows the destination: it grows up to 1,024 while that raises throughput, and shrinks
+        /// when requests are refused or come near their timeout.
         #[schemars(range(min = 1, max = 32_768))]
         in_flight_messages: Option<u32> = None,
         /// The value at which a limit that follows the destination starts. Raise it for a slow API that takes many
@@ -150,16 +152,17 @@ section! {
         /// host.
         #[schemars(range(min = 1, max = 65_536))]
         in_flight_mib: Option<u32> = None,
-        /// Ordering mode for messages with the same ordering key. `none` does not preserve order, `exact` uses one lane
-        /// per key, and `hashed` spreads keys over `ordering_domains` lanes. An ordered lane has one message in flight,
-        /// and a retrying or uncertain message blocks those behind it. Changing the mode rebuilds every shard index.
-        ordering: RawOrdering = RawOrdering::None,
+        /// Ordering mode for messages with the same ordering key. By default they are sent in order, and all keys share
+        /// one in-flight limit. `exact` gives each key a lane outside that limit, `hashed` spreads keys over
+        /// `ordering_domains` lanes, and `none` does not preserve order. A retrying or uncertain message blocks those
+        /// behind it. A change to or from `hashed` or `none` rebuilds every shard index.
+        ordering: Option<RawOrdering> = None,
         /// Number of lanes per tenant when `ordering` is `hashed`.
         #[schemars(range(min = 1, max = 4_096))]
         ordering_domains: u16 = 64,
         /// Number of shards that each tenant's messages are spread over, so that several hosts can send them. Each
-        /// partition has its own in-flight limits and circuit. Requires `ordering = "none"`, and neither
-        /// `in_flight_messages` nor `in_flight_mib`.
+        /// partition has its own in-flight limits and circuit. Messages that are kept in order stay on one shard.
+        /// Cannot be combined with `in_flight_messages` or `in_flight_mib`.
         #[schemars(range(min = 1, max = 64))]
         partitions: u16 = 1,
         /// Scheduling weight relative to other destinations.
@@ -207,10 +210,6 @@ impl RawDestination {
             Some(_) => self.sql_target(name, report).map(Target::Sql),
             None => self.http_target(name, report).map(Target::Http),
         };
-        if self.partitions > 1 && self.ordering != RawOrdering::None {
-            report
-                .reject(&path("partitions"), "must be 1 unless `ordering` is `none`: order holds only within a shard");
-        }
         if self.partitions > 1 && (self.in_flight_messages.is_some() || self.in_flight_mib.is_some()) {
             report.reject(
                 &path("partitions"),
@@ -251,10 +250,12 @@ impl RawDestination {
             // Changing the ordering rebuilds queues that all tenants share, so it is fixed for an owned destination.
             ordering: match self.ordering {
                 _ if is_owned => OWNED_ORDERING,
-                RawOrdering::None => Ordering::None,
-                RawOrdering::Exact => Ordering::Exact,
-                RawOrdering::Hashed => Ordering::Hashed { domains: self.ordering_domains },
+                None => DEFAULT_ORDERING,
+                Some(RawOrdering::None) => Ordering::None,
+                Some(RawOrdering::Exact) => Ordering::Exact,
+                Some(RawOrdering::Hashed) => Ordering::Hashed { domains: self.ordering_domains },
             },
+            has_key_lanes: is_owned || self.ordering.is_some(),
             limits: lane_limits(self.in_flight_messages, self.in_flight_initial, bytes as u64, limits),
             has_byte_limit: self.in_flight_mib.is_some(),
             weight: self.weight,
@@ -491,9 +492,9 @@ pub(super) fn parse_ordering(document: &str) -> Option<Ordering> {
     let document: Map<String, Value> = serde_json::from_str(document).ok()?;
     let defaults = RawDestination::default();
     let field = |key: &str| document.get(key).filter(|value| !value.is_null());
-    let mode = field("ordering").map_or(Ok(defaults.ordering), RawOrdering::deserialize).ok()?;
+    let Some(mode) = field("ordering") else { return Some(DEFAULT_ORDERING) };
     let domains = field("ordering_domains").map_or(Ok(defaults.ordering_domains), u16::deserialize);
-    match mode {
+    match RawOrdering::deserialize(mode).ok()? {
         RawOrdering::None => Some(Ordering::None),
         RawOrdering::Exact => Some(Ordering::Exact),
         RawOrdering::Hashed => domains.ok().filter(|domains| *domains > 0).map(|domains| Ordering::Hashed { domains }),

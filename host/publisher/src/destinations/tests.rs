@@ -82,7 +82,7 @@ impl Harness {
 async fn config_overrides_stored_and_invalid_ones_are_reported() {
     let harness = Harness::open().await;
     let mut changes = harness.registry.subscribe();
-    harness.set("crm", r#"{"url":"https://crm.example/","ordering":"exact"}"#).await;
+    harness.set("crm", r#"{"url":"https://crm.example/","ordering":"none"}"#).await;
     assert!(changes.has_changed().unwrap());
     changes.mark_unchanged();
     harness.set("fixed", r#"{"url":"https://other.example/"}"#).await;
@@ -110,9 +110,9 @@ async fn config_overrides_stored_and_invalid_ones_are_reported() {
     // A removed destination keeps its ordering until it is forgotten.
     harness.change("crm", ResourceOp::Remove).await;
     assert_eq!(harness.names(), ["fixed"]);
-    assert_eq!(harness.registry.subscribe().borrow().ordering_of(&"crm".parse().unwrap()), Ordering::Exact);
-    harness.change("crm", ResourceOp::Purge).await;
     assert_eq!(harness.registry.subscribe().borrow().ordering_of(&"crm".parse().unwrap()), Ordering::None);
+    harness.change("crm", ResourceOp::Purge).await;
+    assert_eq!(harness.registry.subscribe().borrow().ordering_of(&"crm".parse().unwrap()), Ordering::Exact);
 }
 
 // LAN-6

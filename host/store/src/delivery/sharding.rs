@@ -5,9 +5,9 @@
 //! consecutive shards, and a run's step may go to a shard of the host that executes the run.
 //!
 //! Ordering and in-flight limits are enforced only within a shard, which is why a lane stays in one by default. An
-//! operator can partition a busy destination instead. A *step* is a request that a flow waits for. Sending it from the
-//! run's own host lets the response reach the run while that is still in memory, so steps stay local unless the
-//! destination is ordered or has a configured limit (STP-17).
+//! operator can partition a busy destination instead, which spreads its unordered messages. A *step* is a request that
+//! a flow waits for. Sending it from the run's own host lets the response reach the run while that is still in memory,
+//! so steps stay local unless the destination has a configured limit (STP-17).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -79,6 +79,9 @@ impl Partitions {
     pub(crate) fn shard_of(&self, tenant: &TenantName, message: &NewMessage, shards: u16) -> ShardId {
         let home = shard_of(tenant, &message.destination, shards);
         let spread = self.spread_of(&message.destination);
+        if spread.is_ordered && message.ordering_key.is_some() {
+            return home;
+        }
         let offset = fnv1a(message.id.as_bytes().iter().copied()) % u64::from(shards.min(spread.partitions));
         let offset = u16::try_from(offset).expect("a remainder is smaller than its divisor");
         let shard = ShardId((home.0 + offset) % shards);

@@ -95,6 +95,16 @@ impl<'a> IndexBatch<'a> {
         number
     }
 
+    /// Like [`Self::get_or_create_lane`], but maps every ordering key that has no lane yet to the overflow lane.
+    pub(crate) fn get_or_overflow(&mut self, name: &LaneName) -> LaneNumber {
+        if matches!(name.ordering, OrderingDomain::Key(_)) && !self.lanes.numbers.contains_key(name) {
+            let tenant = name.tenant.clone();
+            let destination = name.destination.clone();
+            return self.get_or_create_lane(&LaneName { tenant, destination, ordering: OrderingDomain::Overflow });
+        }
+        self.get_or_create_lane(name)
+    }
+
     /// Assigns a vacant lane number of `donor`'s endpoint to `name`, if one is available.
     fn reuse_vacant(&mut self, name: &LaneName, donor: &LaneName) -> Option<LaneNumber> {
         let endpoint = (donor.tenant.clone(), donor.destination.clone());

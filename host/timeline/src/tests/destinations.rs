@@ -130,9 +130,9 @@ async fn backlog_is_sent_in_order_once_destination_is_defined() {
     let host = harness.start().await;
     let ids = harness.emit(["a", "a", "b", "a"].map(|key| harness.keyed("ordered", key)).into()).await;
     harness.wait_for_block_reason(&host, ids[0], BlockReason::Capability).await;
-    assert_eq!(host.lanes_to("ordered").await, [("acme/ordered".to_owned(), 0)], "an unknown destination is unordered");
-    harness.set_destination("ordered", "hold", json!({"ordering": "exact", "deadline_ms": 120_000})).await;
-    let one_per_key = [("acme/ordered:a".to_owned(), 1), ("acme/ordered:b".to_owned(), 1)];
+    assert_eq!(host.lanes_to("ordered").await, [("acme/ordered#*".to_owned(), 0)], "it has the default ordering");
+    harness.set_destination("ordered", "hold", json!({"deadline_ms": 120_000})).await;
+    let one_per_key = [("acme/ordered#*".to_owned(), 2)];
     wait_until(async || {
         host.advance(SECOND / 10);
         env::sleep(Duration::from_millis(2)).await;
@@ -160,6 +160,23 @@ async fn backlog_is_sent_in_order_once_destination_is_defined() {
     }
     arrived.retain(|id| *id != ids[2]);
     assert_eq!(arrived, [ids[0], ids[1], ids[3], successors[0]]);
+    host.stop().await;
+}
+
+// LAN-1, LAN-7
+#[tokio::test(flavor = "multi_thread")]
+async fn keys_share_the_in_flight_limit_by_default() {
+    let mut harness = Harness::new().await;
+    harness.set_destination("narrow", "hold", json!({"in_flight_messages": 2, "deadline_ms": 120_000})).await;
+    let host = harness.start().await;
+    let ids = harness.emit(["a", "b", "c"].map(|key| harness.keyed("narrow", key)).into()).await;
+    harness.receiver.wait_for_hanging(2).await;
+    harness.barrier().await;
+    assert_eq!(host.lanes_to("narrow").await, [("acme/narrow#*".to_owned(), 2)]);
+    harness.receiver.release();
+    for id in ids {
+        harness.wait_for_state(id, MessageState::Published).await;
+    }
     host.stop().await;
 }
 
@@ -191,7 +208,7 @@ async fn change_of_ordering_does_not_wait_for_a_hanging_destination() {
     let ordered_ids = harness.emit(["a", "a"].map(|key| harness.keyed("ordered", key)).into()).await;
     harness.wait_for_block_reason(&host, ordered_ids[0], BlockReason::Capability).await;
     let epoch = harness.store.shards().list().await.unwrap()[0].epoch;
-    harness.set_destination("ordered", "ok", json!({"ordering": "exact"})).await;
+    harness.set_destination("ordered", "ok", json!({"ordering": "hashed"})).await;
     wait_until(async || harness.store.shards().list().await.unwrap()[0].epoch > epoch).await;
     host.wait_until_active().await;
     for id in ordered_ids {

@@ -95,7 +95,7 @@ async fn resize_waits_for_live_hosts_and_fences_frozen_ones() {
 #[tokio::test]
 async fn partitions_spread_one_destination_over_shards() {
     let fixture = start_with(|options| options.shards = Some(8)).await;
-    let spread = forebay_core::model::destination::Spread { partitions: 4, keeps_steps_local: false };
+    let spread = forebay_core::model::destination::Spread { partitions: 4, keeps_steps_local: false, is_ordered: true };
     fixture.store.shards().set_spreads([("wide".parse().unwrap(), spread)].into_iter());
     for (destination, expected) in [("wide", 4), ("narrow", 1)] {
         let mut shards = std::collections::BTreeSet::new();
