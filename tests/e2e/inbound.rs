@@ -5,6 +5,7 @@ mod batches;
 mod coalescing;
 mod cutover;
 mod forward;
+mod hosts;
 mod overload;
 mod pipeline;
 mod queue;

@@ -27,7 +27,7 @@ use forebay_store::Store;
 use forebay_supervisor::operational_events::OperationalEvents;
 use forebay_supervisor::stuck_runs::StuckRunSearch;
 use forebay_supervisor::{RetentionTask, Supervisor, SupervisorDeps, Watchdog, history};
-use forebay_tenants::{Credentials, Tenants, TokenClients};
+use forebay_tenants::{Credentials, HostConfiguration, Tenants, TokenClients};
 use forebay_timeline::Timeline;
 use forebay_wasm::GuestHost;
 use metrics_exporter_prometheus::PrometheusHandle;
@@ -40,7 +40,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::blobs::StoredBlobs;
 use super::checks::repeated::RepeatedChecks;
 use super::descriptors::ConnectionLimits;
-use super::{Launcher, StartError, checks, options};
+use super::{Config, Launcher, StartError, checks, options};
 
 /// A stopping host keeps serving its shards while the other hosts prepare to take them, for at most the shutdown
 /// timeout divided by this.
@@ -109,6 +109,15 @@ impl Service {
         drop(self.stop);
         // A panic has already been logged, and the task has finished either way.
         let _ = self.task.await;
+    }
+}
+
+/// Returns what the other hosts of the database need to know of `config`.
+fn host_configuration(config: &Config) -> HostConfiguration {
+    HostConfiguration {
+        destinations: config.destinations.values().map(|destination| destination.name.clone()).collect(),
+        notifications: config.notifications.clone(),
+        ..HostConfiguration::default()
     }
 }
 
@@ -283,7 +292,7 @@ impl RunningApp {
         tenants.credentials().follow_destinations(registry.subscribe());
         tenants.convert_format_0().await?;
         // A binding is a tenant's overrides for a destination, and must not outlive it. On a database server, a
-        // destination that this host lacks may be in the configuration of another, so its bindings are kept.
+        // destination that this host lacks may be in the configuration of another, so the supervisor decides.
         let is_only_host = config.database_url.is_none();
         tenants.resources().purge_stale_bindings(|name| is_only_host && !registry.is_configured(name)).await?;
         let blobs = Blobs::open(options::blobs(config, directories), self.store.clone(), env.clone()).await;
@@ -337,7 +346,8 @@ impl RunningApp {
         let Shared { tenants, registry, .. } = shared;
         // The base of the webhook URLs that flows register at a provider when a tenant connects its account.
         let base = admin::connection_base(config.intake.public_url.as_deref(), intake.listener.scheme(), intake.addr);
-        let options = options::supervise(config, &shared.directory, directories, &guests, base);
+        let mut options = options::supervise(config, &shared.directory, directories, &guests, base);
+        options.host = self.store.is_shared().then(|| (launcher.host_id, host_configuration(config)));
         let (threads, guest_runtime) = GuestRuntime::start().map_err(StartError::during("start guest runtime"))?;
         self.started.guest_runtime = Some(threads);
         // Residents are waiting runs whose guests stay in memory, using what executing guests leave of the budget. The

@@ -34,6 +34,7 @@ pub mod history;
 mod loader;
 pub mod operational_events;
 mod patrol;
+mod peers;
 mod playback;
 mod pool;
 mod pools;
@@ -68,7 +69,7 @@ pub use dry_run::DryRunner;
 pub use error::RolloutError;
 use forebay_admission::{RouteConflict, RouteTable};
 use forebay_core::health::{Finding, Severity};
-use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::ids::{HostId, WorkItemId};
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::{DeclaredDestination, GenerationNumber, Manifest};
 use forebay_core::model::queue::QueueClass;
@@ -79,7 +80,7 @@ use forebay_platform::env::{self, Env};
 use forebay_publisher::{Databases, StepLanes};
 use forebay_scheduler::{ClaimOptions, ManualClaimResult, PressureProbes, ProbeStatus};
 use forebay_store::{Store, StoreError};
-use forebay_tenants::{Credentials, ResourceCache};
+use forebay_tenants::{Credentials, HostConfiguration, ResourceCache};
 use forebay_wasm::{GuestHost, PackFile, generation_label};
 use metrics::{describe_counter, describe_gauge, gauge};
 pub use pool::Pool;
@@ -97,6 +98,7 @@ pub use watchdog::Watchdog;
 use self::connections::ConnectionRunner;
 use self::loader::Loader;
 use self::patrol::{Patrol, Wakeup, probe};
+use self::peers::{Peers, Roster};
 use self::pools::Pools;
 use self::reconciler::Reconciler;
 use self::routes::Routes;
@@ -130,9 +132,11 @@ pub fn describe() {
 pub struct SuperviseOptions {
     /// Tenants that this host serves.
     pub tenants: TenantDirectory,
-    /// Data directory. It is monitored for free disk space. It also records this host's *forwards*, the packs without
-    /// code that its configuration defines, so that the next start can deactivate those that were removed.
+    /// Data directory. It is monitored for free disk space.
     pub directory: PathBuf,
+    /// This host and what its configuration defines, if it can share its database with others. The supervisor adds the
+    /// forwards.
+    pub host: Option<(HostId, HostConfiguration)>,
     /// Claim scheduler options.
     pub claim: ClaimOptions,
     /// Executor options.
@@ -156,6 +160,7 @@ impl Default for SuperviseOptions {
         Self {
             tenants: TenantDirectory::default(),
             directory: PathBuf::from("."),
+            host: None,
             claim: ClaimOptions::default(),
             execute: ExecuteOptions::default(),
             reconcile_interval: Duration::from_secs(2),
@@ -215,14 +220,6 @@ pub enum SuperviseError {
     /// Two routes conflict.
     #[error(transparent)]
     Conflict(#[from] RouteConflict),
-    /// A file in the data directory could not be read or written.
-    #[error("failed to access {}: {error}", path.display())]
-    File {
-        /// Path of the file.
-        path: PathBuf,
-        /// The cause.
-        error: std::io::Error,
-    },
     /// A store operation failed.
     #[error("failed to install packs: {0}")]
     Store(#[from] StoreError),
@@ -276,8 +273,8 @@ impl Supervisor {
     ///
     /// # Errors
     ///
-    /// Fails if two files contain the same pack, routes conflict, or the data directory or the store fails. Some of the
-    /// packs may have been installed by then.
+    /// Fails if two files contain the same pack, routes conflict, or the store fails. Some of the packs may have
+    /// been installed by then.
     pub async fn start(
         options: SuperviseOptions,
         packs: Vec<PackFile>,
@@ -286,7 +283,16 @@ impl Supervisor {
         let supervisor = Self::new(options, deps);
         let Shared { options, deps, routes, rollouts, reconciler, tasks, .. } = &*supervisor.shared;
         deps.store.packs().ensure_tenants(&options.tenants.configured(), deps.env.now()).await?;
-        let staged = start::install_packs(&deps.store, routes, rollouts, packs, &options.directory).await?;
+        let peers = match options.host.clone() {
+            Some(host) => {
+                let resources = Arc::clone(&deps.resources);
+                Some(Peers::join(host, &packs, deps.store.clone(), resources, deps.env.clone()).await?)
+            }
+            None => None,
+        };
+        let alone = Roster::default();
+        let roster = peers.as_ref().map_or(&alone, Peers::roster);
+        let staged = start::install_packs(&deps.store, routes, rollouts, packs, roster).await?;
         supervisor.check_preconditions().await;
         reconciler.reconcile().await?;
         tasks.track(env::spawn("supervisor", patrol::run(supervisor.clone(), env::deadline(Duration::ZERO))));
@@ -304,6 +310,10 @@ impl Supervisor {
             options.connection_base.clone(),
         );
         tasks.track(env::spawn("connections", runner.run()));
+        if let Some(peers) = peers {
+            let shared = Arc::clone(&supervisor.shared);
+            tasks.track(env::spawn("peers", async move { peers.run(&shared.rollouts).await }));
+        }
         if !staged.is_empty() {
             tasks.track(env::spawn("startup activation", supervisor.clone().activate_staged(staged)));
         }

@@ -278,8 +278,9 @@ impl Rollouts {
         Ok(())
     }
 
-    /// Deactivates a pack during startup, before this host reconciles for the first time.
+    /// Deactivates a forward whose table has been removed. Each host closes its route when it next reconciles.
     pub(super) async fn unconfigure(&self, pack: &PackName) -> Result<(), StoreError> {
+        tracing::warn!(%pack, "forward is no longer configured; closing its route");
         self.store.packs().activate(pack, None, None, UnstartedRuns::Keep, self.env.now()).await.map(drop)
     }
 

@@ -7,27 +7,22 @@
 //!
 //! A *forward* is a pack without code that copies each webhook to destinations. Forwards follow the configuration
 //! instead: each start activates the configured ones and deactivates those that were removed (FWD-2). On a shared
-//! store, an active forward that this host's configuration lacks may be one that another host has added. Each host
-//! therefore records its own forwards in its data directory, and deactivates only those.
+//! store, the [`Roster`] tells which of them other hosts still have.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::sync::Arc;
-use std::{fs, io};
 
 use forebay_admission::ActiveGeneration;
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::CONFIGURED_VERSION;
 use forebay_core::model::pack::{GenerationNumber, Manifest};
-use forebay_store::{InstallMode, ServingGeneration, Store};
+use forebay_store::{Generation, InstallMode, ServingGeneration, Store};
 use forebay_wasm::{PackFile, generation_label, parse_manifest};
 
 use super::SuperviseError;
+use super::peers::Roster;
 use super::rollout::Rollouts;
 use super::routes::Routes;
-
-/// File in the data directory that lists the forwards of the previous start, one per line.
-const FORWARDS_FILE: &str = "forwards";
 
 /// A generation that was installed at startup to replace the active one.
 pub(super) struct Staged {
@@ -42,34 +37,22 @@ pub(super) async fn install_packs(
     routes: &Routes,
     rollouts: &Rollouts,
     packs: Vec<PackFile>,
-    directory: &Path,
+    roster: &Roster,
 ) -> Result<Vec<Staged>, SuperviseError> {
     let mut active = store.packs().serving_generations().await?;
     active.retain(|generation| generation.active);
-    let record = directory.join(FORWARDS_FILE);
-    let record_error = |error| SuperviseError::File { path: record.clone(), error };
-    let previous = match fs::read_to_string(&record) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
-        result => result.map_err(record_error)?,
-    };
-    let removed = validate_startup_packs(store, routes, &packs, &active, &previous).await?;
+    let removed = validate_startup_packs(store, routes, &packs, &active, roster).await?;
     for file in &packs {
         if let Some(violation) = rollouts.new_violation(file).await? {
             return Err(SuperviseError::Rejected { pack: file.manifest.name.clone(), reason: violation.0 });
         }
     }
     for pack in removed {
-        tracing::warn!(%pack, "forward is no longer configured; closing its route");
         rollouts.unconfigure(&pack).await?;
-    }
-    let forwards = packs.iter().filter(|file| is_configured(&file.manifest));
-    let current = forwards.map(|file| file.manifest.name.as_str()).collect::<Vec<_>>().join("\n");
-    if store.is_shared() && current != previous {
-        fs::write(&record, current).map_err(record_error)?;
     }
     let mut staged = Vec::new();
     for file in packs {
-        staged.extend(install_if_new(store, rollouts, file, &active).await?);
+        staged.extend(install_if_new(store, rollouts, file, &active, roster).await?);
     }
     Ok(staged)
 }
@@ -80,21 +63,23 @@ async fn validate_startup_packs(
     routes: &Routes,
     packs: &[PackFile],
     active: &[ServingGeneration],
-    previous_forwards: &str,
+    roster: &Roster,
 ) -> Result<Vec<PackName>, SuperviseError> {
     let mut names = BTreeSet::new();
     if let Some(duplicate) = packs.iter().find(|file| !names.insert(&file.manifest.name)) {
         return Err(SuperviseError::DuplicatePack(duplicate.manifest.name.clone()));
     }
-    let mut generations: Vec<ActiveGeneration> = packs
-        .iter()
-        .map(|file| ActiveGeneration {
-            pack: file.manifest.name.clone(),
-            // The file has no number yet, and the check for conflicts needs none.
-            number: GenerationNumber(0),
-            manifest: Arc::new(file.manifest.clone()),
-        })
-        .collect();
+    let mut generations = Vec::new();
+    let mut new_files = Vec::new();
+    for PackFile { manifest, digest, .. } in packs {
+        // The file has no number yet, and the check for conflicts needs none.
+        let number = GenerationNumber(0);
+        let generation = ActiveGeneration { pack: manifest.name.clone(), number, manifest: Arc::new(manifest.clone()) };
+        if store.packs().generation_by_digest(&manifest.name, *digest).await?.is_none() {
+            new_files.push(generation.clone());
+        }
+        generations.push(generation);
+    }
     let mut removed = Vec::new();
     for serving in active.iter().filter(|serving| !names.contains(&serving.pack)) {
         let Some(generation) = store.packs().generation(&serving.pack, serving.number).await? else {
@@ -102,16 +87,17 @@ async fn validate_startup_packs(
         };
         // An unparsable manifest opens no routes, so it cannot conflict. Readiness reports it.
         if let Ok(manifest) = parse_manifest(&generation.manifest) {
-            let pack = generation.pack;
-            let number = generation.number;
-            if is_configured(&manifest) {
-                if !store.is_shared() || previous_forwards.lines().any(|name| name == pack.as_str()) {
-                    removed.push(pack);
-                    continue;
-                }
-                tracing::warn!(%pack, "serving another host's forward: add its table, or run `forebay pack activate {pack}@none`");
+            let is_forward = is_configured(&manifest);
+            let Generation { pack, number, .. } = generation;
+            let other = ActiveGeneration { pack, number, manifest: Arc::new(manifest) };
+            // A new file can take over a forward's route, although hosts that have yet to restart still have its table.
+            let is_replaced =
+                || routes.check_conflicts(&[&new_files[..], std::slice::from_ref(&other)].concat()).is_err();
+            if is_forward && (!roster.may_have_forward(&other.pack) || is_replaced()) {
+                removed.push(other.pack);
+            } else {
+                generations.push(other);
             }
-            generations.push(ActiveGeneration { pack, number, manifest: Arc::new(manifest) });
         }
     }
     routes.check_conflicts(&generations)?;
@@ -119,7 +105,7 @@ async fn validate_startup_packs(
 }
 
 /// Returns `true` for a forward that was generated from the configuration.
-fn is_configured(manifest: &Manifest) -> bool {
+pub(super) fn is_configured(manifest: &Manifest) -> bool {
     manifest.forward.is_some() && manifest.version == CONFIGURED_VERSION
 }
 
@@ -129,14 +115,22 @@ async fn install_if_new(
     rollouts: &Rollouts,
     file: PackFile,
     active: &[ServingGeneration],
+    roster: &Roster,
 ) -> Result<Option<Staged>, SuperviseError> {
     let pack = file.manifest.name.clone();
     let serving = active.iter().find(|generation| generation.pack == pack).map(|generation| generation.number);
     let is_configured = is_configured(&file.manifest);
-    // A known file is left as it is. The exception is a forward that is configured but not active, which is activated
-    // again below.
+    // A known file is left as it is. The exception is a forward, whose table may have been reverted. It is activated
+    // again below, unless a host still has the table that is active, which suggests that this host's is outdated.
+    let is_reverted = match serving {
+        Some(number) if is_configured => {
+            let generation = store.packs().generation(&pack, number).await?;
+            generation.is_none_or(|generation| generation.digest != file.digest && !roster.has_table(&generation))
+        }
+        Some(_) | None => is_configured,
+    };
     if let Some(existing) = store.packs().generation_by_digest(&pack, file.digest).await?
-        && (!is_configured || serving == Some(existing))
+        && !is_reverted
     {
         // Retention may delete this generation. The record keeps a later start from taking its file for a new one,
         // which would replace every deploy since.

@@ -20,6 +20,7 @@ mod entry;
 mod erasure;
 mod exchange;
 mod format_0;
+mod hosts;
 mod keyring;
 mod lifecycle;
 mod presets;
@@ -58,6 +59,7 @@ pub use self::credentials::{
 pub use self::destinations::TENANT_KEYS;
 pub use self::encryption_check::{EncryptionCheck, check_encryption};
 pub use self::exchange::{Exchange, ExchangeError, Judgement, MatchedRule, Reply, ReplyBody};
+pub use self::hosts::HostConfiguration;
 use self::keyring::Keyring;
 pub use self::lifecycle::TenantUpdate;
 pub use self::presets::{ApiPreset, PresetError};

@@ -30,13 +30,14 @@ use tokio::sync::{Mutex, Notify};
 
 use crate::TenantError;
 use crate::entry::Entry;
+use crate::hosts::HOST_KIND;
 use crate::keyring::Keyring;
 
 pub(crate) const LINK_KIND: &str = "link";
 pub(crate) const SCHEDULES_KIND: &str = "schedules";
 pub(crate) const SECRET_KIND: &str = "secret";
 pub(crate) const SEED_KEY_KIND: &str = "seed_key";
-/// The kinds of resources that are encrypted.
+/// The kinds of resources that are always encrypted. A binding is if it has a URL.
 pub(crate) const ENCRYPTED_KINDS: [&str; 4] = [CREDENTIAL_KIND, LINK_KIND, SECRET_KIND, SEED_KEY_KIND];
 
 /// Number of times that an update is tried while other writers keep winning.
@@ -63,6 +64,8 @@ pub struct ResourceCache {
     pub(crate) grant_changed: Notify,
     /// Notified when [`ResourceCache::changed_apps`] has news.
     pub(crate) app_changed: Notify,
+    /// Notified when [`ResourceCache::host_configurations`] has news.
+    pub(crate) host_changed: Notify,
 }
 
 /// What the last successful [`ResourceCache::sync`] has achieved.
@@ -123,6 +126,7 @@ impl ResourceCache {
             credential_changed: Notify::new(),
             grant_changed: Notify::new(),
             app_changed: Notify::new(),
+            host_changed: Notify::new(),
         }
     }
 
@@ -194,6 +198,9 @@ impl ResourceCache {
                 self.app_changed.notify_one();
             }
         }
+        if key.kind == HOST_KIND {
+            self.host_changed.notify_one();
+        }
         // A schedule that names an app runs only while the tenant is connected to it, so credentials affect schedules.
         if key.kind == CREDENTIAL_KIND || key.kind == SCHEDULES_KIND {
             match &key.tenant {
@@ -202,7 +209,7 @@ impl ResourceCache {
                 None => state.schedule_changes.record_all(),
             }
         }
-        state.encrypted_revision += u64::from(ENCRYPTED_KINDS.contains(&&*key.kind));
+        state.encrypted_revision += u64::from(ENCRYPTED_KINDS.contains(&&*key.kind) || key.kind == crate::BINDING_KIND);
         // A unique key may have passed to another resource, whose change was applied first. It must then stay indexed.
         if let Some(unique_key) = state.entries.get(&key).and_then(|old| old.resource.unique_key.as_ref())
             && state.by_unique_key.get(unique_key) == Some(&key)
@@ -251,7 +258,10 @@ impl ResourceCache {
 
     /// Returns all encrypted resources.
     pub(crate) fn encrypted(&self) -> Vec<Arc<Entry>> {
-        ENCRYPTED_KINDS.map(|kind| self.list(kind)).concat()
+        let mut entries = self.list(crate::BINDING_KIND);
+        entries.retain(|entry| crate::keyring::key_id(entry).is_some());
+        entries.extend(ENCRYPTED_KINDS.map(|kind| self.list(kind)).concat());
+        entries
     }
 
     /// Prepares for encrypting a resource. See [`Keyring::generate_if_missing`].

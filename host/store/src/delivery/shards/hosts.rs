@@ -150,6 +150,8 @@ const SELECT_ALL: &str = "
 
 const BLOCKED_LANES: &str = "SELECT blocked_lanes FROM host WHERE id = :id AND blocked_lanes IS NOT NULL";
 
+const LIVE_HOSTS: &str = "SELECT id FROM host WHERE live_until > {now} ORDER BY id";
+
 /// Spares a host that has written a heartbeat since its row was read.
 const DELETE: &str = "DELETE FROM host WHERE id = :id AND live_until = :live_until";
 
@@ -157,6 +159,15 @@ const DELETE: &str = "DELETE FROM host WHERE id = :id AND live_until = :live_unt
 const PRUNE_AFTER_PERIODS: u32 = 10;
 
 impl Shards<'_> {
+    /// Returns the hosts of a database server whose heartbeats have not expired, including those that are leaving.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
+    pub async fn live_hosts(self) -> Result<Vec<HostId>, StoreError> {
+        self.store.query_all(query!(LIVE_HOSTS)).await
+    }
+
     /// Returns the blocked lanes that a host has named in its latest heartbeat.
     ///
     /// # Errors
