@@ -4,30 +4,28 @@
 //! configuration file. Secrets from the environment are saved in the data directory, so a later start needs no
 //! variables.
 
+mod targets;
+
 use std::collections::BTreeSet;
 use std::io::Write;
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 use clap::builder::PossibleValuesParser;
-use forebay_admin::console_url;
 use forebay_core::model::handshake::Handshake;
-use forebay_core::model::hash::fnv1a;
-use forebay_core::model::names::{DestinationName, ParseNameError};
-use forebay_core::model::url;
 use forebay_server::{LaunchOptions, Sources};
-use forebay_toml_schema::to_toml;
-use http::Uri;
+use forebay_toml_schema::{Report, to_toml};
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
+use self::targets::Target;
 use super::exit::CliError;
 use super::output::print;
 use super::serve::{self, LocationArguments};
 use forebay_authoring::dev::setup::create_private_dir;
 
 const SECRET_ENV_VAR: &str = "FOREBAY_FORWARD_SECRET";
+const FILE_NAME: &str = "forward.toml";
 const FILE_HEADER: &str =
     "# `forebay forward` rewrites this file. Copy it to use it with `forebay serve --config`.\n\n";
 
@@ -50,7 +48,7 @@ pub(super) struct Arguments {
     /// Provider whose signature to verify; `plain` verifies nothing
     #[arg(value_parser = PossibleValuesParser::new(forebay_wasm::verify_names()))]
     provider: String,
-    /// URL to forward to; can be repeated. With a name, pending events follow when the URL changes
+    /// URL to forward to; can be repeated. Pending events follow a changed URL; to change several, name them
     #[arg(long, value_name = "[NAME=]URL", required = true)]
     to: Vec<String>,
     /// Forward only this event type; can be repeated. A trailing `*` matches any suffix
@@ -71,13 +69,12 @@ pub(super) struct Arguments {
 }
 
 pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
-    let targets = args.to.iter().map(|text| Target::parse(text)).collect::<Result<Vec<_>, _>>();
-    let targets = targets.map_err(|reason| CliError::Usage(format!("--to {reason}")))?;
-    if targets.iter().map(|target| &target.name).collect::<BTreeSet<_>>().len() < targets.len() {
-        return Err(CliError::Usage("--to has the same URL or name twice".to_owned()));
-    }
     let provider = &args.provider;
     let data = &args.host.data;
+    let previous = std::fs::read_to_string(data.join(FILE_NAME)).ok();
+    let previous = previous.and_then(|text| Report::default().parse_toml(FILE_NAME, &text)).unwrap_or_default();
+    let targets = targets::parse(&args.to, &targets::of_document(&previous, provider));
+    let targets = targets.map_err(|reason| CliError::Usage(format!("--to {reason}")))?;
     // Fail before any secret is written if a host is using this directory. It would pick up the new secrets, and reject
     // its webhooks.
     forebay_store::check_unlocked(data)?;
@@ -101,22 +98,17 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
             return Err(CliError::Usage(format!("missing secret: write the handshake's token to {}", file.display())));
         }
     }
-    write_private(data, "forward.toml", text.as_bytes())?;
+    write_private(data, FILE_NAME, text.as_bytes())?;
     let public_url = config.intake.public_url.clone();
     let tenants = config.tenants.clone();
-    let [scheme, admin_scheme] = [&config.intake.tls_cert_file, &config.admin.tls_cert_file]
-        .map(|file| if file.is_some() { "https" } else { "http" });
+    let scheme = if config.intake.tls_cert_file.is_some() { "https" } else { "http" };
     let launch = LaunchOptions { data: data.clone(), secrets: None, packs: Vec::new() };
     serve::serve(config, launch, None, |running| {
         secrets.keep();
         let base = public_url.unwrap_or_else(|| format!("{scheme}://{}", running.intake_addr()));
         let urls = tenants.iter().map(|tenant| format!("Webhook URL: {base}/in/{tenant}/{provider}\n"));
         // A closed stdout must not stop the host.
-        let _ = print(&format!(
-            "{}Console:     {}\n",
-            urls.collect::<String>(),
-            console_url(admin_scheme, running.admin_addr())
-        ));
+        let _ = print(&format!("{}Console:     {}\n", urls.collect::<String>(), running.console_link()));
     })
     .await
 }
@@ -148,46 +140,6 @@ impl Arguments {
             document["intake"]["public_url"] = json!(url);
         }
         document
-    }
-}
-
-/// The destination that a `--to` argument describes.
-struct Target {
-    name: DestinationName,
-    url: Uri,
-}
-
-/// Why a `--to` argument is invalid. The messages are phrased to follow the name of the flag.
-#[derive(Debug, thiserror::Error)]
-enum TargetError {
-    #[error("is invalid: {0}")]
-    Name(#[from] ParseNameError),
-    #[error(transparent)]
-    Url(#[from] url::UrlError),
-}
-
-impl Target {
-    /// Errors do not quote `text`, because a URL may contain a token.
-    fn parse(text: &str) -> Result<Self, TargetError> {
-        let (name, url) = match text.split_once('=').filter(|(name, _)| !name.contains('/')) {
-            Some((name, url)) => (name.to_owned(), url),
-            // A name that depended on the position would send pending events to the wrong URL after a change.
-            None => (format!("url-{:08x}", fnv1a(text.bytes()) & 0xffff_ffff), text),
-        };
-        let name = DestinationName::parse_configured(&name)?;
-        Ok(Self { name, url: url::parse(url)? })
-    }
-
-    /// Returns the networks to allow because the operator has named an address explicitly. A host otherwise refuses to
-    /// send to private addresses.
-    fn networks(&self) -> Vec<String> {
-        let host = self.url.host().unwrap_or_default();
-        match host.trim_matches(['[', ']']).parse() {
-            Ok(IpAddr::V4(address)) => vec![format!("{address}/32")],
-            Ok(IpAddr::V6(address)) => vec![format!("{address}/128")],
-            Err(_) if host.eq_ignore_ascii_case("localhost") => vec!["127.0.0.1/32".to_owned(), "::1/128".to_owned()],
-            Err(_) => Vec::new(),
-        }
     }
 }
 

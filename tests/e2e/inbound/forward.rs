@@ -9,6 +9,7 @@ use forebay_testkit::database::Backend;
 use forebay_testkit::deployment::{DESTINATION_SECRET, GITHUB_SECRET};
 use forebay_testkit::http::{Connection, get};
 use forebay_testkit::providers::Provider;
+use forebay_testkit::receiver::Reply;
 use forebay_testkit::sink::Sink;
 use forebay_testkit::{apply, local_servers};
 use forebay_wasm::verify_names;
@@ -57,6 +58,21 @@ async fn query_is_stored_and_forwarded_without_secrets() -> anyhow::Result<()> {
         assert_eq!(request.query.as_deref(), Some("account=1&customer=x&odd={%zz|}"));
         assert!(!request.headers.contains_key("forebay-query"));
     }
+    Ok(())
+}
+
+// FWD-4
+#[tokio::test(flavor = "multi_thread")]
+async fn long_query_and_header_are_forwarded_whole() -> anyhow::Result<()> {
+    let harness = Harness::start_with(&[], "[forward.github]\nverify = 'github'\nto = ['sink']").await?;
+    let long = "x".repeat(9 << 10);
+    let body = Bytes::from("{}");
+    let mut headers = Provider::GitHub.signature(GITHUB_SECRET, "", 0, &body);
+    headers.push(("x-github-event", long.clone()));
+    assert_eq!(post(harness.deployment.host.intake, &format!("/in/demo/github?a={long}"), &headers, body).await?, 202);
+    harness.settle_all().await?;
+    let request = harness.sink.received().remove(0);
+    assert!(request.query == Some(format!("a={long}")) && request.headers["x-github-event"] == long);
     Ok(())
 }
 
@@ -183,6 +199,32 @@ async fn command_needs_nothing_but_the_binary() -> anyhow::Result<()> {
     Ok(host.kill().await?)
 }
 
+// FWD-1
+#[tokio::test(flavor = "multi_thread")]
+async fn pending_events_follow_a_corrected_url() -> anyhow::Result<()> {
+    let (directory, sink) = (tempfile::tempdir()?, Sink::start().await?);
+    let start = async |port: u16| {
+        let line = format!(
+            "forward plain --dedup-key none --to http://127.0.0.1:{port}/a --intake 127.0.0.1:0 --admin 127.0.0.1:0"
+        );
+        let mut command = Command::new(paths::binary());
+        command.args(line.split(' ')).current_dir(&directory).kill_on_drop(true);
+        let mut host = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
+        let line = BufReader::new(host.stdout.take().unwrap()).lines().next_line().await?.unwrap();
+        let url: http::Uri = line.trim_start_matches("Webhook URL: ").parse()?;
+        anyhow::Ok((host, url.authority().unwrap().as_str().parse::<SocketAddr>()?))
+    };
+    let wrong = Sink::start().await?;
+    wrong.set_reply(Reply::Status(StatusCode::NOT_FOUND));
+    let (mut host, intake) = start(wrong.address().port()).await?;
+    assert_eq!(post(intake, "/in/default/plain", &[], "{}".into()).await?, 202);
+    wait::until("the first attempt", async || Ok(wrong.received().len()), |count| *count > 0).await?;
+    host.kill().await?;
+    let (mut host, _) = start(sink.address().port()).await?;
+    wait::until("the new URL has the event", async || Ok(sink.received().len()), |count| *count > 0).await?;
+    Ok(host.kill().await?)
+}
+
 // FWD-2
 #[tokio::test(flavor = "multi_thread")]
 async fn manifest_alone_is_a_pack_that_outlives_restarts() -> anyhow::Result<()> {
@@ -249,7 +291,7 @@ async fn activation_warns_of_missing_secrets_and_destinations() -> anyhow::Resul
 // FWD-2
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
-async fn only_a_host_that_had_the_forward_closes_it() -> anyhow::Result<()> {
+async fn forward_closes_once_no_live_host_has_it() -> anyhow::Result<()> {
     let shared = format!("[database]\nurl = '{}'\n[store]\nshards = 1\n", Backend::current().create_database());
     let mut updated = Harness::start_with(&[], &format!("{shared}{GITHUB}")).await?;
     let outdated = Harness::start_with(&[], &shared).await?;
