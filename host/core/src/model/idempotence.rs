@@ -122,27 +122,33 @@ impl Default for IdempotentRequests {
 ///
 /// The method is optional. `*` stands for any text within a segment, and a segment `**` for any number of segments. The
 /// pattern must match the whole path, because `/search/7/publish` need not be as harmless as `/search`.
+///
+/// Words such as `!template` may follow, for an API where an option makes a harmless call add something. The pattern
+/// then matches only a JSON object in which none of them is a key or a string.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RequestPattern {
     method: Option<String>,
     path: String,
+    /// Each is in the quotes that it has in JSON.
+    exceptions: Vec<String>,
 }
 
 /// A text that is not a [`RequestPattern`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "contains `{0}`: expected a path such as `/search` or `PATCH /issues/*`, without a query, with at most one `*` \
-     in each segment and at most one segment `**`"
+     in each segment and at most one segment `**`, and then only words such as `!template`"
 )]
 pub struct InvalidPattern(String);
 
 impl RequestPattern {
     fn all() -> Self {
-        Self { method: None, path: "/**".to_owned() }
+        Self { method: None, path: "/**".to_owned(), exceptions: Vec::new() }
     }
 
     fn matches(&self, method: &Method, path: &str, body: &[u8]) -> bool {
         self.matches_path(path)
+            && (self.exceptions.is_empty() || is_object_without(&self.exceptions, body))
             && match self.method.as_deref() {
                 None => true,
                 Some(GRAPHQL) => is_graphql_query(body),
@@ -167,26 +173,33 @@ impl FromStr for RequestPattern {
     type Err = InvalidPattern;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (method, path) = match text.trim().split_once(' ') {
-            Some((method, path)) => (Some(method.to_ascii_uppercase()), path.trim_start()),
-            None => (None, text.trim()),
-        };
+        let mut words = text.split_whitespace().peekable();
+        let method = words.next_if(|word| !word.starts_with('/')).map(str::to_ascii_uppercase);
+        let path = words.next().unwrap_or_default();
+        let is_name =
+            |name: &&str| !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+        let exceptions: Option<Vec<String>> =
+            words.map(|word| word.strip_prefix('!').filter(is_name).map(|name| format!("\"{name}\""))).collect();
         let is_valid = text.len() <= PATTERN_BYTES_MAX
             && method.iter().flat_map(|method| method.bytes()).all(|byte| byte.is_ascii_alphabetic())
             && path.starts_with('/')
             && path.bytes().all(|byte| byte.is_ascii_graphic() && !b"?#{}".contains(&byte))
             && path.matches("**").count() <= 1
             && segments(path).all(|segment| segment == "**" || segment.matches('*').count() <= 1);
-        if is_valid { Ok(Self { method, path: path.to_owned() }) } else { Err(InvalidPattern(quotable(text))) }
+        match exceptions {
+            Some(exceptions) if is_valid => Ok(Self { method, path: path.to_owned(), exceptions }),
+            _ => Err(InvalidPattern(quotable(text))),
+        }
     }
 }
 
 impl fmt::Display for RequestPattern {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.method {
-            Some(method) => write!(f, "{method} {}", self.path),
-            None => f.write_str(&self.path),
+        if let Some(method) = &self.method {
+            write!(f, "{method} ")?;
         }
+        f.write_str(&self.path)?;
+        self.exceptions.iter().try_for_each(|word| write!(f, " !{}", word.trim_matches('"')))
     }
 }
 
@@ -200,6 +213,12 @@ fn matches_segment(pattern: &str, segment: Option<&str>) -> bool {
         Some((start, end)) => segment.strip_prefix(start).is_some_and(|rest| rest.ends_with(end)),
         None => segment == pattern,
     }
+}
+
+/// Returns `true` if `body` begins as a JSON object, and has none of the `quoted` words.
+fn is_object_without(quoted: &[String], body: &[u8]) -> bool {
+    str::from_utf8(body)
+        .is_ok_and(|json| json.trim_start().starts_with('{') && !quoted.iter().any(|word| json.contains(word.as_str())))
 }
 
 /// Returns `true` if `body` is a GraphQL request that cannot have a mutation.

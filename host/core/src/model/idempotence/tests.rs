@@ -75,6 +75,23 @@ fn graphql_pattern_covers_no_mutation() {
 
 // HTP-5
 #[test]
+fn exception_covers_only_an_object_without_its_word() {
+    let pattern = "POST /a !template !mcp";
+    assert_eq!(pattern.parse::<RequestPattern>().unwrap().to_string(), pattern);
+    let target = target(&[pattern], None);
+    for (body, expected) in [
+        (r#" {"text":"a \"template\"","template_id":7}"#, Repetition::Safe),
+        (r#"{"template":{}}"#, Repetition::Unsafe),
+        (r#"{"tools":[{"type":"mcp"}]}"#, Repetition::Unsafe),
+        ("template=7", Repetition::Unsafe),
+        ("", Repetition::Unsafe),
+    ] {
+        assert_eq!(target.repetition(&call("POST /a"), body.as_bytes(), &target.url), expected, "{body}");
+    }
+}
+
+// HTP-5
+#[test]
 fn key_counts_only_where_it_is_sent_and_declared_and_while_it_lasts() {
     let mut from_manifest = call("POST /a");
     from_manifest.options.key_lifetime = Some(2 * DAY);
@@ -89,7 +106,20 @@ fn key_counts_only_where_it_is_sent_and_declared_and_while_it_lasts() {
 
 #[test]
 fn invalid_pattern_is_refused() {
-    for text in ["search", "/a?b=1", "/issues/{id}", "/a b", "/**/a/**", "/a**", "/*a*", "https://api.example/a", ""] {
+    for text in [
+        "search",
+        "/a?b=1",
+        "/issues/{id}",
+        "/a b",
+        "/a !",
+        "/a !b/c",
+        "!b",
+        "/**/a/**",
+        "/a**",
+        "/*a*",
+        "https://api.example/a",
+        "",
+    ] {
         assert_eq!(text.parse::<RequestPattern>(), Err(InvalidPattern(quotable(text))));
     }
 }

@@ -150,3 +150,21 @@ async fn flow_repeats_a_write_of_unknown_outcome_only_under_its_own_key() {
         assert_eq!(decide(&adapter, &destination, payload).await, expected);
     }
 }
+
+// HTP-5
+#[test]
+fn presets_except_the_calls_whose_options_make_them_add_something() {
+    for (preset, method, path, safe, adding) in [
+        ("openai", "POST", "/responses", r#"{"input":"a conversation"}"#, r#"{"conversation":"conv_1"}"#),
+        ("openai", "POST", "/responses", r#"{"tools":[{"type":"function"}]}"#, r#"{"tools":[{"type":"mcp"}]}"#),
+        ("openai", "POST", "/responses", r#"{"prompt_cache_key":"a"}"#, r#"{"prompt":{"id":"pmpt_1"}}"#),
+        ("notion", "PATCH", "/v1/pages/7", r#"{"in_trash":true}"#, r#"{"template":{"type":"default"}}"#),
+    ] {
+        let document = serde_json::json!({"preset": preset}).to_string();
+        let limits = crate::destinations::InFlightMax { messages: 1_024, bytes: 64 << 20 };
+        let destination = crate::destinations::parse_destination(&"api".parse().unwrap(), &document, limits).unwrap();
+        let idempotence = &destination.http().unwrap().idempotence;
+        let covers = |body: &str| idempotence.covers(&method.parse().unwrap(), path, body.as_bytes());
+        assert_eq!([safe, adding].map(covers), [true, false], "{adding}");
+    }
+}
