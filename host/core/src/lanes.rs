@@ -67,4 +67,6 @@ pub use testing::{Share, work_until};
 pub use turn::{MESSAGE_COST_MAX, Offer, Turn, TurnLimits, message_cost};
 pub use withholding::Withholding;
 pub use work::{Amount, WORK_CLASS_COUNT, WorkClass, WorkPlan, WorkPlanError, WorkScheduler, WorkShare};
-pub use write_guard::{GuardTicket, Passage, Witness, WriteGuard};
+pub use write_guard::{
+    GuardChange, GuardEvent, GuardId, GuardTicket, GuardUpdate, GuardWatch, Passage, Witness, WriteGuard,
+};

@@ -30,7 +30,6 @@
 //! its outcome.
 
 use std::collections::HashMap;
-use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -63,6 +62,7 @@ use super::service_log::ServiceLog;
 use super::span::AttemptSpan;
 use super::step_path::{Admitted, Ended, Recipient};
 use super::store_retry::StoreRetry;
+use super::write_guards::WriteGuards;
 
 /// Publisher state shared by all batches.
 pub(super) struct Engine {
@@ -78,8 +78,7 @@ pub(super) struct Engine {
     pub(super) service_gaps: Histogram,
     pub(super) service_log: Arc<ServiceLog>,
     pub(super) routes: Routes,
-    /// The number of hosts that share the database.
-    pub(super) hosts: AtomicU32,
+    pub(super) write_guards: Arc<WriteGuards>,
     /// The writes in flight that are not safe to repeat. Closed once the host is stopping, and starts no further one.
     pub(super) risky_writes: TaskTracker,
     /// Takes the responses of steps straight to the runs that are still in memory.
@@ -118,7 +117,7 @@ impl Engine {
             for AdmissionBatch { latest, claims, .. } in &mut batches {
                 // These come first, so that a postponed step takes nothing from a rate limit.
                 Box::pin(self.postpone_steps_over_quota(claims)).await;
-                let screened = self.screen(std::mem::take(claims)).await;
+                let screened = self.screen(std::mem::take(claims), *latest).await;
                 let RoutedClaims { mut granted, postponed } = self.refresh_routes(screened, |_| None);
                 if !postponed.is_empty() {
                     granted.extend(Box::pin(self.connect_steps(postponed)).await);
@@ -382,12 +381,11 @@ impl Engine {
         let timeout = claim.route.adapter.timeout(payload.as_ref());
         let profile =
             claim.route.screen.as_ref().zip(payload.as_ref()).map(|(screen, payload)| screen.profile(payload));
-        let id = claim.message.id;
         let kind = if step.is_some() { MessageKind::Request } else { MessageKind::Message };
 
         let connection = claim.permit.as_mut().and_then(InFlightPermit::take_connection);
         let latency = self.service_log.await_response(lease.shard, &claim.message, kind);
-        let writing = profile.as_ref().filter(|profile| profile.is_risky).map(|_| self.risky_writes.token());
+        let writing = profile.as_ref().is_some_and(|profile| profile.is_risky).then(|| self.risky_writes.token());
         let report = if writing.is_some() && self.risky_writes.is_closed() {
             // It was screened just before the host began to stop.
             Some(AttemptResult::Aborted("the host is stopping".to_owned()).into())
@@ -411,7 +409,8 @@ impl Engine {
         let elapsed = self.env.clock.monotonic().saturating_sub(started_at);
         claim.route.metrics.record_attempt(kind, &report.result, elapsed);
         let finished_at = latest.now(&*self.env.clock);
-        let lane_delay = self.learn(&mut claim, profile.filter(|_| !is_aborted), &report, started_at);
+        let profile = if is_aborted { None } else { profile };
+        let lane_delay = self.learn(&mut claim, profile, &report, finished_at - elapsed..finished_at);
 
         // The lane learns of the result from `claim_result`, and the store from `record`.
         let after = report.decide(RetryState { elapsed, ..retries }, &policy, finished_at);
@@ -423,7 +422,7 @@ impl Engine {
         let claim_result = ClaimResult::Outcome { after, backoff_until, health: report.health(attempt), load };
         let outcome = report.result.outcome();
         let record = OutcomeRecord {
-            id,
+            id: claim.message.id,
             generation: claim.message.generation(),
             attempt,
             after,

@@ -23,9 +23,10 @@ use super::adapter::Adapter;
 use super::message::{ClaimKind, ClaimResult, ClaimedMessage};
 use super::metrics::DestinationMetrics;
 use super::permits::InFlightPermit;
-use super::screen::{Screen, Ticket};
+use super::screen::Screen;
 use super::send_deadline::SendDeadline;
 use super::service_log::Stopwatch;
+use super::write_guards::Ticket;
 
 /// Wall and monotonic time diverge by at most `1 / DRIFT_DIVISOR` (500 ppm), the maximum slew rate on Linux.
 const DRIFT_DIVISOR: u32 = 2_000;

@@ -19,7 +19,7 @@
 //!
 //! Scheduling, fairness and lane limits belong to the timeline, which acquires a permit for each message before handing
 //! it over. The publisher reports failures and rate limit waits to the timeline, which suspends the lanes.
-//! The exception is a wait that depends on a request's payload, which `screen` decides.
+//! The exception is a wait that depends on a request's payload, which `screening` decides.
 
 pub mod blobs;
 pub mod destinations;
@@ -41,6 +41,7 @@ mod screening;
 mod step_lanes;
 mod step_path;
 mod store_retry;
+mod write_guards;
 
 mod attempt;
 mod attempt_result;
@@ -66,7 +67,6 @@ pub mod testing;
 #[cfg(test)]
 mod tests;
 
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -107,6 +107,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_util::task::TaskTracker;
 pub use waits::Waits;
+pub use write_guards::WriteGuards;
 
 use crate::blobs::Blobs;
 
@@ -241,6 +242,7 @@ impl Publisher {
             engine: Arc::new(Engine {
                 aborts: Aborts::new(store.clone()),
                 backoffs: BackoffWriter::new(store.clone()),
+                write_guards: WriteGuards::new(store.clone()),
                 outcomes: OutcomeRecorder::new(store.clone()),
                 service_log: Arc::new(ServiceLog::new(Arc::clone(&env.clock), in_flight_limits)),
                 store,
@@ -250,7 +252,6 @@ impl Publisher {
                 lateness: histogram!(metrics::LATENESS),
                 service_gaps: histogram!(metrics::SERVICE_GAP),
                 routes,
-                hosts: AtomicU32::new(1),
                 risky_writes: TaskTracker::new(),
                 runs: OnceLock::new(),
                 runtime: Handle::current(),
@@ -273,9 +274,9 @@ impl Publisher {
         self.engine.routes.set_destinations(destinations);
     }
 
-    /// Says how many hosts share the database. They divide the writes that an outage may leave uncertain (LAN-10).
-    pub fn set_hosts(&self, hosts: u32) {
-        self.engine.hosts.store(hosts, Ordering::Relaxed);
+    /// Returns the host's copy of the write guards, which the caller must reload whenever the gates change.
+    pub fn write_guards(&self) -> Arc<WriteGuards> {
+        Arc::clone(&self.engine.write_guards)
     }
 
     /// Starts no further write that would not be repeated if it were cut off, and waits for those in flight.
@@ -461,11 +462,12 @@ impl Publisher {
         self.engine.backoffs.add(backoff);
     }
 
-    /// Waits until all claims have settled, and all backoffs are stored.
+    /// Waits until all claims have settled, and all backoffs and write guards are stored.
     pub async fn drain(&self) {
         self.unsettled.close();
         self.unsettled.wait().await;
         self.engine.backoffs.drain().await;
+        self.engine.write_guards.drain().await;
     }
 }
 

@@ -1,16 +1,21 @@
-//! Applies a destination's [`Screen`](super::screen::Screen) to claims, and tells it how their attempts have ended.
+//! Withholds those of a lane's requests that must wait while the others go on, and learns from how attempts end.
+//!
+//! There are two causes. A closed guard (`write_guards`) withholds the writes that an outage would leave uncertain, and
+//! a destination's `screen` the requests that are over a rate limit of their own. The circuit can do neither, because a
+//! shard's index has no methods and paths.
 //!
 //! Screening precedes Publish Admission and the rate limits, so a request that is withheld costs no attempt, no commit
-//! and no capacity. It has to load the payloads first, which it does only while the screen is active for the tenant.
+//! and no capacity. It has to load the payloads first, which it does only while there is such a cause for the tenant.
 
+use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use forebay_core::lanes::{BlockReason, Withholding, Witness};
+use forebay_core::lanes::{BlockReason, GuardEvent, GuardId, GuardTicket, Passage, Withholding, Witness};
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::step::{RequestOptions, StepCall, StepTag};
+use forebay_core::model::time::Timestamp;
 use forebay_platform::env;
 use forebay_store::{Backoff, Payload};
 use http::Method;
@@ -18,20 +23,34 @@ use metrics::counter;
 
 use super::attempt_result::{AttemptReport, AttemptResult};
 use super::batch::Engine;
-use super::claim::Claim;
-use super::message::ClaimResult;
-use super::screen::{Decision, Profile, Ticket};
+use super::claim::{Claim, TimeUpperBound};
+use super::message::{ClaimResult, ClaimedMessage};
+use super::screen::Profile;
+use super::write_guards::Ticket;
 
 /// The timeout of a guard's `HEAD`, which meanwhile has the permits of the write that it stands in for.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most servers outside the base URL for which one tenant and destination have guards.
+const ORIGINS_MAX: usize = 64;
 /// The wait of a write that a stopping host leaves to its successor.
 const STOPPING: Withholding =
     Withholding { reason: BlockReason::Recovering, min: Duration::from_secs(1), max: Duration::from_secs(5) };
 
+/// What becomes of a request that is due.
+enum Decision {
+    /// It is sent, possibly as a guard's trial.
+    Send(Option<Ticket>),
+    /// It waits, and a `HEAD` is sent in its place.
+    Check(Ticket, Withholding),
+    /// It waits.
+    Withhold(Withholding),
+}
+
 impl Engine {
     /// Returns those of the queued `claims` that may be sent, and settles the others.
-    pub(super) async fn screen(self: &Arc<Self>, mut claims: Vec<Claim>) -> Vec<Claim> {
-        let suspects = Vec::from_iter(claims.extract_if(.., |claim| self.is_screened(claim)));
+    pub(super) async fn screen(self: &Arc<Self>, mut claims: Vec<Claim>, latest: TimeUpperBound) -> Vec<Claim> {
+        let now = latest.now(&*self.env.clock);
+        let suspects = Vec::from_iter(claims.extract_if(.., |claim| self.is_screened(claim, now)));
         if suspects.is_empty() {
             return claims;
         }
@@ -42,7 +61,7 @@ impl Engine {
                 claim.settle(ClaimResult::Stale);
                 continue;
             };
-            match self.decide(&claim, &payload) {
+            match self.decide(&claim, &payload, latest.now(&*self.env.clock)) {
                 Decision::Send(trial) => {
                     claim.trial = trial;
                     claims.push(claim);
@@ -62,29 +81,52 @@ impl Engine {
     }
 
     /// Drops the claims of those new steps that may not be sent. Their run then queues them.
-    pub(super) fn screen_steps(&self, claims: &mut Vec<Claim>, payload_of: impl Fn(MessageId) -> Payload) {
+    pub(super) fn screen_steps(
+        &self,
+        claims: &mut Vec<Claim>,
+        latest: TimeUpperBound,
+        payload_of: impl Fn(MessageId) -> Payload,
+    ) {
+        let now = latest.now(&*self.env.clock);
         claims.retain_mut(|claim| {
-            if self.is_screened(claim) {
-                let Decision::Send(trial) = self.decide(claim, &payload_of(claim.message.id)) else { return false };
+            if self.is_screened(claim, now) {
+                let Decision::Send(trial) = self.decide(claim, &payload_of(claim.message.id), now) else {
+                    return false;
+                };
                 claim.trial = trial;
             }
             true
         });
     }
 
-    fn is_screened(&self, claim: &Claim) -> bool {
+    fn is_screened(&self, claim: &Claim, now: Timestamp) -> bool {
+        let ClaimedMessage { tenant, destination, .. } = &claim.message;
         claim.route.screen.as_ref().is_some_and(|screen| {
-            self.risky_writes.is_closed() || screen.is_active(&claim.message.tenant, self.env.clock.monotonic())
+            screen.has_pauses(tenant, self.env.clock.monotonic())
+                || self.risky_writes.is_closed()
+                || self.write_guards.any_is_closed(tenant, destination, now)
         })
     }
 
-    fn decide(&self, claim: &Claim, payload: &Payload) -> Decision {
+    fn decide(&self, claim: &Claim, payload: &Payload, now: Timestamp) -> Decision {
         let Some(screen) = &claim.route.screen else { return Decision::Send(None) };
         let request = screen.profile(payload);
-        if request.is_risky && self.risky_writes.is_closed() {
+        if let Some(wait) = screen.remaining_pause(&claim.message.tenant, &request, self.env.clock.monotonic()) {
+            return Decision::Withhold(Withholding { reason: BlockReason::Throttled, min: wait, max: wait });
+        }
+        if !request.is_risky {
+            return Decision::Send(None);
+        }
+        if self.risky_writes.is_closed() {
             return Decision::Withhold(STOPPING);
         }
-        screen.decide(&claim.message.tenant, &request, self.env.clock.monotonic())
+        let id = guard_id(claim, &request);
+        match self.write_guards.pass(&id, now) {
+            Passage::Open => Decision::Send(None),
+            Passage::Trial => Decision::Send(Some(self.write_guards.ticket(id, GuardTicket::Trial))),
+            Passage::Check(wait) => Decision::Check(self.write_guards.ticket(id, GuardTicket::Check), wait),
+            Passage::Ask(_, wait) | Passage::Closed(wait) => Decision::Withhold(wait),
+        }
     }
 
     /// Sends a `HEAD` with the permits of a withheld write, and under the destination's credential and rate limits.
@@ -93,25 +135,25 @@ impl Engine {
         let Some(screen) = &claim.route.screen else { return claim.settle(ClaimResult::Recalled) };
         ticket.spend();
         claim.gap.stop();
-        let origin = screen.profile(&write).origin;
-        let payload = Some(check_payload(write, &origin));
+        let request = screen.profile(&write);
+        let payload = Some(check_payload(write, request.origin.as_deref()));
         let report =
             claim.route.adapter.attempt(&claim.message, &claim.access, None, payload, &claim.send_deadline).await;
         if let Some(is_up) = is_up(&report.result) {
-            screen.observe(&claim.message.tenant, &origin, Witness::Check, is_up);
+            self.write_guards.observe(&guard_id(&claim, &request), Witness::Check, is_up);
         }
         let pause = report.lane_delay(&claim.route.policy.retry).map(|delay| delay.min(Backoff::REQUESTED_MAX));
         claim.settle(pause.map_or(ClaimResult::Withheld(withholding), ClaimResult::LanePostponed));
     }
 
-    /// Tells the screen how an attempt that began at `sent_at` has ended. Returns the pause that the destination has
+    /// Learns from an attempt that has lasted for `period`. Returns the pause that the destination has
     /// asked for, unless that is only for a part of the lane.
     pub(super) fn learn(
         &self,
         claim: &mut Claim,
         request: Option<Profile>,
         report: &AttemptReport,
-        sent_at: Duration,
+        period: Range<Timestamp>,
     ) -> Option<Duration> {
         let trial = claim.trial.take();
         let lane_delay = report.lane_delay(&claim.route.policy.retry);
@@ -123,23 +165,33 @@ impl Engine {
         {
             return None;
         }
+        let id = guard_id(claim, &request);
         match (&report.result, is_up(&report.result)) {
-            (_, Some(is_up)) if !request.is_risky => {
-                screen.observe(tenant, &request.origin, Witness::SafeRequest, is_up)
-            }
-            (AttemptResult::Unknown { .. }, _) => {
-                if let Some(trial) = trial {
-                    trial.spend();
+            (_, Some(is_up)) if !request.is_risky => self.write_guards.observe(&id, Witness::SafeRequest, is_up),
+            (AttemptResult::Unknown { .. }, _) => match trial {
+                // It has counted as lost since it was granted.
+                Some(trial) => trial.spend(),
+                None => {
+                    let has_room = request.origin.is_none() || self.write_guards.has_room(&id, ORIGINS_MAX);
+                    if has_room && self.write_guards.record(id, GuardEvent::Lost { sent_at: period.start }, period.end)
+                    {
+                        tracing::warn!("writes keep ending uncertain; withholding further ones until one succeeds");
+                    }
                 }
-                if screen.record_loss(tenant, request.origin, self.hosts.load(Ordering::Relaxed), now) {
-                    tracing::warn!("writes keep ending uncertain; withholding further ones until one succeeds");
-                }
+            },
+            (AttemptResult::Accepted(_), Some(true)) => {
+                let sent_at = trial.is_none().then_some(period.start);
+                self.write_guards.record(id, GuardEvent::Answered { sent_at }, period.end);
             }
-            (AttemptResult::Accepted(_), Some(true)) => screen.record_success(tenant, &request.origin, sent_at),
             _ => {}
         }
         lane_delay
     }
+}
+
+fn guard_id(claim: &Claim, request: &Profile) -> GuardId {
+    let ClaimedMessage { tenant, destination, .. } = &claim.message;
+    GuardId { tenant: tenant.clone(), destination: destination.clone(), server: request.server }
 }
 
 /// Returns whether a result shows a working server, or `None` if it says nothing about that.
@@ -154,12 +206,12 @@ fn is_up(result: &AttemptResult) -> Option<bool> {
 /// Returns a `HEAD` for the base URL, or for the root of `origin`.
 ///
 /// It has nothing of `write`, because some APIs carry out a call whatever its method, or remember its key.
-fn check_payload(write: Payload, origin: &str) -> Payload {
+fn check_payload(write: Payload, origin: Option<&str>) -> Payload {
     let hosts = write.step.as_ref().map(|call| call.options.hosts.clone()).unwrap_or_default();
     let call = StepCall {
         tag: StepTag::default(),
         method: Method::HEAD,
-        path: if origin.is_empty() { String::new() } else { format!("{origin}/") },
+        path: origin.map(|origin| format!("{origin}/")).unwrap_or_default(),
         response_bytes_max: 0,
         blob_bytes_max: 0,
         options: RequestOptions {

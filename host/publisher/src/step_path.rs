@@ -90,7 +90,7 @@ impl ClaimedSteps {
     /// The run's commit queues the steps that have no permit.
     pub fn into_permits(self, payload_of: impl Fn(MessageId) -> Payload) -> Vec<StepPermit> {
         let Self { engine, lease, latest, mut claims } = self;
-        engine.screen_steps(&mut claims, &payload_of);
+        engine.screen_steps(&mut claims, latest, &payload_of);
         // While a tenant is connecting an account at a provider, only the flows that try the new credential may use it.
         // No step gets a permit here, so they all become messages. `Engine::connect_steps` then lets those of these
         // flows through.

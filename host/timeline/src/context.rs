@@ -121,11 +121,13 @@ pub(super) fn poll_feeds(
 pub(super) fn watch_gates(
     store: &Store,
     tenants: TenantDirectory,
+    publisher: &Publisher,
     stop: &CancellationToken,
 ) -> watch::Receiver<Option<Arc<Gates>>> {
+    let guards = publisher.write_guards();
     let store = store.clone();
     spawn_watcher("lane gates", None, stop, move |gates, stop| {
-        gates::watch_gates(store.clone(), tenants.clone(), gates, stop)
+        gates::watch_gates(store.clone(), tenants.clone(), Arc::clone(&guards), gates, stop)
     })
 }
 

@@ -6,7 +6,8 @@
 //! can be spread over several shards, so the shard that is asked stores the pause for the others to observe.
 //!
 //! The snapshot is reloaded after every local change, and its version is polled for the changes of other hosts. It is
-//! also published again when a tenant changes, which makes the shards apply the tenant's suspension and weight.
+//! also published again when a tenant changes, which makes the shards apply the tenant's suspension and weight. The
+//! publisher's write guards share that version, and are reloaded here too.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,12 +17,15 @@ use forebay_api::GateStatus;
 use forebay_core::model::destination_lane::{Gate, LaneName};
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::tenant::TenantDirectory;
+use forebay_publisher::WriteGuards;
 use forebay_store::{Backoff, Store, StoreError};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// How often the gates are checked for changes by other hosts, while the database is in use.
+/// How often the gates are checked while the database is in use, in case a wakeup was lost.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The same if other hosts can change them. Each host can lose a write until it learns of a closed guard (LAN-10).
+const SHARED_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Snapshot of all paused and closed gates, and of the backoffs that shards have stored.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -77,21 +81,23 @@ impl FromIterator<GateStatus> for Gates {
 pub(super) async fn watch_gates(
     store: Store,
     tenants: TenantDirectory,
+    guards: Arc<WriteGuards>,
     gates: watch::Sender<Option<Arc<Gates>>>,
     stop: CancellationToken,
 ) {
     let mut changes = store.subscribe_gates();
     let mut published = None;
+    let interval = if store.is_shared() { SHARED_POLL_INTERVAL } else { POLL_INTERVAL };
     while !stop.is_cancelled() {
         changes.mark_unchanged();
-        if let Err(error) = refresh(&store, &tenants, &gates, &mut published).await {
+        if let Err(error) = refresh(&store, &tenants, &guards, &gates, &mut published).await {
             tracing::warn!(%error, "failed to read lane gates");
         }
         tokio::select! {
             () = stop.cancelled() => {}
             Ok(()) = changes.changed() => {}
             // Unlike a plain sleep, this lasts longer while no host changes the database, so an idle host rarely polls.
-            () = store.pause(POLL_INTERVAL) => {}
+            () = store.pause(interval) => {}
         }
     }
 }
@@ -107,10 +113,11 @@ struct Published {
 async fn refresh(
     store: &Store,
     tenants: &TenantDirectory,
+    guards: &WriteGuards,
     gates: &watch::Sender<Option<Arc<Gates>>>,
     published: &mut Option<Published>,
 ) -> Result<(), StoreError> {
-    // Storing a backoff changes this version too, so one comparison covers both gates and backoffs.
+    // Storing a backoff or a write guard changes this version too, so one comparison covers all three.
     let mut version = store.destinations().gates_version().await?;
     let revision = tenants.revision();
     if published.is_none_or(|published| published.gates_version != version) {
@@ -123,6 +130,7 @@ async fn refresh(
         for backoff in store.destinations().backoffs().await? {
             snapshot.backoffs.entry(backoff.tenant.clone()).or_default().insert(backoff.destination.clone(), backoff);
         }
+        guards.reload().await?;
         gates.send_replace(Some(Arc::new(snapshot)));
     } else {
         let have_tenants_changed = published.is_some_and(|published| published.tenants_revision != revision);

@@ -63,7 +63,7 @@ mod values;
 mod watchdog;
 mod watchers;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -92,8 +92,9 @@ pub use watchdog::{ShardRound, ShardWatchdog};
 use self::capacity::ResourceMonitor;
 use self::checkpoint::{CheckpointError, Checkpoints};
 use self::context::{ShardContext, Subscriptions};
-use self::database::{MemoryBudget, OPEN_FILES_MAX, OPEN_FILES_MIN};
+use self::database::{Database, MemoryBudget, OPEN_FILES_MAX, OPEN_FILES_MIN};
 use self::evidence::ServiceEvidence;
+use self::index::Index;
 use self::placement::{HostHeartbeat, Placement};
 use self::reports::LaneReports;
 use self::request::ShardRequest;
@@ -145,6 +146,24 @@ pub enum TimelineError {
     /// The store's identity, which is part of the path of every checkpoint, cannot be read.
     #[error("{0}")]
     Identity(StoreError),
+    /// The store cannot say whether it has the commits from which the indexes were derived.
+    #[error("failed to check the shard indexes: {0}")]
+    Store(StoreError),
+}
+
+/// Records a rewind of which only the indexes have evidence, before any shard sends what it has brought back (REW-10).
+/// After a kill, their witnesses are newer than the one that the store has saved.
+async fn check_witnesses(directory: &Path, memory: &MemoryBudget, store: &Store) -> Result<(), StoreError> {
+    for shard in (0..store.shard_count()).map(ShardId) {
+        let path = directory.join(directory::shard_name(shard));
+        // The shard reports and rebuilds an index that cannot be read.
+        if Database::exists(&path)
+            && let Ok(Some(witness)) = Index::witness_at(&path, memory)
+        {
+            store.rewinds().contains(&witness).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Result of a request for a checkpoint: a copy of a shard's index in the object store, which spares the next owner a
@@ -192,6 +211,7 @@ impl Timeline {
             tracing::warn!(path = %options.directory.display(), %error, "failed to delete leftover shard indexes");
         }
         let memory = Arc::new(MemoryBudget::new(options.memory_bytes));
+        check_witnesses(&options.directory, &memory, &store).await.map_err(TimelineError::Store)?;
         let checkpoints = Checkpoints::open(options.checkpoints.clone(), store.clone(), env.clone());
         let checkpoints = Arc::new(checkpoints.await?);
         let (wake, wake_rx) = watch::channel(0);
@@ -215,7 +235,7 @@ impl Timeline {
         };
         let subscriptions = Subscriptions {
             destinations,
-            gates: context::watch_gates(&store, options.tenants.clone(), &stop),
+            gates: context::watch_gates(&store, options.tenants.clone(), &publisher, &stop),
             pressure: monitor.spawn(&stop),
             feed_poller: context::poll_feeds(&store, options.poll, wake_rx.clone(), &stop),
             wake: wake_rx.clone(),

@@ -4,182 +4,162 @@
 //! become of it. The circuit's probes would lose one each. After a few losses in a row, the guard therefore *closes*,
 //! and lets only *trials* through, which are single writes. The first success ends the guard.
 //!
-//! The waits between trials double. Recovery is noticed sooner through requests that cost nothing: those that are safe
-//! to repeat, and the guard's own *checks*, which are `HEAD` requests. Their success proves nothing, because an API may
-//! fail only its writes. Only a change from failure to success counts, and brings the next trial forward.
+//! A [`WriteGuard`] is stored, so all hosts share one count of losses, which outlasts their restarts. Each host also
+//! has a [`GuardWatch`], which decides when to ask for a trial.
 //!
 //! Invariant: however the API answers, the trials are at most one ahead of their schedule. With the constants below, an
-//! hour loses at most 19 writes that began after the outage did, on up to three hosts together.
-//!
-//! All times are monotonic.
+//! hour loses at most 20 writes besides those that were in flight at the first loss.
 
+mod watch;
+
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::block_reason::BlockReason;
-use super::withholding::Withholding;
-use crate::model::retry::outage_wait_max;
+pub use self::watch::{GuardTicket, GuardWatch, Passage, Witness};
+use crate::model::names::{DestinationName, TenantName};
+use crate::model::time::Timestamp;
 
-/// The losses in a row that close the guards of all hosts together.
-const LOSSES_TO_CLOSE: u32 = 7;
-/// The most hosts among which the losses are divided. With more, one poison write would stop a host's writes for long.
-const SHARES_MAX: u32 = 3;
-/// The longest wait for a trial, on a lone host and on one of several.
-const TRIAL_WAIT_MAX: Duration = Duration::from_secs(900);
-const SHARED_TRIAL_WAIT_MAX: Duration = Duration::from_secs(3_600);
-/// The interval between checks is the length of the outage divided by this, within the bounds below.
-const CHECK_DIVISOR: u32 = 20;
-const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
-const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(10);
-/// The time after which a guard that no write has met is forgotten.
+/// The losses in a row that close a guard.
+const LOSSES_TO_CLOSE: u32 = 5;
+/// The waits between trials double from one second up to this. It is the shortest that keeps the 20th loss out of the
+/// first hour, with a margin for the losses of hosts that have yet to learn that the guard has closed.
+const TRIAL_WAIT_MAX: Duration = Duration::from_secs(540);
+/// The time for which a trial may be overdue. The guard then lapses, because no write has met it.
 const IDLE_MAX: Duration = Duration::from_secs(3_600);
 
-/// The writes of one tenant to one server, since the first of them was lost.
-#[derive(Debug)]
+/// Identifies the writes of one tenant, through one destination, to one server.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct GuardId {
+    /// The tenant.
+    pub tenant: TenantName,
+    /// The destination.
+    pub destination: DestinationName,
+    /// A hash of the destination's URL, or of an origin outside it.
+    pub server: u64,
+}
+
+/// The writes that have been lost since the last success.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WriteGuard {
-    /// The time of the first loss.
-    since: Duration,
-    /// The number of hosts that each have such a guard.
-    shares: u32,
-    losses: u32,
-    pace: Pace,
-    check_at: Duration,
-    /// Whether the latest request of each [`Witness`] has failed.
-    is_down: [bool; 2],
+    /// Their number. A trial counts from when it is granted, so those which hang are no more frequent than others.
+    pub losses: u32,
+    /// The start of the wait for the next trial: the first loss, or the time at which the latest trial was due.
+    pub since: Timestamp,
 }
 
-/// The schedule of trials.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct Pace {
-    trials: u32,
-    /// When the next trial is due.
-    next_at: Duration,
-    /// When the previous one was due. Until then, the next cannot be brought forward.
-    previous_at: Duration,
-    /// Whether a witness has seen the API recover since the previous trial.
-    has_recovered: bool,
-}
-
-/// A kind of request that shows the state of an API without risking a write.
+/// What changes a [`WriteGuard`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Witness {
-    /// The guard's own `HEAD`.
-    Check,
-    /// A message, or a step that is safe to repeat.
-    SafeRequest,
+pub enum GuardEvent {
+    /// A write other than a trial has ended uncertain.
+    Lost {
+        /// When it was sent.
+        sent_at: Timestamp,
+    },
+    /// A write has been answered.
+    Answered {
+        /// When it was sent, or `None` for a trial.
+        sent_at: Option<Timestamp>,
+    },
+    /// A host asks for a trial. It is granted if the guard changes.
+    Trial {
+        /// Whether the host has seen the API recover, which brings the trial forward.
+        is_early: bool,
+    },
+    /// Writes are no longer held, which leaves room for as many trials.
+    Resolved {
+        /// Their number.
+        writes: u32,
+    },
 }
 
-/// What becomes of a write that is due.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Passage {
-    /// It is sent, because the guard has not closed.
-    Open,
-    /// It is sent as a trial.
-    Trial(GuardTicket),
-    /// It waits, and a check is sent in its place.
-    Check(GuardTicket, Withholding),
-    /// It waits.
-    Closed(Withholding),
+impl GuardEvent {
+    /// Returns what becomes of `guard`.
+    pub fn apply(self, guard: Option<WriteGuard>, now: Timestamp) -> Option<WriteGuard> {
+        let Some(guard) = guard.filter(|guard| !guard.has_lapsed(now)) else {
+            return matches!(self, Self::Lost { .. }).then_some(WriteGuard { losses: 1, since: now });
+        };
+        let WriteGuard { losses, since } = guard;
+        match self {
+            // A write that was already in flight helps to close the guard, but delays no trial.
+            Self::Lost { sent_at } if !guard.is_closed() || sent_at >= since => {
+                Some(WriteGuard { losses: losses.saturating_add(1), since })
+            }
+            // An earlier write may have been carried out before the outage.
+            Self::Answered { sent_at } if sent_at.is_none_or(|sent_at| sent_at >= since) => None,
+            Self::Trial { is_early } if guard.is_closed() && now >= if is_early { since } else { guard.trial_at() } => {
+                Some(WriteGuard { losses: losses.saturating_add(1), since: guard.trial_at().max(now) })
+            }
+            // The guard stays closed, because opening it would release the whole backlog into an outage that may last.
+            Self::Resolved { writes } if guard.is_closed() => {
+                let losses = losses.saturating_sub(writes).max(LOSSES_TO_CLOSE);
+                Some(WriteGuard { losses, since: now - trial_wait(losses) })
+            }
+            Self::Lost { .. } | Self::Answered { .. } | Self::Trial { .. } | Self::Resolved { .. } => Some(guard),
+        }
+    }
 }
 
-/// A trial or a check, which can be [refunded](WriteGuard::refund).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct GuardTicket {
-    /// Identifies the guard.
-    since: Duration,
-    /// The schedule before a trial, or `None` for a check.
-    pace: Option<Pace>,
+/// An event of one guard.
+#[derive(Debug, Clone)]
+pub struct GuardChange {
+    /// The guard.
+    pub id: GuardId,
+    /// What has happened.
+    pub event: GuardEvent,
+    /// When it has.
+    pub now: Timestamp,
+}
+
+/// The result of some [`GuardChange`]s.
+#[derive(Debug, Default)]
+pub struct GuardUpdate {
+    /// Those of their guards that still exist.
+    pub guards: BTreeMap<GuardId, WriteGuard>,
+    /// Those that have granted a trial.
+    pub trials: Vec<GuardId>,
+}
+
+impl GuardUpdate {
+    /// Applies one more change.
+    pub fn apply(&mut self, change: GuardChange) {
+        let GuardChange { id, event, now } = change;
+        let before = self.guards.remove(&id);
+        let Some(after) = event.apply(before, now) else { return };
+        if matches!(event, GuardEvent::Trial { .. }) && before != Some(after) {
+            self.trials.push(id.clone());
+        }
+        self.guards.insert(id, after);
+    }
 }
 
 impl WriteGuard {
-    /// Creates the guard for a first loss, which must then be [recorded](Self::record_loss). `hosts` send such writes.
-    pub fn new(hosts: u32, now: Duration) -> Self {
-        Self {
-            since: now,
-            shares: hosts.clamp(1, SHARES_MAX),
-            losses: 0,
-            pace: Pace::default(),
-            check_at: now,
-            is_down: [false; 2],
-        }
-    }
+    /// Every guard [has lapsed](Self::has_lapsed) once its `since` is this long ago.
+    pub const AGE_MAX: Duration = TRIAL_WAIT_MAX.saturating_add(IDLE_MAX);
 
     /// Returns `true` if only trials may be sent.
-    pub fn is_closed(&self) -> bool {
-        self.losses >= LOSSES_TO_CLOSE / self.shares
+    pub fn is_closed(self) -> bool {
+        self.losses >= LOSSES_TO_CLOSE
     }
 
-    /// Returns `true` if the guard has had nothing to do for so long that it may be dropped.
-    pub fn is_idle(&self, now: Duration) -> bool {
-        now > self.pace.next_at + IDLE_MAX
+    /// Returns `true` if the guard no longer counts, because it has been idle or comes from a clock that was ahead.
+    pub fn has_lapsed(self, now: Timestamp) -> bool {
+        now > self.trial_at() + IDLE_MAX || self.since > now + 2 * TRIAL_WAIT_MAX
     }
 
-    /// Counts a lost write. Returns `true` if that has closed the guard.
-    pub fn record_loss(&mut self, now: Duration) -> bool {
-        if self.is_closed() {
-            return false;
-        }
-        self.losses += 1;
-        self.pace.next_at = now + self.trial_wait();
-        self.is_closed()
+    fn trial_at(self) -> Timestamp {
+        self.since + trial_wait(self.losses)
     }
 
-    /// Returns `true` if the success of a write that was sent at `sent_at` ends the guard. One from before the first
-    /// loss may have been carried out before the outage.
-    pub fn is_ended_by(&self, sent_at: Duration) -> bool {
-        sent_at >= self.since
+    /// Estimates the length of the outage from the waits that have passed.
+    fn outage(self, now: Timestamp) -> Duration {
+        let waits = (LOSSES_TO_CLOSE..self.losses).take(32).map(trial_wait);
+        waits.sum::<Duration>() + now.since(self.since)
     }
+}
 
-    /// Notes whether the API has answered a request that risks nothing.
-    pub fn observe(&mut self, witness: Witness, is_up: bool) {
-        let was_down = std::mem::replace(&mut self.is_down[witness as usize], !is_up);
-        self.pace.has_recovered |= was_down && is_up;
-    }
-
-    /// Decides about a write. A trial counts from now on, so that those which hang are no more frequent than others.
-    pub fn pass(&mut self, now: Duration) -> Passage {
-        if !self.is_closed() {
-            return Passage::Open;
-        }
-        let pace = self.pace;
-        if now >= if pace.has_recovered { pace.previous_at } else { pace.next_at } {
-            self.pace.trials += 1;
-            self.pace.has_recovered = false;
-            self.pace.previous_at = pace.next_at;
-            self.pace.next_at = pace.next_at.max(now) + self.trial_wait();
-            return Passage::Trial(GuardTicket { since: self.since, pace: Some(pace) });
-        }
-        let outage = now.saturating_sub(self.since);
-        let interval = (outage / CHECK_DIVISOR).clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX);
-        let withholding = Withholding {
-            reason: BlockReason::CircuitOpen,
-            min: interval.min(pace.next_at.saturating_sub(now)),
-            max: outage_wait_max(outage),
-        };
-        if now < self.check_at {
-            return Passage::Closed(withholding);
-        }
-        self.check_at = now + interval;
-        Passage::Check(GuardTicket { since: self.since, pace: None }, withholding)
-    }
-
-    /// Undoes a check that was not sent, or a trial that was not carried out.
-    pub fn refund(&mut self, ticket: GuardTicket) {
-        match ticket.pace {
-            _ if ticket.since != self.since => {}
-            None => self.check_at = self.since,
-            Some(pace) if pace.trials + 1 == self.pace.trials => {
-                self.pace = Pace { has_recovered: pace.has_recovered || self.pace.has_recovered, ..pace };
-            }
-            // A later trial has built on it.
-            Some(_) => {}
-        }
-    }
-
-    /// Returns the wait after the latest trial. Each of several hosts skips the waits of the others' trials.
-    fn trial_wait(&self) -> Duration {
-        let max = if self.shares == 1 { TRIAL_WAIT_MAX } else { SHARED_TRIAL_WAIT_MAX };
-        Duration::from_secs(2_u64.saturating_pow(self.shares * (self.pace.trials + 1))).min(max)
-    }
+/// Returns the wait for the trial that follows this many losses.
+fn trial_wait(losses: u32) -> Duration {
+    Duration::from_secs(2_u64.saturating_pow(losses.saturating_sub(LOSSES_TO_CLOSE))).min(TRIAL_WAIT_MAX)
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ pub(crate) mod hosts;
 pub(crate) mod layout;
 pub(crate) mod service_windows;
 pub(crate) mod withdrawals;
+pub(crate) mod write_guards;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

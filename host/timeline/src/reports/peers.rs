@@ -18,8 +18,6 @@ pub(crate) struct PeerReports(Mutex<Arc<Peers>>);
 /// The other hosts, as of one heartbeat.
 #[derive(Debug, Default)]
 pub(crate) struct Peers {
-    /// The number of hosts that take shards, including this one.
-    pub hosts: u32,
     /// The number of this heartbeat.
     round: u64,
     /// The heartbeat since which each circuit has been open on some other host.
@@ -40,8 +38,7 @@ impl PeerReports {
 
     pub(crate) fn update(&self, membership: &Membership) {
         let previous = self.latest();
-        let hosts = u32::try_from(membership.live.len()).unwrap_or(u32::MAX);
-        let mut peers = Peers { hosts, round: previous.round + 1, open_circuits: BTreeMap::new() };
+        let mut peers = Peers { round: previous.round + 1, open_circuits: BTreeMap::new() };
         for (tenant, destination) in &membership.open_circuits {
             let since = previous.outage(tenant, destination).unwrap_or(peers.round);
             peers.open_circuits.entry(tenant.clone()).or_default().insert(destination.clone(), since);

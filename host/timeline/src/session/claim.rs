@@ -164,7 +164,6 @@ impl<'s> Claimer<'s> {
     /// Passes on what the last heartbeat has learned about the other hosts.
     fn follow_peers(&self, queues: &mut Queues) {
         queues.schedule.peers = self.ctx.reports.peers.latest();
-        self.ctx.publisher.set_hosts(queues.schedule.peers.hosts);
     }
 
     /// Activates the lanes that are due at `now` and schedules the next claim turn.

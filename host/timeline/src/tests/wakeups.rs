@@ -13,6 +13,7 @@ use forebay_core::model::message::AfterAttempt;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env;
 use forebay_platform::env::wakeups::{Sleeper, without_timers};
+use forebay_publisher::WriteGuards;
 use forebay_store::testing::{Fixture, START};
 use forebay_store::{GateChange, GateOrigin, ShardId};
 use tokio::sync::{mpsc, watch};
@@ -47,10 +48,11 @@ async fn changed_gate_wakes_its_watcher() {
         origin: GateOrigin::Operator,
         now: START,
     };
+    let guards = WriteGuards::new(fixture.store.clone());
     tokio::time::pause();
     env::spawn(
         "gates",
-        watch_gates(fixture.store.clone(), TenantDirectory::default(), sender, CancellationToken::new()),
+        watch_gates(fixture.store.clone(), TenantDirectory::default(), guards, sender, CancellationToken::new()),
     );
     without_timers(async {
         gates.changed().await.unwrap();

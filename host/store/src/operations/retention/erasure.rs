@@ -36,7 +36,7 @@ use super::{events, messages};
 use crate::StoreError;
 use crate::catalog::{blobs, resources};
 use crate::commit::transaction::Transaction;
-use crate::delivery::shards::gates;
+use crate::delivery::shards::{gates, write_guards};
 use crate::flows::records;
 use crate::handles::Retention;
 use crate::queue::erased;
@@ -445,6 +445,7 @@ async fn finish(tx: &mut Transaction<'_>, deletions: Deletions) -> Result<Vec<Te
 fn delete_small_rows(tx: &mut Transaction<'_>, tenants: &[TenantName]) {
     // A gate pauses or closes a destination. Hosts cache the gates, and this makes them reload.
     gates::begin_change(tx);
+    write_guards::erase(tx, tenants);
     let connection = &mut tx.connection;
     let each = || tenants.iter();
     // A *notifier* owns the notifications about a tenant. They outlast it, but their backoffs and service windows do

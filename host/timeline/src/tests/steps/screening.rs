@@ -3,6 +3,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
+use forebay_core::model::message::Resolution;
 use forebay_platform::outbound::testing::{Sink, SinkRequest};
 use forebay_publisher::destinations::parse_destination;
 use http::Method;
@@ -80,6 +81,49 @@ async fn outage_holds_few_writes_and_the_rest_follow_its_end() {
     harness.run_until(&host, &ids, has_ended).await;
     assert!(harness.now() < recovered_at + 40 * SECOND);
     assert!(harness.count_in(&ids, MessageState::Uncertain).await <= held + 1);
+    host.stop().await;
+}
+
+// LAN-10
+#[tokio::test(flavor = "multi_thread")]
+async fn restarts_during_an_outage_hold_no_further_writes() {
+    let mut harness = Harness::new().await;
+    let _sink = harness.add_server(json!({}), |_| SinkResponse::status(502)).await;
+    let ids = harness.queue_steps(40, &Method::POST, "/orders").await;
+    for _ in 0..4 {
+        let host = harness.start().await;
+        harness.run_for(&host, &ids, 20 * SECOND).await;
+        host.stop().await;
+    }
+    let held = harness.count_in(&ids, MessageState::Uncertain).await;
+    assert!((1..=IN_FLIGHT + 20).contains(&held), "{held}");
+}
+
+// LAN-10
+#[tokio::test(flavor = "multi_thread")]
+async fn resolving_the_held_writes_ends_the_wait_of_the_others() {
+    let mut harness = Harness::new().await;
+    let is_down = Arc::new(AtomicBool::new(true));
+    let server_is_down = Arc::clone(&is_down);
+    let respond = move |request: &SinkRequest| {
+        let fails = request.request_line.starts_with("POST") && server_is_down.load(SeqCst);
+        SinkResponse::status(if fails { 502 } else { 200 })
+    };
+    let _sink = harness.add_server(json!({}), respond).await;
+    let ids = harness.queue_steps(30, &Method::POST, "/orders").await;
+    let host = harness.start().await;
+    // Only writes fail, so nothing shows the recovery. The next trial is then minutes away.
+    while harness.count_in(&ids, MessageState::Uncertain).await < IN_FLIGHT + 12 {
+        host.advance(60 * SECOND);
+        harness.run_for(&host, &ids, 5 * SECOND).await;
+    }
+    is_down.store(false, SeqCst);
+    for id in &ids {
+        harness.store.messages().resolve(*id, Resolution::Published, harness.now()).await.unwrap();
+    }
+    harness.run_for(&host, &ids, 50 * SECOND).await;
+    harness.run_until(&host, &ids, |entry| entry.state != MessageState::Publishing).await;
+    assert_eq!(harness.count_in(&ids, MessageState::Scheduled).await, 0);
     host.stop().await;
 }
 

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use forebay_core::model::message::{Lifecycle, MessageKind, MessageState};
+use forebay_core::model::time::Timestamp;
 use forebay_sql::{SqlError, query};
 
 use super::MessageSet;
@@ -10,7 +11,7 @@ use super::entry::{Change, Entry};
 use crate::commit::transaction::Transaction;
 use crate::delivery::messages::sequencer::{self, Pending};
 use crate::delivery::messages::{actions, attempts};
-use crate::delivery::shards::ShardSet;
+use crate::delivery::shards::{ShardSet, write_guards};
 use crate::flows::resume::{self, EndedTimer};
 
 const UPDATE: &str = "
@@ -96,7 +97,11 @@ impl MessageSet<'_> {
         let mut steps = Vec::new();
         let mut timers = Vec::new();
         let mut held = BTreeSet::new();
+        let mut resolved = BTreeMap::new();
         for (id, mut entry) in self.entries {
+            if let Some(at) = end_of_hold(&entry) {
+                resolved.entry((entry.tenant.clone(), entry.destination.clone())).or_insert((0, at)).0 += 1;
+            }
             // This is read first, because `finish_step` also marks a failed step as handed off.
             let has_fired = entry.lifecycle.state == MessageState::HandedOff;
             match entry.finish_step(id) {
@@ -137,8 +142,17 @@ impl MessageSet<'_> {
         let mut held = Vec::from_iter(held);
         held.dedup_by_key(|(run, _)| *run);
         tx.connection.buffer(held.into_iter().map(|(id, number)| query!(REPORT_AGAIN, id, number)));
+        if !resolved.is_empty() {
+            Box::pin(write_guards::resolve(tx, resolved)).await?;
+        }
         actions::hand_off(tx, handoffs).await
     }
+}
+
+/// Returns the time at which this transaction has ended the hold of a step, if it has.
+fn end_of_hold(entry: &Entry) -> Option<Timestamp> {
+    let was_held = entry.step.is_some() && entry.original.state == MessageState::Uncertain;
+    if was_held && !entry.is_held_step() { entry.lifecycle.finished_at.or(entry.queued_at) } else { None }
 }
 
 /// Writes the messages that must appear in the feed again. On SQLite, each gets its shard's next number at once. On a
