@@ -69,6 +69,11 @@ pub(super) fn validate_step(step: steps::Step, manifest: &Manifest, since: Times
             records_operation(&RecordCall::Get(keys))
         }
         steps::Step::ListRecords(range) => records_operation(&RecordCall::List(validate_range(range)?)),
+        // The SDKs count before they sweep, because a mass deletion needs a confirmation.
+        steps::Step::DeleteRecords((range @ steps::RecordRange { limit: 0, .. }, Some(round))) => {
+            let range = validate_range(steps::RecordRange { limit: CALL_RECORDS_MAX as u32, ..range })?;
+            records_operation(&RecordCall::Count { range, round })
+        }
         // A deletion that names a round spares the records that have been written since the round began.
         steps::Step::BeginRound => records_operation(&RecordCall::BeginRound),
         steps::Step::DeleteRecords((range, round)) => {

@@ -5,7 +5,7 @@
 //!
 //! A *round* finds out what a provider has deleted, by mark and sweep. The flow begins one, and writes everything that
 //! the provider lists. Each write marks its record, even if the value is unchanged, and the *sweep* deletes the
-//! unmarked rest.
+//! unmarked rest. It counts them first, because a *mass deletion* needs a confirmation.
 //!
 //! A step's *draft* is its parameters, which the builder methods can change until it is first polled.
 
@@ -24,6 +24,8 @@ use crate::{Context, Failure, Response, StepErrorKind};
 
 /// The most that the host returns at a time.
 const PAGE_RECORDS_MAX: u32 = 1_000;
+/// Fewer records than this are deleted without a confirmation, unless none would be left.
+const MASS_DELETION_RECORDS_MIN: u64 = 10;
 
 impl Context {
     /// Returns the key-value store that all runs of this tenant and pack share.
@@ -150,14 +152,16 @@ impl<'a> Records<'a> {
     /// Deletes the records under `prefix` that no run has written since `round` began.
     ///
     /// Let any failure of the round end the flow before this, as `?` does. The records of a missed page would be deleted.
+    ///
+    /// Unless it is [confirmed](DeleteRecords::confirm_deletions), this fails with [`StepErrorKind::Refused`] instead of
+    /// deleting at least ten records that are at least half of those under `prefix`, or all of two or more.
     pub fn sweep(self, prefix: impl Into<String>, round: Round) -> DeleteRecords<'a> {
-        DeleteRecords { round: Some(round.0), ..self.delete_prefix(prefix) }
+        DeleteRecords { round: Some(round.0), confirmed: 0, ..self.delete_prefix(prefix) }
     }
 
     /// Deletes all records whose keys start with `prefix`.
     pub fn delete_prefix(self, prefix: impl Into<String>) -> DeleteRecords<'a> {
-        let range = RecordRange { prefix: prefix.into(), after: None, limit: PAGE_RECORDS_MAX };
-        DeleteRecords { queue: self.0, range, round: None }
+        DeleteRecords { queue: self.0, prefix: prefix.into(), round: None, confirmed: u64::MAX }
     }
 }
 
@@ -165,36 +169,78 @@ impl<'a> Records<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Round(u64);
 
-/// A deletion that takes one step for every 1,000 records under its prefix.
+/// A deletion that takes one step for every 1,000 records under its prefix. A sweep first takes as many to count them.
 #[must_use = "records are not deleted without `finish`"]
 pub struct DeleteRecords<'a> {
     queue: &'a StepQueue,
-    range: RecordRange,
+    prefix: String,
     round: Option<u64>,
+    confirmed: u64,
+}
+
+/// The host's answer to one step of [`DeleteRecords`]. It has either the deleted keys or the two counts.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct DeletionPage {
+    deleted: Vec<String>,
+    found: u64,
+    missing: u64,
+    next: Option<String>,
 }
 
 impl DeleteRecords<'_> {
-    /// Deletes the records, and returns their number.
-    pub async fn finish(mut self) -> Result<usize, Failure> {
-        #[derive(Deserialize)]
-        struct Page {
-            deleted: Vec<String>,
-            next: Option<String>,
-        }
+    /// Allows a sweep to make a mass deletion of up to this many records. With `u64::MAX`, they are not even counted.
+    pub fn confirm_deletions(mut self, records: u64) -> Self {
+        self.confirmed = records;
+        self
+    }
 
+    /// Deletes the records, and returns their number.
+    pub async fn finish(self) -> Result<usize, Failure> {
+        if self.round.is_some() && self.confirmed < u64::MAX {
+            let mut found = 0;
+            let mut missing = 0;
+            // With a limit of 0, the host counts the records of a page instead of deleting them.
+            self.for_each_page(0, |page| {
+                found += page.found;
+                missing += page.missing;
+            })
+            .await?;
+            if missing == 0 {
+                return Ok(0);
+            }
+            if is_mass_deletion(found, missing) && missing > self.confirmed {
+                let total = found + missing;
+                let advice = format!("if they are really gone, add `.confirm_deletions({missing})`");
+                let reason = format!("the sweep would delete {missing} of {total} records: {advice}");
+                return Err(Failure::Step { kind: StepErrorKind::Refused, reason, response: None });
+            }
+        }
         let mut count = 0;
+        self.for_each_page(PAGE_RECORDS_MAX, |page| count += page.deleted.len()).await?;
+        Ok(count)
+    }
+
+    async fn for_each_page(&self, limit: u32, mut visit: impl FnMut(&DeletionPage)) -> Result<(), Failure> {
+        let mut range = RecordRange { prefix: self.prefix.clone(), after: None, limit };
         loop {
-            let mut step = StepFuture::new(self.queue, (self.range.clone(), self.round));
+            let mut step = StepFuture::new(self.queue, (range.clone(), self.round));
             let build = |page| (Step::DeleteRecords(page), "delete records".to_owned());
             let (_, response) = poll_fn(|cx| step.poll(cx, build)).await?;
-            let Page { deleted, next } = read_json("the deleted keys", &response.body)?;
-            count += deleted.len();
-            if next.is_none() {
-                return Ok(count);
+            let page: DeletionPage = read_json("the deleted keys", &response.body)?;
+            visit(&page);
+            if page.next.is_none() {
+                return Ok(());
             }
-            self.range.after = next;
+            range.after = page.next;
         }
     }
+}
+
+/// Returns whether so many records are missing that a fault is likelier than their deletion. A provider that has lost a
+/// permission or an index lists little or nothing, and does so consistently.
+pub(crate) fn is_mass_deletion(found: u64, missing: u64) -> bool {
+    if found == 0 { missing > 1 } else { missing >= found.max(MASS_DELETION_RECORDS_MIN) }
 }
 
 /// The future of [`Records::list`].

@@ -133,7 +133,7 @@ pub struct SyncReport {
     pub skipped: u64,
     /// The first 100 of those. The logs of the round's runs have the others.
     pub reasons: Vec<SkippedRecord>,
-    /// If `false`, the rows that the listings lacked were kept: the listings were short, disagreed or lacked too many.
+    /// If `false`, missing rows were kept: the listings were short or disagreed, or the deletion is `unconfirmed`.
     pub complete: bool,
     /// The number of rows that were kept because their deletion needs `confirm_deletions`, if there are any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -177,7 +177,8 @@ impl<S: PagedSync> Syncer<'_, S> {
     /// or an object, which gains the field `sync`. Give all rounds the same source, such as that of their schedule, so that
     /// they do not overlap. The run's progress is a [`SyncProgress`].
     ///
-    /// A mass deletion is only reported, unless the input's `confirm_deletions` is at least its number of rows.
+    /// A mass deletion is only reported, unless the input's `confirm_deletions` is at least its number of rows. So is
+    /// any deletion if a record is listed without a key.
     pub async fn round(self) -> Result<(), Failure> {
         round::run(Table::new(self.ctx, self.definition)?).await
     }

@@ -25,7 +25,7 @@ export { ROUTE_SECRET } from "./http.js";
 export type { Content, DeliveryOptions, RequestOptions } from "./http.js";
 export type { HttpResponse, Payload, Response } from "./payload.js";
 export type { ListOptions, RecordPage, RecordWrite, Records } from "./records.js";
-export type { StoredRecord, WriteOptions } from "./records.js";
+export type { StoredRecord, SweepOptions, WriteOptions } from "./records.js";
 export { sync } from "./sync.js";
 export type { SkippedRecord, Sync, SyncDefinition, SyncPage, SyncProgress, SyncReport, SyncVersion } from "./sync.js";
 export { parseJson, stringifyJson } from "./text.js";

@@ -5,7 +5,7 @@
 //
 // A *round* finds out what a provider has deleted, by mark and sweep. The flow begins one, and writes everything that
 // the provider lists. Each write marks its record, even if the value is unchanged, and `sweep` deletes the unmarked
-// rest.
+// rest. It counts them first, because a *mass deletion* needs a confirmation.
 
 import type { HostRange, HostWrite, Step } from "./contract.js";
 import { Failure, StepError } from "./failure.js";
@@ -18,6 +18,8 @@ const CALL_RECORDS_MAX = 1_000;
 export const KEY_BYTES_MAX = 512;
 /** @internal */
 export const VALUE_BYTES_MAX = 256 * 1024;
+/** Fewer records than this are deleted without a confirmation, unless none would be left. */
+const MASS_DELETION_RECORDS_MIN = 10;
 
 /** A record and its key. */
 export interface StoredRecord<T = unknown> {
@@ -44,6 +46,12 @@ export interface ListOptions {
   after?: string;
   /** At most 1,000, which is the default. A page also ends before it would exceed `limits.response_kib`. */
   limit?: number;
+}
+
+/** The options of {@link Records.sweep}. */
+export interface SweepOptions {
+  /** Allows a mass deletion of up to this many records. With `Infinity`, they are not even counted. */
+  confirmDeletions?: number;
 }
 
 /** Records in the order of their keys' bytes. */
@@ -131,9 +139,21 @@ export class Records {
    * Deletes the records under `prefix` that no run has written since `round` began, and returns their number.
    *
    * Let any error of the round end the flow before this. The records of a missed page would be deleted.
+   *
+   * Unless `confirmDeletions` allows it, this throws as `refused` instead of deleting at least ten records that are
+   * at least half of those under `prefix`, or all of two or more.
    */
-  async sweep(prefix: string, round: number): Promise<number> {
+  async sweep(prefix: string, round: number, { confirmDeletions }: SweepOptions = {}): Promise<number> {
     if (!Number.isSafeInteger(round) || round < 1) throw Failure.reject("`round` must be the result of `beginRound`");
+    if (confirmDeletions !== Infinity) {
+      const { found, missing } = await this.#countPages(prefix, BigInt(round));
+      if (missing === 0) return 0;
+      const isConfirmed = typeof confirmDeletions === "number" && missing <= confirmDeletions;
+      if (isMassDeletion({ found, missing }) && !isConfirmed) {
+        const advice = `if they are really gone, pass \`{ confirmDeletions: ${missing} }\``;
+        throw new StepError("refused", `the sweep would delete ${missing} of ${found + missing} records: ${advice}`);
+      }
+    }
     return this.#deletePages(prefix, BigInt(round));
   }
 
@@ -142,24 +162,53 @@ export class Records {
     return this.#deletePages(prefix, null);
   }
 
+  async #countPages(prefix: string, round: bigint): Promise<Tally> {
+    const tally = { found: 0, missing: 0 };
+    // With a limit of 0, the host counts the records of a page instead of deleting them.
+    await this.#forEachPage<Tally>(prefix, round, 0, ({ found, missing }) => {
+      tally.found += found;
+      tally.missing += missing;
+    });
+    return tally;
+  }
+
   async #deletePages(prefix: string, round: bigint | null): Promise<number> {
-    if (typeof prefix !== "string") throw Failure.reject("`prefix` must be a string");
     let count = 0;
+    await this.#forEachPage<{ deleted: string[] }>(prefix, round, CALL_RECORDS_MAX, ({ deleted }) => {
+      count += deleted.length;
+    });
+    return count;
+  }
+
+  async #forEachPage<Page>(prefix: string, round: bigint | null, limit: number, visit: (page: Page) => void) {
+    if (typeof prefix !== "string") throw Failure.reject("`prefix` must be a string");
     let after: string | null = null;
     do {
-      const range: HostRange = { prefix: prefix && toRecordKey(prefix), after, limit: CALL_RECORDS_MAX };
+      const range: HostRange = { prefix: prefix && toRecordKey(prefix), after, limit };
       const step: Step = { tag: "delete-records", val: [range, round] };
       const { body } = await this.#steps.start(step, responseOf, "deletion of records");
-      const page: { deleted: string[]; next?: string } = decodeJson(body, "response");
-      count += page.deleted.length;
+      const page: Page & { next?: string } = decodeJson(body, "response");
+      visit(page);
       after = page.next ?? null;
     } while (after !== null);
-    return count;
   }
 
   async #read<T>(step: Step): Promise<RecordPage<T>> {
     return decodeJson((await this.#steps.start(step, responseOf, "read of records")).body, "response");
   }
+}
+
+/** How many of the stored records a round has and has not seen. */
+type Tally = { found: number; missing: number };
+
+/**
+ * Returns whether so many records are missing that a fault is likelier than their deletion. A provider that has lost a
+ * permission or an index lists little or nothing, and does so consistently.
+ *
+ * @internal
+ */
+export function isMassDeletion({ found, missing }: Tally): boolean {
+  return found === 0 ? missing > 1 : missing >= Math.max(found, MASS_DELETION_RECORDS_MIN);
 }
 
 function toRecordKey(key: Key): string {

@@ -13,7 +13,7 @@
 import { ambient } from "./ambient.js";
 import type { Context } from "./context.js";
 import { Failure } from "./failure.js";
-import { type RecordWrite, Records } from "./records.js";
+import { type RecordWrite, Records, isMassDeletion } from "./records.js";
 import { BATCH_KEYS_MAX, type Entry, Table, toVersion } from "./sync-table.js";
 import { type Key, codec, encodeJson } from "./text.js";
 
@@ -25,8 +25,6 @@ const REPEATED_PAGES_MAX = 10;
 const EMPTY_PAGES_MAX = 1_000;
 /** For how long rounds revisit a deletion. After that, only webhooks look it up. */
 const DELETION_LIFETIME_MS = 7 * 86_400_000;
-/** A round deletes fewer rows than this without a confirmation, unless no row would be left. */
-const MASS_DELETION_ROWS_MIN = 10;
 const REPORTED_RECORDS_MAX = 100;
 /** If this many records are skipped and none is saved, the round fails, because the pack is probably at fault. */
 const SUSPECT_SKIPS_MIN = 10;
@@ -84,7 +82,7 @@ export interface SyncReport {
   skipped: number;
   /** The first 100 of those. The logs of the round's runs have the others. */
   reasons: SkippedRecord[];
-  /** If `false`, the rows that the listings lacked were kept: the listings were short, disagreed or lacked too many. */
+  /** If `false`, missing rows were kept: the listings were short or disagreed, or the deletion is `unconfirmed`. */
   complete: boolean;
   /** The number of rows that were kept because their deletion needs `confirm_deletions`, if there are any. */
   unconfirmed?: number;
@@ -113,7 +111,8 @@ export interface Sync<T> {
    * or an object, which gains the property `sync`. Give all rounds the same source, such as that of their schedule, so
    * that they do not overlap. The run's progress is a {@link SyncProgress}.
    *
-   * A mass deletion is only reported, unless the input's `confirm_deletions` is at least its number of rows.
+   * A mass deletion is only reported, unless the input's `confirm_deletions` is at least its number of rows. So is any
+   * deletion if a record is listed without a key.
    */
   round(ctx: Context): Promise<SyncReport | undefined>;
   /** Saves a webhook's record, unless a newer one or its deletion is known. Returns why it was skipped, if it was. */
@@ -132,7 +131,6 @@ interface Pass {
   pages: number;
   /** The number of records, with duplicates. */
   listed: number;
-  hasKeys: boolean;
   total?: number;
   /** The fingerprint of the previous page's keys. */
   keys?: string;
@@ -159,6 +157,8 @@ interface Position {
   passes: number;
   /** How many rows were missing after the previous pass, if that pass listed as many records as it should. */
   missing?: number;
+  /** Whether a record has been listed without a key. Any missing row may then be its own. */
+  hasKeyless?: boolean;
   report: SyncReport;
 }
 
@@ -208,7 +208,7 @@ async function beginRound(ctx: Context): Promise<Position> {
   return { round, at: Date.now() - 1, phase: "list", pass: newPass(), passes: 1, report: newReport() };
 }
 
-const newPass = (): Pass => ({ pages: 0, listed: 0, hasKeys: false, stalled: 0, found: 0, missing: 0 });
+const newPass = (): Pass => ({ pages: 0, listed: 0, stalled: 0, found: 0, missing: 0 });
 const newReport = (): SyncReport => ({ saved: 0, deleted: 0, skipped: 0, reasons: [], complete: true });
 const fingerprint = (value: unknown) => codec.fingerprint(encodeJson(value, "cursor"));
 
@@ -246,7 +246,7 @@ class Round<T, Row extends object> {
     this.#table = new Table(ctx, definition);
   }
 
-  /** Deals with one page of the current phase. `confirmed` is the size of a mass deletion that is allowed. */
+  /** Deals with one page of the current phase. `confirmed` is the input's `confirm_deletions`. */
   async advance(confirmed: number): Promise<void> {
     const { phase, report } = this.#position;
     if (phase === "list") await this.#list();
@@ -274,19 +274,18 @@ class Round<T, Row extends object> {
 
     pass.pages += 1;
     pass.listed += records.length;
-    pass.hasKeys ||= changes.length > 0;
+    if (this.#table.skipped.some(({ key }) => !key)) this.#position.hasKeyless = true;
     if (next != null && next !== false && next !== "") return turnPage(pass, next, changes.map(({ key }) => key));
     // This removes only entries. The rows without one are the missing ones, even if this round goes no further.
-    if (passes === 1) await this.#ctx.records.sweep(this.#table.seen, round);
+    if (passes === 1) await this.#ctx.records.sweep(this.#table.seen, round, { confirmDeletions: Infinity });
     this.#position.phase = "count";
   }
 
   /**
    * Counts the missing rows of the next page, and after the last one decides whether to delete them or to list again.
    *
-   * A pass is whole if it has as many records as the provider's total, and some usable key unless it is empty. Only a
-   * whole pass is evidence that a row is gone. An unchanged count of missing rows shows that this pass has found none
-   * of them.
+   * A pass is whole if it has as many records as the provider's total. Only a whole pass is evidence that a row is
+   * gone. An unchanged count of missing rows shows that this pass has found none of them.
    */
   async #count(confirmed: number): Promise<void> {
     const position = this.#position;
@@ -297,16 +296,17 @@ class Round<T, Row extends object> {
     if (position.after !== undefined) return;
 
     // Pages shift, so one pass can miss a record that exists. Another pass must find none of the missing ones.
-    const isWhole = pass.listed >= (pass.total ?? 0) && (pass.hasKeys || pass.listed === 0);
+    const isWhole = pass.listed >= (pass.total ?? 0);
     const isLast = position.passes >= PASSES_MAX;
     // A duplicate can take the place of a missed record, so the distinct rows must reach the total too. The last pass
     // does without that, because the provider's total may count the duplicates.
     const isAgreed = isWhole && pass.missing === position.missing && (pass.found >= (pass.total ?? 0) || isLast);
-    if (isAgreed && isMassDeletion(pass) && pass.missing > confirmed) {
+    if (isAgreed && (position.hasKeyless || isMassDeletion(pass)) && pass.missing > confirmed) {
       position.report.complete = false;
       position.report.unconfirmed = pass.missing;
       const input = `{"confirm_deletions": ${pass.missing}}`;
-      console.warn(`the listings lack ${pass.missing} rows: to delete them, start a round with the input ${input}`);
+      const rows = `${pass.missing} rows${position.hasKeyless ? ", and some keys" : ""}`;
+      console.warn(`the listings lack ${rows}: to delete the rows, start a round with the input ${input}`);
       position.phase = "delete";
     } else if (isAgreed) {
       position.phase = "mark";
@@ -370,14 +370,6 @@ class Round<T, Row extends object> {
     this.#position.after = next;
     return records;
   }
-}
-
-/**
- * Returns whether so many rows are missing that a fault is likelier than their deletion. A provider that has lost a
- * permission or an index lists little or nothing, and does so consistently.
- */
-function isMassDeletion({ found, missing }: Pass): boolean {
-  return found === 0 ? missing > 1 : missing >= Math.max(found, MASS_DELETION_ROWS_MIN);
 }
 
 /** Moves on to the page `next`, or throws if the listing would never end. */

@@ -101,6 +101,23 @@ async fn feed_has_each_change_and_a_sweep_spares_what_was_written() -> anyhow::R
     Ok(())
 }
 
+// REC-3
+#[tokio::test(flavor = "multi_thread")]
+async fn sweep_makes_no_mass_deletion_without_a_confirmation() -> anyhow::Result<()> {
+    let env = TestEnv::start("").await?;
+    let (admin, mut reader) = (&env.harness.admin(), Reader::default());
+    env.run("k", json!([fill("a/", 20, 1), fill("b/", 30, 1)])).await?;
+    reader.catch_up(admin).await?;
+    for kept in [0, 10] {
+        let round = json!([{"round": {"prefix": "a/", "ops": [fill("a/", kept, 1)]}}]);
+        assert_eq!(env.run("k", round).await?, ["error refused"]);
+        assert_eq!(reader.catch_up(admin).await?, [""; 0]);
+    }
+    let round = json!([{"round": {"prefix": "a/", "ops": [fill("a/", 11, 1)]}}]);
+    assert_eq!(env.run("k", round).await?, ["deleted 9"]);
+    Ok(())
+}
+
 // REC-2, REC-3
 #[tokio::test(flavor = "multi_thread")]
 async fn replay_keeps_its_round_and_a_restore_ends_cursors() -> anyhow::Result<()> {

@@ -449,7 +449,7 @@ impl MemoryHost {
                 self.last_round += 1;
                 return Ok(round_response(self.last_round));
             }
-            RecordCall::Delete { range, .. } => {
+            RecordCall::Delete { range, .. } | RecordCall::Count { range, .. } => {
                 let keys = self.page_of_records(range).into_iter().map(|(key, _)| key);
                 let found =
                     Vec::from_iter(keys.map(|key| (key.clone(), self.seen_rounds.get(key).copied().unwrap_or(0))));

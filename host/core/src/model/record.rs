@@ -107,6 +107,13 @@ pub enum RecordCall {
         /// If set, the records that have been written since this round began are spared.
         round: Option<u64>,
     },
+    /// Counts the records of a page that a deletion with this round would spare and delete.
+    Count {
+        /// The page.
+        range: RecordRange,
+        /// The round.
+        round: u64,
+    },
 }
 
 /// A page of records in the order of their keys.
@@ -143,7 +150,7 @@ impl RecordCall {
     pub fn verb(&self) -> RecordVerb {
         match self {
             Self::Get(_) => RecordVerb::Get,
-            Self::List(_) => RecordVerb::List,
+            Self::List(_) | Self::Count { .. } => RecordVerb::List,
             // Beginning a round counts as a write. When an operator replays a failed run, it reuses the results of the
             // original run's writes instead of repeating them. It must reuse the round too: in a new round, those
             // records would count as unwritten, and be deleted.
@@ -172,7 +179,9 @@ impl RecordCall {
             fitting += 1;
         }
         match self {
-            Self::List(range) | Self::Delete { range, .. } if fitting > 0 => Ok(fitting.min(range.limit as usize)),
+            Self::List(range) | Self::Delete { range, .. } | Self::Count { range, .. } if fitting > 0 => {
+                Ok(fitting.min(range.limit as usize))
+            }
             _ if fitting == found.len() => Ok(fitting),
             _ => Err(StepError {
                 kind: StepErrorKind::TooLarge,
@@ -181,7 +190,16 @@ impl RecordCall {
         }
     }
 
-    /// Decides on a deletion, and returns its response and the keys to delete.
+    /// Returns the round of a deletion or a count, if it has one.
+    pub fn round(&self) -> Option<u64> {
+        match self {
+            Self::Delete { round, .. } => *round,
+            Self::Count { round, .. } => Some(*round),
+            Self::Get(_) | Self::List(_) | Self::Write(_) | Self::BeginRound => None,
+        }
+    }
+
+    /// Decides on a deletion or a count, and returns its response and the keys to delete.
     ///
     /// `found` has the keys of its range in order, each with the round of its last write or with [`SPARED`]. It may
     /// exceed the limit.
@@ -195,15 +213,21 @@ impl RecordCall {
         current: u64,
         bytes_max: u64,
     ) -> Result<(StepResponse, Vec<String>), StepError> {
-        let round = if let Self::Delete { round, .. } = self { *round } else { None };
+        let round = self.round();
         if round.is_some_and(|round| !(1..=current).contains(&round)) {
             let message = "the round has not begun: pass the number that beginning it has returned".to_owned();
             return Err(StepError { kind: StepErrorKind::Refused, message });
         }
         let count = self.count_returned(&Vec::from_iter(found.iter().map(|(key, _)| (key.clone(), 0))), bytes_max)?;
         let unseen = found[..count].iter().filter(|(_, seen)| *seen < round.unwrap_or(SPARED));
-        let deleted = Vec::from_iter(unseen.map(|(key, _)| key.clone()));
-        let mut response = json!({ "deleted": deleted });
+        let (mut response, deleted) = if let Self::Count { .. } = self {
+            let own = found[..count].iter().filter(|(_, seen)| *seen != SPARED).count();
+            let missing = unseen.count();
+            (json!({ "found": own - missing, "missing": missing }), Vec::new())
+        } else {
+            let deleted = Vec::from_iter(unseen.map(|(key, _)| key.clone()));
+            (json!({ "deleted": deleted }), deleted)
+        };
         if count < found.len() {
             response["next"] = json!(found[count - 1].0);
         }
@@ -269,6 +293,8 @@ pub fn read_bytes_max(call: &[u8], response_bytes_max: u64) -> u64 {
     let records = match serde_json::from_slice(call) {
         Ok(RecordCall::Get(keys)) => keys.len() as u64,
         Ok(RecordCall::List(range) | RecordCall::Delete { range, .. }) => u64::from(range.limit),
+        // The response has only two numbers and a key.
+        Ok(RecordCall::Count { .. }) => 1,
         Ok(RecordCall::Write(_) | RecordCall::BeginRound) | Err(_) => 0,
     };
     response_bytes_max.min(records * VALUE_BYTES_MAX)
@@ -290,6 +316,16 @@ mod tests {
             let deleted = sweep(round).decide_deletion(&found, 2, 1_024).ok().map(|(_, keys)| keys.concat());
             assert_eq!(deleted.as_deref(), expected, "round {round}");
         }
+    }
+
+    // REC-3
+    #[test]
+    fn count_deletes_nothing_and_leaves_out_what_a_sweep_does_not_cover() {
+        let found = [("a", 0), ("b", 1), ("c", 2), ("d", SPARED), ("e", 0)].map(|(key, seen)| (key.to_owned(), seen));
+        let count = RecordCall::Count { range: RecordRange { prefix: String::new(), after: None, limit: 4 }, round: 2 };
+        let (response, deleted) = count.decide_deletion(&found, 2, 1_024).unwrap();
+        let body: serde_json::Value = serde_json::from_slice(&response.body).unwrap();
+        assert_eq!((body, deleted.len()), (json!({"found": 1, "missing": 2, "next": "d"}), 0));
     }
 
     #[test]

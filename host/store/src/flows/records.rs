@@ -551,6 +551,11 @@ impl StepOnRecords<'_> {
                 feed.save(tx);
                 Ok(Ok(round_response(feed.last_round)))
             }
+            RecordCall::Count { range, round } => {
+                let found = self.find_for_deletion(tx, &current, range, Some(*round)).await?;
+                let (feed, _) = Feed::load_with(tx, self.tenant, self.pack, Vec::new(), now).await?;
+                Ok(call.decide_deletion(&found, feed.last_round, self.bytes_max).map(|(response, _)| response))
+            }
             RecordCall::Delete { range, round } => {
                 let found = self.find_for_deletion(tx, &current, range, *round).await?;
                 let unseen = found.iter().filter(|(_, seen)| *seen < round.unwrap_or(SPARED));

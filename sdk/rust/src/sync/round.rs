@@ -17,6 +17,7 @@ use serde_json::{Map, Value};
 use super::table::{BATCH_KEYS_MAX, Change, Entry, Kind, Table, Target, fingerprint};
 use super::{PagedSync, SyncPage, SyncProgress, SyncReport};
 use crate::encode::write_json;
+use crate::records::is_mass_deletion;
 use crate::{Context, Failure, Record, RecordPage, Round, clock, log};
 
 /// How often a round lists everything in search of the records that it has missed.
@@ -27,8 +28,6 @@ const REPEATED_PAGES_MAX: u32 = 10;
 const EMPTY_PAGES_MAX: u32 = 1_000;
 /// For how long rounds revisit a deletion. After that, only webhooks look it up.
 const DELETION_LIFETIME_MS: i64 = 7 * 86_400_000;
-/// A round deletes fewer rows than this without a confirmation, unless no row would be left.
-const MASS_DELETION_ROWS_MIN: u64 = 10;
 const REPORTED_RECORDS_MAX: usize = 100;
 /// If this many records are skipped and none is saved, the round fails, because the pack is probably at fault.
 const SUSPECT_SKIPS_MIN: u64 = 10;
@@ -57,6 +56,9 @@ struct Position<C> {
     passes: u32,
     /// How many rows were missing after the previous pass, if that pass listed as many records as it should.
     missing: Option<u64>,
+    /// Whether a record has been listed without a key. Any missing row may then be its own.
+    #[serde(default)]
+    has_keyless: bool,
     report: SyncReport,
 }
 
@@ -80,8 +82,6 @@ struct Pass {
     pages: u64,
     /// The number of records, with duplicates.
     listed: u64,
-    /// Whether any record had a usable key.
-    has_keys: bool,
     total: Option<u64>,
     /// The fingerprint of the previous page's keys.
     keys: Option<String>,
@@ -158,6 +158,7 @@ impl<C: Serialize> Position<C> {
             pass: Pass::default(),
             passes: 1,
             missing: None,
+            has_keyless: false,
             report: SyncReport::default(),
         })
     }
@@ -174,7 +175,7 @@ impl<C: Serialize> Position<C> {
         let changes =
             Vec::from_iter(records.into_iter().filter_map(|record| table.read(record, Kind::Listed, self.at)));
         let keys = BTreeSet::from_iter(changes.iter().map(|change| change.key.clone()));
-        self.pass.has_keys |= !keys.is_empty();
+        self.has_keyless |= table.skipped.iter().any(|skipped| skipped.key.as_deref().is_none_or(str::is_empty));
         self.report.saved += table.apply(changes).await? as u64;
 
         let next_json = write_json(&next)?;
@@ -186,14 +187,14 @@ impl<C: Serialize> Position<C> {
         if self.passes == 1 {
             // The sweep removes the `seen` entries that this round has not written, and no rows. A row stays missing
             // until a later pass, round or webhook writes its entry again.
-            table.ctx.records().sweep(table.seen.as_str(), self.round).finish().await?;
+            table.ctx.records().sweep(table.seen.as_str(), self.round).confirm_deletions(u64::MAX).finish().await?;
         }
         self.cursor = None;
         self.phase = Phase::Count;
         Ok(())
     }
 
-    /// `confirmed` is the size of a mass deletion that is allowed.
+    /// `confirmed` is the input's `confirm_deletions`.
     async fn count<S: PagedSync>(&mut self, table: &Table<'_, S>, confirmed: u64) -> Result<(), Failure> {
         let (found, missing) = self.find_missing(table).await?;
         self.pass.found += found;
@@ -203,20 +204,20 @@ impl<C: Serialize> Position<C> {
         }
 
         // Pages shift, so one pass can miss a record that exists. Another pass must find none of the missing ones.
-        let Pass { listed, has_keys, total, found, missing, .. } = self.pass;
-        // A pass is whole if it has as many records as the provider's total, and some usable key unless it is empty.
-        // Only a whole pass is evidence that a row is gone. An unchanged count of missing rows shows that this pass has
-        // found none of them.
-        let is_whole = listed >= total.unwrap_or(0) && (has_keys || listed == 0);
+        let Pass { listed, total, found, missing, .. } = self.pass;
+        // A pass is whole if it has as many records as the provider's total. Only a whole pass is evidence that a row is
+        // gone. An unchanged count of missing rows shows that this pass has found none of them.
+        let is_whole = listed >= total.unwrap_or(0);
         let is_last = self.passes >= PASSES_MAX;
         // A duplicate can take the place of a missed record, so the distinct rows must reach the total too. The last
         // pass does without that, because the provider's total may count the duplicates.
         let is_agreed = is_whole && self.missing == Some(missing) && (found >= total.unwrap_or(0) || is_last);
-        if is_agreed && self.pass.is_mass_deletion() && missing > confirmed {
+        if is_agreed && (self.has_keyless || is_mass_deletion(found, missing)) && missing > confirmed {
             self.report.unconfirmed = Some(missing);
             let input = format!(r#"{{"confirm_deletions": {missing}}}"#);
+            let keys = if self.has_keyless { ", and some keys" } else { "" };
             log::warn(format!(
-                "the listings lack {missing} rows: to delete them, start a round with the input {input}"
+                "the listings lack {missing} rows{keys}: to delete the rows, start a round with the input {input}"
             ));
             self.phase = Phase::Delete;
         } else if is_agreed {
@@ -314,12 +315,6 @@ impl<C: Serialize> Position<C> {
 }
 
 impl Pass {
-    /// Returns whether so many rows are missing that a fault is likelier than their deletion. A provider that has lost
-    /// a permission or an index lists little or nothing, and does so consistently.
-    fn is_mass_deletion(&self) -> bool {
-        if self.found == 0 { self.missing > 1 } else { self.missing >= self.found.max(MASS_DELETION_ROWS_MIN) }
-    }
-
     /// Notes the step from one cursor to the next, as JSON, and fails if the listing would never end.
     fn turn_page(&mut self, cursor: &str, next: &str, page_keys: &BTreeSet<String>) -> Result<(), Failure> {
         let landmark = Some(fingerprint(&next));

@@ -81,6 +81,28 @@ test("an invalid call throws without a step", async () => {
   }
 });
 
+// REC-3
+test("a sweep makes a mass deletion only if that is confirmed", async () => {
+  async function run({ records, event }) {
+    const { kept, confirmDeletions } = event.json();
+    const round = await records.beginRound();
+    await records.write(Array.from({ length: kept }, (_, id) => ({ key: `a/${id}`, value: 1 })));
+    return records.sweep("a/", round, { confirmDeletions });
+  }
+  const cases = [[2, 0, true], [20, 10, true], [1_200, 600, true], [1, 0], [10, 1], [21, 11], [1_200, 601], [2, 2]];
+  for (const [count, kept, isMass] of cases) {
+    const host = new TestHost({ run });
+    for (let id = 0; id < count; id++) host.putRecord(`a/${id}`, 1);
+    const sweep = (confirmDeletions) => host.flow(event({ json: { kept, confirmDeletions } }));
+    const missing = count - kept;
+    for (const confirmed of isMass ? [undefined, missing - 1, true] : []) {
+      await assert.rejects(sweep(confirmed), /confirmDeletions/);
+      assert.equal(host.records.size, count);
+    }
+    assert.deepEqual([(await sweep(isMass ? missing : 0)).result, host.records.size], [missing, kept]);
+  }
+});
+
 // GST-8
 test("`setState` throws if the state cannot be stored, and keeps the previous one", async () => {
   const run = (ctx) => {

@@ -99,6 +99,24 @@ test("a mass deletion needs confirmation", async () => {
   }
 });
 
+// SYN-2, SYN-4
+test("a record that is listed without its key keeps its row", async () => {
+  const items = Array.from({ length: 20 }, (_, id) => ({ id }));
+  for (const keyless of [{}, { id: null }, { id: "" }, { id: {} }]) {
+    const { host, run } = createHost();
+    await run({ list: items });
+    const list = [keyless, keyless, keyless, ...items.slice(3)];
+    const { deleted, unconfirmed, complete } = await run({ list });
+    assert.deepEqual([deleted, unconfirmed, complete, host.records.has("item/0")], [0, 3, false, true]);
+    assert.equal((await run({ list, confirm_deletions: 3 })).deleted, 3);
+    assert.equal((await run({ list })).complete, true);
+  }
+  // A key that is too long still shows that its record is another one.
+  const { run } = createHost();
+  await run({ list: items });
+  assert.equal((await run({ list: [{ id: "k".repeat(600) }, ...items.slice(1)] })).deleted, 1);
+});
+
 // SYN-2
 test("values that are no keys stop only their records", async () => {
   const { host, run } = createHost({ key: (item) => (item.id === "rounded" ? 2 ** 60 : item.id) });

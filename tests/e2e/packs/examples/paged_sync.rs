@@ -200,7 +200,9 @@ async fn unusable_records_stop_only_themselves(setup: &Setup) -> anyhow::Result<
     let report = setup.round().await?;
     assert_eq!(reported(&report), ["", "60", "7", "8", "?", "a\0", &long[..300]], "{report}");
     assert!(!report.to_string().contains("forbidden"), "{report}");
-    setup.assert_equal(&["", "60", "7", "8", "a\0", &long]).await?;
+    // The record without a key may be 140.
+    assert_eq!(report["unconfirmed"], 1, "{report}");
+    setup.assert_equal(&["", "140", "60", "7", "8", "a\0", &long]).await?;
     let table = setup.table()?;
     assert_eq!([&table["7"], &table["8"]], ["first", "first"], "a skipped record keeps its row");
     Ok(())
@@ -418,6 +420,20 @@ async fn mass_deletion_needs_confirmation_in_rust() -> anyhow::Result<()> {
         let run = setup.await_round(&setup.begin_round_with(json!({"confirm_deletions": confirmed})).await?).await?;
         assert_eq!((setup.table()?.len(), &run["result"]["complete"]), (left, &json!(left == 0)), "{run}");
     }
+    Ok(())
+}
+
+// SYN-2, SYN-4
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs postgres"]
+async fn record_that_loses_its_key_keeps_its_row_in_rust() -> anyhow::Result<()> {
+    let setup = Setup::start(RUST, Provider::new(20, 50)).await?;
+    setup.round().await?;
+    setup.provider.lock().issues[..3].fill(json!({"title": "no key"}));
+    let report = setup.round().await?;
+    assert_eq!((setup.table()?.len(), &report["complete"], &report["unconfirmed"]), (20, &json!(false), &json!(3)));
+    let run = setup.await_round(&setup.begin_round_with(json!({"confirm_deletions": 3})).await?).await?;
+    assert_eq!((setup.table()?.len(), &run["result"]["complete"]), (17, &json!(true)), "{run}");
     Ok(())
 }
 
