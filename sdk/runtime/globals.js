@@ -77,6 +77,12 @@ objectStore.readBlob = (id, offset, length) => stepHost.readBlob(id, BigInt(offs
 Object.assign(Promise, watchedCombinators(Promise));
 inspector.describeListeners = forebayEngine.describeListeners;
 inspector.observePromise = forebayEngine.observePromise;
+inspector.tracePromises = forebayEngine.tracePromises;
+
+const queueJob = queueMicrotask;
+globalThis.queueMicrotask = function queueMicrotask(callback) {
+  queueJob(steps.keepShield(callback));
+};
 
 function now() {
   if (building) {

@@ -2,13 +2,14 @@
 //
 // A *job* is one such callback. The event loop in exports.js calls `runJobs` each time before it waits for the host.
 
+import { ambient } from "./sdk/ambient.js";
 import { stopWatching, watchNextThrow } from "./stack.js";
 
 /** Callbacks that run when there are no jobs left. */
 const lateJobs = [];
 
 /** Queues a callback as `process.nextTick` does in an `async` function. */
-export const afterJobs = (callback) => void lateJobs.push(callback);
+export const afterJobs = (callback) => void lateJobs.push(ambient.steps.keepShield(callback));
 
 function runPromiseJobs() {
   if (!forebayEngine.runJobs()) return;

@@ -28,6 +28,7 @@ pub(crate) fn create<'js>(ctx: &Ctx<'js>) -> Result<Object<'js>> {
         "runJobs": jobs::run,
         "describeListeners": promises::listeners,
         "observePromise": promises::observe,
+        "tracePromises": promises::trace,
         "encodeUtf8": |Wit::<String>(text)| Wit(text.into_bytes()),
         "decodeUtf8": decode_utf8,
         "encodePlainJson": json::encode_plain,

@@ -5,6 +5,8 @@ use std::ptr;
 
 use rquickjs::{Ctx, Error, Result, Value, qjs};
 
+use crate::promises;
+
 /// The command of `js_std_cmd` with which QuickJS's own shell gets the backtrace of an uncaught exception.
 const TAKE_BACKTRACE: c_int = 2;
 
@@ -13,6 +15,7 @@ const TAKE_BACKTRACE: c_int = 2;
 /// Returns `true` if it has stopped early, because an error has been created or thrown, and not caught.
 pub(crate) fn run(ctx: Ctx<'_>) -> Result<bool> {
     while take_backtrace(&ctx).is_undefined() {
+        promises::trace_next_job(&ctx);
         // SAFETY: `ctx` keeps its runtime alive. That has no other context, so a job's exception is pending in `ctx`.
         match unsafe { qjs::JS_ExecutePendingJob(qjs::JS_GetRuntime(ctx.as_raw().as_ptr()), &mut ptr::null_mut()) } {
             ..0 => return Err(Error::Exception),

@@ -221,8 +221,7 @@ export class Context<State = unknown> {
   /**
    * Runs `scope`, whose steps and timers are carried out even if the run has been cancelled, and returns its result.
    *
-   * The scope passes from each of its steps and timers to the code that awaits it. Code that awaits a promise from
-   * outside leaves the scope, so await those first.
+   * The scope covers the functions that it calls, and the callbacks that it passes to promises and timers.
    */
   compensate<T>(scope: () => T | PromiseLike<T>): Promise<T> {
     return this.#steps.compensate(scope);

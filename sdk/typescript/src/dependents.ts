@@ -18,6 +18,7 @@ const VISITS_MAX = 100;
 export const inspector = {} as {
   describeListeners(promise: Promise<unknown>, start: number): unknown[];
   observePromise(promise: Promise<unknown>, onSettled: () => void): boolean;
+  tracePromises(tracer: ((promise: Promise<unknown>, isNew: boolean) => void) | null): void;
 };
 
 /**

@@ -5,10 +5,10 @@
 // sdk/runtime/exports.js calls `follow`, then `mustWait` and `complete` in a loop, and then `finish`.
 //
 // A flow advances in *turns*: one completion, timer or task, followed by all promise callbacks that it causes. Once a
-// run is cancelled, its steps fail unless they are *shielded*. `ctx.compensate` opens a *scope* and runs its function
-// in a shielded turn. A later turn is shielded if its step or timer was started in a shielded turn, and a scope is
-// still open. The second condition is needed because outside code that awaits a promise of the scope runs in the same
-// turn, and must not stay shielded for the rest of the run.
+// run is cancelled, its steps fail unless they are *shielded*. `ctx.compensate` opens a *scope* and shields its
+// function. Shielded code passes that on to the promises and timers that it creates, and so to their callbacks, for as
+// long as a scope is open. The promise of a callback is the result of `then`, or that of its `async` function. What it
+// awaits plays no part, so a scope can share promises with other code.
 //
 // After the flow's function has settled, the run goes on while a short step is in flight, or a call or response that
 // something listens to (see race.ts). A timer or sleep that remains may be the backoff of a retry, or may have lost a
@@ -17,7 +17,7 @@
 // is measured by an *alarm*: a sleep step that the flow's own code did not start.
 
 import type { Completion, HostDue, HostErrorKind, HostResponse, Outcome, Step, StepHost } from "./contract.js";
-import { Dependents } from "./dependents.js";
+import { Dependents, inspector } from "./dependents.js";
 import { type Due, checkDue, minutes, toHostDue } from "./duration.js";
 import { Failure, StepError, findCancellation, unwrapFailure } from "./failure.js";
 import { Watched } from "./race.js";
@@ -174,7 +174,7 @@ export class Steps {
   /** The time to which the flow has skipped ahead. `Date.now` must return at least this. */
   skippedTo = 0;
 
-  /** Whether the current turn is shielded. */
+  /** Whether the code that is running is shielded. */
   isShielded = false;
   /** Whether the host was last told to shield new steps. */
   #hostShield?: true;
@@ -276,15 +276,15 @@ export class Steps {
     this.#skip = skip;
   }
 
-  /** Calls `scope` in a shielded turn, and passes its outcome on in a turn like the current one. */
+  /** Calls `scope` with a shield. It begins and ends in turns of their own. */
   compensate<T>(scope: () => T | PromiseLike<T>): Promise<T> {
-    const { isShielded } = this;
     const { promise, resolve, reject } = Promise.withResolvers<T>();
     const leave = (settle: Task) =>
-      this.#defer(isShielded, () => {
+      this.#defer(() => {
         if (--this.openScopes === 0) {
           this.horizon = this.#lingersUntil;
           this.isShielded = false;
+          inspector.tracePromises(null);
         }
         settle();
       });
@@ -293,11 +293,33 @@ export class Steps {
       this.#unreported = undefined;
       leave(() => reject(error));
     };
-    this.openScopes++;
+    if (this.openScopes++ === 0) this.#traceShields();
     this.horizon = Infinity;
     if (this.#skip) this.#skip.hasEffect = true;
-    this.#defer(true, () => new Promise<T>((run) => run(scope())).then((value) => leave(() => resolve(value)), fail));
+    this.#defer(() => {
+      this.isShielded = true;
+      new Promise<T>((run) => run(scope())).then((value) => leave(() => resolve(value)), fail);
+    });
     return promise;
+  }
+
+  /** Gives each callback of a promise the shield of the code that has created that promise. */
+  #traceShields(): void {
+    const shielded = new WeakSet<Promise<unknown>>();
+    inspector.tracePromises((promise, isNew) => {
+      if (!isNew) this.isShielded = shielded.has(promise);
+      else if (this.isShielded) shielded.add(promise);
+    });
+  }
+
+  /** Gives the current shield to a callback that has no promise, and runs later in this turn. */
+  keepShield(callback: Task): Task {
+    if (this.openScopes === 0 || typeof callback !== "function") return callback;
+    const { isShielded } = this;
+    return () => {
+      this.isShielded = isShielded;
+      callback();
+    };
   }
 
   /**
@@ -307,7 +329,7 @@ export class Steps {
     if (this.#skip) this.#skip.hasEffect = true;
   }
 
-  /** Throws if the run has been cancelled, unless the turn is shielded. */
+  /** Throws if the run has been cancelled, unless the caller is shielded. */
   refuseIfCancelled(method: string): void {
     if (!this.isCancelled || this.isShielded) return;
     throw new StepError("cancelled", `${RUN_CANCELLED}, so \`ctx.${method}\` works only within \`ctx.compensate\``);
@@ -465,29 +487,20 @@ export class Steps {
     return true;
   }
 
-  /**
-   * Withdraws a request when `signal` aborts. The code that awaits it must go on with the request's shielding and not
-   * with that of the code that aborted it, so if the two differ, the rejection gets a turn of its own.
-   */
+  /** Withdraws a request when `signal` aborts. */
   #listenForAbort(promise: StepPromise, signal: AbortSignal): void {
     const abort = () => {
       if (!promise[RESOLVERS]) return;
       this.#withdraw(promise);
-      const { reject } = this.#close(promise);
-      const isShielded = promise[SHIELDED] ?? false;
-      if (isShielded === this.isShielded) reject(signal.reason);
-      else this.#defer(isShielded, () => reject(signal.reason));
+      this.#close(promise).reject(signal.reason);
     };
     signal.addEventListener("abort", abort);
     promise[UNLISTEN] = () => signal.removeEventListener("abort", abort);
   }
 
   /** Gives `task` a turn of its own. */
-  #defer(isShielded: boolean, task: Task): void {
-    (this.#tasks ??= []).push(() => {
-      this.isShielded = isShielded && this.openScopes > 0;
-      task();
-    });
+  #defer(task: Task): void {
+    (this.#tasks ??= []).push(task);
   }
 
   /** Withdraws the waits that are not awaited, and restarts those that are awaited again. */

@@ -114,6 +114,60 @@ test("code that has awaited a promise of a scope is not protected beyond that sc
   }
 });
 
+// CAN-1
+test("code outside a scope is not protected by awaiting the scope's promises", async () => {
+  const mail = () => post("/mail").catch(ignore);
+  const listeners = [
+    async (shared) => (await shared, mail()),
+    (shared) => shared.then(mail),
+    (shared) => shared.finally(mail),
+    (shared) => Promise.all([shared, 1]).then(() => delay(1)).then(mail),
+    (shared) => shared.then(() => (queueMicrotask(mail), process.nextTick(mail))),
+    (shared) => shared.then(() => ({ then: (resolve) => resolve(mail()) })),
+    (shared) => (async function* () { yield (await shared, mail()); })().next(),
+  ];
+  for (const listen of listeners) {
+    const flow = async (ctx) => {
+      await ctx.sleep(days(1)).catch(ignore);
+      const { promise, resolve } = Promise.withResolvers();
+      listen(promise);
+      let login;
+      const scope = ctx.compensate(async () => {
+        resolve(await (login = post("/login")));
+        await post("/undo");
+      });
+      await delay(1);
+      listen(login);
+      await scope;
+    };
+    const { host } = await cancel(flow);
+    assert.equal(paths(host), "/login /undo", `${listeners.indexOf(listen)}`);
+  }
+});
+
+// CAN-1
+test("a scope stays protected, whatever it awaits", async () => {
+  const undo = () => post("/undo");
+  const listeners = [
+    async (shared) => (await shared, undo()),
+    (shared) => shared.then(() => ({ then: (resolve) => resolve(undo()) })),
+    (shared) => shared.then(() => new Promise((resolve) => queueMicrotask(() => resolve(undo())))),
+    (shared) => shared.then(() => new Promise((resolve) => process.nextTick(() => resolve(undo())))),
+    (shared) => (async function* () { yield (await shared, undo()); })().next(),
+    async (shared) => { for await (const _ of [shared]) await undo(); },
+    (shared) => shared.then(assert.fail).catch(undo),
+  ];
+  for (const listen of listeners) {
+    const flow = async (ctx) => {
+      await ctx.sleep(days(1)).catch(ignore);
+      const shared = delay(5);
+      await ctx.compensate(() => listen(shared));
+    };
+    const { host } = await cancel(flow);
+    assert.equal(paths(host), "/undo", `${listeners.indexOf(listen)}`);
+  }
+});
+
 // CAN-1, SLP-2
 test("a deadline around the whole flow does not cut its compensation short", async () => {
   const work = (ctx, signal) =>
