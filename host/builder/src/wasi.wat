@@ -15,13 +15,22 @@
 (func (export "forebay_skip_to") (param $millis i64)
   (global.set $skipped_to (local.get $millis)))
 
-;; Every clock is the run's, which never goes backwards.
+;; Not part of WASI. The Rust SDK gives each run its own offset, because crates seed themselves from this clock.
+(global $monotonic_offset (mut i64) (i64.const 0))
+
+(func (export "forebay_offset_monotonic_clock") (param $nanos i64)
+  (global.set $monotonic_offset (local.get $nanos)))
+
+;; Every clock is the run's, which never goes backwards. The monotonic one has the number 1.
 (func (export "clock_time_get") (param $clock i32) (param $precision i64) (param $nanos i32) (result i32)
   (local $millis i64)
   (local.set $millis (call $now))
   (if (i64.lt_s (local.get $millis) (global.get $skipped_to))
     (then (local.set $millis (global.get $skipped_to))))
-  (i64.store (local.get $nanos) (i64.mul (local.get $millis) (i64.const 1_000_000)))
+  (i64.store (local.get $nanos)
+    (i64.add
+      (i64.mul (local.get $millis) (i64.const 1_000_000))
+      (select (global.get $monotonic_offset) (i64.const 0) (i32.eq (local.get $clock) (i32.const 1)))))
   (i32.const 0))
 
 (func (export "clock_res_get") (param $clock i32) (param $nanos i32) (result i32)

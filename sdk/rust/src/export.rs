@@ -26,6 +26,8 @@ pub struct Exported<C>(PhantomData<C>);
 
 impl<C: Connector> Guest for Exported<C> {
     fn prepare(event: wire::Event, state: Option<Vec<u8>>) -> Result<Vec<wire::Read>, wire::Failure> {
+        #[cfg(target_os = "wasi")]
+        crate::runtime::offset_monotonic_clock(&event);
         let reads = enter(|| C::prepare(&Context::new(event.into(), state, Vec::new())))?;
         Ok(reads.into_iter().map(wire::Read::from).collect())
     }
@@ -47,6 +49,8 @@ impl<C: Connector> Guest for Exported<C> {
         state: Option<Vec<u8>>,
         readings: Vec<wire::Reading>,
     ) -> Result<wire::Output, wire::Failure> {
+        #[cfg(target_os = "wasi")]
+        crate::runtime::offset_monotonic_clock(&event);
         let ctx = Context::new(event.into(), state, readings.into_iter().map(Reading::from).collect());
         Ok(enter(|| drive::<C>(ctx.make_current()))?.into())
     }

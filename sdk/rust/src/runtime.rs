@@ -9,6 +9,8 @@ use std::io::Write;
 
 use crate::Timestamp;
 use crate::bindings::forebay::connector::diagnostics;
+#[cfg(target_os = "wasi")]
+use crate::bindings::forebay::connector::types as wire;
 
 const NO_FILES: &str = "a pack has no files: use `include_bytes!`, a setting or `ctx.records()`";
 const HAS_LOGGER: &str = "`log` and `tracing` already write to the run's log: do not install a logger";
@@ -73,6 +75,28 @@ fn seed_hash_maps() {
     forebay_fix_random(true);
     _ = std::hash::RandomState::new();
     forebay_fix_random(false);
+}
+
+/// Gives the monotonic clock an origin of the run's own, because crates such as `fastrand` seed themselves from it.
+///
+/// Otherwise two runs of the same millisecond would get the same values. The origin derives from the event, so that
+/// it is the same in a replay and draws none of the run's random values.
+#[cfg(target_os = "wasi")]
+pub(crate) fn offset_monotonic_clock(event: &wire::Event) {
+    const FNV_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+    const FNV_PRIME: u64 = 0x100_0000_01b3;
+
+    #[link(wasm_import_module = "wasi_snapshot_preview1")]
+    unsafe extern "C" {
+        safe fn forebay_offset_monotonic_clock(nanos: u64);
+    }
+    // The timers that a run sets have its event.
+    let timer = if let wire::Trigger::Timer(name) = &event.trigger { name.as_str() } else { "" };
+    // The standard library's hashes may change with its version.
+    let bytes = event.id.bytes().chain(timer.bytes());
+    let hash = bytes.fold(FNV_BASIS, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(FNV_PRIME));
+    // The pack's WASI adapter defines this function. The offset leaves room for the time in 63 bits.
+    forebay_offset_monotonic_clock(hash % (1 << 61));
 }
 
 thread_local! {

@@ -2,6 +2,7 @@
 #![allow(clippy::disallowed_methods, reason = "the standard library's clocks are what is tested")]
 
 use std::collections::{HashMap, HashSet};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io::Write;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -24,6 +25,8 @@ impl Connector for Ordinary {
                 ctx.set_result(&(start.elapsed().as_secs(), seconds, chrono::Utc::now().to_rfc3339(), ids))?;
             }
             "id" => ctx.note(Uuid::new_v4()),
+            // This is how `fastrand` seeds itself.
+            "seed" => ctx.note(BuildHasherDefault::<DefaultHasher>::new().hash_one(Instant::now()).to_string()),
             "map and id" => {
                 ctx.set_result(&HashSet::<u32>::from_iter(0..20))?;
                 ctx.note(Uuid::new_v4());
