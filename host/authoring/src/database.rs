@@ -150,6 +150,7 @@ impl TestDatabase {
                 key: &key,
                 expire_at: env.now() + RECEIPT_LIFETIME,
                 destination: &self.name,
+                other_names: &[],
                 tenant_created_at: Some(incarnation.0),
                 // Otherwise the driver would refuse the call if the database has no receipts yet.
                 is_first_use: true,

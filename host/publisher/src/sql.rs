@@ -28,7 +28,7 @@ use forebay_core::model::destination::Destination;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::journal::StepOutcome;
-use forebay_core::model::names::{PackName, TenantName};
+use forebay_core::model::names::{DestinationName, PackName, TenantName};
 use forebay_core::model::sql::SqlTarget;
 use forebay_core::model::statements::GenerationStatements;
 use forebay_core::model::step::{StepCall, StepError, StepErrorKind, StepResponse};
@@ -145,8 +145,8 @@ impl SqlDestination {
         };
         let destination = &self.pool.destination.name;
         let lookup = self.pool.context.statements.find(payload.work_item_id, destination, &self.target, name);
-        let statement = match lookup.await {
-            Ok(statement) => statement,
+        let found = match lookup.await {
+            Ok(found) => found,
             Err(error @ LookupError::NoRun) => return AttemptResult::invalid(error.to_string()).into(),
             Err(error @ LookupError::Store(_)) => return AttemptResult::Aborted(error.to_string()).into(),
             // The step waits instead of failing, because an earlier attempt may already have applied the call. An
@@ -154,15 +154,19 @@ impl SqlDestination {
             // that has a usable one.
             Err(error) => return AttemptReport::waiting(error.to_string(), payload.failed_attempts),
         };
-        let mode = self.mode(tenant, &statement, payload, step).await;
+        let statement = &found.statement;
+        let aborted = || AttemptResult::Aborted("failed to load what the call's receipts depend on".to_owned()).into();
+        let names = self.pool.tenants.resources().names_with_receipts();
+        let Ok(other_names) = self.pool.context.statements.other_names(&found, names).await else { return aborted() };
+        let mode = self.mode(tenant, statement, &other_names, payload, step).await;
         let (Ok(mode), Ok(may_lack_receipt)) = (mode, self.may_lack_receipt(payload, step).await) else {
-            return AttemptResult::Aborted("failed to load what the call's receipts depend on".to_owned()).into();
+            return aborted();
         };
         let timeout = self.timeout(Some(payload));
         let bytes_max = step.response_bytes_max as usize;
         let attempt = SqlAttempt {
             pool: &self.pool,
-            call: Call { statement: &statement, tenant, body: &payload.body, mode, bytes_max, timeout },
+            call: Call { statement, tenant, body: &payload.body, mode, bytes_max, timeout },
             name,
             failed_attempts: payload.failed_attempts,
             may_lack_receipt,
@@ -176,6 +180,7 @@ impl SqlDestination {
         &'a self,
         tenant: &TenantName,
         statement: &Statement,
+        other_names: &'a [DestinationName],
         payload: &'a Payload,
         step: &StepCall,
     ) -> Result<Mode<'a>, StoreError> {
@@ -194,6 +199,7 @@ impl SqlDestination {
             key: &payload.idempotency_key,
             expire_at: context.env.now() + period + RECEIPT_MARGIN,
             destination: &destination.name,
+            other_names,
             tenant_created_at,
             // The first write leaves a mark among the receipts. Later writes wait if that is missing, because the
             // receipts have then been lost.

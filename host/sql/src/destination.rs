@@ -264,12 +264,13 @@ trait Driver {
     /// table of receipts, whose absence shows that the table has been emptied. `hex` is its ID.
     fn insert_mark(&self, hex: &str) -> String;
 
-    /// Locks the receipts with these sorted IDs, inserting those that are missing. Returns their rows, and that of `mark`.
+    /// Locks the receipts with these sorted IDs, inserting those that are missing. Returns their rows, and those of
+    /// `marks`.
     async fn lock_receipts(
         &mut self,
         ids: &[ReceiptId],
         expire_at: Timestamp,
-        mark: &ReceiptId,
+        marks: &[ReceiptId],
     ) -> Result<Vec<StoredReceipt>, CallError>;
 
     /// Returns the other roles that can reach the receipts, and the publications (of logical replication) that include
@@ -641,7 +642,7 @@ struct BusinessKeys {
     outputs: BTreeMap<usize, Output>,
     /// Maps the index of each row that repeats a key within this call to that of the first row with the key.
     repeats: BTreeMap<usize, usize>,
-    /// The new receipts of the keys that were spent under [`format_0`].
+    /// The new receipts of the keys that were spent under another name of the destination, or under [`format_0`].
     receipts: Vec<StoredReceipt>,
 }
 
@@ -678,25 +679,34 @@ async fn lock_business_keys(
         }
         keys.push(key);
     }
+    // The receipts under other names are locked too, because a run of another generation may be using those names.
+    let mut others = HashMap::new();
+    for name in receipts::other_names(driver, terms).await? {
+        for (index, values) in &distinct {
+            let key = Receipt::of_key(name, call.tenant, created_at, scope, values);
+            others.insert(key.id, (*index, key));
+        }
+    }
     // Calls that lock in the same order cannot deadlock. PostgreSQL refuses an upsert that has an ID twice.
-    let mut ids = Vec::from_iter(keys.iter().map(|key| key.id));
+    let mut ids = Vec::from_iter(keys.iter().map(|key| key.id).chain(others.keys().copied()));
     ids.sort_unstable();
     ids.dedup();
     let mut outputs = BTreeMap::new();
+    let mut spent = BTreeMap::new();
     for stored in receipts::lock(driver, terms, &ids).await? {
-        if let Some(&index) = indexes.get(stored.id.as_slice())
-            && let Some(output) = keys[index].output(&stored)?
-        {
-            outputs.insert(index, output);
+        if let Some(&index) = indexes.get(stored.id.as_slice()) {
+            outputs.extend(keys[index].output(&stored)?.map(|output| (index, output)));
+        } else if let Some((index, key)) = others.get(stored.id.as_slice()) {
+            spent.extend(key.output(&stored)?.map(|output| (*index, output)));
         }
     }
+    spent.retain(|index, _| !outputs.contains_key(index));
     // A tenant that was created after the conversion does not inherit the keys of an earlier one of its name.
-    let mut receipts = Vec::new();
     if terms.format_0_until.is_some_and(|until| created_at <= until) {
-        distinct.retain(|(index, _)| !outputs.contains_key(index));
-        let spent = BTreeMap::from_iter(format_0::spent_keys(driver, call, &distinct).await?);
-        receipts.extend(spent.iter().map(|(index, output)| keys[*index].with_output(output)));
-        outputs.extend(spent);
+        distinct.retain(|(index, _)| !outputs.contains_key(index) && !spent.contains_key(index));
+        spent.extend(format_0::spent_keys(driver, call, &distinct).await?);
     }
+    let receipts = Vec::from_iter(spent.iter().map(|(index, output)| keys[*index].with_output(output)));
+    outputs.extend(spent);
     Ok(BusinessKeys { keys, outputs, repeats, receipts })
 }

@@ -23,6 +23,11 @@ impl ResourceCache {
         self.get(&key(destination)).is_some()
     }
 
+    /// Returns all names for which [`Self::has_had_receipts`] is true, including those of deleted destinations.
+    pub fn names_with_receipts(&self) -> Vec<DestinationName> {
+        self.list(RECEIPTS_KIND).iter().filter_map(|entry| entry.resource.key.name.parse().ok()).collect()
+    }
+
     /// Records that the destination's database has receipts for it.
     ///
     /// # Errors

@@ -29,6 +29,13 @@ pub(crate) struct StatementCache {
     generations: Mutex<BTreeMap<[u8; 32], Arc<GenerationStatements>>>,
 }
 
+/// A statement that a call may run, and the generation that has it.
+pub(super) struct FoundStatement {
+    pub(super) statement: Statement,
+    pack: PackName,
+    generation: Arc<GenerationStatements>,
+}
+
 /// Why a call has no statement to run.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum LookupError {
@@ -69,13 +76,15 @@ impl StatementCache {
         destination: &DestinationName,
         target: &SqlTarget,
         name: &str,
-    ) -> Result<Statement, LookupError> {
+    ) -> Result<FoundStatement, LookupError> {
         let generation = self.store.packs().generation_of_run(run.ok_or(LookupError::NoRun)?).await?;
         let RunGeneration { pack, number, digest } = generation.ok_or(LookupError::NoRun)?;
-        let select =
-            |statements: &GenerationStatements| select_statement(statements, destination, target, name, &pack, number);
+        let select = |generation: Arc<GenerationStatements>| {
+            let statement = select_statement(&generation, destination, target, name, &pack, number)?;
+            Ok(FoundStatement { statement, pack: pack.clone(), generation })
+        };
         let cached = self.generations.lock().get(&digest).cloned();
-        match cached.map(|statements| select(&statements)) {
+        match cached.map(select) {
             // An admin may have approved it since it was loaded.
             None | Some(Err(LookupError::Unapproved { .. })) => {}
             Some(result) => return result,
@@ -88,7 +97,29 @@ impl StatementCache {
         }
         generations.insert(digest, Arc::clone(&statements));
         drop(generations);
-        select(&statements)
+        select(statements)
+    }
+
+    /// Returns those of `names` that the statement's destination may have had, or have in a later generation (DST-9).
+    ///
+    /// Nothing records that a destination has been renamed. But a name on which the same generation, or another active
+    /// pack, uses the statement's scope is a destination in its own right, which applies each business key too.
+    pub(super) async fn other_names(
+        &self,
+        found: &FoundStatement,
+        mut names: Vec<DestinationName>,
+    ) -> Result<Vec<DestinationName>, StoreError> {
+        let Some(scope) = found.statement.key_scope() else { return Ok(Vec::new()) };
+        let uses_scope = |generation: &GenerationStatements, name: &DestinationName| {
+            generation.on(name).any(|statement| statement.definition.key_scope.as_deref() == Some(scope))
+        };
+        names.retain(|name| !uses_scope(&found.generation, name));
+        if !names.is_empty() {
+            for (pack, generation) in self.store.packs().active_statements().await? {
+                names.retain(|name| pack == found.pack || !uses_scope(&generation, name));
+            }
+        }
+        Ok(names)
     }
 }
 

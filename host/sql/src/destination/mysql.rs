@@ -10,10 +10,13 @@
 //! tenant.
 
 mod connection;
+mod dry_run;
 mod errors;
 mod inference;
 mod login;
+mod members;
 mod packets;
+mod syntax;
 mod types;
 
 use std::collections::HashMap;
@@ -25,6 +28,7 @@ use self::connection::{Connection, Values};
 use self::errors::check_warning;
 use self::inference::{Conversion, Conversions};
 pub(super) use self::login::Login;
+use self::members::MemberCheck;
 use self::packets::Error;
 use self::types::check_range;
 use super::coercion::{coerce, has_long_number};
@@ -201,7 +205,7 @@ impl Driver for MySql {
         &mut self,
         ids: &[ReceiptId],
         expire_at: Timestamp,
-        mark: &ReceiptId,
+        marks: &[ReceiptId],
     ) -> Result<Vec<StoredReceipt>, CallError> {
         let table = self.receipts_table();
         if !ids.is_empty() {
@@ -223,9 +227,11 @@ impl Driver for MySql {
             }
         }
 
-        let select =
-            format!("SELECT id, key_count, result FROM {table} WHERE id IN ({})", vec!["?"; ids.len() + 1].join(", "));
-        let values = Vec::from_iter(ids.iter().chain([mark]).map(|id| Bound::Bytes(id.to_vec())));
+        let select = format!(
+            "SELECT id, key_count, result FROM {table} WHERE id IN ({})",
+            vec!["?"; ids.len() + marks.len()].join(", ")
+        );
+        let values = Vec::from_iter(ids.iter().chain(marks).map(|id| Bound::Bytes(id.to_vec())));
         let mut stored = Vec::new();
         for row in self.execute(&select, &values).await? {
             let [Some(id), key_count, result] = &row[..] else { return Err(Error::malformed().into()) };
@@ -284,6 +290,7 @@ impl Driver for MySql {
         mut budget: usize,
     ) -> Result<Vec<Output>, CallError> {
         let mut outputs = Vec::new();
+        let mut members = MemberCheck::new(statement);
         for row in rows {
             let mut values = Vec::new();
             for (name, conversion) in statement.parameters.iter().zip(conversions) {
@@ -294,6 +301,7 @@ impl Driver for MySql {
                 }
                 values.push(bind(row, name, declared, *conversion)?);
             }
+            members.check(&mut self.connection, row, &values).await?;
             outputs.push(self.run_row(statement, &values, &mut budget).await.map_err(|error| error.in_row(row.index))?);
         }
         Ok(outputs)

@@ -126,12 +126,12 @@ impl Driver for Postgres {
         &mut self,
         ids: &[ReceiptId],
         expire_at: Timestamp,
-        mark: &ReceiptId,
+        marks: &[ReceiptId],
     ) -> Result<Vec<StoredReceipt>, CallError> {
         let ids = Vec::from_iter(ids.iter().map(<[u8; 32]>::as_slice));
         let expire_at = expire_at.as_millis();
-        let mark = mark.as_slice();
-        let values = [(&ids as _, Type::BYTEA_ARRAY), (&expire_at as _, Type::INT8), (&mark as _, Type::BYTEA)];
+        let marks = Vec::from_iter(marks.iter().map(<[u8; 32]>::as_slice));
+        let values = [(&ids as _, Type::BYTEA_ARRAY), (&expire_at as _, Type::INT8), (&marks as _, Type::BYTEA_ARRAY)];
         let mut stored = Vec::new();
         for row in self.connection.run_until(self.client.query_typed(receipts::LOCK, &values)).await? {
             stored.push(StoredReceipt { id: row.try_get(0)?, key_count: row.try_get(1)?, result: row.try_get(2)? });

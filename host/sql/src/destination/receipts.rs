@@ -20,7 +20,9 @@
 //! cannot read it. A call's idempotency key is known only from its run, so its result is lost for good when that run is
 //! erased.
 //!
-//! The *scope* of a business key names what it identifies, and statements with the same scope share their keys.
+//! The *scope* of a business key names what it identifies, and statements with the same scope share their keys. A
+//! destination can be renamed, so a key is also looked up under the [other names](ReceiptTerms::other_names) whose marks
+//! are in the table.
 
 use data_encoding::HEXLOWER;
 use forebay_core::model::keys::digest_parts;
@@ -49,6 +51,8 @@ pub struct ReceiptTerms<'a> {
     pub expire_at: Timestamp,
     /// The destination that is called.
     pub destination: &'a DestinationName,
+    /// Names under which the statement's business keys may have been spent too, if they have used the same database.
+    pub other_names: &'a [DestinationName],
     /// Distinguishes the tenant from deleted ones of the same name. Only a statement with a business key needs it.
     pub tenant_created_at: Option<Timestamp>,
     /// Whether the destination has never had receipts. Otherwise the call is refused if they are gone.
@@ -204,7 +208,7 @@ pub(super) async fn lock(
     ids: &[ReceiptId],
 ) -> Result<Vec<StoredReceipt>, CallError> {
     let mark = mark(terms.destination);
-    let mut rows = driver.lock_receipts(ids, terms.expire_at, &mark).await.map_err(CallError::of_receipts)?;
+    let mut rows = driver.lock_receipts(ids, terms.expire_at, &[mark]).await.map_err(CallError::of_receipts)?;
     match rows.iter().position(|row| row.id == mark) {
         Some(index) => {
             rows.swap_remove(index);
@@ -216,6 +220,19 @@ pub(super) async fn lock(
     }
 }
 
+/// Returns those of the destination's other names whose marks are in its database.
+pub(super) async fn other_names<'a>(
+    driver: &mut impl Driver,
+    terms: &ReceiptTerms<'a>,
+) -> Result<Vec<&'a DestinationName>, CallError> {
+    if terms.other_names.is_empty() {
+        return Ok(Vec::new());
+    }
+    let marks = Vec::from_iter(terms.other_names.iter().map(mark));
+    let rows = driver.lock_receipts(&[], terms.expire_at, &marks).await.map_err(CallError::of_receipts)?;
+    Ok(terms.other_names.iter().filter(|name| rows.iter().any(|row| row.id == mark(name))).collect())
+}
+
 /// Returns what endangers the receipts. They can only be lost if the destination has been `used` with them.
 pub(super) async fn inspect(
     driver: &mut impl Driver,
@@ -223,7 +240,7 @@ pub(super) async fn inspect(
 ) -> Result<Vec<ReceiptProblem>, CallError> {
     let mut problems = Vec::new();
     if let Some(destination) = used
-        && driver.lock_receipts(&[], Timestamp::from_millis(0), &mark(destination)).await?.is_empty()
+        && driver.lock_receipts(&[], Timestamp::from_millis(0), &[mark(destination)]).await?.is_empty()
     {
         problems.push(ReceiptProblem::Lost(mark_statement(driver, destination)));
     }

@@ -137,6 +137,11 @@ impl Statement {
         self.key_scope.is_some()
     }
 
+    /// Returns what its business key identifies, if it has one.
+    pub fn key_scope(&self) -> Option<&str> {
+        self.key_scope.as_deref()
+    }
+
     fn push_parameter(&mut self, name: &str, family: Family) -> Result<(), InvalidStatement> {
         // A name such as `:Tenant` looks as if the host bound it, but the flow would choose its value.
         if name != TENANT && name.trim_matches('_').eq_ignore_ascii_case(TENANT) {

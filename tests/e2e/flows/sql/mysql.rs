@@ -50,6 +50,41 @@ async fn value_that_the_server_changes_with_a_warning_is_refused() -> anyhow::Re
     Ok(())
 }
 
+// DST-4, DST-7
+#[apply(mariadb_and_mysql)]
+#[tokio::test(flavor = "multi_thread")]
+async fn digits_are_not_taken_for_the_index_of_a_member() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    let env = &host.env;
+    let table = "CREATE TABLE choice (name varchar(9), one enum('a', 'b', '2'), many set('x', 'y'), KEY (one))";
+    database::execute(&host.url, table)?;
+    let types = json!({"name": "text", "one": "text", "many": "text"});
+    let statements = json!({
+        "put": {"sql": "INSERT INTO choice VALUES (:name, :one, :many)", "types": types},
+        "set": {"sql": "UPDATE choice SET many = :many, one = COALESCE(:one, one) WHERE name = :name", "types": types},
+        "own": {"sql": "INSERT INTO choice (one) VALUES (:tenant)"},
+        "read": {"sql": "SELECT c.one FROM choice AS c WHERE c.one = :tenant"},
+    });
+    assert_eq!(host.define(statements).await?, json!([]));
+    let row = json!({"name": "1", "one": "2", "many": "x,y"});
+    let results = env.run("k", json!([execute("put", &row), execute("set", &row)])).await?;
+    assert!(results.iter().all(|result| result.starts_with("200")), "{results:?}");
+
+    for (name, value) in [("one", "1"), ("one", " +01"), ("one", "0"), ("many", "3")] {
+        let mut row = row.clone();
+        row[name] = value.into();
+        for result in env.run("k", json!([execute("put", &row), execute("set", &row)])).await? {
+            assert!(result.starts_with("422"), "{row}: {result}");
+        }
+    }
+    env.forebay("tenant create 1").await?;
+    let event = env.send_to("1", json!({"key": "k", "ops": [execute("own", "{}"), query("read", "{}")]})).await?;
+    let results = env.results(&event).await?;
+    assert!(results.iter().all(|result| result.starts_with("422")), "{results:?}");
+    assert_eq!(database::query(&host.url, "SELECT CONCAT_WS(' ', name, one, many) FROM choice")?, ["1 2 x,y"]);
+    Ok(())
+}
+
 // DST-1, DST-7
 #[apply(only_mariadb)]
 #[tokio::test(flavor = "multi_thread")]

@@ -83,6 +83,29 @@ async fn business_key_belongs_to_its_scope_destination_and_tenant() -> anyhow::R
 // DST-9
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
+async fn business_key_stays_spent_when_its_destination_is_renamed() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    let env = &host.env;
+    let statements = json!({"pay": keyed("payment", "id")});
+    host.define(statements.clone()).await?;
+    assert_eq!(env.run("k", json!([pay("a")])).await?, [APPLIED]);
+
+    env.api("PUT", "destinations/second", json!({"url": host.destination_url()?, "credential": "db"})).await?;
+    env.deploy_statements(json!({"second": host.statements(statements.clone())["db"]})).await?;
+    let mut renamed = execute("pay", json!([{"id": "b"}, {"id": "a"}, {"id": "a"}]));
+    renamed["call"]["to"] = "second".into();
+    assert_eq!(env.run("k", json!([renamed])).await?, [r#"200 {"rows":[],"count":3,"duplicates":[1,2]}"#]);
+
+    // The runs of the earlier generation still use the former name, and so does a rollback.
+    env.deploy_statements(host.statements(statements)).await?;
+    assert_eq!(env.run("k", json!([pay("b"), pay("c")])).await?, [DUPLICATE, APPLIED]);
+    assert_eq!(host.counter()?, 3);
+    Ok(())
+}
+
+// DST-9
+#[apply(local_servers)]
+#[tokio::test(flavor = "multi_thread")]
 async fn row_that_changes_nothing_spends_no_key() -> anyhow::Result<()> {
     let host = Host::start().await?;
     let env = &host.env;
@@ -313,6 +336,46 @@ async fn table_that_loses_its_transactions_gets_no_further_write() -> anyhow::Re
     assert_eq!(database::query(&host.url, "SELECT count(*) FROM old")?, ["1"]);
     assert!(step.contains("without transactions"), "{step}");
     Ok(())
+}
+
+// DST-2
+#[apply(mariadb_and_mysql)]
+#[tokio::test(flavor = "multi_thread")]
+async fn view_that_cannot_be_explained_hides_no_table_without_transactions() -> anyhow::Result<()> {
+    let mut host = Host::start().await?;
+    let url = host.url.clone();
+    let name = database::name(&url);
+    // Accounts belong to the whole server.
+    let role = format!("viewer_{}", std::process::id());
+    let set_up = format!(
+        "CREATE TABLE old (n int) ENGINE = MyISAM; CREATE VIEW direct AS SELECT n FROM old;
+         CREATE TABLE logged (n int); CREATE VIEW indirect AS SELECT n FROM logged;
+         CREATE TRIGGER log AFTER INSERT ON logged FOR EACH ROW INSERT INTO old VALUES (1);
+         CREATE USER {role} IDENTIFIED BY 'password'; GRANT ALL ON {name}_forebay.* TO {role};
+         GRANT SELECT, INSERT, UPDATE, DELETE ON {name}.* TO {role}"
+    );
+    database::execute(&url, &set_up)?;
+    let (_, server) = url.split_once('@').expect("the URL has a login");
+    host.url = format!("mysql://{role}:password@{server}");
+    let statements = json!({
+        "insert": {"sql": "INSERT INTO direct VALUES (1)"},
+        "copy": {"sql": "INSERT INTO direct (n) SELECT 1 UNION SELECT 2"},
+        "update": {"sql": "UPDATE direct SET n = n + 1 WHERE n = 0 OR n = 1"},
+        "delete": {"sql": "DELETE FROM direct WHERE n = 7 LIMIT 1"},
+        "trigger": {"sql": "INSERT INTO indirect (n) VALUES (:n)", "types": {"n": "integer"}},
+        "reader": {"sql": "UPDATE counter SET n = n + 1 + (SELECT count(*) FROM direct) WHERE tenant = :tenant"},
+    });
+    let notes = host.define(statements).await?.to_string();
+    assert!(notes.matches("without transactions").count() == 5 && !notes.contains("reader"), "{notes}");
+    assert_eq!(host.env.run("k", json!([execute("reader", "{}")])).await?, [APPLIED]);
+    let event = host.env.send("k", json!([execute("trigger", json!({"n": 1}))])).await?;
+    host.env.waits_because(&event, "without transactions").await?;
+    assert_eq!(database::query(&url, "SELECT count(*) FROM old")?, ["0"]);
+    database::execute(&url, "ALTER TABLE old ENGINE = InnoDB")?;
+    assert_eq!(host.env.results(&event).await?, [APPLIED]);
+    assert_eq!(database::query(&url, "SELECT count(*) FROM old")?, ["1"]);
+    assert_eq!(host.counter()?, 1);
+    database::execute(&url, &format!("DROP USER {role}"))
 }
 
 // DST-2, DST-9

@@ -12,6 +12,7 @@
 use forebay_core::model::sql::ValueType;
 
 use super::connection::Connection;
+use super::dry_run::dry_run;
 use super::packets::Error;
 use super::types::Column;
 use crate::destination::statement::TENANT;
@@ -20,6 +21,8 @@ use crate::destination::{CallError, Statement};
 
 /// MariaDB's error for operands or assignments whose types do not fit together.
 const ILLEGAL_TYPES: u16 = 4078;
+/// The error for `EXPLAIN` of a view, if the account lacks `SHOW VIEW` or may not read the view's tables.
+const VIEW_NOT_EXPLAINED: u16 = 1345;
 
 /// What the server would make of a string.
 #[derive(Clone, Copy)]
@@ -71,6 +74,8 @@ pub(super) async fn infer(connection: &mut Connection, statement: &Statement) ->
 /// To plan a statement, the server opens every table that it may write to, also through views, triggers and functions.
 /// Their definitions then stay locked until the transaction ends. A rollback to a savepoint would release those locks,
 /// but not once the transaction has locked a row, as a call has done with its receipt.
+///
+/// If the server does not plan the statement, its [dry run](dry_run) opens the same tables.
 pub(super) async fn check_transactional(connection: &mut Connection, statement: &Statement) -> Result<(), CallError> {
     // The check relies on the server's report of what the transaction has opened, which not every server or proxy
     // gives.
@@ -78,12 +83,22 @@ pub(super) async fn check_transactional(connection: &mut Connection, statement: 
         return Ok(());
     }
     connection.query("SAVEPOINT forebay_probe").await?;
-    probe(connection, statement, &[]).await?;
+    let mut is_hidden = false;
+    if let Some((number, _)) = probe(connection, statement, &[]).await? {
+        let opened = connection.query(&dry_run(statement)).await.map(drop);
+        // With any other objection to both forms, the statement itself fails, and says why.
+        is_hidden = objection(opened)?.is_some() && number == VIEW_NOT_EXPLAINED;
+    }
     connection.query("ROLLBACK TO SAVEPOINT forebay_probe").await?;
     if connection.has_unsafe_write {
         let problem = "it or a trigger writes to a table without transactions, such as a MyISAM table, so a retry would \
                        repeat the write: convert that table to InnoDB";
         return Err(CallError::Misconfigured(problem.to_owned()));
+    }
+    if is_hidden {
+        let problem = "the host cannot check that the tables behind its views have transactions: grant SHOW VIEW on \
+                       those views, and SELECT on their tables";
+        return Err(CallError::Denied(problem.to_owned()));
     }
     Ok(())
 }
@@ -107,13 +122,18 @@ async fn probe(
             values.push(if statement.types[name] == ValueType::Integer { Bound::Integer(1) } else { Bound::Null });
         }
     }
-    let (number, state, message) = match explain(connection, &sql, &values).await {
+    objection(explain(connection, &sql, &values).await)
+}
+
+/// Returns the number and the message of the server's objection to a statement, or fails with any other error.
+pub(super) fn objection(result: Result<(), Error>) -> Result<Option<(u16, String)>, CallError> {
+    let (number, state, message) = match result {
         Ok(()) => return Ok(None),
         Err(Error::Server { number, state, message }) => (number, state, message),
         Err(error) => return Err(error.into()),
     };
-    // After a lock timeout or in a read-only transaction, the server has not examined the types. That must be an error,
-    // or the caller would cache that there is no conversion.
+    // After a lock timeout or in a read-only transaction, the server has not examined the statement. That must be an
+    // error, or the caller would conclude, and even cache, that there is nothing to find.
     match CallError::from(Error::Server { number, state, message: message.clone() }) {
         error @ (CallError::Conflict(_) | CallError::Disconnected(_)) => Err(error),
         _ => Ok(Some((number, message))),

@@ -37,14 +37,14 @@ pub(super) const CREATE: &str = "
         END LOOP;
     END $$";
 
-/// Inserts or locks the receipts with the IDs `$1`, and returns them together with the mark `$3`. The update changes
+/// Inserts or locks the receipts with the IDs `$1`, and returns them together with the marks `$3`. The update changes
 /// nothing, but makes the statement lock and return an existing row.
 pub(super) const LOCK: &str = "
     WITH locked AS (
         INSERT INTO forebay_receipts.receipt AS receipt (id, expire_at) SELECT pg_catalog.unnest($1), $2
         ON CONFLICT (id) DO UPDATE SET expire_at = receipt.expire_at RETURNING id, key_count, result)
     SELECT id, key_count, result FROM locked
-    UNION ALL SELECT id, NULL, NULL FROM forebay_receipts.receipt WHERE id OPERATOR(pg_catalog.=) $3";
+    UNION ALL SELECT id, NULL, NULL FROM forebay_receipts.receipt WHERE id OPERATOR(pg_catalog.=) ANY ($3)";
 
 /// Fills in the results of the locked receipts, just before the commit.
 pub(super) const SET_RESULTS: &str = "
