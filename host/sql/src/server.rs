@@ -177,7 +177,7 @@ impl Server {
     /// Returns the [`MYSQL_SCAN_STRATEGIES`] that the server uses. TiDB reports MySQL's defaults, but ignores them, and
     /// refuses to change them.
     fn scan_strategies(&self) -> impl Iterator<Item = &'static str> {
-        let switches = self.variables.get("optimizer_switch").filter(|_| !self.is_tidb());
+        let switches = if self.is_tidb() { None } else { self.variables.get("optimizer_switch") };
         let switches = switches.and_then(Option::as_deref).unwrap_or_default();
         MYSQL_SCAN_STRATEGIES.into_iter().filter(move |flag| switches.contains(&format!(",{flag}=on")))
     }
