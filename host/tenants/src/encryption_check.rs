@@ -117,7 +117,7 @@ fn check<'r>(keys: &Keys, resources: impl Iterator<Item = &'r Resource>, results
         };
         findings.push(unreadable(&locked, total, &cause).with_remedy(format_args!(
             "put the lines of the original {ENCRYPTION_KEY_FILE} into the secrets directory (--secrets) of every host, \
-             which needs no restart; if the key is lost, write a new one and set each of them again"
+             which needs no restart; if the key is lost, write a new one, and delete and set each of them again"
         )));
     } else if let Err(reason) = keys {
         findings.push(Finding::failure(NAME, reason).with_remedy(format_args!("correct {ENCRYPTION_KEY_FILE}")));

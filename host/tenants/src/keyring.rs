@@ -138,6 +138,27 @@ impl Keyring {
         })
     }
 
+    /// Opens a resource that is about to be replaced. Returns `None` if it is damaged, so that nothing is lost with it.
+    ///
+    /// Fails if this host lacks its key (CRD-20). The replacement would discard whatever it should inherit, such as a
+    /// grant, and the hosts that have the right key could not read it.
+    pub(crate) fn open_replaced<T: DeserializeOwned>(&self, entry: &Entry) -> Result<Option<T>, TenantError> {
+        let keys = self.current().map_err(|error| TenantError::Conflict(error.to_string()))?;
+        let cause = match open(&keys, &entry.resource) {
+            Ok(document) => return Ok(Some(document)),
+            Err(Unreadable::Damaged) => return Ok(None),
+            Err(Unreadable::UnknownKey(_)) if keys.is_empty() => {
+                format!("the secrets directory has no {ENCRYPTION_KEY_FILE}")
+            }
+            Err(Unreadable::UnknownKey(id)) => format!("{ENCRYPTION_KEY_FILE} lacks its key ({id})"),
+        };
+        let ResourceKey { kind, name, .. } = &entry.resource.key;
+        Err(TenantError::Conflict(format!(
+            "{kind} `{name}` was not replaced, because {cause}: put the original file back. If that is lost for good, \
+             write a new key, delete `{name}`, and set it again"
+        )))
+    }
+
     /// Returns a digest of `value` that fits a signed column, or `None` if the host has no key. It is keyed, so that a
     /// reader of the database cannot use it to guess a password.
     ///

@@ -12,22 +12,23 @@
 //!   destinations at which it was registered (APP-23).
 //! - A tenant neither changes nor hides a secret of an operator's (ACC-19).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
 use forebay_api::{Rekeyed, StoredSecret};
 use forebay_core::model::names::{DestinationName, SecretName, TenantName};
+use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env;
 use forebay_platform::secrets::{self, SECRETS_PER_FILE_MAX, Secret, SecretError, Secrets};
-use forebay_store::{ResourceKey, ResourceOp};
+use forebay_store::{Resource, ResourceKey, ResourceOp};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::bindings::{BINDING_KIND, has_plain_url};
 use crate::entry::Entry;
-use crate::keyring::{Keyring, key_id};
+use crate::keyring::{self, Keyring, key_id};
 use crate::resources::{Listing, ResourceCache, SECRET_KIND, not_found};
 use crate::{Author, TenantError, Tenants};
 
@@ -163,6 +164,25 @@ impl Tenants {
         files.with_stored(stored, self.resources.tenants().clone())
     }
 
+    /// Like [`Self::overlay`], for `resources` that have been read without a running host.
+    pub fn overlay_resources(files: Secrets, resources: &[Resource]) -> Secrets {
+        let keys = keyring::read(&files).unwrap_or_default();
+        let secrets = resources.iter().filter(|resource| resource.key.kind == SECRET_KIND);
+        let documents: BTreeMap<ResourceKey, Option<Document>> =
+            secrets.map(|resource| (resource.key.clone(), keyring::open(&keys, resource).ok())).collect();
+        let stored: secrets::StoredSecrets = Arc::new(move |tenant: &TenantName, name: &SecretName| {
+            let stored = documents.get(&key(tenant, name))?.as_ref().map(|document| secrets::StoredSecret {
+                values: document.values.iter().map(|value| Secret::new(value.text.as_bytes())).collect(),
+                is_tenant_defined: document.is_tenant_defined,
+            });
+            Some(stored.ok_or_else(|| SecretError::Invalid {
+                location: format!("of tenant `{tenant}`"),
+                reason: format!("secret `{name}` cannot be decrypted"),
+            }))
+        });
+        files.with_stored(stored, TenantDirectory::default())
+    }
+
     /// Describes the secrets of a tenant, in name order.
     pub fn secrets(&self, tenant: &TenantName) -> Vec<StoredSecret> {
         self.resources.list_in(SECRET_KIND, tenant).iter().map(|entry| self.describe_secret(entry)).collect()
@@ -184,7 +204,7 @@ impl Tenants {
     ///
     /// [`TenantError::Invalid`] for invalid `values` or a reserved name, [`TenantError::Forbidden`] if the secret is
     /// not the `author`'s, [`TenantError::NotFound`] for an unknown tenant, and [`TenantError::Conflict`] if it has too
-    /// many secrets or the host has no usable key. After [`TenantError::Store`], the change may have been stored
+    /// many secrets or the host lacks the secret's key. After [`TenantError::Store`], the change may have been stored
     /// anyway.
     pub async fn set_secret(
         &self,
@@ -214,7 +234,10 @@ impl Tenants {
         let document =
             Document { values: values.iter().map(|text| SecretValue::given(text)).collect(), is_tenant_defined };
         self.resources
-            .update(&key, |_| {
+            .update(&key, |entry| {
+                if let Some(entry) = entry {
+                    self.keyring.open_replaced::<Document>(entry)?;
+                }
                 // This is checked within the update, so that it sees the version that is replaced.
                 if is_tenant_defined {
                     self.check_own_secret(tenant, name)?;

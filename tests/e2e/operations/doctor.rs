@@ -68,6 +68,62 @@ async fn missing_or_wrong_key_is_a_failure_until_it_is_put_back() -> anyhow::Res
     Ok(())
 }
 
+// CRD-20
+#[tokio::test(flavor = "multi_thread")]
+async fn what_is_encrypted_with_another_key_is_not_replaced() -> anyhow::Result<()> {
+    let mut host = Harness::start(&[]).await?;
+    let bearer = serde_json::json!({"type": "bearer", "token": "{key}"});
+    let changes = [
+        ("/api/v1/tenants/demo/secrets/first", serde_json::json!({"values": ["value"]})),
+        ("/api/v1/credentials/crm?tenant=demo", bearer.clone()),
+        (
+            "/api/v1/credentials/app?shared=true",
+            serde_json::json!({"type": "form", "fields": [{"name": "key"}], "credential": bearer}),
+        ),
+    ];
+    let mut admin = forebay_testkit::http::Connection::open(host.admin().address).await?;
+    for (path, body) in &changes {
+        assert_eq!(admin.call("PUT", path, body).await?.status, 200, "{path}");
+    }
+    let file = host.deployment.host.secrets.join("credentials.key");
+    fs::remove_file(&file)?;
+    for key in [None, Some("w".repeat(32))] {
+        host.stop().await?;
+        key.map(|key| fs::write(&file, key)).transpose()?;
+        host.restart().await?;
+        admin = forebay_testkit::http::Connection::open(host.admin().address).await?;
+        for (path, body) in &changes {
+            let response = admin.call("PUT", path, body).await?;
+            let text = String::from_utf8_lossy(&response.body);
+            assert!(response.status == 409 && text.contains("credentials.key"), "{path}: {text}");
+            assert!(text.contains("delete"), "{path}: {text}");
+        }
+    }
+    // That is the way out if the key is lost for good.
+    for (path, body) in &changes {
+        assert!(admin.call("DELETE", path, &Value::Null).await?.status.is_success(), "{path}");
+        assert_eq!(admin.call("PUT", path, body).await?.status, 200, "{path}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stored_signing_secret_is_found_without_a_running_host() -> anyhow::Result<()> {
+    let mut host =
+        Harness::start_with(&[], "[destinations.signed]\nurl = 'http://127.0.0.1:9/'\nsecret = 'out'").await?;
+    assert!(finding(&doctor(&host, &[]).await?.1, "secrets").contains("missing secret `out`"));
+    let mut admin = forebay_testkit::http::Connection::open(host.admin().address).await?;
+    let secret = serde_json::json!({"values": ["whsec_c2VjcmV0"]});
+    for tenant in host.admin().get("/api/v1/tenants").await?["items"].as_array().into_iter().flatten() {
+        let path = format!("/api/v1/tenants/{}/secrets/out", tenant["name"].as_str().unwrap_or_default());
+        assert_eq!(admin.call("PUT", &path, &secret).await?.status, 200);
+    }
+    host.stop().await?;
+    let (code, report) = doctor(&host, &[]).await?;
+    assert!(code == Some(0) && !finding(&report, "secrets").contains("missing"), "{report}");
+    Ok(())
+}
+
 /// Asserts that the doctor passes, and that its line about replication has this severity and text.
 pub(crate) async fn assert_replication(url: &str, severity: &str, text: &str) -> anyhow::Result<()> {
     let (healthy, report) = run_on_database("doctor", url).await?;

@@ -115,14 +115,14 @@ impl Credentials {
         last_account: Option<&Account>,
     ) -> Result<Document, TenantError> {
         let key = id.key();
-        let opened = entry.map(|entry| self.keyring.open::<Document>(entry));
         let mut is_tenant_defined = author == Author::Tenant;
         let mut has_tenant_secrets = author == Author::Tenant;
         let (old, mut spec) = match change {
-            // A credential that cannot be decrypted can still be replaced.
-            Change::Replace(spec) => (opened.and_then(Result::ok), spec.clone()),
+            Change::Replace(spec) => {
+                (entry.map(|entry| self.keyring.open_replaced::<Document>(entry)).transpose()?.flatten(), spec.clone())
+            }
             Change::Patch(patch) => {
-                let old = opened.ok_or_else(|| not_found(&key))??;
+                let old: Document = self.keyring.open(entry.ok_or_else(|| not_found(&key))?)?;
                 let spec = patched(&old, patch, author)?;
                 is_tenant_defined = old.is_tenant_defined;
                 has_tenant_secrets |= old.has_tenant_secrets;
