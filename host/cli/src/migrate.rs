@@ -33,8 +33,8 @@ Applies pending migrations to a shared database, or to a data directory that is 
 creates missing runs and repairs counters. Migrations cannot be reverted, so take a backup first.
 
 With --to, copies the stopped deployment in the data directory to an empty database instead, and verifies every row. \
-Its blobs go to `objects.location`, if that is set. The source is not changed. If the move is interrupted, run it \
-again: hosts refuse to start until it has finished.
+Its blobs go to `objects.location`, if that is set. The source's database is not changed, but hosts refuse it \
+from then on. If the move is interrupted, run it again: hosts refuse the target until it has finished.
 
 Examples:
   forebay migrate --data /var/lib/forebay
@@ -116,11 +116,7 @@ async fn move_to(args: &StoreArguments, target: Option<DatabaseUrl>) -> Result<(
             eprintln!("{stage}: {done}{}", total.map(|total| format!(" of {total}")).unwrap_or_default());
         }
     };
-    // Without a configured object store, the blobs stay in the data directory, and none is copied.
-    let copy_blobs = async |blobs: &StoredBlobs| match location {
-        Some(location) => import_blobs(blobs, &args.data, location, &progress).await,
-        None => Ok(0),
-    };
+    let copy_blobs = async |blobs: &StoredBlobs| import_blobs(blobs, &args.data, location, &progress).await;
     let Moved { rows, shards, blobs, missing_blobs, skipped_tables } =
         store::move_store(&args.data, &url, &env, copy_blobs, &progress).await?;
 
@@ -129,13 +125,11 @@ async fn move_to(args: &StoreArguments, target: Option<DatabaseUrl>) -> Result<(
         format!(
             "set `database.url`, and start the host with the same secrets directory, which is {data}/secrets by default"
         ),
-        format!(
-            "never start a host on the SQLite store in {data} again: both deployments would send the same messages"
-        ),
+        format!("to go back to SQLite instead, as after a rehearsal, delete {data}/moved"),
     ];
-    if location.is_none() {
+    if location.is_none() && blobs > 0 {
         steps.push(format!(
-            "`objects.location` is not set, so blobs stay in {data}/blobs ({blobs} now). If a host will have another \
+            "`objects.location` is not set, so {blobs} blobs stay in {data}/blobs. If a host will have another \
              data directory, set it and repeat this command before you start one"
         ));
     }

@@ -39,9 +39,9 @@ section! {
     pub(super) struct RawObjects {
         /// A directory, or `s3://BUCKET[/PREFIX]`, in which the host creates `blobs` and `checkpoints`. Append
         /// `?region=REGION` unless that is `us-east-1`, and `endpoint=URL` for other stores than AWS S3, as in
-        /// `s3://forebay?region=eu&endpoint=https://s3.example.com:9000`. Defaults to the data directory. Hosts that
-        /// share a database must also share the location if their flows use blobs. Give a bucket a lifecycle rule that
-        /// aborts incomplete multipart uploads.
+        /// `s3://forebay?region=eu&endpoint=https://s3.example.com:9000`. Defaults to the data directory, except
+        /// that blobs then go to the database if `database.url` is set. Hosts that share a database need the same
+        /// setting. Give a bucket a lifecycle rule that aborts incomplete multipart uploads.
         #[schemars(length(min = 1))]
         location: Option<String> = None,
         /// Disk space that blobs leave free if the location is a directory, so that the database can go on writing.

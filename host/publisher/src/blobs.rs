@@ -1,12 +1,15 @@
 //! Blobs: response bodies in the object store, which flows read in ranges and attach to later requests.
 //!
 //! The store's catalog decides which blobs exist and who may use them. This module moves their contents, at
-//! `{location}/{store}/{id}`. `writer` stores a response, the `spool` keeps it while the object store fails,
-//! `attachments` builds a request's body, and `cleanup` deletes. `inspection` checks that the hosts share the location,
-//! and `load` postpones requests while the object store is busy.
+//! `{location}/{store}/{id}`. `writer` stores a response, through the `spool` if it cannot be requested again,
+//! `attachments` builds a request's body, and `cleanup` deletes if `ownership` allows it. `inspection` checks that the
+//! hosts share the location, and `load` postpones requests while the object store is busy.
+//!
+//! The database holds the contents instead if the object store refuses the response to a write (BLB-6), or if hosts on
+//! a server have no location to share (BLB-10).
 //!
 //! Invariants:
-//! - A blob is returned to the publisher only when its row, and its object or its file in the spool, are durable (BLB-2).
+//! - A blob is returned to the publisher only when its row and its contents are durable (BLB-2).
 //! - A transfer buffers one part at a time, and holds a permit for that memory unless it is small (BLB-1).
 //! - A read returns exactly the bytes that were asked for, or fails with [`Unavailable`], which is never the fault of a
 //!   pack or a destination (BLB-6).
@@ -17,6 +20,7 @@ mod import;
 mod inspection;
 mod load;
 mod object;
+mod ownership;
 mod spool;
 #[cfg(test)]
 mod tests;
@@ -40,7 +44,8 @@ use forebay_core::model::names::{PackName, TenantName};
 use forebay_platform::env::{self, Env};
 use forebay_platform::rate_limited_log::RateLimitedLog;
 use forebay_platform::semaphore::{FairPermit, FairSemaphore};
-use forebay_store::{Store, StoreError};
+use forebay_sql::backup::SPOOL_DIRECTORY;
+use forebay_store::{DatabaseUrl, Store, StoreError};
 pub use import::{ImportError, import};
 pub use inspection::{OBJECTS_CHECK, inspect};
 use metrics::{counter, describe_counter, describe_gauge};
@@ -53,6 +58,7 @@ use tokio::time::timeout_at;
 pub(crate) use writer::{NewBlob, WriteError};
 
 use self::load::ObjectLoad;
+use self::ownership::Ownership;
 use self::spool::Spool;
 use crate::objects::{ObjectLocation, OpenError};
 
@@ -85,10 +91,21 @@ pub fn describe() {
 pub struct BlobOptions {
     /// Where the blobs are kept.
     pub location: ObjectLocation,
+    /// Whether the operator has chosen the location. Otherwise it is in the data directory.
+    pub is_location_configured: bool,
     /// Free space that blobs leave on the disk of a directory, in bytes.
     pub disk_reserve_bytes: u64,
-    /// The local directory in which the responses to writes wait for the object store.
-    pub spool: PathBuf,
+    /// The data directory.
+    pub data: PathBuf,
+    /// The URL of the store's database, unless that is in the data directory.
+    pub database_url: Option<DatabaseUrl>,
+}
+
+impl BlobOptions {
+    /// Returns `true` if new blobs go to the database, because the location is not one that hosts share or outlast.
+    pub fn uses_database(&self) -> bool {
+        self.database_url.is_some() && !self.is_location_configured
+    }
 }
 
 /// A problem of the host that may pass. The message is fit for tenants. The details are in the log and in `doctor`.
@@ -133,18 +150,23 @@ impl Unavailable {
     }
 }
 
-/// Direct access to the location, for writing. The uploads of [`ObjectStore`] are not used, because a crash would leave
+/// Where a blob's contents are written. The uploads of [`ObjectStore`] are not used, because a crash would leave
 /// temporary files and parts behind that no row refers to.
 enum Backend {
     Directory { path: PathBuf, reserve_bytes: u64 },
     Bucket(PrefixStore<AmazonS3>),
+    Database,
 }
 
 /// A host's access to the blobs.
 pub struct Blobs {
     objects: Arc<dyn ObjectStore>,
+    /// Direct access to the location.
     backend: Backend,
+    /// See [`BlobOptions::uses_database`]. The location then only has the blobs of earlier times.
+    uses_database: bool,
     spool: Spool,
+    ownership: Ownership,
     pub(crate) load: ObjectLoad,
     /// For transfers that can be repeated if they get no buffer.
     buffers: Arc<FairSemaphore>,
@@ -195,18 +217,21 @@ impl Blobs {
         // found.
         let identity = store.blobs().original_identity().await?;
         let prefix = HEXLOWER.encode(&identity);
-        let spool = Spool::open(&options.spool.join(&prefix), options.disk_reserve_bytes);
-        let spool = spool.map_err(OpenBlobsError::Spool)?;
+        let spool = Spool::open(&options.data.join(SPOOL_DIRECTORY).join(&prefix), options.disk_reserve_bytes);
+        let (spool, left) = spool.map_err(OpenBlobsError::Spool)?;
         let location = options.location.join(&prefix);
         let objects = location.open().map_err(OpenBlobsError::Location)?;
+        let ownership = Ownership::new(&options, &location).map_err(OpenBlobsError::Location)?;
         let backend = match location {
             ObjectLocation::Directory(path) => Backend::Directory { path, reserve_bytes: options.disk_reserve_bytes },
             ObjectLocation::S3(bucket) => Backend::Bucket(bucket.open().map_err(OpenBlobsError::Bucket)?),
         };
-        Ok(Arc::new(Self {
+        let blobs = Arc::new(Self {
             objects,
             backend,
+            uses_database: options.uses_database(),
             spool,
+            ownership,
             load: ObjectLoad::default(),
             buffers: FairSemaphore::new(BUFFER_BYTES_MAX, store.tenants().directory()),
             write_response_buffers: FairSemaphore::new(BUFFER_BYTES_MAX, store.tenants().directory()),
@@ -215,7 +240,10 @@ impl Blobs {
             failure_log: RateLimitedLog::default(),
             store,
             env,
-        }))
+        });
+        // A failure has been reported, and leaves the files for the next start.
+        let _ = blobs.empty_spool(left).await;
+        Ok(blobs)
     }
 
     /// Returns a blob, or `None` unless it exists and belongs to this tenant and pack.
@@ -233,14 +261,25 @@ impl Blobs {
     /// # Errors
     ///
     /// [`Unavailable::Missing`] if the object is absent or yields too few bytes, and [`Unavailable::Objects`] if the
-    /// object store fails or times out.
+    /// object store fails or times out. [`Unavailable::Database`] if the blob is in the database, and that fails.
     pub async fn read(&self, blob: Blob, range: Range<u64>) -> Result<Bytes, Unavailable> {
-        // The file can move to the object store at any time.
-        if self.spool.contains(blob.id)
-            && let Ok(bytes) = self.read_spooled(blob.id, range.clone()).await
-        {
-            return Ok(bytes);
+        match self.read_parts(blob, range.clone()).await {
+            Ok(Some(bytes)) => Ok(bytes),
+            Ok(None) => self.read_object(blob, range).await,
+            Err(error) if self.uses_database => Err(self.database_failed(&error)),
+            // Nearly all blobs have an object, and need no database.
+            Err(_) => self.read_object(blob, range).await,
         }
+    }
+
+    /// Reads a range of a blob if that is kept in the database.
+    async fn read_parts(&self, blob: Blob, range: Range<u64>) -> Result<Option<Bytes>, StoreError> {
+        let bytes = self.store.blobs().read_parts(blob.id, range).await?;
+        counter!(BYTES, "direction" => "read").increment(bytes.as_ref().map_or(0, |bytes| bytes.len() as u64));
+        Ok(bytes)
+    }
+
+    async fn read_object(&self, blob: Blob, range: Range<u64>) -> Result<Bytes, Unavailable> {
         let length = range.end - range.start;
         let bytes = self.attempt(blob.id, self.objects.get_range(&object_path(blob.id), range)).await?;
         if bytes.len() as u64 != length {
@@ -256,9 +295,14 @@ impl Blobs {
         (self.env.clock.monotonic() < at + FAILURE_SHOWN_FOR).then_some(finding)
     }
 
+    /// Returns where new blobs go.
+    fn destination(&self) -> &Backend {
+        if self.uses_database { &Backend::Database } else { &self.backend }
+    }
+
     fn part_bytes(&self) -> usize {
         match self.backend {
-            Backend::Directory { .. } => FILE_PART_BYTES,
+            Backend::Directory { .. } | Backend::Database => FILE_PART_BYTES,
             Backend::Bucket(_) => BUCKET_PART_BYTES,
         }
     }

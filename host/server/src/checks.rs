@@ -29,7 +29,8 @@ use forebay_platform::secrets::{ENCRYPTION_KEY_FILE, Secrets};
 use forebay_publisher::blobs::{self, OBJECTS_CHECK};
 use forebay_publisher::destinations;
 use forebay_publisher::objects::ObjectLocation;
-use forebay_store::{DestinationRow, Inspection, Reader, StoreError, StoreOptions};
+use forebay_store::{DestinationRow, Inspection, Reader, Resource, StoreError, StoreOptions};
+use forebay_tenants::Tenants;
 use forebay_wasm::PackFile;
 
 use super::directories::{self, Directories};
@@ -104,14 +105,22 @@ pub async fn doctor(config: Result<Config, ConfigError>, launch: &LaunchOptions)
         None => Inspection::default(),
     };
     findings.extend(inspection.findings);
+    let mut resources = Vec::new();
     if inspection.has_store
         && let Some(options) = options
     {
-        findings.extend(check_stored_data(&config, &directories, &options, &env).await.unwrap_or_else(|error| {
-            vec![Finding::failure("database", format_args!("failed to read the credentials and blobs: {error}"))]
-        }));
+        match check_stored_data(&config, &directories, &options, &env).await {
+            Ok((results, stored)) => {
+                findings.extend(results);
+                resources = stored;
+            }
+            Err(error) => {
+                let detail = format!("failed to read the credentials and blobs: {error}");
+                findings.push(Finding::failure("database", detail));
+            }
+        }
     }
-    match check_secrets_directory(&config, launch, &packs, &inspection.destinations, env) {
+    match check_secrets_directory(&config, launch, &packs, &inspection.destinations, &resources, env) {
         Ok(results) => findings.extend(results),
         Err(finding) => findings.push(finding),
     }
@@ -212,18 +221,18 @@ async fn check_bucket(config: &Config, directories: &Directories) -> Option<Find
     })
 }
 
-/// Checks that this host's key file and object store have what the database refers to.
+/// Checks that this host's key file and object store have what the database refers to. Also returns its resources.
 async fn check_stored_data(
     config: &Config,
     directories: &Directories,
     options: &StoreOptions,
     env: &Env,
-) -> Result<Vec<Finding>, StoreError> {
+) -> Result<(Vec<Finding>, Vec<Resource>), StoreError> {
     let reader = Reader::open(options).await?;
+    let resources = reader.resources().await?;
     let mut findings = Vec::new();
     // A directory that is missing has no key either.
     if let Ok(secrets) = Secrets::open(&directories.secrets, env.clone()).or_else(|_| Secrets::empty(env.clone())) {
-        let resources = reader.resources().await?;
         findings = forebay_tenants::check_encryption(&secrets, &resources);
         // A host with SQLite generates the file itself. Hosts that may share a database do not, because they all need
         // the same key. Flows need it because the seeds of their random values are stored encrypted.
@@ -248,15 +257,16 @@ async fn check_stored_data(
     let catalog = load().await?;
     // The object store defaults to the data directory. If that does not exist here although hosts are running, the
     // doctor is looking in another place than they are, and would report all blobs as missing.
-    if config.objects.location.is_none() && !directories.data.exists() && !catalog.hosts.is_empty() {
+    let is_elsewhere = config.objects.location.is_none() && !directories.data.exists() && !catalog.hosts.is_empty();
+    if is_elsewhere && !catalog.blobs.is_empty() {
         let detail = "not checked: other hosts are running, and one that is started here would not see their objects";
         let remedy = "pass the --config and --data of a host; several hosts need the same `objects.location`";
         findings.push(Finding::warning(OBJECTS_CHECK, detail).with_remedy(remedy));
     } else {
-        findings.extend(blobs::inspect(&options::blobs(config, directories).location, catalog, load).await);
+        findings.extend(blobs::inspect(&options::blobs(config, directories), catalog, load).await);
     }
     reader.close().await;
-    Ok(findings)
+    Ok((findings, resources))
 }
 
 /// Restates the settings that are valid whatever their value, but that an operator should know.
@@ -294,13 +304,14 @@ fn summarize_retries(destination: &Destination) -> Option<Finding> {
     Some(Finding::ok("retries", detail))
 }
 
-/// Checks `packs` and the destinations against the secrets directory. Only a running host can check the packs that
-/// exist solely in the store.
+/// Checks `packs` and the destinations against the secrets directory and the secrets among `resources`. Only a running
+/// host can check the packs that exist solely in the store.
 fn check_secrets_directory(
     config: &Config,
     launch: &LaunchOptions,
     packs: &[PackFile],
     stored: &[DestinationRow],
+    resources: &[Resource],
     env: Env,
 ) -> Result<Vec<Finding>, Finding> {
     let directory = Directories::new(launch).secrets;
@@ -309,6 +320,7 @@ fn check_secrets_directory(
     let secrets = secrets.map_err(|error| {
         Finding::critical(SECRETS_CHECK, error).with_remedy("create the directory, or pass another with --secrets")
     })?;
+    let secrets = Tenants::overlay_resources(secrets, resources);
     let results = routes_and_destinations(config, &build_routes(config, packs)?, stored, &secrets);
     let (mut findings, passed): (Vec<_>, Vec<_>) = results.into_iter().partition(Finding::is_problem);
     if findings.len() > PROBLEMS_LISTED_MAX {

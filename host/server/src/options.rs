@@ -220,8 +220,14 @@ fn checkpoints(config: &Config, directories: &Directories) -> CheckpointOptions 
 
 pub(super) fn blobs(config: &Config, directories: &Directories) -> BlobOptions {
     let location = object_store(config, directories).join(BLOB_DIRECTORY);
-    let spool = directories.data.join("spool");
-    BlobOptions { location, disk_reserve_bytes: config.objects.reserve_bytes as u64, spool }
+    BlobOptions {
+        location,
+        is_location_configured: config.objects.location.is_some(),
+        disk_reserve_bytes: config.objects.reserve_bytes as u64,
+        data: directories.data.clone(),
+        // An invalid URL is reported by the checks of the configuration.
+        database_url: shared_database(config).ok().flatten(),
+    }
 }
 
 fn object_store(config: &Config, directories: &Directories) -> ObjectLocation {

@@ -1,10 +1,12 @@
 //! Online backup and atomic restore of the SQLite store, for `forebay backup` and `forebay restore`.
 //!
-//! A backup is a plain SQLite file. Both operations write a copy under a temporary name, verify and sync it, and then
+//! A backup is a plain SQLite file with a [`checksum`]. Both operations write a copy under a temporary name, verify and sync it, and then
 //! rename it. A restore that is interrupted before that rename leaves the old store usable (BAK-2).
 //!
 //! Blobs are response bodies that are stored as files outside the database. They cannot be rebuilt, so those in the
 //! data directory are copied to a directory beside the backup file.
+
+mod checksum;
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
@@ -19,9 +21,12 @@ use sqlx::sqlite::SqliteConnection;
 use sqlx::{ConnectOptions, Connection as _};
 use tempfile::{Builder, NamedTempFile};
 
+use self::checksum::BlobDigests;
 use crate::error::SqlError;
 use crate::migrations::{self, MIGRATIONS};
 use crate::schema::{self, APPLICATION_ID, DATABASE_FILE, DataDir, inherit_owner};
+use crate::transfer::read_untouched;
+use crate::witness::BACKUP_MARK;
 use crate::{Connection, columns, query};
 
 /// Subdirectory of the data directory in which [`restore`] prepares the new database.
@@ -29,6 +34,13 @@ pub const RESTORE_DIRECTORY: &str = "partial-restore";
 
 /// Subdirectory of the data directory that holds the blobs, unless they are configured to be elsewhere.
 pub const BLOB_DIRECTORY: &str = "blobs";
+
+/// Subdirectory of the data directory that receives the responses to writes. An earlier release may have left the only
+/// copy of a blob there.
+pub const SPOOL_DIRECTORY: &str = "spool";
+
+/// Prefix of the subdirectories of the data directory in which [`restore`] keeps the old stores.
+const REPLACED_PREFIX: &str = "replaced-";
 
 /// Suffixes of the files that SQLite would apply to whichever database has their name.
 const JOURNAL_SUFFIXES: [&str; 3] = ["-wal", "-shm", "-journal"];
@@ -54,6 +66,18 @@ const FORK: &str = "
 /// That table otherwise has a row for each time that a host has opened the store, and none of those has a negative ID.
 /// A restore reads the time from it, to tell the operator from when on events may have been lost.
 pub const BACKUP_WRITER: i64 = -1;
+
+const PREFIX: &str = "SELECT lower(hex(coalesce(original_id, id))) FROM store_identity";
+
+/// Leaves out the blobs whose contents are in the database.
+const STORED_BLOBS: &str = "
+    SELECT id, bytes FROM stored_blob
+    WHERE state = {blob_stored} AND id NOT IN (SELECT substr(digest, 1, 16) FROM component_chunk WHERE position = 0)";
+
+/// A host that has only been started, as a package does when it is installed, has none of these.
+const IS_USED: &str = "
+    SELECT EXISTS (SELECT 1 FROM event) OR EXISTS (SELECT 1 FROM message)
+        OR EXISTS (SELECT 1 FROM resource WHERE kind = 'credential')";
 
 const RECORD_BACKUP_TIME: &str = "INSERT OR REPLACE INTO writer (id, beat, seen_at) VALUES (?, 0, ?)";
 
@@ -84,7 +108,7 @@ pub struct Restored {
     pub missing_blobs: usize,
 }
 
-/// The complete blobs that a database names.
+/// The complete blobs that a database names, and whose contents it does not hold itself.
 #[derive(Debug)]
 pub struct StoredBlobs {
     /// Name of the subdirectory that holds their files.
@@ -124,17 +148,20 @@ pub async fn backup(
     // the time of the backup says nothing about the age of its data.
     let is_current = matches!(DataDir::try_lock(data), Ok(None));
     let (file, mut connection) = verified_copy(&data.join(DATABASE_FILE), directory, progress).await?;
+    // A host that is started on the backup then holds its work (REW-11).
+    sqlx::query(RECORD_BACKUP_TIME).bind(BACKUP_MARK).bind(0).execute(&mut connection).await?;
     if is_current {
         sqlx::query(RECORD_BACKUP_TIME).bind(BACKUP_WRITER).bind(now.as_millis()).execute(&mut connection).await?;
     }
     let stored = StoredBlobs::load(&mut Connection::sqlite(&mut connection)).await?;
     connection.close().await?;
-    file.as_file().sync_all().map_err(io_error)?;
     // The blobs are copied after the database. A blob's file is complete before any row refers to it, so this order
     // misses none.
     let staging = private_directory("forebay-").suffix(".partial").tempdir_in(directory).map_err(io_error)?;
-    let missing_blobs =
-        stored.copy(&data.join(BLOB_DIRECTORY), staging.path()).map_err(|error| failure(&blobs, error))?;
+    let copy_from = |name: &str| stored.copy(&data.join(name), staging.path()).map_err(|error| failure(&blobs, error));
+    let missing_blobs = copy_from(BLOB_DIRECTORY).and_then(|_| copy_from(SPOOL_DIRECTORY))?;
+    let digests = stored.digests(staging.path()).map_err(|error| failure(&blobs, error))?;
+    checksum::append(file.path(), &digests).map_err(io_error)?;
     // The backup gets a directory of blobs only if at least one was copied.
     if missing_blobs < stored.blobs.len() {
         fs::rename(staging.path(), &blobs).and_then(|()| sync_directory(directory)).map_err(io_error)?;
@@ -157,7 +184,8 @@ pub fn backup_blobs_path(file: &Path) -> PathBuf {
 ///
 /// # Errors
 ///
-/// Fails if the store is in use, or if `source` is not an intact backup that this binary can open.
+/// Fails if the store is in use, or if `source` is not an intact backup that this binary can open. Also fails if the
+/// store has the work of another deployment.
 pub async fn restore<T>(
     source: &Path,
     data: &Path,
@@ -185,13 +213,17 @@ pub async fn restore<T>(
     let compatibility = migrations::pending(&mut Connection::sqlite(&mut connection), MIGRATIONS).await;
     compatibility.map_err(|error| failure(source, error))?;
     let stored = StoredBlobs::load(&mut Connection::sqlite(&mut connection)).await?;
+    let digests = checksum::verify(source).map_err(|error| failure(source, error))?;
+    let blobs = backup_blobs_path(source);
+    let intact = stored.verify(&blobs, &digests)?;
+    check_same_deployment(source, data, &stored.prefix).await?;
     sqlx::raw_sql(FORK).execute(&mut connection).await?;
     let prepared = prepare(&mut Connection::sqlite(&mut connection)).await?;
     connection.close().await?;
     inherit_owner(file.path(), data);
     file.as_file().sync_all().map_err(io_error)?;
 
-    let blobs = backup_blobs_path(source);
+    stored.remove_damaged(&data.join(BLOB_DIRECTORY), &intact).map_err(io_error)?;
     let missing_blobs = stored.copy(&blobs, &data.join(BLOB_DIRECTORY)).map_err(|error| failure(&blobs, error))?;
 
     merge_wal(&dir.database_path()).await?;
@@ -199,6 +231,31 @@ pub async fn restore<T>(
     file.persist(dir.database_path()).map_err(|error| io_error(error.error))?;
     sync_directory(data).map_err(io_error)?;
     Ok((Restored { replaced, missing_blobs }, prepared))
+}
+
+/// Fails if the store in `data` has been used, and its ID is not `prefix`, which is that of the backup `source`.
+async fn check_same_deployment(source: &Path, data: &Path, prefix: &str) -> Result<(), SqlError> {
+    let directory = source.parent().and_then(Path::file_name);
+    let is_undo = directory.is_some_and(|name| name.to_string_lossy().starts_with(REPLACED_PREFIX));
+    let is_other = async {
+        let mut store = read_untouched(data).await?;
+        let mut connection = store.connection();
+        let own: String = connection.query_one(query!(PREFIX)).await?;
+        let is_used: bool = connection.query_one(query!(IS_USED)).await?;
+        drop(connection);
+        store.close().await?;
+        Ok::<_, SqlError>(is_used && own != prefix)
+    };
+    // A missing or corrupt database is the usual reason for a restore.
+    if is_undo || !is_other.await.unwrap_or(false) {
+        return Ok(());
+    }
+    let reason = format!(
+        "is the backup of another deployment than the one in {}: check the file and --data, or first move \
+         {DATABASE_FILE} and its `-wal` and `-shm` files elsewhere",
+        data.display()
+    );
+    Err(failure(source, reason))
 }
 
 /// Copies the database `source` to a private temporary file in `directory`, and returns it with a connection to it.
@@ -241,10 +298,8 @@ impl StoredBlobs {
     ///
     /// Fails if a query does, or if the store's identity is missing or a row is malformed.
     pub async fn load(connection: &mut Connection<'_>) -> Result<Self, SqlError> {
-        let prefix = query!("SELECT lower(hex(coalesce(original_id, id))) FROM store_identity");
-        let prefix = connection.query_one(prefix).await?;
-        let stored = query!("SELECT id, bytes FROM stored_blob WHERE state = {blob_stored}");
-        let rows: Vec<(BlobId, u64)> = connection.query(stored).await?.all(columns!(id, bytes))?;
+        let prefix = connection.query_one(query!(PREFIX)).await?;
+        let rows: Vec<(BlobId, u64)> = connection.query(query!(STORED_BLOBS)).await?.all(columns!(id, bytes))?;
         Ok(Self { prefix, blobs: rows.into_iter().map(|(id, size)| Blob { id, size }).collect() })
     }
 
@@ -279,6 +334,44 @@ impl StoredBlobs {
             copy.sync_all()?;
         }
         sync_directory(&directory).and_then(|()| sync_directory(target)).map(|()| missing)
+    }
+
+    fn path(&self, directory: &Path, id: BlobId) -> PathBuf {
+        directory.join(&self.prefix).join(id.to_string())
+    }
+
+    /// Returns the digests of the blobs that are in `directory`.
+    fn digests(&self, directory: &Path) -> io::Result<BlobDigests> {
+        let mut digests = BlobDigests::new();
+        for blob in &self.blobs {
+            digests.extend(checksum::of_file(&self.path(directory, blob.id))?.map(|digest| (blob.id, digest)));
+        }
+        Ok(digests)
+    }
+
+    /// Fails if a blob in `directory` differs from its `expected` digest. Returns the digests of those that are there.
+    fn verify(&self, directory: &Path, expected: &BlobDigests) -> Result<BlobDigests, SqlError> {
+        let mut intact = BlobDigests::new();
+        for (&id, &digest) in expected {
+            let path = self.path(directory, id);
+            match checksum::of_file(&path).map_err(|error| failure(&path, error))? {
+                Some(found) if found == digest => _ = intact.insert(id, digest),
+                Some(_) => return Err(failure(&path, checksum::mismatch())),
+                None => {}
+            }
+        }
+        Ok(intact)
+    }
+
+    /// Deletes the files in `directory` that differ from their `intact` copies, so that those take their place.
+    fn remove_damaged(&self, directory: &Path, intact: &BlobDigests) -> io::Result<()> {
+        for (&id, digest) in intact {
+            let path = self.path(directory, id);
+            if checksum::of_file(&path)?.is_some_and(|found| found != *digest) {
+                fs::remove_file(path)?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -321,14 +414,19 @@ async fn merge_wal(database: &Path) -> Result<(), SqlError> {
             format!("cannot be replaced ({error}): close all programs that use it, or restore into a new directory"),
         )),
         // A missing or corrupt database is the usual reason for a restore.
-        Ok(()) | Err(_) => Ok(()),
+        Err(_) => Ok(()),
+        Ok(()) => {
+            // Only an empty file has no header, and the store has been writable just now.
+            let _ = checksum::remove(database);
+            Ok(())
+        }
     }
 }
 
 /// Links the old database into a new subdirectory, and moves there everything that depends on it.
 fn set_aside(data: &Path, derived: &[&str]) -> Result<Option<PathBuf>, SqlError> {
     let io_error = |error: io::Error| failure(data, format!("failed to keep the old store: {error}"));
-    let replaced = private_directory("replaced-").tempdir_in(data).map_err(io_error)?.keep();
+    let replaced = private_directory(REPLACED_PREFIX).tempdir_in(data).map_err(io_error)?.keep();
     inherit_owner(&replaced, data);
     // A link leaves the old database in place until the rename replaces it, in case the restore is interrupted.
     if data.join(DATABASE_FILE).exists() {

@@ -6,6 +6,7 @@
 
 use std::ffi::c_int;
 use std::fs::{DirBuilder, File, TryLockError};
+use std::io::Write as _;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, lchown};
 use std::path::{Path, PathBuf};
 use std::ptr::null_mut;
@@ -19,6 +20,7 @@ use sqlx::{ConnectOptions, Connection as _};
 use crate::connection::Connection;
 use crate::error::{Class, SqlError};
 use crate::migrations::{self, MIGRATIONS, MigrationError, MigrationReport};
+use crate::url::DatabaseUrl;
 use crate::{query, scrub};
 
 /// Name of the SQLite database in the data directory.
@@ -77,12 +79,27 @@ pub fn is_missing(data: &Path) -> bool {
 
 /// Records that the database in `data` is out of date, because its deployment has moved to a server.
 ///
+/// The move can still be repeated to `target`, which is `None` once a host has used that.
+///
 /// # Errors
 ///
-/// Fails if the marker file cannot be created.
-pub fn mark_moved(data: &Path) -> Result<(), SqlError> {
+/// Fails if the marker file cannot be written.
+pub fn mark_moved(data: &Path, target: Option<&DatabaseUrl>) -> Result<(), SqlError> {
     let path = data.join(MOVED_FILE);
-    File::create(&path).map(drop).map_err(|error| access_error(&path, &error))
+    let write = || {
+        let mut file = File::create(&path)?;
+        inherit_owner(&path, data);
+        file.write_all(target.map(DatabaseUrl::place).unwrap_or_default().as_bytes())?;
+        file.sync_all()?;
+        File::open(data)?.sync_all()
+    };
+    write().map_err(|error: std::io::Error| access_error(&path, &error))
+}
+
+/// Like [`check_not_moved`], but allows the repetition of a move to `target`.
+pub(crate) fn check_not_moved_elsewhere(data: &Path, target: &DatabaseUrl) -> Result<(), SqlError> {
+    let is_repeated = std::fs::read_to_string(data.join(MOVED_FILE)).is_ok_and(|place| place == target.place());
+    if is_repeated { Ok(()) } else { check_not_moved(data) }
 }
 
 /// Fails after [`mark_moved`].

@@ -23,6 +23,7 @@ use crate::migrations::{self, MIGRATIONS};
 use crate::query::{Query, Sql};
 use crate::row::Row;
 use crate::schema::{self, DataDir, FileConnection, Switch};
+use crate::url::DatabaseUrl;
 use crate::values::{Kind, Value};
 
 /// Bounds of one transaction. As literals, its values still fit the smallest `max_allowed_packet`.
@@ -85,12 +86,13 @@ struct Table {
 }
 
 impl Source {
-    /// Locks the directory `data`, and opens its store.
+    /// Locks the directory `data`, and opens its store in order to copy it to `target`.
     ///
     /// # Errors
     ///
-    /// Fails if the store is missing, locked, moved or unreadable, or does not have exactly the schema of this binary.
-    pub async fn open(data: &Path) -> Result<Self, SqlError> {
+    /// Fails if the store is missing, locked, moved elsewhere or unreadable, or does not have exactly the schema of
+    /// this binary.
+    pub async fn open(data: &Path, target: &DatabaseUrl) -> Result<Self, SqlError> {
         if schema::is_missing(data) {
             return Err(SqlError::unusable(format!(
                 "no store found in {}: pass the host's directory with --data",
@@ -98,6 +100,7 @@ impl Source {
             )));
         }
         let dir = DataDir::lock(data)?;
+        schema::check_not_moved_elsewhere(data, target)?;
         let path = dir.database_path();
         let opened_with = file_states(&path);
         let mut sqlite = read_untouched(data).await?;
@@ -179,9 +182,8 @@ pub fn require_version(version: i64, side: &str) -> Result<(), SqlError> {
 ///
 /// # Errors
 ///
-/// Fails if the store has been moved or SQLite cannot open it.
+/// Fails if SQLite cannot open it.
 pub async fn read_untouched(data: &Path) -> Result<FileConnection, SqlError> {
-    schema::check_not_moved(data)?;
     let path = data.join(schema::DATABASE_FILE);
     open_untouched(&path).await.map_err(|error| schema::open_error(&path, &error))
 }

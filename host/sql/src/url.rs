@@ -211,6 +211,13 @@ impl DatabaseUrl {
         self.0.tidb_dialect
     }
 
+    /// Returns the hosts and the name of the database, which stay the same if a login or a parameter changes.
+    pub fn place(&self) -> String {
+        let mut hosts = Vec::from_iter(self.0.hosts.iter().map(|Host { name, port, .. }| format!("{name}:{port}")));
+        hosts.sort_unstable();
+        format!("{}/{}", hosts.join(","), self.database())
+    }
+
     /// Returns the database name.
     pub fn database(&self) -> &str {
         match &self.0.hosts[0].options {

@@ -187,6 +187,10 @@ impl Fixture {
         self.store = Store::open(self.options.clone(), self.env.clone()).await.unwrap();
     }
 
+    pub fn database_url(&self) -> Option<crate::DatabaseUrl> {
+        self.options.database_url.clone()
+    }
+
     pub fn now(&self) -> Timestamp {
         self.env.now()
     }

@@ -224,9 +224,10 @@ async fn missing_blob_delays_runs_until_it_is_restored() -> anyhow::Result<()> {
 
     env.harness.stop().await?;
     env.forebay(&format!("restore {arguments}")).await?;
-    // Nothing more fits on the disk. The response to a write waits in the spool, whereas a read is repeated.
+    // Nothing more fits on the disk. The response to a write goes to the database, whereas a read is repeated.
     reconfigure(&env, "reserve_mib = 0", "reserve_mib = 1_000_000_000")?;
     env.harness.restart().await?;
+    env.forebay("rewind --release").await?;
     env.run("c", signals).await?;
     assert_eq!(env.results(&events[0]).await?[2], format!("200 {}", receipt(content(MIB))));
     assert_eq!(env.results(&events[1]).await?[2], "read 0");
@@ -235,6 +236,52 @@ async fn missing_blob_delays_runs_until_it_is_restored() -> anyhow::Result<()> {
     assert_eq!(env.run("d", json!([write])).await?[0], env.results(&events[0]).await?[0]);
     wait::until("the read is repeated", async || Ok(api.count("GET full")), |count| *count > 5).await?;
     assert_eq!(api.count("POST full"), 1);
+    Ok(())
+}
+
+/// Runs `forebay backup` or `forebay restore` with the file `backup` of the deployment.
+async fn back_up_or_restore(env: &TestEnv, command: &str) -> anyhow::Result<String> {
+    let (data, backup) = (&env.harness.deployment.host.data, env.harness.deployment.path().join("backup"));
+    let mut forebay = tokio::process::Command::new(crate::support::paths::binary());
+    crate::support::programs::run(forebay.args([command, "--json", "--data"]).arg(data).arg(backup)).await
+}
+
+// BAK-3
+#[tokio::test(flavor = "multi_thread")]
+async fn restore_refuses_a_changed_blob_and_repairs_one_in_the_data_directory() -> anyhow::Result<()> {
+    let (mut env, _) = start("", "").await?;
+    env.run("k", json!([get("plain", MIB)])).await?;
+    env.harness.stop().await?;
+    back_up_or_restore(&env, "backup").await?;
+    let file = files(&env)?.remove(0);
+    let copy = env.harness.deployment.path().join("backup.blobs");
+    let copy = copy.join(file.strip_prefix(env.harness.deployment.host.data.join("blobs"))?);
+    let intact = fs::read(&file)?;
+    let mut changed = intact.clone();
+    changed[MIB / 2] ^= 1;
+    for contents in [&changed[..], &intact[1..]] {
+        fs::write(&copy, contents)?;
+        let error = back_up_or_restore(&env, "restore").await.unwrap_err().to_string();
+        assert!(error.contains("blob_") && error.contains("checksum"), "{error}");
+    }
+    fs::write(&copy, &intact)?;
+    fs::write(&file, changed)?;
+    back_up_or_restore(&env, "restore").await?;
+    assert!(fs::read(&file)? == intact);
+    Ok(())
+}
+
+// BLB-6, BAK-1
+#[tokio::test(flavor = "multi_thread")]
+async fn response_to_a_write_is_in_a_backup_although_the_object_store_refused_it() -> anyhow::Result<()> {
+    let (mut env, api) = start("", "").await?;
+    env.harness.stop().await?;
+    reconfigure(&env, "reserve_mib = 0", "reserve_mib = 1_000_000_000")?;
+    env.harness.restart().await?;
+    let write = json!({"call": {"method": "POST", "path": format!("/plain/{MIB}")}});
+    assert_eq!(env.run("k", json!([write])).await?, [format!("200 blob {MIB}")]);
+    let report: Value = serde_json::from_str(&back_up_or_restore(&env, "backup").await?)?;
+    assert_eq!((&report["missing_blobs"], api.count("POST plain")), (&json!(0), 1));
     Ok(())
 }
 

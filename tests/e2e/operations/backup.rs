@@ -114,6 +114,7 @@ async fn restore_ignores_newer_wal_index_and_checkpoints() -> anyhow::Result<()>
     assert_eq!(scalar(&replaced.join(DATABASE), COUNT_EVENTS).await?, 2);
     harness.restart().await?;
     assert_eq!(harness.admin().events().await?.len(), 1);
+    operate(&harness, "rewind --release").await?;
     operate(&harness, "lane set sink open").await?;
     harness.settle().await?;
     // This message reuses a feed position that the old index had passed.
@@ -167,6 +168,60 @@ async fn refused_commands_change_nothing() -> anyhow::Result<()> {
     other_program.close().await?;
     assert_eq!(scalar(&data.join(DATABASE), COUNT_EVENTS).await?, 2);
     assert!(data.join("timeline").exists() && !data.join("partial-restore").exists());
+    Ok(())
+}
+
+// BAK-3
+#[tokio::test(flavor = "multi_thread")]
+async fn backup_with_a_changed_byte_is_refused() -> anyhow::Result<()> {
+    let (mut harness, data, backup) = host_ahead_of_backup().await?;
+    harness.kill().await?;
+    let (renamed, bytes) = (harness.deployment.path().join("renamed"), fs::read(&backup)?);
+    let name = bytes.windows(8).position(|window| window == b"scripted").context("the pack is not named")?;
+    // The last page starts with the mark by which a checksum is recognized, and the header counts the other pages.
+    let last_page = bytes.len() - usize::from(u16::from_be_bytes([bytes[16], bytes[17]]));
+    for position in [name, 31, 80, last_page, last_page + 100, bytes.len() - 1] {
+        let mut changed = bytes.clone();
+        changed[position] ^= 1;
+        fs::write(&renamed, changed)?;
+        assert!(forebay("restore", &data, &renamed).await.is_err(), "byte {position} was not noticed");
+    }
+    assert_refused("restore", &data, &renamed, "checksum").await;
+    assert_eq!(scalar(&data.join(DATABASE), COUNT_EVENTS).await?, 2);
+
+    fs::write(&renamed, bytes)?;
+    let report = forebay("restore", &data, &renamed).await?;
+    // The old store has no checksum, like the backups of earlier releases.
+    let replaced = Path::new(report["replaced"].as_str().context("the old store was not kept")?);
+    forebay("restore", &data, &replaced.join(DATABASE)).await?;
+    assert_eq!(scalar(&data.join(DATABASE), COUNT_EVENTS).await?, 2);
+
+    // A backup that has been used as a store still ends with its checksum, which no longer applies.
+    fs::copy(&backup, data.join(DATABASE))?;
+    let mut store = open(&data.join(DATABASE)).await?;
+    sqlx::raw_sql("PRAGMA journal_mode = WAL; UPDATE writer SET beat = 7").execute(&mut store).await?;
+    store.close().await?;
+    fs::copy(data.join(DATABASE), &renamed)?;
+    let report = forebay("restore", &data, &renamed).await?;
+    let replaced = Path::new(report["replaced"].as_str().context("the old store was not kept")?);
+    forebay("restore", &data, &replaced.join(DATABASE)).await.map(drop)
+}
+
+// BAK-2
+#[tokio::test(flavor = "multi_thread")]
+async fn backup_of_another_deployment_replaces_only_an_unused_store() -> anyhow::Result<()> {
+    let (_original, _, backup) = host_ahead_of_backup().await?;
+    let mut other = Harness::start(&["scripted"]).await?;
+    let data = other.deployment.host.data.clone();
+    other.stop().await?;
+    let report = forebay("restore", &data, &backup).await?;
+    let replaced = Path::new(report["replaced"].as_str().context("the old store was not kept")?);
+    forebay("restore", &data, &replaced.join(DATABASE)).await?;
+
+    other.restart().await?;
+    send(&other).await?;
+    other.stop().await?;
+    assert_refused("restore", &data, &backup, "another deployment").await;
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 {{- end }}
 {{- $objects := .Values.objects | default dict }}
 {{- if and (gt (int .Values.replicas) 1) (not (or $objects.location $objects.claimName)) }}
-{{- fail "more than one replica needs a shared object store, or a pod cannot read the large responses that another has stored: set the value objects.location to s3://BUCKET, or objects.claimName to a ReadWriteMany claim" }}
+{{- fail "more than one replica needs a shared object store, or a pod cannot use the checkpoints of another, and large responses fill the database: set the value objects.location to s3://BUCKET, or objects.claimName to a ReadWriteMany claim" }}
 {{- end }}
 {{- if and $objects.location (or $objects.claimName (not (hasPrefix "s3://" $objects.location))) }}
 {{- fail "objects.location must be s3://BUCKET: for a shared directory, set only objects.claimName" }}

@@ -4,13 +4,13 @@
 //! A flow names such ranges as *attachments*, so that it can pass on a large body without loading it. [`Blobs::splice`]
 //! checks them before the attempt sends anything, and `upload` then streams the result.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use forebay_core::model::blob::{Attachment, AttachmentError, Blob};
-use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::ids::{BlobId, WorkItemId};
 use forebay_core::model::names::TenantName;
 use forebay_platform::semaphore::FairPermit;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
@@ -42,6 +42,8 @@ enum Piece {
 pub(crate) struct SplicedBody {
     blobs: Arc<Blobs>,
     pieces: Vec<Piece>,
+    /// The blobs that are kept in the database. The others can be sent while that is unavailable.
+    in_database: HashSet<BlobId>,
     /// Covers the memory of one part, which is why there can be only one reader at a time.
     _permit: FairPermit,
 }
@@ -56,8 +58,10 @@ impl Blobs {
         attachments: &[Attachment],
     ) -> Result<SplicedBody, AttachError> {
         let ids = Vec::from_iter(BTreeSet::from_iter(attachments.iter().map(|attachment| attachment.blob)));
-        let (pack, rows) = tokio::try_join!(self.store.blobs().pack_of_run(run), self.store.blobs().find(&ids))
+        let catalog = self.store.blobs();
+        let (pack, rows) = tokio::try_join!(catalog.pack_of_run(run), catalog.find(&ids))
             .map_err(|error| self.database_failed(&error))?;
+        let in_database = catalog.with_parts(&ids).await.map_err(|error| self.database_failed(&error))?;
         // A blob may be used only by the tenant and pack that stored it. Any other is treated as if it did not exist.
         let usable = rows.iter().filter_map(|row| row.usable_by(tenant, pack.as_ref()?));
         let usable: HashMap<_, _> = usable.map(|blob| (blob.id, blob)).collect();
@@ -74,7 +78,7 @@ impl Blobs {
         pieces.push(Piece::Inline(body));
         // Finding a missing object only during the upload would leave a partly sent request, whose outcome is unknown.
         for blob in usable.values() {
-            if !self.spool.contains(blob.id)
+            if !in_database.contains(&blob.id)
                 && self.attempt(blob.id, self.objects.head(&object_path(blob.id))).await?.size != blob.size
             {
                 return Err(self.fail(Unavailable::Missing, format!("{} has the wrong size", blob.id)).into());
@@ -82,7 +86,7 @@ impl Blobs {
         }
         let longest = attachments.iter().map(|attachment| attachment.length).max();
         let permit = self.acquire_buffer(&self.buffers, tenant, longest).await?;
-        Ok(SplicedBody { blobs: Arc::clone(self), pieces, _permit: permit })
+        Ok(SplicedBody { blobs: Arc::clone(self), pieces, in_database, _permit: permit })
     }
 }
 
@@ -106,7 +110,12 @@ impl SplicedBody {
     async fn read(&self, part: Piece) -> Result<Bytes, Unavailable> {
         match part {
             Piece::Inline(bytes) => Ok(bytes),
-            Piece::Stored(blob, range) => self.blobs.read(blob, range).await,
+            Piece::Stored(blob, range) if self.in_database.contains(&blob.id) => {
+                let bytes = self.blobs.read_parts(blob, range).await;
+                let bytes = bytes.map_err(|error| self.blobs.database_failed(&error))?;
+                bytes.ok_or_else(|| self.blobs.fail(Unavailable::Missing, blob.id))
+            }
+            Piece::Stored(blob, range) => self.blobs.read_object(blob, range).await,
         }
     }
 }

@@ -5,6 +5,9 @@
 //!
 //! An object without a row is an *orphan*. The database may have lost the row in a failover or the restore of a backup,
 //! or a host with another object store may have deleted it.
+//!
+//! A copy of the database would take the original's objects for both, so each deletion first checks the
+//! [ownership](super::ownership) of the location.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -16,17 +19,20 @@ use forebay_core::model::retention::DAY;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env;
 use forebay_store::BlobRow;
-use futures_util::{StreamExt as _, TryFutureExt as _};
+use futures_util::StreamExt as _;
 use metrics::counter;
 use object_store::multipart::MultipartStore as _;
 use object_store::{MultipartId, ObjectMeta, ObjectStoreExt as _};
 use tokio::time::timeout_at;
 use tokio_util::sync::CancellationToken;
 
-use super::object::io_error;
+use super::inspection::size;
+use super::ownership::{OwnershipError, Standing};
 use super::{BLOBS, Backend, Blobs, OPERATION_TIMEOUT, Unavailable, object_path};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The further pause if the ownership of the location cannot be proved.
+const NOT_OWNED_PAUSE: Duration = Duration::from_secs(15);
 /// Time from startup to the first search for objects without a row. It is repeated daily.
 const ORPHAN_SEARCH_DELAY: Duration = Duration::from_secs(3_600);
 /// Such objects are kept until they are this old, which leaves time to undo the restore of a wrong backup.
@@ -35,12 +41,14 @@ const ORPHAN_AGE_MIN: Duration = Duration::from_secs(7 * 86_400);
 const PAGE_OBJECTS: usize = 128;
 
 impl Blobs {
-    /// Deletes objects and empties the spool until `stop` is cancelled. Failures are reported, and made up for by the next round.
+    /// Deletes objects until `stop` is cancelled. Failures are reported, and made up for by the next round.
     pub async fn run_cleanup(self: Arc<Self>, stop: CancellationToken) {
         let discarded = async {
             loop {
                 self.store.pause(POLL_INTERVAL).await;
-                self.delete_discarded().await;
+                if !self.delete_discarded().await {
+                    env::sleep(NOT_OWNED_PAUSE).await;
+                }
             }
         };
         let orphans = async {
@@ -54,24 +62,38 @@ impl Blobs {
                 env::sleep(DAY).await;
             }
         };
-        stop.run_until_cancelled(async { tokio::join!(discarded, orphans, self.run_spool()) }).await;
+        stop.run_until_cancelled(async { tokio::join!(discarded, orphans) }).await;
     }
 
-    /// Deletes the objects of discarded blobs, and then their rows. The store reports its own failures.
-    pub(super) async fn delete_discarded(&self) {
+    /// Deletes the contents of discarded blobs, and then their rows. The store reports its own failures.
+    ///
+    /// Returns `false` if it had objects to delete, but no proof that this database owns the location.
+    pub(super) async fn delete_discarded(&self) -> bool {
         // An isolated host does not share the other hosts' location. It would not find their objects, and would take
         // them for deleted.
         if self.is_isolated.load(Ordering::Relaxed) {
-            return;
+            return true;
         }
+        let mut is_owner = true;
         let mut cursor = None;
         while let Ok(page) = self.store.blobs().discarded(cursor).await
             && let Some((last, _)) = page.last()
         {
             cursor = Some(*last);
+            let ids = Vec::from_iter(page.iter().map(|(id, _)| *id));
+            if self.store.blobs().delete_parts(&ids).await.is_err() {
+                break;
+            }
+            is_owner = is_owner && self.owns_location().await == Ok(true);
             let mut deleted = Vec::new();
             for (id, upload) in page {
-                if self.delete(id, upload).await.is_ok() {
+                let is_gone = if is_owner {
+                    self.delete_object(id, upload).await.is_ok()
+                } else {
+                    // What has only been in this database is nobody else's.
+                    self.uses_database && matches!(size(&*self.objects, id).await, Ok(None))
+                };
+                if is_gone {
                     deleted.push(id);
                 }
             }
@@ -79,9 +101,13 @@ impl Blobs {
                 counter!(BLOBS, "event" => "deleted").increment(deleted.len() as u64);
             }
         }
+        is_owner
     }
 
     pub(super) async fn delete_orphans(&self) -> Result<(), Unavailable> {
+        if !self.owns_location().await? {
+            return Ok(());
+        }
         let mut pages = self.objects.list(None).chunks(PAGE_OBJECTS);
         loop {
             // `threaded` only matters in simulation tests, which must know when a future waits for another thread.
@@ -104,7 +130,7 @@ impl Blobs {
             let known: HashSet<BlobId> = rows.iter().map(BlobRow::id).collect();
             ids.retain(|id| !known.contains(id));
             for id in ids {
-                self.delete(id, None).await?;
+                self.delete_object(id, None).await?;
                 tracing::info!(blob = %id, "deleted a blob that the database does not know");
             }
         }
@@ -118,10 +144,12 @@ impl Blobs {
         object.location.filename()?.parse().ok()
     }
 
-    /// Deletes a blob's contents from this host's spool and from the object store.
-    pub(super) async fn delete(&self, id: BlobId, upload: Option<MultipartId>) -> Result<(), Unavailable> {
-        self.attempt(id, self.spool.remove(id).map_err(io_error)).await?;
-        self.delete_object(id, upload).await
+    async fn owns_location(&self) -> Result<bool, Unavailable> {
+        match self.check_ownership().await {
+            Ok(standing) => Ok(standing == Standing::Owner),
+            Err(OwnershipError::Database(error)) => Err(self.database_failed(&error)),
+            Err(OwnershipError::Objects(error)) => Err(self.fail(Unavailable::Objects, error)),
+        }
     }
 
     /// Deletes an object and the parts of its upload, if they exist.

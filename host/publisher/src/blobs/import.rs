@@ -8,14 +8,15 @@ use std::path::Path;
 use std::sync::Arc;
 
 use forebay_core::model::blob::Blob;
+use forebay_sql::backup::SPOOL_DIRECTORY;
 use forebay_store::{BLOB_DIRECTORY, MoveProgress, MoveStage, StoredBlobs};
 use object_store::buffered::BufWriter;
 use object_store::path::Path as ObjectPath;
 use object_store::{ObjectStore, ObjectStoreExt as _};
 use tokio::io::AsyncWriteExt as _;
 
-use super::BUCKET_PART_BYTES;
-use crate::objects::{ObjectLocation, OpenError};
+use super::{BUCKET_PART_BYTES, ownership};
+use crate::objects::{CheckError, ObjectLocation, OpenError};
 
 /// The reason why [`import`] has failed.
 #[derive(Debug, thiserror::Error)]
@@ -26,9 +27,13 @@ pub enum ImportError {
     /// A blob cannot be read or written.
     #[error("failed to copy a blob ({0}): check `[objects]`")]
     Copy(io::Error),
+    /// The source's ownership of the location cannot be ended.
+    #[error("failed to hand over the object store ({0}): check `[objects]`")]
+    Release(#[from] CheckError),
 }
 
-/// Copies the blobs that the object store at `location` lacks from the data directory `data`.
+/// Copies the blobs that the object store at `location` lacks from the data directory `data`, whose store then
+/// gives up the location (BLB-9). Without a `location`, the blobs stay in `data`.
 ///
 /// Returns the number of blobs that `stored` lists but that are complete in neither place. Blobs that have already
 /// arrived are skipped, so an interrupted import can be repeated.
@@ -39,14 +44,16 @@ pub enum ImportError {
 pub async fn import(
     stored: &StoredBlobs,
     data: &Path,
-    location: &ObjectLocation,
+    location: Option<&ObjectLocation>,
     progress: MoveProgress<'_>,
 ) -> Result<usize, ImportError> {
-    let source = data.join(BLOB_DIRECTORY);
-    let location = location.join(BLOB_DIRECTORY);
+    let location = location.unwrap_or(&ObjectLocation::Directory(data.to_owned())).join(BLOB_DIRECTORY);
     let mut opened = None;
     let mut missing = 0;
     for (done, &blob) in (1..).zip(&stored.blobs) {
+        let name = format!("{}/{}", stored.prefix, blob.id);
+        let is_spooled = data.join(SPOOL_DIRECTORY).join(&name).exists();
+        let source = data.join(if is_spooled { SPOOL_DIRECTORY } else { BLOB_DIRECTORY });
         let result = match &location {
             ObjectLocation::Directory(target) => {
                 StoredBlobs { prefix: stored.prefix.clone(), blobs: vec![blob] }.copy(&source, target)
@@ -54,13 +61,13 @@ pub async fn import(
             ObjectLocation::S3(_) => {
                 // The bucket is opened for the first blob, and reused for the others.
                 let objects = opened.take().map_or_else(|| location.open(), Ok)?;
-                let name = format!("{}/{}", stored.prefix, blob.id);
                 upload(blob, &source.join(&name), opened.insert(objects), name.into()).await
             }
         };
         missing += result.map_err(ImportError::Copy)?;
         progress(MoveStage::Blobs, done, Some(stored.blobs.len() as u64));
     }
+    ownership::release(&location.join(&stored.prefix), data).await?;
     Ok(missing)
 }
 

@@ -22,23 +22,27 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::memory::InMemory;
 use object_store::{ObjectStore, ObjectStoreExt as _, PutPayload};
 
-use super::{Backend, Blobs, object_path};
+use super::ownership::OwnershipError;
+use super::{Backend, BlobOptions, Blobs, object_path};
 use crate::objects::{CheckError, ObjectLocation, limit};
 
 /// Name of the findings.
 pub const OBJECTS_CHECK: &str = "object store";
 
 /// Number of the oldest blobs that a running host looks for, and again of the newest.
-const SAMPLE_BLOBS: u32 = 32;
+pub(super) const SAMPLE_BLOBS: u32 = 32;
 const CONCURRENT_REQUESTS_MAX: usize = 16;
 const IDS_LISTED_MAX: usize = 3;
 
-/// Checks `location` without writing to it. `load` reads the catalog, as often as necessary.
-pub async fn inspect<F>(location: &ObjectLocation, catalog: BlobCatalog, load: impl Fn() -> F) -> Vec<Finding>
+/// Checks the location without writing to it. `load` reads the catalog, as often as necessary.
+pub async fn inspect<F>(options: &BlobOptions, mut catalog: BlobCatalog, load: impl Fn() -> F) -> Vec<Finding>
 where
     F: Future<Output = Result<BlobCatalog, StoreError>>,
 {
-    let location = location.join(&HEXLOWER.encode(&catalog.prefix));
+    if options.uses_database() {
+        catalog.hosts.clear();
+    }
+    let location = options.location.join(&HEXLOWER.encode(&catalog.prefix));
     let objects: Result<Arc<dyn ObjectStore>, _> = match &location {
         // Opening a missing directory would create it, perhaps for the wrong user. An empty store gives the same
         // findings.
@@ -53,7 +57,7 @@ where
 }
 
 impl Blobs {
-    /// Writes the marker of `host`, checks the location, and decides whether the host is isolated.
+    /// Writes the marker of `host`, checks the location and its ownership, and decides whether the host is isolated.
     ///
     /// # Errors
     ///
@@ -64,16 +68,32 @@ impl Blobs {
         {
             return Ok(vec![unusable(&format!("failed to write: {error}"))]);
         }
+        let standing = match self.check_ownership().await {
+            Ok(standing) => standing,
+            Err(OwnershipError::Database(error)) => return Err(error),
+            Err(OwnershipError::Objects(error)) => return Ok(vec![unusable(&error)]),
+        };
         let load = || self.store.blobs().catalog(SAMPLE_BLOBS);
-        let catalog = load().await?;
-        Ok(match find_absent(&*self.objects, &catalog, load).await {
-            Ok(absent) => {
+        let mut catalog = load().await?;
+        let mut findings = match find_absent(&*self.objects, &catalog, load).await {
+            Ok(mut absent) => {
                 // Host IDs sort by start time. Of two hosts that cannot see each other, only the newer one gives way.
                 self.is_isolated.store(absent.hosts.iter().any(|other| *other < host), Ordering::Relaxed);
+                if self.uses_database {
+                    catalog.hosts.clear();
+                    absent.hosts.clear();
+                }
                 describe(&catalog, &absent)
             }
             Err(error) => vec![unusable(&error)],
-        })
+        };
+        // Many deployments have no blobs, and need not care who owns the location.
+        if let Some(finding) = standing.finding(&catalog.prefix)
+            && !self.sample().await?.is_empty()
+        {
+            findings.push(finding);
+        }
+        Ok(findings)
     }
 
     /// Returns `false` if the marker of `host` is gone or cannot be read. Does not use the database.
@@ -89,7 +109,7 @@ impl Blobs {
 }
 
 /// Returns the size of an object, if it exists.
-async fn size(objects: &dyn ObjectStore, id: impl Display) -> Result<Option<u64>, CheckError> {
+pub(super) async fn size(objects: &dyn ObjectStore, id: impl Display) -> Result<Option<u64>, CheckError> {
     let path = object_path(id);
     limit(async {
         match objects.head(&path).await {

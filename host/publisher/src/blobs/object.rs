@@ -1,4 +1,4 @@
-//! Writes the contents of one blob, part by part, to a directory or a bucket.
+//! Writes the contents of one blob, part by part, to a directory, a bucket or the database.
 //!
 //! A file is written under its final name, because its row says whether it is complete. The ID of a multipart upload is
 //! recorded before its first part. Whatever a crash leaves behind can therefore be found from the row.
@@ -40,11 +40,13 @@ impl<'a> NewObject<'a> {
     /// Creates the file or the multipart upload. A bucket needs none for an object of one part.
     pub(super) async fn create(&mut self, has_one_part: bool) -> Result<(), Unavailable> {
         let Self { blobs, id, .. } = *self;
-        self.is_created = true;
+        // The parts in the database are deleted with the blob's row.
+        self.is_created = !matches!(self.backend, Backend::Database);
         match self.backend {
             Backend::Directory { path, .. } => {
                 self.file = Some(blobs.attempt(id, create(&path.join(id.to_string())).map_err(io_error)).await?);
             }
+            Backend::Database => {}
             Backend::Bucket(_) if has_one_part => {}
             Backend::Bucket(bucket) => {
                 let upload = blobs.attempt(id, bucket.create_multipart(&object_path(id))).await?;
@@ -56,7 +58,7 @@ impl<'a> NewObject<'a> {
     }
 
     pub(super) async fn write_part(&mut self, part: Bytes) -> Result<(), Unavailable> {
-        let Self { blobs, id, .. } = *self;
+        let Self { blobs, id, written, .. } = *self;
         let path = object_path(id);
         let length = part.len() as u64;
         match (self.backend, &mut self.upload) {
@@ -65,6 +67,11 @@ impl<'a> NewObject<'a> {
                 parts.push(blobs.attempt(id, bucket.put_part(&path, upload, parts.len(), part.into())).await?);
             }
             (Backend::Bucket(bucket), None) => _ = blobs.attempt(id, bucket.put(&path, part.into())).await?,
+            (Backend::Database, _) => {
+                if !blobs.record(|| blobs.store.blobs().add_part(id, written, part.clone())).await? {
+                    return Err(Unavailable::Abandoned);
+                }
+            }
         }
         self.written += length;
         Ok(())
@@ -101,9 +108,9 @@ impl<'a> NewObject<'a> {
     }
 }
 
-/// Creates a file that only the host's user can read. It replaces what an earlier upload from the spool has left.
+/// Creates a file that only the host's user can read.
 async fn create(path: &Path) -> io::Result<File> {
-    File::options().write(true).create(true).truncate(true).mode(0o600).open(path).await
+    File::options().write(true).create_new(true).mode(0o600).open(path).await
 }
 
 /// Syncs a file, its directory, and the two above it, which the host may have created.

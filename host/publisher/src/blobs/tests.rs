@@ -1,5 +1,9 @@
 //! Blobs in a directory and in buckets, with a real SQL store.
 
+mod ownership;
+
+use std::path::Path;
+
 use forebay_core::model::blob::Attachment;
 use forebay_core::model::ids::{HostId, MessageId, WorkItemId};
 use forebay_core::model::retention::DAY;
@@ -30,8 +34,7 @@ impl Harness {
             Some(endpoint) => ObjectLocation::S3(fake_s3::location(endpoint)),
             None => ObjectLocation::Directory(fixture.directory.path().join("blobs")),
         };
-        let options = BlobOptions { location, disk_reserve_bytes, spool: fixture.directory.path().join("spool") };
-        let blobs = Blobs::open(options, fixture.store.clone(), fixture.env.clone()).await.unwrap();
+        let blobs = open(&fixture, location, disk_reserve_bytes).await;
         let (_, run) = fixture.deliver("a", None).await;
         Self { fixture, blobs, run }
     }
@@ -62,15 +65,26 @@ impl Harness {
 
     /// Deletes what is discarded, and returns the number of objects and the bytes that count towards the quota.
     async fn remaining(&self) -> (usize, i64) {
-        self.blobs.empty_spool().await;
         self.blobs.delete_discarded().await;
-        let spools = std::fs::read_dir(self.fixture.directory.path().join("spool")).unwrap();
+        let spools = std::fs::read_dir(data(&self.fixture).join("spool")).unwrap();
         assert_eq!(spools.flat_map(|spool| std::fs::read_dir(spool.unwrap().path()).unwrap()).count(), 0);
         assert_eq!((self.fixture.store.blobs().discarded(None).await.unwrap(), self.blobs.buffers.held()), (vec![], 0));
         assert_eq!(self.fixture.store.health().counter_mismatches().await.unwrap(), []);
         let usage = self.fixture.store.tenants().usage(&[tenant()]).await.unwrap().get(&tenant());
-        (self.blobs.objects.list(None).count().await, usage.blob_bytes)
+        let objects = self.blobs.objects.list(None).try_collect::<Vec<_>>().await.unwrap();
+        (objects.iter().filter(|object| object.location.as_ref() != "owner").count(), usage.blob_bytes)
     }
+}
+
+fn data(fixture: &Fixture) -> PathBuf {
+    fixture.directory.path().join("data")
+}
+
+async fn open(fixture: &Fixture, location: ObjectLocation, disk_reserve_bytes: u64) -> Arc<Blobs> {
+    let database_url = fixture.database_url();
+    let options =
+        BlobOptions { location, is_location_configured: true, disk_reserve_bytes, data: data(fixture), database_url };
+    Blobs::open(options, fixture.store.clone(), fixture.env.clone()).await.unwrap()
 }
 
 fn content(size: usize) -> Bytes {
@@ -143,9 +157,9 @@ async fn download_does_not_keep_waiting_for_reads_that_fail() {
 
 // BLB-6, PRG-2
 #[tokio::test]
-async fn only_the_response_to_a_write_is_offered_to_its_bucket_again() {
+async fn only_the_response_to_a_write_is_kept_if_its_bucket_refuses_it() {
     // The client library does not retry this status by itself.
-    let remaining = Arc::new(Mutex::new(vec![http::StatusCode::FORBIDDEN; 3]));
+    let remaining = Arc::new(Mutex::new(vec![http::StatusCode::FORBIDDEN; 2]));
     let refusals = Arc::clone(&remaining);
     let router = axum::Router::new().fallback(move |method: http::Method, _body: Bytes| {
         let refusal = if method == http::Method::PUT { refusals.lock().pop() } else { None };
@@ -158,11 +172,9 @@ async fn only_the_response_to_a_write_is_offered_to_its_bucket_again() {
     assert_eq!(harness.write(&content(7)).await, Err(Unavailable::Objects.into()));
     let tenant = tenant();
     let response_to_write = NewBlob { is_repeatable: false, ..harness.new_blob(&tenant, 1) };
-    assert_eq!(harness.blobs.write(response_to_write, chunks(&content(7))).await.unwrap().size, 7);
-    for held in [7, 0] {
-        harness.blobs.empty_spool().await;
-        assert_eq!((remaining.lock().len(), harness.blobs.spool.held_by(&tenant)), (0, held));
-    }
+    let blob = harness.blobs.write(response_to_write, chunks(&content(7))).await.unwrap();
+    assert_eq!(harness.blobs.read(blob, 0..7).await, Ok(content(7)));
+    assert!(remaining.lock().is_empty());
 }
 
 // BLB-6
@@ -172,7 +184,7 @@ async fn response_to_a_write_reaches_the_bucket_with_and_without_the_spool() {
     for has_spool in [true, false] {
         let harness = Harness::open(Some(format!("http://{}", fake_s3::start().await)), 0).await;
         if !has_spool {
-            let spool = std::fs::read_dir(harness.fixture.directory.path().join("spool")).unwrap().next().unwrap();
+            let spool = std::fs::read_dir(data(&harness.fixture).join("spool")).unwrap().next().unwrap();
             std::fs::remove_dir(spool.unwrap().path()).unwrap();
         }
         let response_to_write = NewBlob { is_repeatable: false, ..harness.new_blob(&tenant, 1) };
@@ -185,7 +197,7 @@ async fn response_to_a_write_reaches_the_bucket_with_and_without_the_spool() {
 // BLB-6, PRG-2
 #[tokio::test]
 async fn response_to_a_write_outlasts_an_outage_of_the_object_store() {
-    let (harness, tenant, bytes) = (Harness::open(None, 0).await, tenant(), content(3 * FILE_PART_BYTES));
+    let (harness, tenant, bytes) = (Harness::open(None, 0).await, tenant(), content(5 * FILE_PART_BYTES + 1));
     let location = harness.fixture.directory.path().join("blobs");
     let unmounted = harness.fixture.directory.path().join("unmounted");
     std::fs::rename(&location, &unmounted).unwrap();
@@ -196,13 +208,37 @@ async fn response_to_a_write_outlasts_an_outage_of_the_object_store() {
     harness.fixture.store.blobs().discard(erased.id).await.unwrap();
     assert_eq!(harness.splice("", &[attach(0, kept, 7..1_000)]).await.unwrap(), bytes.slice(7..1_000));
 
+    // The host's disk is lost too.
+    std::fs::remove_dir_all(data(&harness.fixture).join("spool")).unwrap();
     std::fs::rename(&unmounted, &location).unwrap();
-    let Fixture { store, env, directory, .. } = &harness.fixture;
-    let spool = directory.path().join("spool");
-    let options = BlobOptions { location: ObjectLocation::Directory(location), disk_reserve_bytes: 0, spool };
-    let restarted = Harness { blobs: Blobs::open(options, store.clone(), env.clone()).await.unwrap(), ..harness };
-    assert_eq!(restarted.remaining().await, (1, bytes.len() as i64));
-    assert!(restarted.blobs.read(kept, 0..kept.size).await.unwrap() == bytes);
+    let restarted = Harness { blobs: open(&harness.fixture, ObjectLocation::Directory(location), 0).await, ..harness };
+    assert_eq!(restarted.remaining().await, (0, bytes.len() as i64));
+    for range in [0..kept.size, 131_071..131_073, kept.size - 1..kept.size] {
+        let expected = bytes.slice(range.start as usize..range.end as usize);
+        assert!(restarted.blobs.read(kept, range).await.unwrap() == expected);
+    }
+    let catalog = restarted.fixture.store.blobs();
+    assert_eq!(catalog.catalog(8).await.unwrap().blobs, [], "the object store need not have it");
+    // It is not taken for the unused component of a pack.
+    assert!(!restarted.fixture.store.packs().purge_component(restarted.fixture.now() + DAY).await.unwrap());
+    catalog.discard(kept.id).await.unwrap();
+    assert_eq!(restarted.remaining().await, (0, 0));
+    assert!(catalog.with_parts(&[kept.id, erased.id]).await.unwrap().is_empty());
+}
+
+// BLB-6
+#[tokio::test]
+async fn blob_that_an_earlier_release_has_left_in_the_spool_is_kept() {
+    let (harness, bytes) = (Harness::open(None, 0).await, content(FILE_PART_BYTES));
+    let blob = harness.write(&bytes).await.unwrap();
+    let prefix = HEXLOWER.encode(&harness.fixture.store.blobs().original_identity().await.unwrap());
+    let (location, spool) = (harness.fixture.directory.path().join("blobs"), data(&harness.fixture).join("spool"));
+    let file = |directory: &Path, id: BlobId| directory.join(&prefix).join(id.to_string());
+    std::fs::rename(file(&location, blob.id), file(&spool, blob.id)).unwrap();
+    std::fs::write(file(&spool, BlobId::from_bytes([7; 16])), "incomplete").unwrap();
+    let restarted = Harness { blobs: open(&harness.fixture, ObjectLocation::Directory(location), 0).await, ..harness };
+    assert_eq!(restarted.remaining().await, (0, bytes.len() as i64));
+    assert!(restarted.blobs.read(blob, 0..blob.size).await.unwrap() == bytes);
 }
 
 // TL-16
@@ -220,7 +256,7 @@ async fn response_waits_for_the_store_until_that_closes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn blobs_of_a_data_directory_are_imported_into_a_bucket() {
     let harness = Harness::open(None, 0).await;
-    let Fixture { store, env, directory, .. } = &harness.fixture;
+    let Fixture { store, directory, .. } = &harness.fixture;
     let bytes = content(BUCKET_PART_BYTES + 1);
     let blob = harness.write(&bytes).await.unwrap();
     let lost = Blob { id: BlobId::from_bytes([1; 16]), size: 1 };
@@ -229,11 +265,9 @@ async fn blobs_of_a_data_directory_are_imported_into_a_bucket() {
     let bucket = ObjectLocation::S3(fake_s3::location(format!("http://{}", fake_s3::start().await)));
     // The second time, only the bucket has the blob.
     for data in [directory.path(), &directory.path().join("empty")] {
-        assert_eq!(import(&stored, data, &bucket, &|_, _, _| {}).await.unwrap(), 1);
+        assert_eq!(import(&stored, data, Some(&bucket), &|_, _, _| {}).await.unwrap(), 1);
     }
-    let options =
-        BlobOptions { location: bucket.join("blobs"), disk_reserve_bytes: 0, spool: directory.path().join("spool") };
-    let blobs = Blobs::open(options, store.clone(), env.clone()).await.unwrap();
+    let blobs = open(&harness.fixture, bucket.join("blobs"), 0).await;
     assert!(blobs.read(blob, 0..blob.size).await.unwrap() == bytes);
 }
 
@@ -326,7 +360,7 @@ async fn attachment_must_be_a_range_of_an_intact_blob() {
     for _ in ["truncated", "missing"] {
         assert_eq!(blobs.read(blob, 0..7).await, Err(Unavailable::Missing));
         assert_eq!(harness.splice("", &[attach(0, blob, 0..1)]).await, Err(Unavailable::Missing.into()));
-        blobs.delete(blob.id, None).await.unwrap();
+        blobs.delete_object(blob.id, None).await.unwrap();
     }
     assert!(blobs.check().unwrap().to_string().contains("the same `objects.location`"));
     harness.fixture.advance(FAILURE_SHOWN_FOR);
@@ -371,9 +405,7 @@ async fn bucket_that_is_emptied_or_read_only_fails_the_check() {
     bucket.clone().check().await.unwrap();
     bucket.access_key_id = "read-only-key".to_owned();
     assert!(bucket.clone().check().await.unwrap_err().to_string().starts_with("failed to write"));
-    let spool = harness.fixture.directory.path().join("spool");
-    let options = BlobOptions { location: ObjectLocation::S3(bucket), disk_reserve_bytes: 0, spool };
-    let read_only = Blobs::open(options, harness.fixture.store.clone(), harness.fixture.env.clone()).await.unwrap();
+    let read_only = open(&harness.fixture, ObjectLocation::S3(bucket), 0).await;
     assert!(report(&read_only).await.starts_with("failed to write"));
 }
 

@@ -8,8 +8,8 @@
 //!                 ^────────────────────────────────────┘
 //! ```
 //!
-//! The response to a write takes that path into the [spool](super::spool), and is uploaded from there. If the spool
-//! fails or has no room, the writer starts again in the object store, with what it has received so far.
+//! The response to a write takes that path into the [spool](super::spool), and is copied from there. If the spool
+//! fails or has no room, the writer starts again without it, with what it has received so far.
 //!
 //! The writer confirms that its blob is still wanted after it has created the file or the upload, and before it writes to
 //! it. Whoever discards the blob later on finds something to delete, so nothing can be added after an erasure (BLB-5).
@@ -30,14 +30,14 @@ use metrics::counter;
 use tokio::time::{Instant, timeout_at};
 
 use super::object::NewObject;
-use super::spool::SpoolEntry;
 use super::{BLOBS, BUCKET_PART_BYTES, BYTES, Backend, Blobs, OPERATION_TIMEOUT, Unavailable};
 use crate::store_retry::StoreRetry;
 
 /// The least that a blob of unknown size reserves beyond what it needs. A larger one asks for a quarter of its size.
 const SPARE_BYTES_MIN: u64 = 4 << 20;
-/// Any writer may buffer this much without a permit. It is also the size of the writes to a file, which thus need none.
-const SMALL_PART_BYTES: usize = 128 << 10;
+/// Any writer may buffer this much without a permit. It is also the size of the writes to a file, which thus need none,
+/// and must be that of the parts in the database.
+pub(super) const SMALL_PART_BYTES: usize = 128 << 10;
 /// A writer confirms its blob whenever it has written a multiple of this size. The part sizes are such that those
 /// multiples fall between two parts.
 const CONFIRM_BYTES: u64 = 1 << 20;
@@ -108,12 +108,12 @@ impl Blobs {
     ) -> Result<Blob, WriteError<E>> {
         // An isolated host does not share the other hosts' location, so it postpones a download that can be repeated.
         // The response to a write is stored anyway, because an operator can still copy it to the right place.
-        if new.is_repeatable && self.is_isolated.load(Ordering::Relaxed) {
+        if new.is_repeatable && !self.uses_database && self.is_isolated.load(Ordering::Relaxed) {
             return Err(self.fail(Unavailable::Isolated, "a download was postponed").into());
         }
         let id = BlobId::new(self.env.now(), self.env.id_entropy());
-        let _entry = (!new.is_repeatable).then(|| SpoolEntry { spool: &self.spool, tenant: new.tenant, id });
-        let backend = if new.is_repeatable { &self.backend } else { &self.spool.backend };
+        let _entry = (!new.is_repeatable).then(|| self.spool.entry(id));
+        let backend = if new.is_repeatable { self.destination() } else { &self.spool.backend };
         let mut writer = Writer {
             blobs: self,
             new,
@@ -163,7 +163,8 @@ impl Writer<'_> {
         match self.receive(body.as_mut()).await {
             Ok(()) if self.is_spooling() => self.upload().await?,
             Err(WriteError::Unavailable(Unavailable::Disk | Unavailable::Objects)) if self.is_spooling() => {
-                let spooled = std::mem::replace(&mut self.object, NewObject::new(blobs, &blobs.backend, id)).written;
+                let spooled =
+                    std::mem::replace(&mut self.object, NewObject::new(blobs, blobs.destination(), id)).written;
                 let [part, chunk] = std::mem::take(&mut self.unwritten);
                 let received = stream::iter((0..spooled).step_by(SMALL_PART_BYTES))
                     .then(move |start| blobs.read_spooled(id, start..spooled.min(start + SMALL_PART_BYTES as u64)))
@@ -246,17 +247,14 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Makes the object in the object store durable, after which the spool needs no copy.
+    /// Makes the contents durable.
     async fn finish(&self) -> Result<(), Unavailable> {
         self.object.finish().await?;
         counter!(BYTES, "direction" => "written").increment(self.object.written);
-        if !self.new.is_repeatable {
-            let _ = self.blobs.spool.remove(self.id).await;
-        }
         Ok(())
     }
 
-    /// Moves the complete file from the spool to the object store, or else makes it durable in the spool.
+    /// Copies the complete file from the spool to the object store, or else to the database.
     async fn upload(&self) -> Result<(), Unavailable> {
         let Self { blobs, id, new: NewBlob { tenant, inline_bytes_max, wait_until, .. }, .. } = *self;
         let size = self.object.written;
@@ -267,13 +265,12 @@ impl Writer<'_> {
             }
             blobs.upload(Blob { id, size }).await
         };
-        // The rest of the time is for the sync.
+        // The rest of the time is for the database.
         let deadline = wait_until.checked_sub(OPERATION_TIMEOUT).unwrap_or(wait_until);
-        if !matches!(timeout_at(deadline, upload).await, Ok(Ok(()))) {
-            return self.object.finish().await;
+        if !blobs.uses_database && matches!(timeout_at(deadline, upload).await, Ok(Ok(()))) {
+            return Ok(());
         }
-        let _ = blobs.spool.remove(id).await;
-        Ok(())
+        blobs.keep_in_database(tenant, Blob { id, size }).await
     }
 
     /// Fails if the blob is no longer wanted. Also updates how much the tenant's other blobs take, for `check_disk`.
@@ -349,8 +346,8 @@ impl Writer<'_> {
         let mut spare = free.and_then(|free| free.checked_sub(*reserve_bytes));
         let mut held = self.other_bytes + size;
         if self.is_spooling() {
-            spare = spare.max(free.and_then(|free| blobs.spool.spare_reserve(*reserve_bytes, size, free)));
-            held = blobs.spool.held_by(tenant) + size;
+            spare = free.and_then(|free| blobs.spool.spare_bytes(size, free));
+            held = size;
         }
         let weight = blobs.store.tenants().directory().weight(tenant);
         // A tenant may have at most a multiple of the space that then remains free, so it cannot fill the disk for
@@ -370,7 +367,7 @@ impl Writer<'_> {
         }
         // A sweep may have deleted the row already, and then nobody else knows of the object.
         if object.is_created {
-            let _ = blobs.delete(id, object.into_upload()).await;
+            let _ = blobs.delete_object(id, object.into_upload()).await;
         }
     }
 }

@@ -141,7 +141,13 @@ mod tests {
     async fn joining_host_wakes_the_check_of_the_object_store() {
         let fixture = Fixture::new().await;
         let location = ObjectLocation::Directory(fixture.directory.path().join("blobs"));
-        let options = BlobOptions { location, disk_reserve_bytes: 0, spool: fixture.directory.path().join("spool") };
+        let options = BlobOptions {
+            location,
+            is_location_configured: true,
+            disk_reserve_bytes: 0,
+            data: fixture.directory.path().join("data"),
+            database_url: None,
+        };
         let blobs = Blobs::open(options, fixture.store.clone(), fixture.env.clone()).await.unwrap();
         let (sender, mut results) = watch::channel(Results::new());
         let join = async {

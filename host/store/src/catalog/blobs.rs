@@ -1,4 +1,5 @@
-//! The catalog of blobs: response bodies that are too large for a journal, and whose contents are in the object store.
+//! The catalog of blobs: response bodies that are too large for a journal, and whose contents are in the object store
+//! or in [`parts`].
 //!
 //! A *step* is a request that a run makes, and the run's *journal* records the outcomes of its steps. A step may need
 //! several *attempts*, each of which downloads into a blob of its own.
@@ -20,13 +21,15 @@
 //!   retention has deleted that group, and every row in `references` that names the blob (BLB-5).
 //!   [`Blobs::discard_unused`] finds that out afterwards, so deleting runs without blobs costs nothing extra.
 
+mod parts;
 pub(crate) mod references;
 
 use forebay_core::model::blob::{Blob, BlobState};
 use forebay_core::model::ids::{BlobId, EventId, HostId, MessageId, WorkItemId};
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::storage::Usage;
-use forebay_sql::{Connection, SqlError, columns, query, row_struct};
+use forebay_core::model::time::Timestamp;
+use forebay_sql::{Connection, Engine, SqlError, columns, query, row_struct};
 
 use crate::commit::transaction::Transaction;
 use crate::commit::transaction::effects::Ending;
@@ -40,6 +43,15 @@ const PAGE_ROWS: usize = 128;
 pub(crate) const ORIGINAL_IDENTITY: &str = "SELECT coalesce(original_id, id) AS id FROM store_identity";
 
 const LIVE_HOSTS: &str = "SELECT id FROM host WHERE live_until > {now} ORDER BY id";
+
+/// These tell a database from a copy under another name, or on another server.
+const POSTGRES_SERVER: &str =
+    "SELECT concat_ws('/', date_part('epoch', pg_postmaster_start_time()), current_database(), current_schema())";
+const MYSQL_SERVER: &str = "SELECT CONCAT_WS('/', @@hostname, @@port, @@global.server_id, DATABASE())";
+
+const RENEWAL: &str = "SELECT value FROM mark WHERE name = 'blob_owner'";
+const ADD_RENEWAL: &str = "INSERT INTO mark (name, value) VALUES ('blob_owner', 0) ON CONFLICT (name) DO NOTHING";
+const RAISE_RENEWAL: &str = "UPDATE mark SET value = greatest(value, :at) WHERE name = 'blob_owner'";
 
 const OLDEST: &str = "SELECT id, bytes FROM stored_blob WHERE state = {blob_stored} ORDER BY id LIMIT :limit";
 const NEWEST: &str = "SELECT id, bytes FROM stored_blob WHERE state = {blob_stored} ORDER BY id DESC LIMIT :limit";
@@ -121,7 +133,7 @@ pub struct BlobCatalog {
     /// The live hosts on a database server. Empty on SQLite. Each host writes a marker object beside the blobs, so a
     /// missing marker shows that the hosts do not use the same object store.
     pub hosts: Vec<HostId>,
-    /// The oldest and the newest stored blobs.
+    /// The oldest and the newest stored blobs, except those that are kept in the database.
     pub blobs: Vec<Blob>,
 }
 
@@ -134,6 +146,8 @@ impl BlobCatalog {
         let mut rows: Vec<(BlobId, u64)> = rows.all(columns!(id, bytes))?;
         rows.sort_unstable();
         rows.dedup();
+        let in_database = parts::with_parts(connection, &Vec::from_iter(rows.iter().map(|(id, _)| *id))).await?;
+        rows.retain(|(id, _)| !in_database.contains(id));
         Ok(Self { prefix, hosts, blobs: rows.into_iter().map(|(id, size)| Blob { id, size }).collect() })
     }
 }
@@ -239,6 +253,28 @@ impl Blobs<'_> {
     /// A [read error](StoreError#reads).
     pub async fn catalog(self, limit: u32) -> Result<BlobCatalog, StoreError> {
         Ok(BlobCatalog::load(&mut self.store.read_connection().await?.connection(), limit).await?)
+    }
+
+    /// Returns what identifies the database on its server, and the latest time passed to [`Self::record_renewal`]. The
+    /// store must be on a server.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
+    pub async fn server_and_renewal(self) -> Result<(String, Timestamp), StoreError> {
+        let is_postgres = self.store.read_pool.engine() == Engine::Postgres;
+        let server = if is_postgres { query!(POSTGRES_SERVER) } else { query!(MYSQL_SERVER) };
+        let server = self.store.query_one(server).await?;
+        Ok((server, self.store.query_optional::<Timestamp, _>(query!(RENEWAL)).await?.unwrap_or_default()))
+    }
+
+    /// Records that this database has renewed its ownership of the object store's location (BLB-9).
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
+    pub async fn record_renewal(self, at: Timestamp) -> Result<(), StoreError> {
+        self.store.write_queries("renew_blob_owner", vec![query!(ADD_RENEWAL), query!(RAISE_RENEWAL, at)]).await
     }
 
     /// Records a blob that is about to be written, and reserves room for it. Idempotent.
@@ -380,7 +416,7 @@ impl Blobs<'_> {
         Ok(page)
     }
 
-    /// Deletes the rows of discarded blobs whose objects are gone.
+    /// Deletes the rows of discarded blobs whose objects and parts are gone.
     ///
     /// # Errors
     ///

@@ -157,6 +157,10 @@ impl Host {
         if keeps_index && old.join(TIMELINE).exists() {
             fs::rename(old.join(TIMELINE), new.join(TIMELINE))?;
         }
+        // The new directory stands for the old one, so it must not count as a copy, which would delete no blobs.
+        for store in fs::read_dir(self.root.join("objects/blobs")).into_iter().flatten() {
+            let _ = fs::remove_file(store?.path().join("owner"));
+        }
         // SQLite's threads may be deleting their files too.
         let _ = fs::remove_dir_all(old);
         Ok(())

@@ -15,13 +15,18 @@ const COPIES: usize = 12;
 
 /// Starts a host whose destinations `api` and `sink` are both `api`. `objects` has the keys of its `[objects]`.
 async fn join(api: &FileApi, database: &str, objects: &str) -> anyhow::Result<TestEnv> {
+    let mut env = prepare(api, database, objects).await?;
+    env.harness.restart().await?;
+    Ok(env)
+}
+
+async fn prepare(api: &FileApi, database: &str, objects: &str) -> anyhow::Result<TestEnv> {
     let settings =
         format!("[objects]\nreserve_mib = 0\n{objects}\n[database]\nurl = '{database}'\n[store]\nshards = 6");
-    let mut env = TestEnv::prepare("", &settings).await?;
+    let env = TestEnv::prepare("", &settings).await?;
     for old in [format!("{}/api", env.api.address), format!("{}/sink", env.harness.sink.address())] {
         reconfigure(&env, &old, &format!("{}/api", api.address))?;
     }
-    env.harness.restart().await?;
     Ok(env)
 }
 
@@ -51,10 +56,17 @@ async fn assert_copied(host: &TestEnv, api: &FileApi, events: &[String]) -> anyh
 async fn hosts_without_a_shared_location_say_so_and_lose_no_copy() -> anyhow::Result<()> {
     let api = FileApi::start().await?;
     let database = Backend::current().create_database();
-    let mut first = join(&api, &database, "").await?;
-    assert_eq!(doctor(&first.harness, &[]).await?.0, Some(0), "a single host needs no location");
+    let join_with_own_disk = async || {
+        let mut host = prepare(&api, &database, "").await?;
+        let data = host.harness.deployment.host.data.display().to_string();
+        host.harness.deployment.host.env.push(("FOREBAY_OBJECTS_LOCATION", data));
+        host.harness.restart().await?;
+        anyhow::Ok(host)
+    };
+    let mut first = join_with_own_disk().await?;
+    assert_eq!(doctor(&first.harness, &[]).await?.0, Some(0), "a single host needs no shared location");
 
-    let mut second = join(&api, &database, "").await?;
+    let mut second = join_with_own_disk().await?;
     for host in [&second.harness, &first.harness] {
         await_finding(host, CHECK, "`objects.location`").await?;
         assert!(fs::read_to_string(&host.deployment.host.log)?.contains("cannot see the objects of other hosts"));
@@ -87,6 +99,27 @@ async fn hosts_without_a_shared_location_say_so_and_lose_no_copy() -> anyhow::Re
         fs::copy(&file, second.harness.deployment.host.data.join(path))?;
     }
     assert_eq!(doctor(&second.harness, &[]).await?.0, Some(0));
+    await_finding(&second.harness, CHECK, "none").await
+}
+
+// BLB-10
+#[apply(local_servers)]
+#[tokio::test(flavor = "multi_thread")]
+async fn blobs_outlast_their_host_if_no_location_is_configured() -> anyhow::Result<()> {
+    let api = FileApi::start().await?;
+    let database = Backend::current().create_database();
+    let mut first = join(&api, &database, "").await?;
+    first.forebay("lane set sink paused").await?;
+    let events = start_copies(&[&first], 1).await?;
+    first.waiting_at(&events[0], 1).await?;
+    assert!(files(&first)?.is_empty(), "the blob would be lost with this disk");
+
+    let second = join(&api, &database, "").await?;
+    let (code, report) = doctor(&second.harness, &[]).await?;
+    assert_eq!(code, Some(0), "{report}");
+    first.harness.stop().await?;
+    second.forebay("lane set sink open").await?;
+    assert_copied(&second, &api, &events).await?;
     await_finding(&second.harness, CHECK, "none").await
 }
 

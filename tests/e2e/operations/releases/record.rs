@@ -128,8 +128,8 @@ pub(super) async fn capture(
         files.insert(DUMP.to_owned(), dump(product, url).await?.into_bytes());
     }
     files.extend(release::read_directory(site.deployment.path(), if product.is_some() { "objects" } else { "data" })?);
-    // RocksDB's log describes the machine.
-    files.retain(|name, _| !name.contains("/LOG"));
+    // RocksDB's log describes the machine, and the owner of the blobs is a database that will not exist any more.
+    files.retain(|name, _| !name.contains("/LOG") && !name.ends_with("/owner"));
 
     let home = std::env::home_dir().context("there is no home directory")?;
     let mut local =

@@ -32,13 +32,18 @@ async fn moved_deployment_finishes_its_work() -> anyhow::Result<()> {
     assert!(!files["data/forebay.sqlite-wal"].is_empty());
     let product = Backend::current().product();
     let site = Site::after_downtime(product, &files).await?;
-    let source = release::read_directory(site.deployment.path(), "data")?;
+    let read_source = || {
+        let mut files = release::read_directory(site.deployment.path(), "data")?;
+        files.remove("data/moved");
+        anyhow::Ok(files)
+    };
+    let source = read_source()?;
 
     let text = forebay(&site, "migrate --to", "FOREBAY_OBJECTS_LOCATION").await?;
-    assert!(text.contains("blobs stay in") && text.contains("never start a host on the SQLite store"), "{text}");
+    assert!(text.contains("blobs stay in") && text.contains("/moved"), "{text}");
     let report: Value = serde_json::from_str(&forebay(&site, "migrate --to --json", "").await?)?;
     assert_eq!([&report["shards"], &report["blobs"], &report["missing_blobs"]], [2, 1, 0], "{report}");
-    assert!(release::read_directory(site.deployment.path(), "data")? == source, "the source has changed");
+    assert!(read_source()? == source, "the source has changed");
 
     let keeps_directory = product == Some(Product::Postgres);
     if !keeps_directory {

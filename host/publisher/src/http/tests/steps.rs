@@ -90,7 +90,13 @@ async fn response_may_outlast_the_timeout_unless_it_stalls() {
     const BODY_BYTES: u64 = DEADLINE.as_millis() as u64 / 5 * 3 / 2;
     let fixture = Fixture::with_system_clock().await;
     let location = ObjectLocation::Directory(fixture.directory.path().join("blobs"));
-    let options = BlobOptions { location, disk_reserve_bytes: 0, spool: fixture.directory.path().join("spool") };
+    let options = BlobOptions {
+        location,
+        is_location_configured: true,
+        disk_reserve_bytes: 0,
+        data: fixture.directory.path().join("data"),
+        database_url: None,
+    };
     let blobs = Blobs::open(options, fixture.store.clone(), fixture.env.clone()).await.unwrap();
     let (_, run) = fixture.deliver("run", None).await;
     let head = format!("HTTP/1.1 200 OK\r\ncontent-length: {BODY_BYTES}\r\n\r\n.");

@@ -2,7 +2,8 @@
 //!
 //! The row in `shard_layout` decides who may use the target. It is the first row that a host creates, so either a host
 //! or a move gets an empty database. A move puts its own number there, which keeps hosts out and fences earlier moves,
-//! and then copies everything afresh. Its last transaction lets hosts in, and the first of them shuts moves out.
+//! and then copies everything afresh. It marks the source as moved before its last transaction lets hosts in, and the
+//! first of them shuts moves out.
 //! While that table is still being created, [`migrations::MOVE_MARKER`] keeps hosts out instead.
 //!
 //! A store's *origin* is the ID that it was created with. The target records it in `moved_from`, which tells a copy of
@@ -51,6 +52,13 @@ const IS_COPY: &str = "SELECT count(*) FROM shard_layout WHERE moved_from = :ori
 /// move.
 const WRITERS: &str = "SELECT id FROM writer ORDER BY id";
 
+const LAST_START: &str = "SELECT coalesce(max(seen_at), 0) FROM writer";
+
+/// Counts the starts of hosts that a finished copy has, and its supposed source lacks.
+const LATER_STARTS: &str = "
+    SELECT count(*) FROM writer WHERE seen_at > :last_start
+        AND EXISTS (SELECT 1 FROM shard_layout WHERE moved_from = :origin AND mover = :finished)";
+
 /// The result of [`move_store`].
 #[derive(Debug)]
 pub struct Moved {
@@ -72,8 +80,8 @@ pub struct Moved {
 ///
 /// # Errors
 ///
-/// Fails if the source is in use, or if the target holds anything but an unused copy of the same deployment. After any
-/// other error, call it again.
+/// Fails if the source is in use, or if the target holds anything but an unused copy of the same deployment that is no
+/// newer than the source. After any other error, call it again.
 pub async fn move_store<E: std::fmt::Display>(
     data: &Path,
     url: &DatabaseUrl,
@@ -81,10 +89,11 @@ pub async fn move_store<E: std::fmt::Display>(
     copy_blobs: impl AsyncFnOnce(&StoredBlobs) -> Result<usize, E>,
     progress: MoveProgress<'_>,
 ) -> Result<Moved, StoreError> {
-    let mut source = Source::open(data).await?;
+    let mut source = Source::open(data, url).await?;
     let shards = layout::load(&mut source.connection()).await?.ok_or_else(never_served)?.settled_count()?;
     let origin: [u8; 16] = source.connection().query_one(query!(ORIGINAL_IDENTITY)).await?;
     let sequences = Sequences::load(&mut source.connection()).await?;
+    let last_start = source.connection().query_one(query!(LAST_START)).await?;
     let blobs = StoredBlobs::load(&mut source.connection()).await?;
 
     settings::require_usable(url).await?;
@@ -95,6 +104,7 @@ pub async fn move_store<E: std::fmt::Display>(
     // A random positive number. It is odd, so that it cannot be `MOVE_FINISHED`.
     let [mover @ .., _, _] = env.id_entropy();
     let mover = i64::from_be_bytes(mover) & i64::MAX | 1;
+    check_not_newer(&mut target, &origin, last_start).await?;
     claim(&mut target, &origin, mover, shards).await?;
     target.execute_raw(DROP_MARKER).await?;
 
@@ -102,6 +112,7 @@ pub async fn move_store<E: std::fmt::Display>(
     let rows =
         source.copy_to(&mut target, &query!(SET_MOVER, mover, next = mover), progress).await.map_err(unfinished)?;
 
+    schema::mark_moved(data, Some(url)).map_err(unfinished)?;
     let mut id = [0; 16];
     env.entropy.fill(&mut id);
     target.begin();
@@ -131,6 +142,17 @@ async fn reserve(url: &DatabaseUrl) -> Result<(), SqlError> {
     Ok(())
 }
 
+/// Fails if the target is a finished copy of a later state of the source, which may no longer exist anywhere else.
+async fn check_not_newer(target: &mut Connection<'_>, origin: &[u8], last_start: i64) -> Result<(), SqlError> {
+    let later_starts = query!(LATER_STARTS, last_start, origin, finished = layout::MOVE_FINISHED);
+    if target.query_one::<u64, _>(later_starts).await? == 0 {
+        return Ok(());
+    }
+    let message = "refusing to overwrite the target, because it holds a later state of this deployment: pass the \
+                   host's own directory with --data, or use an empty database";
+    Err(SqlError::new(Class::Unusable, message.to_owned()))
+}
+
 /// Makes `mover` the only one that may write to the target.
 async fn claim(target: &mut Connection<'_>, origin: &[u8], mover: i64, shards: u16) -> Result<(), SqlError> {
     target.begin();
@@ -150,7 +172,7 @@ async fn claim(target: &mut Connection<'_>, origin: &[u8], mover: i64, shards: u
 }
 
 /// Opens the layout of a server for a host whose directory `data` may hold a SQLite store, and returns the number of
-/// shards. If the server has replaced that store, the store is kept from being used again.
+/// shards. If the server has replaced that store, the move cannot be repeated any more.
 pub(crate) async fn open_layout(
     server: &mut Connection<'_>,
     data: &Path,
@@ -159,7 +181,7 @@ pub(crate) async fn open_layout(
     let is_copy = check_source(server, data).await?;
     let shards = layout::open(server, configured).await?;
     if is_copy {
-        schema::mark_moved(data)?;
+        schema::mark_moved(data, None)?;
     }
     Ok(shards)
 }

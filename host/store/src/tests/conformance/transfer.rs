@@ -48,6 +48,12 @@ async fn switch_to(fixture: &mut Fixture, url: &str) {
     fixture.reopen().await;
 }
 
+/// Starts a host on the source of a move again.
+async fn go_back(fixture: &mut Fixture) {
+    std::fs::remove_file(fixture.options.data.join("moved")).unwrap();
+    fixture.reopen().await;
+}
+
 #[track_caller]
 fn assert_fails<T>(result: Result<T, impl ToString>, reason: &str) {
     let error = result.err().expect("it should have failed").to_string();
@@ -128,7 +134,7 @@ async fn interrupted_move_keeps_hosts_out_and_is_repeated() {
     move_to(&fixture, &url).await.unwrap();
 
     // The source goes on, with rows that are added, changed and deleted.
-    fixture.reopen().await;
+    go_back(&mut fixture).await;
     fixture.emit(Vec::new()).await;
     fixture.store.close().await;
     database::execute(&file_url(&fixture), "DELETE FROM component_chunk").unwrap();
@@ -198,7 +204,7 @@ async fn host_does_not_leave_its_sqlite_store_behind() {
     move_to(&fixture, &url).await.unwrap();
     // A resize is no use of the copy, which can still become outdated and be replaced.
     resize(&fixture.options.data).await.unwrap();
-    fixture.reopen().await;
+    go_back(&mut fixture).await;
     fixture.store.close().await;
     assert_fails(on_server(&fixture).await, "has been used since it was copied");
     move_to(&fixture, &url).await.unwrap();
@@ -210,4 +216,31 @@ async fn host_does_not_leave_its_sqlite_store_behind() {
     let mut unrelated = source().await;
     on_server(&unrelated).await.unwrap().close().await;
     unrelated.reopen().await;
+}
+
+// MOV-4
+#[apply(server_engines)]
+#[tokio::test]
+async fn move_keeps_hosts_and_other_moves_from_its_source() {
+    let (url, fixture) = (create_database_url(), source().await);
+    move_to(&fixture, &url).await.unwrap();
+    assert_fails(Store::open(fixture.options.clone(), Env::system()).await, "has moved");
+    assert_fails(move_to(&fixture, &create_database_url()).await, "has moved");
+    move_to(&fixture, &url).await.unwrap();
+    assert_fails(Store::open(fixture.options.clone(), Env::system()).await, "has moved");
+}
+
+// MOV-2
+#[apply(server_engines)]
+#[tokio::test]
+async fn older_copy_of_the_source_does_not_overwrite_a_finished_move() {
+    let (url, mut fixture, older) = (create_database_url(), source().await, TempDir::new().unwrap());
+    for entry in std::fs::read_dir(&fixture.options.data).unwrap().map(Result::unwrap) {
+        std::fs::copy(entry.path(), older.path().join(entry.file_name())).unwrap();
+    }
+    fixture.advance(LEASE);
+    fixture.reopen().await;
+    fixture.store.close().await;
+    move_to(&fixture, &url).await.unwrap();
+    assert_fails(move_with(older.path(), &url, &|_, _, _| {}).await, "a later state");
 }
