@@ -5,6 +5,7 @@
 
 import type { components, operations } from "./api.js";
 import { ApiError } from "./errors.js";
+import { stringifyJson } from "./json.js";
 import { Notifications } from "./notifications.js";
 import { type CallOptions, Transport, type TransportOptions, checkName, sleep } from "./transport.js";
 
@@ -47,8 +48,14 @@ export interface ForebayOptions extends TransportOptions {
   notificationSecret?: string | string[];
 }
 
+/** The options of the calls that take a run's ID. */
+export interface RunOptions extends CallOptions {
+  /** Treats a run of any other tenant as `not_found`. Pass this whenever the ID comes from a customer. */
+  tenant?: string;
+}
+
 /** The options of {@link Runs.watch}. */
-export interface WatchOptions extends CallOptions {
+export interface WatchOptions extends RunOptions {
   /** How often to look for a change. Defaults to a second. The end of the run is seen at once. */
   intervalMs?: number;
 }
@@ -126,8 +133,8 @@ class Connections {
     return unlessMissing(this.#transport.call("show_connection", { path: { app }, query: inTenant(tenant), signal }));
   }
 
-  /** Returns a link at which the customer connects to an app. It works once. */
-  async link(tenant: string, app: string, body: LinkRequest = {}, { signal }: CallOptions = {}): Promise<Link> {
+  /** Returns a single-use link at which the customer connects to an app. It needs a `return_url` or an `origin`. */
+  async link(tenant: string, app: string, body: LinkRequest, { signal }: CallOptions = {}): Promise<Link> {
     return this.#transport.call("create_connection_link", { path: { app }, query: inTenant(tenant), body, signal });
   }
 
@@ -165,9 +172,21 @@ class Runs {
     return this.#transport.call("start_run", { query: inTenant(tenant), body: withKey(run), signal });
   }
 
-  /** Returns a run. If the ID comes from a customer, check the run's `tenant` before you show or cancel it. */
-  async get(id: string, { signal }: CallOptions = {}): Promise<Run> {
-    return this.#transport.call("show_run", { path: { id }, signal });
+  /** Returns a run. */
+  async get(id: string, options: RunOptions = {}): Promise<Run> {
+    const request = { path: { id }, signal: options.signal };
+    if (!("tenant" in options)) return this.#transport.call("show_run", request);
+    // A tenant that is `undefined`, as from a missing session, must not lift the limit.
+    const tenant = checkName("tenant", options.tenant);
+    let run: Run | null = null;
+    try {
+      run = await this.#transport.call("show_run", request);
+    } catch (error) {
+      // Neither the code nor the message may tell a customer that the run exists.
+      if (!(error instanceof ApiError && ["not_found", "forbidden"].includes(error.code))) throw error;
+    }
+    if (run?.tenant === tenant) return run;
+    throw new ApiError(404, "not_found", `tenant \`${tenant}\` has no such run that this token may read`);
   }
 
   /** Yields a tenant's runs, newest first. */
@@ -177,9 +196,10 @@ class Runs {
   }
 
   /** Returns a run once it has ended. That includes a failure, so check its `status`. */
-  async wait(id: string, { signal }: CallOptions = {}): Promise<Run> {
+  async wait(id: string, options: RunOptions = {}): Promise<Run> {
+    await this.#checkTenant(id, options);
     for (;;) {
-      const run = await this.#poll(id, WAIT_MS_MAX, signal);
+      const run = await this.#poll(id, WAIT_MS_MAX, options.signal);
       if (hasEnded(run)) return run;
     }
   }
@@ -188,13 +208,15 @@ class Runs {
    * Yields a run as it is now, and again when its status, error, reason for waiting or progress has changed. The last
    * value is that of the ended run. A state that lasts for less than `intervalMs` may be missed.
    */
-  async *watch(id: string, { intervalMs = WATCH_INTERVAL_MS, signal }: WatchOptions = {}): AsyncGenerator<Run, void> {
+  async *watch(id: string, options: WatchOptions = {}): AsyncGenerator<Run, void> {
+    await this.#checkTenant(id, options);
+    const { intervalMs = WATCH_INTERVAL_MS, signal } = options;
     const waitMs = Math.min(Math.max(Math.ceil(intervalMs), 1), WAIT_MS_MAX);
     let previous: string | undefined;
     for (;;) {
       // The first request waits too, because only then is an end that it reports known to be durable.
       const run = await this.#poll(id, previous === undefined ? 1 : waitMs, signal);
-      const current = JSON.stringify([run.status, run.error, run.waiting, run.progress]);
+      const current = stringifyJson([run.status, run.error, run.waiting, run.progress]);
       if (current !== previous) yield run;
       if (hasEnded(run)) return;
       previous = current;
@@ -206,8 +228,9 @@ class Runs {
    *
    * @throws {ApiError} With the code `already_ended` if it is too late.
    */
-  async cancel(id: string, { signal }: CallOptions = {}): Promise<Run> {
-    return this.#transport.call("cancel_run", { path: { id }, signal });
+  async cancel(id: string, options: RunOptions = {}): Promise<Run> {
+    await this.#checkTenant(id, options);
+    return this.#transport.call("cancel_run", { path: { id }, signal: options.signal });
   }
 
   /**
@@ -220,12 +243,14 @@ class Runs {
     id: string,
     { step, attempt }: Pick<HeldStep, "step" | "attempt">,
     decision: Decision,
-    { signal }: CallOptions = {},
+    options: RunOptions = {},
   ): Promise<Run> {
     if (!Number.isInteger(step) || !Number.isInteger(attempt)) {
       throw new TypeError("pass an element of the run's `waiting.held`");
     }
-    return this.#transport.call("resolve_run", { path: { id }, body: { ...decision, step, attempt }, signal });
+    await this.#checkTenant(id, options);
+    const body = { ...decision, step, attempt };
+    return this.#transport.call("resolve_run", { path: { id }, body, signal: options.signal });
   }
 
   /** Resolves the held steps of a tenant's runs that match `filter`, and returns their number. */
@@ -251,6 +276,11 @@ class Runs {
   /** Sends one signal to the run that waits for it, or that will. */
   async signal(tenant: string, body: SendSignal, { signal }: CallOptions = {}): Promise<SentSignal> {
     return this.#transport.call("send_signal", { query: inTenant(tenant), body: withKey(body), signal });
+  }
+
+  /** Throws if `options` has a tenant to which the run does not belong. A run never changes its tenant. */
+  async #checkTenant(id: string, options: RunOptions): Promise<void> {
+    if ("tenant" in options) await this.get(id, options);
   }
 
   /**

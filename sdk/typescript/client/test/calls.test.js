@@ -16,7 +16,7 @@ test("each method makes its request", async (t) => {
   await forebay.tenants.delete("acme");
   await collect(forebay.connections.list("acme"));
   await forebay.connections.get("acme", "crm");
-  await forebay.connections.link("acme", "crm");
+  await forebay.connections.link("acme", "crm", { origin: "*" });
   await forebay.connections.submit("acme", "crm", { key: "k" });
   await forebay.connections.delete("acme", "crm");
   await forebay.runs.start("acme", { pack: "p", flow: "f", idempotency_key: "1" });
@@ -31,7 +31,7 @@ test("each method makes its request", async (t) => {
       "DELETE /forebay/api/v1/tenants/acme",
       "GET /forebay/api/v1/connections?tenant=acme&limit=100",
       "GET /forebay/api/v1/connections/crm?tenant=acme",
-      "POST /forebay/api/v1/connections/crm/links?tenant=acme {}",
+      'POST /forebay/api/v1/connections/crm/links?tenant=acme {"origin":"*"}',
       'PUT /forebay/api/v1/connections/crm?tenant=acme {"fields":{"key":"k"}}',
       "DELETE /forebay/api/v1/connections/crm?tenant=acme",
       'POST /forebay/api/v1/runs?tenant=acme {"pack":"p","flow":"f","idempotency_key":"1"}',
@@ -42,6 +42,30 @@ test("each method makes its request", async (t) => {
     ],
   );
   assert.ok(requests.every(({ headers }) => headers.authorization === "Bearer secret"));
+});
+
+test("a run is not found for another tenant, and stays as it is", async (t) => {
+  const calls = [
+    (runs, options) => runs.get("run_1", options),
+    (runs, options) => runs.wait("run_1", options),
+    (runs, options) => collect(runs.watch("run_1", options)),
+    (runs, options) => runs.cancel("run_1", options),
+    (runs, options) => runs.resolve("run_1", { step: 0, attempt: 1 }, { as: "retry" }, options),
+  ];
+  const own = run("succeeded", { tenant: "acme" });
+  const hidden = [run("succeeded", { tenant: "other" }), error(404, "not_found"), error(403, "forbidden")];
+  for (const call of calls) {
+    const { forebay, requests } = await scripted(t, [...hidden, own, own]);
+    for (const _ of hidden) {
+      await assert.rejects(call(forebay.runs, { tenant: "acme" }), { code: "not_found", message: /has no such run/ });
+    }
+    await assert.rejects(call(forebay.runs, { tenant: undefined }), TypeError);
+    assert.deepEqual(
+      requests.map(({ line }) => line),
+      Array(3).fill("GET /api/v1/runs/run_1"),
+    );
+    assert.deepEqual([await call(forebay.runs, { tenant: "acme" })].flat(), [own]);
+  }
 });
 
 // HLD-1
