@@ -99,7 +99,7 @@ impl Decision {
         }
         // A body that is sent as JSON gets that content type.
         let body = bytes.as_deref().and_then(|bytes| serde_json::from_slice::<Option<Box<RawValue>>>(bytes).ok()?);
-        let body_base64 = bytes.filter(|_| body.is_none()).map(|bytes| data_encoding::BASE64.encode(&bytes));
+        let body_base64 = if body.is_some() { None } else { bytes.map(|bytes| data_encoding::BASE64.encode(&bytes)) };
         let headers = headers.into_iter().collect();
         Ok(Some(api::SuppliedResponse { status, headers, body, body_text: None, body_base64 }))
     }

@@ -173,7 +173,10 @@ async fn resolve_steps(
 /// Allows a tenant's token to decide only about the tenant's own destinations, and about those that it calls with its
 /// own connection. At any other, it could repeat or pretend an effect in the operator's account (ACC-16).
 fn check_account(deps: &AdminDeps, caller: &Caller, name: &DestinationName) -> Result<(), ApiError> {
-    let Some(tenant) = caller.tenant.as_ref().filter(|_| !caller.manages(name)) else { return Ok(()) };
+    let Some(tenant) = &caller.tenant else { return Ok(()) };
+    if caller.manages(name) {
+        return Ok(());
+    }
     let services = deps.services()?;
     let destinations = services.destinations.subscribe().borrow().clone();
     match destinations.get(name).and_then(|destination| services.tenants().connection_for(tenant, destination)) {
