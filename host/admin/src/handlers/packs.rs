@@ -9,16 +9,18 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use axum::Json;
+use axum::body::Bytes;
 use axum::extract::State;
 use forebay_api::{self as api, ActivationKeyword, ActivationTarget};
 use forebay_core::model::generation::UnstartedRuns;
 use forebay_core::model::names::{CredentialName, DestinationName, PackName};
-use forebay_core::model::pack::{DeclaredDestination, Manifest};
+use forebay_core::model::pack::{DeclaredDestination, GenerationNumber, Manifest};
 use forebay_executor::SERVED_WORK_TYPES;
+use forebay_platform::env;
 use forebay_store::{GenerationStatus, PEEK_ROWS_MAX, PeekRequest};
 use forebay_supervisor::InstalledPack;
 use forebay_tenants::ApiPreset;
-use forebay_wasm::parse_manifest;
+use forebay_wasm::{PackFile, parse_manifest};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -45,6 +47,7 @@ pub(super) fn operations() -> Vec<Operation> {
             .audit_values(&["activate", "approve", "keep_runs"])
             .timeout(PACK_TIMEOUT)
             .summary("Installs a pack file as a generation")
+            .description("If the pack has been deactivated or removed, this needs the role `admin`.")
             .errors(ROLLOUT_ERRORS)
             .errors(&[codes::UNAPPROVED]),
         post("/api/v1/packs/{pack}/activate", "activate_pack", activate)
@@ -54,7 +57,8 @@ pub(super) fn operations() -> Vec<Operation> {
             .timeout(PACK_TIMEOUT)
             .summary("Activates a generation, rolls back to the previous one or deactivates the pack")
             .description("New events use this generation. So do runs and timers that have not started, if it has their flow, or their \
-                 route with the same keys, ordering and use of state. Deactivating needs the role `admin`.")
+                 route with the same keys, ordering and use of state. Deactivating a pack, and undoing that, \
+                 needs the role `admin`.")
             .errors(ROLLOUT_ERRORS)
             .errors(&[codes::UNAPPROVED]),
         post("/api/v1/packs/{pack}/drain", "drain_pack", drain)
@@ -110,14 +114,50 @@ fn unstarted_runs(keep_runs: bool) -> UnstartedRuns {
     if keep_runs { UnstartedRuns::Keep } else { UnstartedRuns::Move }
 }
 
+/// Fails if only an admin may deploy `pack`, because one has deactivated or removed it (ACC-21). Otherwise returns the
+/// generation that must still be active at the caller's activation, so that this cannot undo a concurrent deactivation.
+async fn check_deployer(
+    deps: &AdminDeps,
+    caller: &Caller,
+    pack: &PackName,
+) -> Result<Option<GenerationNumber>, ApiError> {
+    if caller.has_role(Role::Admin) {
+        return Ok(None);
+    }
+    let generations = deps.store.packs().generations(pack).await?;
+    if let Some(active) = generations.iter().find(|generation| generation.active) {
+        return Ok(Some(active.number));
+    }
+    if generations.iter().all(|generation| generation.activated_at.is_none() && generation.closed_at.is_none()) {
+        return Ok(None);
+    }
+    Err(ApiError::Forbidden(format!(
+        "pack `{pack}` has been deactivated or removed, so installing or activating it needs the role `admin`"
+    )))
+}
+
+/// Applies [`check_deployer`] to the pack in `file`. Even an installation without an activation calls off a removal.
+async fn check_installer(deps: &AdminDeps, caller: &Caller, file: Bytes) -> Result<(), ApiError> {
+    if caller.has_role(Role::Admin) {
+        return Ok(());
+    }
+    // The installation reports an invalid file.
+    if let Ok(Ok(file)) = env::spawn_blocking(move || PackFile::parse(&file)).await {
+        check_deployer(deps, caller, &file.manifest.name).await?;
+    }
+    Ok(())
+}
+
 async fn install(
     State(deps): Deps,
+    caller: Caller,
     Query(InstallOptions { activate, keep_runs, approve }): Query<InstallOptions>,
     upload: PackUpload,
 ) -> Reply<api::InstallResponse> {
     let supervisor = &deps.services()?.supervisor;
     let permit = supervisor.rollouts().acquire_upload().await?;
     let file = upload.read(&deps, &permit).await?;
+    check_installer(&deps, &caller, file.clone()).await?;
     let InstalledPack { pack, installed, manifest } = supervisor.rollouts().install(file, &permit).await?;
     drop(permit);
     // A pack's SQL statements run with the login of one of the operator's databases, so an admin must approve them
@@ -127,7 +167,10 @@ async fn install(
     }
     let unapproved = supervisor.rollouts().unapproved(&pack, installed.number).await?;
     let activation = match activate {
-        true => Some(supervisor.rollouts().activate(&pack, installed.number, None, unstarted_runs(keep_runs)).await?),
+        true => {
+            let expected = check_deployer(&deps, &caller, &pack).await?;
+            Some(supervisor.rollouts().activate(&pack, installed.number, expected, unstarted_runs(keep_runs)).await?)
+        }
         false => None,
     };
     let destinations = describe_destinations(&deps, &manifest);
@@ -156,7 +199,7 @@ async fn activate(
             if let Some(digest) = approve {
                 rollouts.approve(&pack, number, digest).await?;
             }
-            rollouts.activate(&pack, number, None, runs).await?
+            rollouts.activate(&pack, number, check_deployer(&deps, &caller, &pack).await?, runs).await?
         }
         ActivationTarget::Keyword(ActivationKeyword::Previous) => rollouts.rollback(&pack, runs, approve).await?,
         ActivationTarget::Keyword(ActivationKeyword::None) => {
