@@ -106,7 +106,8 @@ def set_up(client):
 
 def sign_up(client):
     expect(models.Tenant, set_tenant.sync(TENANT, client=client, body=models.TenantSettings()))
-    expect(models.Link, create_connection_link.sync("crm", client=client, tenant=TENANT, body=models.LinkRequest()))
+    link = models.LinkRequest(origin="*")
+    expect(models.Link, create_connection_link.sync("crm", client=client, tenant=TENANT, body=link))
 
     def submit(key):
         grant = models.ConnectionGrant(fields=models.ConnectionGrantFields.from_dict({"key": key}))

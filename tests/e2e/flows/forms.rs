@@ -91,7 +91,8 @@ impl Host {
         Ok(self.env.try_api("PUT", &format!("connections/crm?tenant={tenant}"), connection).await?.status)
     }
 
-    async fn open(&self, request: Value) -> anyhow::Result<(UserAgent, Page)> {
+    async fn open(&self, mut request: Value) -> anyhow::Result<(UserAgent, Page)> {
+        request["origin"] = "*".into();
         let link = self.env.api("POST", &format!("connections/crm/links?tenant={TENANT}"), request).await?;
         let mut browser = UserAgent::default();
         let page = browser.get(link["url"].as_str().context("no URL")?).await?;

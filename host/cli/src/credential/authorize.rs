@@ -54,7 +54,9 @@ impl LinkArguments {
         host: &HostArguments,
         path: Query,
     ) -> Result<Option<Instant>, CliError> {
-        let request = LinkRequest { variables: self.variables.into_iter().collect(), ..LinkRequest::default() };
+        // The operator opens the link or hands it to the customer, so it is opened from no page.
+        let origin = Some("*".to_owned());
+        let request = LinkRequest { origin, variables: self.variables.into_iter().collect(), ..LinkRequest::default() };
         let response = client.post_json(path.as_str(), &request).await?;
         if self.no_wait {
             response.print(host, |link: Link| format!("{}\n", sanitize(&link.url)))?;

@@ -448,6 +448,8 @@ impl Credentials {
     }
 
     fn unexpired_links(&self, entry: Option<&Entry>) -> Vec<Link> {
+        // A link from before a rewind may have been used in the lost commits (REW-9).
+        let entry = entry.filter(|entry| !self.resources.ask_rewinds(|record| record.has_restored(&entry.resource)));
         let mut links: Vec<Link> = entry.and_then(|entry| self.keyring.open(entry).ok()).unwrap_or_default();
         links.retain(|link| self.env.now().as_millis() < link.expires_at);
         links
@@ -575,7 +577,12 @@ fn check_return_url(client: AppKeys<'_>, text: &str) -> Result<(), TenantError> 
 /// Returns the origin of the pages from which a link may be opened, or `None` if it opens from anywhere.
 fn required_origin(request: &LinkRequest) -> Result<Option<String>, TenantError> {
     match (request.origin.as_deref(), &request.return_url) {
-        (Some(ANY_ORIGIN), _) | (None, None) => Ok(None),
+        (Some(ANY_ORIGIN), _) => Ok(None),
+        (None, None) => Err(TenantError::Invalid(
+            "a link needs a `return_url` or an `origin`, so that it cannot be passed on. For one that you hand to the \
+             customer yourself, add \"origin\": \"*\""
+                .to_owned(),
+        )),
         (Some(origin), _) => check_origin(origin).map(|()| Some(origin.to_owned())),
         (None, Some(return_url)) => {
             let base = return_url.split_once('?').map_or(return_url.as_str(), |(base, _)| base);

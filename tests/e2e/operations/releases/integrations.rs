@@ -296,7 +296,7 @@ async fn set_up(site: &Site, ledger: &Ledger, packs: &Path) -> anyhow::Result<()
 /// Connects `tenant` to `crm` by following a link as a browser would. The provider's code is the name of the account.
 async fn consent(site: &Site, tenant: &str, account: &str) -> anyhow::Result<()> {
     let intake = site.deployment.host.intake;
-    let link = site.call(&format!("POST connections/crm/links?tenant={tenant}"), json!({})).await?;
+    let link = site.call(&format!("POST connections/crm/links?tenant={tenant}"), json!({"origin": "*"})).await?;
     let opened = client::get(intake, text(&link["url"])?.parse::<http::Uri>()?.path()).await?;
     let state = opened.headers[LOCATION].to_str()?.split(['?', '&']).find(|pair| pair.starts_with("state="));
     let cookie = opened.headers[SET_COOKIE].to_str()?.split(';').next().unwrap_or_default();

@@ -370,8 +370,9 @@ async fn connect_role_reaches_only_links_and_connections() -> anyhow::Result<()>
     root.expect(200, "PUT destinations/crm", shared).await;
     assert_eq!(root.get("credentials/crm?shared=true").await["state"], "needs_authorization");
     let connector = root.create_token("connector --role connect");
-    connector.expect(404, "POST connections/crm/links?tenant=acme", json!({})).await;
-    let (_, link) = connector.call("POST connections/crm/links?tenant=acme", json!({"create_tenant": true})).await;
+    connector.expect(404, "POST connections/crm/links?tenant=acme", json!({"origin": "*"})).await;
+    let (_, link) =
+        connector.call("POST connections/crm/links?tenant=acme", json!({"origin": "*", "create_tenant": true})).await;
     let path = link["url"].as_str().unwrap().replace(&format!("http://{intake}"), "/proxy");
     for status in [303, 404] {
         assert_eq!(forebay_testkit::http::get(intake, &path).await?.status, status);

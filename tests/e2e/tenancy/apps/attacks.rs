@@ -313,7 +313,8 @@ async fn tenant_cannot_make_the_host_redirect_or_leak_the_secret() -> anyhow::Re
     own["token_url"] = "https://localhost:9/token".into();
     own["authorize_url"] = "https://evil.example/sign-in".into();
     assert_eq!(scene.host.call_as(&admin, line, own).await?.0, 200);
-    let (_, link) = scene.host.call_as(&admin, "POST credentials/own/links?tenant=mallory", json!({})).await?;
+    let (_, link) =
+        scene.host.call_as(&admin, "POST credentials/own/links?tenant=mallory", json!({"origin": "*"})).await?;
     let page = UserAgent::default().get(link["url"].as_str().context("no URL")?).await?;
     assert!(page.location().is_none() && page.text.contains("Continue to https://evil.example"), "{page:?}");
     let patch = json!({"return_urls": ["https://evil.example/"]});

@@ -130,7 +130,7 @@ async fn check_installations(setup: &Setup) -> anyhow::Result<()> {
 /// Opens a link, and comes back from the provider with a valid code and this installation ID.
 async fn install(setup: &Setup, installation_id: u32) -> anyhow::Result<HttpResponse> {
     let intake = setup.host.deployment.host.intake;
-    let link = setup.admin("POST", "connections/api/links?tenant=demo", json!({})).await?;
+    let link = setup.admin("POST", "connections/api/links?tenant=demo", json!({"origin": "*"})).await?;
     let opened = get(intake, url::split_origin(link["url"].as_str().context("no link")?).1).await?;
     let state = opened.headers["location"].to_str()?.split(['?', '&']).find(|pair| pair.starts_with("state="));
     let query = format!("code=the-code&installation_id={installation_id}&{}", state.context("no state")?);

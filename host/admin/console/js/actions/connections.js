@@ -44,7 +44,7 @@ function linkButton(label, app, fields, tenantOf) {
     fields,
     command: (values) => `forebay connection link ${app} --tenant ${tenantOf(values) || "TENANT"} ${values.variables}`,
     run: async (values) => {
-      const request = { variables: parseVariables(values.variables) };
+      const request = { origin: "*", variables: parseVariables(values.variables) };
       return linkMessage(await post("/api/v1/connections/{app}/links", { app, tenant: tenantOf(values) }, request));
     },
   });

@@ -212,7 +212,7 @@ export function authorizeCredential(credential) {
     fields: [variablesField()],
     command: ({ variables }) => `forebay credential authorize ${target(credential)} ${variables}`,
     run: async ({ variables }) => {
-      const request = { variables: parseVariables(variables) };
+      const request = { origin: "*", variables: parseVariables(variables) };
       const link = await post("/api/v1/credentials/{name}/links", identify(credential), request);
       return [linkMessage(link), link.redirect_uri && redirectHint(link.redirect_uri)];
     },
