@@ -21,7 +21,10 @@ use super::source::{assert_no_findings, root};
 type Comparison = fn(&str, &str) -> Vec<String>;
 
 /// Deliberate breaks: a part of each finding, and the words with which the changelog announces it.
-const BREAKS: &[(&str, &str)] = &[("gates > each item > gone ", "a gate has no field `gone`")];
+const BREAKS: &[(&str, &str)] = &[
+    ("gates > each item > gone ", "a gate has no field `gone`"),
+    (r#""forbidden_origin" was removed"#, "error code `forbidden_origin`"),
+];
 
 /// Returns each release's directory name, and its copy of the file at `path`.
 fn released(path: &str) -> Vec<(String, String)> {

@@ -1,13 +1,12 @@
-//! Authentication and origin checks for the admin listener. Authorization follows in `endpoint`.
+//! Authentication for the admin listener. Authorization follows in `endpoint`.
 //!
 //! The [`guard`] middleware runs first on every request, and turns its bearer token into a [`Caller`]. That token is
-//! either the admin token from the configuration, which allows everything, or an API token from the store. A host
-//! without an admin token listens only on loopback, and treats a request without a token as an admin's.
+//! either the host's admin token, which allows everything, or an API token from the store. A request's address and
+//! headers prove nothing, because a proxy on the same machine can pass on anyone's.
 //!
 //! Once a request is authenticated, its connection moves from the listener's limit for anonymous connections to a quota
 //! of this module, so that anonymous clients cannot crowd out authenticated ones.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,13 +23,10 @@ use subtle::ConstantTimeEq;
 
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
-use crate::error_codes as codes;
 use crate::operation::Class;
 use crate::scope::Caller;
 use crate::throttle::Throttle;
 
-/// Fetch metadata header that gives the relation between a request's initiator and its target.
-const FETCH_SITE: &str = "sec-fetch-site";
 /// Bound on looking for an unknown token in the store, which anonymous clients can trigger.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -38,7 +34,7 @@ pub(crate) const DENIED: &str = "forebay_admin_denied_total";
 
 /// Shared state of the [`guard`] middleware.
 pub(crate) struct AccessControl {
-    admin_token: Option<Secret>,
+    admin_token: Secret,
     deps: AdminDeps,
     /// Delays the responses to wrong tokens once there are too many, which slows down guessing.
     throttle: Throttle,
@@ -49,7 +45,7 @@ pub(crate) struct AccessControl {
 }
 
 impl AccessControl {
-    pub(crate) fn new(admin_token: Option<Secret>, connections_max: usize, deps: AdminDeps) -> Self {
+    pub(crate) fn new(admin_token: Secret, connections_max: usize, deps: AdminDeps) -> Self {
         Self {
             admin_token,
             throttle: Throttle::new(Arc::clone(&deps.env.clock)),
@@ -61,12 +57,10 @@ impl AccessControl {
 
     async fn authenticate(&self, headers: &HeaderMap) -> Result<Caller, ApiError> {
         let bearer = bearer(headers).unwrap_or_default();
-        match (&self.admin_token, PresentedToken::parse(bearer)) {
-            (Some(token), _) if bool::from(bearer.ct_eq(token.expose())) => Ok(Caller::root(Caller::ADMIN_TOKEN)),
-            (_, Some(presented)) => self.check_token(&presented).await,
-            (Some(_), None) => Err(ApiError::Unauthorized),
-            (None, None) => Ok(Caller::root(Caller::LOCAL)),
+        if bool::from(bearer.ct_eq(self.admin_token.expose())) {
+            return Ok(Caller::root());
         }
+        self.check_token(&PresentedToken::parse(bearer).ok_or(ApiError::Unauthorized)?).await
     }
 
     /// Looks up an API token, and returns its caller if the token may be used now.
@@ -86,10 +80,10 @@ impl AccessControl {
                 resources.verify_token(presented).ok_or(ApiError::Unauthorized)?
             }
         };
-        // Restoring a backup brings back the tokens that were revoked after it was made (REW-9).
-        if resources.are_tokens_suspended() {
-            let reason = "API tokens are suspended after a restore: an operator must review them with `admin.token`, \
-                          and run `forebay rewind --resume-tokens`";
+        // A rewind brings back the tokens that were revoked in the lost commits (REW-9).
+        if resources.is_token_suspended(presented) {
+            let reason = "this token is from before a rewind of the database, which may have undone its revocation: an \
+                          operator must review it with `admin.token`, and run `forebay rewind --resume-tokens`";
             return Err(ApiError::Forbidden(reason.to_owned()));
         }
         let caller = token.into();
@@ -108,7 +102,7 @@ fn check_usable(deps: &AdminDeps, caller: &Caller) -> Result<(), ApiError> {
 
 /// Verifies the token again once the body has arrived, since a client could withhold it until after a revocation.
 pub(crate) fn reauthenticate(deps: &AdminDeps, caller: &Caller, headers: &HeaderMap) -> Result<(), ApiError> {
-    // The admin token comes from the configuration, so it cannot have been revoked meanwhile.
+    // The admin token changes only with a restart, so it cannot have been revoked meanwhile.
     if caller.name != Caller::ADMIN_TOKEN
         && let Some(presented) = bearer(headers).and_then(PresentedToken::parse)
     {
@@ -125,9 +119,6 @@ pub(crate) async fn guard(
     next: Next,
 ) -> Result<Response, ApiError> {
     let is_public = class == Class::Public;
-    if access.admin_token.is_none() {
-        check_local(request.headers(), is_public)?;
-    }
     let quota = if class == Class::Send { &access.send_connections } else { &access.admin_connections };
     let authenticated = match access.authenticate(request.headers()).await {
         Err(error) if bearer(request.headers()).is_some() => Err(access.throttle.refuse(error, &connection).await),
@@ -158,28 +149,6 @@ fn bearer(headers: &HeaderMap) -> Option<&[u8]> {
     scheme.eq_ignore_ascii_case(b"Bearer ").then_some(token)
 }
 
-/// Protects a listener without a token against DNS rebinding and cross-site requests.
-///
-/// `Host` must be a loopback name, and `Origin` and `Sec-Fetch-Site` must indicate the same origin if present. Pages
-/// from other servers on this machine count as cross-origin.
-fn check_local(headers: &HeaderMap, is_public: bool) -> Result<(), ApiError> {
-    let host = headers.get(header::HOST).and_then(|value| value.to_str().ok());
-    let origin = headers.get(header::ORIGIN).map(|value| value.to_str().unwrap_or_default());
-    let origin_host = origin.map(|origin| origin.split_once("://").map_or("", |(_, authority)| authority));
-    let site = headers.get(FETCH_SITE).map(HeaderValue::as_bytes);
-    let is_local = host.is_some_and(is_loopback);
-    let is_same_origin = origin_host.is_none_or(|origin| host.is_some_and(|host| host.eq_ignore_ascii_case(origin)));
-    // Any site may link to a public path.
-    let is_allowed_site = is_public || matches!(site, None | Some(b"same-origin" | b"none"));
-    if is_local && is_same_origin && is_allowed_site {
-        return Ok(());
-    }
-    Err(ApiError::new(
-        codes::FORBIDDEN_ORIGIN,
-        "no admin token is configured, so only same-origin requests to localhost or a loopback address are allowed",
-    ))
-}
-
 /// Disables MIME sniffing and cross-origin embedding. Also sets `no-store` unless the handler set `Cache-Control`.
 pub(crate) async fn set_security_headers(mut response: Response) -> Response {
     let headers = response.headers_mut();
@@ -187,12 +156,4 @@ pub(crate) async fn set_security_headers(mut response: Response) -> Response {
     headers.insert("cross-origin-resource-policy", HeaderValue::from_static("same-origin"));
     headers.entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
     response
-}
-
-/// Returns `true` if the authority is `localhost` or a loopback IP address.
-fn is_loopback(authority: &str) -> bool {
-    let Ok(authority) = authority.parse::<http::uri::Authority>() else { return false };
-    let host = authority.host();
-    let unbracketed = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(host);
-    host.eq_ignore_ascii_case("localhost") || unbracketed.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
 }

@@ -142,8 +142,7 @@ impl<'a> Audit<'a> {
         let AuditEntry { actor, address, at, .. } = &self.entry;
         let period = at.as_millis() / READ_PERIOD_MS;
         let digest: [u8; 32] = Sha256::digest(format!("{period} {actor} {address} {uri}")).into();
-        // `LOCAL` is a request without a token, on a host that requires none. Its entry would identify nobody.
-        if is_routine && (actor == Caller::LOCAL || recent.0.lock().await.contains(&digest)) {
+        if is_routine && recent.0.lock().await.contains(&digest) {
             return Ok(());
         }
         // If the entry cannot be stored, the admin token may still read, with only the line in the host's log as a

@@ -30,10 +30,9 @@ const PAGE_PATH: &str = "/console/";
 const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; \
     trusted-types 'none'";
-/// Template placeholders for the asset directory, the version and whether a token is required.
+/// Template placeholders for the asset directory and the version.
 const FILES_PLACEHOLDER: &str = "{files}";
 const VERSION_PLACEHOLDER: &str = "{version}";
-const TOKEN_PLACEHOLDER: &str = "{token}";
 /// Length of a content hash, in hex digits.
 const HASH_DIGITS: usize = 16;
 
@@ -58,12 +57,11 @@ struct Console {
 }
 
 impl Console {
-    fn new(requires_token: bool) -> Self {
+    fn new() -> Self {
         let assets_hash = content_hash(FILES.iter().flat_map(|file| [file.name.as_bytes(), file.bytes]));
         let page = INDEX
             .replace(FILES_PLACEHOLDER, &format!("files/{assets_hash}"))
-            .replace(VERSION_PLACEHOLDER, env!("CARGO_PKG_VERSION"))
-            .replace(TOKEN_PLACEHOLDER, if requires_token { "required" } else { "none" });
+            .replace(VERSION_PLACEHOLDER, env!("CARGO_PKG_VERSION"));
         let page_etag = format!("\"{}\"", content_hash([page.as_bytes()]));
         let page_etag = HeaderValue::from_str(&page_etag).unwrap_or(HeaderValue::from_static("\"\""));
         Self { page: page.into(), page_etag, assets_hash }
@@ -83,8 +81,8 @@ pub(crate) fn origin(scheme: &str, address: SocketAddr) -> String {
     }
 }
 
-/// Returns the console's routes. `requires_token` controls whether it shows the sign-in form.
-pub(crate) fn router<S>(requires_token: bool) -> Router<S> {
+/// Returns the console's routes.
+pub(crate) fn router<S>() -> Router<S> {
     // The location is relative, so that it keeps the path prefix of a reverse proxy.
     let redirect = || get(async || Redirect::temporary("console/"));
     Router::new()
@@ -92,7 +90,7 @@ pub(crate) fn router<S>(requires_token: bool) -> Router<S> {
         .route("/console", redirect())
         .route(PAGE_PATH, get(page))
         .route("/console/files/{hash}/{*name}", get(file))
-        .with_state(Arc::new(Console::new(requires_token)))
+        .with_state(Arc::new(Console::new()))
 }
 
 async fn page(State(console): State<Arc<Console>>, headers: HeaderMap) -> Response {

@@ -276,18 +276,14 @@ impl Endpoint {
     async fn authorize(&self, caller: &Caller, parts: &mut Parts) -> Result<Option<TenantName>, ApiError> {
         let Self { operation, deps, .. } = self;
         operation.check(caller).map_err(denied)?;
-        // A connection holds the tokens or key of a tenant's account at a provider.
-        let changes_connection = operation.role == Some(Role::Connect);
-        let needs_tenant = caller.tenant.is_some() || operation.audit.is_some() || changes_connection;
+        let needs_tenant = caller.tenant.is_some() || operation.audit.is_some() || caller.serves_customers();
         let tenant = if needs_tenant {
             scope::confine(deps, operation.scope, caller, parts).await.map_err(denied)?
         } else {
             None
         };
-        // The tenants in the configuration file are the operator's own. One of an application's users could sign up
-        // under such a name, so changing their connections takes more than the application's usual token.
-        if changes_connection && let Some(tenant) = &tenant {
-            scope::check_connector(deps, caller, tenant).map_err(denied)?;
+        if caller.serves_customers() {
+            self.confine_to_customers(caller, tenant.as_ref(), parts).map_err(denied)?;
         }
         // The role `send` is enough only for the runs that an application could have started, so a caller that lacks
         // the operation's regular role is checked against this run. The handler of a list filters the runs itself.
@@ -302,6 +298,30 @@ impl Endpoint {
             return Err(denied(ApiError::Forbidden(reason.to_owned())));
         }
         Ok(tenant)
+    }
+
+    /// Checks an application's request again without the role `application`, unless it is about a customer (ACC-20).
+    /// The handler then gets the caller without that role too.
+    fn confine_to_customers(
+        &self,
+        caller: &Caller,
+        tenant: Option<&TenantName>,
+        parts: &mut Parts,
+    ) -> Result<(), ApiError> {
+        let refusal = match tenant {
+            Some(tenant) if self.deps.services()?.resources().tenants().is_configured(tenant) => {
+                scope::not_a_customer(tenant)
+            }
+            None if self.operation.class == Class::Send => ApiError::Forbidden(
+                "name the customer in the parameter `tenant`, or create the token with `--tenant default`".to_owned(),
+            ),
+            // Lists and batches check each of their rows.
+            Some(_) | None => return Ok(()),
+        };
+        let caller = caller.outside_customers();
+        self.operation.check(&caller).map_err(|_| refusal)?;
+        parts.extensions.insert(caller);
+        Ok(())
     }
 
     /// Rejects unknown and repeated query parameters.

@@ -36,8 +36,6 @@ codes! {
     INVALID = 400 "invalid": "The request does not match its schema. See `message` for details.";
     UNAUTHORIZED = 401 "unauthorized": "The bearer token is missing, invalid, expired or revoked.";
     FORBIDDEN = 403 "forbidden": "The token lacks the required role, or is limited to a tenant. See `message`.";
-    FORBIDDEN_ORIGIN = 403 "forbidden_origin":
-        "No token is configured, and the request is cross-origin or not addressed to a loopback name.";
     NOT_FOUND = 404 "not_found": "The path or resource does not exist.";
     METHOD_NOT_ALLOWED = 405 "method_not_allowed": "The path does not support this method.";
     INCOMPLETE_BODY = 408 "incomplete_body": "The request body was cut short or too slow. Nothing was stored.";
@@ -101,7 +99,6 @@ pub(crate) const COMMON_ERRORS: &[Code] = &[
     UNAUTHORIZED,
     TOO_MANY_FAILURES,
     FORBIDDEN,
-    FORBIDDEN_ORIGIN,
     INVALID,
     UNPROCESSABLE,
     BUSY,

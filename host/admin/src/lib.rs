@@ -11,9 +11,7 @@
 //! declares an operation, `extract` types its arguments, and `endpoint` and `openapi` serve and document it.
 //!
 //! Invariants:
-//! - If a bearer token is configured, requests need it or an API token, except for the probes and the console's files.
-//!   Without a token, the listener is bound to loopback and accepts only same-origin requests addressed to a loopback
-//!   name, which prevents cross-site requests and DNS rebinding.
+//! - Requests need the admin token or an API token, except for the probes and the console's files.
 //! - Every operation declares a role and a scope, which `endpoint` enforces. Changes are recorded by `audit`.
 //! - Stored secrets are never returned. Payloads are truncated to [`forebay_api::BODY_DISPLAY_BYTES_MAX`].
 //! - Connections, concurrent requests, request duration, page sizes and unread responses are bounded, so admin traffic
@@ -63,8 +61,8 @@ use tokio_util::sync::CancellationToken;
 /// Configuration for the admin listener.
 #[derive(Debug, Clone)]
 pub struct AdminOptions {
-    /// Bearer token. May be `None` only if the listener is bound to loopback.
-    pub token: Option<Secret>,
+    /// The admin token, which allows everything.
+    pub token: Secret,
     /// Maximum number of connections of each kind: anonymous, admin and send. The last are those on which applications
     /// submit messages, flows and signals.
     pub connections_max: usize,
@@ -110,7 +108,7 @@ pub fn descriptors(connections_max: usize) -> usize {
 }
 
 fn router(options: AdminOptions, deps: AdminDeps) -> Router {
-    let console = console::router(options.token.is_some());
+    let console = console::router();
     let access = Arc::new(access::AccessControl::new(options.token.clone(), options.connections_max, deps.clone()));
     let guard = |class| middleware::from_fn_with_state((access.clone(), class), access::guard);
     let operations = handlers::operations();

@@ -77,7 +77,7 @@ pub(crate) fn document(operations: &[Arc<Operation>]) -> Value {
             "securitySchemes": {"token": {
                 "type": "http",
                 "scheme": "bearer",
-                "description": "An API token or `admin.token`. Not required on loopback if the latter is unset.",
+                "description": "An API token, or the host's admin token.",
             }},
         },
     });

@@ -213,9 +213,15 @@ pub(crate) async fn runs(
     let mut runs = Vec::new();
     let mut with_diagnostics = Vec::new();
     for StoredRun { mut listed, start, .. } in stored {
+        // An application's list must not have the runs of the operator's own tenants (ACC-20).
+        let is_starter = !caller.serves_customers()
+            || caller.has_role_in(deps.services()?.resources().tenants(), &listed.run.tenant, Role::Send);
+        if !is_starter && !caller.has_role(Role::Monitor) {
+            continue;
+        }
         // Only a monitor needs this check. Any other token without `read` has been admitted only for runs that it may
         // start.
-        if caller.only_monitors() && !start.is_offered(&offers) {
+        if caller.only_monitors() && !(is_starter && start.is_offered(&offers)) {
             listed.source_key = None;
             listed.tags.clear();
             listed.run.result = None;

@@ -6,6 +6,9 @@
 //! An *operator* has the role `operate` for all tenants. An *application* is the operator's own program that uses the
 //! API for its customers, the tenants, and has lesser roles such as `send` and `connect`.
 //!
+//! The tenants in the configuration file are the operator's own, and a customer could sign up under such a name, as
+//! `default`. The role `application` therefore does not count in them, unless its token is limited to one (ACC-20).
+//!
 //! To change a row, a caller also needs the rights to whatever contains it (ACC-10): a message that a flow has emitted
 //! is part of its run, and runs, state and settings are part of their pack. [`confine`] and `Batch::confine` apply this
 //! rule to every operation, through [`check_change_rights`] and [`check_pack`].
@@ -18,6 +21,7 @@ use forebay_api::Token;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::{DestinationName, PackName, TenantName};
 pub(crate) use forebay_core::model::role::Role;
+use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
 use forebay_store::RowId;
 use forebay_tenants::Author;
@@ -61,18 +65,38 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
-    /// Name of whoever presents the configured token.
+    /// Name of whoever presents the admin token.
     pub(crate) const ADMIN_TOKEN: &str = "admin.token";
-    /// Name of the anonymous client of a loopback listener that has no token.
-    pub(crate) const LOCAL: &str = "(local)";
 
-    /// Returns a caller with all permissions.
-    pub(crate) fn root(name: &str) -> Self {
-        Self { name: name.to_owned(), roles: vec![Role::Admin], expires_at: None, tenant: None }
+    /// Returns the caller of the admin token, which has all permissions.
+    pub(crate) fn root() -> Self {
+        Self { name: Self::ADMIN_TOKEN.to_owned(), roles: vec![Role::Admin], expires_at: None, tenant: None }
     }
 
     pub(crate) fn has_role(&self, role: Role) -> bool {
         self.roles.iter().any(|own| own.includes(role))
+    }
+
+    /// Returns `true` if the caller has a role that counts only in the tenants of customers.
+    pub(crate) fn serves_customers(&self) -> bool {
+        self.tenant.is_none() && self.roles.contains(&Role::Application)
+    }
+
+    /// Returns the caller without the role that counts only in the tenants of customers.
+    pub(crate) fn outside_customers(&self) -> Self {
+        let mut caller = self.clone();
+        if self.serves_customers() {
+            caller.roles.retain(|role| *role != Role::Application);
+        }
+        caller
+    }
+
+    /// Returns `true` if the caller has `role` in `tenant`.
+    pub(crate) fn has_role_in(&self, tenants: &TenantDirectory, tenant: &TenantName, role: Role) -> bool {
+        if self.serves_customers() && tenants.is_configured(tenant) {
+            return self.outside_customers().has_role(role);
+        }
+        self.has_role(role)
     }
 
     /// Returns `true` if the caller may operate all tenants, and so may interfere with any run.
@@ -212,6 +236,12 @@ fn check_change_right(
             "this message is a notification, so changing it needs the role `operate` for all tenants".to_owned(),
         ));
     }
+    if let Some(owner) = owner
+        && caller.serves_customers()
+        && !caller.has_role_in(deps.services()?.resources().tenants(), owner, Role::Send)
+    {
+        return Err(not_a_customer(owner));
+    }
     let Some(pack) = pack else { return Ok(()) };
     // Moving a timer or failing a request steers the run, which an application may not do even to its own runs.
     if matches!(row, RowId::Message(_)) && !caller.has_role(Role::Operate) {
@@ -235,22 +265,12 @@ pub(crate) fn check_pack(deps: &AdminDeps, caller: &Caller, pack: &PackName) -> 
     caller.require_host(&format!("use pack `{pack}`, which the tenant does not have"))
 }
 
-/// Stops an application from changing the connections of a tenant in the host's configuration file. Such a tenant is
-/// the operator's own, and one of the application's users could sign up under its name, such as `default` (ACC-20).
-///
-/// To allow this, an operator limits the application's token to that tenant, or gives it the role `connect` explicitly.
-///
-/// A *connection* is a tenant's link to its account at a provider.
-pub(crate) fn check_connector(deps: &AdminDeps, caller: &Caller, tenant: &TenantName) -> Result<(), ApiError> {
-    // `has_role` would also accept `application`, which includes `connect`, so the list of roles is searched instead.
-    let is_trusted = caller.tenant.is_some() || caller.roles.contains(&Role::Connect) || caller.has_role(Role::Admin);
-    if is_trusted || !deps.services()?.resources().tenants().is_configured(tenant) {
-        return Ok(());
-    }
-    Err(ApiError::Forbidden(format!(
-        "tenant `{tenant}` is in the host's configuration, so changing its connections needs a token that is limited \
-         to it, or also has the role `connect`"
-    )))
+/// Returns the refusal of an application's request about a tenant in the configuration file.
+pub(crate) fn not_a_customer(tenant: &TenantName) -> ApiError {
+    ApiError::Forbidden(format!(
+        "tenant `{tenant}` is in the host's configuration, where the role `application` does not apply. To use it \
+         anyway, create the token with `--tenant {tenant}`, or with `--role application,send,connect`"
+    ))
 }
 
 /// Returns `true` if the role `send` suffices for a request about the run `id` (ACC-15).

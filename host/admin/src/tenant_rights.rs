@@ -335,7 +335,7 @@ mod tests {
         assert!(operation.check_options(&caller, "new=1", b"").is_err());
         operation.id = "new_operation";
         assert!(operation.check(&caller).is_err());
-        assert!(operation.check(&Caller::root(Caller::LOCAL)).is_ok());
+        assert!(operation.check(&Caller::root()).is_ok());
     }
 
     /// A name that is listed in advance would be allowed without a decision.

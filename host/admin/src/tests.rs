@@ -31,6 +31,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::{AdminDeps, AdminOptions, Stage, serve};
 use forebay_supervisor::{RetentionOptions, RetentionTask};
 
+const TOKEN: &str = "a-token-of-20-letters";
 const CONNECTIONS_MAX: usize = 64;
 /// 2030-01-01T00:00:00Z.
 const NOW: Timestamp = Timestamp::from_millis(1_893_456_000_000);
@@ -40,13 +41,15 @@ struct TestServer {
     fixture: Fixture,
     store: Store,
     address: SocketAddr,
+    /// The token that its requests send.
+    token: Option<&'static str>,
     stage: watch::Sender<Stage>,
     retention: RetentionTask,
     _stop: DropGuard,
 }
 
 impl TestServer {
-    async fn start(token: Option<&str>) -> Self {
+    async fn start() -> Self {
         let fixture = Fixture::starting_at(NOW).await;
         let (store, env) = (fixture.store.clone(), fixture.env.clone());
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
@@ -68,16 +71,24 @@ impl TestServer {
             retention: retention.clone(),
         };
         let stop = CancellationToken::new();
-        let token = token.map(|token| Secret::new(token.as_bytes()));
+        let token = Secret::new(TOKEN.as_bytes());
         let options = AdminOptions { connections_max: CONNECTIONS_MAX, response_bytes_max: 64 << 20, token };
         env::spawn("admin", serve(listener.into(), options, deps, stop.clone()));
-        Self { fixture, store, address, stage, retention, _stop: stop.drop_guard() }
+        Self { fixture, store, address, token: Some(TOKEN), stage, retention, _stop: stop.drop_guard() }
+    }
+
+    /// Like [`Self::start`], but requests have no token by default.
+    async fn start_anonymous() -> Self {
+        Self { token: None, ..Self::start().await }
     }
 
     async fn request(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> HttpResponse {
         let mut request = Request::builder().method(method).uri(path);
         if !headers.iter().any(|(name, _)| *name == "host") {
             request = request.header("host", self.address.to_string());
+        }
+        if let Some(token) = self.token {
+            request = request.header("authorization", format!("Bearer {token}"));
         }
         for (name, value) in headers {
             request = request.header(*name, *value);

@@ -12,7 +12,7 @@ use utoipa::ToSchema;
 /// Response to `GET /api/v1/whoami`.
 #[apply(response!)]
 pub struct Identity {
-    /// `NAME` or `TENANT/NAME` of an API token, `admin.token`, or `(local)` if no token is configured.
+    /// `NAME` or `TENANT/NAME` of an API token, or `admin.token`.
     pub name: String,
     /// Granted roles.
     pub roles: Vec<Role>,

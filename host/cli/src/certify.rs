@@ -158,7 +158,8 @@ async fn host_config(own: Config, load: &Load, database: Option<String>) -> Resu
 }
 
 async fn measure(host: &RunningApp, load: &Load, seconds: u32) -> Result<Vec<Check>, CliError> {
-    let clients = Clients { admin: connect(host.admin_addr())?, intake: connect(host.intake_addr())? };
+    let admin = connect(host.admin_addr())?.with_token(host.admin_token());
+    let clients = Clients { admin, intake: connect(host.intake_addr())? };
     let client = &clients.admin;
     let deadline = env::deadline(STARTUP_TIMEOUT);
     while let Some(finding) = client.readiness().await?.findings.into_iter().find(|finding| finding.is_critical()) {

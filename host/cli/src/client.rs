@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
 use forebay_api::{ErrorBody, Readiness};
+use forebay_platform::local_hosts;
 use http::{Method, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Limited};
 use reqwest::Certificate;
@@ -41,7 +42,7 @@ pub(super) const HOST_OPTIONS: &str = "Host options";
 /// Options shared by all commands that call the admin API.
 #[derive(Debug, Clone, Args)]
 pub(super) struct HostArguments {
-    /// Admin API URL; the token, if required, is read from FOREBAY_ADMIN_TOKEN
+    /// Admin API URL; the token is read from FOREBAY_ADMIN_TOKEN, or else is the one that your own host has generated
     #[arg(long, value_name = "URL", env = "FOREBAY_ADMIN_URL", hide_env_values = true)]
     #[arg(default_value = "http://127.0.0.1:8081", global = true, help_heading = HOST_OPTIONS)]
     admin: Uri,
@@ -58,8 +59,16 @@ pub(super) struct Client {
     http: reqwest::Client,
     /// Scheme and authority of the admin API.
     origin: String,
-    token: Option<String>,
+    token: Token,
     timeout: Duration,
+}
+
+/// The token that a client sends.
+enum Token {
+    None,
+    Given(String),
+    /// That of the user's own host at this address. Each request looks it up, because a command can outlive the host.
+    Local(SocketAddr),
 }
 
 /// A buffered response body.
@@ -93,14 +102,27 @@ impl Client {
             return Err(CliError::Usage(format!("--admin must not contain a user or a password: set {TOKEN_ENV_VAR}")));
         }
         let roots = ca_file.map(read_ca_file).transpose()?;
-        let http = http_client(admin, roots).map_err(|error| CliError::Failed(with_sources(&error)))?;
-        let token = std::env::var(TOKEN_ENV_VAR).ok().filter(|token| !token.is_empty());
+        let token = match std::env::var(TOKEN_ENV_VAR) {
+            Ok(token) if !token.is_empty() => Token::Given(token),
+            _ => local_listener(admin).map_or(Token::None, Token::Local),
+        };
+        let mut builder = http_builder(admin, roots);
+        if let Token::Local(address) = token {
+            // Another program may listen on the other address of this name.
+            builder = builder.resolve("localhost", address);
+        }
+        let http = builder.build().map_err(|error| CliError::Failed(with_sources(&error)))?;
         Ok(Self { http, origin: format!("{scheme}://{authority}"), token, timeout: TIMEOUT })
     }
 
     /// Ignores the token in the environment, which is meant for another host.
     pub(super) fn without_token(self) -> Self {
-        Self { token: None, ..self }
+        Self { token: Token::None, ..self }
+    }
+
+    /// Uses the token of a host that this command has started.
+    pub(super) fn with_token(self, token: String) -> Self {
+        Self { token: Token::Given(token), ..self }
     }
 
     /// Sends a GET request. A non-2xx status is an error.
@@ -177,7 +199,12 @@ impl Client {
             .header(header::CONTENT_TYPE, "application/json")
             .timeout(self.timeout)
             .body(body);
-        if let Some(token) = &self.token {
+        let token = match &self.token {
+            Token::None => None,
+            Token::Given(token) => Some(token.clone()),
+            Token::Local(address) => local_hosts::token(*address),
+        };
+        if let Some(token) = token {
             request = request.bearer_auth(token);
         }
         let request = request.build().map_err(|error| CliError::Usage(with_sources(&error)))?;
@@ -195,6 +222,18 @@ impl Client {
     }
 }
 
+/// Returns the loopback address that `url` names, where one of the user's own hosts could listen.
+fn local_listener(url: &Uri) -> Option<SocketAddr> {
+    let host = url.host()?;
+    let port = url.port_u16().unwrap_or(if url.scheme_str() == Some("https") { 443 } else { 80 });
+    if host.eq_ignore_ascii_case("localhost") {
+        let addresses = [SocketAddr::from((Ipv4Addr::LOCALHOST, port)), SocketAddr::from((Ipv6Addr::LOCALHOST, port))];
+        return addresses.into_iter().find(|address| local_hosts::token(*address).is_some());
+    }
+    let ip: IpAddr = host.trim_matches(['[', ']']).parse().ok()?;
+    ip.is_loopback().then_some(SocketAddr::new(ip, port))
+}
+
 fn read_ca_file(file: &Path) -> Result<Vec<Certificate>, CliError> {
     let invalid = |reason: String| CliError::Usage(format!("--ca-file: {} {reason}", file.display()));
     forebay_platform::outbound::check_ca_file(file).map_err(|error| invalid(error.to_string()))?;
@@ -205,6 +244,10 @@ fn read_ca_file(file: &Path) -> Result<Vec<Certificate>, CliError> {
 ///
 /// It does not follow redirects, and uses the proxy from the environment unless the host is local.
 pub(super) fn http_client(url: &Uri, roots: Option<Vec<Certificate>>) -> reqwest::Result<reqwest::Client> {
+    http_builder(url, roots).build()
+}
+
+fn http_builder(url: &Uri, roots: Option<Vec<Certificate>>) -> reqwest::ClientBuilder {
     // This only fails if a provider is already installed.
     let _ = forebay_platform::tls::provider().install_default();
     let mut builder = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none());
@@ -215,7 +258,7 @@ pub(super) fn http_client(url: &Uri, roots: Option<Vec<Certificate>>) -> reqwest
     if url.host().is_some_and(is_local) {
         builder = builder.no_proxy();
     }
-    builder.build()
+    builder
 }
 
 /// Returns whether `host` is a loopback or wildcard address.
@@ -315,6 +358,16 @@ fn with_sources(error: &dyn std::error::Error) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_loopback_address_can_have_a_local_token() {
+        let find = |url: &str| local_listener(&url.parse().unwrap()).map(|address| address.to_string());
+        assert_eq!(find("http://127.0.0.1:8081").as_deref(), Some("127.0.0.1:8081"));
+        assert_eq!(find("https://[::1]").as_deref(), Some("[::1]:443"));
+        for url in ["http://10.0.0.1:8081", "http://0.0.0.0:8081", "http://127.0.0.1.example:8081"] {
+            assert_eq!(find(url), None, "{url}");
+        }
+    }
 
     #[test]
     fn recognizes_local_hosts() {

@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use clap::Args;
-use forebay_admin::console_url;
 use forebay_platform::env;
 
 use self::tour::Tour;
@@ -70,7 +69,7 @@ async fn present(tour: &mut Tour, args: &Arguments, signals: &mut ShutdownSignal
         ))?);
     }
     let admin = tour.host.addresses()?.admin;
-    let console = console_url("http", admin);
+    let console = tour.host.console_link()?;
     let order = tour::LOAD_ORDERS.start;
     print(&format!(
         "\nThe host is still running, and its console is at {console}\n\

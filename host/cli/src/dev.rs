@@ -206,7 +206,7 @@ impl DevSession {
         let launch = LaunchOptions { data: data.clone(), secrets: Some(secrets.clone()), packs: Vec::new() };
         let running = App::start(config, launch).await.map_err(|error| CliError::Failed(error.to_string()))?;
         let admin: Uri = format!("http://{}", running.admin_addr()).parse().map_err(anyhow::Error::from)?;
-        let client = Arc::new(Client::with_url(&admin, None)?.with_pack_timeout());
+        let client = Arc::new(Client::with_url(&admin, None)?.with_token(running.admin_token()).with_pack_timeout());
         let intake = running.intake_addr();
         print_line(&format!(
             "host started (pid {}): webhooks at http://{intake}/in/{tenant}/ROUTE, admin API at http://{}",
@@ -214,6 +214,7 @@ impl DevSession {
             running.admin_addr()
         ));
         print_line(&format!("its data is kept in {}", data.display()));
+        print_line(&format!("its console is at {}", running.console_link()));
         let admin_flag = admin_flag(running.admin_addr());
         if let Some(receiver) = &receiver {
             destinations.store(&client, receiver.address).await?;

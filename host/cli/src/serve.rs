@@ -1,5 +1,6 @@
 //! `forebay serve`: runs a host until a signal stops it.
 
+use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use sd_notify::NotifyState;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::exit::CliError;
+use super::output::print;
 
 /// The default data directory.
 pub(super) const DEFAULT_DATA_DIR: &str = "forebay-data";
@@ -78,7 +80,13 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
     // Tools that rotate logs or renew certificates send this signal, whose default action would end the host.
     let mut hangups = signal(SignalKind::hangup())?;
     let retry_delay = args.wait_for_database.then_some(START_RETRY_DELAY);
-    let mut host = Box::pin(serve(config, launch, retry_delay, |_| notify_systemd(NotifyState::Ready)));
+    let mut host = Box::pin(serve(config, launch, retry_delay, |running| {
+        notify_systemd(NotifyState::Ready);
+        // The link can contain the admin token, and any other output may be a log.
+        if std::io::stdout().is_terminal() {
+            let _ = print(&format!("Console: {}\n", running.console_link()));
+        }
+    }));
     loop {
         tokio::select! {
             result = &mut host => return result,

@@ -68,7 +68,7 @@ pub(super) enum Command {
         /// Filter by tenant
         #[arg(long, value_name = "NAME")]
         tenant: Option<TenantName>,
-        /// Show only the token in FOREBAY_ADMIN_TOKEN; any role may do so
+        /// Show only the token that this command uses; any role may do so
         #[arg(long, conflicts_with = "tenant")]
         current: bool,
         #[command(flatten)]

@@ -16,7 +16,8 @@ section! {
         #[schemars(extend("format" = SOCKET_ADDRESS))]
         pub listen: SocketAddr = SocketAddr::from((Ipv4Addr::LOCALHOST, 8081)),
         /// Bearer token with all permissions, at least 16 characters. Either this or `admin.token_file` is required
-        /// unless the listener is bound to loopback.
+        /// unless the listener is bound to loopback, where the host otherwise generates one as `admin.token` in its data
+        /// directory.
         #[schemars(length(min = 1))]
         pub token: Option<String> = None,
         /// File with the token on its first line. Alternative to `admin.token`, and preferred to its variable.

@@ -4,11 +4,12 @@
 //! - HTTP: the server in [`listener`], and the client with its SSRF guard in [`outbound`].
 //! - Sharing limited resources fairly among tenants: [`quota`], [`semaphore`], [`eviction`] and [`offload`].
 //! - Telemetry: [`trace`], [`recorder`], [`traffic`] and [`rate_limited_log`].
-//! - The operator's secret files: [`secrets`].
+//! - The operator's secret files ([`secrets`]), and the admin tokens of the user's own hosts ([`local_hosts`]).
 
 pub mod env;
 pub mod eviction;
 pub mod listener;
+pub mod local_hosts;
 pub mod net;
 pub mod offload;
 pub mod outbound;

@@ -124,11 +124,18 @@ impl App {
         let mut packs = launch.packs.iter().map(|path| packs::read(path)).collect::<Result<Vec<_>, _>>()?;
         // These are the packs without code that the configuration's `[forward.NAME]` tables define.
         packs.extend(config.forwards.clone());
-        let token = token::load(&config)?;
+        let configured_token = token::load(&config)?;
         let directories = directories::prepare(&launch)?;
         let [intake_tls, admin_tls] = checks::load_certificates(&config);
         let intake = listen("intake", config.intake.listen, intake_tls?)?;
         let admin = listen("admin", config.admin.listen, admin_tls?)?;
+        let (admin, token) = match configured_token {
+            Some(token) => (admin, token),
+            None => {
+                let token = token::load_generated(&directories.data, &env)?;
+                (token::announce(admin, &token), token)
+            }
+        };
         let host_id = HostId::new(env.now(), env.id_entropy());
         let launcher = Launcher { config, directories, packs, token, intake, admin, host_id, metrics, env };
         let mut running = launcher.launch(None).await?;
@@ -142,7 +149,7 @@ struct Launcher {
     config: Config,
     directories: directories::Directories,
     packs: Vec<forebay_wasm::PackFile>,
-    token: Option<Secret>,
+    token: Secret,
     intake: BoundListener,
     admin: BoundListener,
     host_id: HostId,

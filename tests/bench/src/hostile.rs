@@ -177,7 +177,7 @@ async fn measure(
     deployment.host.env.push(("LD_PRELOAD", unanswered_resolver(deployment.path())?.display().to_string()));
     let host = deployment.host.start(env).await?;
     let (intake, admin) = (deployment.host.intake, deployment.host.admin);
-    let target = Target { intake, admin, admin_token: Some(ADMIN_TOKEN.to_owned()), route: "github".to_owned() };
+    let target = Target { intake, admin, admin_token: ADMIN_TOKEN.to_owned(), route: "github".to_owned() };
     let mut tenants = Vec::new();
     for number in 0..=NEIGHBOURS {
         tenants.push(Tenant::create(&target, &format!("tenant-{number}")).await?);

@@ -287,7 +287,7 @@ async fn failed_start(host: &Host) -> anyhow::Result<()> {
 /// Lets a new tenant apply every attack to one host, and deletes it.
 async fn attack(run: &Run, host: &Host, duration: Duration) -> anyhow::Result<Evidence> {
     let (intake, admin) = (host.command().intake, host.command().admin);
-    let target = Target { intake, admin, admin_token: Some(ADMIN_TOKEN.to_owned()), route: "ledger".to_owned() };
+    let target = Target { intake, admin, admin_token: ADMIN_TOKEN.to_owned(), route: "ledger".to_owned() };
     let nonce = run.driver.history.position() as u64;
     let mut client = Client { driver: &run.driver, rng: StdRng::seed_from_u64(nonce) };
     for attempt in 0..ATTACK_ATTEMPTS {

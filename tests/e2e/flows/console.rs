@@ -136,7 +136,6 @@ async fn console_leads_from_a_rejected_key_to_reconnecting() -> anyhow::Result<(
 mod extended {
     use super::*;
 
-    const ADMIN_TOKEN: &str = "a-token-of-20-letters";
     const CREDIT: &str = "UPDATE account SET cents = cents + :cents WHERE tenant = :tenant";
 
     /// Approves a statement in the console, and returns a run that calls it. Its database has no login, so it waits.
@@ -216,15 +215,11 @@ mod extended {
     #[tokio::test(flavor = "multi_thread")]
     #[ignore = "needs browser"]
     async fn console_offers_the_roles_application_and_deploy_only_what_they_may_do() -> anyhow::Result<()> {
-        let mut console = Console::start().await?;
+        let console = Console::start().await?;
         let id = console.start_run("child", json!({"ops": [{"progress": {"done": 7}}]})).await?;
         console.await_run(&id, |run| run["status"] == "succeeded").await?;
-        console.env.harness.stop().await?;
-        console.env.set_env(&[("FOREBAY_ADMIN_TOKEN", ADMIN_TOKEN)]);
-        console.env.harness.restart().await?;
         let browser = &console.browser;
-        console.open("tokens", "API token").await?;
-        sign_in(browser, ADMIN_TOKEN).await?;
+        console.open("tokens", "New token…").await?;
         let application = create_token(browser, "application").await?;
         let deploy = create_token(browser, "deploy").await?;
 

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::process::Stdio;
 
 use anyhow::ensure;
+use forebay_platform::local_hosts;
 use forebay_testkit::deployment::GITHUB_SECRET;
 use forebay_testkit::process::HostProcess;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -26,6 +27,7 @@ fn shell(harness: &Harness, script: &str) -> Command {
     command.args(["-ec", script]).current_dir(harness.deployment.path()).kill_on_drop(true);
     command.env("intake", host.intake.to_string()).env("admin", host.admin.to_string());
     command.env("forebay", paths::binary()).env("secret", GITHUB_SECRET).env("no_proxy", "*");
+    command.env("token", local_hosts::token(host.admin).unwrap_or_default());
     command
 }
 
@@ -79,9 +81,17 @@ async fn listeners_serve_https_and_reload_certificates() -> anyhow::Result<()> {
 
     // Halfway through a renewal, the previous certificate stays in use.
     run(&harness, "ln -sf second.pem tls.pem").await?;
-    retry(&harness, "curl --cacert first.pem https://$admin/metrics | grep 'reload_failing.*admin.* 1$'").await?;
+    retry(
+        &harness,
+        "curl --oauth2-bearer $token --cacert first.pem https://$admin/metrics | grep 'reload_failing.*admin.* 1$'",
+    )
+    .await?;
     run(&harness, "ln -sf second.key tls.key").await?;
-    retry(&harness, "curl --cacert second.pem https://$admin/metrics | grep 'reload_failing.*admin.* 0$'").await?;
+    retry(
+        &harness,
+        "curl --oauth2-bearer $token --cacert second.pem https://$admin/metrics | grep 'reload_failing.*admin.* 0$'",
+    )
+    .await?;
     retry(&harness, "openssl s_client -connect $intake -CAfile second.pem -verify_return_error </dev/null").await?;
     assert!(host.stop().await?.success());
     Ok(())
@@ -109,7 +119,9 @@ async fn stalled_handshakes_are_evicted_and_time_out() -> anyhow::Result<()> {
 
     let _intake = stall(harness.deployment.host.intake, 100).await?;
     let admin = stall(harness.deployment.host.admin, 100).await?;
-    let metrics = run(&harness, "curl -sS --cacert first.pem https://$intake/ https://$admin/metrics").await?;
+    let metrics =
+        run(&harness, "curl -sS --oauth2-bearer $token --cacert first.pem https://$intake/ https://$admin/metrics")
+            .await?;
     assert!(metrics.contains("evicted_total 94\n"), "{metrics}");
     output.read_to_string(&mut responses).await?;
     assert!(responses.contains("HTTP/1.1 503"), "an established connection is told to retry: {responses}");

@@ -6,6 +6,7 @@
 use std::process::Stdio;
 
 use anyhow::{Context, ensure};
+use forebay_platform::local_hosts;
 use forebay_testkit::deployment::destination;
 use forebay_testkit::process::free_address;
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -44,6 +45,7 @@ async fn compare_on_host(mode: &str, replay_percent: u8, programs: u32) -> anyho
     harness.deployment.host.env.push(("FOREBAY_INBOUND_REPLAY_PERCENT", replay_percent.to_string()));
     harness.restart().await?;
 
+    script.env("FOREBAY_ADMIN_TOKEN", local_hosts::token(harness.admin().address).context("no token")?);
     script.arg(harness.admin().address.to_string()).arg(server.to_string()).arg(mode);
     let mut child = script.stdout(Stdio::piped()).spawn()?;
     let mut kills = BufReader::new(child.stdout.take().context("no output")?).lines();

@@ -9,6 +9,7 @@ use anyhow::Context;
 use fantoccini::actions::{InputSource, KeyAction, KeyActions};
 use fantoccini::wd::{Capabilities, WebDriverCompatibleCommand};
 use fantoccini::{Client, ClientBuilder, Locator};
+use forebay_platform::local_hosts;
 use forebay_testkit::needs;
 use forebay_testkit::process::free_address;
 use http::Method;
@@ -82,9 +83,25 @@ impl Browser {
         Ok(self.client.close().await?)
     }
 
-    /// Navigates to `url`.
+    /// Navigates to `url`. For the console of a host with a generated token, it uses a sign-in link if necessary.
     pub(crate) async fn open(&self, url: &str) -> anyhow::Result<()> {
-        Ok(self.client.goto(url).await?)
+        let link = self.sign_in_link(url).await?;
+        Ok(self.client.goto(link.as_deref().unwrap_or(url)).await?)
+    }
+
+    async fn sign_in_link(&self, url: &str) -> anyhow::Result<Option<String>> {
+        let Some((origin, fragment)) = url.split_once("/console/") else { return Ok(None) };
+        let address = origin.trim_start_matches("http://").parse().ok();
+        let Some(token) = address.and_then(local_hosts::token) else { return Ok(None) };
+        // A test may have signed in with an API token.
+        let is_signed_in = format!(
+            "const stored = location.origin === '{origin}' && sessionStorage.getItem('forebay.token') || ''; \
+             return stored === '{token}' || stored.startsWith('fbt.')"
+        );
+        if self.run(&is_signed_in).await? == true {
+            return Ok(None);
+        }
+        Ok(Some(format!("{origin}/console/#token={token}{}", fragment.trim_start_matches('#'))))
     }
 
     /// Reloads the page.

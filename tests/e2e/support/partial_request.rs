@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use bytes::Bytes;
+use forebay_platform::local_hosts;
 use forebay_testkit::deployment::TENANT;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -32,9 +33,11 @@ impl PartialRequest {
         Self::send(harness.deployment.host.intake, &head, delivery.body).await
     }
 
-    /// Sends any request, except for the last byte of its body.
+    /// Sends any request, except for the last byte of its body. An admin listener also gets its generated token.
     pub(crate) async fn send(address: SocketAddr, head: &str, mut body: Bytes) -> anyhow::Result<Self> {
         let mut stream = TcpStream::connect(address).await?;
+        let authorization = local_hosts::token(address).map(|token| format!("authorization: Bearer {token}\r\n"));
+        let head = head.replacen("\r\n", &format!("\r\n{}", authorization.unwrap_or_default()), 1);
         stream.write_all(head.as_bytes()).await?;
         let last_byte = body.split_off(body.len() - 1);
         stream.write_all(&body).await?;

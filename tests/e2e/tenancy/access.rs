@@ -1,6 +1,7 @@
 //! API tokens and the audit log.
 
 mod automation;
+mod generated;
 mod leaks;
 mod matrix;
 mod options;
@@ -110,14 +111,6 @@ async fn tokens_are_hashed_durable_and_expire() -> anyhow::Result<()> {
     assert!(is_on_disk(&harness, "billing") && !is_on_disk(&harness, secret));
     assert!(!root.cli("token show --json").1.contains(secret));
     assert!(brief.wait_until_rejected().await?.to_string().contains("expired"));
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn open_host_refuses_to_create_tokens() -> anyhow::Result<()> {
-    let harness = Harness::start(&[]).await?;
-    let response = harness.admin().post("/api/v1/tokens", json!({"name": "ci", "roles": ["read"]})).await?;
-    assert_eq!(response.status, 409);
     Ok(())
 }
 

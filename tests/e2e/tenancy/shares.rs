@@ -27,7 +27,7 @@ pub(crate) async fn prepare(packs: &[&str], settings: &str) -> anyhow::Result<Ha
 
 pub(crate) async fn create_tenant(harness: &Harness, name: &str) -> anyhow::Result<Tenant> {
     let host = &harness.deployment.host;
-    let (admin_token, route) = (Some(ADMIN_TOKEN.to_owned()), "github".to_owned());
+    let (admin_token, route) = (ADMIN_TOKEN.to_owned(), "github".to_owned());
     Tenant::create(&Target { intake: host.intake, admin: host.admin, admin_token, route }, name).await
 }
 

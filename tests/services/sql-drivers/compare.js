@@ -1,5 +1,5 @@
 // node compare.js DATABASE_URL prepare
-// node compare.js DATABASE_URL compare ADMIN_ADDRESS named|all
+// FOREBAY_ADMIN_TOKEN=… node compare.js DATABASE_URL compare ADMIN_ADDRESS named|all
 //
 // Compares what a flow stores with what node-postgres or mysql2 stores (DST-4). `prepare` creates a table for each
 // type, and prints the statements that the flow `store` of the pack `ts-programs` needs. `compare` puts each value into
@@ -107,7 +107,7 @@ async function storeWithFlow(statement, cases) {
   const input = { statement, sources: cases.map(({ source }, index) => `{ id: ${index + 1}, v: ${source} }`) };
   const response = await fetch(`http://${admin}/api/v1/runs?tenant=demo&wait_ms=60000`, {
     method: "POST",
-    headers: { "content-type": "application/json" },
+    headers: { authorization: `Bearer ${process.env.FOREBAY_ADMIN_TOKEN}`, "content-type": "application/json" },
     body: JSON.stringify({ pack: "ts-programs", flow: "store", input }),
   });
   const run = await response.json();

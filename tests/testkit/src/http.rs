@@ -1,10 +1,14 @@
 //! A minimal HTTP/1.1 client.
+//!
+//! Like the CLI, it finds the token of a host that has generated one, and adds it to the requests that have none. A test
+//! of anonymous requests therefore configures `admin.token`.
 
 use std::net::SocketAddr;
 
 use anyhow::Context;
 use bytes::Bytes;
-use forebay_platform::{env, net};
+use forebay_platform::{env, local_hosts, net};
+use http::header::AUTHORIZATION;
 use http::{HeaderMap, Request, StatusCode};
 use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http1::SendRequest;
@@ -13,6 +17,9 @@ use hyper_util::rt::TokioIo;
 /// A keep-alive connection that sends one request at a time.
 pub struct Connection {
     sender: SendRequest<Full<Bytes>>,
+    address: SocketAddr,
+    /// The generated admin token of the peer, once a request has needed it.
+    token: Option<String>,
 }
 
 /// A fully buffered HTTP response.
@@ -33,7 +40,7 @@ impl Connection {
         let (sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
         // The task exits when the connection closes. Errors surface through `sender`.
         drop(env::spawn("testkit connection", connection));
-        Ok(Self { sender })
+        Ok(Self { sender, address, token: None })
     }
 
     /// Sends a JSON request to a local server.
@@ -47,7 +54,15 @@ impl Connection {
     }
 
     /// Sends a request and reads the entire response.
-    pub async fn send(&mut self, request: Request<Full<Bytes>>) -> anyhow::Result<HttpResponse> {
+    pub async fn send(&mut self, mut request: Request<Full<Bytes>>) -> anyhow::Result<HttpResponse> {
+        // Benchmarks must not pay for a lookup with each webhook.
+        let is_admin = ["/api/", "/metrics", "/readyz"].iter().any(|path| request.uri().path().starts_with(path));
+        if is_admin && !request.headers().contains_key(AUTHORIZATION) {
+            self.token = self.token.take().or_else(|| local_hosts::token(self.address));
+            if let Some(token) = &self.token {
+                request.headers_mut().insert(AUTHORIZATION, format!("Bearer {token}").try_into()?);
+            }
+        }
         self.sender.ready().await?;
         let (head, body) = self.sender.send_request(request).await?.into_parts();
         let body = body.collect().await?.to_bytes();

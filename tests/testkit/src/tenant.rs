@@ -19,8 +19,8 @@ pub struct Target {
     pub intake: SocketAddr,
     /// Listen address of the admin API.
     pub admin: SocketAddr,
-    /// The host's `admin.token`. A host without one has no tokens, so tenants then call it anonymously.
-    pub admin_token: Option<String>,
+    /// The host's `admin.token`.
+    pub admin_token: String,
     /// The path of a route that accepts GitHub webhooks signed with [`GITHUB_SECRET`].
     pub route: String,
 }
@@ -32,7 +32,7 @@ pub struct Tenant {
     pub name: String,
     /// The host that it calls.
     pub target: Target,
-    token: Option<String>,
+    token: String,
 }
 
 impl Tenant {
@@ -41,11 +41,9 @@ impl Tenant {
         let mut tenant = Self { name: name.to_owned(), target: target.clone(), token: target.admin_token.clone() };
         tenant.call("PATCH", &format!("tenants/{name}"), &json!({})).await?;
         tenant.call("PUT", &format!("tenants/{name}/secrets/github"), &json!({"values": [GITHUB_SECRET]})).await?;
-        if target.admin_token.is_some() {
-            let token = json!({"name": "customer", "roles": ["admin"]});
-            let created = tenant.call("POST", &format!("tokens?tenant={name}"), &token).await?.json()?;
-            tenant.token = Some(created["token"].as_str().context("the response has no token")?.to_owned());
-        }
+        let token = json!({"name": "customer", "roles": ["admin"]});
+        let created = tenant.call("POST", &format!("tokens?tenant={name}"), &token).await?.json()?;
+        created["token"].as_str().context("the response has no token")?.clone_into(&mut tenant.token);
         Ok(tenant)
     }
 
@@ -69,14 +67,12 @@ impl Tenant {
 
     /// Builds a request for a path below `/api/v1/`.
     pub fn request(&self, method: &str, path: &str, body: Bytes) -> anyhow::Result<Request<Full<Bytes>>> {
-        let mut request = Request::builder()
+        let request = Request::builder()
             .method(method)
             .uri(format!("/api/v1/{path}"))
             .header(http::header::HOST, "localhost")
-            .header(http::header::CONTENT_TYPE, "application/json");
-        if let Some(token) = &self.token {
-            request = request.header(http::header::AUTHORIZATION, format!("Bearer {token}"));
-        }
+            .header(http::header::CONTENT_TYPE, "application/json")
+            .header(http::header::AUTHORIZATION, format!("Bearer {}", self.token));
         Ok(request.body(Full::new(body))?)
     }
 

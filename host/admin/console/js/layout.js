@@ -4,7 +4,7 @@ import { withQuery } from "./api.js";
 import { button, hint, hrefForId } from "./components.js";
 import { h } from "./dom.js";
 import { MENU, canOpen, entryOf, openSections } from "./navigation.js";
-import { caller, clearToken, isSignedIn, nextTheme, theme, version } from "./session.js";
+import { caller, clearToken, nextTheme, theme, version } from "./session.js";
 
 /** Renders the page shell and owns its dynamic elements. */
 export class Layout {
@@ -161,16 +161,9 @@ function footer() {
   return h(
     "div",
     { class: "sidebar-footer" },
-    isSignedIn()
-      ? h(
-          "div",
-          { class: "caller" },
-          caller.name,
-          hint(`${caller.roles.join(", ")} · ${caller.tenant ?? "all tenants"}`),
-        )
-      : null,
+    h("div", { class: "caller" }, caller.name, hint(`${caller.roles.join(", ")} · ${caller.tenant ?? "all tenants"}`)),
     h("button", { type: "button", class: "small", onclick: cycleTheme }, label()),
-    isSignedIn() ? h("button", { type: "button", class: "small", onclick: signOut }, "Sign out") : null,
+    h("button", { type: "button", class: "small", onclick: signOut }, "Sign out"),
     h("span", { class: "version" }, `Forebay ${version()} · Times in UTC`),
   );
 }

@@ -16,12 +16,15 @@ import { clearSelection, hasSelection } from "./lists.js";
 import { canOpen, homePath } from "./navigation.js";
 import { Refresher } from "./refresh.js";
 import { currentRoute } from "./router.js";
-import { applyTheme, mustSignIn, setCaller, storeToken } from "./session.js";
+import { acceptSignInLink, applyTheme, setCaller, storeToken, token } from "./session.js";
 
 applyTheme();
 // `navigate` restores the scroll position, because the browser would do so before the view has loaded.
 history.scrollRestoration = "manual";
-if (mustSignIn()) showSignIn();
+acceptSignInLink();
+// Opening such a link where the console is already shown changes only the fragment.
+window.addEventListener("hashchange", () => acceptSignInLink() && location.reload());
+if (token() === null) showSignIn();
 else get("/api/v1/whoami").then(start, showStartError);
 
 function showStartError(error) {
@@ -142,7 +145,8 @@ function showSignIn(errorMessage) {
         h(
           "p",
           { id: "token-hint", class: "description" },
-          "A token from “forebay token create”, or admin.token. It is stored until this tab is closed.",
+          "A token from “forebay token create”, or the admin token. Unless you have configured that, it is in the file " +
+            "admin.token in the host’s data directory. It is stored until this tab is closed.",
         ),
         errorMessage ? h("div", { class: "notice tone-bad", role: "alert" }, errorMessage) : null,
         h("button", { type: "submit", class: "primary" }, "Sign in"),

@@ -49,28 +49,21 @@ export function clearToken() {
   sessionStorage.removeItem(TOKEN_KEY);
 }
 
-/** Returns true if the server requires a token and none is stored. */
-export function mustSignIn() {
-  return requiresToken() && token() === null;
+/**
+ * Stores the token of a link that the host has printed, `#token=TOKEN` with an optional path, and removes it from the
+ * URL. Returns true if there was one. API tokens contain dots, so nobody can sign a victim in with a token of their own.
+ */
+export function acceptSignInLink() {
+  const link = /^#token=([\w-]+)(\/.*)?$/.exec(location.hash);
+  if (!link) return false;
+  storeToken(link[1]);
+  history.replaceState(null, "", `#${link[2] ?? "/"}`);
+  return true;
 }
 
-/** Returns the server's version. */
+/** Returns the server's version, which the host has written into the page's HTML. */
 export function version() {
-  return meta("forebay-version");
-}
-
-function requiresToken() {
-  return meta("forebay-token") === "required";
-}
-
-/** Reads a value that the host has written into the page's HTML, and that is therefore known before signing in. */
-function meta(name) {
-  return document.querySelector(`meta[name="${name}"]`)?.content ?? "";
-}
-
-/** Returns true if the server requires a token and one is stored. */
-export function isSignedIn() {
-  return requiresToken() && token() !== null;
+  return document.querySelector(`meta[name="forebay-version"]`)?.getAttribute("content") ?? "";
 }
 
 /** Returns the selected theme: `auto`, `light` or `dark`. */

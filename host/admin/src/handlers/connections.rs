@@ -17,6 +17,7 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::credentials::{link, page_of};
+use super::tenants::check_secret_files;
 use crate::error::ApiError;
 use crate::error_codes as codes;
 use crate::extract::{Deps, JsonBody, Name, Page, Paged, Path, Query, Reply, TenantFilter};
@@ -58,7 +59,7 @@ pub(super) fn operations() -> Vec<Operation> {
             .requires(Role::Connect, Scope::Tenant)
             .audit_values(&["create_tenant"])
             .summary("Returns a link at which a customer connects to an app, for the first time or again")
-            .description("The link works once, within ten minutes.")
+            .description("The link works once, within ten minutes. It needs a `return_url` or an `origin`.")
             .errors(&[codes::CONFLICT]),
     ]
 }
@@ -111,6 +112,7 @@ impl Describe for Target {
 
 async fn list(
     State(deps): Deps,
+    caller: Caller,
     Query(TenantFilter { mut tenant }): Query<TenantFilter>,
     Query(Filter { app, status, account }): Query<Filter>,
     Query(page): Query<Page<String>>,
@@ -127,9 +129,12 @@ async fn list(
         }
         tenant = owner;
     }
+    let tenants = services.resources().tenants();
     let describe = |id: &CredentialId| {
         let connection = credentials.connection(id).ok()?;
-        status.is_none_or(|status| status == connection.status).then_some(connection)
+        let is_visible =
+            caller.has_role(Role::Monitor) || caller.has_role_in(tenants, id.tenant.as_ref()?, Role::Connect);
+        (is_visible && status.is_none_or(|status| status == connection.status)).then_some(connection)
     };
     Ok(Paged(page_of(&services, tenant, app.as_ref(), &page, describe)))
 }
@@ -183,10 +188,16 @@ async fn remove(
 
 async fn create_link(
     State(deps): Deps,
+    caller: Caller,
     Target(id): Target,
     JsonBody(request): JsonBody<api::LinkRequest>,
 ) -> Reply<api::Link> {
     let services = deps.synced_services().await?;
     services.tenants().credentials().check_connectable(&id)?;
+    if request.create_tenant
+        && let Some(tenant) = &id.tenant
+    {
+        check_secret_files(&deps, &caller, tenant).await?;
+    }
     link(&services, &id, &request).await
 }

@@ -345,7 +345,7 @@ mod tests {
         let (tenant, routes): (TenantName, _) = ("acme".parse().unwrap(), RouteTable::empty());
         routes.replace(&TenantDirectory::new([tenant.clone()]), &[active]).unwrap();
         Parser {
-            caller: Caller::root(Caller::LOCAL),
+            caller: Caller::root(),
             tenant,
             routes,
             planner: SchedulePlanner::new(TenantDirectory::default(), tenants.resources(), tenants.credentials()),

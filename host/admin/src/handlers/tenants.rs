@@ -13,6 +13,7 @@ use forebay_api as api;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::storage::{StorageQuota, Usage};
 use forebay_core::model::tenant::{Tenant, TenantState};
+use forebay_store::{AuditFilter, PAGE_ROWS_MAX, PageRequest};
 use forebay_tenants::{Author, TenantUpdate};
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -23,6 +24,8 @@ use crate::error_codes as codes;
 use crate::extract::{Deps, JsonBody, Page, Paged, Path, Query, Reply};
 use crate::operation::{Operation, delete, get, patch};
 use crate::scope::{Caller, Role, Scope};
+
+const DELETE_TENANT: &str = "delete_tenant";
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
@@ -42,7 +45,7 @@ pub(super) fn operations() -> Vec<Operation> {
                  be `{}`, and the tenant must not be in the configuration.",
             )
             .errors(&[codes::CONFLICT]),
-        delete("/api/v1/tenants/{tenant}", "delete_tenant", remove)
+        delete("/api/v1/tenants/{tenant}", DELETE_TENANT, remove)
             .requires(Role::Application, Scope::Host)
             .summary("Irrevocably deletes a tenant and all of its data")
             .description(
@@ -133,7 +136,6 @@ async fn set(
     Path(name): Path<TenantName>,
     JsonBody(settings): JsonBody<api::TenantSettings>,
 ) -> Reply<api::Tenant> {
-    check_customer(&deps, &caller, &name)?;
     // Any setting needs the role `admin`. Declaring that with `Operation::option` would let a null through, which here
     // removes a limit.
     if settings != api::TenantSettings::default() {
@@ -157,29 +159,59 @@ async fn set(
         packs: packs.map(|packs| packs.map(FromIterator::from_iter)),
     };
     let services = deps.synced_services().await?;
+    if update.create {
+        check_secret_files(&deps, &caller, &name).await?;
+    }
     services.resources().update_tenant(&name, &update).await?;
     describe_one(&deps, &services, name).await
 }
 
-/// Stops an application from creating or deleting a tenant of the configuration file. Such a tenant is the operator's
-/// own, and one of the application's users could sign up under its name, such as `default` (ACC-20).
-fn check_customer(deps: &AdminDeps, caller: &Caller, name: &TenantName) -> Result<(), ApiError> {
-    if caller.has_role(Role::Admin) || !deps.services()?.resources().tenants().is_configured(name) {
+/// Fails if a new tenant `name` would take over somebody else's files in the secrets directory (TEN-6).
+///
+/// An erasure leaves those files, because they are the operator's, and are often read-only or copied from elsewhere.
+/// An admin may have prepared them for a name that has never been used.
+pub(super) async fn check_secret_files(deps: &AdminDeps, caller: &Caller, name: &TenantName) -> Result<(), ApiError> {
+    let services = deps.services()?;
+    if services.resources().tenants().get(name).is_some() || !services.intake.secrets.has_own_files(name) {
         return Ok(());
     }
-    Err(ApiError::Forbidden(format!(
-        "tenant `{name}` is in the host's configuration, so an application can neither create nor delete it"
-    )))
+    if caller.has_role(Role::Admin) && !was_deleted(deps, name).await? {
+        return Ok(());
+    }
+    let message = format!(
+        "tenant `{name}` would take over the files in {name}/ in the secrets directory: choose another name, or delete \
+         them on all hosts"
+    );
+    Err(ApiError::new(codes::CONFLICT, message))
+}
+
+/// Returns `true` if the audit log has a deletion of `name` that may have taken effect. Nothing else outlives an erasure.
+async fn was_deleted(deps: &AdminDeps, name: &TenantName) -> Result<bool, ApiError> {
+    let filter =
+        AuditFilter { tenant: Some(name.clone()), operation: Some(DELETE_TENANT.to_owned()), ..AuditFilter::default() };
+    let mut after = None;
+    loop {
+        let page = deps.store.audit().list(&filter, PageRequest { after, limit: PAGE_ROWS_MAX }).await?;
+        if page.items.iter().any(|entry| !matches!(entry.status, Some(400..500))) {
+            return Ok(true);
+        }
+        after = page.next;
+        if after.is_none() {
+            return Ok(false);
+        }
+    }
 }
 
 async fn remove(State(deps): Deps, caller: Caller, Path(name): Path<TenantName>) -> Reply<api::Tenant> {
-    check_customer(&deps, &caller, &name)?;
     // An application acts for the tenant, and so cannot delete one that an operator has suspended or disabled.
     let author = if caller.has_role(Role::Admin) { Author::Operator { force: false } } else { Author::Tenant };
     let services = deps.synced_services().await?;
     // An empty tenant may be gone by the time that the deletion returns.
     let Json(tenant) = describe_one(&deps, &services, name.clone()).await?;
     services.resources().delete_tenant(&name, author).await?;
+    if services.intake.secrets.has_own_files(&name) {
+        tracing::warn!(tenant = %name, "the deleted tenant has files in the secrets directory: delete them on all hosts");
+    }
     let erased = api::Tenant { state: TenantState::Deleting, ..tenant };
     Ok(Json(describe(&deps, &services, vec![name]).await?.pop().unwrap_or(erased)))
 }

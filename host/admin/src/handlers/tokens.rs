@@ -8,7 +8,7 @@ use axum::extract::State;
 use forebay_api::{self as api, Token};
 use forebay_core::model::names::{TenantName, TokenName};
 use forebay_core::model::time::Timestamp;
-use forebay_tenants::{Listing, TenantError};
+use forebay_tenants::Listing;
 use http::HeaderMap;
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -83,11 +83,6 @@ async fn create(
     roles.dedup();
     let created_at = deps.env.now();
     let expires_at = expiry(&caller, expires_at, created_at)?;
-    // This is the anonymous client of a loopback listener that checks no tokens, where a token would restrict nobody.
-    if caller.name == Caller::LOCAL {
-        let message = "this host allows everything without a token: set `admin.token` or `admin.token_file` first";
-        return Err(TenantError::Conflict(message.to_owned()).into());
-    }
     let token = Token { tenant, name, roles, created_at, created_by: caller.name.clone(), expires_at };
     let secret = deps.services()?.resources().create_token(&token).await?;
     // A revocation of the caller that was committed first has missed the new token, and this host may not have known.

@@ -4,62 +4,10 @@ use expect_test::expect;
 
 use super::{TestServer, format_response};
 
-#[tokio::test]
-async fn tokenless_listener_requires_loopback_host() {
-    let server = TestServer::start(None).await;
-    for host in ["localhost", "LOCALHOST:1", "127.0.0.1:8081", "127.1.2.3", "[::1]:8081"] {
-        assert_eq!(server.request("GET", "/healthz", &[("host", host)], "").await.status, 200, "{host}");
-    }
-    for host in ["evil.example", "localhost.evil.example", "10.0.0.1", "127.0.0.1.evil.example", "[::2]", "", "@"] {
-        assert_eq!(server.request("GET", "/healthz", &[("host", host)], "").await.status, 403, "{host}");
-    }
-}
-
-#[tokio::test]
-async fn tokenless_listener_rejects_foreign_origin() {
-    let server = TestServer::start(None).await;
-    let path = "/api/v1/messages/msg_00000000000000000000000000000000/cancel";
-    for origin in ["https://evil.example", "null", "http://localhost.evil.example"] {
-        assert_eq!(server.request("POST", path, &[("origin", origin)], "").await.status, 403, "{origin}");
-    }
-    let address = server.address.to_string();
-    let (http_origin, https_origin) = (format!("http://{address}"), format!("https://{address}"));
-    for origin in [http_origin.as_str(), https_origin.as_str()] {
-        assert_eq!(server.request("POST", path, &[("origin", origin)], "").await.status, 404, "{origin}");
-    }
-    // A tunnel may expose the listener on a different port.
-    let tunnel = [("host", "localhost:9000"), ("origin", "http://LOCALHOST:9000")];
-    assert_eq!(server.request("POST", path, &tunnel, "").await.status, 404);
-}
-
-#[tokio::test]
-async fn tokenless_listener_rejects_other_local_origins() {
-    let server = TestServer::start(None).await;
-    let path = "/api/v1/messages/msg_00000000000000000000000000000000/cancel";
-    let port = server.address.port();
-    for origin in
-        ["http://127.0.0.1:3000".to_owned(), "http://localhost".to_owned(), format!("http://localhost:{port}")]
-    {
-        assert_eq!(server.request("POST", path, &[("origin", &origin)], "").await.status, 403, "{origin}");
-    }
-    for site in ["cross-site", "same-site", "?"] {
-        for (method, path) in [("POST", path), ("GET", "/api/v1/stats"), ("GET", "/metrics")] {
-            assert_eq!(
-                server.request(method, path, &[("sec-fetch-site", site)], "").await.status,
-                403,
-                "{site} {path}"
-            );
-        }
-    }
-    for site in ["same-origin", "none"] {
-        assert_eq!(server.request("GET", "/api/v1/stats", &[("sec-fetch-site", site)], "").await.status, 200, "{site}");
-    }
-}
-
 /// A cross-origin page can send a token only after a successful preflight.
 #[tokio::test]
 async fn cors_preflight_is_rejected() {
-    let server = TestServer::start(Some("a-token-of-20-letters")).await;
+    let server = TestServer::start_anonymous().await;
     let preflight_headers = [
         ("origin", "https://evil.example"),
         ("access-control-request-method", "POST"),
@@ -74,7 +22,7 @@ async fn cors_preflight_is_rejected() {
 
 #[tokio::test]
 async fn token_is_required_except_for_probes() {
-    let server = TestServer::start(Some("a-token-of-20-letters")).await;
+    let server = TestServer::start_anonymous().await;
     assert_eq!(server.get("/healthz").await.status, 200);
     assert_eq!(server.get("/readyz").await.status, 503, "the probe is public, and the host is still starting");
     for path in ["/metrics", "/api/v1/stats", "/api/v1/events", "/nowhere"] {
@@ -99,7 +47,7 @@ async fn token_is_required_except_for_probes() {
 
 #[tokio::test]
 async fn invalid_requests_return_descriptive_errors() {
-    let server = TestServer::start(None).await;
+    let server = TestServer::start().await;
     let mut responses = String::new();
     for (method, path, body) in [
         ("GET", "/api", ""),
@@ -153,7 +101,7 @@ async fn invalid_requests_return_descriptive_errors() {
 
 #[tokio::test]
 async fn oversized_body_is_rejected() {
-    let server = TestServer::start(None).await;
+    let server = TestServer::start().await;
     let path = "/api/v1/messages/msg_00000000000000000000000000000000/reschedule";
     let response = server.post(path, &" ".repeat(crate::extract::REQUEST_BYTES_MAX + 1)).await;
     assert_eq!(response.status, 413);

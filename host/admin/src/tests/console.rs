@@ -7,8 +7,6 @@ use std::path::{Path, PathBuf};
 use super::super::console::asset_names;
 use super::{TestServer, format_response};
 
-const TOKEN: &str = "a-token-of-20-letters";
-
 fn console_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("console")
 }
@@ -112,7 +110,7 @@ fn console_uses_no_html_or_eval_sinks() {
 
 #[tokio::test]
 async fn page_is_public_and_sets_security_headers() {
-    let server = TestServer::start(Some(TOKEN)).await;
+    let server = TestServer::start_anonymous().await;
     for path in ["/", "/console"] {
         let response = server.get(path).await;
         assert_eq!(
@@ -124,7 +122,6 @@ async fn page_is_public_and_sets_security_headers() {
     let page = server.get("/console/").await;
     assert_eq!(page.status, 200);
     let text = String::from_utf8(page.body.to_vec()).unwrap();
-    assert!(text.contains("name=\"forebay-token\" content=\"required\""), "{text}");
     assert!(!text.contains('{'), "unreplaced placeholder: {text}");
     let policy = page.headers["content-security-policy"].to_str().unwrap();
     for rule in [
@@ -152,14 +149,11 @@ async fn page_is_public_and_sets_security_headers() {
     ] {
         assert_eq!(page.headers[name], value, "{name}");
     }
-    let tokenless = TestServer::start(None).await;
-    let text = String::from_utf8(tokenless.get("/console/").await.body.to_vec()).unwrap();
-    assert!(text.contains("name=\"forebay-token\" content=\"none\""), "{text}");
 }
 
 #[tokio::test]
 async fn page_is_revalidated_and_assets_are_immutable() {
-    let server = TestServer::start(Some(TOKEN)).await;
+    let server = TestServer::start_anonymous().await;
     let page = server.get("/console/").await;
     let etag = page.headers["etag"].to_str().unwrap().to_owned();
     let revalidation = server.request("GET", "/console/", &[("if-none-match", &etag)], "").await;
@@ -187,18 +181,8 @@ async fn page_is_revalidated_and_assets_are_immutable() {
 }
 
 #[tokio::test]
-async fn tokenless_console_rejects_dns_rebinding() {
-    let server = TestServer::start(None).await;
-    let response = server.request("GET", "/console/", &[("host", "evil.example")], "").await;
-    assert_eq!(response.status, 403);
-    // Cross-site navigation is allowed, because loading the page makes no mutating request.
-    let navigation_headers = [("sec-fetch-site", "cross-site"), ("sec-fetch-mode", "navigate")];
-    assert_eq!(server.request("GET", "/console/", &navigation_headers, "").await.status, 200);
-}
-
-#[tokio::test]
 async fn api_responses_set_no_store() {
-    let server = TestServer::start(None).await;
+    let server = TestServer::start().await;
     for path in ["/api/v1/stats", "/api/v1/events/42", "/healthz"] {
         let response = server.get(path).await;
         assert_eq!(response.headers["cache-control"], "no-store", "{path}");

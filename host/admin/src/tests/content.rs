@@ -68,7 +68,7 @@ async fn get_json(server: &TestServer, path: &str) -> Value {
 
 #[tokio::test]
 async fn events_are_paginated_newest_first() {
-    let server = TestServer::start(None).await;
+    let server = TestServer::start().await;
     let mut newest_first = Vec::new();
     for number in 0..5 {
         newest_first.insert(0, server.deliver(&format!("delivery-{number}"), b"{}").await.to_string());
@@ -94,7 +94,7 @@ async fn events_are_paginated_newest_first() {
 
 #[tokio::test]
 async fn event_detail_includes_work_items_and_messages() {
-    let server = TestServer::start(None).await;
+    let server = TestServer::start().await;
     let (event, message) = server.emit().await;
     let actual = get_json(&server, &format!("/api/v1/events/{event}")).await;
     assert_eq!(actual["id"], event.to_string());
@@ -123,7 +123,7 @@ async fn event_detail_includes_work_items_and_messages() {
 
 #[tokio::test]
 async fn large_body_is_truncated_at_char_boundary() {
-    let server = TestServer::start(None).await;
+    let server = TestServer::start().await;
     let body = format!("x{}", "ä".repeat(BODY_DISPLAY_BYTES_MAX / 2));
     let event = server.deliver("delivery-1", body.as_bytes()).await;
     let actual = &get_json(&server, &format!("/api/v1/events/{event}")).await["body"];
@@ -136,7 +136,7 @@ async fn large_body_is_truncated_at_char_boundary() {
 // TL-5
 #[tokio::test]
 async fn cancel_is_idempotent_and_final() {
-    let server = TestServer::start(None).await;
+    let server = TestServer::start().await;
     let (_, message) = server.emit().await;
     let path = format!("/api/v1/messages/{message}/cancel");
     for _ in 0..2 {
@@ -158,7 +158,7 @@ async fn cancel_is_idempotent_and_final() {
 // TL-5
 #[tokio::test]
 async fn cancel_and_reschedule_fail_after_publish_admission() {
-    let server = TestServer::start(None).await;
+    let server = TestServer::start().await;
     let (_, message) = server.emit().await;
     server.admit(message).await;
     for (command, body) in [("cancel", ""), ("reschedule", r#"{"due_at":"2030-02-01T00:00:00Z"}"#)] {
@@ -172,7 +172,7 @@ async fn cancel_and_reschedule_fail_after_publish_admission() {
 // TL-5
 #[tokio::test]
 async fn reschedule_updates_due_time() {
-    let server = TestServer::start(None).await;
+    let server = TestServer::start().await;
     let (_, message) = server.emit().await;
     let path = format!("/api/v1/messages/{message}/reschedule");
     let response = server.post(&path, r#"{"due_at":"2030-02-01T01:00:00+01:00"}"#).await.json().unwrap();
@@ -185,7 +185,7 @@ async fn reschedule_updates_due_time() {
 // CLM-8
 #[tokio::test]
 async fn only_dead_head_can_be_skipped() {
-    let server = TestServer::start(None).await;
+    let server = TestServer::start().await;
     server.deliver("delivery-1", b"{}").await;
     server.deliver("delivery-2", b"{}").await;
     let head = server.fixture.claim(1).await.remove(0);
@@ -210,7 +210,7 @@ async fn only_dead_head_can_be_skipped() {
 // RPL-1
 #[tokio::test]
 async fn replay_is_idempotent() {
-    let server = TestServer::start(None).await;
+    let server = TestServer::start().await;
     let event = server.deliver("delivery-1", b"{}").await;
     let item = server.fixture.claim(1).await.remove(0);
     let replay =
@@ -232,7 +232,7 @@ async fn replay_is_idempotent() {
 
 #[tokio::test]
 async fn stats_list_every_state_in_order() {
-    let server = TestServer::start(None).await;
+    let server = TestServer::start().await;
     server.emit().await;
     let expected = concat!(
         r#"200 {"runs":{"queued":0,"running":0,"waiting":0,"retrying":0,"succeeded":1,"ignored":0,"failed":0,"#,
@@ -241,7 +241,7 @@ async fn stats_list_every_state_in_order() {
         r#""expired":0,"failed":0,"handed_off":0},"#,
         r#""requests":{"scheduled":0,"publishing":0,"retrying":0,"uncertain":0},"#,
         r#""claimable":{"ready":0,"due":0,"stale":0},"#,
-        r#""rewinds":{"held":false,"tokens_suspended":false,"items":[]}}"#
+        r#""rewinds":{"held":false,"restored":null,"tokens_suspended":false,"items":[]}}"#
     );
     assert_eq!(format_response(&server.get("/api/v1/stats").await), expected);
     let metrics = server.get("/metrics").await;
@@ -252,7 +252,7 @@ async fn stats_list_every_state_in_order() {
 
 #[tokio::test]
 async fn readyz_reports_starting_and_stopping() {
-    let server = TestServer::start(None).await;
+    let server = TestServer::start().await;
     expect![[r#"503 {"ready":false,"findings":[{"name":"lifecycle","severity":"critical","detail":"the host is starting","remedy":null}]}"#]]
         .assert_eq(&format_response(&server.get("/readyz").await));
     server.stage.send_replace(Stage::Stopping);
@@ -263,7 +263,7 @@ async fn readyz_reports_starting_and_stopping() {
 
 #[tokio::test]
 async fn unavailable_store_returns_503() {
-    let server = TestServer::start(None).await;
+    let server = TestServer::start().await;
     server.store.close().await;
     let response = server.get("/api/v1/stats").await;
     assert_eq!(response.status, 503, "{}", format_response(&response));

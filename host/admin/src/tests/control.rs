@@ -17,7 +17,7 @@ fn status(response: &HttpResponse) -> Value {
 // RUN-2
 #[tokio::test]
 async fn waiting_requests_are_bounded_and_hold_no_request_permit() {
-    let server = TestServer::start(None).await;
+    let server = TestServer::start().await;
     let (_, id) = server.fixture.deliver("job", None).await;
     let (path, count) = (format!("/api/v1/runs/{id}?wait_ms=60000"), CONNECTIONS_MAX * 3 / 4);
     assert!(count > REQUESTS_MAX);
@@ -36,7 +36,7 @@ async fn waiting_requests_are_bounded_and_hold_no_request_permit() {
 // RUN-2
 #[tokio::test]
 async fn wait_ends_at_its_timeout_and_at_shutdown() {
-    let server = TestServer::start(None).await;
+    let server = TestServer::start().await;
     let (_, id) = server.fixture.deliver("job", None).await;
     let get = async |id: &str, millis: u32| server.get(&format!("/api/v1/runs/{id}?wait_ms={millis}")).await;
     let id = id.to_string();
@@ -54,7 +54,7 @@ async fn wait_ends_at_its_timeout_and_at_shutdown() {
 // CAN-1, CAN-2, ACC-5
 #[tokio::test]
 async fn runs_are_cancelled_singly_and_in_batches() {
-    let server = TestServer::start(None).await;
+    let server = TestServer::start().await;
     let fixture = &server.fixture;
     let mut ids = Vec::new();
     for key in ["done", "started", "queued"] {

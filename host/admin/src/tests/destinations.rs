@@ -5,7 +5,7 @@ use super::{TestServer, format_response};
 // LAN-6
 #[tokio::test]
 async fn destination_requests_are_validated_before_serving() {
-    let server = TestServer::start(None).await;
+    let server = TestServer::start().await;
     for (method, path) in
         [("GET", "/api/v1/destinations"), ("GET", "/api/v1/destinations/crm"), ("DELETE", "/api/v1/destinations/crm")]
     {

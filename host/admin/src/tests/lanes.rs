@@ -65,7 +65,7 @@ impl TestServer {
 // LAN-3, OBS-4
 #[tokio::test]
 async fn gate_is_listed_and_reported_as_block_reason() {
-    let server = TestServer::start(None).await;
+    let server = TestServer::start().await;
     let id = server.emit_due().await;
     let tenant = server.store.messages().entries(&[id]).await.unwrap()[0].tenant.clone();
     let diagnosis = server.diagnosis(id).await;
@@ -93,7 +93,7 @@ async fn gate_is_listed_and_reported_as_block_reason() {
 // OBS-4
 #[tokio::test]
 async fn diagnosis_explains_future_and_dead_messages() {
-    let server = TestServer::start(None).await;
+    let server = TestServer::start().await;
     let later = server.fixture.emit(vec![server.fixture.message("crm", NOW + Duration::from_secs(60))]).await[0];
     let diagnosis = server.diagnosis(later).await;
     assert_eq!(diagnosis["reason"], Value::Null);
@@ -111,7 +111,7 @@ async fn diagnosis_explains_future_and_dead_messages() {
 // LAN-3, RPL-4
 #[tokio::test]
 async fn redrive_single_message_and_batch_in_lane_order() {
-    let server = TestServer::start(None).await;
+    let server = TestServer::start().await;
     let mut ids = Vec::new();
     for _ in 0..10 {
         let id = server.emit_due().await;
@@ -140,7 +140,7 @@ async fn redrive_single_message_and_batch_in_lane_order() {
 // TL-6
 #[tokio::test]
 async fn operator_resolves_uncertain_message() {
-    let server = TestServer::start(None).await;
+    let server = TestServer::start().await;
     let id = server.emit_due().await;
     let resolve = format!("/api/v1/messages/{id}/resolve");
     assert_eq!(server.post(&resolve, r#"{"as":"published"}"#).await.status, 409);
@@ -156,7 +156,7 @@ async fn operator_resolves_uncertain_message() {
 // TL-5, TL-6
 #[tokio::test]
 async fn uncertain_attempt_blocks_cancel_and_reschedule() {
-    let server = TestServer::start(None).await;
+    let server = TestServer::start().await;
     let id = server.emit_due().await;
     server.record_uncertain_attempt(id, AfterAttempt::RetryAt(NOW + LEASE)).await;
     for (command, body) in [("cancel", ""), ("reschedule", r#"{"delay_ms":1}"#)] {
@@ -178,7 +178,7 @@ async fn uncertain_attempt_blocks_cancel_and_reschedule() {
 // TL-7
 #[tokio::test]
 async fn shard_list_includes_owner() {
-    let server = TestServer::start(None).await;
+    let server = TestServer::start().await;
     let host = server.fixture.host_id();
     server.store.shards().acquire(ShardId(0), host, LEASE, NOW).await.unwrap().unwrap();
     let shards = server.json("/api/v1/shards").await["items"].take();
@@ -206,7 +206,7 @@ fn shard_fault_describes_recovery_state() {
 // TL-2, TL-7
 #[tokio::test]
 async fn shard_list_includes_checkpoint_and_withdrawals() {
-    let server = TestServer::start(None).await;
+    let server = TestServer::start().await;
     let host = server.fixture.host_id();
     let lease = server.store.shards().acquire(ShardId(0), host, LEASE, NOW).await.unwrap().unwrap();
     let (shard, epoch, digest) = (lease.shard, lease.epoch, [7; 32]);

@@ -43,7 +43,7 @@ fn with_ids(path: &str) -> String {
 
 #[tokio::test]
 async fn documented_operations_are_routed() {
-    let server = TestServer::start(None).await;
+    let server = TestServer::start().await;
     let operations = documented_operations();
     assert!(operations.len() > 30, "{}", operations.len());
     for (method, path, _) in operations {
@@ -56,7 +56,7 @@ async fn documented_operations_are_routed() {
 /// The router and the document are generated from the same table. Only the console's routes are undocumented.
 #[tokio::test]
 async fn routed_methods_are_documented() {
-    let server = TestServer::start(None).await;
+    let server = TestServer::start().await;
     let documented_operations: BTreeSet<(String, String)> =
         documented_operations().into_iter().map(|(method, path, _)| (method, path)).collect();
     for path in documented_operations.iter().map(|(_, path)| path).collect::<BTreeSet<_>>() {
@@ -70,7 +70,7 @@ async fn routed_methods_are_documented() {
 
 #[tokio::test]
 async fn documented_parameters_are_accepted_and_bounded() {
-    let server = TestServer::start(None).await;
+    let server = TestServer::start().await;
     let document = openapi();
     for (method, path, operation) in documented_operations() {
         let body = if matches!(method.as_str(), "PUT" | "PATCH") { "{}" } else { "" };

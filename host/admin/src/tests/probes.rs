@@ -13,10 +13,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::super::Stage;
 use super::super::endpoint::REQUESTS_MAX;
-use super::{CONNECTIONS_MAX, TestServer, format_response};
+use super::{CONNECTIONS_MAX, TOKEN, TestServer, format_response};
 use crate::serve_options;
 
-const TOKEN: &str = "a-token-of-20-letters";
 /// Longer than a probe takes, but shorter than any server timeout that could unblock a stuck probe.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -36,11 +35,12 @@ async fn assert_probes_respond(server: &TestServer) {
 
 #[tokio::test]
 async fn probes_bypass_request_limit() {
-    let server = TestServer::start(None).await;
+    let server = TestServer::start().await;
     let _connections = server.store.hold_read_pool().await;
+    let request = format!("GET /api/v1/events HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {TOKEN}\r\n\r\n");
     let mut busy = Vec::new();
     for _ in 0..=REQUESTS_MAX {
-        let mut stream = connect(server.address, "GET /api/v1/events HTTP/1.1\r\nHost: localhost\r\n\r\n").await;
+        let mut stream = connect(server.address, &request).await;
         busy.push(Box::pin(async move { stream.read_u8().await.unwrap() }));
     }
     // One request is refused once the others hold all permits.
@@ -50,7 +50,7 @@ async fn probes_bypass_request_limit() {
 
 #[tokio::test]
 async fn idle_connections_do_not_block_probes() {
-    let server = TestServer::start(Some(TOKEN)).await;
+    let server = TestServer::start_anonymous().await;
     let mut idle = Vec::new();
     for _ in 0..2 * CONNECTIONS_MAX {
         idle.push(connect(server.address, "GET /healthz HT").await);
@@ -65,7 +65,7 @@ async fn idle_connections_do_not_block_probes() {
 
 #[tokio::test]
 async fn readiness_reasons_require_token() {
-    let server = TestServer::start(Some(TOKEN)).await;
+    let server = TestServer::start_anonymous().await;
     server.stage.send_replace(Stage::Stopping);
     for (token, may_see) in [(None, false), (Some("wrong"), false), (Some(TOKEN), true)] {
         let authorization = token.map(|token| format!("Bearer {token}"));

@@ -9,7 +9,7 @@ use super::*;
 // RET-5
 #[tokio::test]
 async fn retention_reports_backlog_and_deletions() {
-    let server = TestServer::start(None).await;
+    let server = TestServer::start().await;
     for key in ["one", "two"] {
         server.fixture.deliver(key, None).await;
         let item = server.fixture.claim(1).await.pop().unwrap();
@@ -35,7 +35,7 @@ async fn retention_reports_backlog_and_deletions() {
 // RET-5
 #[tokio::test]
 async fn not_found_errors_mention_retention_period() {
-    let server = TestServer::start(None).await;
+    let server = TestServer::start().await;
     for (path, resource, days) in [
         ("events/evt_", "event evt_", "30 days (retention.events_days)"),
         ("runs/run_", "run run_", "30 days (retention.events_days)"),
@@ -54,7 +54,7 @@ async fn not_found_errors_mention_retention_period() {
 // RET-9
 #[tokio::test]
 async fn tenant_can_name_a_pack_whose_first_generation_was_deleted() {
-    let server = TestServer::start(None).await;
+    let server = TestServer::start().await;
     for digest in 2..=3 {
         server.fixture.install(digest).await;
     }

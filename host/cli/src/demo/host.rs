@@ -1,7 +1,7 @@
 //! The demo's host, which runs as a child process so that it can be killed.
 //!
-//! The parent writes a line of [`Setup`] to the child's standard input and keeps it open. The child answers with its
-//! [`Addresses`]. If the parent dies without cleaning up, the child sees the end of its input, shuts down and
+//! The parent writes a line of [`Setup`] to the child's standard input and keeps it open. The child answers with a line
+//! of [`Started`]. If the parent dies without cleaning up, the child sees the end of its input, shuts down and
 //! removes the directory.
 
 use std::fs::{self, File};
@@ -49,11 +49,19 @@ pub(super) struct Addresses {
     pub(super) admin: SocketAddr,
 }
 
+/// What the parent needs to know.
+#[derive(Serialize, Deserialize)]
+struct Started {
+    addresses: Addresses,
+    admin_token: String,
+    console_link: String,
+}
+
 /// A temporary data directory, and the process that currently serves it.
 pub(super) struct Host {
     /// The process and its input. They are stored before startup is awaited, so an interrupted start leaves no orphan.
     process: Option<(Child, ChildStdin)>,
-    api: Option<(Addresses, Client)>,
+    api: Option<(Started, Client)>,
     apis: SocketAddr,
     dir: TempDir,
 }
@@ -93,9 +101,10 @@ impl Host {
         // A broken pipe means that the host has exited, which the missing answer reports.
         let _ = input.write_all(format!("{setup}\n").as_bytes()).await;
         let answer = BufReader::new(output).lines().next_line().await?.context("the host exited while starting")?;
-        let addresses: Addresses = serde_json::from_str(&answer)?;
-        let client = Client::with_url(&format!("http://{}", addresses.admin).parse()?, None).map_err(into_anyhow)?;
-        self.api = Some((addresses, client.without_token()));
+        let started: Started = serde_json::from_str(&answer)?;
+        let url = format!("http://{}", started.addresses.admin).parse()?;
+        let client = Client::with_url(&url, None).map_err(into_anyhow)?.with_token(started.admin_token.clone());
+        self.api = Some((started, client));
         Ok(id)
     }
 
@@ -122,7 +131,11 @@ impl Host {
     }
 
     pub(super) fn addresses(&self) -> anyhow::Result<Addresses> {
-        Ok(self.api.as_ref().context("the host is not running")?.0)
+        Ok(self.api.as_ref().context("the host is not running")?.0.addresses)
+    }
+
+    pub(super) fn console_link(&self) -> anyhow::Result<String> {
+        Ok(self.api.as_ref().context("the host is not running")?.0.console_link.clone())
     }
 
     /// Reads from the admin API.
@@ -157,7 +170,7 @@ pub(super) async fn serve() -> Result<(), CliError> {
         "intake": { "listen": "127.0.0.1:0" },
         "admin": { "listen": "127.0.0.1:0" },
         "publish": { "allow_networks": ["127.0.0.0/8"] },
-        "log": { "level": "warn" },
+        "log": { "level": "warn,guest=warn" },
     });
     for name in apis::NAMES {
         let url = format!("http://{apis}/{name}");
@@ -173,8 +186,9 @@ pub(super) async fn serve() -> Result<(), CliError> {
     telemetry::init_logging(&config.log);
     let running = App::start(config, launch).await.map_err(anyhow::Error::from)?;
     let addresses = Addresses { intake: running.intake_addr(), admin: running.admin_addr() };
+    let started = Started { addresses, admin_token: running.admin_token(), console_link: running.console_link() };
     // This only fails if the parent is gone.
-    let _ = print(&format!("{}\n", json!(addresses)));
+    let _ = print(&format!("{}\n", json!(started)));
 
     let _ = orphaned.await;
     // A host that is still running would create files while they are being removed. Nobody is left to hear of an error.

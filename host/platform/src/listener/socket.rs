@@ -24,6 +24,7 @@ use tokio_rustls::{Accept, TlsAcceptor};
 use super::HANDSHAKE_FAILURES;
 use super::certificate::Certificate;
 use crate::env;
+use crate::local_hosts::Entry;
 use crate::net::{self, Acceptor, Socket};
 
 /// The slowest rate at which a client may read a response, in bytes per second.
@@ -32,6 +33,8 @@ const READ_RATE_MIN: f64 = 256.0 * 1024.0;
 /// Accepts plain or TLS connections. Clones share the socket, which stays open until the last one is dropped.
 #[derive(Clone)]
 pub struct Listener {
+    /// Fields are dropped in order, so this ends before another process can bind the address.
+    _entry: Option<Arc<Entry>>,
     socket: Arc<Acceptor>,
     tls: Option<watch::Receiver<TlsAcceptor>>,
 }
@@ -39,7 +42,12 @@ pub struct Listener {
 impl Listener {
     /// Wraps a socket. A certificate enables TLS, and is reloaded whenever its files change.
     pub fn new(socket: Acceptor, certificate: Option<Certificate>) -> Self {
-        Self { socket: Arc::new(socket), tls: certificate.map(Certificate::watch) }
+        Self { _entry: None, socket: Arc::new(socket), tls: certificate.map(Certificate::watch) }
+    }
+
+    /// Keeps `entry` for as long as the socket is open. Call this before cloning the listener.
+    pub fn announced_by(self, entry: Entry) -> Self {
+        Self { _entry: Some(Arc::new(entry)), ..self }
     }
 
     /// Returns `https` if the listener uses TLS, and `http` otherwise.

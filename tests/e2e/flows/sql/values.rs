@@ -3,6 +3,7 @@
 //! `Host` (in `flows/sql.rs`) has a destination `db`, which reaches a real database through a proxy. Its `scripted`
 //! pack performs the operations that each event lists, here calls of SQL statements.
 
+use forebay_platform::local_hosts;
 use forebay_testkit::{needs, only_postgres};
 
 use super::*;
@@ -25,6 +26,7 @@ async fn compare_with_driver(extent: &str) -> anyhow::Result<()> {
     let script = async |arguments: &[&str]| -> anyhow::Result<Vec<u8>> {
         let mut command = Command::new("node");
         command.arg(directory.join("compare.js")).arg(&host.url).args(arguments).kill_on_drop(true);
+        command.env("FOREBAY_ADMIN_TOKEN", local_hosts::token(host.env.harness.admin().address).context("no token")?);
         let output = command.output().await?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         Ok(output.stdout)

@@ -9,6 +9,7 @@ use forebay_wasm::PackFile;
 use super::leaks::{id, script, wait_for};
 use super::roles::{activate_with, admitted};
 use super::*;
+use crate::support::harness::edit_config;
 
 /// Writes a pack file, and returns its path.
 fn write(harness: &Harness, name: &str, pack: &[u8]) -> anyhow::Result<String> {
@@ -22,6 +23,13 @@ fn with_setting(value: &str) -> anyhow::Result<Vec<u8>> {
     let pack = PackFile::parse(&std::fs::read(paths::pack("scripted"))?)?;
     let manifest = pack.manifest_text.replace(r#"value = """#, &format!("value = '{value}'"));
     Ok(PackFile::encode(&manifest, &pack.component)?)
+}
+
+fn oauth2_app() -> Value {
+    json!({
+        "type": "oauth2", "client_id": "app", "client_secret": "secret", "account": "{/org}",
+        "authorize_url": "https://id.example/authorize", "token_url": UNREACHABLE_URL,
+    })
 }
 
 fn succeed(client: &Client, line: &str) -> String {
@@ -83,6 +91,7 @@ async fn application_creates_and_deletes_only_customers() -> anyhow::Result<()> 
 async fn application_follows_only_offered_flows_and_sees_no_execution() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "").await?;
     let app = root.create_token("shop --role application");
+    app.expect(200, "PATCH tenants/acme", json!({})).await;
     let signal = |name: &str| json!({"pack": "scripted", "name": name, "key": "k"});
     let ops = json!([
         {"call": {"to": "sink", "path": "/private"}},
@@ -91,14 +100,14 @@ async fn application_follows_only_offered_flows_and_sees_no_execution() -> anyho
         {"reject_unless": "fixed"},
     ]);
     let request = json!({"pack": "scripted", "flow": "child", "input": {"ops": ops}});
-    app.expect(403, "POST runs?tenant=demo", request.clone()).await;
+    app.expect(403, "POST runs?tenant=acme", request.clone()).await;
     activate_with(&harness, &root, "api = { flows = ['child'], signals = ['go'] }")?;
     let mut with_source = request.clone();
     with_source["source_key"] = "k".into();
-    app.expect(403, "POST runs?tenant=demo", with_source).await;
-    app.expect(403, "POST signals?tenant=demo", signal("approved")).await;
+    app.expect(403, "POST runs?tenant=acme", with_source).await;
+    app.expect(403, "POST signals?tenant=acme", signal("approved")).await;
 
-    let command = format!("run start scripted child --tenant demo --idempotency-key a --input {}", request["input"]);
+    let command = format!("run start scripted child --tenant acme --idempotency-key a --input {}", request["input"]);
     let started: Value = serde_json::from_str(&succeed(&app, &format!("{command} --json")))?;
     let run = id(&started);
     wait_for(&app, &format!("runs/{run}"), |run| run["waiting"]["reason"] == "signal").await?;
@@ -110,7 +119,7 @@ async fn application_follows_only_offered_flows_and_sees_no_execution() -> anyho
     assert!(succeed(&root, &format!("run show {run}")).contains("/private"));
     app.expect(403, &format!("GET executions/{run}?journal=true"), Value::Null).await;
 
-    app.expect(202, "POST signals?tenant=demo", signal("go")).await;
+    app.expect(202, "POST signals?tenant=acme", signal("go")).await;
     let (code, followed) = app.cli(&format!("{command} --wait"));
     assert!(code == 1 && followed.contains("scripted rejection"), "{followed}");
     let webhook = script(&harness, &root, json!([{"reject_unless": "fixed"}])).await?;
@@ -122,9 +131,148 @@ async fn application_follows_only_offered_flows_and_sees_no_execution() -> anyho
 
     activate_with(&harness, &root, "api = { signals = ['go'] }")?;
     app.get(&format!("runs/{run}")).await;
-    let later = root.expect(202, "POST runs?tenant=demo", request).await;
+    let later = root.expect(202, "POST runs?tenant=acme", request).await;
     let withdrawn = app.expect(403, &format!("GET runs/{}", id(&later)), Value::Null).await;
     assert!(withdrawn.to_string().contains("api.flows"), "{withdrawn}");
+    Ok(())
+}
+
+// ACC-20
+#[tokio::test(flavor = "multi_thread")]
+async fn application_has_no_rights_in_the_operators_tenants() -> anyhow::Result<()> {
+    let (mut harness, root) = start(&["scripted"], "").await?;
+    edit_config(&harness, |text| text.replace(r#"["demo"]"#, r#"["demo", "default"]"#))?;
+    harness.stop().await?;
+    harness.restart().await?;
+    activate_with(&harness, &root, "api = { flows = ['child'], signals = ['go'] }")?;
+    let app = root.create_token("shop --role application");
+    app.expect(200, "PATCH tenants/acme", json!({})).await;
+    root.expect(200, "PUT credentials/crm?shared=true", oauth2_app()).await;
+    let flow = json!({"pack": "scripted", "flow": "child", "input": {"ops": [{"sleep": 3_600_000}]}});
+    let message = json!({"destination": "sink", "body": 1, "delay_ms": 3_600_000});
+    let mut runs = Vec::new();
+    for (tenant, query) in [("acme", "?tenant=acme"), ("demo", "?tenant=demo"), ("default", "")] {
+        let run = root.expect(202, &format!("POST runs{query}"), flow.clone()).await;
+        let run = id(&run);
+        let sent = root.expect(202, &format!("POST messages{query}"), message.clone()).await;
+        let sent = id(&sent["items"][0]["messages"][0]);
+        let requests = [
+            (format!("POST runs{query}"), flow.clone()),
+            (format!("POST signals{query}"), json!({"pack": "scripted", "name": "go", "key": "k"})),
+            (format!("POST messages{query}"), message.clone()),
+            (format!("GET tenants/{tenant}"), Value::Null),
+            (format!("GET runs?tenant={tenant}"), Value::Null),
+            (format!("GET runs/{run}"), Value::Null),
+            (format!("GET runs/{run}?wait_ms=1"), Value::Null),
+            (format!("POST runs/{run}/resolve"), json!({"as": "failed"})),
+            (format!("POST runs/{run}/cancel"), Value::Null),
+            (format!("POST messages/{sent}/reschedule"), json!({"delay_ms": 7_200_000})),
+            (format!("POST messages/{sent}/cancel"), Value::Null),
+            ("POST messages/cancel".to_owned(), json!({"ids": [sent]})),
+            (format!("GET connections?tenant={tenant}"), Value::Null),
+            (format!("GET connections/crm?tenant={tenant}"), Value::Null),
+            (format!("GET packs/scripted/schedules/{tenant}"), Value::Null),
+            (format!("PATCH packs/scripted/schedules/{tenant}"), json!({"name": "sync", "paused": true})),
+        ];
+        let allowed = admitted(&app, &requests).await;
+        assert_eq!(allowed.len(), if tenant == "acme" { requests.len() } else { 0 }, "{tenant}: {allowed:?}");
+        // Either way of writing the wider scope down gives the rights back.
+        for (name, scope) in [("limited", format!(" --tenant {tenant}")), ("explicit", ",send".to_owned())] {
+            let trusted = root.create_token(&format!("{name}-{tenant} --role application{scope}"));
+            trusted.expect(202, &format!("POST runs{query}"), flow.clone()).await;
+        }
+        runs.push(run.to_owned());
+    }
+    let listed = app.get("runs").await.to_string();
+    assert_eq!(Vec::from_iter(runs.iter().map(|run| listed.contains(run))), [true, false, false]);
+
+    for tenant in ["acme", "demo"] {
+        let grant = json!({"access_token": "token", "account": tenant});
+        root.expect(200, &format!("PUT connections/crm?tenant={tenant}"), grant).await;
+    }
+    let connections = app.get("connections").await["items"].take();
+    assert_eq!((&connections[0]["tenant"], &connections[1]), (&json!("acme"), &Value::Null));
+    Ok(())
+}
+
+// ACC-20, TEN-6
+#[tokio::test(flavor = "multi_thread")]
+async fn recreated_tenant_has_no_more_than_a_new_one() -> anyhow::Result<()> {
+    let (harness, root) = start(&[], "").await?;
+    let app = root.create_token("shop --role application");
+    // An admin may prepare the files of a tenant, but a customer must not get them by choosing its name.
+    std::fs::create_dir(harness.deployment.host.secrets.join("acme"))?;
+    harness.deployment.add_secret("acme/github", "known to the customer")?;
+    app.expect(409, "PATCH tenants/acme", json!({})).await;
+    root.expect(200, "PATCH tenants/acme", json!({"weight": 2, "packs": [], "quota_rows": 500})).await;
+    app.expect(200, "PATCH tenants/acme", json!({})).await;
+    succeed(&app, "tenant delete acme --yes");
+
+    root.expect(200, "PUT credentials/crm?shared=true", oauth2_app()).await;
+    let link = json!({"origin": "*", "create_tenant": true});
+    for client in [&app, &root] {
+        let refusal = client.expect(409, "PATCH tenants/acme", json!({})).await;
+        assert!(refusal.to_string().contains("secrets directory"), "{refusal}");
+        client.expect(409, "POST connections/crm/links?tenant=acme", link.clone()).await;
+    }
+    std::fs::remove_file(harness.deployment.host.secrets.join("acme/github"))?;
+    let recreated = app.expect(200, "PATCH tenants/acme", json!({})).await;
+    let new = app.expect(200, "PATCH tenants/other", json!({})).await;
+    for setting in ["/state", "/weight", "/packs", "/storage/rows_max", "/storage/bytes_max"] {
+        assert_eq!(recreated.pointer(setting), new.pointer(setting), "{setting}");
+    }
+    Ok(())
+}
+
+// APP-2
+#[tokio::test(flavor = "multi_thread")]
+async fn link_must_say_from_where_it_opens() -> anyhow::Result<()> {
+    let (harness, root) = start(&[], "").await?;
+    root.expect(200, "PUT credentials/crm?shared=true", oauth2_app()).await;
+    let app = root.create_token("shop --role application");
+    for client in [&app, &root] {
+        let refusal =
+            client.expect(422, "POST connections/crm/links?tenant=acme", json!({"create_tenant": true})).await;
+        assert!(refusal.to_string().contains("`origin`"), "{refusal}");
+    }
+    root.expect(404, "GET tenants/acme", Value::Null).await;
+    root.expect(422, "POST credentials/crm/links?shared=true", json!({})).await;
+
+    let intake = harness.deployment.host.intake;
+    let link = succeed(&root, "connection link crm --tenant demo --no-wait");
+    let path = link.trim().replace(&format!("http://{intake}"), "");
+    assert_eq!(forebay_testkit::http::get(intake, &path).await?.status, 303);
+    Ok(())
+}
+
+// ACC-21
+#[tokio::test(flavor = "multi_thread")]
+async fn deploy_token_does_not_undo_a_deactivation_or_a_removal() -> anyhow::Result<()> {
+    let (harness, root) = start(&[], "").await?;
+    let deployer = root.create_token("ci --role deploy");
+    let old = write(&harness, "old.fpk", &with_setting("old")?)?;
+    let new = write(&harness, "new.fpk", &with_setting("new")?)?;
+    succeed(&deployer, &format!("pack install {old}"));
+    succeed(&deployer, "pack activate scripted@1");
+    // The run keeps retention from deleting the removed pack.
+    script(&harness, &root, json!([])).await?;
+    let refused = |command: String| {
+        let (code, output) = deployer.cli(&command);
+        assert!(code == 1 && output.contains("the role `admin`"), "{command}: {output}");
+    };
+
+    succeed(&root, "pack activate scripted@none");
+    refused("pack activate scripted@1".to_owned());
+    refused(format!("pack install {new} --activate"));
+    succeed(&root, &format!("pack install {new}"));
+    refused("pack activate scripted@2".to_owned());
+
+    root.expect(200, "DELETE packs/scripted", Value::Null).await;
+    refused("pack activate scripted@1".to_owned());
+    refused(format!("pack install {old}"));
+
+    succeed(&root, "pack activate scripted@1");
+    succeed(&deployer, &format!("pack install {new} --activate"));
     Ok(())
 }
 

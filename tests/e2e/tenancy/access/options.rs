@@ -79,7 +79,7 @@ async fn tenant_resolves_only_its_own_runs_at_its_own_account() -> anyhow::Resul
     root.expect(200, "PUT connections/crm?tenant=demo", json!({"fields": {"key": "0123456789"}})).await;
 
     let tenant = root.create_token("tenant --role application --tenant demo");
-    let app = root.create_token("app --role application");
+    let app = root.create_token("app --role send");
     let monitor = root.create_token("monitor --role monitor");
     let shared = json!({"url": url, "uncertain": "hold"});
     let connected = json!({"url": url, "uncertain": "hold", "credential": "crm"});

@@ -1,4 +1,4 @@
-// node host.js ADMIN_ADDRESS SERVER_ADDRESS calm|faults
+// FOREBAY_ADMIN_TOKEN=… node host.js ADMIN_ADDRESS SERVER_ADDRESS calm|faults
 //
 // Runs programs on a host, whose destination `api` is the server that this starts. With `faults`, the server fails some
 // attempts, and prints a line whenever the host is to be killed and restarted.
@@ -21,6 +21,7 @@ import { programs } from "./oracle.js";
 import { compare, errorOf, firstSeed, programCount } from "./report.js";
 
 const [admin, address, mode] = process.argv.slice(2);
+const headers = { authorization: `Bearer ${process.env.FOREBAY_ADMIN_TOKEN}`, "content-type": "application/json" };
 const hasFaults = mode === "faults";
 const CONCURRENCY = 16;
 const RESPONSES_PER_KILL = 40;
@@ -134,14 +135,14 @@ async function serve(request, response) {
 async function inPack(id, { input, stalled }) {
   const start = { pack: "ts-programs", flow: "execute", input: { ...input, url: `https://api.test/${id}` } };
   const body = JSON.stringify({ ...start, idempotency_key: id });
-  const options = { method: "POST", headers: { "content-type": "application/json" }, body };
+  const options = { method: "POST", headers, body };
   for (; !stalled.signal.aborted; await sleep(50)) {
     // The host may be down.
     const run = await fetch(`http://${admin}/api/v1/runs?tenant=demo&wait_ms=10000`, options)
       .then((response) => response.json())
       .catch(() => undefined);
     if (!run?.finished_at) continue;
-    const execution = await fetch(`http://${admin}/api/v1/executions/${run.execution_id}`)
+    const execution = await fetch(`http://${admin}/api/v1/executions/${run.execution_id}`, { headers })
       .then((response) => response.json())
       .catch(() => undefined);
     if (!execution?.logs) continue;

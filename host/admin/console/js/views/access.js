@@ -1,11 +1,10 @@
 // API tokens and the audit log.
 
 import { createToken, revokeToken } from "../actions/tokens.js";
-import { badge, heading, hint, notice, rowActions, table, time } from "../components.js";
+import { badge, heading, hint, rowActions, table, time } from "../components.js";
 import { h } from "../dom.js";
 import { now } from "../format.js";
 import { TENANT_FILTER, TIME_FILTERS, emptyText, fetchPage, filterOf, filters, pager } from "../lists.js";
-import { isSignedIn } from "../session.js";
 
 /** @type {Columns<"Token">} */
 const TOKEN_COLUMNS = [
@@ -30,9 +29,8 @@ export async function tokens({ path, query, get }) {
   return [
     heading("Tokens", {
       description: "Access to the API and this console, limited by role and tenant.",
-      actions: [isSignedIn() && createToken(filter.tenant)],
+      actions: [createToken(filter.tenant)],
     }),
-    isSignedIn() ? null : notice("info", "This host does not require authentication. Set admin.token to use tokens."),
     filters(path, query, [TENANT_FILTER]),
     table("Tokens", TOKEN_COLUMNS, page.items, (token) => `${token.tenant}/${token.name}`, empty),
     pager(path, query, page.next),
