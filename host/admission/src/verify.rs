@@ -222,14 +222,15 @@ fn checked_timestamp<'request>(
     };
     let is_numeric =
         !text.is_empty() && text.len() <= TIMESTAMP_DIGITS_MAX && text.bytes().all(|byte| byte.is_ascii_digit());
-    if !is_numeric {
-        return Err(Rejection::SignatureMalformed);
-    }
-    let value: i64 = text.parse().map_err(|_| Rejection::SignatureMalformed)?;
-    let signed_at = Timestamp::from_millis(match rule.unit {
-        TimestampUnit::Seconds => value.saturating_mul(1_000),
-        TimestampUnit::Milliseconds => value,
-    });
+    let signed_at: Timestamp = if is_numeric {
+        let value: i64 = text.parse().map_err(|_| Rejection::SignatureMalformed)?;
+        Timestamp::from_millis(match rule.unit {
+            TimestampUnit::Seconds => value.saturating_mul(1_000),
+            TimestampUnit::Milliseconds => value,
+        })
+    } else {
+        text.parse().map_err(|_| Rejection::SignatureMalformed)?
+    };
     if now.since(signed_at) > rule.window || signed_at.since(now) > rule.window {
         return Err(Rejection::SignatureStale);
     }

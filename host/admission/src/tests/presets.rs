@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use data_encoding::{BASE64, HEXLOWER};
 use forebay_api::Encoding;
 use forebay_core::model::anomaly::Anomaly;
-use forebay_core::model::verification::{Algorithm, Verification};
+use forebay_core::model::time::Timestamp;
+use forebay_core::model::verification::{Algorithm, TimestampLocation, Verification};
 use forebay_platform::secrets::Secret;
 use forebay_store::{EventDetail, EventFilter, PageRequest};
 use forebay_wasm::PRESETS;
@@ -33,7 +34,8 @@ struct PresetFile {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Sender {
-    /// Template of the signed bytes, with `{body}` or `{form}`, `{url}`, `{id}` and `{seconds}`.
+    /// Template of the signed bytes, with `{body}` or `{form}`, `{url}`, `{id}`, and `{seconds}` or, in RFC
+    /// 3339, `{time}`.
     signs: String,
     /// Templates of the authentication headers, which can also use `{hex}`, `{base64}` and `{secret}`.
     auth: BTreeMap<String, String>,
@@ -97,8 +99,10 @@ impl Provider {
     }
 
     fn render(&self, template: &str, case: &Case) -> String {
+        let seconds = NOW.as_millis() / 1_000 - case.age_seconds;
         template
-            .replace("{seconds}", &(NOW.as_millis() / 1_000 - case.age_seconds).to_string())
+            .replace("{seconds}", &seconds.to_string())
+            .replace("{time}", &Timestamp::from_millis(seconds * 1_000).to_string().replace(".000", ""))
             .replace("{url}", &format!("{PUBLIC_URL}{}", self.path))
             .replace("{id}", &case.id)
             .replace("{secret}", &self.secret)
@@ -163,7 +167,7 @@ fn bodies() -> impl Strategy<Value = Vec<u8>> {
     let odd = ["null", "7", "1e999", "[]", r#""""#, r#""a ""#, r#""\u0000""#, r#""\ud800""#, r#"{"id":7,"type":7}"#];
     let value = prop_oneof![9 => select(odd.to_vec()).prop_map(str::to_owned), 1 => "\"€{200}\""];
     let object = (value.clone(), value.clone(), 0..3).prop_map(|(id, kind, attempt)| {
-        let ids = ["id", "event_id", "sg_event_id", "webhookTimestamp"].map(|name| format!(r#""{name}":{id},"#));
+        let ids = ["id", "event_id", "sg_event_id"].map(|name| format!(r#""{name}":{id},"#));
         let kinds = ["type", "event", "topic", "subscriptionType"].map(|name| format!(r#""{name}":{kind},"#));
         format!(r#"{{{}{}"attemptNumber":{attempt}}}"#, ids.concat(), kinds.concat())
     });
@@ -178,6 +182,15 @@ async fn assert_acknowledged_and_retrievable(name: &str, text: &str, mut bodies:
     // Anyone can get a token signed by X's handshake, so its signature authenticates nothing.
     if let Some(handshake) = preset_route(name, "").handshake {
         bodies.retain(|body| crate::handshake::may_deliver(&handshake, body));
+    }
+    // If the time of signing is in the body, only an object that has it is authentic.
+    if let Verification::Signature { scheme, .. } = preset_route(name, "").verification
+        && let Some(TimestampLocation::Pointer(pointer)) = scheme.timestamp.map(|rule| rule.location)
+    {
+        bodies.retain(|body| body.starts_with(br#"{"id":"#));
+        for body in &mut bodies {
+            *body = [format!(r#"{{"{}":{},"#, &pointer[1..], NOW.as_millis()).as_bytes(), &body[1..]].concat();
+        }
     }
     let provider = Provider::start(name, text).await;
     for (index, body) in bodies.iter().enumerate() {

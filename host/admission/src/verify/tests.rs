@@ -211,6 +211,10 @@ fn verifies_raw_body_bytes() {
     for body in ["", "\u{feff}{}", "{}\r\n", "a\0b", "\u{2028}😀", "payload=%7B%22a%22%3A1%7D", "{ \"a\" : 1e21 }"] {
         for name in signed_presets() {
             let mut case = Case::signed(name);
+            // The body of such a request has to be JSON with a time.
+            if matches!(case.scheme().timestamp, Some(TimestampRule { location: TimestampLocation::Pointer(_), .. })) {
+                continue;
+            }
             case.body = body.into();
             case.sign();
             assert_eq!(case.verify(), Ok(()), "{name} {body:?}");

@@ -137,8 +137,10 @@ fn set_timestamp(scheme: &SignatureScheme, fixture: &mut Fixture<'_>, now: Times
         }
         Some(TimestampLocation::Pointer(pointer)) => {
             let mut body: Value = serde_json::from_slice(&fixture.body).context("the fixture's body is not JSON")?;
-            let field = body.pointer_mut(pointer).with_context(|| format!("the fixture's body has no `{pointer}`"))?;
-            *field = time.into();
+            let missing = || format!("the fixture's body has no object for `{pointer}`");
+            let (parent, name) = pointer.rsplit_once('/').with_context(missing)?;
+            let object = body.pointer_mut(parent).and_then(Value::as_object_mut).with_context(missing)?;
+            object.insert(name.replace("~1", "/").replace("~0", "~"), time.into());
             fixture.body = Bytes::from(serde_json::to_vec(&body)?);
         }
         // A field is part of the signature header, which `signature_header` writes.

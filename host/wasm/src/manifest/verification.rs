@@ -86,11 +86,11 @@ struct RawTimestamp {
     /// Field of the signature header that holds the timestamp.
     field: Option<String>,
     pointer: Option<Pointer>,
-    /// Defaults to `seconds`.
+    /// Unit of a number. Defaults to `seconds`. An RFC 3339 time needs none.
     unit: Option<TimestampUnit>,
     /// Maximum difference from the host's clock.
     #[serde(default = "default::<300>")]
-    #[schemars(range(min = 1, max = 86_400))]
+    #[schemars(range(min = 1, max = 604_800))]
     window_seconds: u32,
 }
 
