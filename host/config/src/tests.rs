@@ -237,6 +237,7 @@ fn kubernetes_service_variables_produce_one_warning() {
     }
 }
 
+// OBS-3
 #[test]
 fn no_key_echoes_a_credential() {
     let sections = properties(&SCHEMA).map(|(name, schema)| match schema["additionalProperties"].is_object() {
@@ -246,16 +247,23 @@ fn no_key_echoes_a_credential() {
     for (section, schema) in sections {
         let required = match section.as_str() {
             "destinations.a" => "url = 'https://a.example'",
+            "forward.a" => "verify = 'github'\nto = ['a']",
             _ => "",
         };
         for (key, _) in properties(schema) {
-            let required = if required.starts_with(key) { "" } else { required };
-            for value in ["'https://u:hunter2@a'", "['https://u:hunter2@a']", "'whsec_hunter2='", "'hunter2", "hunter2"]
-            {
+            let required = Vec::from_iter(required.lines().filter(|line| !line.starts_with(key))).join("\n");
+            let formatted = ["'https://u:hunter2@a'", "['https://u:hunter2@a']", "'whsec_hunter2='"];
+            let long = format!("['{}']", "hunter2! ".repeat(20));
+            let plain = ["'hunter2'", "['hunter2']", "'My hunter2!'", "['My `hunter2`!']", &long];
+            for value in formatted.into_iter().chain(plain).chain(["'hunter2", "hunter2"]) {
                 let error = load(&format!("[{section}]\n{required}\n{key} = {value}\n"), &[]).err();
                 assert!(!format!("{error:?}").contains("hunter2"), "{error:?}");
             }
         }
+    }
+    for variable in ["FOREBAY_TENANTS", "FOREBAY_PUBLISH_ALLOW_NETWORKS"] {
+        let error = load("", &[(variable, "My hunter2!")]).unwrap_err().to_string();
+        assert!(!error.contains("hunter2"), "{error}");
     }
 }
 
@@ -307,13 +315,13 @@ fn checks_cross_key_constraints() {
         &[],
         expect![[r#"
             invalid configuration:
-              forebay.toml line 1: `tenants` is invalid: `A` is not a valid tenant name: use 1-62 characters (a-z, 0-9, `-`, `_`) starting with a letter or digit
-              forebay.toml line 1: `tenants` contains `a` twice
+              forebay.toml line 1: `tenants` is invalid: entry 2 is not a valid tenant name: use 1-62 characters (a-z, 0-9, `-`, `_`) starting with a letter or digit
+              forebay.toml line 1: `tenants` contains entry 1 twice
               forebay.toml line 4: `intake.body_max_mib` must not exceed a quarter of `memory.buffers_mib`
               forebay.toml line 8: `admin.listen` must differ from `intake.listen`
               forebay.toml line 10: `inbound.retry_initial_ms` must not exceed `inbound.retry_max_ms`
-              forebay.toml line 13: `publish.allow_networks` contains `10.0.0.1`, which is not a CIDR network such as 10.20.0.0/16 or fd00::/8
-              forebay.toml line 13: `publish.allow_networks` contains `10.0.0.0/33`, which is not a CIDR network such as 10.20.0.0/16 or fd00::/8"#]],
+              forebay.toml line 13: `publish.allow_networks` contains entry 2, which is not a CIDR network such as 10.20.0.0/16 or fd00::/8
+              forebay.toml line 13: `publish.allow_networks` contains entry 3, which is not a CIDR network such as 10.20.0.0/16 or fd00::/8"#]],
     );
 }
 
@@ -369,7 +377,7 @@ fn permanent_statuses_accepts_only_failures() {
     );
     for invalid in ["200", "600", "soon", "-1"] {
         let error = load_statuses(&format!("['404', '{invalid}']")).unwrap_err().to_string();
-        assert!(error.contains(&format!("`destinations.crm.permanent_statuses` contains `{invalid}`")), "{error}");
+        assert!(error.contains("`destinations.crm.permanent_statuses` contains entry 2"), "{error}");
     }
 }
 
@@ -621,7 +629,7 @@ fn forward_errors_name_the_keys_of_the_table() {
         &[],
         expect![[r#"
             invalid configuration:
-              forebay.toml line 3: `forward.a.to` contains `x` twice
+              forebay.toml line 3: `forward.a.to` contains entry 1 twice
               forebay.toml line 7: `forward.b.types` cannot match, because events of `b` have no type: remove `types`
               forebay.toml line 11: `forward.c.order_by` must be a JSON pointer such as `/data/id`, with `~0` for `~` and `~1` for `/` in a name
               forebay.toml line 12: `forward.D` is invalid: `forward-D` is not a valid pack name: use 1-63 characters (a-z, 0-9, `-`, `_`) starting with a letter or digit"#]],

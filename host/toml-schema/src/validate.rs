@@ -14,6 +14,8 @@ use crate::schema::{SOCKET_ADDRESS, choices, properties, strings, variants};
 const SIMILARITY_MIN: f64 = 0.8;
 /// Longer names get no suggestion. The similarity takes time for each pair of characters.
 const SIMILAR_BYTES_MAX: usize = 64;
+/// The description of a boolean, which sorts after all others.
+const BOOLEAN: &str = "true or false";
 
 /// Reports every violation of `schema` in the `value` at `path`, and returns whether the value is still usable.
 ///
@@ -86,7 +88,13 @@ fn describe_mismatch(schema: &Value, value: &Value) -> String {
     expected.dedup();
     let suggestion = value.as_str().and_then(|text| closest(text, &choices));
     let hint = suggestion.map(|choice| format!("; did you mean `{choice}`?")).unwrap_or_default();
-    format!("must be {}{hint}", expected.join(" or "))
+    // The two values of a boolean join the list of alternatives.
+    let booleans = if expected.pop_if(|last| last == BOOLEAN).is_some() { &["true", "false"][..] } else { &[] };
+    let forms = Vec::from_iter(booleans.iter().copied().chain(expected.iter().map(String::as_str)));
+    match forms.split_last() {
+        Some((last, others)) if !others.is_empty() => format!("must be {} or {last}{hint}", others.join(", ")),
+        _ => format!("must be {}{hint}", forms.concat()),
+    }
 }
 
 /// Checks the type and bounds of `value`, but not its children.
@@ -109,17 +117,24 @@ fn accepts(schema: &Value, value: &Value) -> bool {
 }
 
 fn describe(schema: &Value, choices: &[&str]) -> String {
-    let entries = |min: &str, max: &str| {
-        schema.get(max).map(|max| format!(" with {} to {max} entries", schema[min].as_u64().unwrap_or(0)))
+    let count = |min: &str, max: &str| {
+        schema.get(max).map(|max| match schema[min].as_u64() {
+            Some(min @ 1..) => format!("{min} to {max} "),
+            _ => format!("at most {max} "),
+        })
     };
     match schema["type"].as_str().unwrap_or_default() {
-        "boolean" => "true or false".to_owned(),
+        "boolean" => BOOLEAN.to_owned(),
         "integer" => format!("an integer from {} to {}", schema["minimum"], schema["maximum"]),
-        "array" => {
-            let items = if schema["items"]["type"] == "string" { " of strings" } else { "" };
-            format!("an array{items}{}", entries("minItems", "maxItems").unwrap_or_default())
-        }
-        "object" => format!("a table{}", entries("minProperties", "maxProperties").unwrap_or_default()),
+        "array" => match count("minItems", "maxItems") {
+            count if schema["items"]["type"] == "string" => format!("an array of {}strings", count.unwrap_or_default()),
+            Some(count) => format!("an array of {count}entries"),
+            None => "an array".to_owned(),
+        },
+        "object" => match count("minProperties", "maxProperties") {
+            Some(count) => format!("a table of {count}entries"),
+            None => "a table".to_owned(),
+        },
         _ if !choices.is_empty() => format!("one of {}", choices.join(", ")),
         _ if schema["format"] == SOCKET_ADDRESS => {
             "an IP address and port, such as 127.0.0.1:8080 or [::1]:8080".into()

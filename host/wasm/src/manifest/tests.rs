@@ -774,3 +774,10 @@ fn route_of_an_app_needs_a_signature_and_an_account() {
         assert!(error.to_string().contains(expected), "{keys}: {error}");
     }
 }
+
+#[test]
+fn value_of_the_wrong_type_lists_its_forms_plainly() {
+    let text = "name = 'p'\nversion = '1'\nflows = ['f']\ndestinations = [{ name = 'api', idempotent = '/search' }]";
+    let error = parse_manifest(text).unwrap_err().to_string();
+    assert!(error.ends_with("must be true, false or an array of at most 64 strings"), "{error}");
+}

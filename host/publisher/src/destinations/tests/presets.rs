@@ -115,7 +115,7 @@ fn mistakes_name_their_key() {
         (rules(json!({"means": "refused"})), "response_rules[0].statuses` is missing"),
         (rules(json!({"statuses": [200], "pointer": "a", "means": "refused"})), "response_rules[0]` needs a `pointer`"),
         (json!({"preset": "stripe", "idempotent": ["search"]}), "idempotent` contains `search`: expected a path"),
-        (json!({"preset": "stripe", "idempotent": "yes"}), "idempotent` must be an array of strings"),
+        (json!({"preset": "stripe", "idempotent": "yes"}), "idempotent` must be true, false or an array of"),
         (headers("Authorization"), "use a `credential` instead"),
         (headers("host"), "headers.host` is reserved"),
         (headers("forebay_tenant"), "is reserved"),
