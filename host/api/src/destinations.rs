@@ -36,6 +36,9 @@ pub struct DestinationStatus {
     pub version: Option<u64>,
     /// Effective settings, or null if the destination is unusable.
     pub settings: Option<DestinationSettings>,
+    /// The keys that are stored through the API, if this host does not use them. The URL is redacted as in `settings`.
+    #[schema(value_type = Option<Object>)]
+    pub stored_settings: Option<BTreeMap<String, serde_json::Value>>,
     /// Reason why this host does not use the settings stored through the API, if any.
     pub error: Option<String>,
     /// Tenants for which this host has no usable secret for the destination.

@@ -339,7 +339,9 @@ fn format_destination(destination: &DestinationStatus) -> String {
             ("weight", Some(&settings.weight)),
         ]);
     }
+    let stored = destination.stored_settings.as_ref().map(|keys| json!(keys));
     pairs.extend_from_slice(&[
+        ("stored", optional(&stored)),
         ("pending", optional(&pending)),
         ("created", optional(&destination.created_at)),
         ("changed", optional(&destination.changed_at)),

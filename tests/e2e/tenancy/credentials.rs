@@ -207,7 +207,7 @@ mod smoke {
 
         let keys = host.deployment.host.secrets.join("credentials.key");
         std::fs::write(&keys, format!("{}\n{}", "n".repeat(32), std::fs::read_to_string(&keys)?))?;
-        assert!(cli(&host, "credential rekey --json", "").await?.contains(r#""rekeyed":2"#));
+        assert!(cli(&host, "credential rekey --json", "").await?.contains(r#""rekeyed":3"#));
         host.stop().await?;
         for file in [host.deployment.host.data.join("forebay.sqlite"), host.deployment.host.log.clone()] {
             assert!(!String::from_utf8_lossy(&std::fs::read(&file)?).contains(KEY), "{}", file.display());

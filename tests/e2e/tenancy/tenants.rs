@@ -165,6 +165,71 @@ async fn pending_messages_wait_after_their_binding_went_with_its_destination() -
     Ok(())
 }
 
+// ACC-3
+#[tokio::test(flavor = "multi_thread")]
+async fn rate_limit_of_a_binding_leaves_its_url_alone() -> Result<()> {
+    let host = Harness::start(&[]).await?;
+    let message = send_while_bound(&host).await?;
+    assert!(run(&host, "destination bind crm --tenant demo --rate-limit 5/s")?["url"].is_string());
+    host.admin().post("/api/v1/messages?tenant=demo", json!({"destination": "crm", "body": 2})).await?;
+    assert_eq!(received(&host, 1).await?, ["/own"]);
+
+    run(&host, "destination bind crm --tenant demo --delete")?;
+    assert_fails(&host, "destination bind crm --tenant demo --rate-limit 5/s", "messages were pending");
+    assert_waits_for_a_binding(&host, &message).await?;
+    let binding = run(&host, "destination bind crm --tenant demo --url= --rate-limit 5/s")?;
+    assert!(binding["url"].is_null() && binding["rate_limit"].is_string(), "{binding}");
+    assert_eq!(received(&host, 2).await?, ["/own", "/shared"]);
+    Ok(())
+}
+
+// ACC-3
+#[tokio::test(flavor = "multi_thread")]
+async fn bound_url_gets_no_signature_of_the_shared_secret() -> Result<()> {
+    let host = Harness::start(&[]).await?;
+    let sink = host.sink.address();
+    std::fs::write(host.deployment.host.secrets.join("crm"), DESTINATION_SECRET)?;
+    run(&host, &format!("destination set crm url=http://{sink}/shared secret=crm"))?;
+    run(&host, &format!("destination bind crm --tenant demo --url http://{sink}/own"))?;
+    let sent = host.admin().post("/api/v1/messages?tenant=demo", json!({"destination": "crm", "body": 1})).await?;
+    assert_eq!(sent.status, 202);
+    let id = host.admin().get("/api/v1/messages").await?["items"][0]["id"].as_str().context("no ID")?.to_owned();
+    let message = async || Ok(host.admin().get(&format!("/api/v1/messages/{id}")).await?.to_string());
+    let is_refused = |message: &String| message.contains("secret set crm --tenant demo");
+    wait::until("it is tried", message, |message| is_refused(message) || !host.sink.received().is_empty()).await?;
+    assert!(host.sink.received().is_empty());
+    run_with_input(&host, "secret set crm --tenant demo", SIGNING_SECRET)?;
+    assert_eq!(received(&host, 1).await?, ["/own"]);
+    Ok(())
+}
+
+// CRD-2
+#[tokio::test(flavor = "multi_thread")]
+async fn url_of_a_binding_is_stored_encrypted() -> Result<()> {
+    const PATH: &str = "/the-token-of-a-hook";
+    let mut host = Harness::start(&[]).await?;
+    run(&host, &format!("destination bind sink --tenant demo --url http://{}{PATH}", host.sink.address()))?;
+    host.stop().await?;
+    for file in ["forebay.sqlite", "forebay.sqlite-wal"] {
+        let bytes = std::fs::read(host.deployment.host.data.join(file)).unwrap_or_default();
+        assert!(!String::from_utf8_lossy(&bytes).contains(PATH), "{file}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn invalid_destination_shows_what_is_stored() -> Result<()> {
+    let mut host = Harness::start(&[]).await?;
+    run(&host, &format!("destination set crm url=http://{}/token in_flight_messages=777", host.sink.address()))?;
+    host.stop().await?;
+    host.deployment.host.env.push(("FOREBAY_PUBLISH_IN_FLIGHT_MAX", "1024".to_owned()));
+    host.restart().await?;
+    let shown = run(&host, "destination show crm")?;
+    assert!(shown["error"].is_string() && !shown.to_string().contains("/token"), "{shown}");
+    assert_eq!(shown["stored_settings"]["in_flight_messages"], 777, "{shown}");
+    Ok(())
+}
+
 // TEN-3
 #[tokio::test(flavor = "multi_thread")]
 async fn own_destination_reaches_nothing_of_the_operator() -> Result<()> {

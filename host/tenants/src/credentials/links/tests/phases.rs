@@ -231,7 +231,8 @@ async fn another_host_finishes_an_abandoned_revocation() {
     let mut world = World::with_flows().await;
     world.connect_as("ada", "a1", json!([])).await;
     let mut hanging = Sink::start(|_| SinkResponse::Hang).await;
-    let revoke_at = |sink: &Sink| json!({"revoke_url": format!("http://{}/", sink.address)});
+    let token_url = format!("http://{}/token", world.provider.address);
+    let revoke_at = |sink: &Sink| json!({"revoke_url": format!("http://{}/", sink.address), "token_url": token_url});
     world.patch("", revoke_at(&hanging), OPERATOR).await.unwrap();
     tokio::select! {
         () = world.remove("ada", Removal::Forced) => panic!("the provider should not have responded"),
