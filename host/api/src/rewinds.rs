@@ -1,7 +1,7 @@
 //! Types for rewinds, and for the hold that follows a restore.
 //!
-//! A *rewind* is the loss of the database's latest commits. The *hold* stops delivery and flows on all hosts until an
-//! operator releases it, so that work that had already been done is not repeated unchecked. `GET /api/v1/stats` returns
+//! A *rewind* is the loss of the database's latest commits. The *hold* stops the work that it has brought back, or
+//! all work, until an operator releases it, so that nothing is repeated unchecked. `GET /api/v1/stats` returns
 //! [`Rewinds`], and the readiness check reports its [`findings`](Rewinds::findings).
 
 use forebay_core::health::Finding;
@@ -14,12 +14,24 @@ use utoipa::ToSchema;
 #[apply(response!)]
 #[derive(Default)]
 pub struct Rewinds {
-    /// Whether delivery and flows are held on all hosts. Webhooks and messages are still accepted.
+    /// Whether an operator holds all delivery and flows. Webhooks and messages are still accepted.
     pub held: bool,
-    /// Whether API tokens are refused, because a restore may have brought back revoked ones. `admin.token` still works.
+    /// The work that a rewind has brought back, until an operator releases it. New work does not wait for that.
+    pub restored: Option<HeldWork>,
+    /// Whether the API tokens from before a rewind are refused, because it may have undone their revocation.
+    /// `admin.token` and newer tokens work.
     pub tokens_suspended: bool,
     /// The latest rewinds, oldest first.
     pub items: Vec<Rewind>,
+}
+
+/// What was unfinished when a rewind was recorded, and may have been carried out or cancelled in the lost commits.
+#[apply(response!)]
+pub struct HeldWork {
+    /// Number of runs. `GET /api/v1/runs` lists those that remain, given `stuck`.
+    pub runs: u64,
+    /// Number of messages, including timers and the queued requests of those runs.
+    pub messages: u64,
 }
 
 /// A loss of commits, as when a backup is restored or a lagging replica is promoted.
@@ -44,13 +56,13 @@ pub struct Rewind {
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RewindsUpdate {
-    /// Holds or releases delivery and flows.
+    /// `true` holds all delivery and flows. `false` releases them, and also the work that a rewind has brought back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub held: Option<bool>,
     /// Acknowledges the rewind with this number.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub acknowledge: Option<u64>,
-    /// Accepts API tokens again after a restore. First revoke those that were revoked since the backup.
+    /// Accepts the API tokens from before a rewind again. First repeat the revocations that it has lost.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub resume_tokens: bool,
 }
@@ -61,6 +73,11 @@ impl Rewinds {
         self.items.iter().filter(|rewind| !rewind.acknowledged)
     }
 
+    /// Returns `true` if any work waits for an operator's release.
+    pub fn holds_work(&self) -> bool {
+        self.held || self.restored.is_some()
+    }
+
     /// Returns warnings for the hold, for suspended tokens and for each rewind that has not been acknowledged.
     pub fn findings(&self) -> Vec<Finding> {
         let mut findings = Vec::from_iter(self.open().map(Rewind::finding));
@@ -68,9 +85,17 @@ impl Rewinds {
             let detail = "delivery and flows are held on all hosts, while webhooks are accepted";
             let remedy = "cancel the runs and messages that must not be repeated, then `forebay rewind --release`";
             findings.push(Finding::warning("hold", detail).with_remedy(remedy));
+        } else if let Some(HeldWork { runs, messages }) = self.restored {
+            let detail = format!(
+                "work from before the rewind is held, because it may have been done or cancelled (runs: {runs}, \
+                 messages and timers: {messages}); new work goes on"
+            );
+            let remedy = "cancel what must not be repeated (`forebay run list --stuck`, `forebay message show`), then \
+                          `forebay rewind --release`";
+            findings.push(Finding::warning("hold", detail).with_remedy(remedy));
         }
         if self.tokens_suspended {
-            let detail = "only `admin.token` works, because the restore may have undone revocations";
+            let detail = "API tokens from before the rewind are refused, because it may have undone revocations";
             let remedy = "review `forebay token show`, then `forebay rewind --resume-tokens`";
             findings.push(Finding::warning("tokens", detail).with_remedy(remedy));
         }

@@ -27,25 +27,24 @@ Examples:
   forebay backup --data /var/lib/forebay /backup/monday.sqlite";
 
 pub(super) const RESTORE_HELP: &str = "\
-The host must be stopped. The backup is verified first, and the old store is kept in a subdirectory. Secrets are not \
-touched. Messages that were pending in the backup are sent again, and API tokens are refused until you have \
-reviewed them and run `forebay rewind --resume-tokens`. The \
-interval that is lost is reported until you acknowledge it with `forebay rewind`.
+The host must be stopped. The backup and its blobs are verified against their checksums first, and the old store is \
+kept in a subdirectory. Secrets are not touched. \
+The backup's unfinished runs and messages are held, and its API tokens are refused, until you have reviewed \
+them and run `forebay rewind --release --resume-tokens`. New work goes on. The interval that is lost is reported until \
+you acknowledge it with `forebay rewind`.
 
-If you restore a database server or a disk with other tools, run this with --hold and without a file, before any host \
-starts.
+If you restore a database server or a disk with other tools, run this without a file, before any host starts.
 
 Examples:
-  forebay restore --hold --data /var/lib/forebay /backup/monday.sqlite
-  forebay restore --hold --config /etc/forebay.toml";
+  forebay restore --data /var/lib/forebay /backup/monday.sqlite
+  forebay restore --config /etc/forebay.toml";
 
 /// Arguments for `forebay restore`.
 #[derive(Debug, Args)]
 pub(super) struct RestoreArguments {
     /// Backup file; omit it if other tools have restored the database
-    #[arg(required_unless_present = "hold")]
     file: Option<PathBuf>,
-    /// Accept webhooks, but run and send nothing until `forebay rewind --release`
+    /// Hold new work too: accept webhooks, but run and send nothing until `forebay rewind --release`
     #[arg(long)]
     hold: bool,
     #[command(flatten)]
@@ -88,8 +87,6 @@ pub(super) async fn backup(Arguments { file, store }: Arguments) -> Result<(), C
 }
 
 pub(super) async fn restore(RestoreArguments { file, hold, store }: RestoreArguments) -> Result<(), CliError> {
-    // The restored database has forgotten what was sent after the backup. A hold stops all runs and deliveries, so that
-    // an operator can look before any of that is repeated.
     let after = if hold { AfterRestore::Hold } else { AfterRestore::Continue };
     let env = Env::system();
     let Some(file) = file else {
@@ -123,7 +120,7 @@ pub(super) async fn restore(RestoreArguments { file, hold, store }: RestoreArgum
 fn embedded(store: &StoreArguments) -> Result<&Path, CliError> {
     if store.database_url()?.is_some() {
         let message = "the store is on a database server: use its own tools, such as pg_dump or mysqldump, and after a \
-                       restore run `forebay restore --hold` without a file";
+                       restore run `forebay restore` without a file";
         return Err(CliError::Usage(message.to_owned()));
     }
     Ok(&store.data)

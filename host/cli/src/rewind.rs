@@ -1,11 +1,8 @@
 //! `forebay rewind`: shows and acknowledges what the database has lost, and holds or releases work.
 //!
 //! A *rewind* is the loss of the database's latest commits, as after a restore or a failover to a lagging replica.
-//! During a *hold*, hosts accept input but run and send nothing, so that the operator can first review what would be
-//! repeated.
-//!
-//! A restore also brings back the API tokens that were revoked after the backup. Hosts therefore refuse all API tokens
-//! until the operator resumes them, with the admin token from the configuration.
+//! Hosts then *hold* the work that was unfinished, and refuse the API tokens that existed, so that the operator can first
+//! repeat the cancellations and revocations that were lost. The operator can also hold all other work.
 
 use clap::Args;
 use forebay_api as api;
@@ -16,12 +13,12 @@ use super::exit::CliError;
 
 const HELP: &str = "\
 After a restore, or a failover that lost commits, this shows the interval that providers and applications must resend. \
-It is reported until you acknowledge it. During a hold, all hosts accept input, but run and send nothing. \
-Other hosts can take a few seconds to notice it.
+It is reported until you acknowledge it. The runs and messages from before it are held until you release them, and \
+the API tokens from before it are refused until you resume them. New work goes on.
 
 Examples:
   forebay rewind
-  forebay rewind --release
+  forebay rewind --release --resume-tokens
   forebay rewind --acknowledge 1";
 
 /// Arguments for `forebay rewind`.
@@ -31,13 +28,13 @@ pub(super) struct Arguments {
     /// Stop reporting the rewind with this number
     #[arg(long, value_name = "NUMBER")]
     acknowledge: Option<u64>,
-    /// Hold delivery and flows
+    /// Hold all delivery and flows, including new work
     #[arg(long, conflicts_with = "release")]
     hold: bool,
-    /// Let delivery and flows continue
+    /// Let all held runs and messages continue; first cancel those that must not be repeated
     #[arg(long)]
     release: bool,
-    /// Accept API tokens again after a restore; first delete those that had been revoked
+    /// Accept the API tokens from before the rewind again; first delete those that had been revoked
     #[arg(long)]
     resume_tokens: bool,
     #[command(flatten)]

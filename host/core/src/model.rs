@@ -43,6 +43,7 @@ pub mod reading;
 pub mod record;
 pub mod redact;
 pub mod redraw;
+pub mod restored;
 pub mod retention;
 pub mod retry;
 pub mod role;

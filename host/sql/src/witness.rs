@@ -50,6 +50,19 @@ const ADVANCE: &str = "
 const CREATE_SLOTS: &str = "
     INSERT INTO commit_witness (writer, slot, latest) VALUES {batch} ON CONFLICT (writer, slot) DO NOTHING";
 
+/// The ID of a row in `writer` that marks a database as a backup, until a rewind is recorded in it. A host that finds it
+/// has been started on the backup without `forebay restore`.
+pub const BACKUP_MARK: i64 = -2;
+
+/// A slot that no connection has. Whoever records a rewind writes its number there for every writer, whose transactions
+/// then read it together with their other rows, at no cost until there is a rewind.
+pub const ANNOUNCEMENT_SLOT: u32 = 1 << 30;
+
+/// Writes the row of an [`ANNOUNCEMENT_SLOT`].
+pub const ANNOUNCE: &str = "
+    INSERT INTO commit_witness (writer, slot, latest) VALUES {batch}
+    ON CONFLICT (writer, slot) DO UPDATE SET latest = excluded.latest";
+
 /// Creates the row in which an open store records that it is alive. Each heartbeat updates it with a number from the
 /// sequence of commits (`beat`) and the time. After a rewind, the last surviving heartbeat shows when the loss began.
 pub const CREATE_WRITER: &str =
@@ -77,7 +90,7 @@ pub struct Witness {
     /// Start of what the recorded rewinds have lost, or [`Timestamp::MAX`] if there are none. This and `is_held` are
     /// copies of the database's record of rewinds, because a second rewind can lose that record.
     pub lost_since: Timestamp,
-    /// Whether delivery and flows were held for an operator to release, as they are after a rewind.
+    /// Whether an operator held all delivery and flows.
     pub is_held: bool,
     /// Number of the latest confirmed commit of each write connection.
     commits: Vec<u64>,
@@ -138,7 +151,7 @@ impl StoredCommits {
 
     /// Returns the number of the writer's latest commit, or `None` if the database does not know the writer.
     pub fn latest(&self) -> Option<u64> {
-        self.0.iter().map(|(_, latest)| *latest).max()
+        self.0.iter().filter(|(slot, _)| *slot != ANNOUNCEMENT_SLOT).map(|(_, latest)| *latest).max()
     }
 }
 
@@ -226,6 +239,8 @@ pub struct WitnessCheck {
 pub struct PendingCommit {
     slot: WitnessSlot,
     number: u64,
+    /// The number of the latest rewind that was announced to this writer when the transaction began, or 0.
+    pub announced_rewind: u64,
 }
 
 impl WitnessSlot {
@@ -281,13 +296,16 @@ impl WitnessCheck {
     /// cannot be read or verified.
     pub async fn seal(self, connection: &mut Connection<'_>) -> Result<PendingCommit, SqlError> {
         let Self { slot, expected } = self;
-        if let Some(expected) = expected
-            && !expected.is_in(&StoredCommits::decode(connection.opening_rows().await?)?)
-        {
-            connection.rollback().await?;
-            // A second look decides whether commits are really lost. If they are not, this transaction merely fails.
-            slot.verify(connection).await?;
-            return Err(SqlError::new(Class::Unavailable, "the server answered with outdated data"));
+        let mut announced_rewind = 0;
+        if let Some(expected) = expected {
+            let stored = StoredCommits::decode(connection.opening_rows().await?)?;
+            if !expected.is_in(&stored) {
+                connection.rollback().await?;
+                // A second look decides whether commits are really lost. If they are not, this transaction merely fails.
+                slot.verify(connection).await?;
+                return Err(SqlError::new(Class::Unavailable, "the server answered with outdated data"));
+            }
+            announced_rewind = stored.latest_in(ANNOUNCEMENT_SLOT);
         }
         let number = slot.witness.next_number();
         let advance = slot.advance(number, connection.has_changes().into());
@@ -297,7 +315,7 @@ impl WitnessCheck {
         } else {
             connection.buffer(advance);
         }
-        Ok(PendingCommit { slot, number })
+        Ok(PendingCommit { slot, number, announced_rewind })
     }
 }
 

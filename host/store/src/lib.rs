@@ -64,6 +64,8 @@ pub use catalog::resources::{
     TENANT_KIND, TOKEN_KIND,
 };
 pub use commit::request_shares::RequestShares;
+pub use commit::rewind::hold::HoldCursor;
+pub use commit::rewind::record::RewindRecord;
 pub use commit::rewind::restore::{AfterRestore, record_restore, restore};
 pub use commit::transaction::emitted::SendKey;
 pub use commit::transaction::feeds::{FeedSegment, FeedUpdate};
@@ -75,7 +77,7 @@ pub use delivery::messages::rejected::RejectedMessage;
 pub use delivery::messages::send::{SendItem, SendOutcome, SendRequest};
 pub use delivery::messages::sequencer::UNSEQUENCED;
 pub use delivery::messages::{
-    Admission, AdmissionRequest, AttemptTrace, CancelOutcome, OutcomeRecord, Payload, RedriveOutcome,
+    AFTER_RELEASE, Admission, AdmissionRequest, AttemptTrace, CancelOutcome, OutcomeRecord, Payload, RedriveOutcome,
     RescheduleOutcome, Resolution, ResolveOutcome,
 };
 pub use delivery::rate_limits::RateReservation;
@@ -261,6 +263,7 @@ impl Store {
         store.writer.spawn("store-activity", activity.run(peers, store.env.clone()));
         // The database may have been rewound while this host was stopped.
         store.rewinds().check_saved_witness().await?;
+        store.rewinds().check_for_backup().await?;
         Ok(store)
     }
 

@@ -169,9 +169,8 @@ impl ConnectionRunner {
         let mut failures = 0;
         while let Some(phase) = self.credentials.pending_phase(&id).transpose() {
             let result = match phase {
-                _ if self.tenants.is_on_hold() => {
-                    // After the database was restored or has lost commits, an operator can hold all work. That stops
-                    // the runs, so their timeout starts again after it.
+                Ok(phase) if self.is_held(&phase) => {
+                    // The hold stops the runs, so their timeout starts again after it.
                     watched = None;
                     env::sleep(POLL_INTERVAL).await;
                     Ok(())
@@ -190,6 +189,14 @@ impl ConnectionRunner {
             env::sleep(POLL_INTERVAL).await;
         }
         id
+    }
+
+    /// Returns `true` if an operator holds all work, or the runs of `phase` are held because a rewind has brought them
+    /// back (REW-8, REW-10).
+    fn is_held(&self, phase: &PendingPhase) -> bool {
+        let runs = phase.runs.as_deref().unwrap_or_default();
+        let restored = self.tenants.restored_work();
+        self.tenants.is_on_hold() || restored.is_some_and(|restored| runs.iter().any(|run| restored.covers(run.time())))
     }
 
     /// Returns how much of their timeout the runs of `phase` have used. The measurement in `watched` starts again with

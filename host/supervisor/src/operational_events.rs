@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_admission::Apps;
-use forebay_api::{CredentialState, Rewind};
+use forebay_api::{CredentialState, Rewind, Rewinds};
 use forebay_core::lanes::BlockReason;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{NewMessage, type_header};
@@ -86,7 +86,7 @@ impl OperationalEvents {
         if pending.incidents.is_empty() {
             return Ok(());
         }
-        let rewinds = self.store.rewinds().list().await?.items;
+        let rewinds = self.store.rewinds().list().await?;
         let now = self.env.now();
         // Reporting a problem of the lane that carries these reports would only add to it. The incidents are sorted by
         // kind, so each chunk below becomes one message.
@@ -111,7 +111,7 @@ impl OperationalEvents {
             }
         }
         if !drops.is_empty() {
-            let messages = vec![self.message(&mut Vec::from_iter(&drops), &[], now)];
+            let messages = vec![self.message(&mut Vec::from_iter(&drops), &Rewinds::default(), now)];
             let items = vec![SendItem { key: None, messages }];
             if !self.store.incidents().announce(SendRequest { tenant: self.options.tenant.clone(), items, now }).await?
             {
@@ -170,7 +170,7 @@ impl OperationalEvents {
             && key.subject == self.options.destination.as_str()
     }
 
-    fn message(&self, incidents: &mut [Incident<'_>], rewinds: &[Rewind], now: Timestamp) -> NewMessage {
+    fn message(&self, incidents: &mut [Incident<'_>], rewinds: &Rewinds, now: Timestamp) -> NewMessage {
         let id = MessageId::new(now, self.env.id_entropy());
         let destination = self.options.destination.clone();
         let body = body(incidents, rewinds, now).to_string();
@@ -191,7 +191,7 @@ fn item((key, occurrences): &Incident<'_>, field: &str) -> Value {
 }
 
 /// Describes one or more incidents of the same kind, largest first.
-fn body(incidents: &mut [Incident<'_>], rewinds: &[Rewind], now: Timestamp) -> Value {
+fn body(incidents: &mut [Incident<'_>], rewinds: &Rewinds, now: Timestamp) -> Value {
     incidents.sort_by_key(|(_, occurrences)| Reverse(occurrences.count));
     let IncidentKey { kind, tenant, subject } = incidents[0].0;
     let (title, field, command) = match kind {
@@ -213,10 +213,14 @@ fn body(incidents: &mut [Incident<'_>], rewinds: &[Rewind], now: Timestamp) -> V
     let mut data = json!({"count": count, "items_omitted": incidents.len() - items.len(), "items": items});
     let mut text = format!("{title}: {count} ({field} {subject}{owner}{others}).");
     // A report of rewinds also names the period whose commits the latest `count` of them have lost.
-    let reported = rewinds.iter().rev().take(if *kind == IncidentKind::Rewind { count as usize } else { 0 });
+    let reported = rewinds.items.iter().rev().take(if *kind == IncidentKind::Rewind { count as usize } else { 0 });
     if let Some((since, until)) = Rewind::span(reported) {
         data["lost"] = json!({"since": since, "until": until});
         text = format!("{text} Have everything from {since} to {until} resent.");
+        data["held"] = json!(rewinds.restored);
+        if rewinds.restored.is_some() {
+            text.push_str(" The work from before it is held until you release it.");
+        }
     }
     json!({
         "type": <&str>::from(kind),
@@ -236,7 +240,11 @@ mod tests {
         let since = Timestamp::default();
         let key = |count| IncidentKey::new(IncidentKind::DeadMessage, format!("t{count}"), "crm");
         let all: Vec<_> = (1..=100).map(|count| (key(count), Occurrences { count, since, example: None })).collect();
-        let body = body(&mut all.iter().map(|(key, occurrences)| (key, occurrences)).collect::<Vec<_>>(), &[], since);
+        let body = body(
+            &mut all.iter().map(|(key, occurrences)| (key, occurrences)).collect::<Vec<_>>(),
+            &Rewinds::default(),
+            since,
+        );
         assert!(
             body["text"].as_str().unwrap().starts_with("Failed messages: 5050 (destination crm in t100, and 99 more)")
         );

@@ -86,6 +86,8 @@ struct Tick {
     /// When the tenant's own period was last changed.
     changed_at: Option<Timestamp>,
     at: Timestamp,
+    /// See [`SchedulePlanner::holds`]. The release changes this, so that the tick no longer counts as handled.
+    is_held: bool,
 }
 
 impl Tick {
@@ -224,6 +226,7 @@ impl ScheduleRunner {
                         cadence: plan.cadence.to_string(),
                         changed_at: plan.own.changed_at,
                         at,
+                        is_held: planner.holds(&plan, at),
                     });
                 }
             }
@@ -241,6 +244,7 @@ impl ScheduleRunner {
         let mut recorded = Vec::new();
         for tick in ticks {
             match schedules.get(&tick.schedule) {
+                Some(status) if tick.is_held && tick.fires(status) => continue,
                 Some(status) if tick.fires(status) => webhooks.push(self.store.work().enqueue(self.webhook(tick))),
                 Some(status) if tick.is_recorded(&status.last, self.env.now()) => continue,
                 // The schedule is new, or this tick must not fire. The tick is only recorded, so that the schedule

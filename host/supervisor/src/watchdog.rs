@@ -410,5 +410,6 @@ fn is_tick_overdue(last: &LastTick, active: &[ActiveGeneration], planner: &Sched
     let Some(generation) = active.iter().find(|generation| generation.pack == schedule.pack) else { return false };
     let Some(declared) = generation.manifest.schedule(&schedule.name) else { return false };
     let plan = planner.plan(schedule, declared);
-    plan.state == ScheduleState::Active && plan.latest_tick(now) > Some(*tick)
+    plan.state == ScheduleState::Active
+        && plan.latest_tick(now).is_some_and(|at| at > *tick && !planner.holds(&plan, at))
 }

@@ -20,7 +20,7 @@ use forebay_core::health::{Finding, abbreviate};
 use forebay_core::model::names::TenantName;
 use forebay_core::model::storage::{QuotaLevel, StorageQuota};
 use forebay_core::model::tenant::TenantState;
-use forebay_store::StoreError;
+use forebay_store::{HoldCursor, StoreError};
 use metrics::gauge;
 use tokio_util::sync::CancellationToken;
 
@@ -45,7 +45,7 @@ struct Cursors {
 }
 
 impl ResourceCache {
-    /// Keeps the tenants' levels current, and resumes the runs whose postponement has ended, until `stop` is cancelled.
+    /// Keeps the tenants' levels current, and resumes the work whose postponement or hold has ended, until `stop` is cancelled.
     pub async fn run_quotas(self: Arc<Self>, stop: CancellationToken) {
         let measure = async {
             let mut cursors = Cursors::default();
@@ -77,7 +77,18 @@ impl ResourceCache {
                 self.store.pause(POLL_INTERVAL).await;
             }
         };
-        stop.run_until_cancelled(async { tokio::join!(measure, resume) }).await;
+        let restored = async {
+            let mut cursor = HoldCursor::default();
+            loop {
+                match self.store.rewinds().review_hold(&mut cursor, self.env.now()).await {
+                    Ok(true) => continue,
+                    Ok(false) => {}
+                    Err(error) => tracing::warn!(%error, "failed to hold or release restored work; will retry"),
+                }
+                self.store.pause(POLL_INTERVAL).await;
+            }
+        };
+        stop.run_until_cancelled(async { tokio::join!(measure, resume, restored) }).await;
     }
 
     /// Returns a warning if any tenant is near its quota or over it.

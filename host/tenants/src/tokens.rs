@@ -6,11 +6,13 @@
 use std::collections::HashMap;
 
 use data_encoding::HEXLOWER;
-use forebay_api::{RevokedToken, Rewinds, Token};
+use forebay_api::{RevokedToken, Token};
 use forebay_core::model::names::{TenantName, TokenName};
 use forebay_core::model::role::Role;
 use forebay_core::model::time::Timestamp;
-use forebay_store::{REWINDS_KIND, Resource, ResourceChange, ResourceKey, ResourceOp, ResourceOutcome, TOKEN_KIND};
+use forebay_store::{
+    REWINDS_KIND, Resource, ResourceChange, ResourceKey, ResourceOp, ResourceOutcome, RewindRecord, TOKEN_KIND,
+};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -60,14 +62,17 @@ impl ResourceCache {
         (sha256 == presented.sha256 && has_tenant).then_some(token)
     }
 
-    /// Returns `true` if all stored tokens must be refused, because the database has been restored from a backup.
+    /// Returns `true` if a stored token must be refused until an operator has reviewed it (REW-9).
     ///
-    /// A restore brings back the tokens that were revoked after the backup. Only the configured admin token therefore
-    /// works until an operator has reviewed them (REW-9). The flag is in the record of *rewinds*, which are losses of
-    /// the database's latest commits. If that record is unreadable, tokens are refused too.
-    pub fn are_tokens_suspended(&self) -> bool {
+    /// A *rewind*, the loss of the database's latest commits, brings back the tokens that those have revoked.
+    pub fn is_token_suspended(&self, presented: &PresentedToken) -> bool {
+        self.get(&presented.key).is_some_and(|token| self.ask_rewinds(|record| record.suspends(&token.resource)))
+    }
+
+    /// Asks the record of rewinds whether something must be refused. If that record is unreadable, it must.
+    pub(crate) fn ask_rewinds(&self, refuses: impl FnOnce(&RewindRecord) -> bool) -> bool {
         let Some(entry) = self.get(&ResourceKey::new(REWINDS_KIND, None, REWINDS_KIND)) else { return false };
-        entry.derived(Entry::parse::<Rewinds>).map_or(true, |rewinds| rewinds.tokens_suspended)
+        entry.derived(Entry::parse::<RewindRecord>).map_or(true, |record| refuses(&record))
     }
 
     /// Lists tokens.

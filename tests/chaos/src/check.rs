@@ -23,7 +23,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use self::rollback::Window;
+use self::rollback::{HELD_OPERATIONS, Restored, Window};
 use self::steps::FaultTimes;
 pub(crate) use self::writes::ANSWERED_WRITES;
 use self::writes::{Allowances, RETRIED_WRITES};
@@ -95,11 +95,12 @@ const DEPLOY_COUNTS: [&str; 6] = [
 ];
 
 /// The further counts of a simulation, over all of its seeds.
-const SIMULATION_COUNTS: [&str; 12] = [
+const SIMULATION_COUNTS: [&str; 13] = [
     families::MOVED_ROUNDS,
     families::STAYING_CHILDREN,
     families::DRAINED_CHILDREN,
     KEPT_KEYS,
+    HELD_OPERATIONS,
     OUTLASTED_TIMEOUTS,
     "bulk flows",
     "flows without steps",
@@ -145,6 +146,8 @@ pub(crate) enum Violation {
     Resent,
     /// A write that is not safe to repeat was sent again, although it may have been carried out.
     UnsafeRepeat,
+    /// Work that a rewind has brought back had an effect before the operator released it.
+    NotHeld,
     /// An effect that no client asked for.
     Phantom,
     /// Work stalled while all hosts were ready.
@@ -190,6 +193,7 @@ impl Violation {
             Self::Phantom => "ADM-5, CAN-1",
             Self::SilentStall => "RDY-7",
             Self::WrongReport => "REW-4",
+            Self::NotHeld => "REW-10",
             Self::Malfunction | Self::Degraded => "RDY-5",
             Self::TurnedAway => "PRG-1, RDY-5",
             Self::OverLimit => "ADM-1, SCH-6, QCL-6, PRS-2, LAN-1, SHR-2",
@@ -218,6 +222,7 @@ pub(crate) struct Checker {
     allowances: Allowances,
     progress: Progress,
     window: Option<Window>,
+    restored: Restored,
     rollbacks: usize,
     rewind_reports: BTreeSet<String>,
     /// Since when every probe has found all hosts ready.
@@ -429,6 +434,7 @@ impl Checker {
                 if receipt.effect.cause == Cause::Request && receipt.response != Response::Refused {
                     self.progress.attempted.insert(receipt.effect.id.clone());
                 }
+                self.check_hold(receipt);
                 self.check_write(receipt);
                 self.receive(receipt, *at);
             }
@@ -440,11 +446,9 @@ impl Checker {
                 self.window = Some(Window { before: self.progress.clone(), records: Vec::new() });
             }
             Entry::RolledBack(loss) => self.roll_back(loss),
-            Entry::RewindReported { key } => {
-                if self.rewind_reports.insert(key.clone()) && self.rewind_reports.len() > self.rollbacks {
-                    self.report(Violation::WrongReport, format!("{key} reported a loss that did not happen"));
-                }
-            }
+            Entry::Holding {} => self.begin_hold(),
+            Entry::Releasing {} => self.restored = Restored::default(),
+            Entry::RewindReported { key } => self.check_report(key),
             Entry::Probed { are_ready } => self.check_readiness(*are_ready, *at),
             Entry::FaultStarted(fault) if Some(fault.kind) == self.clock.jumped_by && !is_ignored_jump => {
                 self.clock.lead_ms = fault.jump_ms.max(0);

@@ -13,14 +13,16 @@ use anyhow::Context;
 use forebay_platform::env;
 use forebay_testkit::http::{Connection, HttpResponse};
 use futures_util::future::join_all;
-use http::Request;
+use http::{Method, Request};
 use parking_lot::Mutex;
+use rand::SeedableRng;
 use rand::rngs::StdRng;
+use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use crate::balancer::Balancer;
 use crate::check::Checker;
-use crate::client::{ATTEMPT_TIMEOUT, authorize};
+use crate::client::{ATTEMPT_TIMEOUT, Client, api, authorize};
 use crate::history::{Campaign, Entry, History, Loss, OperationId, Receipt, now};
 use crate::receiver::RecordingReceiver;
 use crate::workload::Workload;
@@ -28,6 +30,8 @@ use crate::{POLL_INTERVAL, RECOVERY_TIMEOUT, within};
 
 /// Time between two probes of readiness during a recovery.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// Time for which restored work stays held, and in which it would have its effects if it were not.
+const REVIEW_TIME: Duration = Duration::from_secs(1);
 
 pub(crate) struct Driver {
     pub(crate) campaign: Campaign,
@@ -158,6 +162,29 @@ impl Driver {
         self.history.record(Entry::RolledBack(loss));
         self.rollbacks.fetch_add(1, Ordering::Relaxed);
         operations
+    }
+
+    /// Waits until a host has noticed a rewind, and holds the work that it has brought back.
+    pub(crate) async fn wait_for_hold(&self) -> anyhow::Result<()> {
+        let mut client = Client { driver: self, rng: StdRng::seed_from_u64(0) };
+        let hold = within(RECOVERY_TIMEOUT, async {
+            loop {
+                let stats = client.call(api(Method::GET, "stats", &Value::Null)?, &[200]).await?.response.json()?;
+                if stats["rewinds"]["restored"].is_object() {
+                    return anyhow::Ok(());
+                }
+                env::sleep(POLL_INTERVAL).await;
+            }
+        });
+        hold.await.flatten().context("waiting for the hold after a rewind")
+    }
+
+    /// Releases the restored work, as an operator would after a review.
+    pub(crate) async fn release_hold(&self) -> anyhow::Result<()> {
+        env::sleep(REVIEW_TIME).await;
+        self.history.record(Entry::Releasing {});
+        let mut client = Client { driver: self, rng: StdRng::seed_from_u64(0) };
+        client.call(api(Method::PATCH, "rewinds", &json!({"held": false}))?, &[200]).await.map(drop)
     }
 
     /// Returns a future that completes at the next rollback after this call.

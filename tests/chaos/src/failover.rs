@@ -87,7 +87,8 @@ impl Replicas {
         Ok(counted(waiting, "commits were waiting for the standby"))
     }
 
-    /// Fails over to a standby that lacks acknowledged commits, and records what it lacks.
+    /// Fails over to a standby that lacks acknowledged commits, records what it lacks, and releases the work that
+    /// hosts then hold.
     pub(crate) async fn fail_over_asynchronously(&self, run: &Run, duration: Duration) -> anyhow::Result<Evidence> {
         let history = &run.driver.history;
         let start = history.position();
@@ -98,16 +99,27 @@ impl Replicas {
 
         // A paused or partitioned host could act on a lost commit at any later time, which would excuse anything. Those
         // faults therefore wait until the history is complete, and can begin again before the promotion.
-        let mut undisturbed = Vec::new();
-        for host in &run.cluster.hosts {
-            undisturbed.push((host.process.lock().await, host.proxies.lock().await));
-        }
+        let keep_undisturbed = async || {
+            let mut locks = Vec::new();
+            for host in &run.cluster.hosts {
+                locks.push((host.process.lock().await, host.proxies.lock().await));
+            }
+            locks
+        };
+        let undisturbed = keep_undisturbed().await;
         self.kill(Cluster::primary).await?;
         while within(SILENCE, history.wait_for(history.position(), Entry::is_traffic)).await.is_ok() {}
         let standby = self.with(read_standby).await?;
         let lost = run.driver.roll_back(start, &standby);
         drop(undisturbed);
         self.promote().await?;
+        run.driver.wait_for_hold().await?;
+        // A host that has lost no commit may have started an attempt before another noticed the rewind.
+        let undisturbed = keep_undisturbed().await;
+        env::sleep(SILENCE).await;
+        history.record(Entry::Holding {});
+        drop(undisturbed);
+        run.driver.release_hold().await?;
         Ok(counted(lost as u64, "acknowledged operations are not on the new primary"))
     }
 

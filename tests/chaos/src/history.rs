@@ -136,6 +136,10 @@ pub(crate) enum Entry {
     CuttingReplication {},
     /// The primary is dead, all its effects have been recorded, and the standby is about to be promoted.
     RolledBack(Loss),
+    /// No host can be unaware of that rewind any more, so the work that it has brought back must stand still.
+    Holding {},
+    /// The operator is about to release that work.
+    Releasing {},
     /// During a recovery, the driver asked whether all hosts are ready.
     Probed {
         are_ready: bool,

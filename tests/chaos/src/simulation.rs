@@ -59,9 +59,11 @@ fn block_on<T>(future: impl Future<Output = anyhow::Result<T>>) -> anyhow::Resul
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(future)
 }
 
-/// Returns the seeds whose scenarios satisfy `condition`, in order.
+/// Returns the seeds whose scenarios satisfy `condition`, in order. An outage would take the place of its scenario.
 fn seeds(condition: impl Fn(&Scenario) -> bool) -> impl Iterator<Item = u64> {
-    (1..).filter(move |seed| condition(&Scenario::choose(&mut StdRng::seed_from_u64(*seed))))
+    (1..)
+        .filter(|seed| Outage::of_seed(*seed).is_none())
+        .filter(move |seed| condition(&Scenario::choose(&mut StdRng::seed_from_u64(*seed))))
 }
 
 /// This is also the entry point of `make simulate`, and of the process of each seed.
@@ -79,10 +81,14 @@ fn seeds_break_no_rule() -> anyhow::Result<()> {
     Ok(())
 }
 
-// STP-14
+// STP-14, REW-10
 #[test]
 fn request_keeps_its_key_after_a_rewind() -> anyhow::Result<()> {
-    for seed in seeds(|scenario| scenario.has(FaultKind::Rewind) && scenario.is_short()).take(REWINDS_MAX) {
+    // Other faults and families would multiply the cost of each seed. The ordinary seeds combine them with rewinds.
+    let is_suitable = |scenario: &Scenario| {
+        scenario.rounds == [[FaultKind::Rewind]] && !scenario.lasts_days && !scenario.has_families
+    };
+    for seed in seeds(is_suitable).take(REWINDS_MAX) {
         if block_on(search::search([seed].into_iter(), 1))?.counts[KEPT_KEYS] > 0 {
             return Ok(());
         }

@@ -14,10 +14,12 @@ use anyhow::{Context, ensure};
 use forebay_platform::env;
 use forebay_store::testing::create_database_url;
 use forebay_testkit::database::{DatabaseServer, Product};
+use forebay_testkit::http::Connection;
 use forebay_testkit::process::free_address;
 use forebay_testkit::proxy::Proxy;
 use forebay_testkit::{apply, local_servers, only_postgres};
 use rustix::process::Signal;
+use serde_json::json;
 use tokio::task::block_in_place;
 use url::Url;
 
@@ -161,6 +163,12 @@ async fn rewind_during_a_handover_ends_the_attempts_of_a_live_host() -> anyhow::
         cluster.check_bystanders_go_on("lost").await?;
         cluster.expect_interruption();
         block_in_place(|| server.restore(&snapshot))?;
+        let admin = cluster.admin(NEW);
+        let is_held = async || Ok(admin.stats().await.is_ok_and(|stats| stats["rewinds"]["restored"].is_object()));
+        until("the restored work is held", is_held, |is_held| *is_held).await?;
+        let update = json!({"held": false});
+        let release = async || Connection::open(admin.address).await?.call("PATCH", "/api/v1/rewinds", &update).await;
+        until("the work is released", release, |response| response.status.is_success()).await?;
         cluster.await_requests("/plain/message#2", CALLERS.len()).await?;
         cluster.await_shards().await?;
         cluster.check_recovered().await.context("after the rewind")?;

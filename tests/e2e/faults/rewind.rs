@@ -1,5 +1,5 @@
 //! Hosts whose database loses its latest commits (a *rewind*), as when a backup is restored or a lagging replica is
-//! promoted. They must notice it, report the lost interval and go on delivering.
+//! promoted. They must notice it, report the lost interval, and hold what has survived until it is released.
 //!
 //! All messages have one ordering key and a number as their body. Message 0 is stored while its destination is paused.
 //! The commits that are lost resume the destination and deliver it, so afterwards it is pending in SQL, but finished
@@ -114,9 +114,23 @@ async fn deliver_doomed(host: &Harness) -> anyhow::Result<()> {
     host.settle_all().await
 }
 
-/// Resumes the destination. Checks that the survivor and all later messages arrive in order, and one event.
+async fn release(host: &Harness) -> anyhow::Result<()> {
+    let release = async || Ok(block_in_place(|| cli::forebay(host, &["rewind", "--release"])));
+    wait::until("the work is released", release, |output| output.status.success()).await.map(drop)
+}
+
+/// Resumes the destination. Checks that the survivor holds back the later messages until it is released, and that the
+/// operational event does not wait for that.
 async fn assert_recovered(host: &Harness) -> anyhow::Result<()> {
     set_gate(host, "open").await?;
+    wait::until("the rewind is reported", async || Ok(reported(&host.sink)), |count| *count > 0).await?;
+    assert_eq!(received(&host.sink, "/ordered"), Vec::from_iter((0..1).chain(LOST)));
+    release(host).await?;
+    assert_delivered(host).await
+}
+
+/// Checks that the survivor and all later messages arrive in order, and one event.
+async fn assert_delivered(host: &Harness) -> anyhow::Result<()> {
     let expected: Vec<u64> = (0..1).chain(LOST).chain(0..LATER.end).collect();
     assert_eq!(wait_for(host, "/ordered", LATER.end - 1).await?, expected);
     wait::until("the rewind is reported", async || Ok(reported(&host.sink)), |count| *count > 0).await?;
@@ -162,7 +176,7 @@ async fn set_crm(host: &Harness, path: &str) -> anyhow::Result<()> {
 mod smoke {
     use super::*;
 
-    // REW-3, REW-4
+    // REW-3, REW-4, REW-10
     #[tokio::test(flavor = "multi_thread")]
     async fn sqlite_file_is_replaced_by_a_copy_with_the_same_epoch_and_position() -> anyhow::Result<()> {
         let mut host = start(&Arc::new(Sink::start().await?), None).await?;
@@ -183,9 +197,12 @@ mod smoke {
         host.restart().await?;
         send_to(&host, "ordered", LATER).await?;
         set_gate(&host, "open").await?;
-        assert_eq!(wait_for(&host, "/ordered", LATER.end - 1).await?, Vec::from_iter(0..LATER.end));
-        assert_eq!(host.sink.received().iter().filter(|request| request.body == "0").count(), 2);
         wait::until("the rewind is reported", async || Ok(reported(&host.sink)), |count| *count == 1).await?;
+        let copies = || host.sink.received().iter().filter(|request| request.body == "0").count();
+        assert_eq!((received(&host.sink, "/ordered"), copies()), (vec![0], 1));
+        release(&host).await?;
+        assert_eq!(wait_for(&host, "/ordered", LATER.end - 1).await?, Vec::from_iter(0..LATER.end));
+        assert_eq!((copies(), reported(&host.sink)), (2, 1));
         Ok(())
     }
 }
@@ -282,8 +299,8 @@ mod extended {
         send_to(&second, "ordered", LATER).await?;
         assert_eq!(received(&sink, "/ordered"), Vec::from_iter((0..1).chain(LOST)));
         assert_eq!((received(&sink, "/created").len(), reported(&sink)), (0, 0));
-        ensure!(block_in_place(|| cli::forebay(&first, &["rewind", "--release"])).status.success());
-        assert_recovered(&second).await?;
+        release(&first).await?;
+        assert_delivered(&second).await?;
         wait_for(&second, "/created", 0).await?;
         // The old host finds that its rewind is already recorded.
         old.restart().await?;

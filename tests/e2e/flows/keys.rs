@@ -145,6 +145,7 @@ async fn run_and_replay_repeat_the_keys_of_the_steps_that_a_restore_has_lost() -
         env.harness.kill().await?;
         env.copy_store("restore").await?;
         env.harness.restart().await?;
+        env.forebay("rewind --release").await?;
     }
     assert_ne!(histories[0][0], histories[0][1]);
     assert_eq!(histories[0], histories[1]);

@@ -501,6 +501,7 @@ async fn count_under_faults(rounds: usize, per_round: usize) -> anyhow::Result<(
     host.env.harness.kill().await?;
     server.restore(&snapshot.unwrap())?;
     host.env.harness.restart().await?;
+    host.env.forebay("rewind --release").await?;
     let succeeded =
         async || Ok(host.env.harness.admin().stats().await?["runs"]["succeeded"].as_u64().unwrap_or(0) as usize);
     assert!(succeeded().await? <= per_round, "the restore has lost the later rounds");

@@ -204,8 +204,13 @@ pub(super) fn gate_applies(gate: &api::GateStatus, entry: &MessageEntry) -> bool
 /// Diagnoses an operator's hold on all work, a tenant that is not active, or a timer of a pack that the tenant has
 /// lost.
 ///
-/// A *hold* stops all work on all hosts, typically after a *rewind*, in which the database has lost its latest commits.
+/// A *hold* stops all work, or the work that a *rewind*, the loss of the database's latest commits, has brought back.
 fn diagnose_hold_or_tenant(deps: &AdminDeps, entry: &MessageEntry) -> Option<Diagnosis> {
+    if entry.eligible_at == forebay_store::AFTER_RELEASE {
+        let explanation = "The database has lost commits, which may have sent or cancelled this message.".to_owned();
+        let advice = Some("Cancel it, or send all such messages: forebay rewind --release".to_owned());
+        return Some(Diagnosis { reason: Some(BlockReason::LanePaused), explanation, advice });
+    }
     if deps.store.tenants().directory().is_on_hold() {
         let explanation = "Delivery is held on all hosts.".to_owned();
         let advice = Some("To resume it: forebay rewind --release".to_owned());

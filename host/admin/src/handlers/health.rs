@@ -54,7 +54,7 @@ pub(crate) fn describe() {
     describe_gauge!(CLOCK_JUMP, "The jump of a clock that this host has not accepted, or 0");
     describe_gauge!(REWIND_SINCE, "Start of what unacknowledged rewinds may have lost, or 0 if there are none");
     describe_gauge!(REWIND_UNTIL, "End of what unacknowledged rewinds may have lost, or 0 if there are none");
-    describe_gauge!(HELD, "1 while delivery and flows are held on all hosts");
+    describe_gauge!(HELD, "1 while restored work, or all work, waits for an operator's release");
     describe_counter!(DENIED, "API requests refused before they reached their handler, by error code");
     describe_counter!(TOKEN_FAILURES, "Requests with an invalid or expired API token, by reason");
     describe_counter!(STATS_FAILURES, "Failed store queries for statistics during metrics scrapes");
@@ -117,7 +117,7 @@ async fn metrics(State(deps): Deps) -> Response {
             let (since, until) = api::Rewind::span(rewinds.open()).unwrap_or_default();
             gauge!(REWIND_SINCE).set(since.as_millis() as f64 / 1e3);
             gauge!(REWIND_UNTIL).set(until.as_millis() as f64 / 1e3);
-            gauge!(HELD).set(u8::from(rewinds.held));
+            gauge!(HELD).set(u8::from(rewinds.holds_work()));
         }
         Ok(Err(_)) | Err(_) => counter!(STATS_FAILURES).increment(1),
     }

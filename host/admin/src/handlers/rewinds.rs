@@ -1,8 +1,8 @@
 //! `PATCH /api/v1/rewinds`, with which an operator recovers from a rewind.
 //!
 //! A *rewind* is the loss of the database's latest commits, as when a backup is restored or a lagging replica is
-//! promoted. The operator acknowledges it here, and sets or releases the *hold* that stops delivery and flows on all
-//! hosts in the meantime. `GET /api/v1/stats` shows both.
+//! promoted. The operator acknowledges it here, and releases the *hold* on the work that it has brought
+//! back, or holds all work in the meantime. `GET /api/v1/stats` shows both.
 
 use axum::Json;
 use axum::extract::State;
@@ -18,8 +18,8 @@ pub(super) fn operations() -> Vec<Operation> {
     vec![
         patch("/api/v1/rewinds", "update_rewinds", update)
             .requires(Role::Operate, Scope::Host)
-            // A restored backup can bring back API tokens that were revoked since, so tokens are suspended after a
-            // restore. Only an admin may accept them again.
+            // A rewind can bring back API tokens that were revoked, so it suspends them. Only an admin may accept them
+            // again.
             .option("resume_tokens", Role::Admin, Scope::Host)
             .audit_values(&["held", "acknowledge", "resume_tokens"])
             .summary("Acknowledges a rewind, or holds or releases delivery and flows on all hosts")

@@ -64,8 +64,15 @@ pub(super) async fn explain(deps: &AdminDeps, runs: &mut [StoredRun]) -> Result<
         reports: HashMap::new(),
         answers: HashMap::new(),
     };
+    let restored = deps.store.tenants().directory().restored_work();
     for stored in runs {
+        // A step that is held for its own reason can be resolved meanwhile, so that says more.
+        let is_uncertain =
+            stored.request.as_ref().is_some_and(|request| request.entry.state == MessageState::Uncertain);
         let waiting = match &stored.request {
+            _ if !is_uncertain && restored.is_some_and(|restored| stored.is_among(restored)) => {
+                Some(Waiting::new(WaitReason::Hold, None, None))
+            }
             Some(request) => Some(lanes.waiting_for_request(stored, request).await?),
             None => lanes.waiting_without_request(stored),
         };

@@ -3,8 +3,8 @@
 //! The [`TenantDirectory`] is a host's in-memory copy of their settings, which intake, the store and the timeline
 //! (which keeps messages and timers until they are due) consult without a query. It also decides whose work must wait.
 //! Work is *postponed* while its tenant is inactive or far over its storage quota, and continues by itself afterwards.
-//! A *hold* stops the work of all tenants after the database has lost commits or was restored, until an operator
-//! releases it.
+//! A *hold* lasts until an operator releases it. It stops the work that a database has brought back by losing commits,
+//! or all work if the operator asks for that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -17,7 +17,9 @@ use super::change_log::ChangeLog;
 use super::erasure_key::ErasureKey;
 use super::names::{DestinationName, PackName, TenantName};
 use super::origin::RunOrigin;
+use super::restored::RestoredWork;
 use super::storage::{QuotaLevel, StorageQuota};
+use super::time::Timestamp;
 use crate::named_enum;
 
 /// Lifecycle state of a tenant.
@@ -59,6 +61,18 @@ impl Tenant {
     }
 }
 
+/// The state of the hold on the work that a rewind has brought back (REW-10).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum RestoredHold {
+    /// No rewind has been recorded.
+    #[default]
+    Never,
+    /// This work waits for an operator.
+    Active(RestoredWork),
+    /// Whatever was held may continue.
+    Released,
+}
+
 /// The live set of a host's tenants. Clones share state.
 ///
 /// The default is for components that run without a configuration: it lists no tenant, and treats every tenant as
@@ -79,6 +93,9 @@ struct State {
     /// The tenants whose last measured level was not [`QuotaLevel::Ok`].
     levels: BTreeMap<TenantName, QuotaLevel>,
     is_on_hold: bool,
+    restored_hold: RestoredHold,
+    /// The number of the rewind to which `restored_hold` belongs.
+    known_rewinds: u64,
     seed_key: u32,
     erasure_key: Option<ErasureKey>,
 }
@@ -142,6 +159,40 @@ impl TenantDirectory {
         let mut state = self.0.write();
         if state.is_on_hold != is_on_hold {
             state.is_on_hold = is_on_hold;
+            state.changes.record_all();
+        }
+    }
+
+    /// Returns the state of the hold on restored work.
+    pub fn restored_hold(&self) -> RestoredHold {
+        self.0.read().restored_hold
+    }
+
+    /// Returns the restored work, for as long as it is held.
+    pub fn restored_work(&self) -> Option<RestoredWork> {
+        match self.restored_hold() {
+            RestoredHold::Active(restored) => Some(restored),
+            RestoredHold::Never | RestoredHold::Released => None,
+        }
+    }
+
+    /// Returns `true` if the WorkItem with this ordinal and time of creation is held as restored work.
+    pub fn holds_restored_run(&self, ordinal: i64, created_at: Timestamp) -> bool {
+        self.restored_work().is_some_and(|restored| restored.has_run(ordinal, created_at))
+    }
+
+    /// Returns the number of the latest rewind whose hold has been set.
+    pub fn known_rewinds(&self) -> u64 {
+        self.0.read().known_rewinds
+    }
+
+    /// Sets the hold of the rewind `number`, unless a later one is known. Like [`Self::set_hold`], this counts as a
+    /// change of every tenant.
+    pub fn set_restored_hold(&self, number: u64, hold: RestoredHold) {
+        let mut state = self.0.write();
+        if number >= state.known_rewinds && (number, hold) != (state.known_rewinds, state.restored_hold) {
+            state.known_rewinds = number;
+            state.restored_hold = hold;
             state.changes.record_all();
         }
     }

@@ -52,7 +52,8 @@ const MOVE_MESSAGES: &str = "
     SET due_at = CASE WHEN delayed_at IS NULL THEN due_at ELSE due_at + :jump_ms END,
         expire_at = CASE WHEN step IS NULL THEN expire_at ELSE expire_at + :jump_ms END,
         eligible_at = eligible_at + :jump_ms, delayed_at = delayed_at + :jump_ms, queued_at = queued_at + :jump_ms,
-        failing_since = failing_since + :jump_ms, uncertain_since = uncertain_since + :jump_ms
+        failing_since = CASE WHEN failing_since = {awaiting_release} THEN failing_since ELSE failing_since + :jump_ms END,
+        uncertain_since = uncertain_since + :jump_ms
     WHERE state < {message_published}
         AND coalesce(queued_at, delayed_at) >= :moves_from AND coalesce(queued_at, delayed_at) <= :until";
 

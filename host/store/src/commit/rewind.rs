@@ -15,8 +15,10 @@
 //! - Whatever a host keeps of the database was committed by it or read with [`Store::read_witnessed`]. It is therefore
 //!   valid for as long as the database contains the host's [`Witness`].
 //! - A host acts only on its own witnesses. One that finds its old state invalid does not disturb the others.
-//! - The first host to notice a rewind records it, together with the incident for its operational event.
+//! - The first host to notice a rewind records it, together with the incident for its operational event and the
+//!   `hold` on the work that it has brought back.
 
+pub(crate) mod hold;
 pub(crate) mod record;
 pub(crate) mod restore;
 
@@ -27,7 +29,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use forebay_api::Rewinds;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 use forebay_platform::rate_limited_log::RateLimitedLog;
@@ -37,7 +38,7 @@ use futures_util::future::BoxFuture;
 use metrics::{counter, describe_counter};
 use tokio::sync::watch;
 
-use self::record::{Record, Tail};
+use self::record::{Record, RewindRecord, Tail};
 use crate::commit::activity::ChangeCounts;
 use crate::commit::transaction::Transaction;
 use crate::handles::RewindLog;
@@ -110,8 +111,8 @@ enum Verdict {
     Forgotten,
     /// They were lost in a rewind that is already recorded.
     Lost,
-    /// They were lost, and this transaction has added the last of these rewinds.
-    NewlyLost(Rewinds),
+    /// They were lost, and this transaction has added the last rewind of this record.
+    NewlyLost(RewindRecord),
 }
 
 /// The code of [`Store::read_witnessed`]. Each attempt of the transaction runs a clone of it.
@@ -183,19 +184,49 @@ impl RewindLog<'_> {
         let witness = witness.clone();
         let guard = Arc::clone(&self.store.guard);
         let verdict = self.store.write_feed("verify_witness", 1, move |tx| Box::pin(judge(tx, witness, guard))).await?;
-        if let Verdict::NewlyLost(rewinds) = &verdict
-            && let Some(rewind) = rewinds.items.last()
-        {
-            self.remember(rewinds);
-            counter!(NOTICED).increment(1);
-            tracing::error!(
-                since = %rewind.since,
-                until = %rewind.until,
-                "the database has gone back in time: what was accepted in this interval may be lost, and messages may \
-                 be sent again; see `forebay rewind`"
-            );
+        if let Verdict::NewlyLost(record) = &verdict {
+            self.report(record);
         }
         Ok(verdict == Verdict::Present)
+    }
+
+    /// Records that the database is a copy, whose original may have gone on with its work (REW-11). That is a rewind
+    /// too: the copy lacks the original's later commits. It is recorded once for each `place`, which identifies where
+    /// the copy is kept.
+    ///
+    /// # Errors
+    ///
+    /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
+    pub async fn record_copy(self, place: String) -> Result<(), StoreError> {
+        let guard = Arc::clone(&self.store.guard);
+        let record = self.store.write_rows("record_copy", 1, move |tx| Box::pin(add_copy(tx, place, guard))).await?;
+        record.iter().for_each(|record| self.report(record));
+        Ok(())
+    }
+
+    /// Notices a backup that was put into the data directory without `forebay restore`.
+    pub(crate) async fn check_for_backup(self) -> Result<(), StoreError> {
+        let Some(tail) = self.store.guard.tail else { return Ok(()) };
+        if record::is_backup(&mut self.store.read_connection().await?.connection()).await? {
+            let now = self.store.guard.env.now();
+            let record =
+                self.store.write_rows("record_backup", 1, move |tx| Box::pin(add_backup(tx, tail, now))).await?;
+            self.report(&record);
+        }
+        Ok(())
+    }
+
+    /// Applies and logs a rewind that this host has recorded.
+    fn report(self, record: &RewindRecord) {
+        self.remember(record);
+        let Some(rewind) = record.rewinds.items.last() else { return };
+        counter!(NOTICED).increment(1);
+        tracing::error!(
+            since = %rewind.since,
+            until = %rewind.until,
+            "the database has gone back in time: what was accepted in this interval may be lost, and the work from \
+             before it is held; see `forebay rewind`"
+        );
     }
 
     /// Checks the witness that the previous store left in the data directory.
@@ -346,7 +377,38 @@ async fn judge(tx: &mut Transaction<'_>, witness: Witness, guard: Arc<RewindGuar
         None => record::complete_at(&mut tx.connection, &witness, guard.witness.get().writer).await?,
     };
     record.add(tx, complete_at, Some(&witness)).await?;
-    Ok(Verdict::NewlyLost(record.rewinds))
+    Ok(Verdict::NewlyLost(record.stored))
+}
+
+async fn add_backup(tx: &mut Transaction<'_>, tail: Tail, now: Timestamp) -> Result<RewindRecord, SqlError> {
+    let mut record = Record::lock(tx, now).await?;
+    record.add(tx, tail.complete_at, None).await?;
+    Ok(record.stored)
+}
+
+/// Returns the record if it has gained a rewind.
+async fn add_copy(
+    tx: &mut Transaction<'_>,
+    place: String,
+    guard: Arc<RewindGuard>,
+) -> Result<Option<RewindRecord>, SqlError> {
+    let mut record = Record::lock(tx, guard.env.now()).await?;
+    if record.stored.copied_to.as_ref() == Some(&place) {
+        return Ok(None);
+    }
+    record.stored.copied_to = Some(place);
+    // A restore onto a new disk also makes a copy, and is already waiting for the operator.
+    if record.stored.rewinds.restored.is_some() {
+        record.save(tx).await?;
+        return Ok(None);
+    }
+    let own = guard.witness.get();
+    let complete_at = match guard.tail {
+        Some(tail) => tail.complete_at,
+        None => record::complete_at(&mut tx.connection, &own, own.writer).await?,
+    };
+    record.add(tx, complete_at, None).await?;
+    Ok(Some(record.stored))
 }
 
 /// Records that the store is alive.

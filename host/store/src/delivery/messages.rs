@@ -458,6 +458,9 @@ pub(crate) fn feed_position(stored: i64) -> u64 {
     u64::try_from(stored).unwrap_or(sequencer::UNSEQUENCED)
 }
 
+/// The `eligible_at` of the [`MessageEntry`] of a restored message that awaits an operator's release (REW-10).
+pub const AFTER_RELEASE: Timestamp = Timestamp::from_millis(forebay_sql::codes::HELD_FROM);
+
 from_row!(|row| MessageEntry {
     id,
     seq: feed_position(row.get("seq")?),
@@ -470,8 +473,8 @@ from_row!(|row| MessageEntry {
     attempt,
     admitted_epoch,
     due_at,
-    eligible_at,
-    expire_at,
+    eligible_at: if row.get("awaits_release")? { AFTER_RELEASE } else { row.get("eligible_at")? },
+    expire_at: if row.get("awaits_release")? { None } else { row.get("expire_at")? },
     bytes,
     ordering_key,
     position: feed_position(row.get("lane_seq")?),

@@ -197,7 +197,7 @@ row_struct! {
         pub(crate) state: WorkState,
         pub(crate) sort_key: i64,
         run_after: Timestamp,
-        created_at: Timestamp,
+        pub(super) created_at: Timestamp,
         pub(crate) epoch: u32,
         pub(crate) attempt: u32,
         pub(crate) failures: u32,

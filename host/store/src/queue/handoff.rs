@@ -25,6 +25,7 @@ use super::claiming::{self, LeaseGrant};
 use super::compat::ownership::Verdicts;
 use super::finish::SuccessorLease;
 use super::lane::LaneIds;
+use super::postponements;
 use super::promotion::{Departure, LockedLanes};
 use super::supersede::{self, SupersededItem};
 use crate::commit::transaction::{Scope, Transaction};
@@ -139,7 +140,7 @@ pub(crate) async fn supersede(
         // An executor only serves its own classes, so an item of another class is left to the scheduler. So is one
         // whose tenant must wait, for example because it is disabled, and one whose generation is no longer the active
         // one. An ordinary claim postpones the former, and may move the latter to the active generation.
-        let is_postponed = tx.tenants.postpones_runs(&candidate.tenant, &candidate.scope.pack, candidate.origin);
+        let is_postponed = postponements::must_wait(tx, &candidate);
         if candidate.class == handoff.queue_class && !is_postponed && !candidate.is_outdated {
             let SuccessorLease { lease, lease_duration } = handoff.successor;
             let grant = LeaseGrant { lease, lease_duration, now: handoff.now };

@@ -6,12 +6,15 @@
 //! *origin* is what has caused it, such as a webhook or a timer. It matters because a growing excess over the quota
 //! stops runs that can multiply, such as those of timers, before it stops the others.
 //!
+//! The runs that a rewind has brought back are postponed too, whatever their tenant (REW-10). They share one time, and
+//! `commit::rewind::hold` resumes them.
+//!
 //! Skipping them would slow down every claim for as long as they wait. Instead, the claim that finds one delays it to a
 //! time that never comes. It keeps its place in its ordering lanes and its attempts, and costs nothing more until it is
 //! resumed. That time is derived from the tenant's name and the run's origin, so that the claim index finds the items
 //! that are resumed together.
 //!
-//! Invariant: if a tenant has postponed items of a pack and origin, `work_hold` has a row for them. Hosts poll that
+//! Invariant: if a tenant has other postponed items of a pack and origin, `work_hold` has a row for them. Hosts poll that
 //! table, so items are resumed even if a host with outdated knowledge has postponed them after the cause was gone.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,6 +33,9 @@ use crate::handles::Work;
 
 /// Number of a tenant's items that one transaction postpones in each range of the claim index, or resumes.
 const PAGE_ROWS: usize = 256;
+
+/// The due time of the restored runs. It is beyond every [`held_key`].
+const RESTORED_KEY: i64 = HELD_FROM + (1 << 32);
 
 const HOLD: &str = "
     UPDATE work_item {index:PRIMARY} SET state = {delayed}, sort_key = :held_key, lease_token = NULL
@@ -61,6 +67,23 @@ const HELD: &str = "
         AND ready_tenant = '' AND sort_key = :held_key AND tenant = :tenant AND origin = :origin
     LIMIT :limit";
 
+/// Like [`HELD`], for the restored runs of all packs.
+const RESTORED: &str = "
+    SELECT ordinal, epoch, pack, work_type, generation
+    FROM (
+        SELECT pack AS scope_pack, generation AS scope_generation FROM work_item_counter
+        WHERE state = {delayed} GROUP BY pack, generation) AS scope
+    {join} work_item {indexed_by:work_item_claim} ON pack = scope_pack AND generation = scope_generation
+    WHERE work_type IN ({any_work_type}) AND state IN ({claimable}) AND state = {delayed} AND queue_class IN ({any_class})
+        AND ready_tenant = '' AND sort_key = :held_key
+    LIMIT :limit";
+
+/// Other hosts resume the same rows, and operators cancel them.
+const LOCK_RESTORED: &str = "
+    SELECT ordinal, epoch, pack, work_type, generation
+    FROM {batch} {join} work_item {index:PRIMARY} ON ordinal = :ordinal AND state = {delayed} AND sort_key = :held_key
+    FOR UPDATE OF work_item";
+
 row_struct! {
     /// Runs that are postponed and resumed together.
     #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -91,6 +114,19 @@ impl Work<'_> {
     /// A [write error](StoreError#writes). After [`StoreError::Unknown`], the change may have been committed.
     pub async fn resume_postponed(self, runs: PostponedRuns) -> Result<bool, StoreError> {
         self.store.write("release_held", move |tx| Box::pin(release(tx, runs))).await
+    }
+
+    /// Makes a page of the restored runs ready. Returns `true` if more may remain.
+    pub(crate) async fn resume_restored(self) -> Result<bool, StoreError> {
+        let rows = self.store.query(query!(RESTORED, held_key = RESTORED_KEY, limit = PAGE_ROWS)).await?;
+        let mut ordinals: Vec<i64> = rows.all(|row| row.get("ordinal"))?;
+        if ordinals.is_empty() {
+            return Ok(false);
+        }
+        ordinals.sort_unstable();
+        let is_full = ordinals.len() == PAGE_ROWS;
+        self.store.write("release_restored", move |tx| Box::pin(release_restored(tx, ordinals))).await?;
+        Ok(is_full)
     }
 }
 
@@ -124,16 +160,18 @@ pub(super) async fn apply(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) 
     for row in held.values() {
         tx.count_work_item(&row.scope, Some(row.state), WorkState::Delayed);
     }
-    tx.connection.buffer_exact(held.values().map(|row| {
-        query!(
-            HOLD,
-            ordinal = row.ordinal,
-            state = row.state,
-            epoch = row.epoch,
-            held_key = held_key(&row.tenant, row.origin)
-        )
-    }));
-    let holds: BTreeSet<_> = held.values().map(|row| (&row.tenant, &row.scope.pack, row.origin)).collect();
+    let mut updates = Vec::with_capacity(held.len());
+    let mut holds = BTreeSet::new();
+    for row in held.values() {
+        let held_key = if is_restored(tx, row) {
+            RESTORED_KEY
+        } else {
+            holds.insert((&row.tenant, &row.scope.pack, row.origin));
+            held_key(&row.tenant, row.origin)
+        };
+        updates.push(query!(HOLD, ordinal = row.ordinal, state = row.state, epoch = row.epoch, held_key));
+    }
+    tx.connection.buffer_exact(updates);
     tx.connection
         .buffer(holds.into_iter().map(|(tenant, pack, origin)| query!(RECORD, tenant, pack, origin, claims = 1_i64)));
     // The claim returns fewer rows than it asked for, although other tenants may have ready rows. This wakes the
@@ -142,8 +180,21 @@ pub(super) async fn apply(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) 
     Ok(claimable)
 }
 
-fn must_wait(tx: &Transaction<'_>, row: &Candidate) -> bool {
-    tx.tenants.postpones_runs(&row.tenant, &row.scope.pack, row.origin)
+/// Returns `true` if `row` must not be leased now.
+pub(super) fn must_wait(tx: &Transaction<'_>, row: &Candidate) -> bool {
+    is_restored(tx, row) || tx.tenants.postpones_runs(&row.tenant, &row.scope.pack, row.origin)
+}
+
+fn is_restored(tx: &Transaction<'_>, row: &Candidate) -> bool {
+    tx.tenants.holds_restored_run(row.ordinal, row.created_at)
+}
+
+async fn release_restored(tx: &mut Transaction<'_>, ordinals: Vec<i64>) -> Result<(), SqlError> {
+    let locks = ordinals.into_iter().map(|ordinal| query!(LOCK_RESTORED, ordinal, held_key = RESTORED_KEY));
+    let rows: Vec<DelayedRow> = tx.connection.query_all(locks).await?;
+    tx.work_changed |= !rows.is_empty();
+    make_ready(tx, rows);
+    Ok(())
 }
 
 async fn release(tx: &mut Transaction<'_>, runs: PostponedRuns) -> Result<bool, SqlError> {

@@ -225,7 +225,7 @@ impl Fixture {
     /// Like [`Self::first_events`], for runs.
     pub(super) async fn first_runs(&self, filter: &RunFilter) -> (usize, bool, u64) {
         self.first_page(async |tx, page| {
-            crate::operations::query::runs::list(&mut tx.connection, filter, page).await.unwrap()
+            crate::operations::query::runs::list(&mut tx.connection, filter, None, page).await.unwrap()
         })
         .await
     }

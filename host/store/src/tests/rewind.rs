@@ -4,6 +4,7 @@
 //! moving a witness back, which is all that a store can see of it.
 
 use forebay_api::RewindsUpdate;
+use forebay_core::model::message::NewMessage;
 use forebay_core::model::origin::RunOrigin;
 use futures_util::FutureExt as _;
 
@@ -261,6 +262,118 @@ async fn commits_after_the_rewind_do_not_move_the_start() {
     }
     fixture.reopen().await;
     assert_starts(fixture.store.rewinds().list().await.unwrap().items[0].since, MARGIN, survived_at);
+}
+
+async fn release(fixture: &Fixture) {
+    let update = RewindsUpdate { held: Some(false), ..RewindsUpdate::default() };
+    fixture.store.rewinds().update(update, fixture.now()).await.unwrap().unwrap();
+    fixture.store.resources().since(0).await.unwrap();
+    review_hold(fixture).await;
+}
+
+async fn review_hold(fixture: &Fixture) {
+    let mut cursor = HoldCursor::default();
+    while fixture.store.rewinds().review_hold(&mut cursor, fixture.now()).await.unwrap() {}
+}
+
+async fn acquire_sink(fixture: &Fixture) -> ShardLease {
+    let shard = crate::delivery::sharding::shard_of(&tenant(), &"sink".parse().unwrap(), fixture.store.shard_count());
+    fixture.store.shards().acquire(shard, fixture.host_id(), LEASE, fixture.now()).await.unwrap().unwrap()
+}
+
+async fn is_admitted(fixture: &Fixture, lease: ShardLease, id: MessageId) -> bool {
+    let request = AdmissionRequest { id, generation: 1 };
+    let admissions = fixture.store.messages().admit(lease, vec![request], fixture.now()).await.unwrap();
+    matches!(admissions[0], Admission::Admitted { .. })
+}
+
+async fn claim_ids(fixture: &Fixture) -> Vec<WorkItemId> {
+    fixture.claim(10).await.iter().map(|item| item.id).collect()
+}
+
+// REW-10
+#[apply(all_engines)]
+#[tokio::test]
+async fn restored_work_is_neither_started_nor_expired_until_its_release() {
+    let mut fixture = start_ago(Duration::ZERO).await;
+    let now = fixture.now();
+    let expiring = NewMessage { expire_at: Some(now + LEASE / 10), ..fixture.message("sink", now) };
+    let old = fixture.emit(vec![fixture.message("sink", now), fixture.message("sink", now), expiring]).await;
+    let [sent, swept, expiring] = old[..] else { panic!("expected three messages") };
+    let (_, old_run) = fixture.deliver("old", None).await;
+    rewind_to(&mut fixture, now).await;
+    let rewinds = fixture.store.rewinds().list().await.unwrap();
+    assert_eq!(rewinds.restored, Some(forebay_api::HeldWork { runs: 1, messages: 3 }));
+
+    // The clock stands still, so only the ordinals tell the new work from the old.
+    assert!(claim_ids(&fixture).await.is_empty());
+    let new = fixture.emit(vec![fixture.message("sink", now)]).await[0];
+    let lease = acquire_sink(&fixture).await;
+    assert_eq!([is_admitted(&fixture, lease, sent).await, is_admitted(&fixture, lease, new).await], [false, true]);
+    fixture.advance(LEASE / 5);
+    let expire = async || {
+        let request = AdmissionRequest { id: expiring, generation: 1 };
+        fixture.store.messages().expire(lease, vec![request], fixture.now()).await.unwrap()[0]
+    };
+    assert!(!expire().await);
+    review_hold(&fixture).await;
+    let entries = fixture.store.messages().witnessed_entries(lease.shard, &old).await.unwrap();
+    let queued = Vec::from_iter(entries.iter().map(|entry| (entry.state, entry.eligible_at, entry.expire_at)));
+    assert_eq!(queued, [(MessageState::Scheduled, AFTER_RELEASE, None); 3]);
+    let stuck = RunFilter { stuck_at: Some(fixture.now()), ..Default::default() };
+    let stuck = fixture.store.queries().list_runs(&stuck, PageRequest { after: None, limit: 10 }).await.unwrap().items;
+    assert_eq!(Vec::from_iter(stuck.iter().map(|run| run.listed.run.id)), [old_run]);
+
+    release(&fixture).await;
+    assert_eq!(claim_ids(&fixture).await, [old_run]);
+    assert!(is_admitted(&fixture, lease, sent).await && is_admitted(&fixture, lease, swept).await && expire().await);
+    fixture.assert_counters_match().await;
+}
+
+// REW-10
+#[apply(all_engines)]
+#[tokio::test]
+async fn rewind_that_brings_no_work_back_holds_nothing() {
+    let mut fixture = start_ago(Duration::ZERO).await;
+    fixture.emit(Vec::new()).await;
+    let now = fixture.now();
+    rewind_to(&mut fixture, now).await;
+    let rewinds = fixture.store.rewinds().list().await.unwrap();
+    assert!(rewinds.items.len() == 1 && !rewinds.holds_work() && !rewinds.tokens_suspended, "{rewinds:?}");
+}
+
+// REW-10: the other host has lost no commit, and does not poll.
+#[apply(server_engines)]
+#[tokio::test]
+async fn other_host_holds_the_restored_work_from_its_next_transaction_on() {
+    let mut fixture = start_ago(Duration::ZERO).await;
+    let other = fixture.peer(0).await;
+    let now = fixture.now();
+    let message = fixture.emit(vec![fixture.message("sink", now)]).await[0];
+    fixture.deliver("old", None).await;
+    let lease = acquire_sink(&other).await;
+    rewind_to(&mut fixture, now).await;
+    assert!(!is_admitted(&other, lease, message).await);
+    assert!(claim_ids(&other).await.is_empty() && !is_rewound(&other));
+}
+
+// REW-11
+#[tokio::test]
+async fn backup_that_is_opened_without_a_restore_counts_as_one_rewind() {
+    let mut fixture = start().await;
+    fixture.deliver("old", None).await;
+    let directory = TempDir::new().unwrap();
+    let data = directory.path().join("copy");
+    std::fs::create_dir(&data).unwrap();
+    backup(&fixture.options.data, &data.join("forebay.sqlite"), fixture.now() + HOUR, |_| {}).await.unwrap();
+    fixture.advance(2 * HOUR);
+    fixture.options.data = data;
+    for _ in 0..2 {
+        fixture.store.close().await;
+        fixture.reopen().await;
+        fixture.store.resources().since(0).await.unwrap();
+        assert_eq!((recorded_rewinds(&fixture).await, claim_ids(&fixture).await), (1, Vec::new()));
+    }
 }
 
 // REW-7

@@ -11,6 +11,7 @@ mod rules;
 use std::fs;
 
 use forebay_core::model::ids::EventId;
+use forebay_core::model::restored::RestoredWork;
 use forebay_sql::{Engine, Query, query, translated};
 use forebay_testkit::paths::root;
 
@@ -22,6 +23,9 @@ use crate::operations::query::{inspect, live, messages};
 use crate::queue::compat::guard::SchemaStage;
 use crate::queue::compat::{LegacyScan, stats, worker};
 use crate::testing::{START, pack};
+
+const RESTORED: RestoredWork =
+    RestoredWork { first_run: 0, last_run: 0, last_message: 0, created_until: START, noticed_at: START };
 
 /// Paths in `host` whose SQL is not checked by itself.
 const SKIPPED_PATHS: &[&str] = &[
@@ -93,8 +97,10 @@ fn composed() -> Vec<Query> {
         queries.push(stats::by_status(None, precision, START));
     }
     for stage in [SchemaStage::Complete, SchemaStage::NoGenerations, SchemaStage::NoWorkItems] {
-        queries
-            .extend([LegacyScan::List, LegacyScan::Peek].map(|scan| worker::unfinished(stage, &pack, scan, 1, START)));
+        queries.extend(
+            [LegacyScan::List, LegacyScan::Peek]
+                .map(|scan| worker::unfinished(stage, &pack, scan, Some(RESTORED), 1, START)),
+        );
         queries.push(worker::is_claimable(&pack, 1, stage.guard().then(stage.is_head()), START));
     }
     queries

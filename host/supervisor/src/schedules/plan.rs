@@ -80,6 +80,12 @@ impl SchedulePlanner {
         Plan { state, cadence, delay, own }
     }
 
+    /// Returns `true` if the tick `at` must wait for an operator, because the commits that a rewind has lost may have
+    /// handled it (REW-10). A later tick does not wait, and stands in for it as for any missed one.
+    pub(crate) fn holds(&self, plan: &Plan, at: Timestamp) -> bool {
+        self.tenants.restored_work().is_some_and(|restored| restored.covers(at + plan.delay))
+    }
+
     /// Returns `false` if the schedule names an app to which the tenant is not connected.
     ///
     /// An *app* defines how tenants connect their accounts at one provider. A schedule that names one works with the

@@ -16,9 +16,22 @@
 //! - A write that is not safe to repeat may be sent once more.
 //! - A replay need not run.
 //! - A family makes its writes again, possibly with other code.
+//!
+//! None of that may happen to an operation that was unfinished at the cut until the operator has released it.
+
+use std::collections::BTreeSet;
 
 use super::{Checker, Progress, Violation};
-use crate::history::{Entry, Loss, Record};
+use crate::history::{Effect, Entry, Feature, Loss, OperationId, Receipt, Record};
+
+pub(super) const HELD_OPERATIONS: &str = "operations that were held after a rewind";
+
+/// The operations that were unfinished in the data that a rewind has brought back, until they are released.
+#[derive(Default)]
+pub(super) struct Restored {
+    operations: BTreeSet<OperationId>,
+    is_held: bool,
+}
 
 /// The time since replication was cut.
 pub(super) struct Window {
@@ -34,6 +47,15 @@ impl Checker {
         };
         self.rollbacks += 1;
         self.forget_writes(&records);
+        // A signal, or an event that is parked, can have its effect in a run that starts later.
+        let has_own_work = |id: &&OperationId| {
+            before
+                .operations
+                .get(id)
+                .is_some_and(|operation| !matches!(operation.feature, Feature::Signal | Feature::App))
+        };
+        let operations = before.outstanding.keys().map(|(id, _)| id).filter(has_own_work).cloned().collect();
+        self.restored = Restored { operations, is_held: false };
         self.progress = before;
         // These records have already been judged and counted.
         let judged = (self.violations.clone(), self.counts.clone());
@@ -62,5 +84,23 @@ impl Checker {
         }
         (self.violations, self.counts) = judged;
         *self.counts.entry("acknowledged operations that a failover lost".to_owned()).or_default() += lost;
+    }
+
+    pub(super) fn check_report(&mut self, key: &str) {
+        if self.rewind_reports.insert(key.to_owned()) && self.rewind_reports.len() > self.rollbacks {
+            self.report(Violation::WrongReport, format!("{key} reported a loss that did not happen"));
+        }
+    }
+
+    pub(super) fn begin_hold(&mut self) {
+        self.restored.is_held = true;
+        *self.counts.entry(HELD_OPERATIONS.to_owned()).or_default() += self.restored.operations.len();
+    }
+
+    pub(super) fn check_hold(&mut self, Receipt { effect: Effect { id, cause, .. }, .. }: &Receipt) {
+        // A replay is new work.
+        if self.restored.is_held && self.restored.operations.contains(id) && !self.progress.replaying.contains(id) {
+            self.report(Violation::NotHeld, format!("{id} ({cause:?}) arrived before it was released"));
+        }
     }
 }

@@ -191,6 +191,14 @@ fn undeclared_write_is_repeated_only_after_a_refusal_a_resolution_or_a_rewind() 
 }
 
 #[test]
+fn restored_work_arrives_only_after_its_release() {
+    let held = || start().send(0).cut().lose(&[], &[], &[]).then(Entry::Holding {});
+    held().then(Entry::Releasing {}).receive(0, OK).assert(&[]);
+    held().receive(0, OK).assert(&[NotHeld]);
+    start().cut().lose(&[], &[], &[]).then(Entry::Holding {}).send(0).receive(0, OK).assert(&[]);
+}
+
+#[test]
 fn only_submitted_operations_may_arrive() {
     let submitted = || start().then(Entry::Submitted(Operation::new(Feature::Send, "a", 0)));
     submitted().assert(&[]);

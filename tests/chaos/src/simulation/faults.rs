@@ -11,6 +11,7 @@ use forebay_core::model::headroom::Headroom;
 use forebay_platform::env;
 use forebay_store::testing::CommitFault;
 use http::Method;
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -24,7 +25,7 @@ use super::scenario::DESTINATIONS;
 use super::script::Simulation;
 use crate::client::{Client, api};
 use crate::faults::{Evidence, TRAFFIC_TIMEOUT, counted, disturb_receiver, install_again, roll_out};
-use crate::history::{Entry, Fault, FaultKind};
+use crate::history::{Entry, Fault, FaultKind, Feature};
 use crate::receiver::{Behaviour, Overload};
 use crate::{POLL_INTERVAL, within};
 
@@ -229,11 +230,12 @@ impl Simulation {
         counted(failed, "commits failed")
     }
 
-    /// Copies the database, lets the host go on, and then restores the copy.
+    /// Copies the database, lets the host go on, restores the copy, and releases the work that the host then holds.
     async fn rewind(&self, duration: Duration) -> anyhow::Result<Evidence> {
         let history = &self.driver.history;
         let mut host = self.host.lock().await;
         self.wait_until_started().await;
+        let _ = within(10 * TARGET_TIMEOUT, self.wait_for_new_flow()).await;
         let start = history.position();
         history.record(Entry::CuttingReplication {});
         let copy = host.back_up()?;
@@ -252,8 +254,27 @@ impl Simulation {
         env::sleep(SILENCE).await;
         let lost = self.driver.roll_back(start, &survived);
         self.monitor.rewind();
+        history.record(Entry::Holding {});
         host.start(&self.monitor)?;
+        drop(host);
+        self.driver.wait_for_hold().await?;
+        self.driver.release_hold().await?;
         Ok(counted(lost as u64, "acknowledged operations are not in the copy"))
+    }
+
+    /// Waits until a flow has just been stored. A copy from that moment has a run whose requests are then lost.
+    async fn wait_for_new_flow(&self) {
+        let history = &self.driver.history;
+        let flows = Mutex::new(Vec::new());
+        let is_stored = |entry: &Entry| match entry {
+            Entry::Submitted(operation) if operation.feature == Feature::Flow => {
+                flows.lock().push(operation.id.clone());
+                false
+            }
+            Entry::Acknowledged(id) => flows.lock().contains(id),
+            _ => false,
+        };
+        history.wait_for(history.position(), is_stored).await;
     }
 
     /// Activates a new generation, and moves the runs of the previous one to it.

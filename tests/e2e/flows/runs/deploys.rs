@@ -137,6 +137,7 @@ async fn chain_from_before_a_rewind_stays_until_that_is_acknowledged() -> anyhow
     let first = host.begin(json!([wait("a"), continue_with(&json!([wait("b"), continue_with(&json!([]))]))])).await?;
     host.waiting(&first, "wait").await?;
     host.restore(&host.back_up().await?).await?;
+    host.env.forebay("rewind --release").await?;
     host.deploy_value("2").await?;
     host.signal("a", 1).await?;
     let second = host.successor(&first).await?;

@@ -1,12 +1,13 @@
-//! Follows an operator's procedure after a restore: the work is held, the provider resends the webhooks of the interval
-//! that the host reports as lost, and the operator releases the work and acknowledges the restore. Every effect must be
-//! applied once.
+//! Follows an operator's procedure after a restore: the restored work is held, the provider resends the webhooks of the
+//! interval that the host reports as lost, and the operator releases the work and acknowledges the restore.
 //!
 //! `Host` (in `flows/runs.rs`) runs the `scripted` pack against a fake API that records its requests. The pack performs
 //! a *script*: the operations (`ops`) that an event lists.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use forebay_core::model::time::Timestamp;
@@ -14,8 +15,11 @@ use forebay_platform::env::Env;
 use forebay_testkit::deployment::TENANT;
 use forebay_testkit::http;
 use serde_json::{Value, json};
+use sqlx::sqlite::SqliteConnectOptions;
+use sqlx::{ConnectOptions, Connection};
 
-use super::{Host, call, id, time, wait};
+use super::{Host, call, id, post, sleep, time, wait, wait_at_most};
+use crate::flows::{TestEnv, await_clock, schedule, ticks, timer};
 use crate::support::browser::Browser;
 use crate::support::wait::until;
 
@@ -70,6 +74,117 @@ impl Host {
         let findings = readiness["findings"].as_array().context("no findings")?.iter();
         Ok(findings.map(|finding| finding["name"].clone()).filter(|name| name == "rewind" || name == "hold").collect())
     }
+}
+
+/// How a backup gets into the data directory.
+#[derive(Clone, Copy)]
+enum Method {
+    Command,
+    /// The file is copied, so that the host has to notice the rewind.
+    Copy,
+}
+
+impl TestEnv {
+    /// Kills the host, and starts it again on `backup`.
+    async fn go_back(&mut self, backup: &Path, method: Method) -> anyhow::Result<()> {
+        self.harness.kill().await?;
+        let data = self.harness.deployment.host.data.clone();
+        match method {
+            Method::Command => {
+                _ = self.forebay(&format!("restore {} --data {}", backup.display(), data.display())).await?
+            }
+            Method::Copy => {
+                for name in ["forebay.sqlite-wal", "forebay.sqlite-shm", "witness"] {
+                    std::fs::remove_file(data.join(name))?;
+                }
+                std::fs::copy(backup, data.join("forebay.sqlite"))?;
+            }
+        }
+        self.harness.restart().await
+    }
+}
+
+async fn restored_work_waits_while_new_work_goes_on(method: Method) -> anyhow::Result<()> {
+    let mut host = Host::start().await?;
+    host.env.forebay("lane set sink paused").await?;
+    let soon = Env::system().now() + Duration::from_secs(3);
+    let pending = host.message(None).await?;
+    let cancelled = host.message(None).await?;
+    let overdue = host.message(Some(soon)).await?;
+    let signalled = host.begin(json!([wait_at_most("resent", 3_000), post("/old/signalled")])).await?;
+    let sleeping = host.begin(json!([sleep(3_000), post("/old/woken")])).await?;
+    host.env.run("timer", json!([timer("later", 3_000, &json!([post("/old/timer")]))])).await?;
+    host.waiting(&signalled, "wait").await?;
+    host.waiting(&sleeping, "sleep").await?;
+    let backup = host.back_up().await?;
+    host.env.go_back(&backup, method).await?;
+
+    // This run ends after all of the above have become due.
+    host.env.forebay("lane set sink open").await?;
+    let new = host.message(None).await?;
+    host.run(json!([sleep(3_500), post("/new")])).await?;
+    host.signal("resent", 1).await?;
+    host.run(json!([post("/new")])).await?;
+    let delivered =
+        |host: &Host| Vec::from_iter(host.env.harness.sink.received().into_iter().map(|request| request.id));
+    assert_eq!((host.paths(), delivered(&host)), (vec!["/new".to_owned(); 2], vec![new.clone()]));
+    let stuck = host.find_runs("stuck=true").await?;
+    assert_eq!(
+        BTreeSet::from_iter(stuck.iter().filter_map(|run| run["id"].as_str())),
+        [&*signalled, &*sleeping].into()
+    );
+    assert!(stuck.iter().all(|run| run["waiting"]["reason"] == "hold"), "{stuck:?}");
+    assert_eq!(host.findings().await?, ["rewind", "hold"]);
+    let admin = host.env.harness.admin();
+    let show = async |id: &str| admin.get(&format!("/api/v1/messages/{id}?why=true")).await;
+    assert!(show(&pending).await?.to_string().contains("rewind --release"));
+    assert_eq!(show(&overdue).await?["state"], "scheduled");
+    host.env.forebay(&format!("message cancel {cancelled}")).await?;
+
+    host.env.forebay("rewind --release").await?;
+    host.env.await_requests("/api/old", 3).await?;
+    assert!(host.results(&signalled).await?[0].contains("resent"), "the wait should not have timed out");
+    host.env.harness.settle().await?;
+    assert_eq!((delivered(&host), &show(&overdue).await?["state"]), (vec![new, pending], &json!("expired")));
+    assert_eq!(host.findings().await?, ["rewind"]);
+    Ok(())
+}
+
+// REW-7, REW-10
+#[tokio::test(flavor = "multi_thread")]
+async fn restore_holds_only_the_restored_work() -> anyhow::Result<()> {
+    restored_work_waits_while_new_work_goes_on(Method::Command).await
+}
+
+// REW-10, REW-11
+#[tokio::test(flavor = "multi_thread")]
+async fn host_on_a_copied_backup_holds_only_the_restored_work() -> anyhow::Result<()> {
+    restored_work_waits_while_new_work_goes_on(Method::Copy).await
+}
+
+// REW-10
+#[tokio::test(flavor = "multi_thread")]
+async fn tick_of_the_lost_interval_waits_for_the_release() -> anyhow::Result<()> {
+    let mut env = TestEnv::start(&schedule("cron = '0 0 1 1 *'", &json!([]))).await?;
+    await_clock(&env, 1).await?;
+    env.harness.stop().await?;
+    let data = env.harness.deployment.host.data.clone();
+    // The database is from before this year's tick.
+    let mut connection = SqliteConnectOptions::new().filename(data.join("forebay.sqlite")).connect().await?;
+    sqlx::raw_sql("UPDATE schedule_tick SET tick = tick - 1 WHERE name = 'poll'").execute(&mut connection).await?;
+    connection.close().await?;
+    let backup = env.harness.deployment.path().join("backup");
+    for command in ["backup", "restore"] {
+        env.forebay(&format!("{command} {} --data {}", backup.display(), data.display())).await?;
+    }
+    env.harness.restart().await?;
+    // A tick that was active in the backup would block the later ones, so these are of another tenant.
+    env.forebay("tenant create later").await?;
+    let has_ticked = |events: &Vec<Value>| events.iter().any(|event| event["tenant"] == "later");
+    until("new ticks go on", async || env.harness.admin().events().await, has_ticked).await?;
+    assert_eq!(ticks(&env, "poll", 0).await?, 0);
+    env.forebay("rewind --release").await?;
+    ticks(&env, "poll", 1).await.map(drop)
 }
 
 // REW-6, REW-7, REW-8, STP-14

@@ -23,11 +23,37 @@ async fn restored_tokens_wait_for_a_review() -> anyhow::Result<()> {
         assert!(output.contains("--resume-tokens"), "{output}");
         assert_eq!(root.cli("rewind --release").0, 0);
         kept.expect(403, "GET whoami", Value::Null).await;
+        root.create_token("new --role send").get("whoami").await;
         root.expect(200, "DELETE tokens/leaked", Value::Null).await;
         assert_eq!(root.cli("rewind --resume-tokens").0, 0);
         kept.get("whoami").await;
         leaked.expect(401, "GET whoami", Value::Null).await;
     }
+    Ok(())
+}
+
+// REW-9
+#[tokio::test(flavor = "multi_thread")]
+async fn revoked_token_stays_refused_after_a_rewind_that_the_host_notices() -> anyhow::Result<()> {
+    let (mut harness, root) = start(&[], "").await?;
+    let leaked = root.create_token("leaked --role admin");
+    let database = harness.deployment.host.data.join("forebay.sqlite");
+    harness.stop().await?;
+    let backup = harness.deployment.path().join("backup.sqlite");
+    assert_eq!(
+        root.cli(&format!("backup --data {} {}", harness.deployment.host.data.display(), backup.display())).0,
+        0
+    );
+    harness.restart().await?;
+    root.expect(200, "DELETE tokens/leaked", Value::Null).await;
+    harness.stop().await?;
+    for extension in ["sqlite-wal", "sqlite-shm"] {
+        let _ = std::fs::remove_file(database.with_extension(extension));
+    }
+    std::fs::copy(backup, database)?;
+    harness.restart().await?;
+    leaked.expect(403, "GET whoami", Value::Null).await;
+    root.create_token("new --role send").get("whoami").await;
     Ok(())
 }
 

@@ -1,7 +1,7 @@
 // The overview's banners for rewinds and for the hold.
 //
-// A *rewind* is the loss of the database's latest commits, as after a restore. The *hold* stops delivery and flows on
-// all hosts until an operator releases it.
+// A *rewind* is the loss of the database's latest commits, as after a restore. The *hold* stops the work that it has
+// brought back, or all work, until an operator releases it.
 
 import { actionButton } from "../actions/common.js";
 import { send } from "../api.js";
@@ -10,10 +10,10 @@ import { h } from "../dom.js";
 import { plural } from "../format.js";
 
 /** @param {Schema<"Rewinds">} rewinds */
-export function rewindBanners({ held, tokens_suspended, items }) {
+export function rewindBanners({ held, restored, tokens_suspended, items }) {
   // A rewind is reported until an operator acknowledges having had the lost webhooks and messages resent.
   const open = items.filter((rewind) => !rewind.acknowledged);
-  return [...open.map(rewindBanner), held ? holdBanner() : null, tokens_suspended ? tokensBanner() : null];
+  return [...open.map(rewindBanner), held || restored ? holdBanner(held) : null, tokens_suspended ? tokensBanner() : null];
 }
 
 /** @param {Schema<"Rewind">} rewind */
@@ -37,10 +37,11 @@ function rewindBanner({ number, since, until, noticed_at, runs }) {
 }
 
 /** The database may have forgotten that work was done, so the hold lets an operator cancel it before it repeats. */
-function holdBanner() {
+function holdBanner(isAllHeld) {
+  const lead = isAllHeld ? " Webhooks are still accepted. Cancel the " : " New work goes on. Cancel the ";
   return warning(
-    "Delivery and flows are held.",
-    [" Webhooks are still accepted. Cancel the runs and ", link("messages", "/messages"), " that must not repeat."],
+    isAllHeld ? "Delivery and flows are held." : "The work from before the rewind is held.",
+    [lead, link("runs", "/runs", { stuck: true }), " and ", link("messages", "/messages"), " that must not repeat."],
     actionButton("Release…", "primary", {
       operation: "update_rewinds",
       title: "Release delivery and flows",
@@ -56,12 +57,12 @@ function holdBanner() {
 
 function tokensBanner() {
   return warning(
-    "API tokens are suspended.",
-    [" The restore may have brought back ", link("tokens", "/tokens"), " that you had revoked."],
+    "The API tokens from before the rewind are suspended.",
+    [" It may have brought back ", link("tokens", "/tokens"), " that you had revoked."],
     actionButton("Resume…", "primary", {
       operation: "update_rewinds",
       title: "Resume API tokens",
-      paragraphs: ["Every listed token works again. First revoke those that you had revoked since the backup."],
+      paragraphs: ["Every listed token works again. First revoke those that you had revoked in the lost interval."],
       command: "forebay rewind --resume-tokens",
       run: async () => {
         await send("PATCH", "/api/v1/rewinds", {}, { resume_tokens: true });

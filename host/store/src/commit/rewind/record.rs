@@ -1,8 +1,8 @@
-//! The record of rewinds and of the hold, and the interval that a rewind may have lost (REW-6 to REW-8).
+//! The record of rewinds and of the hold, and the interval that a rewind may have lost (REW-6 to REW-10).
 //!
 //! A *rewind* is the loss of the database's latest commits. A host notices it by its *witness*, the numbers of its own
 //! latest commits. The record tells operators in which interval events may have been lost, so that they can have them
-//! resent, and whether all work is on *hold* until an operator releases it.
+//! resent. It also says which work is on *hold* until an operator releases it, and which tokens and links are refused.
 //!
 //! The record is one row of `resource`, the table of runtime configuration that every host already follows, so it needs
 //! no poll of its own.
@@ -21,12 +21,16 @@ use std::path::Path;
 use std::time::Duration;
 
 use forebay_api::{Rewind, Rewinds, RewindsUpdate};
+use forebay_core::model::restored::RestoredWork;
+use forebay_core::model::tenant::RestoredHold;
 use forebay_core::model::time::Timestamp;
 use forebay_core::watchdog::CLOCK_TOLERANCE;
 use forebay_sql::backup::BACKUP_WRITER;
-use forebay_sql::witness::{REWINDS, Witness};
+use forebay_sql::witness::{BACKUP_MARK, REWINDS, Witness};
 use forebay_sql::{Connection, SqlError, columns, corrupt, query};
+use serde::{Deserialize, Serialize};
 
+use super::hold;
 use crate::StoreError;
 use crate::catalog::resources::{self, REWINDS_KIND, Resource, ResourceChange, ResourceKey, ResourceOp, TOKEN_KIND};
 use crate::commit::transaction::Transaction;
@@ -45,6 +49,8 @@ const IDENTITY: &str = "SELECT id FROM store_identity";
 const REQUEST_MS: &str = "SELECT value FROM mark WHERE name = 'request_ms'";
 const RAISE_REQUEST_MS: &str = "UPDATE mark SET value = greatest(value, :millis) WHERE name = 'request_ms'";
 
+const WRITER: &str = "SELECT id FROM writer WHERE id = :id";
+const DELETE_WRITER: &str = "DELETE FROM writer WHERE id = :id";
 const OTHER_WRITERS: &str = "SELECT id, seen_at FROM writer WHERE id <> :writer";
 const LAST_WRITER: &str = "SELECT id, seen_at FROM writer WHERE seen_at <= :latest ORDER BY seen_at DESC LIMIT 1";
 
@@ -92,11 +98,50 @@ impl Tail {
     }
 }
 
+/// The stored record of rewinds.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct RewindRecord {
+    /// What operators see of it.
+    #[serde(flatten)]
+    pub rewinds: Rewinds,
+    /// The work that the latest rewind has brought back. It is held while `rewinds.restored` is set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    restored_work: Option<RestoredWork>,
+    /// The latest version of any resource when that rewind was recorded. An earlier release did not store it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    last_version: Option<u64>,
+    /// The place of the latest copy that was noticed. See [`RewindLog::record_copy`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) copied_to: Option<String>,
+}
+
+impl RewindRecord {
+    /// Returns `true` if `token` must be refused, because a rewind may have undone its revocation (REW-9).
+    pub fn suspends(&self, token: &Resource) -> bool {
+        self.rewinds.tokens_suspended && self.last_version.is_none_or(|version| token.id <= version)
+    }
+
+    /// Returns `true` if the contents of `resource` are from before a rewind, which may have lost later changes.
+    pub fn has_restored(&self, resource: &Resource) -> bool {
+        self.last_version.is_some_and(|version| resource.version <= version)
+    }
+
+    pub(super) fn restored_hold(&self) -> RestoredHold {
+        match self.restored_work {
+            Some(restored) if self.rewinds.restored.is_some() => RestoredHold::Active(restored),
+            Some(_) => RestoredHold::Released,
+            None => RestoredHold::Never,
+        }
+    }
+}
+
 /// The record, locked by a transaction.
 pub(super) struct Record {
-    pub(super) rewinds: Rewinds,
+    pub(super) stored: RewindRecord,
     /// The number of the latest rewind.
     count: u64,
+    /// The latest version of any resource.
+    version: u64,
     host_now: Timestamp,
     /// The time on the clock that dates the rows of `writer`.
     pub(super) database_now: Timestamp,
@@ -104,17 +149,17 @@ pub(super) struct Record {
 
 impl Record {
     pub(super) async fn lock(tx: &mut Transaction<'_>, host_now: Timestamp) -> Result<Self, SqlError> {
-        resources::lock_all(tx).await?;
-        let rewinds = load(&mut tx.connection).await?;
+        let version = resources::lock_all(tx).await?;
+        let stored = load_record(&mut tx.connection).await?;
         let (count, server_now) = tx.connection.query(query!(REWINDS)).await?.one(columns!(rewinds, seen_at))?;
         let database_now = if tx.connection.engine().is_server() { server_now } else { host_now };
-        Ok(Self { rewinds, count, host_now, database_now })
+        Ok(Self { stored, count, version, host_now, database_now })
     }
 
     /// Returns `true` if the rewind that lost the commits of `witness` has been recorded.
     pub(super) fn covers(&self, tx: &Transaction<'_>, witness: &Witness) -> bool {
         // `witness.rewinds` is the number of the last rewind that its host knew of, so only a later one can be meant.
-        let mut later = self.rewinds.items.iter().filter(|rewind| rewind.number > witness.rewinds);
+        let mut later = self.stored.rewinds.items.iter().filter(|rewind| rewind.number > witness.rewinds);
         if !tx.connection.engine().is_server() {
             return later.next().is_some();
         }
@@ -125,7 +170,8 @@ impl Record {
         later.any(|rewind| (rewind.since..=rewind.noticed_at + CLOCK_TOLERANCE / 2).contains(&witness.seen_at))
     }
 
-    /// Records a rewind that has kept all commits up to `complete_at`. `witness` is from before the rewind.
+    /// Records a rewind that has kept all commits up to `complete_at`, and holds what it has brought back. `witness` is
+    /// from before the rewind.
     pub(super) async fn add(
         &mut self,
         tx: &mut Transaction<'_>,
@@ -139,25 +185,21 @@ impl Record {
         let margin = Duration::from_millis(request_ms) + CLOCK_TOLERANCE + self.database_now.since(self.host_now);
         let mut since = (complete_at.min(self.database_now) - margin).max(Timestamp::default());
         let mut noticed_at = self.host_now.max(self.database_now);
+        let rewinds = &mut self.stored.rewinds;
         if let Some(witness) = witness {
             // This rewind may have lost the record of earlier ones. The witness remembers where their intervals began,
             // so the new interval can cover them too.
             let is_known = |rewind: &Rewind| rewind.since == witness.lost_since;
-            let has_lost_record = witness.rewinds > self.count || !self.rewinds.items.iter().any(is_known);
+            let has_lost_record = witness.rewinds > self.count || !rewinds.items.iter().any(is_known);
             if has_lost_record {
                 since = since.min(witness.lost_since);
             }
             noticed_at = noticed_at.max(witness.seen_at);
             self.count = self.count.max(witness.rewinds);
-            if witness.is_held && !self.rewinds.held {
-                // The database has lost a hold. That may have been set by a restore, whose suspension of the API tokens
-                // is then lost as well.
-                self.suspend_tokens(tx).await?;
-            }
-            self.rewinds.held |= witness.is_held;
+            rewinds.held |= witness.is_held;
         }
-        if self.rewinds.items.len() >= LISTED_MAX {
-            let oldest = self.rewinds.items.remove(0);
+        if rewinds.items.len() >= LISTED_MAX {
+            let oldest = rewinds.items.remove(0);
             if !oldest.acknowledged {
                 // The new interval absorbs the one that is dropped, which the operator has yet to deal with.
                 since = since.min(oldest.since);
@@ -167,7 +209,17 @@ impl Record {
         let number = self.count;
         let until = noticed_at + CLOCK_TOLERANCE;
         let runs = count_runs(&mut tx.connection, since).await?;
-        self.rewinds.items.push(Rewind { number, since, until, noticed_at, runs, acknowledged: false });
+        rewinds.items.push(Rewind { number, since, until, noticed_at, runs, acknowledged: false });
+
+        // The lost commits may have revoked any token, and carried out or cancelled any unfinished work.
+        let token: Option<u64> = tx.connection.query_optional(query!(ANY_OF_KIND, kind = TOKEN_KIND)).await?;
+        rewinds.tokens_suspended = token.is_some();
+        let (restored_work, amount) = hold::survey(&mut tx.connection, noticed_at).await?.unzip();
+        rewinds.restored = amount;
+        self.stored.restored_work = restored_work;
+        self.stored.last_version = Some(self.version);
+        tx.connection.buffer(query!(DELETE_WRITER, id = BACKUP_MARK));
+        hold::announce(&mut tx.connection, number).await?;
 
         // The incident is later reported to the operator, in a message that names this store.
         let identity: [u8; 16] = tx.connection.query_one(query!(IDENTITY)).await?;
@@ -177,18 +229,9 @@ impl Record {
         self.save(tx).await
     }
 
-    /// Refuses the API tokens, if there are any, until an operator has reviewed them (REW-9).
-    ///
-    /// A restore needs this, because the backup brings back the tokens that were revoked after it was taken.
-    pub(super) async fn suspend_tokens(&mut self, tx: &mut Transaction<'_>) -> Result<(), SqlError> {
-        let token: Option<u64> = tx.connection.query_optional(query!(ANY_OF_KIND, kind = TOKEN_KIND)).await?;
-        self.rewinds.tokens_suspended = token.is_some();
-        Ok(())
-    }
-
-    async fn save(&self, tx: &mut Transaction<'_>) -> Result<(), SqlError> {
+    pub(super) async fn save(&self, tx: &mut Transaction<'_>) -> Result<(), SqlError> {
         let key = ResourceKey::new(REWINDS_KIND, None, REWINDS_KIND);
-        let op = ResourceOp::Set(serde_json::json!(self.rewinds).to_string());
+        let op = ResourceOp::Set(serde_json::json!(self.stored).to_string());
         resources::apply(tx, ResourceChange { key, op, expected: None, count_max: None, now: self.host_now }).await?;
         Ok(())
     }
@@ -228,24 +271,26 @@ impl RewindLog<'_> {
         self.store.write_queries("allow_for_requests", Vec::from_iter(raise)).await
     }
 
-    /// Applies the record to the witness and the tenants, if it is among the resources that have `changed`.
-    ///
-    /// The hold is a flag of the directory of tenants, which runs and deliveries already consult before they start.
+    /// Applies the record, if it is among the resources that have `changed`.
     pub(crate) fn follow_rewinds(self, changed: &[Resource]) -> Result<(), StoreError> {
         if let Some(resource) = changed.iter().rfind(|resource| resource.key.kind == REWINDS_KIND) {
-            let rewinds = parse(&resource.document)?;
-            self.remember(&rewinds);
-            self.store.tenants().directory().set_hold(rewinds.held);
+            self.remember(&parse(&resource.document)?);
         }
         Ok(())
     }
 
-    /// Copies to the witness what must outlast the loss of the record.
-    pub(super) fn remember(self, rewinds: &Rewinds) {
+    /// Copies the hold to the directory of tenants, which runs and deliveries already consult before they start, and to
+    /// the witness what must outlast the loss of the record.
+    pub(super) fn remember(self, record: &RewindRecord) {
+        let rewinds = &record.rewinds;
+        let number = rewinds.items.last().map_or(0, |rewind| rewind.number);
+        let tenants = self.store.tenants().directory();
+        tenants.set_restored_hold(number, record.restored_hold());
+        tenants.set_hold(rewinds.held);
         // The latest one counts even if it is acknowledged, because what was resent for it can be lost again.
         let span = Rewind::span(rewinds.open().chain(rewinds.items.last()));
         self.store.guard.witness.current.send_modify(|witness| {
-            witness.rewinds = witness.rewinds.max(rewinds.items.last().map_or(0, |rewind| rewind.number));
+            witness.rewinds = witness.rewinds.max(number);
             witness.lost_since = span.map_or(Timestamp::MAX, |(since, _)| since);
             witness.is_held = rewinds.held;
         });
@@ -253,29 +298,37 @@ impl RewindLog<'_> {
 }
 
 pub(crate) async fn load(connection: &mut Connection<'_>) -> Result<Rewinds, SqlError> {
-    let document: Option<String> =
-        connection.query_optional(query!(DOCUMENT, kind = REWINDS_KIND, name = REWINDS_KIND)).await?;
-    document.as_deref().map_or_else(|| Ok(Rewinds::default()), parse)
+    Ok(load_record(connection).await?.rewinds)
 }
 
-fn parse(document: &str) -> Result<Rewinds, SqlError> {
+pub(super) async fn load_record(connection: &mut Connection<'_>) -> Result<RewindRecord, SqlError> {
+    let document: Option<String> =
+        connection.query_optional(query!(DOCUMENT, kind = REWINDS_KIND, name = REWINDS_KIND)).await?;
+    document.as_deref().map_or_else(|| Ok(RewindRecord::default()), parse)
+}
+
+fn parse(document: &str) -> Result<RewindRecord, SqlError> {
     serde_json::from_str(document).map_err(|error| corrupt("record of rewinds", error))
 }
 
 async fn apply(tx: &mut Transaction<'_>, update: RewindsUpdate, now: Timestamp) -> Result<Option<Rewinds>, SqlError> {
     let mut record = Record::lock(tx, now).await?;
+    let rewinds = &mut record.stored.rewinds;
     if let Some(number) = update.acknowledge {
-        let Some(rewind) = record.rewinds.items.iter_mut().find(|rewind| rewind.number == number) else {
+        let Some(rewind) = rewinds.items.iter_mut().find(|rewind| rewind.number == number) else {
             return Ok(None);
         };
         rewind.acknowledged = true;
     }
-    record.rewinds.held = update.held.unwrap_or(record.rewinds.held);
+    rewinds.held = update.held.unwrap_or(rewinds.held);
+    if update.held == Some(false) {
+        rewinds.restored = None;
+    }
     if update.resume_tokens {
-        record.rewinds.tokens_suspended = false;
+        rewinds.tokens_suspended = false;
     }
     record.save(tx).await?;
-    Ok(Some(record.rewinds))
+    Ok(Some(record.stored.rewinds))
 }
 
 /// Returns a time up to which the database has all commits, although it lacks some of `lost`. `own` is the writer that
@@ -297,6 +350,11 @@ pub(super) async fn complete_at(
     let earlier = || writers.iter().map(|(_, seen_at)| *seen_at).filter(|seen_at| *seen_at <= lost.seen_at);
     let certain = earlier().filter(|seen_at| *seen_at < lost.seen_at - CLOCK_TOLERANCE).max();
     Ok(certain.or_else(|| earlier().min()).unwrap_or_default())
+}
+
+/// Returns `true` if the database is a backup in which no rewind has been recorded yet.
+pub(super) async fn is_backup(connection: &mut Connection<'_>) -> Result<bool, SqlError> {
+    Ok(connection.query_optional::<i64, _>(query!(WRITER, id = BACKUP_MARK)).await?.is_some())
 }
 
 /// Counts the runs that had not ended by `since`.

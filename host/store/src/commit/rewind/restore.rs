@@ -2,7 +2,7 @@
 //! (REW-7).
 //!
 //! A restore is a *rewind*: the commits after the backup are lost. Recording it here means that no host has to notice
-//! it, and lets the operator hold all work before any of it is repeated.
+//! it, and that the restored work is held before any host can repeat it.
 
 use std::path::Path;
 
@@ -20,12 +20,12 @@ use crate::operations::maintenance::database::Database;
 use crate::operations::maintenance::transaction::in_transaction;
 use crate::{DatabaseUrl, StoreError};
 
-/// What hosts do with the work in a restored database.
+/// What hosts do with new work after a restore. The restored work is held in either case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AfterRestore {
-    /// They continue it, unless it was held already.
+    /// They carry it out, unless all work was held already.
     Continue,
-    /// They hold it until an operator releases it.
+    /// They hold it too, until an operator releases it.
     Hold,
 }
 
@@ -98,14 +98,11 @@ async fn add_rewind(
         let mut record = Record::lock(tx, env.now()).await?;
         // Nothing has been written since the restore, so the newest times in the database show where the backup ended.
         let tail = Tail::read(&mut tx.connection, record.database_now).await?;
-        record.rewinds.held |= after == AfterRestore::Hold;
-        // The backup brings back API tokens that have been revoked since, so all are refused until an operator has
-        // reviewed them (REW-9).
-        record.suspend_tokens(tx).await?;
+        record.stored.rewinds.held |= after == AfterRestore::Hold;
         record.add(tx, tail.complete_at, witness.as_ref()).await?;
         // This also writes the incident by which the operator is told of the rewind.
         tx.write_counters();
-        Ok(record.rewinds)
+        Ok(record.stored.rewinds)
     })
     .await
 }

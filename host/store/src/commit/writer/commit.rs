@@ -27,6 +27,7 @@ use super::requests::{Group, RetryMode};
 use super::task::{Task, TaskDeps};
 use crate::LeaseClock;
 use crate::commit::clock_jumps;
+use crate::commit::rewind::hold;
 use crate::commit::transaction::{Transaction, TxClock, TxContext};
 use crate::delivery::messages::notifications;
 use crate::error::StoreError;
@@ -251,6 +252,7 @@ impl Task {
         let mut tx = Transaction::new(connection, sequences, context, pending.conflicts);
         tx.authority = authority;
         tx.partitions = partitions;
+        let known_rewinds = tenants.known_rewinds();
         tx.tenants = tenants;
         tx.notifications.destination = notification_destination;
         tx.outages = Some(outages);
@@ -258,7 +260,7 @@ impl Task {
             apply(&mut pending.group, &mut tx, retry, &env).await.inspect_err(|error| sync_failure.observe(error));
         let needs_witness = tx.needs_witness(pending.group.len());
         let mut changes = take_changes(&mut tx);
-        let Transaction { mut connection, authority, .. } = tx;
+        let Transaction { mut connection, authority, tenants, .. } = tx;
         let accepted = match result {
             Ok(accepted) => accepted,
             Err(error) => return Err(rollback(connection, error).await),
@@ -267,6 +269,11 @@ impl Task {
         // The number joins the witness once the commit is durable.
         if needs_witness {
             match witness.seal(&mut connection).await {
+                // The transaction may have started work that another host has just put on hold.
+                Ok(commit) if commit.announced_rewind > known_rewinds => {
+                    let error = Box::pin(hold::catch_up(&mut connection, &tenants, commit.announced_rewind)).await;
+                    return Err(rollback(connection, error).await);
+                }
                 Ok(commit) => changes.commit = Some(commit),
                 Err(error) => return Err(rollback(connection, error).await),
             }

@@ -23,6 +23,7 @@
 //! | any that is not terminal | `cancelled` | erasure of the tenant |
 //! | `scheduled`, `retry_wait`, `uncertain` | `cancelled` | a step that is aborted, or whose run is cancelled or dead-lettered |
 //! | `retry_wait` after a rejection | the same, but due and in a new generation | replacement of its credential |
+//! | `scheduled`, `retry_wait` | the same, awaiting a release or no longer | admission or expiry of a restored message, and the release (`commit::rewind::hold`) |
 //! | `dead` | `scheduled` in a new generation | redrive |
 //! | `uncertain`; `scheduled`, `retry_wait` after an uncertain attempt | `retry_wait`, `published`, `dead` | operator resolution |
 //! | `uncertain` | `published` | a step's response that arrives after its attempt was recovered |
@@ -44,6 +45,7 @@ use std::collections::HashMap;
 
 use entry::{Entry, LOAD};
 use forebay_core::model::ids::MessageId;
+use forebay_core::model::restored::RestoredWork;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{ReadBatch, ReadHandle, ReadResults, SqlError, columns, query};
@@ -69,6 +71,8 @@ pub(crate) struct MessageSet<'s> {
     /// Unsuccessful attempts to log.
     failures: Vec<FailedAttempt>,
     tenants: TenantDirectory,
+    /// The work that a rewind has brought back, while it is held.
+    restored: Option<RestoredWork>,
     partitions: Partitions,
     shard_count: u16,
     shards: &'s mut ShardSet,
@@ -118,6 +122,7 @@ impl<'s> MessageSet<'s> {
         Self {
             entries,
             failures: Vec::new(),
+            restored: tenants.restored_work(),
             tenants,
             partitions: tx.partitions.clone(),
             shard_count: tx.context.shard_count,

@@ -18,6 +18,7 @@ use forebay_core::compat::LegacyStatus;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::EventId;
 use forebay_core::model::names::PackName;
+use forebay_core::model::restored::RestoredWork;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{Query, SqlError, columns, from_row, query};
 
@@ -97,7 +98,14 @@ struct Claimer {
 }
 
 /// Selects the oldest Events of `pack` that pass the guard.
-pub(crate) fn unfinished(stage: SchemaStage, pack: &PackName, scan: LegacyScan, limit: u32, now: Timestamp) -> Query {
+pub(crate) fn unfinished(
+    stage: SchemaStage,
+    pack: &PackName,
+    scan: LegacyScan,
+    restored: Option<RestoredWork>,
+    limit: u32,
+    now: Timestamp,
+) -> Query {
     let mut select = query!(UNFINISHED, pack).then(stage.guard());
     if stage != SchemaStage::NoWorkItems {
         // `mirror = 'none'` means that the Event has no WorkItem, which the guard already implies. Stating it lets
@@ -106,8 +114,17 @@ pub(crate) fn unfinished(stage: SchemaStage, pack: &PackName, scan: LegacyScan, 
     }
     if scan == LegacyScan::Peek {
         select = select.then(query!("AND")).then(guard::is_due(now)).then(stage.is_head());
+        select = unless_restored(select, restored);
     }
     select.then(query!("ORDER BY event.received_at, event.ordinal LIMIT :limit", limit))
+}
+
+/// Adds the condition that the Event is not held as restored work (REW-10).
+fn unless_restored(select: Query, restored: Option<RestoredWork>) -> Query {
+    match restored {
+        Some(restored) => select.then(query!("AND event.received_at > :noticed_at", noticed_at = restored.noticed_at)),
+        None => select,
+    }
 }
 
 /// Selects a row if the Event is due and passes `guards`.
@@ -132,7 +149,8 @@ impl Cutovers<'_> {
         let mut connection = pooled.connection();
         let stage = SchemaStage::detect(&mut connection).await?;
         let now = self.store.time(&mut connection, now).await?.lease;
-        Ok(connection.query_all(unfinished(stage, pack, scan, limit, now)).await?)
+        let restored = self.store.tenants().directory().restored_work();
+        Ok(connection.query_all(unfinished(stage, pack, scan, restored, limit, now)).await?)
     }
 
     /// Claims the oldest claimable Event of `pack` for a legacy worker, or `only` that Event.
@@ -220,6 +238,7 @@ impl Claimer {
     ) -> Result<Option<u32>, SqlError> {
         let Some(attempts) = tx.connection.query_optional(query!(TRY_LOCK, ordinal)).await? else { return Ok(None) };
         let check = is_claimable(pack, ordinal, guards, tx.time(self.now).lease);
+        let check = unless_restored(check, tx.tenants.restored_work());
         Ok(tx.connection.query_optional::<bool, _>(check).await?.map(|_| attempts))
     }
 

@@ -826,3 +826,16 @@ async fn variables_select_the_customers_endpoints() {
     }
     assert_eq!(world.owner("acme.crm.example").await, "ada");
 }
+
+// REW-9
+#[tokio::test]
+async fn rewind_ends_the_links_from_before_it() {
+    let world = World::new().await;
+    let issued = world.link("ada").await;
+    let opened = world.open(&world.link("ada").await).await;
+    world.fixture.store.rewinds().record_copy("elsewhere".to_owned()).await.unwrap();
+    world.hosts[0].resources.sync().await.unwrap();
+    assert_eq!(world.consent(&opened, &tokens("old", "org")).await, "invalid_state");
+    assert_eq!(world.connect("ada", &tokens("new", "org")).await, "connected");
+    assert_eq!(outcome(&world.send(0, Request::get(issued)).await), "invalid_link");
+}

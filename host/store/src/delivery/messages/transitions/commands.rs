@@ -41,10 +41,32 @@ impl MessageSet<'_> {
     pub(crate) fn review_hold(&mut self, id: MessageId, now: Timestamp) {
         let reached = self.database_time.map_or(self.corrected(now), |time| time.earliest);
         let Some(entry) = self.entries.get_mut(&id).filter(|entry| entry.is_held_step()) else { return };
-        if entry.lifecycle.expire_at.is_some_and(|expire_at| expire_at <= reached) {
-            entry.give_up(MessageState::Expired, reached);
-        } else {
+        if entry.lifecycle.expire_at.is_none_or(|expire_at| expire_at > reached) {
             entry.mark_updated();
+        } else if !self.restored.is_some_and(|restored| entry.is_among(restored)) {
+            entry.give_up(MessageState::Expired, reached);
+        }
+    }
+
+    /// Makes a pending message await the release, if it is held as restored work. Returns `true` if it now does.
+    pub(crate) fn hold_if_restored(&mut self, id: MessageId) -> bool {
+        let Some(entry) = self.entries.get_mut(&id).filter(|entry| entry.lifecycle.state.is_pending()) else {
+            return false;
+        };
+        if !entry.awaits_release && self.restored.is_some_and(|restored| entry.is_among(restored)) {
+            entry.awaits_release = true;
+            entry.mark_resequenced();
+        }
+        entry.awaits_release
+    }
+
+    /// Returns a message that awaits the release to its queue, at its old place.
+    pub(crate) fn release(&mut self, id: MessageId) {
+        if let Some(entry) = self.entries.get_mut(&id).filter(|entry| entry.awaits_release) {
+            entry.awaits_release = false;
+            // The lifetime of an idempotency key still counts from the attempt that may have used it (HTP-5).
+            entry.failing_since = entry.uncertain_since;
+            entry.mark_resequenced();
         }
     }
 

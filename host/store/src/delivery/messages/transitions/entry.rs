@@ -5,10 +5,11 @@ use forebay_core::model::journal::{StepOutcome, step_error};
 use forebay_core::model::message::{Lifecycle, MessageState};
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::restored::RestoredWork;
 use forebay_core::model::step::{StepError, StepTag};
 use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
-use forebay_sql::codes::NOT_RETRIED;
+use forebay_sql::codes::{AWAITING_RELEASE, NOT_RETRIED};
 use forebay_sql::{FromRow, Row, SqlError, from_row};
 
 use crate::commit::transaction::incidents::IncidentKind;
@@ -24,7 +25,10 @@ pub(super) const LOAD: &str = "
         coalesce(lane_seq, seq) AS lane_seq, action_generation, uncertain_attempts, failed_attempts, step,
         CASE WHEN step IS NOT NULL THEN work_item_id END AS work_item_id, admitted_epoch, delayed_at, unfinished_writes,
         logged_attempts, queued_at, {retried_since} AS failing_since, uncertain_since, tenant, destination,
-        event_id IS NULL AS is_sent,
+        event_id IS NULL AS is_sent, created_at, {awaits_release} AS awaits_release,
+        CASE WHEN step IS NOT NULL AND failed_attempts > 0 THEN (
+            SELECT own.ordinal FROM work_item AS own WHERE own.id = message.work_item_id)
+        END AS run_ordinal,
         CASE WHEN step IS NOT NULL THEN (
             SELECT own.is_aborted FROM step AS own
             WHERE own.work_item_id = message.work_item_id AND own.number = (message.step >> 3))
@@ -75,6 +79,11 @@ pub(super) struct Entry {
     /// Whether this transaction has found that the request cannot be sent. Never loaded, because the next transition ends
     /// that wait.
     pub(super) is_blocked: bool,
+    /// Whether it is out of its queue until an operator releases the restored work.
+    pub(super) awaits_release: bool,
+    created_at: Timestamp,
+    /// For a step that has had an attempt, the ordinal of its WorkItem.
+    run_ordinal: Option<i64>,
     /// Whether this transaction has ended the step's hold without a decision.
     pub(super) is_unresolved: bool,
     /// For a step, the response that this transaction records.
@@ -165,6 +174,9 @@ impl Entry {
     /// Returns the value of the column `failing_since`, whose indexes must contain only unfinished messages.
     pub(super) fn stored_failing_since(&self) -> Option<Timestamp> {
         let state = self.lifecycle.state;
+        if self.awaits_release && state.is_pending() {
+            return Some(Timestamp::from_millis(AWAITING_RELEASE));
+        }
         if self.is_held_step() || self.is_blocked && state.is_pending() {
             return Some(Timestamp::from_millis(NOT_RETRIED));
         }
@@ -203,6 +215,19 @@ impl Entry {
     pub(super) fn is_early(&self, reached: Timestamp, trusted: Timestamp) -> bool {
         let now = if self.delayed_at.is_some() { trusted } else { reached };
         self.lifecycle.state == MessageState::Scheduled && now < self.lifecycle.due_at
+    }
+
+    /// Returns `true` if the message is part of `restored`. A direct attempt that was in flight in the restored data
+    /// gets its message only when it is recovered, so its run counts too.
+    pub(super) fn is_among(&self, restored: RestoredWork) -> bool {
+        restored.has_message(self.ordinal, self.created_at)
+            || self.run_ordinal.is_some_and(|run| restored.has_run(run, self.created_at))
+    }
+
+    pub(super) fn mark_resequenced(&mut self) {
+        if self.change != Change::NewGeneration {
+            self.change = Change::Resequenced;
+        }
     }
 
     pub(super) fn mark_updated(&mut self) {
@@ -264,6 +289,9 @@ impl FromRow<Self> for Entry {
             step: Option::zip(row.get("step")?, row.get("work_item_id")?),
             is_aborted: row.get::<Option<bool>>("is_aborted")?.unwrap_or(false),
             is_blocked: false,
+            awaits_release: row.get("awaits_release")?,
+            created_at: row.get("created_at")?,
+            run_ordinal: row.get("run_ordinal")?,
             is_unresolved: false,
             step_outcome: None,
             is_journaled: false,

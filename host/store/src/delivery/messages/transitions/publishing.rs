@@ -104,6 +104,9 @@ impl MessageSet<'_> {
     ) -> Admission {
         let AdmissionTimes { now, reached, trusted } = times;
         let shard_count = self.shard_count;
+        if self.stays_held(item.id, lease) {
+            return Admission::Stale;
+        }
         let Some(entry) = self.get_owned(item.id, lease) else { return Admission::Stale };
         // The flow no longer wants this request. The transaction that aborted it could not cancel a message that was
         // locked or in flight, so that is done here.
@@ -213,7 +216,15 @@ impl MessageSet<'_> {
         items.into_iter().map(|item| self.expire_one(item, &lease, now)).collect()
     }
 
+    /// Returns `true` if a message of the lease's shard must be neither sent nor expired, because it is restored work.
+    fn stays_held(&mut self, id: MessageId, lease: &ShardLease) -> bool {
+        self.get_owned(id, lease).is_some() && self.hold_if_restored(id)
+    }
+
     fn expire_one(&mut self, item: AdmissionRequest, lease: &ShardLease, now: Timestamp) -> bool {
+        if self.stays_held(item.id, lease) {
+            return false;
+        }
         let Some(entry) = self.get_owned(item.id, lease) else { return false };
         if !entry.lifecycle.expire(item.generation, now) {
             return false;
