@@ -429,7 +429,7 @@ async fn queued_replay_does_not_show_the_old_responses_as_its_own() -> anyhow::R
     // The replay queues behind this run of its source.
     env.forebay("lane set sink paused").await?;
     env.waiting_at(&env.send("k", json!([call_sink()])).await?, 0).await?;
-    for command in ["replay", "show"] {
+    for command in ["replay --allow-repeats", "show"] {
         let text = env.forebay(&format!("run {command} {run}")).await?;
         assert!(text.contains(run) && text.contains("earlier run") && !text.contains("HTTP 404"), "{text}");
     }

@@ -136,7 +136,7 @@ pub struct Signal {
     pub state: SignalState,
     /// ID of the run that has consumed it.
     pub consumed_by: Option<WorkItemId>,
-    /// When it expires, unless it is consumed first.
+    /// When it expires, unless it is consumed first. A run that has begun by then can still receive it.
     pub expire_at: Timestamp,
 }
 
@@ -147,7 +147,7 @@ pub enum SignalState {
     Kept,
     /// A run has received it.
     Consumed,
-    /// No run has waited for it in time.
+    /// No run has waited for it in time. Only one that began before it expired can still receive it.
     Expired,
 }
 

@@ -41,7 +41,7 @@ pub(super) struct ReplayOptions {
     /// Reuse only the steps before the one with this number, and send the others again
     #[arg(long, value_name = "N", conflicts_with = "from_start")]
     from_step: Option<u32>,
-    /// Replay even if that repeats a write that has succeeded
+    /// Replay even if that repeats an effect, or overwrites what a later run has written
     #[arg(long)]
     allow_repeats: bool,
     /// Keep the recorded result of a request whose headers, query, body or API version have changed

@@ -24,7 +24,7 @@ use forebay_core::model::event::Event;
 use forebay_core::model::failure::{Failure, FailureClass, truncate_message};
 use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::journal::{
-    Cursor, Effect, JournalHead, JournalUpdate, Origin, PAGE_STEPS, RecordedInput, StepContext,
+    Cursor, Effect, JournalHead, JournalUpdate, Origin, PAGE_STEPS, RecordedInput, ReplayTerms, StepContext,
 };
 use forebay_core::model::keys::RunKeys;
 use forebay_core::model::message::NewMessage;
@@ -37,7 +37,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::url_mapping;
 use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_platform::env::Entropy;
-use forebay_store::Disposition;
+use forebay_store::{Disposition, Store};
 use forebay_tenants::Settings;
 use forebay_wasm::{
     Deadline, Invocation, JournalSource, LogBuffer, RandomSeed, Run, RunOutcome, StateChange, describe_operation,
@@ -48,6 +48,7 @@ use super::flow::Flow;
 use super::input::Input;
 use super::occupancy::OccupiedSlot;
 use super::outcome::{Emitter, OutputKeys, without_output};
+use super::overlap::Overlap;
 use super::reads::ReadTransport;
 
 /// A run stays in memory for a sleep or timeout of at most this length.
@@ -63,6 +64,7 @@ pub(super) struct Start {
     pub(super) flow: Arc<dyn Flow>,
     /// The source of the flow's random values and idempotency keys, so that a journal replay gets the same ones.
     seed: RandomSeed,
+    replay: ReplayTerms,
     seen: RecordedInput,
     began_at: Timestamp,
     /// Whether the flow has suspended before, in which case its input and reads are already recorded.
@@ -79,6 +81,11 @@ pub(super) struct Execution {
     pub(super) log: LogBuffer,
     manifest: Arc<Manifest>,
     keys: RunKeys,
+    /// The source of its messages' keys. It differs from `keys` in the replay of a success.
+    message_keys: RunKeys,
+    replay: ReplayTerms,
+    /// Set for the tick of a schedule.
+    overlap: Option<Box<Overlap>>,
     seen: RecordedInput,
     /// The guest's clock in its first segment.
     pub(super) began_at: Timestamp,
@@ -155,7 +162,16 @@ impl Start {
         let began_at = input.journal.began_at.unwrap_or(now);
         let cursor =
             Cursor::new(origin, page, began_at).with_cancellation(item.cancellation).with_amendments(amendments);
-        Ok(Self { flow, seed, seen, began_at, is_resumed, cursor, log })
+        // Only the host writes the headers of a successor's Event.
+        let cursor =
+            if input.event.chain_route.is_some() { cursor.with_predecessor(&input.event.headers) } else { cursor };
+        Ok(Self { flow, seed, replay: ReplayTerms::First, seen, began_at, is_resumed, cursor, log })
+    }
+
+    /// Sets what the execution may repeat, if it is an operator's replay.
+    pub(super) fn with_replay_terms(self, replay: ReplayTerms) -> Self {
+        let cursor = if replay == ReplayTerms::AllowsRepeats { self.cursor.with_predecessor(&[]) } else { self.cursor };
+        Self { replay, cursor, ..self }
     }
 
     /// Returns the arguments for the guest.
@@ -197,11 +213,23 @@ impl Start {
         let first = self.flow.run(self.invocation(item, input), &readings, deadline.clone()).await;
         let mut run = Run::new(self.cursor, first, limits);
         run.waited = deadline.waited();
+        let keys = self.seed.keys();
+        let message_keys = match self.replay {
+            ReplayTerms::Follows(success) => self.seed.keys_after(success.key_replays),
+            ReplayTerms::First | ReplayTerms::AllowsRepeats => keys,
+        };
+        let overlap = match self.replay {
+            ReplayTerms::AllowsRepeats => None,
+            ReplayTerms::First | ReplayTerms::Follows(_) => Overlap::of(&input.event, self.flow.manifest()),
+        };
         Execution {
             run,
             log: self.log,
             manifest: Arc::clone(self.flow.manifest()),
-            keys: self.seed.keys(),
+            keys,
+            message_keys,
+            replay: self.replay,
+            overlap,
             seen: self.seen,
             began_at: self.began_at,
             unrecorded: (!self.is_resumed).then_some(readings),
@@ -243,6 +271,14 @@ impl Execution {
     /// Releases what the guest needs only while it executes, so that it can wait in memory. See [`Run::park`].
     pub(super) fn park(&mut self) {
         self.run.park();
+    }
+
+    /// Keeps the new steps of a tick from repeating the writes of the ticks that it overlaps (HLD-5).
+    pub(super) async fn guard_overlap(&mut self, store: &Store, item: &ClaimedWorkItem) -> Result<(), Failure> {
+        if let Some(overlap) = &mut self.overlap {
+            Box::pin(overlap.guard(store, item.id, &mut self.run.cursor)).await?;
+        }
+        Ok(())
     }
 
     /// Determines what to commit once the run has advanced as far as it can: a suspension, or that it is done.
@@ -347,7 +383,7 @@ impl Execution {
     /// The keys derive from each message's content. A pack that only forwards webhooks leaves the headers out of that,
     /// because they can differ when the provider sends the same webhook again.
     pub(super) fn output_keys(&self) -> OutputKeys {
-        OutputKeys { run: self.keys, is_forward: self.manifest.forward.is_some() }
+        OutputKeys { run: self.message_keys, is_forward: self.manifest.forward.is_some() }
     }
 
     /// Returns `true` if a new step has an absolute URL that the tenant's current base URLs leave without a destination.
@@ -427,6 +463,9 @@ impl Execution {
         };
         let cursor = &self.run.cursor;
         cursor.check_age(context)?;
+        if let Some(number) = cursor.skipped_compensation() {
+            return Err(undone_write(number));
+        }
         // An operator's replay discards the inherited steps that it has not reused. If one of those was a write, the
         // run would forget it and could make it again, so it fails instead.
         if let Some(number) = self.run.endangered_write() {
@@ -467,6 +506,16 @@ impl Execution {
             }
             RunOutcome::Completed(output) => {
                 let record = RunRecord { output_digest: output.digest(), reads };
+                if let ReplayTerms::Follows(success) = self.replay {
+                    let is_varied = success.is_varied_by(item.generation, record.output_digest);
+                    if self.would_change(&output.state) {
+                        return Err(repeated_output("changes the state of its source again"));
+                    } else if !output.timers.is_empty() {
+                        return Err(repeated_output("sets or cancels a timer again"));
+                    } else if is_varied && !output.messages.is_empty() {
+                        return Err(repeated_output("has another output, whose messages could get new keys"));
+                    }
+                }
                 changes.state = state_change(output.state, event, &self.manifest, now)?;
                 changes.result = output.result;
                 let emitter = Emitter::new(item, event, record.output_digest);
@@ -479,6 +528,15 @@ impl Execution {
             RunOutcome::Cancelled { .. } | RunOutcome::Unanswered | RunOutcome::RetryStep { .. } => {
                 unreachable!("the flow has an output")
             }
+        }
+    }
+
+    /// Returns `true` if `change` makes the state differ from the one that the flow has seen.
+    fn would_change(&self, change: &StateChange) -> bool {
+        match change {
+            StateChange::Keep => false,
+            StateChange::Delete => self.seen.state.is_some(),
+            StateChange::Set(value) => self.seen.state.as_ref() != Some(value),
         }
     }
 
@@ -518,6 +576,23 @@ async fn repeated_write(journal: &dyn JournalSource, number: u32, instead: &str)
     let message = format!(
         "step {number} was {recorded}, and may have taken effect. The replay {instead}, so it could repeat that write. If \
          that is safe, replay with `--allow-repeats`. If the changed request means the same, use `--same-writes`"
+    );
+    Failure::new(FailureClass::RepeatedWrite, message)
+}
+
+/// Returns the failure of an operator's replay that leaves out the compensation in the step `number` (RPL-7).
+fn undone_write(number: u32) -> Failure {
+    let message = format!(
+        "step {number} was part of a compensation, which the replay leaves out, so it would reuse a write that has been \
+         undone. If it is safe to start over, replay with `--from-start --allow-repeats`"
+    );
+    Failure::new(FailureClass::RepeatedWrite, message)
+}
+
+/// Returns the failure of an operator's replay that would repeat an effect of a success (RPL-9).
+fn repeated_output(effect: &str) -> Failure {
+    let message = format!(
+        "the run has already succeeded, and its replay {effect}. If that is safe, replay with `--allow-repeats`"
     );
     Failure::new(FailureClass::RepeatedWrite, message)
 }

@@ -50,6 +50,7 @@ mod loader;
 mod metrics;
 mod occupancy;
 mod outcome;
+mod overlap;
 mod reads;
 mod report;
 mod rerun;

@@ -16,6 +16,7 @@ use std::time::Duration;
 use forebay_core::model::event::{CONNECTION_KEY_PREFIX, Event};
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::flow::FlowChanges;
+use forebay_core::model::journal::ReplayTerms;
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::CredentialName;
 use forebay_core::model::origin::RunOrigin;
@@ -373,9 +374,11 @@ impl FlowRunner {
         let mut execution = match entry {
             Entry::Start(ticket) => {
                 let seed = self.seed(item, input).await?;
+                let terms = if seed.redraws.is_empty() { ReplayTerms::First } else { self.replay_terms(item).await? };
                 let settings = self.settings(&input.event)?;
                 let start =
-                    Start::new(item, input, Arc::clone(flow), seed, settings, log.clone(), self.deps.env.now())?;
+                    Start::new(item, input, Arc::clone(flow), seed, settings, log.clone(), self.deps.env.now())?
+                        .with_replay_terms(terms);
                 Box::new(self.start(slot, start, item, input, ticket, timing).await?)
             }
             Entry::Resident(execution) => {
@@ -413,6 +416,7 @@ impl FlowRunner {
         {
             return Ok(Concluded::without_guest(Ok(Disposition::Release)));
         }
+        execution.guard_overlap(&self.deps.service.repository, item).await?;
         match execution.conclude(item, &input.event, &journal, self.host()).await {
             Err(failure) if failure.class == FailureClass::NotRun => Err(failure),
             outcome => Ok(Concluded { outcome, execution: Some(execution) }),
@@ -478,6 +482,11 @@ impl FlowRunner {
             seed.redraws = Box::pin(query_with_retry(|| store.journals().redraws(item.id))).await?;
         }
         Ok(seed)
+    }
+
+    async fn replay_terms(&self, item: &ClaimedWorkItem) -> Result<ReplayTerms, Failure> {
+        let store = &self.deps.service.repository;
+        Ok(Box::pin(query_with_retry(|| store.journals().replay_terms(item.id))).await?)
     }
 
     fn settings(&self, event: &Event) -> Result<Option<Arc<Settings>>, Failure> {

@@ -170,6 +170,11 @@ pub const HELD_FROM: i64 = 250_000_000_000_000;
 /// apart. The margin allows for the shift by a clock jump.
 pub const NOT_RETRIED: i64 = HELD_FROM + 3_000_000_000_000;
 
+/// The `failing_since` of a pending message that a rewind has brought back, while it awaits an operator's release. Like
+/// [`NOT_RETRIED`], it puts the message into the index of the failing ones, where the release finds it. No clock jump
+/// shifts it.
+pub const AWAITING_RELEASE: i64 = HELD_FROM + 1;
+
 /// Named fragments of SQL, which may contain placeholders themselves.
 ///
 /// Some of them are the predicates of partial indexes, which SQLite uses only if a query repeats the predicate
@@ -179,6 +184,9 @@ pub const CONSTANTS: &[(&str, &str)] = &[
     ("claimable", "1, 2, 3"),
     ("any_work_type", "1, 2"),
     ("held_from", "250000000000000"),
+    ("awaiting_release", "250000000000001"),
+    // Whether a row of `message` awaits the release of restored work. See `AWAITING_RELEASE`.
+    ("awaits_release", "(coalesce(message.failing_since, 0) = {awaiting_release})"),
     // A large body is stored in parts. The ID of the first is the ordinal of its Event or message times this, which
     // leaves room for the others. See `body`.
     ("body_parts", "4096"),
@@ -229,7 +237,8 @@ pub const CONSTANTS: &[(&str, &str)] = &[
     // those of `core::model::journal::repeats`.
     (
         "has_written",
-        "(is_write = 1 AND (status < 400 OR coalesce(error_kind, '') IN ('uncertain', 'too_large') \
+        "(is_write = 1 AND (status < 400 OR (status >= 500 AND status NOT IN (503, 529)) \
+            OR coalesce(error_kind, '') IN ('uncertain', 'too_large') \
             OR substr(coalesce(error, ''), 1, 32) = 'nobody resolved the held request' \
             OR coalesce(error, '') = 'the flow aborted the request, which may have taken effect' \
             OR kind IN ({step_start}, {step_call}) AND coalesce(error_kind, '') <> 'refused'))",
@@ -262,7 +271,7 @@ pub const CONSTANTS: &[(&str, &str)] = &[
         "message_entry",
         "message.id, seq, event_id, work_item_id, tenant, destination, state, message.generation, attempt, due_at, \
             eligible_at, expire_at, bytes, ordering_key, coalesce(lane_seq, seq) AS lane_seq, step, \
-            message.queue_class, is_read, head_start_ms, message.admitted_epoch",
+            message.queue_class, is_read, head_start_ms, message.admitted_epoch, {awaits_release} AS awaits_release",
     ),
     // A message has its own type, or else that of its Event.
     (
@@ -333,6 +342,7 @@ mod tests {
         assert_eq!(constant("claimable"), join_codes([WorkState::Ready, WorkState::Delayed, WorkState::Processing]));
         assert_eq!(constant("any_work_type"), join_codes([WorkType::ConnectorEvent, WorkType::WorkflowActionApply]));
         assert_eq!(constant("held_from"), HELD_FROM.to_string());
+        assert_eq!(constant("awaiting_release"), AWAITING_RELEASE.to_string());
         assert_eq!(constant("any_class"), join_codes(QueueClass::ALL));
         assert_eq!(constant("message_needs_attention"), join_codes([MessageState::Uncertain, MessageState::Dead]));
     }

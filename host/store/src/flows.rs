@@ -17,6 +17,7 @@ pub(crate) mod disposal;
 pub(crate) mod inheritance;
 pub(crate) mod journal;
 pub(crate) mod logs;
+pub(crate) mod passed_runs;
 pub(crate) mod records;
 mod redraws;
 pub(crate) mod resume;

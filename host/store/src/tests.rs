@@ -108,6 +108,7 @@ impl Fixture {
             allows_repeats: false,
             same_writes: false,
             includes_cancelled: false,
+            events_kept: Duration::from_secs(30 * 24 * 60 * 60),
         }
     }
 

@@ -68,7 +68,12 @@ impl RandomSeed {
     /// Returns the source of the run's idempotency keys. It depends on the number of replays, so that a replay has new
     /// keys for the requests that need one.
     pub fn keys(&self) -> RunKeys {
-        RunKeys(hmac(&self.secret, [&(self.redraws.len() as u64).to_be_bytes(), b"keys"]))
+        self.keys_after(self.redraws.len())
+    }
+
+    /// Returns the source of the keys of the execution that this number of replays has led to.
+    pub fn keys_after(&self, replays: usize) -> RunKeys {
+        RunKeys(hmac(&self.secret, [&(replays as u64).to_be_bytes(), b"keys"]))
     }
 
     /// Returns the value that `generate` makes from the secret, or from that of the last replay that draws it anew.

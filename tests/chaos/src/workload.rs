@@ -222,7 +222,7 @@ impl<'a> Stream<'a> {
             let shown = self.client.call(request, &[200]).await?.response.json()?;
             let run = shown["runs"][0]["id"].as_str().with_context(|| format!("no run in {shown}"))?;
             driver.history.record(Entry::Replaying(id.clone()));
-            let request = api(Method::POST, "runs/replay", &json!({"ids": [run]}))?;
+            let request = api(Method::POST, "runs/replay?allow_repeats=true", &json!({"ids": [run]}))?;
             let result = self.client.call(request, &[200]).await?.response.json()?;
             ensure!(result["replays"][0].is_object(), "{id} was not replayed: {result}");
             driver.history.record(Entry::Replayed(id));

@@ -64,9 +64,11 @@ async fn assert_coalesces(route: &str) -> anyhow::Result<()> {
         between.iter().for_each(|(item, _)| assert_superseded(item, latest));
     }
     assert_eq!(harness.admin().metric("forebay_lane_repairs_total").await?, Some(0.0));
-    // A superseded item can still be replayed.
+    // A superseded item can still be replayed, but only on request, since it undoes the later one.
     let superseded = lanes["s-1"][1].0["id"].as_str().unwrap_or_default().to_owned();
-    let response = harness.admin().post("/api/v1/runs/replay", json!({"ids": [superseded]})).await?;
+    let refusal = harness.admin().post("/api/v1/runs/replay", json!({"ids": [superseded]})).await?.json()?;
+    assert_eq!(refusal["skipped"][0]["error"]["code"], "would_repeat", "{refusal}");
+    let response = harness.admin().post("/api/v1/runs/replay?from_start=true", json!({"ids": [superseded]})).await?;
     assert_eq!(response.status, StatusCode::OK, "{:?}", response.body);
     harness.settle().await?;
     let replay = response.json()?["replays"][0]["run_id"].as_str().unwrap_or_default().to_owned();

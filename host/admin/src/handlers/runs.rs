@@ -36,6 +36,8 @@ use crate::{redact, tenant_rights};
 
 const JOURNAL_PRUNED: &str = "the journal is older than `retention.journals_days` and has been deleted, so a replay \
     would repeat all of its writes: if that is safe, pass `allow_repeats` (--allow-repeats) and no `from_step`";
+const COMPENSATED: &str = "the run has undone its writes in a compensation, so a replay has to start over and repeat \
+    all of them: if that is safe, pass `allow_repeats` (--allow-repeats)";
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
@@ -172,17 +174,22 @@ async fn list(
 /// the event.
 fn format_cursor(cipher: &CursorCipher, RunCursor { event, run, horizon }: RunCursor) -> String {
     let event = EventId::from_bytes(cipher.encrypt(event.as_bytes()));
-    format!("{event}.{run}.{:032x}", u128::from_be_bytes(cipher.encrypt(&horizon)))
+    let blocks = horizon.as_chunks::<16>().0.iter().map(|block| u128::from_be_bytes(cipher.encrypt(block)));
+    format!("{event}.{run}.{}", Vec::from_iter(blocks.map(|block| format!("{block:032x}"))).concat())
 }
 
 fn parse_cursor(cipher: &CursorCipher, text: &str) -> Result<RunCursor, ApiError> {
     let parse = || {
         let (event, rest) = text.split_once('.')?;
         let (run, horizon) = rest.split_once('.')?;
+        let mut bytes = Vec::new();
+        for block in horizon.as_bytes().chunks(32) {
+            bytes.extend(cipher.decrypt(&u128::from_str_radix(str::from_utf8(block).ok()?, 16).ok()?.to_be_bytes()));
+        }
         Some(RunCursor {
             event: EventId::from_bytes(cipher.decrypt(event.parse::<EventId>().ok()?.as_bytes())),
             run: run.parse().ok()?,
-            horizon: cipher.decrypt(&u128::from_str_radix(horizon, 16).ok()?.to_be_bytes()),
+            horizon: bytes.try_into().ok()?,
         })
     };
     // The cursor is opaque, so any string matches the parameter's schema, and this is not a `400`.
@@ -240,7 +247,7 @@ struct ReplayOptions {
     from_start: bool,
     /// Take over only the steps before the one with this number, even from a run that has succeeded.
     from_step: Option<u32>,
-    /// Let the replays repeat writes that have succeeded. `from_start` does not imply this.
+    /// Let the replays repeat effects, and overwrite what later runs have written. `from_start` does not imply this.
     #[serde(default)]
     allow_repeats: bool,
     /// Keep the recorded result of a request if only its headers, query, body or API version have changed.
@@ -270,9 +277,20 @@ async fn replay(
     // In a `Replay`, the parent is the execution that is replayed, and the child is the new one.
     let parents = Vec::from_iter(batch.ids.iter().map(|id| targets[id]));
     let now = deps.env.now();
+    let events_kept = deps.retention.policy().events;
     let requests = Vec::from_iter(parents.iter().map(|&parent| {
         let child = WorkItemId::new(now, deps.env.id_entropy());
-        Replay { parent, child, generation, from_step, allows_repeats, same_writes, includes_cancelled, now }
+        Replay {
+            parent,
+            child,
+            generation,
+            from_step,
+            allows_repeats,
+            same_writes,
+            includes_cancelled,
+            events_kept,
+            now,
+        }
     }));
     // A dry run executes each flow on its recorded steps, to forecast whether the replay would repeat a write. The
     // outcomes of real replays are wrapped as forecasts too, so that the rest handles both.
@@ -343,12 +361,29 @@ fn check_outcome(
                  safe, pass `allow_repeats` (--allow-repeats)"
             ),
         )),
+        ReplayOutcome::Compensated => Err(ApiError::new(codes::WOULD_REPEAT, COMPENSATED)),
+        ReplayOutcome::Overtaken(later) => Err(ApiError::new(codes::WOULD_REPEAT, overtaken(later))),
         ReplayOutcome::JournalPruned => Err(ApiError::new(codes::WOULD_REPEAT, JOURNAL_PRUNED)),
         ReplayOutcome::Signal => Err(ApiError::new(
             codes::NOT_REPLAYABLE,
             "the event is a signal, which has no flow to replay: send a new one with `forebay run signal`",
         )),
     }
+}
+
+fn overtaken(later: Option<WorkItemId>) -> String {
+    let cause = match later {
+        Some(run) => {
+            format!("the later run {run} of the same source has gone ahead, so the replay could overwrite its writes")
+        }
+        None => {
+            "the history of the run's source is too long or too old to show that no later run has written".to_owned()
+        }
+    };
+    format!(
+        "{cause}: pass `from_start` (--from-start) if the flow reads what it writes afresh, or `allow_repeats` \
+         (--allow-repeats) if the order does not matter"
+    )
 }
 
 fn missing_generation(requested: Option<GenerationNumber>) -> String {

@@ -35,7 +35,7 @@ Examples:
 
 Exit code 1: the run has failed or was cancelled. Exit code 4: the idempotency key was already used for a different input. Exit code 7: the run has not ended within --timeout."#;
 
-pub(super) const SIGNAL_HELP: &str = r#"The first run of the pack that waits for this name and key receives the signal. If none waits yet, the signal is kept for seven days.
+pub(super) const SIGNAL_HELP: &str = r#"The first run of the pack that waits for this name and key receives the signal. If none waits yet, the signal is kept for the runs that begin up to seven days later.
 
 Examples:
   forebay run signal expenses decision exp_42 --body '{"approved":true}'

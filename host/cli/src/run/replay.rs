@@ -18,13 +18,14 @@ use crate::output::print_as;
 use crate::search::RunSelection;
 
 pub(super) const HELP: &str = "\
-A replay executes the flow again for the same event. It uses the active generation, joins the end of its ordering \
-lane, and emits new messages. A run that has failed goes on under its ID, and any other is repeated as a new run. An \
-event ID selects the event's latest execution. Repeating the command with a run's ID shows the same replay, unless \
-that has failed too.
+A replay executes the flow again for the same event, on the active generation. It takes the place of a failed run that \
+blocks its ordering lane, and otherwise joins the end of that. A run that has failed goes on under its ID, and any \
+other is repeated as a new run, whose messages keep their keys. An event ID selects the event's latest execution. \
+Repeating the command with a run's ID shows the same replay, unless that has failed too.
 
 A run is skipped if its replay could repeat a write that has succeeded, because it starts over or because the code has \
-changed. The command then shows the difference. Pass --allow-repeats if repeating the write is safe.
+changed. The command then shows the difference. It is also skipped if it has undone its writes, or if later runs of \
+its source have gone ahead. Pass --allow-repeats if repeating or overwriting the writes is safe.
 
 With filters, all matching failed runs are replayed in source order. Add --status succeeded for those that succeeded. \
 A run that was cancelled, or whose ancestor was, is left out and named.

@@ -22,9 +22,11 @@
 //! it is due.
 
 mod amendments;
+mod clock;
 mod cursor;
 mod open;
 mod repeats;
+mod replay;
 mod seniority;
 #[cfg(test)]
 mod tests;
@@ -39,6 +41,8 @@ use bytes::Bytes;
 
 pub use self::amendments::{Amendments, DeferredSteps, KeyChoice, StartTimes};
 pub use self::cursor::{Cursor, JournalPrefix, Next, Origin, StartError};
+pub use self::repeats::WriteIdentity;
+pub use self::replay::{EarlierSuccess, ReplayTerms};
 pub use self::seniority::SENIORITY_STEPS_MIN;
 pub use self::timer::NOT_IN_FLIGHT;
 use super::destination::StepTerms;
@@ -259,6 +263,8 @@ pub enum Effect {
         is_shielded: bool,
         /// The bounds of the family.
         limits: FamilyLimits,
+        /// The headers of its Event. See [`Cursor::with_predecessor`].
+        headers: Vec<Header>,
         /// The span that started it.
         trace: Option<TraceContext>,
     },
@@ -392,7 +398,7 @@ impl StepEntry {
             return self.error_kind() != Some(StepErrorKind::Refused);
         }
         let is_response_lost = self.error().is_some_and(StepError::may_have_written);
-        self.is_write && (is_response_lost || self.finished.as_ref().is_some_and(Finished::succeeded))
+        self.is_write && (is_response_lost || self.finished.as_ref().is_some_and(Finished::may_have_acted))
     }
 
     fn error(&self) -> Option<&StepError> {
@@ -418,6 +424,12 @@ impl Finished {
 
     fn succeeded(&self) -> bool {
         self.status.is_some_and(|status| status < 400)
+    }
+
+    /// Returns `true` after a success, or a server's error that does not say that it has turned the request away. A flow
+    /// receives such an error if its request allows that status.
+    fn may_have_acted(&self) -> bool {
+        self.succeeded() || self.status.is_some_and(|status| status >= 500 && !matches!(status, 503 | 529))
     }
 }
 

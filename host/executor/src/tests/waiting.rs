@@ -197,6 +197,7 @@ impl TestEnv {
             allows_repeats,
             same_writes: false,
             includes_cancelled: false,
+            events_kept: HOUR,
             now,
         };
         assert_eq!(self.harness.store.work().replay(vec![replay]).await.unwrap(), [ReplayOutcome::Replayed(self.id)]);

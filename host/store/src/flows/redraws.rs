@@ -1,5 +1,5 @@
-//! Works out which random values an operator's replay must draw anew (RND-2). The executor asks before it runs a
-//! replay.
+//! Works out which random values an operator's replay must draw anew (RND-2), and which keys its messages
+//! keep (RPL-9). The executor asks before it runs a replay.
 //!
 //! A replay normally gets the same random values as the run that it replays, its *predecessor*, so that its requests
 //! match the journal. But an API may answer the idempotency key of a rejected write with the same error forever. The
@@ -14,7 +14,9 @@
 //! after a replay was created are ignored. Every execution of the replay therefore gets the same result.
 
 use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::journal::{EarlierSuccess, ReplayTerms};
 use forebay_core::model::keys::spends_key;
+use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::redraw::Redraw;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{columns, query, row_struct};
@@ -35,6 +37,11 @@ const PREDECESSOR: &str = "
 
 const ORIGIN: &str = "SELECT replay_of, created_at FROM work_item WHERE id = :id";
 
+const EXECUTION: &str = "
+    SELECT replay_of, allows_repeats, state = {done} AND conclusion = {conclusion_returned} AS has_succeeded, generation,
+        output_digest
+    FROM work_item WHERE id = :id";
+
 /// Selects the writes that got a 4xx which the flow has not handled. A write with a 5xx may have taken effect, so it
 /// keeps its values.
 const REFUSED: &str = "
@@ -53,7 +60,50 @@ row_struct! {
     }
 }
 
+row_struct! {
+    /// A replay, or one of the runs that lead to it.
+    struct Execution {
+        replay_of: Option<WorkItemId>,
+        allows_repeats: bool,
+        has_succeeded: bool,
+        generation: GenerationNumber,
+        output_digest: Option<[u8; 32]>,
+    }
+}
+
 impl Journals<'_> {
+    /// Returns what the run `id` may repeat of the output of its predecessors.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
+    pub async fn replay_terms(self, id: WorkItemId) -> Result<ReplayTerms, StoreError> {
+        let Some(own): Option<Execution> = self.store.query_optional(query!(EXECUTION, id)).await? else {
+            return Ok(ReplayTerms::First);
+        };
+        if own.allows_repeats {
+            return Ok(ReplayTerms::AllowsRepeats);
+        }
+        let mut predecessors = Vec::new();
+        let mut next = own.replay_of;
+        while let Some(id) = next {
+            let predecessor: Option<Execution> = self.store.query_optional(query!(EXECUTION, id)).await?;
+            next = predecessor.as_ref().and_then(|predecessor| predecessor.replay_of);
+            predecessors.extend(predecessor);
+        }
+        let mut terms = ReplayTerms::First;
+        for (replays, run) in predecessors.into_iter().rev().enumerate().filter(|(_, run)| run.has_succeeded) {
+            // Unless it was allowed to repeat them, a success has itself kept the keys of the one before it.
+            let key_replays = match terms {
+                ReplayTerms::Follows(earlier) if !run.allows_repeats => earlier.key_replays,
+                _ => replays,
+            };
+            let Execution { generation, output_digest, .. } = run;
+            terms = ReplayTerms::Follows(EarlierSuccess { key_replays, generation, output_digest });
+        }
+        Ok(terms)
+    }
+
     /// Follows the predecessors of the run `id` back to the original run, and returns when that was created. Returns
     /// `None` if any of them has been deleted.
     ///

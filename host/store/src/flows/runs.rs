@@ -30,6 +30,7 @@ pub(crate) mod wind_down;
 use std::collections::BTreeSet;
 use std::mem::take;
 
+use forebay_core::model::header::Header;
 use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
 use forebay_core::model::journal::Effect;
 use forebay_core::model::names::{RouteName, TenantName};
@@ -93,6 +94,7 @@ struct RunEvent<'a> {
     kind: WebhookKind,
     route: RouteName,
     source_key: Option<String>,
+    headers: Vec<Header>,
     body: bytes::Bytes,
     trace: Option<TraceContext>,
     source: &'a Source,
@@ -200,16 +202,17 @@ async fn apply_steps(tx: &mut Transaction<'_>, rendezvous: &mut Rendezvous, now:
     for (run, effect) in effects {
         match effect {
             Effect::Wait { number, address, timeout, bytes_max } => {
-                let Source { tenant, scope, .. } = &sources[&run];
+                let Source { run: waiter, tenant, scope, .. } = &sources[&run];
                 let due_at = timeout.map_or(Timestamp::MAX, |timeout| timeout.at(now).max(now));
                 waits.push(NewWait {
                     step: (run, number),
                     address: address.digest(tenant, &scope.pack),
                     due_at,
+                    family_began_at: waiter.family().time(),
                     bytes_max,
                 });
             }
-            Effect::Child { number, id, replay_id, child, is_shielded, limits, trace } => {
+            Effect::Child { number, id, replay_id, child, is_shielded, limits, headers, trace } => {
                 children.push(NewChild {
                     step: (run, number),
                     id,
@@ -217,6 +220,7 @@ async fn apply_steps(tx: &mut Transaction<'_>, rendezvous: &mut Rendezvous, now:
                     child,
                     is_shielded,
                     limits,
+                    headers,
                     trace,
                     source: &sources[&run],
                 });
@@ -226,6 +230,7 @@ async fn apply_steps(tx: &mut Transaction<'_>, rendezvous: &mut Rendezvous, now:
                 route: RouteName::from(&address.name),
                 kind: WebhookKind::Signal(address.name),
                 source_key: Some(address.key),
+                headers: Vec::new(),
                 body,
                 trace,
                 source: &sources[&run],
@@ -315,7 +320,7 @@ impl RunEvent<'_> {
                 generation: self.source.scope.generation,
                 route: self.route,
                 content_type: "application/json".to_owned(),
-                headers: Vec::new(),
+                headers: self.headers,
                 received_at: now,
                 ordering: if is_ordered { Ordering::Source } else { Ordering::None },
                 coalescing: Coalescing::None,

@@ -31,6 +31,7 @@ mod lanes;
 mod messages;
 pub(crate) mod room;
 mod run_erasure;
+mod signals;
 mod status;
 
 use std::collections::BTreeSet;

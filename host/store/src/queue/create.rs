@@ -107,6 +107,17 @@ pub(crate) enum Origin {
     },
 }
 
+impl Origin {
+    /// Returns the run whose place the new one takes, instead of queuing at the ends of its lanes.
+    fn replaced_head(&self) -> Option<&Relative> {
+        match self {
+            Self::Successor { predecessor } => Some(predecessor),
+            Self::Replay { replayed, .. } if replayed.is_dead_head() => Some(replayed),
+            _ => None,
+        }
+    }
+}
+
 /// How the runs of an Event are ordered among others.
 #[derive(Debug, Clone)]
 pub(crate) struct EventOrdering {
@@ -175,9 +186,11 @@ pub(crate) async fn create_runs(tx: &mut Transaction<'_>, mut lanes: Lanes, runs
         }
         let mut position = lanes.append(tx, inherited.lanes.drain(..), ordinal, run.created_at)?;
         if let Origin::Successor { predecessor } = &run.origin {
-            // It heads its predecessor's lanes, but keeps the new position, by which it queues for an executor.
-            position.lanes = predecessor.lanes;
             predecessors.push(query!(MARK_CONTINUED, ordinal = predecessor.ordinal));
+        }
+        if let Some(head) = run.origin.replaced_head() {
+            // It heads the same lanes, but keeps the new position, by which it queues for an executor.
+            position.lanes = head.lanes;
             heads.extend(position.lanes.ids().map(|lane| query!(SET_HEAD, lane, head = ordinal)));
         }
         let state = WorkState::with_blockers(position.blockers);
@@ -244,8 +257,6 @@ impl NewRun {
                 Inherited { kinship: parent.child(link.clone()), ..original(RunOrigin::Child) }
             }
             Origin::Successor { ref predecessor } => Inherited {
-                // It does not queue at the end of any lane. `create_runs` puts it in its predecessor's place.
-                lanes: Vec::new(),
                 kinship: predecessor.successor(self.id),
                 tags: predecessor.tags.clone(),
                 progress: predecessor.progress.clone(),
@@ -265,7 +276,9 @@ impl NewRun {
                 ..original(RunOrigin::Replay)
             },
         };
-        if inherited.action.is_some() {
+        if self.origin.replaced_head().is_some() {
+            inherited.lanes.clear();
+        } else if inherited.action.is_some() {
             // A timer belongs to its source, and does not hold up the rest of the route (TMR-1).
             inherited.lanes.retain(|lane| lane.kind != LaneKind::Route);
         }

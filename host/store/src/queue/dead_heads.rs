@@ -58,6 +58,11 @@ async fn skip(tx: &mut Transaction<'_>, id: WorkItemId) -> Result<bool, SqlError
 /// Removes dead WorkItems, given by ordinal (their primary key), from their lanes. The next item of each lane becomes
 /// its head, and is made ready unless another lane still blocks it.
 pub(crate) async fn leave_lanes(tx: &mut Transaction<'_>, dead_heads: Vec<(i64, LaneIds)>) -> Result<(), SqlError> {
-    tx.connection.buffer_exact(dead_heads.iter().map(|&(ordinal, _)| query!(LEAVE_LANES, ordinal)));
+    vacate(tx, dead_heads.iter().map(|&(ordinal, _)| ordinal).collect());
     promotion::leave(tx, dead_heads).await
+}
+
+/// Like [`leave_lanes`], if the caller gives their lanes new heads.
+pub(super) fn vacate(tx: &mut Transaction<'_>, ordinals: Vec<i64>) {
+    tx.connection.buffer_exact(ordinals.into_iter().map(|ordinal| query!(LEAVE_LANES, ordinal)));
 }

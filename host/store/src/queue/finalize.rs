@@ -25,6 +25,7 @@
 
 mod accounts;
 pub(crate) mod item_update;
+mod overtaken;
 pub(crate) mod renewal;
 
 use std::collections::{BTreeSet, HashMap};
@@ -40,6 +41,7 @@ use forebay_core::model::origin::RunOrigin;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::storage::Usage;
 use forebay_core::model::tags::Tags;
+use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkState};
 use forebay_sql::{Lock, ReadBatch, ReadHandle, SqlError, query, row_struct};
@@ -67,6 +69,7 @@ use crate::flows::{self, RunChanges};
 pub(crate) const LOAD: &str = "
     SELECT ordinal, id, event_id, tenant, pack, work_type, generation, state, route_lane_id, source_lane_id,
         lane_ordinal, run_after, lease_token AS lease, epoch, attempt, failures, queue_class, coalesces, journal_bytes,
+        created_at,
         tags, coalesce(length(progress), 0) AS progress_bytes, origin, woken AS is_woken, wake_at, has_timers, accounts,
         (SELECT current_accounts FROM tenant WHERE tenant.name = work_item.tenant) AS current_accounts,
         CASE WHEN parent_step IS NOT NULL THEN parent_id END AS awaited_by,
@@ -94,6 +97,7 @@ row_struct! {
         state: WorkState,
         lanes: LaneIds,
         lane_ordinal: i64,
+        created_at: Timestamp,
         run_after: Timestamp,
         lease: Option<LeaseToken>,
         epoch: u32,
@@ -206,6 +210,7 @@ pub(crate) async fn finish(
     // those although its account has been replaced, or is not yet confirmed, this turns its result into a failure or a
     // postponement (APP-26).
     for attempt in &mut attempts {
+        overtaken::discard_outdated_state(tx, &mut attempt.request, &rows).await?;
         accounts::fence(tx, &mut attempt.request, &rows, &states).await?;
     }
     let finishes = || attempts.iter().map(|attempt| &attempt.request);
@@ -336,11 +341,16 @@ impl Plan<'_> {
             self.update(head, finish.disposition, finish.now);
             return Ok(FinishOutcome::Applied);
         }
-        self.add_with_followers(head, finish)
+        self.add_with_followers(&tx.tenants, head, finish)
     }
 
     /// Adds `head`, and then each follower for as long as the item before it is done and it can be taken.
-    fn add_with_followers(&mut self, head: LockedItem, finish: Finish) -> Result<FinishOutcome, SqlError> {
+    fn add_with_followers(
+        &mut self,
+        tenants: &TenantDirectory,
+        head: LockedItem,
+        finish: Finish,
+    ) -> Result<FinishOutcome, SqlError> {
         let scope = head.scope.clone();
         let offered = finish.followers.len();
         let mut taken = 0;
@@ -355,6 +365,8 @@ impl Plan<'_> {
             }
             if is_done
                 && let Some((id, disposition)) = followers.next()
+                // A new head, such as a replay, can be ahead of restored runs.
+                && !self.rows.get(&id).is_some_and(|row| tenants.holds_restored_run(row.ordinal, row.created_at))
                 && let Some(row) = self.take_follower(id, &scope)
             {
                 next = Some((row, disposition));
@@ -394,7 +406,8 @@ impl Plan<'_> {
         // if a claim would make the run wait, for example because its tenant is disabled or far over its quota.
         let is_current = matches!(row.state, WorkState::Waiting | WorkState::Ready)
             && (row.epoch, row.scope.generation) == (finish.epoch, *generation)
-            && !tx.tenants.postpones_runs(&row.tenant, &row.scope.pack, row.origin);
+            && !tx.tenants.postpones_runs(&row.tenant, &row.scope.pack, row.origin)
+            && !tx.tenants.holds_restored_run(row.ordinal, row.created_at);
         if !is_current || outcomes.is_empty() {
             return None;
         }
@@ -566,11 +579,7 @@ impl LockedItem {
         }
     }
 
-    fn run_changes(&self, mut changes: Box<FlowChanges>, now: Timestamp) -> RunChanges {
-        // Only the head of a source's lane may write its state.
-        if self.is_overtaken {
-            changes.state = None;
-        }
+    fn run_changes(&self, changes: Box<FlowChanges>, now: Timestamp) -> RunChanges {
         // A newly connected account is on trial until the pack's flow for that has succeeded. If it is then refused,
         // what its runs have overwritten must be restored, so `flows::write` has to keep copies (APP-26).
         let has_undecided_grant = self.current_accounts.0.values().any(Account::is_undecided);

@@ -103,6 +103,11 @@ impl Relative {
         Ok(runs.into_iter().map(|run| (run.id, run)).collect())
     }
 
+    /// Returns `true` if it has failed and still blocks its lanes. It keeps their IDs only for that long.
+    pub(crate) fn is_dead_head(&self) -> bool {
+        self.state == WorkState::Dead && !self.lanes.is_empty()
+    }
+
     /// Returns the ID of its chain.
     pub(crate) fn chain(&self) -> WorkItemId {
         self.kinship.chain_id.unwrap_or(self.id)

@@ -1,9 +1,10 @@
 //! An operator's replay, which runs a finished WorkItem again as a new WorkItem on the same Event. In this file, the
 //! *parent* is the replayed item and the *child* is the new one. A parent has at most one child.
 //!
-//! The child of a failed parent takes over its journal, so that completed steps are not repeated. A replay that would
-//! repeat a write is refused unless the request allows that. None of this concerns a *journal replay*, in which the
-//! executor restores a guest from its journal (see `wasm::run`).
+//! The child of a failed parent takes over its journal, so that completed steps are not repeated. Unless the request
+//! allows repeats, a replay is refused if the journal no longer describes the world: if it would repeat a write, or the
+//! run has undone its writes (`writes`), or later runs of its source have gone ahead (`overtaking`). None of this
+//! concerns a *journal replay*, in which the executor restores a guest from its journal (see `wasm::run`).
 //!
 //! The *journal* is the record of a run's steps, and a *write* is a step that has changed something outside the run. A
 //! *generation* is an installed version of the pack. *Lanes* are ordering lanes, the queues of runs that execute one
@@ -14,11 +15,16 @@
 //!   request returns the existing child.
 //! - The Event is never modified. The *legacy protocol*, that of the external workers which a pack replaces, marks its
 //!   replays in the Event's `replayed_at`. Such an Event cannot be replayed here, or it would have two replays.
-//! - A child is an ordinary WorkItem. It joins the end of its lanes and can itself be replayed.
+//! - A child is an ordinary WorkItem. It takes the place of a dead head, and otherwise joins the end of its lanes. It
+//!   can itself be replayed.
 //!
 //! Lock order: Event, WorkItem, lane.
 
+mod overtaking;
+mod writes;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::time::Duration;
 
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::names::{PackName, TenantName};
@@ -26,13 +32,14 @@ use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
-use forebay_core::model::work_item::WorkState;
-use forebay_sql::{Connection, Lock, ReadBatch, SqlError, columns, query, row_struct};
+use forebay_core::model::work_item::{Conclusion, WorkState};
+use forebay_sql::{Lock, ReadBatch, SqlError, columns, query, row_struct};
 
+use self::overtaking::{Overtakers, Place, Source};
 use super::create::{EventOrdering, NewRun, Origin, create_runs};
 use super::dead_heads;
 use super::kinship::Relative;
-use super::lane::{LaneIds, Lanes};
+use super::lane::Lanes;
 use crate::StoreError;
 use crate::commit::transaction::usage::UsageByTenant;
 use crate::commit::transaction::{Scope, Transaction};
@@ -57,6 +64,11 @@ pub enum ReplayOutcome {
     OverQuota,
     /// The replay would start over or at a chosen step, and so repeat the write that the step with this number has made (RPL-6).
     WouldRepeat(u32),
+    /// The run has ended by undoing its writes, so a replay has to start over (RPL-7).
+    Compensated,
+    /// The replay could overwrite what this later run of its source has written (RPL-8). Without a run, the history is
+    /// too long or too old to rule that out.
+    Overtaken(Option<WorkItemId>),
     /// Retention has deleted the steps that the replay would take over, or that would show what it repeats (RET-7).
     JournalPruned,
     /// The WorkItem belongs to this chain or descends from it, and the chain was cancelled (CAN-5). A *chain* is the
@@ -89,15 +101,17 @@ pub struct Replay {
     /// Generation that runs the child. Defaults to the pack's active generation (RPL-3).
     pub generation: Option<GenerationNumber>,
     /// The first step that the child must not take over. By default, it takes all steps of a dead parent, and none of one
-    /// that is done (STP-7).
+    /// that is done or has undone its writes (STP-7).
     pub from_step: Option<u32>,
-    /// Whether the child may repeat writes that have succeeded (RPL-6).
+    /// Whether the child may repeat or overwrite writes that have succeeded (RPL-6 to RPL-9).
     pub allows_repeats: bool,
     /// Whether a changed write counts as the recorded one, if it has the same target (STP-18). It is then answered from
     /// the journal, and not sent again.
     pub same_writes: bool,
     /// Whether the WorkItem is replayed even if it belongs to a cancelled chain (CAN-5).
     pub includes_cancelled: bool,
+    /// How long finished runs are certainly retained. Nothing shows whether an older parent has been overtaken.
+    pub events_kept: Duration,
     /// Current time.
     pub now: Timestamp,
 }
@@ -122,7 +136,9 @@ const LOCK_EVENTS: &str = "
 const LOCK_PARENTS: &str = "
     SELECT id, ordinal, event_id, tenant, pack, work_type, generation, state, route_lane_id, source_lane_id, seed_key,
         accounts, tags, progress, {kinship}, queue_class, action, journal_bytes, has_timers, began_at,
-        same_writes_below, uncopied_step IS NULL AS has_all_steps, journal_pruned,
+        same_writes_below, uncopied_step IS NULL AS has_all_steps, journal_pruned, conclusion, created_at,
+        coalesce((SELECT first_item.lane_ordinal FROM work_item AS first_item WHERE first_item.id = work_item.chain_id),
+            lane_ordinal) AS arrival,
         (SELECT 1 FROM erasure WHERE erasure.chain_id = coalesce(work_item.chain_id, work_item.id)) IS NOT NULL AS is_erased,
         EXISTS (
             SELECT 1 FROM step
@@ -130,16 +146,6 @@ const LOCK_PARENTS: &str = "
         ) AS has_open_write,
         coalesce((SELECT {max}(number) FROM step WHERE work_item_id = work_item.id) + 1, 0) AS step_count
     FROM {batch} {join} work_item ON id = :id FOR UPDATE OF work_item";
-
-/// `{has_written}` matches the writes that have succeeded or may have, and the starts of child runs.
-const FIRST_WRITES: &str = "
-    SELECT work_item_id, number FROM step WHERE work_item_id = :id AND number >= :start AND {has_written}
-    ORDER BY number LIMIT 1 {union_all}";
-
-const PREDECESSORS: &str = "
-    SELECT id, replay_of FROM {batch} {join} work_item {index:work_item_id} ON id = :id AND replay_of IS NOT NULL";
-
-const PRUNED: &str = "SELECT id FROM {batch} {join} work_item {index:work_item_id} ON id = :id AND journal_pruned = 1";
 
 const ALLOW_REPEATS: &str = "UPDATE work_item {index:work_item_id} SET allows_repeats = 1 FROM {batch} WHERE id = :id";
 
@@ -188,6 +194,10 @@ row_struct! {
         /// Whether retention has deleted its steps, so that nothing shows which writes it has made.
         journal_pruned: bool,
         is_erased: bool,
+        conclusion: Conclusion,
+        created_at: Timestamp,
+        /// See `overtaking`.
+        arrival: i64,
     }
 }
 
@@ -199,8 +209,12 @@ struct LockedRows {
     children: HashMap<WorkItemId, WorkItemId>,
     /// The cancelled chain of each parent that belongs to one.
     cancelled: HashMap<WorkItemId, WorkItemId>,
-    /// See [`first_writes`].
+    /// See [`writes::first_writes`].
     first_writes: HashMap<WorkItemId, ReplayOutcome>,
+    /// The parents that have ended by undoing their writes.
+    compensated: HashSet<WorkItemId>,
+    /// The later runs of the parents' sources, including the replays that were accepted so far.
+    overtakers: Overtakers,
     /// The generation to run, by pack and requested generation.
     generations: HashMap<(PackName, Option<GenerationNumber>), GenerationNumber>,
     /// The usage of the parents' tenants, including the replays that were accepted so far.
@@ -216,8 +230,8 @@ struct Plan {
     inherited: Vec<Inheritance>,
     /// The children that may repeat writes.
     unguarded: Vec<WorkItemId>,
-    /// Ordinals and lanes of dead parents that block their lanes.
-    dead_heads: Vec<(i64, LaneIds)>,
+    /// Ordinals of the parents that are dead heads.
+    dead_heads: Vec<i64>,
 }
 
 impl Work<'_> {
@@ -225,8 +239,6 @@ impl Work<'_> {
     /// is also the order of the results. This takes one transaction. A large journal is copied when it is first read.
     ///
     /// Requests for the same parent must have the same `from_step`, because its writes are looked up only once.
-    ///
-    /// If a parent is a dead head, it is removed from its lanes. Otherwise it would block the child forever.
     ///
     /// # Errors
     ///
@@ -247,49 +259,25 @@ impl Work<'_> {
 
 pub(crate) async fn apply(tx: &mut Transaction<'_>, batch: Vec<Replay>) -> Result<Vec<ReplayOutcome>, SqlError> {
     let mut locked = LockedRows::load(tx, &batch).await?;
+    // The lanes are locked before the search, so that no run can join them unseen, ahead of a child.
+    let mut lanes = Lanes::default();
+    let mut keys = Vec::new();
+    for request in batch.iter().filter(|request| locked.place_to_check(request).is_some()) {
+        let parent = &locked.parents[&request.parent];
+        keys.extend(locked.orderings[&parent.run.event_id].lanes(&parent.tenant, &parent.scope.pack));
+    }
+    lanes.load(tx, keys).await?;
+    locked.find_overtakers(tx, &batch).await?;
     let mut plan = Plan::default();
     let outcomes = batch.iter().map(|request| locked.decide(tx, &mut plan, request)).collect();
-    plan.store(tx).await?;
+    plan.store(tx, lanes).await?;
     Ok(outcomes)
 }
 
 async fn check(tx: &mut Transaction<'_>, batch: Vec<Replay>) -> Result<Vec<ReplayCheck>, SqlError> {
-    let locked = LockedRows::load(tx, &batch).await?;
+    let mut locked = LockedRows::load(tx, &batch).await?;
+    locked.find_overtakers(tx, &batch).await?;
     Ok(batch.iter().map(|request| locked.check(tx, request)).collect())
-}
-
-/// Returns the refusal for each of `runs` that has written from the given step on, or may have because its journal is
-/// pruned. A run may itself be a replay that has ended before it came to such a step, and then lacks that step. The
-/// search therefore goes on through its *predecessors*: the run that it replays, the run that this one replays, and so
-/// on.
-async fn first_writes(
-    connection: &mut Connection<'_>,
-    runs: BTreeMap<WorkItemId, u32>,
-) -> Result<HashMap<WorkItemId, ReplayOutcome>, SqlError> {
-    let mut found = HashMap::new();
-    // Pairs of a run, and the one of its predecessors that is looked at next.
-    let mut pending = Vec::from_iter(runs.keys().map(|&run| (run, run)));
-    while !pending.is_empty() {
-        let mut reads = ReadBatch::default();
-        let writes = reads.add(pending.iter().map(|&(run, id)| query!(FIRST_WRITES, id, start = runs[&run])));
-        let pruned = reads.add(pending.iter().map(|&(_, id)| query!(PRUNED, id)));
-        let predecessors = reads.add(pending.iter().map(|&(_, id)| query!(PREDECESSORS, id)));
-        let results = reads.fetch(connection).await?;
-        let writes = HashMap::<WorkItemId, u32>::from_iter(results.read_with(writes, columns!(work_item_id, number))?);
-        let predecessors =
-            HashMap::<WorkItemId, WorkItemId>::from_iter(results.read_with(predecessors, columns!(id, replay_of))?);
-        let pruned = HashSet::<WorkItemId>::from_iter(results.read(pruned)?);
-        for (run, id) in &pending {
-            if pruned.contains(id) {
-                found.insert(*run, ReplayOutcome::JournalPruned);
-            } else if let Some(&step) = writes.get(id) {
-                found.insert(*run, ReplayOutcome::WouldRepeat(step));
-            }
-        }
-        pending.retain(|(run, _)| !found.contains_key(run));
-        pending = pending.into_iter().filter_map(|(run, id)| Some((run, *predecessors.get(&id)?))).collect();
-    }
-    Ok(found)
 }
 
 impl LockedRows {
@@ -316,7 +304,11 @@ impl LockedRows {
                 starts.insert(request.parent, request.from_step.unwrap_or(0).min(parent.step_count));
             }
         }
-        let first_writes = first_writes(connection, starts).await?;
+        let first_writes = writes::first_writes(connection, starts).await?;
+        let mut writers = Vec::from_iter(first_writes.keys().copied());
+        writers.retain(|id| parents[id].run.state == WorkState::Dead);
+        writers.sort_unstable();
+        let compensated = HashSet::from_iter(writes::compensated(connection, writers).await?);
         let tenants: Vec<_> = parents.values().map(|parent| &parent.tenant).collect();
         let usage = UsageByTenant::load(connection, tenants.into_iter()).await?;
         let key = |request: &Replay| Some((parents.get(&request.parent)?.scope.pack.clone(), request.generation));
@@ -330,7 +322,52 @@ impl LockedRows {
         let events = HashMap::from_iter(results.read_with(events, columns!(id, event))?);
         let children = HashMap::from_iter(results.read_with(children, columns!(replay_of, id))?);
         let orderings = HashMap::from_iter(results.read_with(orderings, columns!(id, ordering))?);
-        Ok(Self { events, orderings, parents, children, cancelled, first_writes, generations, usage })
+        let overtakers = Overtakers::default();
+        Ok(Self {
+            events,
+            orderings,
+            parents,
+            children,
+            cancelled,
+            first_writes,
+            compensated,
+            overtakers,
+            generations,
+            usage,
+        })
+    }
+
+    async fn find_overtakers(&mut self, tx: &mut Transaction<'_>, batch: &[Replay]) -> Result<(), SqlError> {
+        let places = Vec::from_iter(batch.iter().filter_map(|request| self.place_to_check(request)));
+        self.overtakers = Overtakers::search(&mut tx.connection, places).await?;
+        Ok(())
+    }
+
+    /// Returns the place of a parent among the runs of its source, if it has one.
+    fn place(&self, parent: &Parent) -> Option<Place> {
+        let source_key = self.orderings.get(&parent.run.event_id)?.source_key.clone()?;
+        let source = Source { tenant: parent.tenant.clone(), pack: parent.scope.pack.clone(), source_key };
+        Some(Place { source, run: parent.run.chain(), arrival: parent.arrival })
+    }
+
+    /// Returns the place of the parent of `request`, if no later run may have overtaken it.
+    fn place_to_check(&self, request: &Replay) -> Option<Place> {
+        let parent = self.parents.get(&request.parent)?;
+        // An operator who asks for a fresh start knows that the flow reads everything anew. The replay of a success
+        // starts afresh too, and repeats no effect (RPL-9).
+        let has_succeeded = parent.run.state == WorkState::Done && parent.conclusion == Conclusion::Returned;
+        let starts_afresh = request.from_step.map_or(has_succeeded, |step| step == 0);
+        let is_replayable = parent.run.state.is_terminal() && !self.children.contains_key(&request.parent);
+        if is_replayable && !request.allows_repeats && !starts_afresh && !parent.run.is_dead_head() {
+            self.place(parent)
+        } else {
+            None
+        }
+    }
+
+    /// Returns `true` if the child of `request` would by default reuse writes that its parent has undone.
+    fn is_compensated(&self, request: &Replay) -> bool {
+        request.from_step.is_none() && self.compensated.contains(&request.parent)
     }
 
     /// Returns what [`Self::decide`] would do with `request`.
@@ -357,6 +394,11 @@ impl LockedRows {
         let parent = &self.parents[&request.parent];
         self.usage.add(&parent.tenant, Usage::row(parent.journal_bytes));
         self.children.insert(request.parent, request.child);
+        if let Some(place) = self.place(parent) {
+            self.overtakers.add(place);
+        }
+        let from_step = if self.is_compensated(request) { Some(0) } else { request.from_step };
+        let request = &Replay { from_step, ..request.clone() };
         plan.add(
             parent,
             &self.events[&parent.run.event_id],
@@ -404,6 +446,15 @@ impl LockedRows {
         }
         if parent.journal_pruned && request.from_step > Some(0) {
             return Err(ReplayOutcome::JournalPruned);
+        }
+        if !request.allows_repeats && self.is_compensated(request) {
+            return Err(ReplayOutcome::Compensated);
+        }
+        if let Some(place) = self.place_to_check(request) {
+            self.overtakers.check(&place)?;
+            if parent.created_at + request.events_kept < request.now {
+                return Err(ReplayOutcome::Overtaken(None));
+            }
         }
         let generation = self.generations.get(&(parent.scope.pack.clone(), request.generation));
         let generation = generation.ok_or(ReplayOutcome::NoGeneration)?;
@@ -467,18 +518,18 @@ impl Plan {
             accounts: parent.run.accounts.clone(),
             created_at: request.now,
         });
-        if parent.run.state == WorkState::Dead && !parent.run.lanes.is_empty() {
-            self.dead_heads.push((parent.run.ordinal, parent.run.lanes));
+        if parent.run.is_dead_head() {
+            self.dead_heads.push(parent.run.ordinal);
         }
     }
 
-    /// Appends the children before removing dead heads, so that they queue behind items that are already waiting.
-    async fn store(self, tx: &mut Transaction<'_>) -> Result<(), SqlError> {
+    /// `lanes` contains those that are already locked.
+    async fn store(self, tx: &mut Transaction<'_>, lanes: Lanes) -> Result<(), SqlError> {
         tx.connection.buffer_exact(self.reserved.into_iter().map(|(ordinal, now)| query!(RESERVE, ordinal, now)));
-        // No lanes have been loaded yet, so `create_runs` loads all that it needs.
-        create_runs(tx, Lanes::default(), self.children).await?;
+        dead_heads::vacate(tx, self.dead_heads);
+        create_runs(tx, lanes, self.children).await?;
         inheritance::begin(tx, self.inherited);
         tx.connection.buffer(self.unguarded.into_iter().map(|id| query!(ALLOW_REPEATS, id)));
-        dead_heads::leave_lanes(tx, self.dead_heads).await
+        Ok(())
     }
 }

@@ -389,7 +389,7 @@ async fn projection_enqueues_race() {
     }
 }
 
-// CLM-8, RPL-1: the dead head leaves its lanes once, and its replay queues behind the existing waiters.
+// CLM-8, RPL-1: the dead head leaves its lanes once, and its replay takes its place unless it has been skipped.
 #[apply(local_servers)]
 #[tokio::test]
 async fn skip_races_replay_on_dead_head() {
@@ -399,14 +399,17 @@ async fn skip_races_replay_on_dead_head() {
         let next = first.deliver_strict("strict", "d-2", Some("repo")).await;
         first.finish_next(Disposition::Dead { failure: failure(), leaves_lane: false, changes: None }).await;
         let query = "SELECT ordinal FROM work_item WHERE state = 5";
-        let (skip, replay) = (first.store.work().skip_dead(head), second.replay_first(head));
-        let child = if skip_first {
-            run_in_order(&first, query, skip, replay).await.1
+        let request = Replay { allows_repeats: true, ..second.replay_request(head) };
+        let child = request.child;
+        let (skip, replay) = (first.store.work().skip_dead(head), second.store.work().replay(vec![request]));
+        let (is_skipped, [ready, blocked]) = if skip_first {
+            (run_in_order(&first, query, skip, replay).await.0, [next, child])
         } else {
-            run_in_order(&first, query, replay, skip).await.0
+            (run_in_order(&first, query, replay, skip).await.1, [child, next])
         };
-        assert_eq!(ids(&first.claim(10).await), [next]);
-        assert_eq!(first.state(child).await, WorkState::Blocked);
+        assert_eq!(is_skipped.unwrap(), skip_first);
+        assert_eq!(ids(&first.claim(10).await), [ready]);
+        assert_eq!(first.state(blocked).await, WorkState::Blocked);
         first.assert_counters_match().await;
     }
 }

@@ -11,6 +11,18 @@ impl Host {
         Self::launch(env, "scripted").await
     }
 
+    /// Like [`Self::holding`], with a schedule that performs `ops` and ticks only on request.
+    async fn polling(ops: Value) -> anyhow::Result<Self> {
+        let script = json!({"ops": ops});
+        Self::holding(&format!("[settings]\non_tick = '{script}'\n[[schedules]]\nname = 'poll'\ncron = '0 0 29 2 *'"))
+            .await
+    }
+
+    async fn poll_now(&self) -> anyhow::Result<String> {
+        let start = json!({"pack": "scripted", "flow": "poll"});
+        id(&self.env.api("POST", &format!("runs?tenant={TENANT}"), start).await?["id"])
+    }
+
     /// Waits until a run has a held step, and returns the run.
     async fn held(&self, run: &str) -> anyhow::Result<Value> {
         let show = async || self.env.api("GET", &format!("runs/{run}"), Value::Null).await;
@@ -19,8 +31,7 @@ impl Host {
 
     /// Waits until a run has a held step, and returns the step's message.
     async fn held_message(&self, run: &str) -> anyhow::Result<String> {
-        self.held(run).await?;
-        id(&self.show(run).await?["steps"][0]["message_id"])
+        id(&self.held(run).await?["waiting"]["held"][0]["message_id"])
     }
 }
 
@@ -101,6 +112,20 @@ async fn write_that_was_carried_out_is_sent_neither_by_a_retry_nor_by_a_replay()
     host.ended(&replayed, "failed").await?;
     assert_eq!(["/retried", "/replayed"].map(|path| host.env.count(path).0), [1, 1]);
     assert_eq!(results, ["error uncertain", "error uncertain", "200 ok"]);
+    Ok(())
+}
+
+// HLD-2
+#[tokio::test(flavor = "multi_thread")]
+async fn write_that_was_carried_out_is_not_sent_by_a_successor() -> anyhow::Result<()> {
+    let host = Host::holding("").await?;
+    let write = post("/carried/hangup,ok");
+    // The execution in between does not try the write.
+    let later = continue_with(&json!([continue_with(&json!([write, post("/other/ok")]))]));
+    let run = host.begin(json!([write, later])).await?;
+    host.env.forebay(&format!("message resolve {} --as published", host.held_message(&run).await?)).await?;
+    host.env.await_requests("/api/other/ok", 1).await?;
+    assert_eq!(host.env.count("/carried").0, 1);
     Ok(())
 }
 
@@ -194,23 +219,49 @@ async fn erasure_deletion_and_a_drain_end_a_hold() -> anyhow::Result<()> {
 // HLD-5
 #[tokio::test(flavor = "multi_thread")]
 async fn next_tick_passes_a_held_run_which_then_leaves_the_state_alone() -> anyhow::Result<()> {
-    let script = json!({"ops": [post("/tick/hangup,ok"), "increment"]});
-    let host =
-        Host::holding(&format!("[settings]\non_tick = '{script}'\n[[schedules]]\nname = 'poll'\ncron = '0 0 29 2 *'"))
-            .await?;
-    let tick = async || {
-        let start = json!({"pack": "scripted", "flow": "poll"});
-        id(&host.env.api("POST", &format!("runs?tenant={TENANT}"), start).await?["id"])
-    };
-    let first = tick().await?;
+    let host = Host::polling(json!([post("/tick/hangup,ok"), "increment"])).await?;
+    let first = host.poll_now().await?;
     let message = host.held_message(&first).await?;
     for _ in 0..2 {
-        host.ended(&tick().await?, "succeeded").await?;
+        host.ended(&host.poll_now().await?, "succeeded").await?;
     }
     host.env.forebay(&format!("message resolve {message} --as retry")).await?;
     host.ended(&first, "succeeded").await?;
     let state = host.begin_ordered("poll", json!(["get_state"])).await?;
     assert_eq!(host.results(&state).await?, ["2"]);
+    Ok(())
+}
+
+// HLD-5
+#[tokio::test(flavor = "multi_thread")]
+async fn tick_leaves_the_writes_of_a_held_run_to_that_run() -> anyhow::Result<()> {
+    for first_write in [post("/first/ok"), child(&json!([post("/first/ok")]))] {
+        let ops = json!([call("/read"), first_write, post("/second/hangup,ok"), post("/third/ok"), "increment"]);
+        let host = Host::polling(json!([{"try": {"ops": ops, "recover": true}}])).await?;
+        let first = host.poll_now().await?;
+        let message = host.held_message(&first).await?;
+        host.ended(&host.poll_now().await?, "succeeded").await?;
+        assert_eq!(["/first", "/second", "/third"].map(|path| host.env.count(path).0), [1, 1, 0]);
+        // No tick has changed the state, so the next one must start where this run ends.
+        host.env.forebay(&format!("message resolve {message} --as retry")).await?;
+        host.ended(&first, "succeeded").await?;
+        let state = host.begin_ordered("poll", json!(["get_state"])).await?;
+        assert_eq!(host.results(&state).await?, ["1"]);
+        assert_eq!(["/first", "/second", "/third"].map(|path| host.env.count(path).0), [1, 2, 1]);
+    }
+    Ok(())
+}
+
+// HLD-5
+#[tokio::test(flavor = "multi_thread")]
+async fn held_run_does_not_repeat_the_writes_of_a_tick_that_has_passed_it() -> anyhow::Result<()> {
+    let host = Host::polling(json!([call("/read"), post("/first/hangup,ok"), post("/second/ok")])).await?;
+    let first = host.poll_now().await?;
+    let message = host.held_message(&first).await?;
+    host.ended(&host.poll_now().await?, "succeeded").await?;
+    host.env.forebay(&format!("message resolve {message} --as retry")).await?;
+    host.ended(&first, "succeeded").await?;
+    assert_eq!(["/first", "/second"].map(|path| host.env.count(path).0), [2, 1]);
     Ok(())
 }
 

@@ -6,8 +6,9 @@
 
 use serde_json::{Value, json};
 
-use super::super::write_pack;
-use super::{Host, TestEnv, call, child, id, post};
+use super::super::{timer, write_pack};
+use super::{Host, NEVER_MS, TestEnv, call, child, id, post};
+use crate::support::received;
 
 impl Host {
     /// Starts a host whose pack has the setting `buggy`.
@@ -103,5 +104,83 @@ async fn write_whose_response_is_lost_is_repeated_only_if_that_is_safe_or_allowe
     host.env.harness.settle().await?;
     let counts = ["/changed", "/create", "/same", "/safe", "/allowed"].map(|path| host.env.count(path));
     assert_eq!(counts, [(2, 2), (1, 1), (1, 1), (2, 1), (2, 1)]);
+    Ok(())
+}
+
+// RPL-6
+#[tokio::test(flavor = "multi_thread")]
+async fn replay_does_not_repeat_a_write_whose_server_error_the_flow_has_allowed() -> anyhow::Result<()> {
+    let host = Host::buggy().await?;
+    let mut runs = Vec::new();
+    for (method, status) in [("POST", 500), ("POST", 503), ("PUT", 500)] {
+        let path = format!("/{method}/{status},ok");
+        let write = json!({"call": {"method": method, "path": path, "allow": [status]}});
+        runs.push(host.fail_after(&path, write).await?);
+    }
+    host.fix().await?;
+    for run in &runs {
+        host.exits_with(0, &format!("run replay {run}")).await?;
+        host.ended(run, "succeeded").await?;
+    }
+    assert_eq!(["/POST/500", "/POST/503", "/PUT/500"].map(|path| host.env.count(path).0), [1, 2, 2]);
+    Ok(())
+}
+
+// RPL-7
+#[tokio::test(flavor = "multi_thread")]
+async fn replay_does_not_reuse_a_write_that_was_undone() -> anyhow::Result<()> {
+    let host = Host::buggy().await?;
+    let mut runs = Vec::new();
+    // The second run goes on after its compensation, so only its flow shows whether a replay comes to that.
+    for (name, afterwards) in [("last", json!("now")), ("earlier", call("/report"))] {
+        let undo = json!({"compensate": [post(&format!("/undo/{name}"))]});
+        let book = post(&format!("/book/{name}"));
+        let run = host.begin(json!([book, call("/{setting}"), undo, afterwards, {"reject_unless": "fixed"}])).await?;
+        host.ended(&run, "failed").await?;
+        runs.push(run);
+    }
+    host.fix().await?;
+    for run in &runs {
+        host.exits_with(4, &format!("run replay {run}")).await?;
+        host.exits_with(0, &format!("run replay {run} --allow-repeats")).await?;
+    }
+    host.ended(&runs[0], "succeeded").await?;
+    let failure = &host.ended(&runs[1], "failed").await?["failure"];
+    assert!(failure["class"] == "repeated_write" && failure.to_string().contains("--from-start"), "{failure}");
+    host.exits_with(0, &format!("run replay {} --from-start --allow-repeats", runs[1])).await?;
+    host.ended(&runs[1], "succeeded").await?;
+    assert_eq!(["/book/last", "/book/earlier"].map(|path| host.env.count(path).0), [2, 2]);
+    Ok(())
+}
+
+// RPL-9
+#[tokio::test(flavor = "multi_thread")]
+async fn replayed_message_keeps_its_key_unless_repeats_are_allowed() -> anyhow::Result<()> {
+    let host = Host::buggy().await?;
+    let mut run = host.begin(json!([{"emit": "sink"}])).await?;
+    for (option, expected) in [("", (2, 1)), (" --allow-repeats", (3, 2)), ("", (4, 2))] {
+        host.ended(&run, "succeeded").await?;
+        run = id(&host.report(0, &format!("run replay {run}{option}")).await?["run"]["id"])?;
+        host.ended(&run, "succeeded").await?;
+        host.env.harness.settle_all().await?;
+        let sink = &host.env.harness.sink;
+        assert_eq!((sink.received().len(), received::messages(sink).len()), expected, "{option}");
+    }
+    Ok(())
+}
+
+// RPL-9
+#[tokio::test(flavor = "multi_thread")]
+async fn replay_of_a_success_repeats_no_output_unasked() -> anyhow::Result<()> {
+    let host = Host::buggy().await?;
+    let outputs = [json!(["increment"]), json!([timer("t", NEVER_MS, &json!([]))]), json!(["now", {"emit": "api"}])];
+    for (key, ops) in ["state", "timer", "message"].into_iter().zip(outputs) {
+        let run = host.begin_ordered(key, ops).await?;
+        host.ended(&run, "succeeded").await?;
+        let replay = id(&host.api("runs/replay", json!({"ids": [run]})).await?.json()?["replays"][0]["run_id"])?;
+        assert_eq!(host.ended(&replay, "failed").await?["failure"]["class"], "repeated_write", "{key}");
+        host.exits_with(0, &format!("run replay {replay} --allow-repeats")).await?;
+        host.ended(&replay, "succeeded").await?;
+    }
     Ok(())
 }

@@ -192,7 +192,7 @@ export function replayRun(item) {
     title: `Replay run ${item.id}`,
     paragraphs: [
       item.status === "failed"
-        ? "The run goes on with a new execution, at the end of its source's lane."
+        ? "The run goes on with a new execution, in its old place if it blocks its lane."
         : "Creates a new run at the end of the source's lane.",
       "Receivers get its messages in addition to those already emitted.",
     ],

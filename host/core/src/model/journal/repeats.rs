@@ -2,7 +2,8 @@
 //!
 //! Such a step ends with an error or is aborted, and client libraries then try again. Their retry is a new step with a
 //! new idempotency key, so no API could recognize it. [`Repeats`] does, by the request's [identity](write_identity). A
-//! request with `report_uncertain` is left to its flow.
+//! request with `report_uncertain` is left to its flow. A successor begins with an empty journal, so it gets the
+//! precedents of its run in a header of its Event.
 //!
 //! A step is *held* while it waits for a person to say whether it was carried out. The errors that matter here are told
 //! from others by the beginning of their stored messages, which must therefore never change.
@@ -10,8 +11,9 @@
 use std::collections::BTreeMap;
 
 use super::StepOutcome;
+use crate::model::header::Header;
 use crate::model::same_request::write_identity;
-use crate::model::step::{Operation, StepError, StepErrorKind};
+use crate::model::step::{Operation, StepError, StepErrorKind, StepKind};
 
 /// The error of a held step that was resolved as carried out, without a response.
 pub(super) const CONFIRMED: &str = "an operator confirmed delivery, but the response is lost";
@@ -22,8 +24,39 @@ const UNRESOLVED: &str = "nobody resolved the held request";
 
 /// Approximate size of an entry of [`Repeats`].
 const ENTRY_BYTES: u64 = 64;
+/// The header with a successor's precedents. Each is a letter for its kind, followed by its identity in hexadecimal.
+const HEADER: &str = "forebay-doubtful-writes";
+/// Number of precedents that pass to a successor. Those that a person has dealt with come first.
+const PASSED_ON_MAX: usize = 256;
+/// Stands for the number of a step of an earlier execution.
+const EARLIER_STEP: u32 = u32::MAX;
 
-type Identity = [u8; 32];
+/// Identifies a write across attempts and executions, whose keys differ.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct WriteIdentity([u8; 32]);
+
+impl WriteIdentity {
+    /// Returns the identity of a request with effects, a signal or the start of a child.
+    pub fn of(operation: &Operation) -> Option<Self> {
+        match (operation.request(), operation.kind()) {
+            (Some(request), _) => operation.is_write().then(|| Self(write_identity(request))),
+            (None, StepKind::Start | StepKind::Call | StepKind::Signal) => Some(Self(operation.digest())),
+            (None, _) => None,
+        }
+    }
+
+    fn to_hex(self) -> String {
+        self.0.map(|byte| format!("{byte:02x}")).concat()
+    }
+
+    fn from_hex(text: &str) -> Option<Self> {
+        let mut bytes = [0; 32];
+        for (index, byte) in bytes.iter_mut().enumerate() {
+            *byte = u8::from_str_radix(text.get(2 * index..2 * index + 2)?, 16).ok()?;
+        }
+        Some(Self(bytes))
+    }
+}
 
 impl StepError {
     /// Marks the error of a held step that has ended without a decision.
@@ -51,7 +84,7 @@ impl StepError {
 }
 
 /// What is known about an earlier write that is identical to a new one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Precedent {
     /// It was resolved as carried out.
     Confirmed,
@@ -79,15 +112,50 @@ impl Precedent {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Repeats {
     /// The writes whose outcomes the guest has not received, by their numbers.
-    open: BTreeMap<u32, Identity>,
-    precedents: BTreeMap<Identity, Precedent>,
+    open: BTreeMap<u32, WriteIdentity>,
+    precedents: BTreeMap<WriteIdentity, Precedent>,
 }
 
 impl Repeats {
+    /// Reads what [`Self::to_headers`] has returned for a predecessor.
+    pub(super) fn from_headers(headers: &[Header]) -> Self {
+        let Some(header) = headers.iter().find(|header| header.name == HEADER) else { return Self::default() };
+        let mut precedents = BTreeMap::new();
+        for entry in String::from_utf8_lossy(&header.value).split(',') {
+            let Some((kind, identity)) = entry.split_at_checked(1) else { continue };
+            let precedent = match kind {
+                "c" => Precedent::Confirmed,
+                "u" => Precedent::Unresolved,
+                _ => Precedent::Unknown(EARLIER_STEP),
+            };
+            precedents.extend(WriteIdentity::from_hex(identity).map(|identity| (identity, precedent)));
+        }
+        Self { open: BTreeMap::new(), precedents }
+    }
+
+    /// Returns the headers for the Event of a successor. Without precedents, there are none.
+    pub(super) fn to_headers(&self) -> Vec<Header> {
+        if self.precedents.is_empty() {
+            return Vec::new();
+        }
+        let mut precedents = Vec::from_iter(self.precedents.iter().map(|(identity, precedent)| (precedent, identity)));
+        precedents.sort_unstable();
+        let mut entries = Vec::new();
+        for (precedent, identity) in precedents.into_iter().take(PASSED_ON_MAX) {
+            let kind = match precedent {
+                Precedent::Confirmed => 'c',
+                Precedent::Unresolved => 'u',
+                Precedent::Unknown(_) => 'm',
+            };
+            entries.push(format!("{kind}{}", identity.to_hex()));
+        }
+        vec![Header { name: HEADER.to_owned(), value: entries.join(",").into() }]
+    }
+
     /// Notes that the guest has started a step, and returns the precedent that it repeats, if any.
     pub(super) fn start(&mut self, number: u32, operation: &Operation) -> Option<Precedent> {
         let request = operation.request().filter(|request| operation.is_write() && !request.report_uncertain)?;
-        let identity = write_identity(request);
+        let identity = WriteIdentity(write_identity(request));
         self.open.insert(number, identity);
         self.precedents.get(&identity).copied()
     }
@@ -129,6 +197,16 @@ impl Repeats {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    // HLD-2
+    #[test]
+    fn precedents_pass_to_a_successor() {
+        let kinds = [Precedent::Confirmed, Precedent::Unresolved, Precedent::Unknown(EARLIER_STEP)];
+        let precedents = BTreeMap::from_iter([0, 7, 255].map(|byte| WriteIdentity([byte; 32])).into_iter().zip(kinds));
+        let repeats = Repeats { open: BTreeMap::new(), precedents };
+        assert_eq!(Repeats::from_headers(&repeats.to_headers()).precedents, repeats.precedents);
+        assert_eq!(Repeats::default().to_headers(), []);
+    }
 
     #[test]
     fn only_an_abort_after_an_uncertain_attempt_may_have_written() {

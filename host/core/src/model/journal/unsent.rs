@@ -223,6 +223,7 @@ impl StepContext<'_> {
                 child: child.clone(),
                 is_shielded: step.is_shielded,
                 limits: self.limits.into(),
+                headers: Vec::new(),
                 trace: None,
             },
             Operation::Signal { address, body } => {

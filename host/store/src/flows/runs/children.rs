@@ -13,10 +13,12 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use bytes::Bytes;
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::failure::FailureClass;
+use forebay_core::model::header::Header;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::journal::StepOutcome;
 use forebay_core::model::lineage::FamilyLimits;
 use forebay_core::model::pack::Ordering;
+use forebay_core::model::retention::{DAY, EVENTS_DAYS_MIN};
 use forebay_core::model::step::{ChildRun, Relation, StepError, StepErrorKind, StepResponse};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::trace::TraceContext;
@@ -64,6 +66,9 @@ const ENDS: &str = "
     SELECT id, state, cancellation, result, failure_class, failure_message, parent_id, parent_step
     FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
 
+/// Follows the failure of a child whose journal is out of date.
+const NOT_REPLAYED: &str = ". It was not replayed with its parent: `forebay run replay` with its ID says why";
+
 /// A step that starts a child.
 pub(super) struct NewChild<'a> {
     pub(super) step: StepKey,
@@ -77,6 +82,7 @@ pub(super) struct NewChild<'a> {
     /// Whether the child helps to undo its parent's work, so that only a forced cancellation stops it.
     pub(super) is_shielded: bool,
     pub(super) limits: FamilyLimits,
+    pub(super) headers: Vec<Header>,
     pub(super) trace: Option<TraceContext>,
     /// The run that has started the step.
     pub(super) source: &'a Source,
@@ -91,7 +97,9 @@ impl NewChild<'_> {
     fn event(&self, origin: Origin, now: Timestamp) -> EncodedWebhook {
         let Self { id, trace, source, .. } = *self;
         let ChildRun { flow: route, input: body, source_key, .. } = self.child.clone();
-        let event = RunEvent { id: *id.as_bytes(), kind: WebhookKind::Start, route, source_key, body, trace, source };
+        let headers = self.headers.clone();
+        let event =
+            RunEvent { id: *id.as_bytes(), kind: WebhookKind::Start, route, source_key, headers, body, trace, source };
         let mut event = event.encode(now);
         event.cause = Some(origin);
         event
@@ -197,7 +205,7 @@ async fn resume(
     now: Timestamp,
 ) -> Result<Option<EarlierChild>, SqlError> {
     let id = latest_run(tx, new.id).await?;
-    let Some(child) = tx.connection.query_optional::<Child, _>(query!(ENDS, id)).await? else {
+    let Some(mut child) = tx.connection.query_optional::<Child, _>(query!(ENDS, id)).await? else {
         // The child does not exist. If an operator has erased it, starting it again would repeat its writes and bring
         // its data back.
         if erased::contains(&mut tx.connection, EventId::from_bytes(*id.as_bytes())).await? {
@@ -218,13 +226,18 @@ async fn resume(
             allows_repeats: new.source.allows_repeats,
             same_writes: new.source.same_writes,
             includes_cancelled: false,
+            events_kept: DAY * EVENTS_DAYS_MIN,
             now,
         };
-        if let [ReplayOutcome::Replayed(replay) | ReplayOutcome::AlreadyReplayed(replay)] =
-            replay::apply(tx, vec![request]).await?[..]
-        {
-            let replay: Child = tx.connection.query_one(query!(ENDS, id = replay)).await?;
-            return Ok(Some(EarlierChild { id: replay.id, outcome: replay.outcome() }));
+        match replay::apply(tx, vec![request]).await?[..] {
+            [ReplayOutcome::Replayed(replay) | ReplayOutcome::AlreadyReplayed(replay)] => {
+                let replay: Child = tx.connection.query_one(query!(ENDS, id = replay)).await?;
+                return Ok(Some(EarlierChild { id: replay.id, outcome: replay.outcome() }));
+            }
+            [ReplayOutcome::Compensated | ReplayOutcome::Overtaken(_)] => {
+                child.failure_message.get_or_insert_default().push_str(NOT_REPLAYED);
+            }
+            _ => {}
         }
     }
     Ok(Some(EarlierChild { id, outcome: child.outcome() }))

@@ -11,8 +11,11 @@
 //! later connect another. Signals and runs therefore record in `accounts` which accounts they began under, so that they
 //! do not meet across such a change.
 //!
+//! A signal *expires* after [`SIGNAL_LIFETIME`], so that a stray one does not answer a much later run. A run that began
+//! before then still receives it, however late it comes to its wait (SIG-2). It can only do so as it begins to wait.
+//!
 //! Invariants:
-//! - After a commit, no address has both an available signal and a live wait. Whoever adds either matches them in the same
+//! - After a commit, no address has both an unexpired signal and a live wait. Whoever adds either matches them in the same
 //!   transaction, and holds the address's stripe of `signal_lock` while doing so.
 //! - A signal is marked as consumed by the transaction that copies it into a journal.
 
@@ -55,7 +58,7 @@ const INSERT_WAIT: &str =
 /// All signals have the same lifetime, so the order of `expire_at` is their order of arrival.
 pub(crate) const FIRST_SIGNALS: &str = "
     SELECT address, expire_at, ordinal, event_id, accounts FROM signal_event {index:signal_event_queue}
-    WHERE address = :address AND is_consumed = 0 AND expire_at > :now
+    WHERE address = :address AND is_consumed = 0 AND expire_at > :since
     ORDER BY expire_at, ordinal LIMIT :limit {union_all}";
 
 pub(crate) const FIRST_WAITS: &str = "
@@ -99,6 +102,8 @@ pub(super) struct NewWait {
     pub(super) address: Address,
     /// Its timeout. From then on it is left to its timer.
     pub(super) due_at: Timestamp,
+    /// When its run began, or else that run's topmost ancestor.
+    pub(super) family_began_at: Timestamp,
     /// The size of the largest signal that the step accepts. A larger one ends it with an error.
     pub(super) bytes_max: u64,
 }
@@ -150,22 +155,39 @@ row_struct! {
 struct Queues {
     signals: Vec<QueuedSignal>,
     waits: Vec<QueuedWait>,
+    /// Whether these are instead its expired signals, and the new waits that may receive them.
+    has_expired: bool,
 }
 
-/// The addresses to which a transaction has added signals or waits, each with the number that it has added. No address
-/// had both before, so at most that many pairs can form, and no more entries need to be read.
+/// What a transaction has added to one address.
 #[derive(Default)]
-pub(super) struct Rendezvous(BTreeMap<Address, u32>);
+struct Additions {
+    /// No address had both signals and waits before, so at most this many pairs can form, and no more entries need to
+    /// be read.
+    count: u32,
+    /// The new waits, until the expired signals have been offered to them.
+    waits: Vec<QueuedWait>,
+    /// The earliest `family_began_at` of those.
+    since: Option<Timestamp>,
+}
+
+/// The addresses to which a transaction has added signals or waits.
+#[derive(Default)]
+pub(super) struct Rendezvous(BTreeMap<Address, Additions>);
 
 impl Rendezvous {
-    fn add(&mut self, address: Address) {
-        *self.0.entry(address).or_default() += 1;
+    fn add(&mut self, address: Address) -> &mut Additions {
+        let additions = self.0.entry(address).or_default();
+        additions.count += 1;
+        additions
     }
 
     pub(super) fn add_waits(&mut self, tx: &mut Transaction<'_>, waits: Vec<NewWait>, now: Timestamp) {
         let mut inserts = Vec::with_capacity(waits.len());
-        for NewWait { step: (work_item_id, number), address, due_at, bytes_max } in waits {
-            self.add(address);
+        for NewWait { step: (work_item_id, number), address, due_at, family_began_at, bytes_max } in waits {
+            let additions = self.add(address);
+            additions.waits.push(QueuedWait { started_at: now, work_item_id, number, due_at, bytes_max });
+            additions.since = Some(additions.since.unwrap_or(now).min(family_began_at));
             inserts.push(query!(INSERT_WAIT, work_item_id, number, address, started_at = now, due_at, bytes_max));
         }
         tx.connection.buffer(inserts);
@@ -224,12 +246,15 @@ impl Rendezvous {
     /// Pairs the first signals of each address with its first waits, and ends those steps.
     pub(super) async fn complete(mut self, tx: &mut Transaction<'_>, now: Timestamp) -> Result<(), SqlError> {
         lock(tx, self.0.keys().copied());
-        // An operator holds all work after the database has lost commits. No wait times out during such a hold, so that
-        // a signal that was lost can still be resent (REW-8).
+        // No wait times out while its run is held after a rewind, so that a signal that was lost can still be resent
+        // (REW-8, REW-10).
         let is_on_hold = tx.tenants.is_on_hold();
+        let restored = tx.tenants.restored_work();
+        let is_held =
+            |wait: &QueuedWait| is_on_hold || restored.is_some_and(|restored| restored.covers(wait.started_at));
         // A further round is needed only after one that has removed entries without pairing them, since usable ones may
         // be queued behind those. They are the *dead* waits, which have timed out or whose step or run has ended, and
-        // the *outdated* signals and waits of a replaced account.
+        // the *outdated* signals and waits of a replaced account. A round for expired signals is followed by one too.
         while !self.0.is_empty() {
             let queues = self.read_queues(tx, now).await?;
             let keys = queues.values().flat_map(|queues| &queues.waits).map(QueuedWait::step);
@@ -239,13 +264,21 @@ impl Rendezvous {
             let mut outdated = Vec::new();
             let mut dead = Vec::new();
             let mut unfinished = BTreeMap::new();
-            for (address, Queues { mut signals, waits }) in queues {
-                let is_live = |wait: &QueuedWait| open.is_awaited(wait.step()) && (now <= wait.due_at || is_on_hold);
+            for (address, Queues { mut signals, waits, has_expired }) in queues {
+                let is_live = |wait: &QueuedWait| open.is_awaited(wait.step()) && (now <= wait.due_at || is_held(wait));
                 let (mut live, ended): (Vec<_>, Vec<_>) = waits.into_iter().partition(is_live);
                 let queued = signals.len() + live.len();
                 outdated.extend(remove_outdated(tx, &mut signals, &mut live, &receivers, now));
-                if signals.len() + live.len() < queued || (!ended.is_empty() && live.len() < signals.len()) {
-                    unfinished.insert(address, self.0[&address].max(DEAD_WAITS_PAGE));
+                let has_outdated = signals.len() + live.len() < queued;
+                let Additions { count, since, .. } = self.0[&address];
+                let mut next = Additions { count: count.max(DEAD_WAITS_PAGE), ..Additions::default() };
+                if has_expired && has_outdated && count < DEAD_WAITS_PAGE {
+                    // Outdated signals stay among the expired ones, so only a larger page gets past them.
+                    next.waits.extend(live.iter().skip(signals.len()));
+                    next.since = since;
+                }
+                if has_expired || has_outdated || (!ended.is_empty() && live.len() < signals.len()) {
+                    unfinished.insert(address, next);
                 }
                 dead.extend(ended.iter().map(QueuedWait::step));
                 pairs.extend(signals.into_iter().zip(live));
@@ -266,8 +299,10 @@ impl Rendezvous {
         now: Timestamp,
     ) -> Result<BTreeMap<Address, Queues>, SqlError> {
         let mut reads = ReadBatch::default();
-        let signals = reads.add(self.0.iter().map(|(&address, &limit)| query!(FIRST_SIGNALS, address, now, limit)));
-        let waits = reads.add(self.0.iter().map(|(&address, &limit)| query!(FIRST_WAITS, address, limit)));
+        let signals = reads.add(self.0.iter().map(|(&address, added)| {
+            query!(FIRST_SIGNALS, address, since = added.since.unwrap_or(now), limit = added.count)
+        }));
+        let waits = reads.add(self.0.iter().map(|(&address, added)| query!(FIRST_WAITS, address, limit = added.count)));
         let results = reads.fetch(&mut tx.connection).await?;
         let mut queues: BTreeMap<Address, Queues> = BTreeMap::new();
         for (address, signal) in results.read_with(signals, columns!(address, signal))? {
@@ -276,10 +311,15 @@ impl Rendezvous {
         for (address, wait) in results.read_with(waits, columns!(address, wait))? {
             queues.entry(address).or_default().waits.push(wait);
         }
-        queues.retain(|_, Queues { signals, waits }| {
+        queues.retain(|address, Queues { signals, waits, has_expired }| {
             signals.sort_unstable();
+            *has_expired = signals.first().is_some_and(|first| first.expire_at <= now);
+            if *has_expired {
+                signals.retain(|signal| signal.expire_at <= now);
+                waits.clone_from(&self.0[address].waits);
+            }
             waits.sort_unstable();
-            !signals.is_empty() && !waits.is_empty()
+            *has_expired || (!signals.is_empty() && !waits.is_empty())
         });
         Ok(queues)
     }
@@ -305,7 +345,7 @@ async fn read_receivers(
     queues: &BTreeMap<Address, Queues>,
 ) -> Result<HashMap<WorkItemId, Receiver>, SqlError> {
     let mut runs = BTreeSet::new();
-    for Queues { signals, waits } in queues.values() {
+    for Queues { signals, waits, .. } in queues.values() {
         if signals.iter().any(|signal| signal.accounts.app.is_some()) {
             runs.extend(waits.iter().map(|wait| wait.work_item_id));
         }

@@ -6,15 +6,16 @@
 //! A search uses `scan`, for which each filter becomes a [`Source`]: an index of the Events that may match it. A run's
 //! position in the list is therefore the Event of its latest WorkItem. Several runs can share an Event, and are then
 //! ordered by their own IDs. So that a run keeps its position while a caller pages, only the Events count that existed
-//! when the first page was read (see `Horizon`).
+//! when the first page was read (see `horizon`).
 //!
 //! That happens because an Event has, besides its *original* WorkItem, those of its replays and of the *timers* that
 //! its flow has set. A successor has an Event of its own.
 
+mod horizon;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_api::{HeldStep, ListedRun, RawJson, Run, RunStatus, SHOWN_HELD_STEPS_MAX, Wait, WaitReason, Waiting};
@@ -26,12 +27,15 @@ use forebay_core::model::message::{MessageEntry, MessageState};
 use forebay_core::model::names::{PackName, RouteName};
 use forebay_core::model::origin::RunOrigin;
 use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::restored::RestoredWork;
 use forebay_core::model::step::{StepKind, StepTag};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::url::split_origin;
 use forebay_core::model::work_item::WorkState;
 use forebay_sql::{Connection, Engine, Query, ReadBatch, Row, SqlError, columns, from_row, query, row_struct};
+use parking_lot::Mutex;
 
+use self::horizon::Horizon;
 use super::events::{
     all_events, events_with, failing_requests, first_id_at, references_with, status_key, status_source,
 };
@@ -59,7 +63,8 @@ pub(crate) const RUN: &str = "
         work_item.tags, work_item.finished_at, work_item.parent_id, original.parent_id AS first_parent_id,
         original.lane_ordinal, coalesce(first_item.created_at, work_item.created_at) AS created_at,
         coalesce(first_item.origin, work_item.origin) AS first_origin, coalesce(first_event.dedup_key, '') AS first_key,
-        first_receipt.generation AS accepted_by, first_item.generation AS executed_by
+        first_receipt.generation AS accepted_by, first_item.generation AS executed_by,
+        work_item.ordinal AS item_ordinal, work_item.created_at AS item_created_at
     FROM {batch} {join} work_item AS own {index:work_item_id} ON own.id = :id
     LEFT JOIN work_item AS later {index:work_item_chain} ON later.chain_id = coalesce(own.chain_id, own.id)
         AND later.is_continued = 0 AND (later.state <> {dead} OR later.replayed_at IS NULL)
@@ -102,8 +107,6 @@ const RECENTLY_CONTINUED: &str = "
     SELECT CASE WHEN is_continued = 1 THEN event_id END AS id FROM work_item {indexed_by:work_item_retention}
     WHERE retention_key >= :since ORDER BY retention_key LIMIT :limit";
 
-const LAST_ORDINAL: &str = "SELECT ordinal FROM event ORDER BY ordinal DESC LIMIT 1";
-
 const WITH_STATUS: &str = "
     SELECT id FROM {batch} {join} work_item {indexed_by:work_item_status} ON status_key = :status_key AND event_id = :id";
 
@@ -112,6 +115,10 @@ const WITH_STATUS: &str = "
 const WITH_FAILING_REQUEST: &str = "
     SELECT work_item_id FROM {batch} {join} message {indexed_by:message_failing_event} ON failing_event = :id
         AND (failing_since <= :failing_before OR failing_since >= {held_from} OR unfinished_writes >= :timeouts)";
+
+const ORDINALS_WITH_STATUS: &str = "
+    SELECT id, ordinal, created_at
+    FROM {batch} {join} work_item {indexed_by:work_item_status} ON status_key = :status_key AND event_id = :id";
 
 /// Selects the failed runs behind which others wait until an operator replays or skips them.
 const FAILED_HEADS: &str = "
@@ -146,10 +153,11 @@ const REQUEST_OF_STEP: &str = "
     WHERE message.id = (SELECT own.message_id FROM step AS own WHERE own.work_item_id = :run AND own.number = :number)
     LIMIT 1 {union_all}";
 
+const UNFINISHED_STATUSES: [RunStatus; 5] =
+    [RunStatus::Queued, RunStatus::Running, RunStatus::Waiting, RunStatus::Retrying, RunStatus::Cancelling];
+
 /// Precedes the IDs of all runs.
 const NO_RUN: WorkItemId = WorkItemId::from_bytes([0; 16]);
-/// How much earlier than a [`Horizon`] the end of a WorkItem may be dated that was committed after it.
-const COMMIT_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// Where a list of runs goes on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -158,8 +166,8 @@ pub struct RunCursor {
     pub event: EventId,
     /// The last run of that Event on the page, or zeros if the page has covered all of them.
     pub run: WorkItemId,
-    /// Describes the newest Event of any tenant at the time of the first page.
-    pub horizon: [u8; 16],
+    /// Describes what the first page could see, among the Events of all tenants.
+    pub horizon: [u8; horizon::ENCODED_BYTES],
 }
 
 /// A position in a list of runs.
@@ -176,42 +184,6 @@ impl Position {
     }
 }
 
-/// The highest time and ordinal among the Events at the time of a list's first page. A run that has continued since
-/// keeps the position of its last WorkItem whose Event is within the horizon.
-///
-/// Whatever exceeds either value was stored later. On SQLite the converse holds too, because ordinals are in the order
-/// of commits. On a server, hosts allocate them in blocks, so the time is needed.
-#[derive(Clone, Copy)]
-struct Horizon {
-    time: Timestamp,
-    ordinal: i64,
-}
-
-impl Horizon {
-    async fn read(connection: &mut Connection<'_>) -> Result<Self, SqlError> {
-        let engine = connection.engine();
-        let mut reads = ReadBatch::default();
-        let ordinal = reads.add(query!(LAST_ORDINAL));
-        let id = reads.add(all_events(engine).ids_below(engine, EventId::from_bytes([u8::MAX; 16]), 1));
-        let results = reads.fetch(connection).await?;
-        let time = results.read::<EventId, _>(id)?.pop().map_or(Timestamp::from_millis(0), |id| id.time());
-        Ok(Self { time, ordinal: results.read::<i64, _>(ordinal)?.pop().unwrap_or(0) })
-    }
-
-    fn includes(self, event: EventId, ordinal: i64) -> bool {
-        event.time() <= self.time && ordinal <= self.ordinal
-    }
-
-    fn encode(self) -> [u8; 16] {
-        ((i128::from(self.time.as_millis()) << 64) | i128::from(self.ordinal.cast_unsigned())).to_be_bytes()
-    }
-
-    fn decode(bytes: [u8; 16]) -> Self {
-        let number = i128::from_be_bytes(bytes);
-        Self { time: Timestamp::from_millis((number >> 64) as i64), ordinal: number as i64 }
-    }
-}
-
 /// A run, with what a caller needs to authorize and to diagnose it.
 #[derive(Debug, Clone)]
 pub struct StoredRun {
@@ -225,6 +197,17 @@ pub struct StoredRun {
     pub origin: RunOrigin,
     /// The request that it waits for, if that has been queued as a message. One that could be sent at once has none.
     pub request: Option<PendingRequest>,
+    /// The ordinal of its latest WorkItem.
+    item_ordinal: i64,
+    /// When that was created.
+    item_created_at: Timestamp,
+}
+
+impl StoredRun {
+    /// Returns `true` if it has not ended, and is among the `restored` work.
+    pub fn is_among(&self, restored: RestoredWork) -> bool {
+        !self.listed.run.status.is_terminal() && restored.has_run(self.item_ordinal, self.item_created_at)
+    }
 }
 
 /// How a run began.
@@ -329,6 +312,17 @@ struct Search<'a> {
     /// The exclusive end of the page. It can lie between two runs of one Event, which the indexes cannot express.
     end: Position,
     horizon: Horizon,
+    /// The runs that have matched so far.
+    matched: Mutex<BTreeSet<WorkItemId>>,
+    /// The restored work, if it is held and the filter asks for stuck runs.
+    restored: Option<RestoredWork>,
+}
+
+/// The WorkItems of some Events whose runs may have their positions there.
+struct Candidates {
+    certain: Vec<WorkItemId>,
+    /// Those that have continued in an Event which the first page may not have seen.
+    doubtful: BTreeSet<WorkItemId>,
 }
 
 impl Queries<'_> {
@@ -372,18 +366,20 @@ impl Queries<'_> {
         filter: &RunFilter,
         page: PageRequest<RunCursor>,
     ) -> Result<Page<StoredRun, RunCursor>, StoreError> {
-        Ok(list(&mut self.store.read_connection().await?.connection(), filter, page).await?)
+        let restored = self.store.tenants().directory().restored_work();
+        Ok(list(&mut self.store.read_connection().await?.connection(), filter, restored, page).await?)
     }
 }
 
 pub(crate) async fn list(
     connection: &mut Connection<'_>,
     filter: &RunFilter,
+    restored: Option<RestoredWork>,
     page: PageRequest<RunCursor>,
 ) -> Result<Page<StoredRun, RunCursor>, SqlError> {
     let start = Position::start_of(filter.since.map_or(EventId::from_bytes([0; 16]), first_id_at));
     let mut end = Position::start_of(filter.until.map_or(EventId::from_bytes([u8::MAX; 16]), first_id_at));
-    let horizon = match page.after {
+    let mut horizon = match page.after {
         Some(RunCursor { event, run, horizon }) => {
             end = end.min(Position { event, run });
             Horizon::decode(horizon)
@@ -392,9 +388,13 @@ pub(crate) async fn list(
     };
     let everything = vec![all_events(connection.engine())];
     let limit = page.limit.clamp(1, PAGE_ROWS_MAX) as usize;
-    let search = Search { filter, end, horizon };
-    let sources = sources(filter, page.after.map(|_| horizon));
+    let restored = filter.stuck_at.and(restored);
+    let search = Search { filter, end, horizon, matched: Mutex::default(), restored };
+    let sources = sources(filter, restored, page.after.map(|_| horizon));
     let Page { mut items, next } = scan::search(connection, &search, sources, everything, start..end, limit).await?;
+    for row in items.iter().filter(|row| row.requested_id != row.run.listed.run.id) {
+        horizon.note_listed(row.run.listed.run.id, row.requested_event);
+    }
     let next = next.map(|Position { event, run }| RunCursor { event, run, horizon: horizon.encode() });
     // The IDs of one millisecond are in random order, except for those of one webhook. Within the page, such Events are
     // therefore sorted by their ordinals, which are allocated as they are stored.
@@ -403,7 +403,7 @@ pub(crate) async fn list(
 }
 
 /// Returns the sources of all filters but the period. `horizon` is set from the second page on.
-fn sources(filter: &RunFilter, horizon: Option<Horizon>) -> Vec<Source> {
+fn sources(filter: &RunFilter, restored: Option<RestoredWork>, horizon: Option<Horizon>) -> Vec<Source> {
     // Every field is named, so that a new filter does not compile without an index.
     let RunFilter {
         tenant,
@@ -433,14 +433,16 @@ fn sources(filter: &RunFilter, horizon: Option<Horizon>) -> Vec<Source> {
         let mut source = status_source(status);
         // The index has the status of a run that has continued only under its new Event.
         if let (Some(horizon), RunStatus::Queued | RunStatus::Running | RunStatus::Waiting) = (horizon, status) {
-            let since = horizon.time.max(Timestamp::from_millis(0)) - COMMIT_DELAY_MAX;
-            source.lookups.push(query!(RECENTLY_CONTINUED, since, limit = LOOKUP_ROWS_MAX));
+            source.lookups.push(query!(RECENTLY_CONTINUED, since = horizon.doubtful_since(), limit = LOOKUP_ROWS_MAX));
         }
         sources.push(source);
     }
     if stuck_at.is_some() {
         let mut source = status_source(RunStatus::Failed);
         source.ranges.push(failing_requests());
+        if restored.is_some() {
+            source.ranges.extend(UNFINISHED_STATUSES.into_iter().flat_map(|status| status_source(status).ranges));
+        }
         sources.push(source);
     }
     if let Some(flow) = flow {
@@ -486,13 +488,17 @@ impl Listing for Search<'_> {
         positions: Vec<Position>,
     ) -> Result<Vec<(Position, RunRow)>, SqlError> {
         let events = BTreeSet::from_iter(positions.into_iter().map(|position| position.event));
-        let mut candidates: Vec<WorkItemId> = self.candidates(connection, &events).await?;
+        let Candidates { certain: mut candidates, doubtful } = self.candidates(connection, &events).await?;
+        candidates.extend(&doubtful);
         let mut failed_heads = BTreeSet::new();
         if self.filter.stuck_at.is_some() {
             let status_key = status_key(RunStatus::Failed);
             let lookups = Vec::from_iter(events.iter().map(|&id| query!(FAILED_HEADS, id, status_key)));
             failed_heads.extend(connection.query_all::<WorkItemId, _>(lookups).await?);
             candidates.extend(&failed_heads);
+        }
+        if let Some(restored) = self.restored {
+            candidates.extend(restored_runs(connection, &events, restored).await?);
         }
         let lookups = Vec::from_iter(BTreeSet::from_iter(candidates).into_iter().map(|id| query!(RUN, id)));
         let mut matches = BTreeMap::new();
@@ -505,13 +511,20 @@ impl Listing for Search<'_> {
                 continue;
             }
             // Otherwise the run has its position at a later Event.
-            let is_here =
-                listed.event_id == position.event || !self.horizon.includes(listed.event_id, row.event_ordinal);
+            let is_here = if doubtful.contains(&row.requested_id) {
+                listed.event_id > position.event && !self.horizon.may_have_listed(listed.run.id)
+            } else {
+                listed.event_id == position.event || !self.horizon.includes(listed.event_id, row.event_ordinal)
+            };
             if is_here && position < self.end && row.matches(self.filter) {
                 matches.insert(position, row);
             }
         }
-        Ok(Vec::from_iter(matches))
+        // Newer positions come first, in this call as in those before it.
+        let mut matches = Vec::from_iter(matches.into_iter().rev());
+        let mut matched = self.matched.lock();
+        matches.retain(|(position, row)| matched.insert(position.run) || !doubtful.contains(&row.requested_id));
+        Ok(matches)
     }
 }
 
@@ -521,22 +534,47 @@ impl Search<'_> {
         &self,
         connection: &mut Connection<'_>,
         events: &BTreeSet<EventId>,
-    ) -> Result<Vec<WorkItemId>, SqlError> {
+    ) -> Result<Candidates, SqlError> {
         if let Some(lookups) = troubled_candidates(self.filter, events) {
-            return connection.query_all(lookups).await;
+            return Ok(Candidates { certain: connection.query_all(lookups).await?, doubtful: BTreeSet::new() });
         }
-        let Horizon { time, ordinal: ordinal_max } = self.horizon;
+        let Horizon { time, ordinal: ordinal_max, .. } = self.horizon;
         let events = Vec::from_iter(events.iter().copied().filter(|id| id.time() <= time));
         let mut lookups = Vec::from_iter(events.iter().map(|&id| query!(ORIGINAL, id, ordinal_max)));
         lookups.extend(events.iter().map(|&id| query!(REPLAYS, id, ordinal_max)));
         let found: Vec<(WorkItemId, bool)> = connection.query(lookups).await?.all(columns!(id, is_continued))?;
         let (continued, latest): (Vec<_>, Vec<_>) = found.into_iter().partition(|(_, is_continued)| *is_continued);
         let lookups = Vec::from_iter(continued.into_iter().map(|(run, _)| query!(SUCCESSOR, run)));
-        let mut successors: Vec<(WorkItemId, EventId, i64)> =
+        let successors: Vec<(WorkItemId, EventId, i64)> =
             connection.query(lookups).await?.all(columns!(predecessor, id, ordinal))?;
-        successors.retain(|&(_, event, ordinal)| !self.horizon.includes(event, ordinal));
-        Ok(latest.into_iter().map(|(id, _)| id).chain(successors.into_iter().map(|(id, ..)| id)).collect())
+        let mut certain = Vec::from_iter(latest.into_iter().map(|(id, _)| id));
+        let mut doubtful = BTreeSet::new();
+        for (predecessor, event, ordinal) in successors {
+            let is_in_period = self.filter.until.is_none_or(|until| event.time() < until);
+            if !self.horizon.includes(event, ordinal) {
+                certain.push(predecessor);
+            } else if connection.engine().is_server() && event.time() >= self.horizon.doubtful_since() && is_in_period {
+                doubtful.insert(predecessor);
+            }
+        }
+        Ok(Candidates { certain, doubtful })
     }
+}
+
+/// Returns the unfinished WorkItems of `events` that are among the `restored` work.
+async fn restored_runs(
+    connection: &mut Connection<'_>,
+    events: &BTreeSet<EventId>,
+    restored: RestoredWork,
+) -> Result<Vec<WorkItemId>, SqlError> {
+    let mut lookups = Vec::new();
+    for status_key in UNFINISHED_STATUSES.map(status_key) {
+        lookups.extend(events.iter().map(|&id| query!(ORDINALS_WITH_STATUS, id, status_key)));
+    }
+    let mut runs: Vec<(WorkItemId, i64, Timestamp)> =
+        connection.query(lookups).await?.all(columns!(id, ordinal, created_at))?;
+    runs.retain(|&(_, ordinal, created_at)| restored.has_run(ordinal, created_at));
+    Ok(runs.into_iter().map(|(id, ..)| id).collect())
 }
 
 /// Selects the WorkItems of `events` that may match, if the filter asks for stuck, failed or retrying runs. Those have
@@ -742,4 +780,4 @@ from_row!(|row| RunStart {
     generations: [row.get("accepted_by")?, row.get("executed_by")?],
 });
 
-from_row!(|row| StoredRun { listed, start, origin, request: None });
+from_row!(|row| StoredRun { listed, start, origin, request: None, item_ordinal, item_created_at });

@@ -2,7 +2,7 @@
 //!
 //! Retention calls [`find_candidates`] without locks, and then [`remove`] in a transaction. Erasures call [`erase`],
 //! which skips the checks. An Event stays while it has messages, or while other runs need one of its WorkItems (see
-//! `items`).
+//! `items`), or may still receive it as a signal (see `signals`).
 //!
 //! Rows are identified by their *ordinal*, or integer primary key, and that of an original WorkItem derives from its
 //! Event's. A *receipt* is the record of the webhook that one or more Events came from. A *variant* is a stored
@@ -21,7 +21,7 @@ use forebay_core::model::storage::Usage;
 use forebay_sql::{Connection, Lock, ReadBatch, SqlError, columns, from_row, query};
 
 use super::items::{self, Item};
-use super::sorted_unique;
+use super::{signals, sorted_unique};
 use crate::body::BodyTable;
 use crate::catalog::blobs::references;
 use crate::commit::transaction::Transaction;
@@ -94,7 +94,11 @@ pub(super) async fn find_candidates(
     let foreign: Vec<i64> = connection.query_all(lookups).await?;
     let foreign: HashSet<i64> = foreign.into_iter().map(|ordinal| ordinal.div_euclid(WORK_TYPES_PER_EVENT)).collect();
     ordinals.retain(|ordinal| !foreign.contains(ordinal));
-    let candidates = load_eligible(connection, ordinals, cutoffs, Lock::None).await?;
+    let mut candidates = load_eligible(connection, ordinals, cutoffs, Lock::None).await?;
+    // A run that begins from now on cannot receive these signals, so the transaction need not check this again.
+    let ids = candidates.iter().filter(|event| event.items.iter().any(Item::is_signal)).map(|event| event.id).collect();
+    let awaitable = signals::awaitable(connection, ids).await?;
+    candidates.retain(|event| !awaitable.contains(&event.id));
     Ok(candidates.into_iter().map(|event| (event.ordinal, event.body_bytes + items::weight(&event.items))).collect())
 }
 

@@ -135,6 +135,11 @@ impl Item {
         self.details.as_ref().is_some_and(|(_, status)| cutoffs.can_delete_work_item(*status))
     }
 
+    /// Returns `true` if it is the placeholder of a signal.
+    pub(super) fn is_signal(&self) -> bool {
+        self.conclusion == Conclusion::Signal
+    }
+
     /// Returns `true` if no successor or replay follows it in its chain.
     fn is_latest(&self) -> bool {
         let is_replaced = |status: &WorkItemRetentionInfo| status.state == WorkState::Dead && status.is_replayed;

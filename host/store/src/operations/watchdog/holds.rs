@@ -4,13 +4,15 @@
 //! through the held messages instead. It ends the steps that have expired, reports the runs of the others, and lets the
 //! next tick of a schedule pass a run that waits for one.
 //!
-//! A run that a tick has passed is *overtaken*. It has left its ordering lane, so `finalize` discards its changes to the
-//! source's state, which would otherwise undo those of later ticks.
+//! A run that a tick has passed is *overtaken*. It has left its ordering lane, so `finalize` keeps its change to the
+//! source's state only if that undoes none of a later tick. `flows::passed_runs` keeps them from repeating each other's
+//! writes.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::lane::LaneIds;
+use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::step::StepTag;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
@@ -19,6 +21,7 @@ use forebay_sql::{SqlError, query, row_struct};
 use super::stuck::{Cause, StuckRequest};
 use crate::StoreError;
 use crate::commit::transaction::Transaction;
+use crate::flows::passed_runs;
 use crate::handles::Watchdog;
 use crate::queue::promotion;
 
@@ -38,7 +41,7 @@ const WAITERS: &str = "
 /// Selects the runs of schedules behind which a tick waits. The name of a schedule is both the route and the source key
 /// of its runs, and `coalesces` has it for a tick.
 const AHEAD_OF_TICKS: &str = "
-    SELECT work_item.id
+    SELECT work_item.id, lane.tenant, lane.pack, lane.`key` AS schedule_name
     FROM {batch} {join} work_item {index:work_item_id} ON work_item.id = :id AND work_item.route_lane_id IS NULL
         AND work_item.origin NOT IN ({origin_route}, {origin_app}, {origin_child}, {origin_connection})
     {join} event {index:event_id} ON event.id = work_item.event_id
@@ -48,11 +51,11 @@ const AHEAD_OF_TICKS: &str = "
             WHERE blocked.waiting_source = lane.id AND blocked.coalesces = lane.`key` LIMIT 1) IS NOT NULL";
 
 const LOCK: &str = "
-    SELECT ordinal, state, route_lane_id, source_lane_id
+    SELECT id, ordinal, state, route_lane_id, source_lane_id
     FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
 
 const OVERTAKE: &str = "
-    UPDATE work_item {index:PRIMARY} SET source_lane_id = NULL, is_skipped = 1
+    UPDATE work_item {index:PRIMARY} SET source_lane_id = NULL, is_skipped = 1, superseded_by = :marker
     FROM {batch} WHERE ordinal = :ordinal AND state = {waiting}";
 
 row_struct! {
@@ -80,7 +83,17 @@ row_struct! {
 }
 
 row_struct! {
+    struct RunAheadOfTick {
+        id: WorkItemId,
+        tenant: TenantName,
+        pack: PackName,
+        schedule_name: String,
+    }
+}
+
+row_struct! {
     struct LockedRun {
+        id: WorkItemId,
         ordinal: i64,
         state: WorkState,
         lanes: LaneIds,
@@ -144,12 +157,14 @@ impl Watchdog<'_> {
             return Ok(());
         }
         let lookups = Vec::from_iter(waiters.keys().map(|&id| query!(AHEAD_OF_TICKS, id)));
-        let mut runs: Vec<WorkItemId> = self.store.query_all(lookups).await?;
+        let runs: Vec<RunAheadOfTick> = self.store.query_all(lookups).await?;
         if runs.is_empty() {
             return Ok(());
         }
-        runs.sort_unstable();
-        self.store.write("let_ticks_pass", move |tx| Box::pin(overtake(tx, runs))).await
+        let markers = BTreeMap::from_iter(
+            runs.into_iter().map(|run| (run.id, passed_runs::marker(&run.tenant, &run.pack, &run.schedule_name))),
+        );
+        self.store.write("let_ticks_pass", move |tx| Box::pin(overtake(tx, markers))).await
     }
 
     /// Returns `runs`, and the ancestors that wait for them.
@@ -169,10 +184,12 @@ impl Watchdog<'_> {
     }
 }
 
-/// Takes those of `runs` that are still waiting out of their ordering lanes.
-async fn overtake(tx: &mut Transaction<'_>, runs: Vec<WorkItemId>) -> Result<(), SqlError> {
-    let mut runs: Vec<LockedRun> = tx.connection.query_all(runs.into_iter().map(|id| query!(LOCK, id))).await?;
+/// Takes runs out of their ordering lanes if they are still waiting. `markers` has the marker of each one's schedule.
+async fn overtake(tx: &mut Transaction<'_>, markers: BTreeMap<WorkItemId, WorkItemId>) -> Result<(), SqlError> {
+    let lookups = Vec::from_iter(markers.keys().map(|&id| query!(LOCK, id)));
+    let mut runs: Vec<LockedRun> = tx.connection.query_all(lookups).await?;
     runs.retain(|run| run.state == WorkState::Waiting && !run.lanes.is_empty());
-    tx.connection.buffer_exact(runs.iter().map(|run| query!(OVERTAKE, ordinal = run.ordinal)));
+    tx.connection
+        .buffer_exact(runs.iter().map(|run| query!(OVERTAKE, ordinal = run.ordinal, marker = markers[&run.id])));
     promotion::leave(tx, runs.into_iter().map(|run| (run.ordinal, run.lanes)).collect()).await
 }

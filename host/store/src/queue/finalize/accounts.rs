@@ -183,11 +183,7 @@ async fn check_overtaken(
         }
     }
     let Some(state) = state else { return Ok(None) };
-    let stored: Option<LoadedState> = tx.connection.query_optional(select_state(state)).await?;
-    let has_expired = stored.as_ref().is_some_and(|stored| stored.has_expired(now));
-    // An expired state has not been changed, whether the run began before or after its expiry.
-    let is_unchanged = seen.state == stored.and_then(|stored| stored.value_for(&row.accounts))
-        || (has_expired && seen.state.is_none());
+    let is_unchanged = seen.is_current(tx, row, state, now).await?;
     Ok((!is_unchanged).then(|| seen.reject(changes, OVERTAKEN, now)))
 }
 
@@ -200,19 +196,38 @@ fn connection_of<'r>(row: &'r LockedItem, changes: &FlowChanges) -> Option<&'r A
 }
 
 /// The state that a run began with.
-struct SeenState {
+pub(super) struct SeenState {
     state: Option<Bytes>,
     /// Whether the run has awaited a step, which records its input.
     is_recorded: bool,
 }
 
 impl SeenState {
-    async fn load(tx: &mut Transaction<'_>, run: WorkItemId, changes: &FlowChanges) -> Result<Self, SqlError> {
+    pub(super) async fn load(
+        tx: &mut Transaction<'_>,
+        run: WorkItemId,
+        changes: &FlowChanges,
+    ) -> Result<Self, SqlError> {
         let recorded: Option<Option<Bytes>> = tx.connection.query_optional(query!(RECORDED_STATE, id = run)).await?;
         Ok(match recorded {
             Some(state) => Self { state, is_recorded: true },
             None => Self { state: changes.input.as_ref().and_then(|input| input.state.clone()), is_recorded: false },
         })
+    }
+
+    /// Returns `true` if this is still what the run of `row` would see as `state`.
+    pub(super) async fn is_current(
+        &self,
+        tx: &mut Transaction<'_>,
+        row: &LockedItem,
+        state: &RecordId,
+        now: Timestamp,
+    ) -> Result<bool, SqlError> {
+        let stored: Option<LoadedState> = tx.connection.query_optional(select_state(state)).await?;
+        let has_expired = stored.as_ref().is_some_and(|stored| stored.has_expired(now));
+        // An expired state has not been changed, whether the run began before or after its expiry.
+        Ok(self.state == stored.and_then(|stored| stored.value_for(&row.accounts))
+            || (has_expired && self.state.is_none()))
     }
 
     /// Returns what becomes of the run if this was the wrong state.

@@ -196,7 +196,12 @@ async fn dead_letter_drain_unblocks_lane_and_allows_replay() {
         assert!(detail.failure.unwrap().message.contains("drained generation 1"));
     }
     assert_eq!(ids(&fixture.claim_on(SECOND).await), [fresh]);
-    fixture.replay_first(old[1]).await;
+    assert_eq!(fixture.replay(old[1]).await, ReplayOutcome::Overtaken(Some(fresh)));
+    let request = Replay { from_step: Some(0), ..fixture.replay_request(old[1]) };
+    assert_eq!(
+        fixture.store.work().replay(vec![request.clone()]).await.unwrap(),
+        [ReplayOutcome::Replayed(request.child)]
+    );
     fixture.assert_counters_match().await;
 }
 

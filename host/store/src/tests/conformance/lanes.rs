@@ -105,7 +105,7 @@ async fn failed_head_blocks_both_lanes_or_neither() {
 // CLM-8, RPL-1
 #[apply(all_engines)]
 #[tokio::test]
-async fn replay_of_dead_head_joins_tail_of_both_lanes() {
+async fn replay_of_dead_head_takes_its_place_in_both_lanes() {
     let fixture = start().await;
     let head = fixture.deliver_strict("strict", "d-1", Some("repo")).await;
     let route_item = fixture.deliver_strict("strict", "d-2", None).await;
@@ -114,11 +114,9 @@ async fn replay_of_dead_head_joins_tail_of_both_lanes() {
     assert!(fixture.claim(10).await.is_empty());
     let child = fixture.replay_first(head).await;
     let claimed = fixture.claim(10).await;
-    assert_eq!(ids(&claimed), [route_item, source_item]);
-    fixture.finish(&claimed[1], done(vec![])).await;
-    assert_eq!(fixture.state(child).await, WorkState::Blocked);
+    assert_eq!(ids(&claimed), [child]);
     fixture.finish(&claimed[0], done(vec![])).await;
-    assert_eq!(ids(&fixture.claim(10).await), [child]);
+    assert_eq!(ids(&fixture.claim(10).await), [route_item, source_item]);
     fixture.assert_counters_match().await;
 }
 

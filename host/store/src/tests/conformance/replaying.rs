@@ -1,7 +1,9 @@
 //! Replaying finished WorkItems.
 
 use forebay_core::model::generation::UnstartedRuns;
+use forebay_core::model::step::Operation;
 
+use super::execution::{Execution, address, call, children, spawn, steps};
 use super::*;
 
 fn dead(leaves_lane: bool) -> Disposition {
@@ -116,7 +118,7 @@ async fn replay_joins_tail_of_lane() {
 // RPL-1, CLM-8
 #[apply(all_engines)]
 #[tokio::test]
-async fn replaying_dead_head_unblocks_lane() {
+async fn replay_of_a_dead_head_takes_its_place() {
     let fixture = start().await;
     let (_, parent) = fixture.deliver("d-1", Some("repo")).await;
     fixture.finish_next(dead(false)).await;
@@ -126,10 +128,10 @@ async fn replaying_dead_head_unblocks_lane() {
 
     let (_, next) = fixture.deliver("d-2", Some("repo")).await;
     let grandchild = fixture.replay_first(child).await;
-    assert_eq!((fixture.state(next).await, fixture.state(grandchild).await), (WorkState::Ready, WorkState::Blocked));
+    assert_eq!((fixture.state(next).await, fixture.state(grandchild).await), (WorkState::Blocked, WorkState::Ready));
     assert!(!fixture.store.work().skip_dead(child).await.unwrap(), "the item has already left its lane");
     let order = [fixture.finish_next(done(vec![])).await.id, fixture.finish_next(done(vec![])).await.id];
-    assert_eq!(order, [next, grandchild]);
+    assert_eq!(order, [grandchild, next]);
     fixture.assert_counters_match().await;
 }
 
@@ -244,4 +246,87 @@ async fn event_detail_keeps_newest_replays() {
     raw.execute("UPDATE work_item SET replay_event = (SELECT ordinal FROM event) WHERE created_at = 0").await;
     let items = fixture.store.queries().event(event).await.unwrap().unwrap().work_items;
     assert_eq!((items.len(), items.last().unwrap().id), (PAGE_ROWS_MAX as usize + 1, newest));
+}
+
+/// Returns a write that succeeds as soon as it is stored.
+fn write(key: &str) -> Operation {
+    Operation::Signal { address: address(key), body: "1".into() }
+}
+
+async fn is_accepted(fixture: &Fixture, request: Replay) -> bool {
+    matches!(fixture.store.work().replay(vec![request]).await.unwrap()[0], ReplayOutcome::Replayed(_))
+}
+
+// RPL-7
+#[apply(all_engines)]
+#[tokio::test]
+async fn compensated_run_is_replayed_only_from_its_start() {
+    let fixture = start().await;
+    let id = Execution::begin(&fixture, None).await.start([write("a")]).start_shielded([write("b")]).suspend().await;
+    Execution::resume(&fixture, id).await.fail().await;
+    assert!(!is_accepted(&fixture, fixture.replay_request(id)).await);
+    let allowed = Replay { allows_repeats: true, ..fixture.replay_request(id) };
+    assert!(is_accepted(&fixture, allowed.clone()).await);
+    assert_eq!(steps(&fixture, allowed.child).await, []);
+
+    // A compensation that has failed goes on, and one without an earlier write has undone nothing.
+    let undoing = Execution::begin(&fixture, None).await.start([write("a")]);
+    let undoing = undoing.start_shielded([call(None), spawn(None)]).suspend().await;
+    Execution::claim(&fixture, children(&fixture, undoing).await[0]).await.fail().await;
+    let shielded = Execution::begin(&fixture, None).await.start_shielded([write("b")]).suspend().await;
+    for id in [undoing, shielded] {
+        Execution::resume(&fixture, id).await.fail().await;
+        assert_ne!(steps(&fixture, fixture.replay_first(id).await).await, []);
+    }
+}
+
+// RPL-8
+#[apply(all_engines)]
+#[tokio::test]
+async fn run_that_a_later_one_of_its_source_has_overtaken_is_not_replayed_unasked() {
+    let fixture = start().await;
+    for later in ["queued", "succeeded", "failed after a write", "replayed"] {
+        let failed = Execution::begin(&fixture, Some(later)).await.fail().await;
+        let (_, id) = fixture.deliver(later, Some(later)).await;
+        match later {
+            "succeeded" => _ = Execution::claim(&fixture, id).await.complete("1").await,
+            "failed after a write" => {
+                Execution::claim(&fixture, id).await.start([write("a")]).suspend().await;
+                Execution::resume(&fixture, id).await.fail().await;
+            }
+            "replayed" => _ = fixture.replay_first(Execution::claim(&fixture, id).await.fail().await).await,
+            _ => {}
+        }
+        // The search must look past later runs that have had no effect.
+        for _ in 0..if later == "succeeded" { 10 } else { 0 } {
+            fixture.advance(Duration::from_millis(1));
+            Execution::begin(&fixture, Some(later)).await.fail().await;
+        }
+        assert!(!is_accepted(&fixture, fixture.replay_request(failed)).await, "{later}");
+        let request = fixture.replay_request(failed);
+        let from_step = (later == "queued").then_some(0);
+        assert!(is_accepted(&fixture, Replay { from_step, allows_repeats: from_step.is_none(), ..request }).await);
+    }
+    fixture.assert_counters_match().await;
+}
+
+// RPL-8, RPL-4
+#[apply(all_engines)]
+#[tokio::test]
+async fn failed_runs_of_a_source_are_replayed_only_in_their_order() {
+    let fixture = start().await;
+    Execution::begin(&fixture, Some("s")).await.complete("1").await;
+    let mut failed = Vec::new();
+    for _ in 0..3 {
+        failed.push(Execution::begin(&fixture, Some("s")).await.fail().await);
+    }
+    Execution::begin(&fixture, Some("other")).await.complete("1").await;
+    // Their replays fail too.
+    for id in &mut failed {
+        *id = Execution::claim(&fixture, fixture.replay_first(*id).await).await.fail().await;
+    }
+    let batch = [0, 2, 1].map(|index| fixture.replay_request(failed[index]));
+    let outcomes = fixture.store.work().replay(batch.to_vec()).await.unwrap();
+    let accepted = Vec::from_iter(outcomes.iter().map(|outcome| matches!(outcome, ReplayOutcome::Replayed(_))));
+    assert_eq!(accepted, [true, true, false]);
 }

@@ -198,6 +198,38 @@ async fn early_signal_is_kept_until_it_expires() {
     fixture.assert_counters_match().await;
 }
 
+// SIG-2, TEN-4
+#[apply(all_engines)]
+#[tokio::test]
+async fn signal_is_kept_for_a_run_that_comes_to_its_wait_late() {
+    let fixture = start().await;
+    let (_, late) = fixture.deliver("late", None).await;
+    fixture.advance(DAY);
+    for (key, body) in [("a", "first"), ("a", "second"), ("stray", "1")] {
+        send_signal(&fixture, key, body).await;
+    }
+    fixture.deliver("newest", None).await;
+    fixture.advance(100 * DAY);
+    let purge = async || {
+        let periods = forebay_core::model::retention::RetentionPeriods::from_days(7, 7, None);
+        for category in RetentionCategory::ALL {
+            fixture.store.retention().purge(category, &periods, PurgeScan::after(None), fixture.now()).await.unwrap();
+        }
+    };
+    purge().await;
+    // They have expired for a run that is younger, even if that waits first.
+    let younger = run_with(&fixture, [wait_for("a")]).await;
+    Execution::claim(&fixture, late).await.start([wait_for("a"), wait_for("a")]).suspend().await;
+    assert_eq!(outcomes(&fixture, late).await, ["first", "second"]);
+    assert_eq!(outcomes(&fixture, younger).await, [OPEN]);
+
+    Execution::resume(&fixture, late).await.complete("1").await;
+    fixture.finish_next(done(vec![])).await;
+    purge().await;
+    let mut raw = RawConnection::open(&fixture).await;
+    assert_eq!(raw.count("SELECT count(*) FROM signal_event WHERE is_consumed = 0").await, 0);
+}
+
 // SIG-3
 #[apply(all_engines)]
 #[tokio::test]
@@ -423,7 +455,7 @@ async fn retention_deletes_signals_but_not_a_waiting_run() {
     run.suspend().await;
     purge_everything(&fixture).await;
     let mut raw = RawConnection::open(&fixture).await;
-    assert_eq!(raw.count("SELECT count(*) FROM signal_event").await, 1, "the run's own signal is kept");
+    assert_eq!(raw.count("SELECT count(*) FROM signal_event").await, 2, "the run may yet wait for the other");
     assert_eq!(outcomes(&fixture, id).await, ["1", OPEN]);
 
     cancel(&fixture, id, CancelMode::Force).await;

@@ -153,6 +153,28 @@ async fn run_that_continues_between_pages_is_listed_once() {
     }
 }
 
+// RUN-7
+#[apply(server_dialects)]
+#[tokio::test]
+async fn run_whose_continuation_commits_late_is_listed_once() {
+    let fixture = start().await;
+    let (_, continuing) = fixture.deliver("continuing", None).await;
+    // The peer's ordinals are higher than all that the first host allocates.
+    let peer = fixture.peer(1).await;
+    let (_, older) = peer.deliver("older", None).await;
+    fixture.advance(Duration::from_millis(5));
+    let finish = Execution::claim(&fixture, continuing).await.start([successor(None)]).completion("null");
+    peer.advance(Duration::from_millis(10));
+    let (_, newer) = peer.deliver("newer", None).await;
+
+    let filter = RunFilter::default();
+    let first = peer.store.queries().list_runs(&filter, PageRequest { after: None, limit: 2 }).await.unwrap();
+    assert_eq!(fixture.store.leases().finish(finish).await.unwrap(), FinishOutcome::Applied);
+    let rest = peer.store.queries().list_runs(&filter, PageRequest { after: first.next, limit: 9 }).await.unwrap();
+    let listed = Vec::from_iter(first.items.iter().chain(&rest.items).map(|stored| stored.listed.run.id));
+    assert_eq!(listed, [newer, older, continuing]);
+}
+
 // RUN-6
 #[apply(all_engines)]
 #[tokio::test]

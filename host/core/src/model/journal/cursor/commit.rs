@@ -17,7 +17,7 @@ use super::{COMMIT_BYTES_MAX, COMMIT_RECORD_CALLS_MAX, COMMIT_STEPS_MAX, Cursor,
 use crate::model::journal::unsent::Unsent;
 use crate::model::journal::{Effect, JournalUpdate, Step, StepContext, operation_bytes};
 use crate::model::message::NewMessage;
-use crate::model::step::StepKind;
+use crate::model::step::{Relation, StepKind};
 
 impl Cursor {
     /// Returns what to store when the run suspends, and the messages to send. Call [`Self::confirm`] once it is stored.
@@ -128,6 +128,13 @@ impl Cursor {
             if unsent.replaces_row {
                 // This deletes nothing further, but tells the store that rows are replaced.
                 update.truncate.get_or_insert(self.started);
+            }
+        }
+        for effect in &mut update.effects {
+            if let Effect::Child { child, headers, .. } = effect
+                && child.relation == Relation::Successor
+            {
+                *headers = self.repeats.to_headers();
             }
         }
         (update, messages)

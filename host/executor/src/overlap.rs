@@ -1,0 +1,78 @@
+//! Keeps the ticks of a schedule from repeating each other's writes (HLD-5).
+//!
+//! Ticks run one after another, except that they pass a run which waits for a held step. Such ticks *overlap*: they
+//! have started from the same state, and so find the same work. Before a tick stores a write that may not be safe to
+//! repeat, it therefore looks for an identical one in the journals of the ticks that it overlaps.
+
+use std::collections::{BTreeSet, HashMap};
+
+use forebay_core::model::event::Event;
+use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::journal::{Cursor, Step, WriteIdentity};
+use forebay_core::model::pack::Manifest;
+use forebay_core::model::step::{Operation, StepKind};
+use forebay_store::{ScheduleId, Store};
+
+use super::loader::{LoadError, query_with_retry};
+
+/// What one execution of a tick has read of other ticks' journals.
+pub(super) struct Overlap {
+    schedule: ScheduleId,
+    /// Whether the execution begins with something that an earlier one has left: a state, or a successor's input.
+    has_input: bool,
+    /// By run and step. `None` stands for a step that was itself withheld, unless it was safe to repeat.
+    identities: HashMap<(WorkItemId, u32), Option<WriteIdentity>>,
+}
+
+impl Overlap {
+    /// Returns `None` unless `event` is the tick of a schedule, or continues one.
+    pub(super) fn of(event: &Event, manifest: &Manifest) -> Option<Box<Self>> {
+        let name = event.chain_route.as_ref().unwrap_or(&event.route);
+        manifest.schedule(name)?;
+        Some(Box::new(Self {
+            schedule: ScheduleId { tenant: event.tenant.clone(), pack: event.pack.clone(), name: name.clone() },
+            has_input: manifest.state.is_some() || event.chain_route.is_some(),
+            identities: HashMap::new(),
+        }))
+    }
+
+    /// Withholds those new steps of the execution `id` that an overlapping tick has taken.
+    pub(super) async fn guard(&mut self, store: &Store, id: WorkItemId, cursor: &mut Cursor) -> Result<(), LoadError> {
+        let guarded = cursor.pending().filter(|&(received, operation)| self.is_guarded(received, operation));
+        let sizes = BTreeSet::from_iter(guarded.map(|(_, operation)| operation.body().len() as u64));
+        if sizes.is_empty() {
+            return Ok(());
+        }
+        let mut writes = query_with_retry(|| store.journals().overlapping_writes(id, &self.schedule)).await?;
+        writes.retain(|(_, _, body_bytes)| sizes.contains(body_bytes));
+        let mut identities = BTreeSet::new();
+        for (run, number, _) in writes {
+            let identity = match self.identities.get(&(run, number)) {
+                Some(&known) => known,
+                None => {
+                    query_with_retry(|| store.journals().steps(run, number..number + 1)).await?.pop().and_then(identify)
+                }
+            };
+            self.identities.insert((run, number), identity);
+            identities.extend(identity);
+        }
+        if !identities.is_empty() {
+            cursor.withhold(&identities);
+        }
+        Ok(())
+    }
+
+    /// Returns `true` if a step that follows `received` completions must not repeat another tick's.
+    fn is_guarded(&self, received: u32, operation: &Operation) -> bool {
+        match operation.request() {
+            // A request that depends on nothing that the tick has read is one that every tick is meant to send.
+            Some(request) => !request.method.is_idempotent() && (self.has_input || received > 0),
+            None => matches!(operation.kind(), StepKind::Start | StepKind::Call | StepKind::Signal),
+        }
+    }
+}
+
+fn identify(step: Step) -> Option<WriteIdentity> {
+    let is_repeat = step.operation.request().is_some_and(|request| request.options.is_repeat);
+    if is_repeat { None } else { WriteIdentity::of(&step.operation) }
+}

@@ -1,0 +1,112 @@
+//! Finds the writes of the ticks that overlap another tick of their schedule (HLD-5).
+//!
+//! A tick *passes* a run that waits for a held step (see `watchdog::holds`). That run has left its ordering lane, so it
+//! is found by its `superseded_by`, which has the [`marker`] of its schedule in place of a WorkItem's ID. It overlaps
+//! the ticks that begin before it ends, and so do its successors.
+
+use std::collections::BTreeSet;
+
+use forebay_core::model::ids::{EventId, WorkItemId};
+use forebay_core::model::keys::digest_parts;
+use forebay_core::model::names::{PackName, TenantName};
+use forebay_core::model::time::Timestamp;
+use forebay_sql::{columns, query, row_struct};
+
+use super::ScheduleId;
+use crate::StoreError;
+use crate::handles::Journals;
+
+/// Number of later ticks, and of successors of a passed run, whose writes are looked at. Later ticks are taken in order,
+/// because the first ones have started from the passed run's state.
+const EXECUTIONS_MAX: usize = 64;
+
+const PASSED: &str = "
+    SELECT id, coalesce(chain_id, id) AS chain, created_at, finished_at, is_continued
+    FROM work_item {indexed_by:work_item_superseded} WHERE superseded_by = :marker";
+
+const CHAIN: &str = "SELECT coalesce(chain_id, id) FROM work_item WHERE id = :id";
+
+const SUCCESSORS: &str = "
+    SELECT id FROM work_item {index:work_item_chain}
+    WHERE chain_id = :chain AND created_at >= :passed_at AND (finished_at IS NULL OR finished_at >= :since)
+    LIMIT :limit {union_all}";
+
+/// Selects the runs of a schedule that have written since a chain began.
+const LATER_TICKS: &str = "
+    SELECT work_item.id FROM event {indexed_by:event_by_source}
+    {join} work_item {index:PRIMARY} ON work_item.ordinal = {original_item}
+    WHERE event.source_key = :name AND event.id >= :first_event AND event.tenant = :tenant AND event.pack_name = :pack
+        AND coalesce(work_item.chain_id, work_item.id) <> :chain
+        AND (SELECT number FROM step WHERE step.work_item_id = work_item.id AND is_write = 1
+            AND (step.finished_at IS NULL OR status < 400) LIMIT 1) IS NOT NULL
+    ORDER BY event.id LIMIT :limit";
+
+const WRITES: &str = "
+    SELECT work_item_id, number, length(request_body) AS body_bytes FROM step
+    WHERE work_item_id = :id AND is_write = 1 AND (finished_at IS NULL OR {has_written}) {union_all}";
+
+row_struct! {
+    struct PassedRun {
+        id: WorkItemId,
+        chain: WorkItemId,
+        created_at: Timestamp,
+        finished_at: Option<Timestamp>,
+        is_continued: bool,
+    }
+}
+
+/// Returns the `superseded_by` of the runs that the ticks of a schedule have passed.
+pub(crate) fn marker(tenant: &TenantName, pack: &PackName, schedule: &str) -> WorkItemId {
+    let digest = digest_parts([tenant.as_str(), pack.as_str(), schedule].map(str::as_bytes));
+    WorkItemId::from_bytes(std::array::from_fn(|index| digest[index]))
+}
+
+impl Journals<'_> {
+    /// Returns the writes that have taken effect or may do so, of the ticks of `schedule` that overlap its execution
+    /// `id`. Each is given by its execution, its number and the size of its body.
+    ///
+    /// Unless a tick has passed a run of the schedule, this is one lookup.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
+    pub async fn overlapping_writes(
+        self,
+        id: WorkItemId,
+        schedule: &ScheduleId,
+    ) -> Result<Vec<(WorkItemId, u32, u64)>, StoreError> {
+        let ScheduleId { tenant, pack, name } = schedule;
+        let name = name.as_str();
+        let passed: Vec<PassedRun> = self.store.query_all(query!(PASSED, marker = marker(tenant, pack, name))).await?;
+        if passed.is_empty() {
+            return Ok(Vec::new());
+        }
+        let chain: Option<WorkItemId> = self.store.query_optional(query!(CHAIN, id)).await?;
+        let chain = chain.unwrap_or(id);
+        let since = chain.time();
+        let mut runs = BTreeSet::new();
+        let mut lookups = Vec::new();
+        for run in passed.iter().filter(|run| run.chain != chain) {
+            if run.finished_at.is_none_or(|finished_at| finished_at >= since) {
+                runs.insert(run.id);
+            }
+            if run.is_continued {
+                lookups.push(query!(
+                    SUCCESSORS,
+                    chain = run.chain,
+                    passed_at = run.created_at,
+                    since,
+                    limit = EXECUTIONS_MAX
+                ));
+            }
+        }
+        if passed.iter().any(|run| run.chain == chain) {
+            let first_event = EventId::new(since, [0; 10]);
+            lookups.push(query!(LATER_TICKS, name, first_event, tenant, pack, chain, limit = EXECUTIONS_MAX));
+        }
+        let others: Vec<WorkItemId> = self.store.query_all(lookups).await?;
+        runs.extend(others);
+        let writes = self.store.query(Vec::from_iter(runs.into_iter().map(|id| query!(WRITES, id)))).await?;
+        Ok(writes.all(columns!(work_item_id, number, body_bytes))?)
+    }
+}
