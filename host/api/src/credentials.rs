@@ -79,8 +79,8 @@ pub struct LinkRequest {
     /// `status`, `error`, `tenant` and `app`. Without it, the host shows the result on a page of its own.
     pub return_url: Option<String>,
     /// The link only works from a page at this origin, such as `https://app.example.com`, so that a customer cannot
-    /// pass it to a victim. Defaults to the origin of `return_url`. With `*`, or with neither field, it works from
-    /// anywhere.
+    /// pass it to a victim. Defaults to the origin of `return_url`, and is required without one. With `*`, it works
+    /// from anywhere.
     pub origin: Option<String>,
     /// Values for the variables in the app's URLs, such as `shop`. For a form, these fix some of the fields that
     /// are not secret.
