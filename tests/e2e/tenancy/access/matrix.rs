@@ -244,8 +244,8 @@ async fn every_operation_refuses_every_wrong_scope() -> anyhow::Result<()> {
             } else if role == "application" && !meets.contains("admin") {
                 // The victim is a tenant of the configuration.
                 assert_eq!(attack.refusal(client).await, "forbidden", "{context}");
-            } else if role == "connect" && tenant.is_none() && meets.ends_with("application") {
-                // The role `application` alone does not reach the connections of such a tenant.
+            } else if role != "any" && tenant.is_none() && meets.ends_with("application") {
+                // The role `application` alone has no rights in such a tenant.
                 assert_eq!(attack.refusal(client).await, "forbidden", "{context}");
             } else if FOR_OWN_MESSAGES.contains(&attack.id.as_str()) && !meets.contains("operate") {
                 // The victim's message is part of a run.

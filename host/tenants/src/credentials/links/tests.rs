@@ -213,7 +213,7 @@ impl World {
 async fn link_connects_a_tenant_across_hosts() {
     let mut world = World::new().await;
     assert!(world.request("ada").await.contains("is not connected"));
-    assert!(matches!(world.link_with("new", json!({})).await, Err(TenantError::NotFound(_))));
+    assert!(matches!(world.link_with("new", json!({"origin": "*"})).await, Err(TenantError::NotFound(_))));
     let request = json!({"return_url": format!("{RETURN_URL}?next=%2Fa"), "create_tenant": true});
     let link = world.link_with("new", request).await.unwrap();
     let opened = world.send(1, Request::get(link.replace("/prefix", "")).header("referer", RETURN_URL)).await;
@@ -313,12 +313,12 @@ async fn origin_defaults_to_that_of_the_return_url() {
         (json!({"return_url": return_url, "origin": "https://www.example"}), "https://app.example/", "wrong_origin"),
         (json!({"return_url": return_url, "origin": "https://www.example"}), "https://www.example/", ""),
         (json!({"return_url": return_url, "origin": "*"}), "", ""),
-        (json!({}), "", ""),
     ] {
         let link = world.link_with("ada", request.clone()).await.unwrap();
         let response = world.send(0, Request::get(link).header("referer", referer)).await;
         assert_eq!(outcome(&response), expected, "{request}, {referer}");
     }
+    assert!(matches!(world.link_with("ada", json!({})).await, Err(TenantError::Invalid(_))));
 }
 
 // APP-2
@@ -557,7 +557,7 @@ async fn tenant_cannot_claim_an_account_or_redirect_anything() {
     let mut own = world.app();
     own["return_urls"] = json!([]);
     world.put("bob", own, Author::Tenant).await.unwrap();
-    let page = world.send(0, Request::get(world.link_with("bob", json!({})).await.unwrap())).await;
+    let page = world.send(0, Request::get(world.link_with("bob", json!({"origin": "*"})).await.unwrap())).await;
     assert_eq!((page.status().as_u16(), header(&page, "location")), (200, ""));
     let body = str::from_utf8(page.body()).unwrap();
     let tab = Tab::new(&page, &body.split("href=\"").nth(1).unwrap().split('"').next().unwrap().replace("&amp;", "&"));
@@ -621,7 +621,7 @@ async fn nothing_passes_between_the_credentials_of_an_operator_and_a_tenant() {
         *world.refresh.lock() = tokens("a1", "1");
         world.put("ada", own.clone(), first).await.unwrap();
         assert_eq!(world.request("ada").await, "https://eu.crm.example/v3 Bearer a1");
-        let link = world.link_with("ada", json!({})).await.unwrap();
+        let link = world.link_with("ada", json!({"origin": "*"})).await.unwrap();
 
         world.put("ada", other.clone(), second).await.unwrap();
         let credentials = &world.hosts[0].credentials;
@@ -812,9 +812,12 @@ async fn variables_select_the_customers_endpoints() {
     });
     world.patch("", patch, OPERATOR).await.unwrap();
     for variables in [json!({}), json!({"shop": "evil.example/"}), json!({"shop": "a", "other": "b"})] {
-        assert!(matches!(world.link_with("ada", json!({"variables": variables})).await, Err(TenantError::Invalid(_))));
+        assert!(matches!(
+            world.link_with("ada", json!({"origin": "*", "variables": variables})).await,
+            Err(TenantError::Invalid(_))
+        ));
     }
-    let link = world.link_with("ada", json!({"variables": {"shop": "Acme"}})).await.unwrap();
+    let link = world.link_with("ada", json!({"origin": "*", "variables": {"shop": "Acme"}})).await.unwrap();
     let opened = world.send(0, Request::get(link)).await;
     assert!(header(&opened, "location").starts_with("https://acme.crm.example/authorize?"));
     world.consent(&Tab::new(&opened, header(&opened, "location")), &tokens("a1", "1")).await;
