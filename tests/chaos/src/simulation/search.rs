@@ -13,6 +13,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 use tokio::process::Command;
+use tokio::sync::OnceCell;
 
 use super::outage::Outage;
 use super::paths;
@@ -26,8 +27,10 @@ const JOB_VARIABLE: &str = "SIMULATION_JOB";
 const CPU_SECONDS_MAX: u64 = 200;
 /// The same for an outage, with which the host may run for two simulated hours.
 const OUTAGE_CPU_SECONDS_MAX: u64 = 600;
-/// Real time after which a seed counts as blocked. A seed needs far less even with a tenth of a core.
-const TIMEOUT: Duration = Duration::from_secs(10 * CPU_SECONDS_MAX);
+/// An outage gets another second for this many of its mails.
+const MAILS_PER_CPU_SECOND: u64 = 5;
+/// A seed counts as blocked after this many times its CPU time. It needs far less even with a tenth of a core.
+const TIMEOUT_FACTOR: u64 = 10;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Serialize, Deserialize)]
@@ -38,15 +41,21 @@ struct Job {
     dir: PathBuf,
 }
 
+impl Job {
+    fn cpu_seconds_max(&self) -> u64 {
+        self.outage
+            .map_or(CPU_SECONDS_MAX, |outage| OUTAGE_CPU_SECONDS_MAX + outage.mails as u64 / MAILS_PER_CPU_SECOND)
+    }
+}
+
 /// If this process was started for a seed, simulates that and exits.
 pub(super) fn serve_job() {
     if let Ok(job) = std::env::var(JOB_VARIABLE) {
-        let Job { seed, outage, mode, dir } = serde_json::from_str(&job).expect("the job is valid");
-        let seconds = if outage.is_some() { OUTAGE_CPU_SECONDS_MAX } else { CPU_SECONDS_MAX };
+        let job: Job = serde_json::from_str(&job).expect("the job is valid");
         // The process ends with SIGXCPU, which its parent reports.
-        let limit = Rlimit { current: Some(seconds), maximum: getrlimit(Resource::Cpu).maximum };
+        let limit = Rlimit { current: Some(job.cpu_seconds_max()), maximum: getrlimit(Resource::Cpu).maximum };
         setrlimit(Resource::Cpu, limit).expect("failed to limit the CPU time");
-        super::script::run(seed, outage, mode, &dir);
+        super::script::run(job.seed, job.outage, job.mode, &job.dir);
     }
 }
 
@@ -100,7 +109,13 @@ pub(super) async fn simulate_outage(outage: Outage) -> anyhow::Result<()> {
     result.with_context(|| format!("{outage:?} has failed. Its history and database are in {}", dir.keep().display()))
 }
 
+/// Fills the cache of compiled packs. That starts a whole host, so a process does it only once.
 async fn compile_packs() -> anyhow::Result<()> {
+    static COMPILED: OnceCell<()> = OnceCell::const_new();
+    COMPILED.get_or_try_init(start_compiling_host).await.copied()
+}
+
+async fn start_compiling_host() -> anyhow::Result<()> {
     paths::build_packs();
     std::fs::create_dir_all(paths::compiled_packs())?;
     // Two hosts with the same seed would write to the same temporary file in the cache.
@@ -125,7 +140,7 @@ async fn run_job(job: &Job) -> anyhow::Result<Report> {
     command.args(["--exact", "simulation::seeds_break_no_rule", "--nocapture"]);
     command.env(JOB_VARIABLE, serde_json::to_string(job)?);
     let output = command.stdin(Stdio::null()).kill_on_drop(true).output();
-    let output = within(TIMEOUT, output).await??;
+    let output = within(Duration::from_secs(TIMEOUT_FACTOR * job.cpu_seconds_max()), output).await??;
     let errors = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{errors}violation: Malfunction (1), the process has crashed: {}", output.status);
     let report = Report::read(&job.dir)?;
