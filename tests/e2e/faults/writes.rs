@@ -1,7 +1,7 @@
 //! Plain `POST`s to an API that ignores idempotency keys, from hosts with default settings that are killed or stopped,
 //! or that get an error after the effect. No write may take effect twice, and as few as possible may be held.
 //!
-//! The simulation has the faults that last for an hour.
+//! The simulation has further faults that last for an hour.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -15,6 +15,7 @@ use forebay_testkit::deployment::{Deployment, LOOPBACK_ALLOWED, TENANT};
 use forebay_testkit::process::HostProcess;
 use forebay_testkit::receiver::{Latch, ReceivedRequest, Receiver, Reply};
 use forebay_testkit::{apply, http, only_postgres};
+use futures_util::future::try_join_all;
 use parking_lot::Mutex;
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -141,13 +142,13 @@ impl Host {
     }
 }
 
-/// Prepares one host on SQLite, or two on a server.
-fn prepare_hosts(api: &Api) -> anyhow::Result<Vec<Host>> {
+/// Prepares one host on SQLite, or `count` on a server.
+fn prepare_hosts(api: &Api, count: usize) -> anyhow::Result<Vec<Host>> {
     if Backend::current() == Backend::Sqlite {
         return Ok(vec![Host::prepare(api, "")?]);
     }
-    let shared = format!("[database]\nurl = '{}'\n[store]\nshards = 2", Backend::current().create_database());
-    Ok(vec![Host::prepare(api, &shared)?, Host::prepare(api, &shared)?])
+    let shared = format!("[database]\nurl = '{}'\n[store]\nshards = {count}", Backend::current().create_database());
+    (0..count).map(|_| Host::prepare(api, &shared)).collect()
 }
 
 fn error(status: u16) -> anyhow::Result<Reply> {
@@ -270,7 +271,7 @@ async fn second_signal_stops_at_once_and_leaves_the_write_held() -> anyhow::Resu
 #[tokio::test(flavor = "multi_thread")]
 async fn other_host_takes_over_while_a_stopping_host_waits_for_its_write() -> anyhow::Result<()> {
     let api = Api::start(Reply::OK, Reply::OK).await?;
-    let hosts = prepare_hosts(&api)?;
+    let hosts = prepare_hosts(&api, 2)?;
     let old = hosts[0].start().await?;
     let latch = api.hang();
     hosts[0].write([0]).await?;
@@ -303,7 +304,7 @@ forebay_testkit::on_backends! {
 async fn restart_under_load() -> anyhow::Result<()> {
     // At 20 webhooks a second, several writes are always in flight.
     let api = Api::start(Reply::Delayed(Duration::from_millis(300)), Reply::OK).await?;
-    let hosts = prepare_hosts(&api)?;
+    let hosts = prepare_hosts(&api, 2)?;
     let mut processes = Vec::new();
     for host in &hosts {
         processes.push(host.start().await?);
@@ -335,6 +336,53 @@ async fn restart_under_load() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Lets every write fail for `duration`, under 20 webhooks a second, while four hosts restart in turn. The API answers
+/// `HEAD` throughout, so only the operator's command shows that it has recovered.
+async fn outage_under_load(duration: Duration) -> anyhow::Result<()> {
+    const HOSTS: u32 = 4;
+    let api = Api::start(error(502)?, error(502)?).await?;
+    let hosts = prepare_hosts(&api, HOSTS as usize)?;
+    let processes = try_join_all(hosts.iter().map(Host::start)).await?;
+    let end = env::deadline(duration);
+    let stream = async {
+        let mut ticks = tokio::time::interval(Duration::from_millis(50));
+        for number in (0..).take_while(|_| !env::has_passed(end)) {
+            ticks.tick().await;
+            // A host refuses webhooks while it restarts.
+            for host in hosts.iter().cycle().skip(number % hosts.len()).take(2) {
+                if host.write([number]).await.is_ok() {
+                    break;
+                }
+            }
+        }
+        anyhow::Ok(())
+    };
+    let restarts = async {
+        let mut restarted = Vec::new();
+        for (host, process) in hosts.iter().zip(processes) {
+            env::sleep(duration / (HOSTS + 1)).await;
+            process.signal(Signal::TERM)?;
+            host.await_clean_exit(process).await?;
+            restarted.push(host.start().await?);
+        }
+        Ok(restarted)
+    };
+    let ((), _processes) = tokio::try_join!(stream, restarts)?;
+    api.state.lock().first = Reply::OK;
+    let ids = Vec::from_iter(hosts[0].held().await?.into_iter().map(|mut held| held["id"].take()));
+    println!("{} writes are held after {duration:?}", ids.len());
+    // Each host may have had one in flight.
+    assert!((1..=20 + hosts.len()).contains(&ids.len()), "{} are held", ids.len());
+    let resolved = hosts[0].admin.post("/api/v1/messages/resolve", json!({"ids": ids, "as": "published"})).await?;
+    assert_eq!(resolved.status, 200, "{resolved:?}");
+    let accepted = hosts[0].admin.events().await?.len();
+    for count in (0..accepted).step_by(1_000).chain([accepted]) {
+        api.await_writes(count).await?;
+    }
+    assert!(api.effects().iter().all(|effects| *effects == 1));
+    Ok(())
+}
+
 /// These outlast the shutdown timeout, the deadline of a message, or the waits between a lane's trials.
 mod extended {
     use super::*;
@@ -353,6 +401,13 @@ mod extended {
         Ok(())
     }
 
+    // LAN-10
+    #[apply(only_postgres)]
+    #[tokio::test(flavor = "multi_thread")]
+    async fn outage_holds_few_writes_on_four_hosts_that_restart() -> anyhow::Result<()> {
+        outage_under_load(Duration::from_secs(10)).await
+    }
+
     // PRG-2, STP-4
     #[tokio::test(flavor = "multi_thread")]
     async fn stop_waits_for_writes_of_thirty_seconds() -> anyhow::Result<()> {
@@ -369,5 +424,15 @@ mod extended {
         host.await_outcomes(WRITES, 0).await?;
         assert_eq!(api.effects(), [1; WRITES]);
         Ok(())
+    }
+}
+
+mod campaign {
+    use super::*;
+
+    #[apply(only_postgres)]
+    #[tokio::test(flavor = "multi_thread")]
+    async fn hour_of_bad_gateways_on_four_hosts() -> anyhow::Result<()> {
+        outage_under_load(Duration::from_secs(3_600)).await
     }
 }

@@ -1,5 +1,5 @@
 //! A special kind of simulation, in which one tenant's API or credential fails for up to an hour, on a host with
-//! default settings and no other fault. Meanwhile, *bystanders* (clients that do not use that API) keep working. Among
+//! default settings. Meanwhile, *bystanders* (clients that do not use that API) keep working. Among
 //! them are the *canaries*, which must not be delayed.
 //!
 //! The other simulations have tiny limits, slow machines and quick retries, for which no time is promised. Here, the
@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use forebay_platform::env;
-use forebay_testkit::deployment::{TENANT, destination};
+use forebay_testkit::deployment::{DESTINATION_SECRET, TENANT, destination};
 use futures_util::future::try_join_all;
 use http::Method;
 use rand::rngs::StdRng;
@@ -29,13 +29,16 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use super::database::Database;
+use super::faults;
 use super::scenario::DESTINATIONS;
 use super::script::Simulation;
 use super::troubled_api::{ADDRESS, KEY, TOKEN_SECONDS, TroubledApi};
 use crate::canaries::{self, CANARIES, CANARY_TENANT, FRAGILE};
 use crate::client::{ADMIN_TOKEN, Client, api};
 use crate::cluster::{HONOURS_KEYS, SETTINGS};
-use crate::history::{self, Entry, Feature, Language, Operation, Record, Response, Stage, Target, Terms, Trouble, now};
+use crate::history::{
+    self, Entry, FaultKind, Feature, Language, Operation, Record, Response, Stage, Target, Terms, Trouble, now,
+};
 use crate::mailer::MAILER;
 use crate::receiver::Behaviour;
 use crate::workload::Stream;
@@ -57,7 +60,9 @@ const PAUSE_MS_MIN: i64 = 2_000;
 const PAUSE_MS_MAX: i64 = 600_000;
 const SHOWN_ATTEMPTS_MAX: usize = 5;
 /// Time between two writes that are not safe to repeat. The API responds sooner, so at most one is in flight.
-const MAIL_INTERVAL: Duration = Duration::from_millis(50);
+const MAIL_INTERVAL_MS: i64 = 50;
+/// About this many of them are followed, because each look at one searches all. The final recovery checks the others.
+const FOLLOWED_MAILS: usize = 50;
 /// Number of those that an outage may leave held: the one in flight, and twenty more.
 const HELD_MAX: usize = 21;
 
@@ -69,7 +74,8 @@ pub(super) struct Outage {
     pub(super) runs: usize,
     /// The messages that are sent then.
     pub(super) messages: usize,
-    /// The further runs, whose write is not safe to repeat.
+    /// The further runs, whose write is not safe to repeat. If there are any, the host is also stopped once and killed
+    /// once, and must remember how many writes it has lost.
     pub(super) mails: usize,
 }
 
@@ -212,7 +218,9 @@ impl Simulation {
         }
         changed_at.set(now());
         let period = env::sleep(Duration::from_secs(outage.seconds));
-        let (streams, ()) = tokio::join!(submit_work(&mut client, outage), period);
+        let (streams, restarts, ()) =
+            tokio::join!(submit_work(&mut client, outage), self.restart_during(outage), period);
+        restarts?;
         let streams = streams?;
         let waiting = || streams.iter().filter(|stream| driver.check(|checker| checker.backlog(stream)) > 0).count();
         let is_felt = waiting() == streams.len();
@@ -245,6 +253,19 @@ impl Simulation {
         Ok(())
     }
 
+    /// Stops the host after a third of an outage that has mails, and kills it after two.
+    async fn restart_during(&self, outage: Outage) -> anyhow::Result<()> {
+        if outage.mails == 0 {
+            return Ok(());
+        }
+        let mut rng = StdRng::seed_from_u64(0);
+        for kind in [FaultKind::Restart, FaultKind::Kill] {
+            env::sleep(Duration::from_secs(outage.seconds) / 3).await;
+            Box::pin(self.inject(faults::choose(kind, &mut rng), StdRng::from_rng(&mut rng))).await?;
+        }
+        Ok(())
+    }
+
     /// Pauses the schedules, and binds the troubled tenant to its API.
     async fn prepare_tenants(&self, trouble: Trouble) -> anyhow::Result<()> {
         for tenant in [TENANT, CANARY_TENANT, TROUBLED] {
@@ -258,6 +279,9 @@ impl Simulation {
             json!({"type": "bearer", "token": KEY})
         };
         self.set_credential(credential).await?;
+        // What goes to a tenant's own URL is not signed with the shared secret.
+        let secret = json!({"values": [DESTINATION_SECRET]});
+        self.configure(Method::PUT, &format!("tenants/{TROUBLED}/secrets/notifications"), secret).await?;
         for name in [FRAGILE, MAILER] {
             let binding = json!({"url": format!("http://{ADDRESS}/{name}"), "credential": "key"});
             self.configure(Method::PUT, &format!("destinations/{name}/bindings/{TROUBLED}"), binding).await?;
@@ -287,7 +311,7 @@ impl Simulation {
     }
 }
 
-/// Submits the troubled tenant's runs and messages, each in a stream of its own, and returns those streams.
+/// Submits the troubled tenant's runs and messages, each in a stream of its own, and returns those to follow.
 async fn submit_work(client: &mut Stream<'_>, outage: Outage) -> anyhow::Result<Vec<String>> {
     let mut streams = Vec::new();
     for index in 0..outage.runs {
@@ -300,13 +324,17 @@ async fn submit_work(client: &mut Stream<'_>, outage: Outage) -> anyhow::Result<
         client.send(TROUBLED, fragile(Feature::Patient, &stream), json!({"destination": FRAGILE})).await?;
         streams.push(stream);
     }
+    let mut next_at = now();
     for index in 0..outage.mails {
         let stream = format!("{TROUBLED}-mail-{index}");
         let operation = Operation::new(Feature::Mail, &stream, 0);
         let target = Some(Target::new(MAILER));
         client.post_to_pack("ledger", Operation { stages: vec![Stage::Single], target, ..operation }).await?;
-        streams.push(stream);
-        env::sleep(MAIL_INTERVAL).await;
+        if index.is_multiple_of(outage.mails.div_ceil(FOLLOWED_MAILS)) {
+            streams.push(stream);
+        }
+        next_at += MAIL_INTERVAL_MS;
+        env::sleep(Duration::from_millis(u64::try_from(next_at - now()).unwrap_or(0))).await;
     }
     Ok(streams)
 }

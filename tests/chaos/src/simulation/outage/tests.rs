@@ -10,6 +10,11 @@ fn simulate(outage: Outage) -> anyhow::Result<()> {
     block_on(search::simulate_outage(outage))
 }
 
+fn bad_gateways_at_full_rate(seconds: u16) -> anyhow::Result<()> {
+    let mails = 20 * usize::from(seconds);
+    simulate(Outage { trouble: Trouble::Status(502), seconds: seconds.into(), runs: 1, messages: 0, mails })
+}
+
 // HTP-5, LAN-2, PRG-1, PRG-2
 #[test]
 fn runs_outlast_a_hang() -> anyhow::Result<()> {
@@ -31,7 +36,7 @@ mod slow {
         simulate(Outage { trouble: Trouble::Refusal, seconds: 70, runs: 12, messages: 12, mails: 0 })
     }
 
-    // LAN-5, STP-4
+    // LAN-5, LAN-10, STP-4
     #[test]
     fn minute_of_bad_gateways_holds_few_writes() -> anyhow::Result<()> {
         simulate(Outage { trouble: Trouble::Status(502), seconds: 60, runs: 1, messages: 0, mails: 30 })
@@ -85,6 +90,12 @@ mod extended {
         simulate(Outage { trouble: Trouble::Status(504), seconds: 3_600, runs: 2, messages: 1, mails: 0 })
     }
 
+    // LAN-10
+    #[test]
+    fn bad_gateways_under_twenty_webhooks_a_second_hold_few_writes() -> anyhow::Result<()> {
+        bad_gateways_at_full_rate(15)
+    }
+
     // LAN-5, STP-4
     #[test]
     fn hour_of_bad_gateways_holds_few_writes() -> anyhow::Result<()> {
@@ -119,5 +130,14 @@ mod extended {
     #[test]
     fn work_outlasts_an_hour_without_tokens() -> anyhow::Result<()> {
         simulate(Outage { trouble: Trouble::NoTokens, seconds: 3_600, runs: 2, messages: 1, mails: 0 })
+    }
+}
+
+mod campaign {
+    use super::*;
+
+    #[test]
+    fn hour_of_bad_gateways_at_full_rate() -> anyhow::Result<()> {
+        bad_gateways_at_full_rate(3_600)
     }
 }
