@@ -180,7 +180,7 @@ async fn replay_draws_anew_only_for_rejected_writes() -> anyhow::Result<()> {
     let join = json!({"join": [post_drawn("/1", 200), post_drawn("/2", 400), post_drawn("/3", 502)]});
     let event = env.send("b", json!([join, fail])).await?;
     let seen = env.paths_of(&event, 0, 3).await?;
-    env.forebay(&format!("run replay {event}")).await?;
+    env.forebay(&format!("run replay {event} --allow-repeats")).await?;
     let mut paths = env.paths_of(&event, 1, 2).await?;
     paths.dedup();
     assert_eq!(is_same(&seen, &paths), [false, true], "{seen:?}, {paths:?}");

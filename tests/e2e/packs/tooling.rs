@@ -30,7 +30,12 @@ async fn cli(host: &Harness, line: &str) -> anyhow::Result<String> {
 
 /// Runs a flow, and returns its event once that has `runs` finished work items.
 async fn run(host: &Harness, ops: Value, runs: usize) -> anyhow::Result<Value> {
-    let response = post(host.deployment.host.intake, "/in/demo/ordered", &json!({"key": "k", "ops": ops})).await?;
+    run_for(host, "k", ops, runs).await
+}
+
+/// Like [`run`], for the source `key`.
+async fn run_for(host: &Harness, key: &str, ops: Value, runs: usize) -> anyhow::Result<Value> {
+    let response = post(host.deployment.host.intake, "/in/demo/ordered", &json!({"key": key, "ops": ops})).await?;
     let id = event_ids(&response)?.remove(0);
     let is_done = |event: &Value| (0..runs).all(|run| event["runs"][run]["finished_at"].is_string());
     wait::until("the flow ends", async || host.admin().event(&id).await, is_done).await
@@ -413,7 +418,7 @@ async fn drain_checks_a_run_with_the_state_that_it_has_recorded() -> anyhow::Res
 async fn replay_shows_the_write_that_it_would_repeat() -> anyhow::Result<()> {
     let (host, _api) = start_with_api(Backend::Sqlite, "").await?;
     let changed = run(&host, json!([write("/pay{setting}"), {"reject_unless": "2"}]), 1).await?;
-    let same = run(&host, json!([write("/same"), {"reject_unless": "2"}]), 1).await?;
+    let same = run_for(&host, "other", json!([write("/same"), {"reject_unless": "2"}]), 1).await?;
     cli(&host, "pack install new.fpk --activate").await?;
 
     let counted = cli_json(&host, "run replay --status failed --dry-run").await?;
@@ -441,7 +446,8 @@ async fn replay_shows_the_write_that_it_would_repeat() -> anyhow::Result<()> {
 async fn forecast_of_a_replay_from_a_step_guards_the_writes_on_both_sides() -> anyhow::Result<()> {
     let (host, _api) = start_with_api(Backend::Sqlite, "").await?;
     let changed = run(&host, json!([write("/pay{setting}"), call("/read")]), 1).await?;
-    let same = run(&host, json!([call("/read"), write("/same"), call("/read"), write("/late{setting}")]), 1).await?;
+    let ops = json!([call("/read"), write("/same"), call("/read"), write("/late{setting}")]);
+    let same = run_for(&host, "other", ops, 1).await?;
     cli(&host, "pack install new.fpk --activate").await?;
     let replay = async |event: &Value, flags| cli(&host, &format!("run replay {} {flags}", text(&event["id"]))).await;
 

@@ -100,10 +100,12 @@ pub(crate) enum Origin {
     Successor {
         predecessor: Box<Relative>,
     },
-    /// With the ordinal of the timer's message, if a timer has started the replayed run.
+    /// With the ordinal of the timer's message, if a timer has started the replayed run, and the position that the
+    /// first execution of that run was given in its lanes.
     Replay {
         replayed: Box<Relative>,
         action: Option<i64>,
+        arrival: i64,
     },
 }
 
@@ -189,8 +191,12 @@ pub(crate) async fn create_runs(tx: &mut Transaction<'_>, mut lanes: Lanes, runs
             predecessors.push(query!(MARK_CONTINUED, ordinal = predecessor.ordinal));
         }
         if let Some(head) = run.origin.replaced_head() {
-            // It heads the same lanes, but keeps the new position, by which it queues for an executor.
             position.lanes = head.lanes;
+            // A successor keeps the new position, by which it queues for an executor. `sweep` accepts no other head
+            // whose position follows that of a blocked item.
+            if let Origin::Replay { arrival, .. } = run.origin {
+                position.ordinal = arrival;
+            }
             heads.extend(position.lanes.ids().map(|lane| query!(SET_HEAD, lane, head = ordinal)));
         }
         let state = WorkState::with_blockers(position.blockers);
@@ -262,7 +268,7 @@ impl NewRun {
                 progress: predecessor.progress.clone(),
                 ..original(RunOrigin::Successor)
             },
-            Origin::Replay { ref replayed, action } => Inherited {
+            Origin::Replay { ref replayed, action, .. } => Inherited {
                 is_original: false,
                 action,
                 replay_of: Some(replayed.id),

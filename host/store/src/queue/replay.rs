@@ -512,7 +512,11 @@ impl Plan {
             scope: Scope { generation, ..parent.scope.clone() },
             queue_class: parent.queue_class,
             ordering: ordering.clone(),
-            origin: Origin::Replay { replayed: Box::new(parent.run.clone()), action: parent.action },
+            origin: Origin::Replay {
+                replayed: Box::new(parent.run.clone()),
+                action: parent.action,
+                arrival: parent.arrival,
+            },
             // The replay may use only the accounts at external services that the tenant had connected when the parent
             // began, and not ones that replaced them.
             accounts: parent.run.accounts.clone(),

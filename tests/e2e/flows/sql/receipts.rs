@@ -199,7 +199,7 @@ async fn replay_of_an_unconfirmed_write_needs_its_receipt() -> anyhow::Result<()
     let store = format!("sqlite://{}", host.env.harness.deployment.host.data.join("forebay.sqlite").display());
     database::execute(&store, "UPDATE work_item SET created_at = created_at - 31 * 86400000")?;
     host.env.harness.restart().await?;
-    host.env.forebay(&format!("run replay {}", events[1])).await?;
+    host.env.forebay(&format!("run replay {} --allow-repeats", events[1])).await?;
     let replay = host.env.finished(&events[1], 1).await?;
     assert_eq!(replay["status"], "failed", "{replay}");
     assert_eq!(host.counter()?, 2);

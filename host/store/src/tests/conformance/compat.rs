@@ -185,7 +185,9 @@ async fn legacy_outcomes_converge_and_advance_the_lane() {
         assert_eq!((item.state, item.attempt, item.status == RunStatus::Ignored), (state, 0, id == b));
     }
     assert_eq!(test.fixture.notifications().await.len(), 2, "the two dead runs have failed like any other");
-    let replay = test.fixture.replay_first(c).await;
+    let request = Replay { from_step: Some(0), ..test.fixture.replay_request(c) };
+    let replay = request.child;
+    test.fixture.store.work().replay(vec![request]).await.unwrap();
     assert_eq!(test.fixture.drain().await, [e, replay]);
     assert_eq!(test.count("execution_owner = 'event'").await, 3);
     assert_eq!(test.stats().await, "{Done: 4, Dead: 2}, exact 0, cheap 0");

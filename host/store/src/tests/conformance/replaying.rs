@@ -128,6 +128,7 @@ async fn replay_of_a_dead_head_takes_its_place() {
 
     let (_, next) = fixture.deliver("d-2", Some("repo")).await;
     let grandchild = fixture.replay_first(child).await;
+    fixture.store.work().sweep_lanes(SweepCursor::default()).await.unwrap();
     assert_eq!((fixture.state(next).await, fixture.state(grandchild).await), (WorkState::Blocked, WorkState::Ready));
     assert!(!fixture.store.work().skip_dead(child).await.unwrap(), "the item has already left its lane");
     let order = [fixture.finish_next(done(vec![])).await.id, fixture.finish_next(done(vec![])).await.id];
