@@ -16,11 +16,12 @@ const RETIRED: [Retired; 4] = [
     Retired { word: "work item", dir: "docs/how-to/", replacement: "run" },
 ];
 
-/// Files and directories that list the retired words, or use the namespaces of XML, PostgreSQL, JavaScript or WIT.
-const EXEMPT: [&str; 8] = [
+/// Files and directories that list the retired words, or use the namespaces of Linux, XML, PostgreSQL, JavaScript or WIT.
+const EXEMPT: [&str; 9] = [
     "docs/reference/specifications.md",
     "tests/tidy/vocabulary.rs",
     "host/admin/console/js/dom.js",
+    "host/platform/src/local_hosts.rs",
     "host/sql/src/destination/postgres/receipts.rs",
     "host/sql/src/privileges.rs",
     "host/store/src/tests/measure.rs",
