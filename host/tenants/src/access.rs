@@ -13,7 +13,7 @@
 //! [`Exchange`](crate::Exchange) then uses the [`Access`] to add the credential to each *hop* (the request itself, or a
 //! redirect that follows it), and to *mask* the response, which overwrites every copy of a secret with asterisks.
 
-use std::borrow::Cow;
+use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -72,6 +72,21 @@ pub struct Access {
     /// The memory for the window buffers that decompressing the response needs, and the tenant whose share of it is
     /// used.
     pub(crate) windows: Option<(Arc<FairSemaphore>, TenantName)>,
+}
+
+/// The [`Access`] that masks one response. Unlike a `Cow`, it adds little to the size of every attempt's future.
+pub(crate) struct Masking<'a> {
+    access: &'a Access,
+    /// A copy with further secrets, if the response needs one.
+    extended: Option<Box<Access>>,
+}
+
+impl Deref for Masking<'_> {
+    type Target = Access;
+
+    fn deref(&self) -> &Access {
+        self.extended.as_deref().unwrap_or(self.access)
+    }
 }
 
 /// An instruction to postpone a request.
@@ -515,14 +530,14 @@ impl Access {
     ///
     /// A long random segment of the base URL's path may be a token, as in a chat's incoming webhook, and error pages
     /// quote the path. It may also be an account's ID, so a successful response keeps it.
-    pub(crate) fn for_response(&self, status: StatusCode) -> Cow<'_, Self> {
-        let mut access = Cow::Borrowed(self);
+    pub(crate) fn for_response(&self, status: StatusCode) -> Masking<'_> {
+        let mut extended: Option<Box<Self>> = None;
         if !status.is_success() {
             for segment in self.url.iter().flat_map(|url| url.path().split('/')).filter(|part| may_be_token(part)) {
-                access.to_mut().hide(segment.to_owned());
+                extended.get_or_insert_with(|| Box::new(self.clone())).hide(segment.to_owned());
             }
         }
-        access
+        Masking { access: self, extended }
     }
 
     /// Builds the request for a hop. Below the base URL, it has the credential's client certificate, and may use

@@ -30,7 +30,7 @@ use forebay_platform::outbound::{BodyError, DecodedBody, USER_AGENT};
 use forebay_platform::semaphore::FairPermit;
 use http::{HeaderMap, Method, Response, StatusCode, header};
 
-use crate::Access;
+use crate::access::{Access, Masking};
 
 /// A request of a guest or an application, without its body.
 pub struct Exchange<'a> {
@@ -261,7 +261,7 @@ pub struct ReplyBody<'a> {
     source: DecodedBody,
     /// The memory for the decoder of `source`.
     window: Option<FairPermit>,
-    access: Cow<'a, Access>,
+    access: Masking<'a>,
     /// Bytes that have been read but not returned. They are masked on their way out.
     buffer: BytesMut,
     is_complete: bool,
