@@ -15,7 +15,9 @@ use std::time::Duration;
 use data_encoding::{BASE64, HEXLOWER};
 use forebay_admission::{Sample, form_payload};
 use forebay_core::model::pack::Route;
-use forebay_core::model::verification::{Algorithm, KeyFormat, SignatureHash, SignatureScheme, Verification};
+use forebay_core::model::verification::{
+    Algorithm, KeyFormat, SignatureHash, SignatureScheme, TimestampLocation, Verification,
+};
 use forebay_platform::secrets::Secret;
 use forebay_wasm::PRESETS;
 use percent_encoding::percent_decode;
@@ -57,6 +59,12 @@ impl Provider {
 
     fn scheme(&self) -> Option<&SignatureScheme> {
         if let Verification::Signature { scheme, .. } = &self.route.verification { Some(scheme) } else { None }
+    }
+
+    /// Returns `true` if the time of signing is in the body, so that not every body is genuine.
+    fn has_time_in_body(&self) -> bool {
+        let rule = self.scheme().and_then(|scheme| scheme.timestamp.as_ref());
+        rule.is_some_and(|rule| matches!(rule.location, TimestampLocation::Pointer(_)))
     }
 
     fn message(&self, body: &[u8]) -> Vec<u8> {
@@ -111,7 +119,9 @@ fn signed_fields(body: &[u8]) -> Vec<u8> {
 }
 
 fn render(template: &str) -> String {
-    template.replace("{seconds}", &(NOW.as_millis() / 1_000).to_string()).replace("{url}", URL).replace("{id}", "1")
+    let timed =
+        template.replace("{seconds}", &(NOW.as_millis() / 1_000).to_string()).replace("{time}", &NOW.to_string());
+    timed.replace("{url}", URL).replace("{id}", "1")
 }
 
 fn check(input: &[u8]) -> bool {
@@ -126,7 +136,7 @@ fn check(input: &[u8]) -> bool {
         request.is_authentic(URL, &[Secret::new(secret.as_bytes())])
     };
 
-    if body.split(|byte| *byte == b'&').count() <= FORM_FIELDS_MAX {
+    if body.split(|byte| *byte == b'&').count() <= FORM_FIELDS_MAX && !provider.has_time_in_body() {
         assert!(accepts(&fill(&provider.headers), body, &secret, NOW), "rejected a genuine request");
     }
     let headers = fill(headers);
@@ -144,7 +154,9 @@ fn check(input: &[u8]) -> bool {
         assert!(is_equivalent || !accepts(&headers, other, &secret, NOW), "accepted with another body");
     }
     if let Some(rule) = &scheme.timestamp {
-        let late = NOW + rule.window + Duration::from_secs(1);
+        // A time in the body can be a whole window ahead.
+        let windows = if provider.has_time_in_body() { 2 } else { 1 };
+        let late = NOW + rule.window * windows + Duration::from_secs(1);
         assert!(!accepts(&headers, body, &secret, late), "accepted a replay");
     }
     true
@@ -152,7 +164,10 @@ fn check(input: &[u8]) -> bool {
 
 fn seeds() -> Vec<Vec<u8>> {
     let bodies = [r#"{"id":"evt_1","type":"paid"}"#, "To=%2B1&Status=sent&To=2", "payload=%7B%22id%22%3A1%7D"];
-    let requests =
-        |(name, provider): (_, &Provider)| bodies.map(|body| format!("{name}\n{}\n{body}", provider.headers));
+    let timed = format!(r#"{{"webhookTimestamp":{}}}"#, NOW.as_millis());
+    let requests = |(name, provider): (_, &Provider)| {
+        let bodies = if provider.has_time_in_body() { vec![timed.as_str()] } else { bodies.to_vec() };
+        Vec::from_iter(bodies.iter().map(|body| format!("{name}\n{}\n{body}", provider.headers)))
+    };
     PROVIDERS.iter().flat_map(requests).map(String::into_bytes).collect()
 }
