@@ -87,7 +87,7 @@ async fn erasure_leaves_no_trace_even_if_its_host_is_killed() -> anyhow::Result<
         "step.",
         "message_payload.",
         "work_item.result",
-        "blobs",
+        if Backend::current() == Backend::Sqlite { "blobs" } else { "component_chunk.bytes" },
     ] {
         assert!(before.contains(place), "{place}: {before}");
     }
