@@ -10,6 +10,9 @@
 //!
 //! Any other database leaves a *claim*, and takes over if the owner makes no renewal for long enough. The operator can
 //! shorten that by deleting `owner`, as a move to a server does.
+//!
+//! A location within a SQLite store's data directory is copied with it, so the copy takes over at once. Its `owner`
+//! still shows that it is a copy, whose work must be held (REW-11).
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -128,6 +131,18 @@ impl Standing {
 }
 
 impl Blobs {
+    /// Checks a private location, so that a copied data directory is held before anything starts. Any other location
+    /// may be slow to answer, and is left to the repeated checks.
+    pub(super) async fn check_private_location(&self) -> Result<(), StoreError> {
+        if self.ownership.is_private
+            && let Err(OwnershipError::Database(error)) = self.check_ownership().await
+        {
+            return Err(error);
+        }
+        // The repeated checks report a failure of the location.
+        Ok(())
+    }
+
     /// Finds out whether this database owns the location. Renews, takes or claims it accordingly.
     pub(super) async fn check_ownership(&self) -> Result<Standing, OwnershipError> {
         let Ownership { place, is_private, is_location_configured, data, renewed_at } = &self.ownership;
@@ -156,8 +171,10 @@ impl Blobs {
         } else {
             Standing::Owner
         };
+        // An `owner` without places is what a power failure can leave.
+        let was_copied = !is_here && owner.as_ref().is_some_and(|owner| !owner.places.is_empty());
         // The original may send what is pending here too. Only a starting host concludes that (REW-11).
-        if standing == Standing::Copy && renewed_at.lock().is_none() {
+        if (standing == Standing::Copy || was_copied) && renewed_at.lock().is_none() {
             self.store.rewinds().record_copy(place.clone()).await?;
         }
         let wait = if is_here { SAME_PLACE_WAIT } else { OTHER_PLACE_WAIT };
@@ -202,7 +219,8 @@ impl Blobs {
 
     /// Claims the location from an owner whose latest renewal is `renewed_at`. Returns the age of that claim.
     async fn claim(&self, renewed_at: i64) -> Result<Duration, CheckError> {
-        let (name, now) = (self.claim_name(), self.env.now());
+        let name = self.claim_name();
+        let now = self.env.now();
         let claim: Option<Claim> = read(&*self.objects, &name).await?;
         if let Some(claim) = claim.filter(|claim| claim.renewed_at == renewed_at && claim.made_at > 0) {
             return Ok(now.since(Timestamp::from_millis(claim.made_at)));
