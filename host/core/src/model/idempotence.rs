@@ -48,7 +48,7 @@ impl Repetition {
 impl HttpTarget {
     /// Classifies a step. `base` is the tenant's base URL for the destination.
     pub fn repetition(&self, call: &StepCall, body: &[u8], base: &Uri) -> Repetition {
-        if self.repeats_all || call.method.is_idempotent() || call.options.is_idempotent {
+        if self.repeats_all || call.method.is_safe() || call.options.is_idempotent {
             return Repetition::Safe;
         }
         let path = if url::is_absolute(&call.path) {
@@ -57,8 +57,10 @@ impl HttpTarget {
             Some(Cow::Borrowed(call.path.as_str()))
         };
         // A server outside the base URL does not even get the key.
-        let Some(path) = path else { return Repetition::Unsafe };
-        if self.idempotence.covers(&call.method, &path, body) {
+        let Some(path) = path else {
+            return if call.method.is_idempotent() { Repetition::Safe } else { Repetition::Unsafe };
+        };
+        if self.idempotence.is_safe(&call.method, &path, body) {
             return Repetition::Safe;
         }
         self.idempotence.key_lifetime.or(call.options.key_lifetime).map_or(Repetition::Unsafe, Repetition::Keyed)
@@ -94,6 +96,15 @@ impl Idempotence {
     /// Returns `true` if a pattern matches the request. `path` is relative to the base URL.
     pub fn covers(&self, method: &Method, path: &str, body: &[u8]) -> bool {
         self.requests.iter().any(|pattern| pattern.matches(method, path, body))
+    }
+
+    /// Returns `true` if a pattern [covers](Self::covers) the request, or its method is idempotent.
+    ///
+    /// Some APIs add a comment with every `PUT`. A pattern that names such a method therefore decides for its paths.
+    pub fn is_safe(&self, method: &Method, path: &str, body: &[u8]) -> bool {
+        let decides =
+            |pattern: &RequestPattern| pattern.method.as_deref() == Some(method.as_str()) && pattern.matches_path(path);
+        (method.is_idempotent() && !self.requests.iter().any(decides)) || self.covers(method, path, body)
     }
 
     /// Returns `true` if every request is declared safe.

@@ -75,6 +75,21 @@ fn graphql_pattern_covers_no_mutation() {
 
 // HTP-5
 #[test]
+fn exception_overrides_the_idempotent_method_that_it_names() {
+    let target = target(&["PUT /tickets/* !comment", "/drafts/* !comment"], None);
+    for (request, body, expected) in [
+        ("PUT /tickets/7", r#"{"comment":"Hello"}"#, Repetition::Unsafe),
+        ("PUT /tickets/7", r#"{"status":"open"}"#, Repetition::Safe),
+        ("DELETE /tickets/7", "", Repetition::Safe),
+        ("PUT /drafts/7", r#"{"comment":"Hello"}"#, Repetition::Safe),
+        ("PUT https://files.example/tickets/7", r#"{"comment":"Hello"}"#, Repetition::Safe),
+    ] {
+        assert_eq!(target.repetition(&call(request), body.as_bytes(), &target.url), expected, "{request} {body}");
+    }
+}
+
+// HTP-5
+#[test]
 fn exception_covers_only_an_object_without_its_word() {
     let pattern = "POST /a !template !mcp";
     assert_eq!(pattern.parse::<RequestPattern>().unwrap().to_string(), pattern);

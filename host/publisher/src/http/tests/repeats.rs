@@ -159,12 +159,14 @@ fn presets_except_the_calls_whose_options_make_them_add_something() {
         ("openai", "POST", "/responses", r#"{"tools":[{"type":"function"}]}"#, r#"{"tools":[{"type":"mcp"}]}"#),
         ("openai", "POST", "/responses", r#"{"prompt_cache_key":"a"}"#, r#"{"prompt":{"id":"pmpt_1"}}"#),
         ("notion", "PATCH", "/v1/pages/7", r#"{"in_trash":true}"#, r#"{"template":{"type":"default"}}"#),
+        ("zendesk", "PUT", "/api/v2/tickets/7.json", r#"{"ticket":{}}"#, r#"{"ticket":{"comment":{}}}"#),
+        ("jira", "PUT", "/rest/api/3/issue/A-7", r#"{"fields":{}}"#, r#"{"update":{"comment":[{"add":{}}]}}"#),
     ] {
         let document = serde_json::json!({"preset": preset}).to_string();
         let limits = crate::destinations::InFlightMax { messages: 1_024, bytes: 64 << 20 };
         let destination = crate::destinations::parse_destination(&"api".parse().unwrap(), &document, limits).unwrap();
         let idempotence = &destination.http().unwrap().idempotence;
-        let covers = |body: &str| idempotence.covers(&method.parse().unwrap(), path, body.as_bytes());
-        assert_eq!([safe, adding].map(covers), [true, false], "{adding}");
+        let is_safe = |body: &str| idempotence.is_safe(&method.parse().unwrap(), path, body.as_bytes());
+        assert_eq!([safe, adding].map(is_safe), [true, false], "{adding}");
     }
 }
