@@ -232,7 +232,7 @@ impl<'a, R> Request<'a, R> {
 
     /// Marks this as the request that subscribes to a provider's webhooks, for a route that has `registered = true`.
     /// Such a route verifies webhooks with a secret for each tenant, which the flow never sees. The host puts it in
-    /// place of each [`ROUTE_SECRET`] in the path, the headers and the body.
+    /// place of the one [`ROUTE_SECRET`] in the path, the headers or the body.
     pub fn registers(mut self, route: &str) -> Self {
         self.options().registers = Some(steps::Registration { route: route.to_owned(), pointer: None });
         self
