@@ -119,7 +119,8 @@ impl Rewind {
             "the database may have lost what it accepted from {since} to {until}; runs active then: {runs}{more}"
         );
         Finding::warning("rewind", detail).with_remedy(format_args!(
-            "have that interval resent, check `forebay run list --active-since {since} --until {noticed_at}`, then \
+            "check that interval's writes, which a resend repeats; have it resent, check \
+             `forebay run list --active-since {since} --until {noticed_at}`, then \
              `forebay rewind --acknowledge {number}`"
         ))
     }
