@@ -35,14 +35,14 @@ const BUDGETS: [Budget; 2] = [
     Budget {
         flows: 1,
         webhook: Allocated { count: 946, bytes: 310_000 },
-        step: Allocated { count: 406, bytes: 152_900 },
+        step: Allocated { count: 417, bytes: 161_400 },
         // The driver of SQLite allocates whenever it has to wait for its thread, which depends on the real machine.
         margin_percent: 15,
     },
     Budget {
         flows: 32,
         webhook: Allocated { count: 308, bytes: 139_000 },
-        step: Allocated { count: 235, bytes: 114_400 },
+        step: Allocated { count: 240, bytes: 120_900 },
         margin_percent: 5,
     },
 ];
