@@ -23,7 +23,6 @@ export type ErrorCode =
   | "busy"
   | "conflict"
   | "forbidden"
-  | "forbidden_origin"
   | "idempotency_conflict"
   | "incomplete_body"
   | "invalid"
@@ -180,7 +179,7 @@ export interface components {
         LinkRequest: {
             /** Create the tenant if it does not exist. The default is `false`. */
             create_tenant?: boolean;
-            /** The link only works from a page at this origin, such as `https://app.example.com`, so that a customer cannot pass it to a victim. Defaults to the origin of `return_url`. With `*`, or with neither field, it works from anywhere. */
+            /** The link only works from a page at this origin, such as `https://app.example.com`, so that a customer cannot pass it to a victim. Defaults to the origin of `return_url`, and is required without one. With `*`, it works from anywhere. */
             origin?: string | null;
             /** Where the browser goes afterwards: one of the app's `return_urls`, optionally with a query. The host adds `status`, `error`, `tenant` and `app`. Without it, the host shows the result on a page of its own. */
             return_url?: string | null;
@@ -418,7 +417,7 @@ export interface components {
             };
             /** Makes retries safe: the tenant's first use of a key is the only one that stores anything. */
             idempotency_key?: string | null;
-            /** On an ordered destination, messages with the same key are delivered in order. 1 to 255 bytes. */
+            /** Messages with the same key are delivered in order, unless the destination's `ordering` is `none`. 1 to 255 bytes. */
             ordering_key?: string | null;
             /** Message type, such as `invoice.paid`. Sent as the `forebay-event-type` header. */
             type?: components["schemas"]["MessageType"] | null;
