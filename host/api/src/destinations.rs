@@ -144,8 +144,11 @@ pub struct DestinationSettings {
     pub in_flight_initial: Option<u32>,
     /// Maximum in-flight data per lane, in MiB.
     pub in_flight_mib: u64,
-    /// Ordering mode: `none`, `exact` or `hashed`.
+    /// Ordering mode: `none`, `exact` or `hashed`, apart from the exception in `shares_lane`.
     pub ordering: String,
+    /// Set if `ordering` has not been configured. Each key is then in order, but all keys share one lane's limits.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub shares_lane: Option<bool>,
     /// Number of ordering domains if `ordering` is `hashed`.
     #[serde(skip_serializing_if = "Option::is_none")]
     // Ordering keys are hashed into this many queues, each of which sends one message at a time.
@@ -248,6 +251,7 @@ impl From<&Destination> for DestinationSettings {
             in_flight_initial: destination.limits.adaptive_max.is_some().then_some(destination.limits.messages),
             in_flight_mib: destination.limits.bytes >> 20,
             ordering: ordering.to_owned(),
+            shares_lane: (!destination.has_key_lanes).then_some(true),
             ordering_domains,
             weight: destination.weight,
             partitions: destination.partitions,

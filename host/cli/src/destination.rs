@@ -7,7 +7,8 @@ use std::fmt::Display;
 
 use clap::{Args, Subcommand, ValueEnum};
 use forebay_api::{
-    Binding, BindingUpdate, DestinationRemoved, DestinationStatus, DestinationUpdated, Destinations, PendingMessages,
+    Binding, BindingUpdate, DestinationRemoved, DestinationSettings, DestinationStatus, DestinationUpdated,
+    Destinations, PendingMessages,
 };
 use forebay_config::parse_destination_value;
 use forebay_core::model::names::{DestinationName, TenantName};
@@ -231,7 +232,7 @@ fn destination_table(destinations: &[DestinationStatus]) -> String {
             &destination.origin,
             &display_or(&destination.version, NONE),
             &display_or(&settings.map(|settings| &settings.url), NONE),
-            &display_or(&settings.map(|settings| &settings.ordering), NONE),
+            &display_or(&settings.map(ordering), NONE),
             &settings
                 // Without a configured limit, the host adapts the number of messages in flight to the destination's
                 // load.
@@ -316,8 +317,7 @@ fn format_destination(destination: &DestinationStatus) -> String {
             ("retry_max_ms", Some(&settings.retry_max_ms)),
             ("attempts_max", Some(&settings.attempts_max)),
             ("pack_retries", Some(&settings.pack_retries)),
-            ("uncertain", Some(&settings.uncertain)),
-            ("holds_writes", optional(&settings.holds_writes)),
+            ("uncertain", Some(uncertain(settings))),
             ("idempotent", optional(&idempotent)),
             ("idempotency_key_hours", optional(&settings.idempotency_key_hours)),
             ("idempotency_header", optional(&settings.idempotency_header)),
@@ -333,7 +333,7 @@ fn format_destination(destination: &DestinationStatus) -> String {
             ("in_flight_messages", optional(&settings.in_flight_messages)),
             ("in_flight_initial", optional(&settings.in_flight_initial)),
             ("in_flight_mib", Some(&settings.in_flight_mib)),
-            ("ordering", Some(&settings.ordering)),
+            ("ordering", Some(ordering(settings))),
             ("ordering_domains", optional(&settings.ordering_domains)),
             ("partitions", Some(&settings.partitions)),
             ("weight", Some(&settings.weight)),
@@ -347,6 +347,22 @@ fn format_destination(destination: &DestinationStatus) -> String {
         ("changed", optional(&destination.changed_at)),
     ]);
     format_fields(&pairs) + &format_problems(destination)
+}
+
+/// Returns the policy for unknown outcomes. The API reports the default as `retry`, but setting that repeats all writes.
+fn uncertain(settings: &DestinationSettings) -> &dyn Display {
+    match settings.holds_writes {
+        Some(true) => &"not set: holds the writes that are not safe to repeat",
+        _ => &settings.uncertain,
+    }
+}
+
+/// Returns the ordering mode. The API reports the default as `exact`, but setting that gives each key its own lane.
+fn ordering(settings: &DestinationSettings) -> &dyn Display {
+    match settings.shares_lane {
+        Some(true) => &"not set",
+        _ => &settings.ordering,
+    }
 }
 
 /// Formats the destination's configuration and secret errors, one per line.

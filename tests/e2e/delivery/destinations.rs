@@ -52,6 +52,27 @@ fn assert_pause_and_resume(harness: &Harness) {
     assert_eq!(run(harness, &["lane", "set", "nowhere", "paused", "--json"]).0, Some(3));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn defaults_are_not_shown_as_values_that_mean_something_else() -> anyhow::Result<()> {
+    let harness = Harness::start(&[]).await?;
+    let url = format!("url=http://{}", harness.sink.address());
+    let values = |args: &[&str]| {
+        let text = String::from_utf8(forebay(&harness, args).stdout).unwrap();
+        ["uncertain ", "ordering "]
+            .map(|key| text.lines().find_map(|line| Some(line.strip_prefix(key)?.trim().to_owned())))
+    };
+    let defaults = values(&["destination", "set", "api", &url]);
+    assert!(
+        defaults.iter().all(|value| value.as_ref().is_some_and(|value| value.starts_with("not set"))),
+        "{defaults:?}"
+    );
+    let settings = run(&harness, &["destination", "show", "api", "--json"]).1["settings"].take();
+    assert!(settings["holds_writes"] == true && settings["shares_lane"] == true, "{settings}");
+    let chosen = values(&["destination", "set", "api", "uncertain=retry", "ordering=exact"]);
+    assert_eq!(chosen.map(Option::unwrap), ["retry", "exact"]);
+    Ok(())
+}
+
 // LAN-6, OBS-4
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_wait_while_destination_is_missing() -> anyhow::Result<()> {

@@ -89,11 +89,15 @@ export function createDestination(tenant) {
  * @param {Schema<"DestinationStatus">} destination
  */
 export function editDestination({ name, version, settings }) {
-  // Choosing `retry` would also repeat the writes that the default holds, so it must not appear to be chosen.
-  const shown = settings?.holds_writes ? { ...settings, uncertain: undefined } : settings;
+  // The API reports these defaults as `retry` and `exact`, which mean something else if they are chosen.
+  const shown = {
+    ...settings,
+    uncertain: settings?.holds_writes ? undefined : settings?.uncertain,
+    ordering: settings?.shares_lane ? undefined : settings?.ordering,
+  };
   const fields = [
     { ...URL_FIELD, placeholder: settings?.url, hint: "Leave empty to keep the URL. Its path is never shown." },
-    ...settingFields(() => name.includes(".")).map((field) => ({ ...field, value: toText(shown?.[field.name]) })),
+    ...settingFields(() => name.includes(".")).map((field) => ({ ...field, value: toText(shown[field.name]) })),
   ];
   // `ordering` decides which queue each message waits in. If it changes, delivery is interrupted while the pending
   // messages are sorted into their new queues, so the host does that only if it is asked to.

@@ -157,7 +157,7 @@ function settingSection(item) {
     ["Unknown outcomes", settings.holds_writes ? "hold the writes that are not safe to repeat" : settings.uncertain],
     ["Safe to repeat", settings.idempotent?.join(", ")],
     ["Hours for which the API remembers a key", settings.idempotency_key_hours],
-    ["Ordering", settings.ordering],
+    ["Ordering", settings.shares_lane ? "each key in order, in one lane" : settings.ordering],
     [
       "In flight per lane",
       `${settings.in_flight_messages ?? "Adaptive number of"} messages, ${settings.in_flight_mib} MiB`,
