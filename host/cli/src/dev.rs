@@ -34,7 +34,7 @@ use self::follow::Follower;
 use super::client::Client;
 use super::exit::CliError;
 use super::output::{print, sanitize_multiline};
-use super::serve::ShutdownSignals;
+use super::serve::{ShutdownSignals, console_link};
 use forebay_authoring::dev::server::LocalServer;
 use forebay_authoring::dev::setup;
 use forebay_authoring::dev::state::{Action, DevState, FixtureName, PackIndex};
@@ -214,7 +214,7 @@ impl DevSession {
             running.admin_addr()
         ));
         print_line(&format!("its data is kept in {}", data.display()));
-        print_line(&format!("its console is at {}", running.console_link()));
+        print_line(&format!("its console is at {}", console_link(&running)));
         let admin_flag = admin_flag(running.admin_addr());
         if let Some(receiver) = &receiver {
             destinations.store(&client, receiver.address).await?;

@@ -108,7 +108,7 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
         let base = public_url.unwrap_or_else(|| format!("{scheme}://{}", running.intake_addr()));
         let urls = tenants.iter().map(|tenant| format!("Webhook URL: {base}/in/{tenant}/{provider}\n"));
         // A closed stdout must not stop the host.
-        let _ = print(&format!("{}Console:     {}\n", urls.collect::<String>(), running.console_link()));
+        let _ = print(&format!("{}Console:     {}\n", urls.collect::<String>(), serve::console_link(running)));
     })
     .await
 }

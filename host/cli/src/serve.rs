@@ -97,6 +97,11 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
     }
 }
 
+/// Returns the console's link for standard output. Only a terminal gets the admin token: anything else may be a log.
+pub(super) fn console_link(running: &RunningApp) -> String {
+    if std::io::stdout().is_terminal() { running.console_link() } else { running.console_link_for_logs() }
+}
+
 /// Does nothing unless the process is a service with `Type=notify`.
 fn notify_systemd(state: NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(&[state]) {

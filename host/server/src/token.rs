@@ -41,7 +41,7 @@ pub(super) fn load_generated(data: &Path, env: &Env) -> Result<Secret, Finding> 
     let token = read(&path).map_err(|reason| {
         Finding::critical("admin token", reason).with_remedy("delete the file, so that the host generates another")
     })?;
-    tracing::info!(file = %path.display(), "no admin token is configured, so the host uses a generated one");
+    tracing::info!(file = %path.display(), "no admin token is configured: sign in with the generated one in this file");
     Ok(token)
 }
 
@@ -80,6 +80,16 @@ impl RunningApp {
         let url = forebay_admin::console_url(admin.listener.scheme(), admin.addr);
         // A browser sends the fragment to no server.
         if config.admin.has_token() { url } else { format!("{url}#token={}", self.admin_token()) }
+    }
+
+    /// Like [`Self::console_link`], but says where the token is instead of containing it.
+    pub fn console_link_for_logs(&self) -> String {
+        let Launcher { config, admin, .. } = self.own_launcher();
+        let url = forebay_admin::console_url(admin.listener.scheme(), admin.addr);
+        if config.admin.has_token() {
+            return url;
+        }
+        format!("{url} (sign in with the token in the data directory's {GENERATED_FILE})")
     }
 
     fn own_launcher(&self) -> &Launcher {

@@ -189,8 +189,10 @@ async fn command_needs_nothing_but_the_binary() -> anyhow::Result<()> {
 
     command.env("FOREBAY_FORWARD_SECRET", GITHUB_SECRET);
     let mut host = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
-    let line = BufReader::new(host.stdout.take().unwrap()).lines().next_line().await?.unwrap();
-    let url: http::Uri = line.trim_start_matches("Webhook URL: ").parse()?;
+    let mut lines = BufReader::new(host.stdout.take().unwrap()).lines();
+    let url: http::Uri = lines.next_line().await?.unwrap().trim_start_matches("Webhook URL: ").parse()?;
+    let console = lines.next_line().await?.unwrap();
+    assert!(console.contains("admin.token") && !console.contains("#token="), "a pipe may be a log: {console}");
     assert!(!command.env("FOREBAY_FORWARD_SECRET", "of a second command").output().await?.status.success());
     assert_eq!(std::fs::read_to_string(directory.path().join("forebay-data/secrets/github"))?, GITHUB_SECRET);
     let mut connection = Connection::open(url.authority().unwrap().as_str().parse()?).await?;
