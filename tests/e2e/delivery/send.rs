@@ -81,6 +81,16 @@ async fn cli_sends_exact_bodies_in_order() -> anyhow::Result<()> {
     Ok(())
 }
 
+// SND-1
+#[tokio::test(flavor = "multi_thread")]
+async fn webhook_id_of_a_message_without_a_key_names_its_tenant() -> anyhow::Result<()> {
+    let harness = Harness::start(&[]).await?;
+    let results = send(&harness, message(json!({}))).await?;
+    harness.settle_all().await?;
+    assert_eq!(harness.sink.received()[0].id, format!("demo:{}", id(&results[0])));
+    Ok(())
+}
+
 // LAN-4, LAN-7
 #[tokio::test(flavor = "multi_thread")]
 async fn keyed_messages_are_in_order_by_default_and_block_no_others() -> anyhow::Result<()> {

@@ -360,7 +360,8 @@ impl Sender {
             NewMessage {
                 headers: headers.clone(),
                 ordering_key: ordering_key.clone(),
-                idempotency_key: idempotency_key.clone(),
+                // The store prefixes only a key with the tenant, which the signature must cover.
+                idempotency_key: Some(idempotency_key.clone().unwrap_or_else(|| id.to_string())),
                 due_at,
                 due_after,
                 expire_at,
