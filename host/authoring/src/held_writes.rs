@@ -14,8 +14,10 @@ use http::Uri;
 
 /// Number of different writes that are named.
 const NOTES_MAX: usize = 50;
-/// A longer segment of a path is taken for an ID if it has a digit. A shorter one may be a version, such as `v1`.
-const VERSION_BYTES_MAX: usize = 3;
+/// A segment of a path that is no number needs this length and this many digits to be taken for an ID. Names have
+/// digits too, as in `oauth2` or `form1099`.
+const ID_BYTES_MIN: usize = 16;
+const ID_DIGITS_MIN: usize = 4;
 
 /// The notes about the writes that have been seen.
 #[derive(Debug, Default)]
@@ -69,15 +71,18 @@ fn describe(destination: &str, StepCall { method, path, .. }: &StepCall) -> Stri
     format!("{method} {target} to `{destination}` is held if its outcome is unknown. If a repeat is harmless, {remedy}")
 }
 
-/// Replaces the IDs in a path with `*`.
+/// Replaces the IDs in a path with `*`. The first segment always stays, since `/*` would match unrelated endpoints.
 fn to_pattern(path: &str) -> String {
-    let segments = path.split('/').filter(|segment| !segment.is_empty());
-    format!("/{}", Vec::from_iter(segments.map(|segment| if is_id(segment) { "*" } else { segment })).join("/"))
+    let segments = path.split('/').filter(|segment| !segment.is_empty()).enumerate();
+    let segments = segments.map(|(index, segment)| if index > 0 && is_id(segment) { "*" } else { segment });
+    format!("/{}", Vec::from_iter(segments).join("/"))
 }
 
 fn is_id(segment: &str) -> bool {
     let digits = segment.bytes().filter(u8::is_ascii_digit).count();
-    digits == segment.len() || digits > 0 && segment.len() > VERSION_BYTES_MAX
+    // Other punctuation can set off an action, as in `7:cancel`.
+    let is_one_word = segment.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+    digits == segment.len() || is_one_word && segment.len() >= ID_BYTES_MIN && digits >= ID_DIGITS_MIN
 }
 
 #[cfg(test)]
@@ -100,12 +105,21 @@ mod tests {
     // HTP-5
     #[test]
     fn each_kind_of_write_is_named_once_with_the_line_that_declares_it_safe() {
-        let requests = [("shop", "/v1/orders/7/notes?a=1"), ("shop", "/v1/orders/ord_12/notes")];
+        let requests = [("shop", "/v1/orders/7/notes?a=1"), ("shop", "/v1/orders/ord_3MtwBw28a3tqPa/notes")];
         let [note] = &notes("['shop']", &requests)[..] else { panic!("expected one note") };
         let line = note.split('`').nth(3).unwrap();
         assert_eq!(line, r#"idempotent = ["POST /v1/orders/*/notes"]"#);
         assert_eq!(notes(&format!("[{{ name = 'shop', {line} }}]"), &requests), [""; 0]);
         assert_eq!(notes("[{ name = 'shop', idempotency_key_hours = 24 }]", &requests), [""; 0]);
+    }
+
+    // HTP-5
+    #[test]
+    fn pattern_keeps_whatever_may_name_the_endpoint() {
+        for path in ["/once11", "/7", "/api/oauth2", "/tax/form1099", "/v1beta1/jobs/1234567890123456:cancel"] {
+            assert_eq!(to_pattern(path), path);
+        }
+        assert_eq!(to_pattern("/2/pages/0192f000-0000-7000-8000-00000000000a/7"), "/2/pages/*/*");
     }
 
     // HTP-5
