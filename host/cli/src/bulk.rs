@@ -23,7 +23,7 @@ use serde::de::DeserializeOwned;
 use super::client::{ApiResponse, Client, HostArguments, Query};
 use super::conflict::format_conflict;
 use super::exit::CliError;
-use super::output::{print_as, sanitize};
+use super::output::{print_as, sanitize, with_flags_only};
 use super::search::{self, MessageFilter, RunFilter, RunSearch, RunSelection};
 use crate::output::plural;
 
@@ -84,7 +84,7 @@ pub(super) fn check_skipped(mut result: api::BatchResult) -> Result<(), CliError
     match result.skipped.pop().map(|skipped| skipped.error) {
         None => Ok(()),
         Some(error) if error.code == "not_found" => Err(CliError::NotFound(error.message)),
-        Some(error) => Err(CliError::Conflict(error.message)),
+        Some(error) => Err(CliError::Conflict(with_flags_only(&error.message))),
     }
 }
 
@@ -172,7 +172,7 @@ impl Report {
                 self.left_out.push(item);
             } else if *count == 0 {
                 // Show one example of each other error.
-                note(&sanitize(&format!("skipped {}: {}", item.id, item.error.message)));
+                note(&sanitize(&format!("skipped {}: {}", item.id, with_flags_only(&item.error.message))));
             }
             *count += 1;
         }
@@ -463,7 +463,7 @@ impl Bulk {
         let counts = Vec::from_iter(report.skipped.iter().map(|(code, count)| format!("{count} {code}"))).join(", ");
         let mut text: String = report.conflicts.iter().map(|conflict| format_conflict(conflict) + "\n").collect();
         for api::Skipped { id, error } in &report.left_out {
-            text += &(sanitize(&format!("left out {id}: {}", error.message)) + "\n");
+            text += &(sanitize(&format!("left out {id}: {}", with_flags_only(&error.message))) + "\n");
         }
         text += &match (self.dry_run, counts.is_empty()) {
             (true, true) => format!("{matched} {noun} would be {verb}\n"),

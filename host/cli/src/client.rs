@@ -204,12 +204,19 @@ impl Client {
             Token::Given(token) => Some(token.clone()),
             Token::Local(address) => local_hosts::token(*address),
         };
+        let has_token = token.is_some();
         if let Some(token) = token {
             request = request.bearer_auth(token);
         }
         let request = request.build().map_err(|error| CliError::Usage(with_sources(&error)))?;
         let response = self.http.execute(request).await.map_err(|error| self.unreachable(&error.without_url()))?;
         let status = response.status();
+        if status == StatusCode::UNAUTHORIZED && !has_token {
+            return Err(CliError::Failed(format!(
+                "no token: set {TOKEN_ENV_VAR}. Unless one is configured, it is in the file admin.token in the host's \
+                 data directory"
+            )));
+        }
         let body = Limited::new(reqwest::Body::from(response), RESPONSE_BYTES_MAX);
         let body = body.collect().await.map_err(|error| self.unreachable(&*error))?.to_bytes();
         Ok((status, ApiResponse { body }))
@@ -344,7 +351,9 @@ pub(super) fn api_error(status: StatusCode, body: &[u8]) -> CliError {
         StatusCode::BAD_REQUEST => CliError::Usage(text),
         StatusCode::NOT_FOUND => CliError::NotFound(text),
         StatusCode::CONFLICT => CliError::Conflict(text),
-        StatusCode::UNAUTHORIZED => CliError::Failed(format!("{text} (the CLI reads it from {TOKEN_ENV_VAR})")),
+        StatusCode::UNAUTHORIZED => CliError::Failed(format!(
+            "{text} (the CLI reads it from {TOKEN_ENV_VAR}; a generated one is in the data directory's admin.token)"
+        )),
         _ => CliError::Failed(text),
     }
 }

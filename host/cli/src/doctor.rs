@@ -38,7 +38,7 @@ pub(super) struct Arguments {
     /// Pack file to check; can be repeated
     #[arg(long = "pack", value_name = "FILE")]
     packs: Vec<PathBuf>,
-    /// Also check the readiness of this running host; the token is read from FOREBAY_ADMIN_TOKEN
+    /// Also check the readiness of this running host; defaults to FOREBAY_ADMIN_URL, if a host is listening there
     #[arg(long, value_name = "URL")]
     admin: Option<Uri>,
     /// PEM file of CA certificates to trust for an https URL, instead of the system's
@@ -54,13 +54,18 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
     let launch = LaunchOptions { data: args.data, secrets: args.secrets, packs: args.packs };
     // A configuration that fails to load is reported as a finding.
     let mut findings = checks::doctor(Config::load(&sources), &launch).await;
-    if let Some(admin) = &args.admin {
+    let ca_file = args.ca_file.as_deref();
+    let admin = match args.admin {
+        Some(admin) => Some(admin),
+        None => running_host_in_environment(ca_file).await,
+    };
+    if let Some(admin) = &admin {
         // A running host locks its SQLite database, which the checks report as a warning with the advice to pass
         // `--admin`. That has been done, so the lock is expected.
         if let Some(lock) = findings.iter_mut().find(|finding| finding.name == DATABASE_LOCK_CHECK) {
             *lock = Finding::ok(DATABASE_LOCK_CHECK, format!("{}, so it was not inspected", lock.detail));
         }
-        let mut from_host = check_host(admin, args.ca_file.as_deref()).await?;
+        let mut from_host = check_host(admin, ca_file).await?;
         // The host repeats some of the checks.
         from_host.retain(|finding| !findings.contains(finding));
         findings.extend(from_host);
@@ -70,6 +75,13 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
         0 => Ok(()),
         count => Err(CliError::Failed(format!("{} failed", plural(count, "check")))),
     }
+}
+
+/// Returns the URL in `FOREBAY_ADMIN_URL`, unless no host is there. The variable is also set before a host's start.
+async fn running_host_in_environment(ca_file: Option<&Path>) -> Option<Uri> {
+    let admin: Uri = std::env::var("FOREBAY_ADMIN_URL").ok()?.parse().ok()?;
+    Client::with_url(&admin, ca_file).ok()?.readiness().await.ok()?;
+    Some(admin)
 }
 
 /// Checks that a running host is reachable and ready.

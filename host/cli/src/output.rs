@@ -153,9 +153,25 @@ pub(super) fn join_any(values: impl IntoIterator<Item: Display>, separator: &str
     Some(join(values, separator)).filter(|text| !text.is_empty())
 }
 
+/// Keeps only the flag where an error of the API names a parameter and its flag, as in ``pass `pack` (--pack)``.
+pub(super) fn with_flags_only(message: &str) -> String {
+    let mut text = message.to_owned();
+    for parameter in message.split('`') {
+        let flag = format!("--{}", parameter.replace('_', "-"));
+        text = text.replace(&format!("`{parameter}` ({flag})"), &flag);
+    }
+    text
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn parameter_with_a_flag_is_shown_as_the_flag() {
+        let message = "see `journals_days`, and pass `allow_repeats` (--allow-repeats) (once)";
+        assert_eq!(with_flags_only(message), "see `journals_days`, and pass --allow-repeats (once)");
+    }
 
     #[test]
     fn columns_are_aligned_as_a_terminal_shows_them() {

@@ -364,7 +364,9 @@ async fn unauthorized_error_mentions_token_variable() {
     let running = start_host(data.path(), "admin.token = 'a-token-of-20-letters'").await;
     let line = format!("forebay status --admin http://{}", running.admin_addr());
     match run(parse(&line).unwrap().command).await.unwrap_err() {
-        CliError::Failed(text) => assert!(text.contains("FOREBAY_ADMIN_TOKEN"), "{text}"),
+        CliError::Failed(text) => {
+            assert!(text.starts_with("no token: set FOREBAY_ADMIN_TOKEN") && text.contains("admin.token"), "{text}");
+        }
         other => panic!("{other:?}"),
     }
     running.shutdown(Duration::from_secs(25)).await.unwrap();

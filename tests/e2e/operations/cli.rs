@@ -204,7 +204,10 @@ async fn doctor_suggests_admin_only_if_it_is_missing() -> anyhow::Result<()> {
     let harness = Harness::start(&[]).await?;
     let (data, url) = (harness.deployment.host.data.to_string_lossy(), format!("http://{}", harness.admin().address));
     let suggests = |args: &[&str]| String::from_utf8_lossy(&forebay(&harness, args).stdout).contains("pass --admin");
-    assert!(suggests(&["doctor", "--data", &data]));
+    assert!(!suggests(&["doctor", "--data", &data]), "FOREBAY_ADMIN_URL names the host");
+    let mut alone = Command::new(paths::binary());
+    let alone = alone.args(["doctor", "--data", &data]).env_remove("FOREBAY_ADMIN_URL").output()?;
+    assert!(String::from_utf8_lossy(&alone.stdout).contains("pass --admin"));
     assert!(!suggests(&["doctor", "--data", &data, "--admin", &url]));
     Ok(())
 }

@@ -35,7 +35,8 @@ use crate::scope::{Caller, Role, Scope};
 use crate::{redact, tenant_rights};
 
 const JOURNAL_PRUNED: &str = "the journal is older than `retention.journals_days` and has been deleted, so a replay \
-    would repeat all of its writes: if that is safe, pass `allow_repeats` (--allow-repeats) and no `from_step`";
+    would repeat all of its writes: if that is safe, pass `allow_repeats` (--allow-repeats) and no \
+    `from_step` (--from-step)";
 const COMPENSATED: &str = "the run has undone its writes in a compensation, so a replay has to start over and repeat \
     all of them: if that is safe, pass `allow_repeats` (--allow-repeats)";
 
