@@ -192,9 +192,9 @@ impl fmt::Debug for Blobs {
 /// The reason why [`Blobs::open`] has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenBlobsError {
-    /// The store's identity, which is part of the path of every blob, cannot be read.
+    /// The store's identity cannot be read, or it cannot record that it is a copy.
     #[error(transparent)]
-    Identity(#[from] StoreError),
+    Database(#[from] StoreError),
     /// The location cannot be opened.
     #[error("failed to open the object store: {0}")]
     Location(OpenError),
@@ -241,6 +241,7 @@ impl Blobs {
             store,
             env,
         });
+        blobs.check_private_location().await?;
         // A failure has been reported, and leaves the files for the next start.
         let _ = blobs.empty_spool(left).await;
         Ok(blobs)

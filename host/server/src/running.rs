@@ -285,6 +285,9 @@ impl RunningApp {
         let clients = TokenClients { operator: client.clone(), tenant };
         let directory = TenantDirectory::new(config.tenants.clone()).with_default_quota(config.quota.limits());
         let tenants = Tenants::new(self.store.clone(), directory.clone(), secrets.clone(), clients, env.clone());
+        // This notices a copied data directory, so it precedes the loading of the tokens that it suspends.
+        let blobs = Blobs::open(options::blobs(config, directories), self.store.clone(), env.clone()).await;
+        let blobs = blobs.map_err(|reason| Finding::critical("object store", reason))?;
         // From here on, `secrets` has those in the database as well as the files.
         let secrets = tenants.overlay(secrets);
         let registry =
@@ -295,8 +298,6 @@ impl RunningApp {
         // destination that this host lacks may be in the configuration of another, so the supervisor decides.
         let is_only_host = config.database_url.is_none();
         tenants.resources().purge_stale_bindings(|name| is_only_host && !registry.is_configured(name)).await?;
-        let blobs = Blobs::open(options::blobs(config, directories), self.store.clone(), env.clone()).await;
-        let blobs = blobs.map_err(|reason| Finding::critical("object store", reason))?;
         Ok(Shared { directory, tenants, secrets, registry, blobs, routes: RouteTable::empty(), client })
     }
 

@@ -398,7 +398,11 @@ async fn add_copy(
     }
     record.stored.copied_to = Some(place);
     // A restore onto a new disk also makes a copy, and is already waiting for the operator.
-    if record.stored.rewinds.restored.is_some() {
+    let is_waiting = match guard.tail {
+        Some(tail) => record.holds_all(tx, tail).await?,
+        None => record.stored.rewinds.restored.is_some(),
+    };
+    if is_waiting {
         record.save(tx).await?;
         return Ok(None);
     }

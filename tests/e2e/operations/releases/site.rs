@@ -110,7 +110,8 @@ impl Site {
         let mut deployment = harness::deployment(&[], "")?;
         let root = deployment.path().to_owned();
         let create_directory = |path: &std::path::Path| DirBuilder::new().recursive(true).mode(0o700).create(path);
-        for (name, contents) in files {
+        // The new directory stands for the recorded one. With that one's `owner`, it would be held as a copy.
+        for (name, contents) in files.iter().filter(|(name, _)| !name.ends_with("/owner")) {
             let path = root.join(name);
             create_directory(path.parent().context("a file has no directory")?)?;
             fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?.write_all(contents)?;

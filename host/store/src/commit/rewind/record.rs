@@ -43,6 +43,7 @@ const LISTED_MAX: usize = 16;
 
 const DOCUMENT: &str = "SELECT document FROM resource WHERE kind = :kind AND tenant = '' AND name = :name";
 const ANY_OF_KIND: &str = "SELECT id FROM resource WHERE kind = :kind LIMIT 1";
+const LAST_OF_KIND: &str = "SELECT id FROM resource WHERE kind = :kind ORDER BY id DESC LIMIT 1";
 const SET_COUNT: &str = "UPDATE mark SET value = :number WHERE name = 'rewinds'";
 const IDENTITY: &str = "SELECT id FROM store_identity";
 /// The longest time that any host lets a webhook take from its start until it is stored.
@@ -168,6 +169,17 @@ impl Record {
         // interval ends a whole tolerance after that, so half of one leaves room for the commits that followed the
         // beat.
         later.any(|rewind| (rewind.since..=rewind.noticed_at + CLOCK_TOLERANCE / 2).contains(&witness.seen_at))
+    }
+
+    /// Returns `true` if the latest rewind is still reported, and holds all work and tokens of a database that ends with
+    /// `tail`.
+    pub(super) async fn holds_all(&self, tx: &mut Transaction<'_>, tail: Tail) -> Result<bool, SqlError> {
+        let RewindRecord { rewinds, restored_work, last_version, .. } = &self.stored;
+        let is_current = |rewind: &Rewind| !rewind.acknowledged && rewind.noticed_at >= tail.complete_at;
+        let holds_work = restored_work.is_none() || rewinds.restored.is_some();
+        let token: Option<u64> = tx.connection.query_optional(query!(LAST_OF_KIND, kind = TOKEN_KIND)).await?;
+        let holds_tokens = token.is_none() || (rewinds.tokens_suspended && token <= *last_version);
+        Ok(rewinds.items.last().is_some_and(is_current) && holds_work && holds_tokens)
     }
 
     /// Records a rewind that has kept all commits up to `complete_at`, and holds what it has brought back. `witness` is
