@@ -13,9 +13,9 @@ use forebay_server::DERIVED_DIRECTORIES;
 use forebay_store::{AfterRestore, Backup, CopyProgress, Restored};
 use serde_json::json;
 
-use super::doctor::format_table;
 use super::exit::CliError;
 use super::output::print_as;
+use super::rewind::format_rewinds;
 use super::store::StoreArguments;
 
 pub(super) const BACKUP_HELP: &str = "\
@@ -91,7 +91,7 @@ pub(super) async fn restore(RestoreArguments { file, hold, store }: RestoreArgum
     let env = Env::system();
     let Some(file) = file else {
         let rewinds = forebay_store::record_restore(&store.data, store.database_url()?.as_ref(), after, &env).await?;
-        let text = format!("recorded the restore; start the hosts\n{}", format_table(&rewinds.findings()));
+        let text = format!("recorded the restore; start the hosts\n{}", format_rewinds(&rewinds));
         return Ok(print_as(store.json, &json!({ "rewinds": rewinds }), &text)?);
     };
     // The derived directories contain the host's indexes of pending messages, which are valid only for the old
@@ -111,7 +111,7 @@ pub(super) async fn restore(RestoreArguments { file, hold, store }: RestoreArgum
     if let Some(replaced) = &replaced {
         let _ = writeln!(text, "the old store is in {replaced}; delete it when you no longer need it");
     }
-    text.push_str(&format_table(&rewinds.findings()));
+    text.push_str(&format_rewinds(&rewinds));
     let result = json!({ "replaced": replaced, "missing_blobs": missing_blobs, "rewinds": rewinds });
     Ok(print_as(store.json, &result, &text)?)
 }

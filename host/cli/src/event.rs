@@ -152,7 +152,7 @@ fn format_event(event: &api::EventDetail) -> String {
         }
     }
     if !event.messages.is_empty() {
-        let _ = write!(text, "\n{}", message_table(&event.messages));
+        let _ = write!(text, "\n{}", message_table(&event.messages, &api::Rewinds::default()));
     }
     if let omitted @ 1.. = event.message_count.saturating_sub(event.messages.len() as u64) {
         let api::EventDetail { id, message_count, .. } = event;

@@ -145,11 +145,17 @@ fn lane_table(lanes: &api::Lanes) -> String {
             &lane.pending,
             &lane.in_flight_messages,
             &format!("{} ({})", lane.limit, lane.limit_reason),
-            &display_or(&lane.eligible_from, NONE),
+            &display_or(&eligible_from(lane), NONE),
             &display_or(&lane.blocked_by, NONE),
         ]);
     }
     table.render() + &footer(lanes)
+}
+
+/// Formats when a lane's first message can be sent. One that a rewind holds has only a placeholder for that time.
+fn eligible_from(lane: &api::LaneView) -> Option<String> {
+    let at = lane.eligible_from?;
+    Some(if at >= forebay_store::AFTER_RELEASE { "held by a rewind".to_owned() } else { at.to_string() })
 }
 
 /// Formats the longest waits of lanes, and whether they have met their bounds.
@@ -217,7 +223,7 @@ fn format_lane(lane: &api::LaneView) -> String {
         ("pending", Some(&format!("{}, with {} bytes", lane.pending, lane.pending_bytes))),
         ("in flight", Some(&format!("{}, with {} bytes", lane.in_flight_messages, lane.in_flight_bytes))),
         ("limit", Some(&format!("{}, {}", lane.limit, explain_limit(lane.limit_reason)))),
-        ("eligible from", optional(&lane.eligible_from)),
+        ("eligible from", optional(&eligible_from(lane))),
         ("blocked", optional(&lane.blocked_by)),
     ]);
     text + "\n"

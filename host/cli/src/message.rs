@@ -20,6 +20,7 @@ use super::output::{
     NONE, Table, display_or, format_fields, format_generation, format_headers_and_body, optional, plural,
 };
 use super::resolve::Decision;
+use super::rewind;
 use super::search::{self, MessageFilter};
 use forebay_authoring::duration::parse_delay_ms;
 
@@ -164,7 +165,9 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
     match command {
         Command::Send(args) => send::run(*args).await,
         Command::Show { id: None, filter, page, host } => {
-            search::list(&host, filter.into_query(), page, message_table).await
+            let rewinds = if host.json { api::Rewinds::default() } else { rewind::current(&Client::new(&host)?).await };
+            let table = |messages: &[api::MessageSummary]| message_table(messages, &rewinds);
+            search::list(&host, filter.into_query(), page, table).await
         }
         Command::Show { id: Some(id), host, .. } => {
             let response = Client::new(&host)?.get(&format!("/api/v1/messages/{id}?why=true")).await?;
@@ -204,16 +207,18 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
     }
 }
 
-/// Formats messages as a table.
-pub(super) fn message_table(messages: &[api::MessageSummary]) -> String {
+/// Formats messages as a table, and marks those that wait for the release of the hold in `rewinds`.
+pub(super) fn message_table(messages: &[api::MessageSummary], rewinds: &api::Rewinds) -> String {
+    let restored_until = rewinds.restored.as_ref().and(rewinds.items.last()).map(|rewind| rewind.noticed_at);
     let mut table = Table::new(["MESSAGE", "DUE", "TENANT", "DESTINATION", "STATE", "ATTEMPT", "TYPE", "FINISHED"]);
     for message in messages {
+        let is_held = message.state.is_pending() && (rewinds.held || Some(message.created_at) <= restored_until);
         table.row([
             &message.id,
             &message.due_at,
             &message.tenant,
             &message.destination,
-            &message.state,
+            &format!("{}{}", message.state, if is_held { " (held)" } else { "" }),
             &message.attempt,
             &display_or(&message.event_type, NONE),
             &display_or(&message.finished_at, NONE),

@@ -6,6 +6,7 @@
 
 use clap::Args;
 use forebay_api as api;
+use forebay_core::watchdog::CLOCK_TOLERANCE;
 
 use super::client::{Client, HostArguments};
 use super::doctor::format_table;
@@ -20,6 +21,12 @@ Examples:
   forebay rewind
   forebay rewind --release --resume-tokens
   forebay rewind --acknowledge 1";
+
+const CAUTION: &str = "\
+Before you resend or release anything, check at your APIs which writes were made in the lost interval.
+Resent webhooks and run starts, and released runs, make them again, even those that are not safe to repeat.
+
+";
 
 /// Arguments for `forebay rewind`.
 #[derive(Debug, Args)]
@@ -52,8 +59,27 @@ pub(super) async fn run(
         (None, None) if !resume_tokens => client.get("/api/v1/stats").await?.field("rewinds")?,
         _ => client.patch("/api/v1/rewinds", &api::RewindsUpdate { held, acknowledge, resume_tokens }).await?,
     };
-    response.print(&host, |rewinds: api::Rewinds| match rewinds.findings().as_slice() {
-        [] => "no rewind is waiting to be acknowledged, and nothing is held\n".to_owned(),
-        findings => format_table(findings),
-    })
+    response.print(&host, |rewinds: api::Rewinds| format_rewinds(&rewinds))
+}
+
+/// Formats the findings, after what an operator must know before following their advice.
+pub(super) fn format_rewinds(rewinds: &api::Rewinds) -> String {
+    let findings = rewinds.findings();
+    if findings.is_empty() {
+        return "no rewind is waiting to be acknowledged, and nothing is held\n".to_owned();
+    }
+    let is_open = rewinds.open().next().is_some();
+    let caution = if is_open || rewinds.restored.is_some() { CAUTION } else { "" };
+    let margin = format!(
+        "\nThe interval ends {} s after the rewind was noticed, because a sender's clock may be ahead.\n\
+         `--until` is the time of noticing, since later runs have lost nothing.\n",
+        CLOCK_TOLERANCE.as_secs()
+    );
+    format!("{caution}{}{}", format_table(&findings), if is_open { margin.as_str() } else { "" })
+}
+
+/// Returns the host's rewinds, or none if it does not tell this token.
+pub(super) async fn current(client: &Client) -> api::Rewinds {
+    let stats = client.get("/api/v1/stats").await;
+    stats.and_then(|stats| stats.field("rewinds")?.json()).unwrap_or_default()
 }

@@ -267,7 +267,7 @@ pub(super) async fn list<T: DeserializeOwned + Serialize>(
     host: &HostArguments,
     query: Query,
     Page { after, limit }: Page,
-    table: fn(&[T]) -> String,
+    table: impl FnOnce(&[T]) -> String,
 ) -> Result<(), CliError> {
     let client = Client::new(host)?;
     let limit = limit as usize;

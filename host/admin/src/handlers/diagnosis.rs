@@ -331,8 +331,8 @@ fn diagnose_blocked(reason: BlockReason, entry: &MessageEntry) -> Diagnosis {
         BlockReason::OrderingHead => (
             "The lane is ordered, and an earlier message has not finished.".to_owned(),
             format!(
-                "Look for an earlier message that is retrying or uncertain: forebay message show --tenant {tenant} \
-                 --destination {destination}"
+                "Look for an earlier message that is retrying, uncertain or held after a rewind: forebay message show \
+                 --tenant {tenant} --destination {destination}"
             ),
         ),
         BlockReason::ClockUntrusted => (

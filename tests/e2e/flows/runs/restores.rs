@@ -17,10 +17,12 @@ use forebay_testkit::http;
 use serde_json::{Value, json};
 use sqlx::sqlite::SqliteConnectOptions;
 use sqlx::{ConnectOptions, Connection};
+use tokio::process::Command;
 
 use super::{Host, call, id, post, sleep, time, wait, wait_at_most};
 use crate::flows::{TestEnv, await_clock, schedule, ticks, timer};
 use crate::support::browser::Browser;
+use crate::support::programs::run;
 use crate::support::wait::until;
 
 const ORDERS: u32 = 9;
@@ -69,6 +71,12 @@ impl Host {
         id(&self.api(&format!("messages?tenant={TENANT}"), message).await?.json()?["items"][0]["messages"][0]["id"])
     }
 
+    /// Returns the IDs of the messages that the sink has received. Each `webhook-id` starts with the tenant.
+    fn delivered(&self) -> Vec<String> {
+        let prefix = format!("{TENANT}:");
+        self.env.harness.sink.received().into_iter().map(|request| request.id.replace(&prefix, "")).collect()
+    }
+
     async fn findings(&self) -> anyhow::Result<Vec<Value>> {
         let readiness = self.env.harness.admin().get("/readyz").await?;
         let findings = readiness["findings"].as_array().context("no findings")?.iter();
@@ -102,6 +110,20 @@ impl TestEnv {
         }
         self.harness.restart().await
     }
+
+    /// Stops the host, and points it at the directory `name`, which `program` makes of its data directory.
+    async fn relocate(&mut self, program: &[&str], name: &str) -> anyhow::Result<()> {
+        self.harness.stop().await?;
+        let target = self.harness.deployment.path().join(name);
+        let source = std::mem::replace(&mut self.harness.deployment.host.data, target.clone());
+        run(Command::new(program[0]).args(&program[1..]).arg(source).arg(target)).await.map(drop)
+    }
+
+    /// Starts the host, and returns its record of rewinds.
+    async fn start_with_rewinds(&mut self) -> anyhow::Result<forebay_api::Rewinds> {
+        self.harness.restart().await?;
+        Ok(serde_json::from_value(self.harness.admin().stats().await?["rewinds"].take())?)
+    }
 }
 
 async fn restored_work_waits_while_new_work_goes_on(method: Method) -> anyhow::Result<()> {
@@ -125,9 +147,7 @@ async fn restored_work_waits_while_new_work_goes_on(method: Method) -> anyhow::R
     host.run(json!([sleep(3_500), post("/new")])).await?;
     host.signal("resent", 1).await?;
     host.run(json!([post("/new")])).await?;
-    let delivered =
-        |host: &Host| Vec::from_iter(host.env.harness.sink.received().into_iter().map(|request| request.id));
-    assert_eq!((host.paths(), delivered(&host)), (vec!["/new".to_owned(); 2], vec![new.clone()]));
+    assert_eq!((host.paths(), host.delivered()), (vec!["/new".to_owned(); 2], vec![new.clone()]));
     let stuck = host.find_runs("stuck=true").await?;
     assert_eq!(
         BTreeSet::from_iter(stuck.iter().filter_map(|run| run["id"].as_str())),
@@ -145,7 +165,7 @@ async fn restored_work_waits_while_new_work_goes_on(method: Method) -> anyhow::R
     host.env.await_requests("/api/old", 3).await?;
     assert!(host.results(&signalled).await?[0].contains("resent"), "the wait should not have timed out");
     host.env.harness.settle().await?;
-    assert_eq!((delivered(&host), &show(&overdue).await?["state"]), (vec![new, pending], &json!("expired")));
+    assert_eq!((host.delivered(), &show(&overdue).await?["state"]), (vec![new, pending], &json!("expired")));
     assert_eq!(host.findings().await?, ["rewind"]);
     Ok(())
 }
@@ -160,6 +180,52 @@ async fn restore_holds_only_the_restored_work() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn host_on_a_copied_backup_holds_only_the_restored_work() -> anyhow::Result<()> {
     restored_work_waits_while_new_work_goes_on(Method::Copy).await
+}
+
+// REW-11, BLB-9
+#[tokio::test(flavor = "multi_thread")]
+async fn copied_data_directory_is_held_once_and_a_renamed_one_is_not() -> anyhow::Result<()> {
+    let mut host = Host::start().await?;
+    host.env.forebay("lane set sink paused").await?;
+    let pending = host.message(None).await?;
+    let token = host.api("tokens", json!({"name": "old", "roles": ["read"]})).await?;
+    ensure!(token.status.is_success(), "{token:?}");
+    host.env.relocate(&["mv"], "renamed").await?;
+    assert!(host.env.start_with_rewinds().await?.findings().is_empty());
+
+    host.env.relocate(&["cp", "-a"], "copy").await?;
+    let rewinds = host.env.start_with_rewinds().await?;
+    assert!(rewinds.restored.is_some() && rewinds.tokens_suspended, "{rewinds:?}");
+    assert!(!host.env.harness.admin().get("/readyz").await?.to_string().contains("another copy"));
+    host.env.forebay("lane set sink open").await?;
+    let lanes = async || host.env.forebay("lane show").await;
+    until("the lane is held", lanes, |lanes| lanes.contains("held by a rewind")).await?;
+    assert!(host.env.forebay("message show").await?.contains("scheduled (held)"));
+    assert!(host.env.forebay("rewind").await?.starts_with("Before you resend or release"));
+    assert!(host.env.harness.sink.received().is_empty());
+
+    host.env.forebay("lane set sink paused").await?;
+    host.env.forebay("rewind --release --resume-tokens").await?;
+    host.env.harness.stop().await?;
+    let rewinds = host.env.start_with_rewinds().await?;
+    assert!(rewinds.items.len() == 1 && !rewinds.holds_work() && !rewinds.tokens_suspended, "{rewinds:?}");
+
+    // A copy of the released copy is held again, and so is the work that was added during a hold.
+    host.env.relocate(&["cp", "-a"], "second").await?;
+    assert_eq!(host.env.start_with_rewinds().await?.restored.map(|held| held.messages), Some(1));
+    let added = host.message(None).await?;
+    host.env.relocate(&["cp", "-a"], "third").await?;
+    assert_eq!(host.env.start_with_rewinds().await?.restored.map(|held| held.messages), Some(2));
+
+    // A restore has already recorded what the host would notice.
+    host.env.relocate(&["cp", "-a"], "restored").await?;
+    host.env.forebay(&format!("restore --data {}", host.env.harness.deployment.host.data.display())).await?;
+    assert_eq!(host.env.start_with_rewinds().await?.items.len(), 4);
+    host.env.forebay("rewind --release").await?;
+    host.env.forebay("lane set sink open").await?;
+    host.env.harness.settle().await?;
+    assert_eq!(BTreeSet::from_iter(host.delivered()), [pending, added].into());
+    Ok(())
 }
 
 // REW-10
@@ -246,7 +312,7 @@ async fn resending_the_reported_interval_applies_every_effect_once() -> anyhow::
     host.env.forebay("rewind --release").await?;
     host.await_runs("succeeded", ORDERS).await?;
     host.env.harness.settle().await?;
-    assert_eq!(Vec::from_iter(host.env.harness.sink.received().into_iter().map(|request| request.id)), [pending]);
+    assert_eq!(host.delivered(), [pending]);
     // A receiver applies one effect for each idempotency key.
     let mut keys = BTreeMap::<_, BTreeSet<_>>::new();
     for request in host.env.requests.lock().iter() {

@@ -107,6 +107,8 @@ function laneTable(rows, gates, isFiltered) {
         // A message must be due, and both the destination's throttling and an open circuit must have ended, so the
         // latest of these times applies. The timestamps are in UTC, and sort as text.
         const at = [lane.eligible_from, lane.throttled_until, lane.circuit_until].filter(Boolean).sort().at(-1);
+        // A message that a rewind holds has a placeholder for "never", in the year 9892.
+        if (at?.startsWith("9892")) return "Held by a rewind";
         return at && h("time", { title: at }, relative(at));
       },
       "fit",

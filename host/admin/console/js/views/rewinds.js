@@ -18,7 +18,9 @@ export function rewindBanners({ held, restored, tokens_suspended, items }) {
 
 /** @param {Schema<"Rewind">} rewind */
 function rewindBanner({ number, since, until, noticed_at, runs }) {
-  const text = ` What it accepted from ${since} to ${until} may be lost. Have that interval resent, and check the `;
+  const text =
+    ` What it accepted from ${since} to ${until} may be lost. First check at your APIs which writes were made then, ` +
+    "because what is resent makes them again, even the unsafe ones. Then have that interval resent, and check the ";
   const active = `${plural(runs, "run that was", "runs that were")} active`;
   return warning(
     "The database went back in time.",
@@ -45,7 +47,10 @@ function holdBanner(isAllHeld) {
     actionButton("Release…", "primary", {
       operation: "update_rewinds",
       title: "Release delivery and flows",
-      paragraphs: ["All hosts continue their runs and send their pending messages, including those sent before."],
+      paragraphs: [
+        "All hosts continue their runs and send their pending messages, including those sent before.",
+        "After a rewind, runs make the writes of the lost interval again, even those that are not safe to repeat.",
+      ],
       command: "forebay rewind --release",
       run: async () => {
         await send("PATCH", "/api/v1/rewinds", {}, { held: false });
