@@ -203,16 +203,11 @@ pub async fn restore<T>(
     // This command may run as root, and the host must still be able to use what it creates.
     inherit_owner(staging.path(), data);
 
-    let (file, mut connection) = verified_copy(source, staging.path(), progress).await?;
-    // SQLite notices missing pages, but pads a partial one with zeros.
-    let page_bytes: u32 = sqlx::query_scalar("PRAGMA page_size").fetch_one(&mut connection).await?;
-    if !fs::metadata(source).map_err(|error| failure(source, error))?.len().is_multiple_of(page_bytes.into()) {
-        return Err(failure(source, "is truncated: copy it again, or use another backup"));
-    }
-    // This applies nothing. It only fails if this binary cannot open the backup's schema.
-    let compatibility = migrations::pending(&mut Connection::sqlite(&mut connection), MIGRATIONS).await;
-    compatibility.map_err(|error| failure(source, error))?;
-    let stored = StoredBlobs::load(&mut Connection::sqlite(&mut connection)).await?;
+    let (file, mut connection, stored) = match open_backup(source, staging.path(), progress).await {
+        // A changed byte can look like any other fault.
+        Err(_) if checksum::is_damaged(source).unwrap_or(false) => return Err(failure(source, checksum::mismatch())),
+        opened => opened?,
+    };
     let digests = checksum::verify(source).map_err(|error| failure(source, error))?;
     let blobs = backup_blobs_path(source);
     let intact = stored.verify(&blobs, &digests)?;
@@ -231,6 +226,25 @@ pub async fn restore<T>(
     file.persist(dir.database_path()).map_err(|error| io_error(error.error))?;
     sync_directory(data).map_err(io_error)?;
     Ok((Restored { replaced, missing_blobs }, prepared))
+}
+
+/// Makes a [`verified_copy`] of the backup `source`, checks that this binary can open it, and lists its blobs.
+async fn open_backup(
+    source: &Path,
+    directory: &Path,
+    progress: fn(CopyProgress),
+) -> Result<(NamedTempFile, SqliteConnection, StoredBlobs), SqlError> {
+    let (file, mut connection) = verified_copy(source, directory, progress).await?;
+    // SQLite notices missing pages, but pads a partial one with zeros.
+    let page_bytes: u32 = sqlx::query_scalar("PRAGMA page_size").fetch_one(&mut connection).await?;
+    if !fs::metadata(source).map_err(|error| failure(source, error))?.len().is_multiple_of(page_bytes.into()) {
+        return Err(failure(source, "is truncated: copy it again, or use another backup"));
+    }
+    // This applies nothing. It only fails if this binary cannot open the backup's schema.
+    let compatibility = migrations::pending(&mut Connection::sqlite(&mut connection), MIGRATIONS).await;
+    compatibility.map_err(|error| failure(source, error))?;
+    let stored = StoredBlobs::load(&mut Connection::sqlite(&mut connection)).await?;
+    Ok((file, connection, stored))
 }
 
 /// Fails if the store in `data` has been used, and its ID is not `prefix`, which is that of the backup `source`.

@@ -141,7 +141,7 @@ async fn refused_commands_change_nothing() -> anyhow::Result<()> {
     let (bad, bytes) = (harness.deployment.path().join("bad"), fs::read(&backup)?);
     assert_refused("restore", &data, &bad, "No such file").await;
     for (contents, reason) in
-        [(&[][..], "not a Forebay database"), (&bytes[1..], "not a database"), (&bytes[..bytes.len() / 2], "malformed")]
+        [(&[][..], "not a Forebay database"), (&bytes[1..], "damaged"), (&bytes[..bytes.len() / 2], "malformed")]
     {
         fs::write(&bad, contents)?;
         assert_refused("restore", &data, &bad, reason).await;
@@ -151,7 +151,8 @@ async fn refused_commands_change_nothing() -> anyhow::Result<()> {
     scalar(&bad, "CREATE TABLE padding AS SELECT randomblob(1000000); SELECT 1").await?;
     fs::File::options().write(true).open(&bad)?.set_len(fs::metadata(&bad)?.len() - 100)?;
     assert_refused("restore", &data, &bad, "is truncated").await;
-    fs::write(&bad, bytes)?;
+    // The last page has the checksum, which these changes would break.
+    fs::write(&bad, &bytes[..bytes.len() - usize::from(u16::from_be_bytes([bytes[16], bytes[17]]))])?;
     scalar(&bad, "UPDATE schema_migration SET compatible_from = 999 RETURNING version").await?;
     assert_refused("restore", &data, &bad, "run the newer binary").await;
     for change in [
@@ -180,13 +181,13 @@ async fn backup_with_a_changed_byte_is_refused() -> anyhow::Result<()> {
     let name = bytes.windows(8).position(|window| window == b"scripted").context("the pack is not named")?;
     // The last page starts with the mark by which a checksum is recognized, and the header counts the other pages.
     let last_page = bytes.len() - usize::from(u16::from_be_bytes([bytes[16], bytes[17]]));
-    for position in [name, 31, 80, last_page, last_page + 100, bytes.len() - 1] {
+    for position in [name, 0, 16, 30, 31, 70, 80, 100, last_page, last_page + 100, bytes.len() - 1] {
         let mut changed = bytes.clone();
         changed[position] ^= 1;
         fs::write(&renamed, changed)?;
-        assert!(forebay("restore", &data, &renamed).await.is_err(), "byte {position} was not noticed");
+        let error = forebay("restore", &data, &renamed).await.unwrap_err().to_string();
+        assert!(error.contains("damaged"), "byte {position}: {error}");
     }
-    assert_refused("restore", &data, &renamed, "checksum").await;
     assert_eq!(scalar(&data.join(DATABASE), COUNT_EVENTS).await?, 2);
 
     fs::write(&renamed, bytes)?;

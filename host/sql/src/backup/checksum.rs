@@ -24,6 +24,7 @@ const MAGIC: &[u8; 24] = b"Forebay backup checksums";
 
 const DIGEST_BYTES: usize = 32;
 const ENTRY_BYTES: usize = 16 + DIGEST_BYTES;
+const PAGE_BYTES_MAX: u64 = 1 << 16;
 const BUFFER_BYTES: usize = 256 << 10;
 
 pub(super) type Digest = [u8; DIGEST_BYTES];
@@ -94,6 +95,27 @@ pub(super) fn verify(path: &Path) -> io::Result<BlobDigests> {
     file.read_exact_at(&mut entries, last_page.saturating_sub(entry_bytes.next_multiple_of(page_bytes as u64)))?;
     let parse = |entry: &[u8]| Some((BlobId::from_bytes(*entry.first_chunk()?), *entry.last_chunk()?));
     Ok(entries.chunks(ENTRY_BYTES).filter_map(parse).collect())
+}
+
+/// Returns `true` if the file at `path` ends with a checksum that it does not match. Its header may be damaged, so this
+/// tries every page size.
+pub(super) fn is_damaged(path: &Path) -> io::Result<bool> {
+    // Opening a pipe would block.
+    if !path.is_file() {
+        return Ok(false);
+    }
+    let file = File::open(path)?;
+    if Header::read(&file).is_ok_and(|header| header.database_bytes.is_none()) {
+        return Ok(false);
+    }
+    let length = file.metadata()?.len();
+    let mut end = vec![0; length.min(PAGE_BYTES_MAX) as usize];
+    let start = length - end.len() as u64;
+    file.read_exact_at(&mut end, start)?;
+    let has_checksum = (0..=PAGE_BYTES_MAX.ilog2())
+        .filter_map(|exponent| end.len().checked_sub(1 << exponent))
+        .any(|last_page| end[last_page..].starts_with(MAGIC));
+    Ok(has_checksum && !end.ends_with(&digest_of((&file).take(length - DIGEST_BYTES as u64))?))
 }
 
 /// Removes what is left of the checksums from a store that began as a backup, and has just been taken out of WAL mode.
