@@ -29,6 +29,8 @@ Outcomes:
   published  carried out: the flow gets the response that you supply, or else the error `uncertain`
   failed     not carried out: fail the step
 
+A response cannot be supplied later. Without one, the run fails unless its flow catches that error.
+
 Examples:
   forebay run resolve run_019a… --as published --body '{\"id\":\"em_42\"}'
   forebay run resolve --stuck --as retry

@@ -88,13 +88,12 @@ pub(super) fn run_table(runs: &[api::ListedRun]) -> String {
 /// Formats a run as name-value pairs.
 pub(super) fn format_run(run: &api::Run) -> String {
     let held = Vec::from_iter(run.waiting.iter().flat_map(|waiting| &waiting.held).map(format_held));
-    let advice = format!("check with the API, then run: forebay run resolve {} --as retry|published|failed", run.id);
     format_fields(&[
         ("run", Some(&run.id)),
         ("status", Some(&run.status)),
         ("waiting", optional(&run.waiting.as_ref().map(format_waiting))),
         ("held", optional(&join_any(&held, "\n"))),
-        ("advice", optional(&held.first().map(|_| &advice))),
+        ("advice", optional(&advice(run))),
         ("progress", optional(&run.progress)),
         ("result", optional(&run.result)),
         ("error", optional(&run.error)),
@@ -104,6 +103,21 @@ pub(super) fn format_run(run: &api::Run) -> String {
         ("started", Some(&run.created_at)),
         ("finished", optional(&run.finished_at)),
     ])
+}
+
+/// Says what lets a run go on, if it waits for a person.
+fn advice(run: &api::Run) -> Option<String> {
+    let waiting = run.waiting.as_ref()?;
+    if !waiting.held.is_empty() {
+        return Some(format!(
+            "check with the API, then run: forebay run resolve {} --as retry|published|failed\n\
+             with `published`, pass the API's response in --body: otherwise the step fails, and cannot get one later",
+            run.id
+        ));
+    }
+    (waiting.reason == api::WaitReason::Hold).then(|| {
+        format!("a rewind or its tenant holds it: see `forebay rewind` and `forebay tenant show {}`", run.tenant)
+    })
 }
 
 fn format_held(held: &api::HeldStep) -> String {

@@ -45,7 +45,8 @@ async fn held_step_is_sent_again_answered_or_failed() -> anyhow::Result<()> {
 
     let step = &host.held(&resent).await?["waiting"]["held"][0];
     assert_eq!((&step["method"], &step["path"]), (&json!("POST"), &json!("/resent/hangup,hangup,ok")), "{step}");
-    assert!(host.env.forebay(&format!("run show {resent}")).await?.contains("forebay run resolve"));
+    let shown = host.env.forebay(&format!("run show {resent}")).await?;
+    assert!(shown.contains("forebay run resolve") && shown.contains("--body"), "{shown}");
     let resolve = format!("runs/{resent}/resolve");
     let retry = json!({"as": "retry", "step": step["step"], "attempt": step["attempt"]});
     host.env.api("POST", &resolve, retry.clone()).await?;

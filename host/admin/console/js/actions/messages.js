@@ -96,7 +96,9 @@ const RESPONSE_FIELDS = [
     label: "Response status",
     type: "number",
     when: isPublished,
-    hint: "Without a status or a body, the step ends with the error “uncertain”, and is not sent again.",
+    hint:
+      "Without a status or a body, the step ends with the error “uncertain”, which fails the run unless its flow " +
+      "catches it. You cannot supply the response later.",
   },
   { name: "content_type", label: "Response content type", value: "application/json", when: isPublished },
   { name: "body", label: "Response body", type: "lines", when: isPublished },
