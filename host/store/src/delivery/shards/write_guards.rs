@@ -121,7 +121,7 @@ fn encode(id: &GuardId) -> String {
 }
 
 fn decode(row: &Row) -> Result<(GuardId, WriteGuard), SqlError> {
-    let id = parse(&row.get::<String>("id")?).ok_or_else(|| corrupt("ID of a write guard", "not three names"))?;
+    let id = parse(&row.get::<String>("id")?).ok_or_else(|| corrupt("write guard", "not three names"))?;
     Ok((id, WriteGuard { losses: row.get("debt")?, since: row.get("updated_at")? }))
 }
 
