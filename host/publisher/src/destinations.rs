@@ -280,7 +280,7 @@ impl DestinationRegistry {
             origin,
             version: row.map(|row| row.version),
             settings: destination.as_ref().map(Into::into),
-            stored_settings: row.filter(|_| error.is_some()).and_then(|row| redact_settings(&row.document)),
+            stored_settings: error.as_ref().and(row).and_then(|row| redact_settings(&row.document)),
             error,
             missing_secrets: destination.iter().flat_map(|destination| self.missing_secrets(destination)).collect(),
             pending: None,

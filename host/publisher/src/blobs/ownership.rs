@@ -182,9 +182,10 @@ impl Blobs {
             return Ok(standing);
         }
         // The other hosts may reach this database by other URLs.
-        let others = owner.filter(|_| is_here).map(|owner| owner.places).unwrap_or_default();
-        let others = Vec::from_iter(others.into_iter().filter(|other| !places.contains(other)));
-        places.extend(others);
+        if is_here && let Some(owner) = owner {
+            let others = Vec::from_iter(owner.places.into_iter().filter(|other| !places.contains(other)));
+            places.extend(others);
+        }
         places.truncate(PLACES_MAX);
         let renewal = self.env.now().as_millis().max(latest.max(known).saturating_add(1));
         if self.store.is_shared() {
