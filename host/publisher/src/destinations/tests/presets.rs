@@ -83,6 +83,69 @@ fn presets_declare_searches_safe_but_no_request_that_creates_something() {
     }
 }
 
+// HTP-5
+#[test]
+fn presets_tell_harmless_writes_from_similar_ones_that_add_something() {
+    let assignees = r#"{"assignees":["a"]}"#;
+    let task = r#"{"assignees":["a"],"agent_assignment":{}}"#;
+    let github = [
+        ("PATCH /repos/o/r/issues/7", assignees, true),
+        ("PATCH /repos/o/r/issues/7", task, false),
+        ("POST /repos/o/r/issues/7/assignees", assignees, true),
+        ("POST /repos/o/r/issues/7/assignees", task, false),
+        ("POST /repos/o/r/issues/7/labels", r#"["bug"]"#, true),
+        ("POST /repos/o/r/issues/7/comments", "{}", false),
+    ];
+    let google = [
+        ("POST /calendar/v3/freeBusy", r#"{"items":[]}"#, true),
+        ("POST /gmail/v1/users/me/watch", r#"{"topicName":"a"}"#, true),
+        ("POST /gmail/v1/users/me/messages/7/modify", r#"{"addLabelIds":["a"]}"#, true),
+        ("POST /gmail/v1/users/me/messages/batchModify", r#"{"ids":["7"]}"#, true),
+        ("POST /gmail/v1/users/me/messages/send", "{}", false),
+        ("POST /calendar/v3/users/me/calendarList/watch", "{}", false),
+        ("POST /v1/projects/p/databases/d/documents/freeBusy", r#"{"fields":{}}"#, false),
+        ("POST /v1/projects/p/databases/d/documents/users/7/watch", r#"{"fields":{}}"#, false),
+    ];
+    let salesforce = [
+        ("PATCH /services/data/v62.0/sobjects/Case/7", r#"{"Status":"Closed"}"#, true),
+        ("PATCH /services/data/v62.0/sobjects/Case/7", r#"{"Comments":"a"}"#, false),
+        ("PATCH /services/data/v62.0/sobjects/Case/Key__c/7", r#"{"Status":"Closed"}"#, true),
+        ("PATCH /services/data/v62.0/sobjects/Case/Key__c/7", r#"{"comments":"a"}"#, false),
+        ("POST /services/data/v62.0/sobjects/Case/Id", "{}", false),
+    ];
+    let hubspot = [
+        ("POST /crm/v3/objects/contacts/batch/upsert", "{}", true),
+        ("POST /crm/v3/objects/contacts/batch/create", "{}", false),
+        ("POST /crm/v3/objects/contacts/merge", "{}", false),
+    ];
+    let microsoft = [
+        ("POST /me/calendar/getSchedule", "{}", true),
+        ("PATCH /subscriptions/7", "{}", true),
+        ("POST /subscriptions", "{}", false),
+    ];
+    let linear = [
+        ("POST /graphql", r#"{"query":"{ id }"}"#, true),
+        ("POST /graphql", r#"{"query":"mutation { create }"}"#, false),
+    ];
+    for (preset, cases) in [
+        ("github", github.as_slice()),
+        ("github-app", github.as_slice()),
+        ("google", google.as_slice()),
+        ("google-service-account", google.as_slice()),
+        ("salesforce", salesforce.as_slice()),
+        ("hubspot", hubspot.as_slice()),
+        ("microsoft-graph", microsoft.as_slice()),
+        ("linear", linear.as_slice()),
+    ] {
+        let idempotence = ApiPreset::find(preset).unwrap().idempotence();
+        for &(request, body, expected) in cases {
+            let (method, path) = request.split_once(' ').unwrap();
+            let is_safe = idempotence.is_safe(&method.parse().unwrap(), path, body.as_bytes());
+            assert_eq!(is_safe, expected, "{preset}: {request} {body}");
+        }
+    }
+}
+
 #[test]
 fn idempotent_is_a_flag_or_a_list_on_the_command_line() {
     let value = |text| parse_destination_value("idempotent", text);
