@@ -29,8 +29,11 @@ async fn emit(harness: &Harness, id: &str) -> anyhow::Result<String> {
     Ok(due.next_back().and_then(|message| message["id"].as_str()).expect("no message is due").to_owned())
 }
 
+/// Waits until exactly `count` messages have arrived and their outcomes are recorded, so that a kill repeats none.
 async fn wait_for_messages(harness: &Harness, count: usize) -> anyhow::Result<()> {
     wait::until("messages arrive", async || Ok(harness.sink.received().len()), |received| *received == count).await?;
+    harness.settle().await?;
+    assert_eq!(harness.sink.received().len(), count);
     Ok(())
 }
 

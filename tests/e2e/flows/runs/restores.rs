@@ -127,15 +127,17 @@ impl TestEnv {
 }
 
 async fn restored_work_waits_while_new_work_goes_on(method: Method) -> anyhow::Result<()> {
+    // Nothing may become due before the kill, even on a busy machine.
+    const DUE_MS: u64 = 10_000;
     let mut host = Host::start().await?;
     host.env.forebay("lane set sink paused").await?;
-    let soon = Env::system().now() + Duration::from_secs(3);
+    let soon = Env::system().now() + Duration::from_millis(DUE_MS);
     let pending = host.message(None).await?;
     let cancelled = host.message(None).await?;
     let overdue = host.message(Some(soon)).await?;
-    let signalled = host.begin(json!([wait_at_most("resent", 3_000), post("/old/signalled")])).await?;
-    let sleeping = host.begin(json!([sleep(3_000), post("/old/woken")])).await?;
-    host.env.run("timer", json!([timer("later", 3_000, &json!([post("/old/timer")]))])).await?;
+    let signalled = host.begin(json!([wait_at_most("resent", DUE_MS), post("/old/signalled")])).await?;
+    let sleeping = host.begin(json!([sleep(DUE_MS), post("/old/woken")])).await?;
+    host.env.run("timer", json!([timer("later", DUE_MS, &json!([post("/old/timer")]))])).await?;
     host.waiting(&signalled, "wait").await?;
     host.waiting(&sleeping, "sleep").await?;
     let backup = host.back_up().await?;
@@ -144,7 +146,7 @@ async fn restored_work_waits_while_new_work_goes_on(method: Method) -> anyhow::R
     // This run ends after all of the above have become due.
     host.env.forebay("lane set sink open").await?;
     let new = host.message(None).await?;
-    host.run(json!([sleep(3_500), post("/new")])).await?;
+    host.run(json!([sleep(DUE_MS + 500), post("/new")])).await?;
     host.signal("resent", 1).await?;
     host.run(json!([post("/new")])).await?;
     assert_eq!((host.paths(), host.delivered()), (vec!["/new".to_owned(); 2], vec![new.clone()]));
