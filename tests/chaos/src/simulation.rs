@@ -48,7 +48,7 @@ use self::scenario::Scenario;
 use crate::check::{ANSWERED_WRITES, KEPT_KEYS};
 use crate::history::{FaultKind, Feature, now};
 
-/// Number of ordinary seeds in `make test`.
+/// Number of ordinary seeds in `make check`.
 const SEEDS: usize = 4;
 /// Number of seeds with a rewind that may be needed until one loses a step whose request is then made again.
 const REWINDS_MAX: usize = 12;
@@ -66,49 +66,15 @@ fn seeds(condition: impl Fn(&Scenario) -> bool) -> impl Iterator<Item = u64> {
         .filter(move |seed| condition(&Scenario::choose(&mut StdRng::seed_from_u64(*seed))))
 }
 
-/// This is also the entry point of `make simulate`, and of the process of each seed.
-// ADM-1, ADM-3, ADM-5, CLM-3, LAN-1, LAN-4, PRS-2, SCH-6, STP-10, TL-6
+/// Simulates one brief seed. This is also the entry point of `make simulate`, and of the process of each seed.
 #[test]
 fn seeds_break_no_rule() -> anyhow::Result<()> {
     search::serve_job();
     if std::env::var_os("SIMULATE").is_some() {
         return block_on(command());
     }
-    let ordinary = seeds(|scenario| !scenario.lasts_days).take(SEEDS);
-    let summary = block_on(search::search(ordinary, 1))?;
-    println!("{summary}");
-    ensure!(summary.unseen().is_empty(), "the host no longer has the spans or tasks {:?}", summary.unseen());
-    Ok(())
-}
-
-// STP-14, REW-10
-#[test]
-fn request_keeps_its_key_after_a_rewind() -> anyhow::Result<()> {
-    // Other faults and families would multiply the cost of each seed. The ordinary seeds combine them with rewinds.
-    let is_suitable = |scenario: &Scenario| {
-        scenario.rounds == [[FaultKind::Rewind]] && !scenario.lasts_days && !scenario.has_families
-    };
-    for seed in seeds(is_suitable).take(REWINDS_MAX) {
-        if block_on(search::search([seed].into_iter(), 1))?.counts[KEPT_KEYS] > 0 {
-            return Ok(());
-        }
-    }
-    bail!("no seed has repeated a request after a rewind")
-}
-
-// STP-4
-#[test]
-fn api_that_ignores_keys_sees_no_write_twice() -> anyhow::Result<()> {
-    let is_suitable = |scenario: &Scenario| {
-        let is_brief = scenario.is_short() && !scenario.has_families && scenario.rounds.concat().len() <= 2;
-        is_brief && scenario.has_client(Feature::Mail) && scenario.has(FaultKind::Kill)
-    };
-    for seed in seeds(is_suitable).take(HOLDS_MAX) {
-        if block_on(search::search([seed].into_iter(), 1))?.counts[ANSWERED_WRITES] > 0 {
-            return Ok(());
-        }
-    }
-    bail!("no seed has held a write that was carried out")
+    let brief = seeds(|scenario| scenario.is_short() && !scenario.has_families && scenario.rounds.concat().len() >= 2);
+    block_on(search::search(brief.take(1), 1)).map(drop)
 }
 
 /// `make simulate`, which passes its variables in the environment.
@@ -135,6 +101,46 @@ async fn command() -> anyhow::Result<()> {
 
 mod slow {
     use super::*;
+
+    // ADM-1, ADM-3, ADM-5, CLM-3, LAN-1, LAN-4, PRS-2, SCH-6, STP-10, TL-6
+    #[test]
+    fn ordinary_seeds_break_no_rule() -> anyhow::Result<()> {
+        let ordinary = seeds(|scenario| !scenario.lasts_days).take(SEEDS);
+        let summary = block_on(search::search(ordinary, 1))?;
+        println!("{summary}");
+        ensure!(summary.unseen().is_empty(), "the host no longer has the spans or tasks {:?}", summary.unseen());
+        Ok(())
+    }
+
+    // STP-14, REW-10
+    #[test]
+    fn request_keeps_its_key_after_a_rewind() -> anyhow::Result<()> {
+        // Other faults and families would multiply the cost of each seed. The ordinary seeds combine them with rewinds.
+        let is_suitable = |scenario: &Scenario| {
+            scenario.rounds == [[FaultKind::Rewind]] && !scenario.lasts_days && !scenario.has_families
+        };
+        for seed in seeds(is_suitable).take(REWINDS_MAX) {
+            if block_on(search::search([seed].into_iter(), 1))?.counts[KEPT_KEYS] > 0 {
+                return Ok(());
+            }
+        }
+        bail!("no seed has repeated a request after a rewind")
+    }
+
+    // STP-4
+    #[test]
+    fn api_that_ignores_keys_sees_no_write_twice() -> anyhow::Result<()> {
+        let is_suitable = |scenario: &Scenario| {
+            let is_brief = scenario.is_short() && !scenario.has_families && scenario.rounds.concat().len() <= 2;
+            is_brief && scenario.has_client(Feature::Mail) && scenario.has(FaultKind::Kill)
+        };
+        for seed in seeds(is_suitable).take(HOLDS_MAX) {
+            if block_on(search::search([seed].into_iter(), 1))?.counts[ANSWERED_WRITES] > 0 {
+                return Ok(());
+            }
+        }
+        bail!("no seed has held a write that was carried out")
+    }
 
     // CAN-3, LAN-5, RET-1, RET-6, SLP-1
     #[test]

@@ -94,21 +94,17 @@ async fn long_migration_reports_its_progress() -> anyhow::Result<()> {
     Ok(())
 }
 
-mod smoke {
-    use super::*;
-
-    forebay_testkit::on_backends! {
-        [on_sqlite Sqlite, on_mariadb MariaDb, on_mysql MySql, on_postgres Postgres]
-        // COM-2
-        #[tokio::test(flavor = "multi_thread")]
-        #[ignore = "needs node"]
-        async fn database_is_converted_and_finished() -> anyhow::Result<()> {
-            let product = Backend::current().product();
-            let files = read_database(&release::directory("format-0"), product)?;
-            let site = Site::load(product, &files).await?;
-            let report = run(offline(&site, &["doctor"]).arg("--config").arg(&site.deployment.host.config)).await;
-            ensure!(format!("{report:?}").contains("conversion of format 0") && report.is_ok(), "{report:?}");
-            upgrade_and_finish(&site, &files).await
-        }
+forebay_testkit::on_backends! {
+    [on_sqlite Sqlite, on_mariadb MariaDb, on_mysql MySql, on_postgres Postgres]
+    // COM-2
+    #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs node"]
+    async fn database_is_converted_and_finished() -> anyhow::Result<()> {
+        let product = Backend::current().product();
+        let files = read_database(&release::directory("format-0"), product)?;
+        let site = Site::load(product, &files).await?;
+        let report = run(offline(&site, &["doctor"]).arg("--config").arg(&site.deployment.host.config)).await;
+        ensure!(format!("{report:?}").contains("conversion of format 0") && report.is_ok(), "{report:?}");
+        upgrade_and_finish(&site, &files).await
     }
 }

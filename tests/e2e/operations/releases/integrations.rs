@@ -690,16 +690,12 @@ async fn sqlite_database_repeats_no_write_at_its_destination() -> anyhow::Result
     finish_recordings(None, Backend::current().product()).await
 }
 
-mod smoke {
-    use super::*;
-
-    forebay_testkit::on_backends! {
-        [on_sqlite Sqlite, on_mariadb MariaDb, on_mysql MySql, on_postgres Postgres]
-        // COM-2
-        #[tokio::test(flavor = "multi_thread")]
-        async fn database_is_opened_and_finished() -> anyhow::Result<()> {
-            finish_recordings(Backend::current().product(), Backend::current().product()).await
-        }
+forebay_testkit::on_backends! {
+    [on_sqlite Sqlite, on_mariadb MariaDb, on_mysql MySql, on_postgres Postgres]
+    // COM-2
+    #[tokio::test(flavor = "multi_thread")]
+    async fn database_is_opened_and_finished() -> anyhow::Result<()> {
+        finish_recordings(Backend::current().product(), Backend::current().product()).await
     }
 }
 

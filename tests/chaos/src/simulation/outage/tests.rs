@@ -21,14 +21,14 @@ fn runs_outlast_a_hang() -> anyhow::Result<()> {
     simulate(Outage { trouble: Trouble::Hang, seconds: 70, runs: 3, messages: 1, mails: 0 })
 }
 
-// LAN-2, LAN-5, PRG-1, PRG-2
-#[test]
-fn runs_go_on_soon_after_errors() -> anyhow::Result<()> {
-    simulate(Outage { trouble: Trouble::Status(503), seconds: 70, runs: 30, messages: 0, mails: 0 })
-}
-
 mod slow {
     use super::*;
+
+    // LAN-2, LAN-5, PRG-1, PRG-2
+    #[test]
+    fn runs_go_on_soon_after_errors() -> anyhow::Result<()> {
+        simulate(Outage { trouble: Trouble::Status(503), seconds: 70, runs: 30, messages: 0, mails: 0 })
+    }
 
     // LAN-5, PRG-2
     #[test]
