@@ -15,7 +15,7 @@ use crate::deps::{AdminDeps, Services, Stage};
 
 /// How long the result of a store probe is reused.
 const PROBE_CACHE_TTL: Duration = Duration::from_secs(1);
-/// Timeout for reading the stored destinations, and the recorded *rewinds*, in which the database has lost commits.
+/// Timeout for reading the stored destinations and the recorded [`Rewinds`](forebay_api::Rewinds).
 const DESTINATIONS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How much of the result a caller may see.

@@ -1,8 +1,8 @@
 //! Types for rewinds, and for the hold that follows a restore.
 //!
-//! A *rewind* is the loss of the database's latest commits. The *hold* stops the work that it has brought back, or
-//! all work, until an operator releases it, so that nothing is repeated unchecked. `GET /api/v1/stats` returns
-//! [`Rewinds`], and the readiness check reports its [`findings`](Rewinds::findings).
+//! The *hold* stops the work that a [`Rewind`] has brought back, or all work, until an operator releases it, so that
+//! nothing is repeated unchecked. `GET /api/v1/stats` returns [`Rewinds`], and the readiness check reports its
+//! [`findings`](Rewinds::findings).
 
 use forebay_core::health::Finding;
 use forebay_core::model::time::Timestamp;

@@ -21,7 +21,7 @@ pub struct StatsReport {
     #[serde(flatten)]
     pub stats: Stats,
     /// The latest rewinds, and whether work is held.
-    // A rewind is a loss of the database's latest commits. After one, work can be held until an operator releases it.
+    // After a rewind, work can be held until an operator releases it.
     pub rewinds: Rewinds,
     /// Present only with `history=RANGE`.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -1,8 +1,8 @@
 //! `forebay rewind`: shows and acknowledges what the database has lost, and holds or releases work.
 //!
-//! A *rewind* is the loss of the database's latest commits, as after a restore or a failover to a lagging replica.
-//! Hosts then *hold* the work that was unfinished, and refuse the API tokens that existed, so that the operator can first
-//! repeat the cancellations and revocations that were lost. The operator can also hold all other work.
+//! After a [`Rewind`](forebay_api::Rewind), hosts *hold* the work that was unfinished, and refuse the API tokens that
+//! existed, so that the operator can first repeat the cancellations and revocations that were lost. The operator can
+//! also hold all other work.
 
 use clap::Args;
 use forebay_api as api;

@@ -61,8 +61,7 @@ pub(super) async fn run(Arguments { report, exact, pack, host }: Arguments) -> R
     match report {
         None => {
             let query = Query::new("/api/v1/stats").param("exact", exact.then_some(true)).param("pack", pack);
-            // A *rewind*, the loss of commits in a restore or a failover, needs an operator's attention, and so is
-            // printed first.
+            // A rewind needs an operator's attention, and so is printed first.
             client.get(query.as_str()).await?.print(&host, |report: api::StatsReport| {
                 format_table(&report.rewinds.findings()) + &format_stats(&report.stats)
             })

@@ -13,7 +13,7 @@
 //! keeps outgoing messages until they are due, in partitions called *shards*, and the *publisher* sends them.
 //! *Retention* deletes old data.
 //!
-//! If the database loses its latest commits (a *rewind*), `restart` replaces everything from the store onwards.
+//! After a rewind (`docs/design/rewinds.md`), `restart` replaces everything from the store onwards.
 //!
 //! Invariants:
 //! - A failed startup stops the components it has started, in shutdown order, and reports what has failed.

@@ -1,6 +1,5 @@
-//! Restarts the components of a host after a *rewind*, in which the database has lost its latest commits, as when a
-//! lagging replica is promoted (REW-2). The store notices that by its *witness*, the numbers of the commits it has
-//! seen.
+//! Restarts the components of a host after a rewind (`docs/design/rewinds.md`, REW-2). The store notices one by its
+//! *witness*, the numbers of the commits it has seen.
 //!
 //! Any component may hold something that it derived from the lost commits, so all of them are replaced. The process
 //! keeps only its listening sockets, in which connections wait meanwhile, and its host ID, which lets it take its

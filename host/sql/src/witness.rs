@@ -1,6 +1,5 @@
-//! Detects a *rewind*: the loss of the database's latest commits, as when a lagging replica is promoted or a backup is
-//! restored. Such a database hands out the same lease epochs, sequence numbers and versions a second time, so whatever
-//! a host has cached about them is wrong.
+//! Detects a rewind (`docs/design/rewinds.md`). After one, a database hands out the same lease epochs, sequence numbers
+//! and versions a second time, so whatever a host has cached about them is wrong.
 //!
 //! Only a value that nobody else advances can reveal a rewind. Each open store is therefore a *writer* with a random
 //! ID, and each of its write connections has a *slot*: a row in `commit_witness`, to which every commit writes its

@@ -64,7 +64,7 @@ impl ResourceCache {
 
     /// Returns `true` if a stored token must be refused until an operator has reviewed it (REW-9).
     ///
-    /// A *rewind*, the loss of the database's latest commits, brings back the tokens that those have revoked.
+    /// A rewind (`docs/design/rewinds.md`) brings back the tokens that the lost commits have revoked.
     pub fn is_token_suspended(&self, presented: &PresentedToken) -> bool {
         self.get(&presented.key).is_some_and(|token| self.ask_rewinds(|record| record.suspends(&token.resource)))
     }

@@ -392,7 +392,7 @@ impl Shard {
 
     /// Rejects a local index that was derived from commits which the database has lost (REW-3).
     ///
-    /// That is called a *rewind*, and happens for example when a lagging replica is promoted.
+    /// That happens in a rewind (`docs/design/rewinds.md`).
     ///
     /// The index's *witness* identifies those commits. A checkpoint needs no such check, because the commit that
     /// recorded it is later than those that it was derived from, and would have been lost with them.

@@ -204,7 +204,7 @@ pub(super) fn gate_applies(gate: &api::GateStatus, entry: &MessageEntry) -> bool
 /// Diagnoses an operator's hold on all work, a tenant that is not active, or a timer of a pack that the tenant has
 /// lost.
 ///
-/// A *hold* stops all work, or the work that a *rewind*, the loss of the database's latest commits, has brought back.
+/// A *hold* stops all work, or the work that a [`Rewind`](forebay_api::Rewind) has brought back.
 fn diagnose_hold_or_tenant(deps: &AdminDeps, entry: &MessageEntry) -> Option<Diagnosis> {
     if entry.eligible_at == forebay_store::AFTER_RELEASE {
         let explanation = "The database has lost commits, which may have sent or cancelled this message.".to_owned();

@@ -110,8 +110,7 @@ async fn metrics(State(deps): Deps) -> Response {
         }
         Ok(Err(_)) | Err(_) => counter!(STATS_FAILURES).increment(1),
     }
-    // A *rewind* is a loss of the database's latest commits, as when a lagging replica is promoted. It is *open* until
-    // an operator acknowledges it, and the operator can *hold* all work meanwhile.
+    // A rewind is *open* until an operator acknowledges it, and the operator can *hold* all work meanwhile.
     match tokio::time::timeout(PROBE_TIMEOUT, deps.store.rewinds().list()).await {
         Ok(Ok(rewinds)) => {
             let (since, until) = api::Rewind::span(rewinds.open()).unwrap_or_default();

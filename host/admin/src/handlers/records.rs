@@ -124,8 +124,8 @@ async fn changes(
     // An unknown tenant must be an error, because the reader would take its empty feed for an exact copy.
     deps.synced_services().await?.check_tenant(&tenant)?;
     let prefix = RecordId { tenant, pack, kind: RecordKind::Shared, key: prefix };
-    // The store refuses a cursor from before a *rewind*, in which the database has lost its latest commits, because the
-    // reader's copy may contain changes that no longer exist.
+    // The store refuses a cursor from before a rewind, because the reader's copy may contain changes that no longer
+    // exist.
     deps.store.records().changes(&prefix, cursor, limit).await?.map(Json).ok_or_else(|| {
         let message = "the cursor is too old, precedes a rewind, or is that of another tenant, pack or prefix: start again \
                        without it, and replace your copy";

@@ -1,8 +1,7 @@
 //! `PATCH /api/v1/rewinds`, with which an operator recovers from a rewind.
 //!
-//! A *rewind* is the loss of the database's latest commits, as when a backup is restored or a lagging replica is
-//! promoted. The operator acknowledges it here, and releases the *hold* on the work that it has brought
-//! back, or holds all work in the meantime. `GET /api/v1/stats` shows both.
+//! The operator acknowledges a [`Rewind`](forebay_api::Rewind) here, and releases the *hold* on the work that it has
+//! brought back, or holds all work in the meantime. `GET /api/v1/stats` shows both.
 
 use axum::Json;
 use axum::extract::State;

@@ -1,7 +1,7 @@
 //! Statistics: counts by state, traffic over time and the progress of retention.
 //!
-//! `GET /api/v1/stats` always returns the counts and the rewinds (losses of the database's latest commits). The other
-//! parts cost further queries, so a client has to ask for them.
+//! `GET /api/v1/stats` always returns the counts and the [`Rewinds`](forebay_api::Rewinds). The other parts cost
+//! further queries, so a client has to ask for them.
 
 use std::collections::BTreeMap;
 

@@ -374,8 +374,8 @@ fn format_activation(activation: &api::Activation) -> String {
 
 /// Formats which waiting work an activation has moved, and why the rest stays. Each line begins with a line break.
 ///
-/// An activation moves the runs and timers that have not started. A *rewind* is a loss of the database's latest
-/// commits, so a run from before one may have started although the database does not show that.
+/// An activation moves the runs and timers that have not started. A run from before a [`Rewind`](forebay_api::Rewind)
+/// may have started although the database does not show that.
 fn format_moved(pack: &PackName, active: GenerationNumber, runs: &api::MovedRuns) -> String {
     if *runs == api::MovedRuns::default() {
         return String::new();

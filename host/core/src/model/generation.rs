@@ -99,8 +99,7 @@ pub enum StayReason {
     /// It is a child or a child's successor, and its parent's code relies on its input and result.
     Child,
     /// It is from before a rewind that nobody has acknowledged, and so may have written already.
-    // A rewind is the loss of the database's latest commits. The run may have started in those, so that it only looks
-    // as if it had not.
+    // The run may have started in the commits that a rewind has lost, so that it only looks as if it had not.
     Rewind,
     /// The active generation lacks its flow or route, or has other keys, ordering or use of state for that route.
     Incompatible,

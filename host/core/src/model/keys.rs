@@ -1,8 +1,8 @@
 //! The idempotency keys of a run's requests and messages, by which a receiver recognizes a repetition (STP-14).
 //!
 //! A key is a hash of the run's identity, of what is sent, and of how often the run has sent the same before. It
-//! depends on no time, ID or step number. It therefore survives a *rewind*, in which the database loses its latest
-//! commits, so that the run executes again and may start parallel steps in another order.
+//! depends on no time, ID or step number. It therefore survives a rewind (`docs/design/rewinds.md`), after which the
+//! run executes again and may start parallel steps in another order.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,6 +1,6 @@
 //! Tells the work that a database contained after a rewind from the work that has been added since (REW-10).
 //!
-//! A *rewind* is the loss of the database's latest commits. Those may have carried out or cancelled whatever is
+//! The commits that a rewind (`docs/design/rewinds.md`) has lost may have carried out or cancelled whatever is
 //! unfinished in the restored data, so hosts hold it until an operator releases it. Marking each row would take a
 //! transaction of any size. The record of the rewind has a [`RestoredWork`] instead, with which a host checks each row
 //! that it is about to act on.

@@ -34,7 +34,7 @@ pub const TENANT_KIND: &str = "tenant";
 pub const CREDENTIAL_KIND: &str = "credential";
 /// Resource kind of API tokens.
 pub const TOKEN_KIND: &str = "token";
-/// Kind and name of the resource that records *rewinds*, in which the database has lost its latest commits.
+/// Kind and name of the resource that records rewinds (`docs/design/rewinds.md`).
 pub const REWINDS_KIND: &str = "rewinds";
 
 const PAGE_ROWS: u32 = 1_000;
@@ -291,9 +291,9 @@ impl Resources<'_> {
 
     /// Returns the changes after version `after`. With 0, returns all resources.
     ///
-    /// The caller caches the result, and versions are used again if the database loses commits (a *rewind*). Any change
-    /// is therefore read *witnessed*, which means that the host notices if what it has read is lost. That costs a write
-    /// transaction on a server, so a plain read first checks whether anything has changed.
+    /// The caller caches the result, and versions are used again after a rewind. Any change is therefore read
+    /// *witnessed*, which means that the host notices if what it has read is lost. That costs a write transaction on a
+    /// server, so a plain read first checks whether anything has changed.
     ///
     /// After a rewind, all work can be on *hold* until an operator releases it. That is stored in a resource too. If
     /// the hold has begun or ended, this applies it to [`Tenants::directory`](crate::handles::Tenants::directory).

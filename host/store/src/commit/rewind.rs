@@ -1,9 +1,9 @@
 //! Rewinds: what a store does about a database that has gone back in time (REW-1 to REW-4).
 //!
-//! A *rewind* is the loss of the latest commits, as when a lagging replica is promoted. Each open store is a *writer*
-//! that numbers its commits, and its *witness* is the latest of those numbers. `forebay_sql::witness` stops the writes
-//! if the database lacks them. The store is then of no more use, and neither is anything that was derived from it, so
-//! the server drops all of that and opens a new store.
+//! `docs/design/rewinds.md` has the design. Each open store is a *writer* that numbers its commits, and its *witness*
+//! is the latest of those numbers. `forebay_sql::witness` stops the writes if the database lacks them. The store is
+//! then of no more use, and neither is anything that was derived from it, so the server drops all of that and opens a
+//! new store.
 //!
 //! This module checks the witnesses of earlier stores, keeps the current one in a file, and commits *beats*: small
 //! regular writes that advance the witness and record when the writer was last alive.

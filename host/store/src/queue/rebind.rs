@@ -46,9 +46,8 @@ row_struct! {
 /// What decides whether the runs of one outdated generation move.
 struct Rule {
     target: Target,
-    /// When the latest rewind that no operator has acknowledged was noticed. In a *rewind*, the database loses its
-    /// latest commits. A run from before it may look unstarted although it has made writes, and other code might not
-    /// repeat those with the same idempotency keys.
+    /// When the latest rewind that no operator has acknowledged was noticed. A run from before it may look unstarted
+    /// although it has made writes, and other code might not repeat those with the same idempotency keys.
     rewound_until: Option<Timestamp>,
 }
 

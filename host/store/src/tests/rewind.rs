@@ -1,4 +1,4 @@
-//! Tests of rewinds, in which the database loses its latest commits.
+//! Tests of rewinds (`docs/design/rewinds.md`).
 //!
 //! A host notices a rewind by its *witness*, the numbers of its own latest commits. The tests simulate the loss by
 //! moving a witness back, which is all that a store can see of it.

@@ -1,8 +1,8 @@
 //! The record of rewinds and of the hold, and the interval that a rewind may have lost (REW-6 to REW-10).
 //!
-//! A *rewind* is the loss of the database's latest commits. A host notices it by its *witness*, the numbers of its own
-//! latest commits. The record tells operators in which interval events may have been lost, so that they can have them
-//! resent. It also says which work is on *hold* until an operator releases it, and which tokens and links are refused.
+//! A host notices a [rewind](super) by its *witness*, the numbers of its own latest commits. The record tells operators
+//! in which interval events may have been lost, so that they can have them resent. It also says which work is on *hold*
+//! until an operator releases it, and which tokens and links are refused.
 //!
 //! The record is one row of `resource`, the table of runtime configuration that every host already follows, so it needs
 //! no poll of its own.

@@ -4,8 +4,8 @@
 //! There is no log. Each record has the number of its last change, and a deleted one leaves a tombstone that has one. A
 //! reader therefore gets each key's latest value, and can start from nothing at any time.
 //!
-//! Tombstones are *pruned* after a while. A *rewind* is the loss of the database's latest commits, as in a failover or
-//! a restore. It can bring back an earlier value at a number that a reader has already passed.
+//! Tombstones are *pruned* after a while. A rewind (`docs/design/rewinds.md`) can bring back an earlier value at a
+//! number that a reader has already passed.
 //!
 //! Invariants:
 //! - Numbers are given out under the owner's lock, so they become visible in their order.

@@ -147,7 +147,7 @@ impl Inspection {
         self.findings.push(counters::finding(&counters::counter_mismatches(connection).await?));
         let stored: Vec<Timestamp> = connection.query_all(watchdog::newest_rows()).await?;
         self.findings.extend(check_stored_times(stored.into_iter().max(), env.now()));
-        // This reports what hosts have recorded about *rewinds*, in which the database has lost its latest commits.
+        // This reports what hosts have recorded about rewinds.
         self.findings.extend(crate::commit::rewind::record::load(connection).await?.findings());
         self.destinations = destinations::load_all(connection, None).await?;
         Ok(())
