@@ -49,6 +49,9 @@ const JOURNAL_SUFFIXES: [&str; 3] = ["-wal", "-shm", "-journal"];
 const DIRECTORY_MODE: u32 = 0o700;
 const FILE_MODE: u32 = 0o600;
 
+const SQLITE_CORRUPT: i64 = 11;
+const SQLITE_NOTADB: i64 = 26;
+
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Gives the restored store a new identity.
@@ -278,8 +281,15 @@ async fn verified_copy(
     directory: &Path,
     progress: fn(CopyProgress),
 ) -> Result<(NamedTempFile, SqliteConnection), SqlError> {
-    let sql_error =
-        |error: sqlx::Error| failure(source, format!("cannot be copied to {}: {error}", directory.display()));
+    let sql_error = |error: sqlx::Error| {
+        let code = error.as_database_error().and_then(|error| error.code()?.parse::<i64>().ok());
+        // The low byte of an extended result code is the primary code.
+        match code.map(|code| code & 0xff) {
+            Some(SQLITE_NOTADB) => failure(source, "is not a Forebay database"),
+            Some(SQLITE_CORRUPT) => failure(source, "is corrupt or truncated"),
+            _ => failure(source, format!("cannot be copied to {}: {error}", directory.display())),
+        }
+    };
     if !fs::metadata(source).map_err(|error| failure(source, error))?.is_file() {
         return Err(failure(source, "is not a regular file"));
     }

@@ -140,9 +140,12 @@ async fn refused_commands_change_nothing() -> anyhow::Result<()> {
 
     let (bad, bytes) = (harness.deployment.path().join("bad"), fs::read(&backup)?);
     assert_refused("restore", &data, &bad, "No such file").await;
-    for (contents, reason) in
-        [(&[][..], "not a Forebay database"), (&bytes[1..], "damaged"), (&bytes[..bytes.len() / 2], "malformed")]
-    {
+    for (contents, reason) in [
+        (&[][..], "not a Forebay database"),
+        (&b"some text"[..], "bad: is not a Forebay database"),
+        (&bytes[1..], "damaged"),
+        (&bytes[..bytes.len() / 2], "bad: is corrupt or truncated"),
+    ] {
         fs::write(&bad, contents)?;
         assert_refused("restore", &data, &bad, reason).await;
     }
