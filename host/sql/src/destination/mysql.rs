@@ -10,6 +10,7 @@
 //! tenant.
 
 mod connection;
+mod derived;
 mod dry_run;
 mod errors;
 mod inference;

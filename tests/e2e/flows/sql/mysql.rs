@@ -64,6 +64,13 @@ async fn digits_are_not_taken_for_the_index_of_a_member() -> anyhow::Result<()> 
         "set": {"sql": "UPDATE choice SET many = :many, one = COALESCE(:one, one) WHERE name = :name", "types": types},
         "own": {"sql": "INSERT INTO choice (one) VALUES (:tenant)"},
         "read": {"sql": "SELECT c.one FROM choice AS c WHERE c.one = :tenant"},
+        "derived": {"sql": "INSERT INTO choice (one) SELECT d.v FROM (SELECT :tenant AS v) AS d"},
+        "renamed": {"sql": "SELECT d.v FROM (SELECT one AS v FROM choice) AS d WHERE d.v = :tenant"},
+        "listed": {
+            "sql": "INSERT INTO choice (name, one) SELECT j.n, j.v FROM JSON_TABLE(
+                        :rows, '$[*]' COLUMNS (n varchar(9) PATH '$.n', v varchar(9) PATH '$.v')) AS j",
+            "types": {"rows": "json"},
+        },
     });
     assert_eq!(host.define(statements).await?, json!([]));
     let row = json!({"name": "1", "one": "2", "many": "x,y"});
@@ -78,10 +85,16 @@ async fn digits_are_not_taken_for_the_index_of_a_member() -> anyhow::Result<()> 
         }
     }
     env.forebay("tenant create 1").await?;
-    let event = env.send_to("1", json!({"key": "k", "ops": [execute("own", "{}"), query("read", "{}")]})).await?;
-    let results = env.results(&event).await?;
-    assert!(results.iter().all(|result| result.starts_with("422")), "{results:?}");
+    let listed = |member: &str| execute("listed", json!({"rows": [{"n": "1", "v": member}]}));
+    let ops =
+        [execute("own", "{}"), query("read", "{}"), execute("derived", "{}"), query("renamed", "{}"), listed("1")];
+    for op in ops {
+        let event = env.send_to("1", json!({"key": "k", "ops": [op]})).await?;
+        let result = env.results(&event).await?.remove(0);
+        assert!(result.starts_with("422") && result.contains("ENUM"), "{op}: {result}");
+    }
     assert_eq!(database::query(&host.url, "SELECT CONCAT_WS(' ', name, one, many) FROM choice")?, ["1 2 x,y"]);
+    assert_eq!(env.run("k", json!([listed("b")])).await?, [r#"200 {"rows":[],"count":1}"#]);
     Ok(())
 }
 

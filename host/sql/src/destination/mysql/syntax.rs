@@ -83,6 +83,11 @@ pub(super) fn starts_with(tokens: Tokens<'_>, words: &[&str]) -> bool {
     tokens.first().is_some_and(|first| first.is(words))
 }
 
+/// Returns `true` if the token before `index` is one of `words`.
+pub(super) fn follows(tokens: Tokens<'_>, index: usize, words: &[&str]) -> bool {
+    tokens[..index].last().is_some_and(|token| token.is(words))
+}
+
 /// Returns the tokens after the first.
 pub(super) fn tail(tokens: Tokens<'_>) -> Tokens<'_> {
     tokens.get(1..).unwrap_or_default()
@@ -95,13 +100,13 @@ pub(super) fn split<'a>(tokens: Tokens<'a>, words: &[&str]) -> (Tokens<'a>, Toke
 }
 
 /// Splits at the commas outside parentheses.
-fn list(tokens: Tokens<'_>) -> Vec<Tokens<'_>> {
+pub(super) fn list(tokens: Tokens<'_>) -> Vec<Tokens<'_>> {
     let items = tokens.split(|token| token.depth == tokens[0].depth && token.is(&[","]));
     items.filter(|item| !item.is_empty()).collect()
 }
 
 /// Returns what is inside the first parentheses, and what follows them.
-fn parenthesized(tokens: Tokens<'_>) -> (Tokens<'_>, Tokens<'_>) {
+pub(super) fn parenthesized(tokens: Tokens<'_>) -> (Tokens<'_>, Tokens<'_>) {
     let (opened, closed) = split(split(tokens, &["("]).1, &[")"]);
     (tail(opened), tail(closed))
 }
@@ -185,7 +190,7 @@ impl<'a> Insert<'a> {
 }
 
 /// Returns the expressions that a query selects. A union has several rows of them.
-fn selected_rows(mut query: Tokens<'_>) -> Vec<Vec<Tokens<'_>>> {
+pub(super) fn selected_rows(mut query: Tokens<'_>) -> Vec<Vec<Tokens<'_>>> {
     let mut rows = Vec::new();
     while !query.is_empty() {
         let (mut part, rest) = split(query, &["UNION"]);
