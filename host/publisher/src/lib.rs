@@ -130,6 +130,8 @@ pub struct PublishOptions {
     pub blobs: Option<Arc<Blobs>>,
     /// The receiver that takes the place of the `hosts` of packs, on a development host.
     pub stand_in: Option<StandIn>,
+    /// Tells this host's lost writes from those of the others. Unlike its ID, this outlasts a restart.
+    pub host_key: u64,
 }
 
 /// Current resource usage of the publisher.
@@ -242,7 +244,7 @@ impl Publisher {
             engine: Arc::new(Engine {
                 aborts: Aborts::new(store.clone()),
                 backoffs: BackoffWriter::new(store.clone()),
-                write_guards: WriteGuards::new(store.clone()),
+                write_guards: WriteGuards::new(store.clone(), options.host_key),
                 outcomes: OutcomeRecorder::new(store.clone()),
                 service_log: Arc::new(ServiceLog::new(Arc::clone(&env.clock), in_flight_limits)),
                 store,

@@ -120,8 +120,8 @@ impl Engine {
         if self.risky_writes.is_closed() {
             return Decision::Withhold(STOPPING);
         }
-        let id = guard_id(claim, &request);
-        match self.write_guards.pass(&id, now) {
+        let (passage, id) = self.write_guards.pass(&guard_id(claim, &request), now);
+        match passage {
             Passage::Open => Decision::Send(None),
             Passage::Trial => Decision::Send(Some(self.write_guards.ticket(id, GuardTicket::Trial))),
             Passage::Check(wait) => Decision::Check(self.write_guards.ticket(id, GuardTicket::Check), wait),
@@ -169,11 +169,10 @@ impl Engine {
         match (&report.result, is_up(&report.result)) {
             (_, Some(is_up)) if !request.is_risky => self.write_guards.observe(&id, Witness::SafeRequest, is_up),
             (AttemptResult::Unknown { .. }, _) => match trial {
-                // It has counted as lost since it was granted.
-                Some(trial) => trial.spend(),
+                Some(trial) => self.write_guards.lose_trial(&id, trial, period.end),
                 None => {
                     let has_room = request.origin.is_none() || self.write_guards.has_room(&id, ORIGINS_MAX);
-                    if has_room && self.write_guards.record(id, GuardEvent::Lost { sent_at: period.start }, period.end)
+                    if has_room && self.write_guards.record(&id, GuardEvent::Lost { sent_at: period.start }, period.end)
                     {
                         tracing::warn!("writes keep ending uncertain; withholding further ones until one succeeds");
                     }
@@ -181,7 +180,7 @@ impl Engine {
             },
             (AttemptResult::Accepted(_), Some(true)) => {
                 let sent_at = trial.is_none().then_some(period.start);
-                self.write_guards.record(id, GuardEvent::Answered { sent_at }, period.end);
+                self.write_guards.record(&id, GuardEvent::Answered { sent_at }, period.end);
             }
             _ => {}
         }

@@ -35,6 +35,7 @@ pub fn options(in_flight_max: usize) -> PublishOptions {
         tenant_connections_max: 256,
         blobs: None,
         stand_in: None,
+        host_key: 0,
     }
 }
 

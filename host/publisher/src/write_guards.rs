@@ -24,10 +24,13 @@ use super::store_retry::StoreRetry;
 
 /// The most changes in one transaction.
 const CHANGES_PER_CALL_MAX: usize = 256;
+/// The most guards that a server outside the base URL has on average: the common one, and those of hosts.
+const GUARDS_PER_SERVER_MAX: usize = 16;
 
 /// The write guards of all tenants and destinations.
 pub struct WriteGuards {
     store: Store,
+    host_key: u64,
     runtime: Handle,
     state: Mutex<State>,
     /// Held from the start of a read or write until its result is in `state`, so that no older result replaces it.
@@ -39,7 +42,7 @@ pub struct WriteGuards {
 struct State {
     /// The stored guards, with `unstored` applied. Has no entry for a server whose writes succeed.
     guards: BTreeMap<GuardId, (WriteGuard, GuardWatch)>,
-    /// A task is storing them unless there are none. An attempt adds at most one, and none starts while the store fails.
+    /// A task is storing them unless there are none. An attempt adds at most two, and none starts while the store fails.
     unstored: Vec<GuardChange>,
 }
 
@@ -48,9 +51,13 @@ impl State {
         self.guards.get(id).map(|(guard, _)| *guard)
     }
 
-    fn of_lane(&self, tenant: &TenantName, destination: &DestinationName) -> impl Iterator<Item = WriteGuard> {
+    fn of_lane(
+        &self,
+        tenant: &TenantName,
+        destination: &DestinationName,
+    ) -> impl Iterator<Item = (&GuardId, WriteGuard)> {
         let id = |server| GuardId { tenant: tenant.clone(), destination: destination.clone(), server };
-        self.guards.range(id(0)..=id(u64::MAX)).map(|(_, (guard, _))| *guard)
+        self.guards.range(id(0)..=id(u64::MAX)).map(|(id, (guard, _))| (id, *guard))
     }
 
     fn set(&mut self, id: GuardId, guard: Option<WriteGuard>) {
@@ -109,11 +116,12 @@ impl Drop for Ticket {
 }
 
 impl WriteGuards {
-    /// Creates an empty copy, on the current tokio runtime.
-    pub fn new(store: Store) -> Arc<Self> {
+    /// Creates an empty copy, on the current tokio runtime. See [`PublishOptions::host_key`](crate::PublishOptions::host_key).
+    pub fn new(store: Store, host_key: u64) -> Arc<Self> {
         let exchange = tokio::sync::Mutex::default();
         Arc::new(Self {
             store,
+            host_key,
             runtime: Handle::current(),
             state: Mutex::default(),
             exchange,
@@ -139,23 +147,34 @@ impl WriteGuards {
     pub(super) fn any_is_closed(&self, tenant: &TenantName, destination: &DestinationName, now: Timestamp) -> bool {
         let state = self.state.lock();
         !state.guards.is_empty()
-            && state.of_lane(tenant, destination).any(|guard| guard.is_closed() && !guard.has_lapsed(now))
+            && state.of_lane(tenant, destination).any(|(_, guard)| guard.is_closed() && !guard.has_lapsed(now))
     }
 
-    /// Returns `true` if `id` has a guard, or its tenant and destination have fewer than `guards_max`.
+    /// Returns `true` if `id` has a guard, or its tenant and destination have fewer than `guards_max` common ones.
+    ///
+    /// The hosts' own guards can outlast those, and so have a bound too.
     pub(super) fn has_room(&self, id: &GuardId, guards_max: usize) -> bool {
         let state = self.state.lock();
-        state.guards.contains_key(id) || state.of_lane(&id.tenant, &id.destination).count() < guards_max
+        let guards = || state.of_lane(&id.tenant, &id.destination);
+        state.guards.contains_key(id)
+            || state.guards.contains_key(&id.of_host(self.host_key))
+            || (guards().filter(|(id, _)| !id.is_of_host()).count() < guards_max
+                && guards().count() < guards_max * GUARDS_PER_SERVER_MAX)
     }
 
-    /// Decides about a write, and asks the store for a trial if one is due.
-    pub(super) fn pass(self: &Arc<Self>, id: &GuardId, now: Timestamp) -> Passage {
+    /// Decides about a write, and asks the store for a trial if one is due. Also returns the guard that has decided.
+    pub(super) fn pass(self: &Arc<Self>, id: &GuardId, now: Timestamp) -> (Passage, GuardId) {
         let mut state = self.state.lock();
-        let passage = state.guards.get_mut(id).map_or(Passage::Open, |(guard, watch)| watch.pass(*guard, now));
-        if let Passage::Ask(event, _) = passage {
-            self.push(&mut state, GuardChange { id: id.clone(), event, now });
+        for id in self.with_own(id) {
+            let passage = state.guards.get_mut(&id).map_or(Passage::Open, |(guard, watch)| watch.pass(*guard, now));
+            if let Passage::Ask(event, _) = passage {
+                self.push(&mut state, GuardChange { id: id.clone(), event, now });
+            }
+            if passage != Passage::Open {
+                return (passage, id);
+            }
         }
-        passage
+        (Passage::Open, id.clone())
     }
 
     /// Wraps the right that [`Self::pass`] has given.
@@ -163,8 +182,42 @@ impl WriteGuards {
         Ticket { guards: Arc::clone(self), id, unspent: Some(ticket) }
     }
 
-    /// Applies the end of a write. Returns `true` if that has closed its guard.
-    pub(super) fn record(self: &Arc<Self>, id: GuardId, event: GuardEvent, now: Timestamp) -> bool {
+    /// Applies the end of a write. Returns `true` if that has closed a guard.
+    pub(super) fn record(self: &Arc<Self>, id: &GuardId, event: GuardEvent, now: Timestamp) -> bool {
+        self.with_own(id).map(|id| self.apply(id, event, now)).contains(&true)
+    }
+
+    /// Records the loss of a write to `id` that was a `trial`. The guard that has granted it has counted it since then.
+    pub(super) fn lose_trial(self: &Arc<Self>, id: &GuardId, trial: Ticket, now: Timestamp) {
+        if trial.id == *id {
+            self.apply(id.of_host(self.host_key), GuardEvent::LostCommonTrial, now);
+        }
+        trial.spend();
+    }
+
+    /// See [`GuardWatch::observe`].
+    pub(super) fn observe(&self, id: &GuardId, witness: Witness, is_up: bool) {
+        let mut state = self.state.lock();
+        for id in self.with_own(id) {
+            if let Some((_, watch)) = state.guards.get_mut(&id) {
+                watch.observe(witness, is_up);
+            }
+        }
+    }
+
+    /// Waits until all changes are stored, or never can be.
+    pub(super) async fn drain(&self) {
+        self.task.close();
+        self.task.wait().await;
+    }
+
+    /// Returns the common guard `id`, and then this host's own.
+    fn with_own(&self, id: &GuardId) -> [GuardId; 2] {
+        [id.clone(), id.of_host(self.host_key)]
+    }
+
+    /// Changes one guard. Returns `true` if that has closed it.
+    fn apply(self: &Arc<Self>, id: GuardId, event: GuardEvent, now: Timestamp) -> bool {
         let mut state = self.state.lock();
         let before = state.guard(&id);
         let after = event.apply(before, now);
@@ -173,19 +226,6 @@ impl WriteGuards {
             self.push(&mut state, GuardChange { id, event, now });
         }
         after.is_some_and(WriteGuard::is_closed) && !before.is_some_and(WriteGuard::is_closed)
-    }
-
-    /// See [`GuardWatch::observe`].
-    pub(super) fn observe(&self, id: &GuardId, witness: Witness, is_up: bool) {
-        if let Some((_, watch)) = self.state.lock().guards.get_mut(id) {
-            watch.observe(witness, is_up);
-        }
-    }
-
-    /// Waits until all changes are stored, or never can be.
-    pub(super) async fn drain(&self) {
-        self.task.close();
-        self.task.wait().await;
     }
 
     fn push(self: &Arc<Self>, state: &mut State, change: GuardChange) {
@@ -240,7 +280,7 @@ mod tests {
     #[tokio::test]
     async fn hosts_share_the_losses_the_trials_and_the_recovery() {
         let fixture = Fixture::new().await;
-        let hosts = [(); 6].map(|()| WriteGuards::new(fixture.store.clone()));
+        let hosts = [1, 2, 3, 4, 5, 6].map(|key| WriteGuards::new(fixture.store.clone(), key));
         let id = GuardId { tenant: tenant(), destination: "api".parse().unwrap(), server: 7 };
         let now = START + Duration::from_secs(1);
         let pass_on_all = async || {
@@ -250,14 +290,48 @@ mod tests {
             for host in &hosts {
                 host.reload().await.unwrap();
             }
-            hosts.each_ref().map(|host| host.pass(&id, now))
+            hosts.each_ref().map(|host| host.pass(&id, now).0)
         };
         for host in &hosts[1..] {
-            assert!(!host.record(id.clone(), GuardEvent::Lost { sent_at: START }, START));
+            assert!(!host.record(&id, GuardEvent::Lost { sent_at: START }, START));
         }
         assert!(pass_on_all().await.iter().all(|passage| matches!(passage, Passage::Ask(..))));
         assert_eq!(pass_on_all().await.iter().filter(|passage| **passage == Passage::Trial).count(), 1);
-        hosts[0].record(id.clone(), GuardEvent::Answered { sent_at: None }, now);
+        hosts[0].record(&id, GuardEvent::Answered { sent_at: None }, now);
         assert_eq!(pass_on_all().await, [Passage::Open; 6]);
+    }
+
+    // LAN-10
+    #[tokio::test]
+    async fn successes_of_another_host_let_no_further_writes_be_lost() {
+        let fixture = Fixture::new().await;
+        let start = |key| WriteGuards::new(fixture.store.clone(), key);
+        let id = GuardId { tenant: tenant(), destination: "api".parse().unwrap(), server: 7 };
+        let healthy = start(1);
+        let mut lost = 0;
+        for minute in 0..60 {
+            let now = START + Duration::from_secs(60 * minute);
+            // It restarts every minute.
+            let failing = start(2);
+            failing.reload().await.unwrap();
+            failing.observe(&id, Witness::Check, true);
+            for _ in 0..2 {
+                match failing.pass(&id, now) {
+                    (Passage::Open, _) => _ = failing.record(&id, GuardEvent::Lost { sent_at: now }, now),
+                    (Passage::Trial, guard) => failing.lose_trial(&id, failing.ticket(guard, GuardTicket::Trial), now),
+                    _ => {
+                        failing.drain().await;
+                        continue;
+                    }
+                }
+                lost += 1;
+            }
+            failing.drain().await;
+            healthy.reload().await.unwrap();
+            assert_eq!(healthy.pass(&id, now).0, Passage::Open);
+            healthy.record(&id, GuardEvent::Answered { sent_at: Some(now) }, now);
+            healthy.drain().await;
+        }
+        assert!((10..=20).contains(&lost), "{lost}");
     }
 }

@@ -7,10 +7,11 @@
 use std::fs::{DirBuilder, File};
 use std::io::{ErrorKind, Write};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use forebay_core::health::Finding;
+use forebay_core::model::ids::HostId;
 
 use super::LaunchOptions;
 
@@ -204,4 +205,16 @@ pub(super) fn check_leftovers(data: &Path) -> Option<Finding> {
         "mount the correct disk or restore the database from a backup; to start with an empty store, move {leftovers} \
          elsewhere"
     )))
+}
+
+/// Returns a number that differs between hosts, and stays the same while one keeps its data directory.
+///
+/// It comes from that directory's inode and creation time. Without such a time, each `start` has a key of its own.
+pub(super) fn host_key(data: &Path, start: HostId) -> u64 {
+    let created = std::fs::metadata(data).and_then(|metadata| Ok((metadata.created()?, metadata.ino())));
+    let key = created.ok().and_then(|(time, inode)| {
+        let age = time.duration_since(std::time::UNIX_EPOCH).ok()?;
+        Some(((age.as_secs() << 30) | u64::from(age.subsec_nanos())) ^ inode)
+    });
+    key.unwrap_or_else(|| u64::from_be_bytes(std::array::from_fn(|index| start.as_bytes()[8 + index])))
 }

@@ -137,7 +137,12 @@ fn guest_budget(config: &Config) -> u64 {
     }
 }
 
-pub(super) fn publish(config: &Config, deny_addresses: [SocketAddr; 2], blobs: Arc<Blobs>) -> PublishOptions {
+pub(super) fn publish(
+    config: &Config,
+    deny_addresses: [SocketAddr; 2],
+    blobs: Arc<Blobs>,
+    host_key: u64,
+) -> PublishOptions {
     let affordable = usize::try_from(env::memory_limit() / RESPONSE_MEMORY_DIVISOR).unwrap_or(usize::MAX);
     PublishOptions {
         in_flight_max: ConnectionLimits::current(config).in_flight,
@@ -148,6 +153,7 @@ pub(super) fn publish(config: &Config, deny_addresses: [SocketAddr; 2], blobs: A
         tenant_connections_max: ConnectionLimits::current(config).tenant_destinations,
         blobs: Some(blobs),
         stand_in: config.stand_in.clone(),
+        host_key,
     }
 }
 

@@ -40,7 +40,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::blobs::StoredBlobs;
 use super::checks::repeated::RepeatedChecks;
 use super::descriptors::ConnectionLimits;
-use super::{Config, Launcher, StartError, checks, options};
+use super::{Config, Launcher, StartError, checks, directories, options};
 
 /// A stopping host keeps serving its shards while the other hosts prepare to take them, for at most the shutdown
 /// timeout divided by this.
@@ -201,8 +201,8 @@ impl RunningApp {
 
         // With SQLite, any lease belongs to a process that is gone, so its work need not wait for it to expire.
         store.watchdog().end_leases_of_previous_host(env.now()).await?;
-        // A rewind is the loss of the database's latest commits. It is reported with the interval in which lost
-        // webhooks may have been sent, which has to allow for the longest time that one takes to be stored.
+        // A rewind is reported with the interval in which lost webhooks may have been sent, which has to allow for the
+        // longest time that one takes to be stored.
         store.rewinds().allow_for_requests(listener::HEADER_READ_TIMEOUT + config.intake.deadline).await?;
         checks::log(&store.rewinds().list().await?.findings());
         let secrets = Secrets::open(&directories.secrets, env.clone())?;
@@ -303,7 +303,8 @@ impl RunningApp {
 
     fn start_publisher(&mut self, launcher: &Launcher, shared: &Shared) -> Result<Publisher, StartError> {
         let Shared { tenants, secrets, registry, blobs, .. } = shared;
-        let options = options::publish(&launcher.config, self.addresses, Arc::clone(blobs));
+        let host_key = directories::host_key(&launcher.directories.data, launcher.host_id);
+        let options = options::publish(&launcher.config, self.addresses, Arc::clone(blobs), host_key);
         let destinations = registry.subscribe().borrow().clone();
         let credentials = Arc::clone(tenants.credentials());
         self.started.credentials = Some(Service::spawn("credentials", |stop| credentials.run(stop)));

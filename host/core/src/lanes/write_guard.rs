@@ -7,6 +7,9 @@
 //! A [`WriteGuard`] is stored, so all hosts share one count of losses, which outlasts their restarts. Each host also
 //! has a [`GuardWatch`], which decides when to ask for a trial.
 //!
+//! A host's losses also count in a guard [of its own](GuardId::of_host), which no other host's success ends. It decides
+//! while the common one is open, as when writes fail from only that host.
+//!
 //! Invariant: however the API answers, the trials are at most one ahead of their schedule. With the constants below, an
 //! hour loses at most 20 writes besides those that were in flight at the first loss.
 
@@ -26,6 +29,8 @@ const LOSSES_TO_CLOSE: u32 = 5;
 const TRIAL_WAIT_MAX: Duration = Duration::from_secs(540);
 /// The time for which a trial may be overdue. The guard then lapses, because no write has met it.
 const IDLE_MAX: Duration = Duration::from_secs(3_600);
+/// The bits that are set in the `server` of a host's own guard.
+const HOST_MARK: u64 = 0xffff << 48;
 
 /// Identifies the writes of one tenant, through one destination, to one server.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,6 +41,18 @@ pub struct GuardId {
     pub destination: DestinationName,
     /// A hash of the destination's URL, or of an origin outside it.
     pub server: u64,
+}
+
+impl GuardId {
+    /// Returns the ID of the guard that counts only those of these writes that one host sends.
+    pub fn of_host(&self, host_key: u64) -> Self {
+        Self { server: (self.server ^ host_key) | HOST_MARK, ..self.clone() }
+    }
+
+    /// Returns `true` for a result of [`Self::of_host`].
+    pub fn is_of_host(&self) -> bool {
+        self.server & HOST_MARK == HOST_MARK
+    }
 }
 
 /// The writes that have been lost since the last success.
@@ -55,6 +72,8 @@ pub enum GuardEvent {
         /// When it was sent.
         sent_at: Timestamp,
     },
+    /// The host has lost a trial of the common guard, which takes the place of one of its own.
+    LostCommonTrial,
     /// A write has been answered.
     Answered {
         /// When it was sent, or `None` for a trial.
@@ -76,12 +95,17 @@ impl GuardEvent {
     /// Returns what becomes of `guard`.
     pub fn apply(self, guard: Option<WriteGuard>, now: Timestamp) -> Option<WriteGuard> {
         let Some(guard) = guard.filter(|guard| !guard.has_lapsed(now)) else {
-            return matches!(self, Self::Lost { .. }).then_some(WriteGuard { losses: 1, since: now });
+            let is_loss = matches!(self, Self::Lost { .. } | Self::LostCommonTrial);
+            return is_loss.then_some(WriteGuard { losses: 1, since: now });
         };
         let WriteGuard { losses, since } = guard;
         match self {
             // A write that was already in flight helps to close the guard, but delays no trial.
             Self::Lost { sent_at } if !guard.is_closed() || sent_at >= since => {
+                Some(WriteGuard { losses: losses.saturating_add(1), since })
+            }
+            Self::LostCommonTrial => {
+                let since = if guard.is_closed() { guard.trial_at().clamp(now, now + TRIAL_WAIT_MAX) } else { since };
                 Some(WriteGuard { losses: losses.saturating_add(1), since })
             }
             // An earlier write may have been carried out before the outage.

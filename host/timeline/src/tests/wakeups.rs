@@ -48,7 +48,7 @@ async fn changed_gate_wakes_its_watcher() {
         origin: GateOrigin::Operator,
         now: START,
     };
-    let guards = WriteGuards::new(fixture.store.clone());
+    let guards = WriteGuards::new(fixture.store.clone(), 0);
     tokio::time::pause();
     env::spawn(
         "gates",
