@@ -24,6 +24,10 @@ type Comparison = fn(&str, &str) -> Vec<String>;
 const BREAKS: &[(&str, &str)] = &[
     ("gates > each item > gone ", "a gate has no field `gone`"),
     (r#""forbidden_origin" was removed"#, "error code `forbidden_origin`"),
+    ("settings > deadline_ms", "`settings` leave out"),
+    ("settings > in_flight_mib", "`settings` leave out"),
+    ("settings > ordering", "`settings` leave out"),
+    ("settings > uncertain", "`settings` leave out"),
 ];
 
 /// Returns each release's directory name, and its copy of the file at `path`.

@@ -62,7 +62,8 @@ pub enum DestinationOrigin {
     Removed,
 }
 
-/// Effective settings of a destination. The keys match `[destinations.NAME]` in the configuration file.
+/// Effective settings of a destination. The keys match `[destinations.NAME]` in the configuration file, and
+/// setting them to these values changes nothing. A key is absent if no value stands for its default.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct DestinationSettings {
     /// Scheme, host and port. The path and query are redacted because they may contain secrets, except for a database.
@@ -85,11 +86,10 @@ pub struct DestinationSettings {
     /// Request rate of all tenants together.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub total_rate_limit: Option<RateLimit>,
-    /// Timeout for one attempt, in milliseconds. For a step, it is the time without progress.
-    pub deadline_ms: u64,
-    /// Takes the place of `deadline_ms` for a step that writes to an API. Setting `deadline_ms` sets both.
+    /// Timeout for one attempt, in milliseconds. For a step, it is the time without progress. If absent, it is 15
+    /// seconds, but five minutes for a step that writes to an API.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub write_deadline_ms: Option<u64>,
+    pub deadline_ms: Option<u64>,
     /// Backoff after the first failed attempt, in milliseconds.
     pub retry_initial_ms: u64,
     /// Maximum backoff between attempts, in milliseconds.
@@ -98,11 +98,10 @@ pub struct DestinationSettings {
     pub attempts_max: u32,
     /// Whether a pack may end the retries of its steps early.
     pub pack_retries: bool,
-    /// Policy for attempts with an unknown outcome, apart from the exception in `holds_writes`.
-    pub uncertain: UncertainPolicy,
-    /// Set if `uncertain` has not been configured. A step's write is then held unless it is safe to repeat.
+    /// Policy for attempts with an unknown outcome. If absent, a step's write to an API is held unless it is safe to
+    /// repeat, and everything else is retried.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub holds_writes: Option<bool>,
+    pub uncertain: Option<UncertainPolicy>,
     /// Patterns of the writes that are safe to repeat. `/**` stands for all.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub idempotent: Vec<String>,
@@ -142,13 +141,12 @@ pub struct DestinationSettings {
     /// The value at which a limit that follows the destination starts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub in_flight_initial: Option<u32>,
-    /// Maximum in-flight data per lane, in MiB.
-    pub in_flight_mib: u64,
-    /// Ordering mode: `none`, `exact` or `hashed`, apart from the exception in `shares_lane`.
-    pub ordering: String,
-    /// Set if `ordering` has not been configured. Each key is then in order, but all keys share one lane's limits.
+    /// Maximum in-flight data per lane, in MiB. If absent, a lane has 16 MiB on each host.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub shares_lane: Option<bool>,
+    pub in_flight_mib: Option<u64>,
+    /// Ordering mode: `none`, `exact` or `hashed`. If absent, the messages of each key are sent in order.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ordering: Option<String>,
     /// Number of ordering domains if `ordering` is `hashed`.
     #[serde(skip_serializing_if = "Option::is_none")]
     // Ordering keys are hashed into this many queues, each of which sends one message at a time.
@@ -209,8 +207,7 @@ impl From<&Destination> for DestinationSettings {
         };
         let http = destination.http();
         let sql = destination.sql();
-        let holds_writes =
-            destination.uncertain == UncertainPolicy::Retry && http.is_some_and(|http| !http.repeats_all);
+        let has_policy = destination.uncertain != UncertainPolicy::Retry || http.is_some_and(|http| http.repeats_all);
         let key_lifetime = http.and_then(|http| http.idempotence.key_lifetime);
         let headers = http.iter().flat_map(|http| &http.headers);
         Self {
@@ -224,14 +221,13 @@ impl From<&Destination> for DestinationSettings {
             allow_shared_credential: destination.access.allow_shared_credential.then_some(true),
             rate_limit: destination.access.rate_limit,
             total_rate_limit: destination.access.total_rate_limit,
-            deadline_ms: millis(destination.deadline),
-            write_deadline_ms: http.map(|_| millis(destination.write_deadline)),
+            // Setting the key gives both deadlines its value, and their defaults differ.
+            deadline_ms: (destination.deadline == destination.write_deadline).then_some(millis(destination.deadline)),
             retry_initial_ms: millis(destination.retry.initial),
             retry_max_ms: millis(destination.retry.max),
             attempts_max: destination.retry.failures_max,
             pack_retries: destination.pack_retries,
-            uncertain: destination.uncertain,
-            holds_writes: holds_writes.then_some(true),
+            uncertain: has_policy.then_some(destination.uncertain),
             idempotent: http.iter().flat_map(|http| &http.idempotence.requests).map(ToString::to_string).collect(),
             idempotency_key_hours: key_lifetime.map(|lifetime| lifetime.as_secs() / 3_600),
             permanent_statuses: http.map(|http| http.permanent_statuses.iter().map(u16::to_string).collect()),
@@ -249,9 +245,8 @@ impl From<&Destination> for DestinationSettings {
             // starting value. Otherwise `messages` is the fixed limit.
             in_flight_messages: destination.limits.adaptive_max.is_none().then_some(destination.limits.messages),
             in_flight_initial: destination.limits.adaptive_max.is_some().then_some(destination.limits.messages),
-            in_flight_mib: destination.limits.bytes >> 20,
-            ordering: ordering.to_owned(),
-            shares_lane: (!destination.has_key_lanes).then_some(true),
+            in_flight_mib: destination.has_byte_limit.then_some(destination.limits.bytes >> 20),
+            ordering: (destination.has_key_lanes && !destination.name.is_owned()).then(|| ordering.to_owned()),
             ordering_domains,
             weight: destination.weight,
             partitions: destination.partitions,

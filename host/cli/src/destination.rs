@@ -311,8 +311,10 @@ fn format_destination(destination: &DestinationStatus) -> String {
             ("allow_shared_credential", optional(&settings.allow_shared_credential)),
             ("rate_limit", optional(&settings.rate_limit)),
             ("total_rate_limit", optional(&settings.total_rate_limit)),
-            ("deadline_ms", Some(&settings.deadline_ms)),
-            ("write_deadline_ms", optional(&settings.write_deadline_ms)),
+            (
+                "deadline_ms",
+                optional(&settings.deadline_ms).or(Some(&"not set: 15 s, or 5 min for a step's write to an API")),
+            ),
             ("retry_initial_ms", Some(&settings.retry_initial_ms)),
             ("retry_max_ms", Some(&settings.retry_max_ms)),
             ("attempts_max", Some(&settings.attempts_max)),
@@ -332,7 +334,7 @@ fn format_destination(destination: &DestinationStatus) -> String {
             ("headers", optional(&headers)),
             ("in_flight_messages", optional(&settings.in_flight_messages)),
             ("in_flight_initial", optional(&settings.in_flight_initial)),
-            ("in_flight_mib", Some(&settings.in_flight_mib)),
+            ("in_flight_mib", optional(&settings.in_flight_mib)),
             ("ordering", Some(ordering(settings))),
             ("ordering_domains", optional(&settings.ordering_domains)),
             ("partitions", Some(&settings.partitions)),
@@ -349,20 +351,12 @@ fn format_destination(destination: &DestinationStatus) -> String {
     format_fields(&pairs) + &format_problems(destination)
 }
 
-/// Returns the policy for unknown outcomes. The API reports the default as `retry`, but setting that repeats all writes.
 fn uncertain(settings: &DestinationSettings) -> &dyn Display {
-    match settings.holds_writes {
-        Some(true) => &"not set: holds the writes that are not safe to repeat",
-        _ => &settings.uncertain,
-    }
+    optional(&settings.uncertain).unwrap_or(&"not set: holds the writes that are not safe to repeat")
 }
 
-/// Returns the ordering mode. The API reports the default as `exact`, but setting that gives each key its own lane.
 fn ordering(settings: &DestinationSettings) -> &dyn Display {
-    match settings.shares_lane {
-        Some(true) => &"not set",
-        _ => &settings.ordering,
-    }
+    optional(&settings.ordering).unwrap_or(&"not set")
 }
 
 /// Formats the destination's configuration and secret errors, one per line.

@@ -69,8 +69,6 @@ async fn defaults_are_not_shown_as_values_that_mean_something_else() -> anyhow::
         defaults.iter().all(|value| value.as_ref().is_some_and(|value| value.starts_with("not set"))),
         "{defaults:?}"
     );
-    let settings = run(&harness, &["destination", "show", "api", "--json"]).1["settings"].take();
-    assert!(settings["holds_writes"] == true && settings["shares_lane"] == true, "{settings}");
     let chosen = values(&["destination", "set", "api", "uncertain=retry", "ordering=exact"]);
     assert_eq!(chosen.map(Option::unwrap), ["retry", "exact"]);
     Ok(())

@@ -203,6 +203,7 @@ async fn set(
     let (current, tenant_keys) = live_row.map(|row| parse_row(caller, row)).transpose()?.unwrap_or_default();
     let mut document = update(current.clone());
     document.remove(TENANT_KEYS);
+    restore_shown(&current, &mut document);
     // A preset is a named set of defaults for one provider's API. It fills in the keys that the document lacks.
     let preset = ApiPreset::expand_destination(&mut document)
         .map_err(|reason| ApiError::Unprocessable(format!("`destinations.{name}.preset` {reason}")))?;
@@ -259,6 +260,18 @@ async fn set(
         notes.push("without receipts, a write is applied again if its commit is unconfirmed".to_owned());
     }
     Ok(Json(api::DestinationUpdated { destination: find(registry, &name).await?, notes }))
+}
+
+/// Reads the values that only a response has, so that sending its settings back changes nothing: a null for a key that
+/// is not set, and the redacted form of the `old` URL.
+fn restore_shown(old: &Document, new: &mut Document) {
+    new.retain(|key, value| !value.is_null() || !SCHEMA["properties"][key].is_object());
+    if let Some(url) = old.get("url").and_then(Value::as_str)
+        && let Ok(parsed) = url.parse()
+        && new.get("url").and_then(Value::as_str) == Some(api::redact_url(&parsed).as_str())
+    {
+        new.insert("url".to_owned(), url.into());
+    }
 }
 
 /// Returns the settings in a row, and the keys of those that a tenant's token has set.

@@ -89,12 +89,7 @@ export function createDestination(tenant) {
  * @param {Schema<"DestinationStatus">} destination
  */
 export function editDestination({ name, version, settings }) {
-  // The API reports these defaults as `retry` and `exact`, which mean something else if they are chosen.
-  const shown = {
-    ...settings,
-    uncertain: settings?.holds_writes ? undefined : settings?.uncertain,
-    ordering: settings?.shares_lane ? undefined : settings?.ordering,
-  };
+  const shown = { ...settings };
   const fields = [
     { ...URL_FIELD, placeholder: settings?.url, hint: "Leave empty to keep the URL. Its path is never shown." },
     ...settingFields(() => name.includes(".")).map((field) => ({ ...field, value: toText(shown[field.name]) })),
