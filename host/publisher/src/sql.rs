@@ -157,7 +157,9 @@ impl SqlDestination {
         let statement = &found.statement;
         let aborted = || AttemptResult::Aborted("failed to load what the call's receipts depend on".to_owned()).into();
         let names = self.pool.tenants.resources().names_with_receipts();
-        let Ok(other_names) = self.pool.context.statements.other_names(&found, names).await else { return aborted() };
+        let Ok(other_names) = self.pool.context.statements.other_names(&found, destination, names).await else {
+            return aborted();
+        };
         let mode = self.mode(tenant, statement, &other_names, payload, step).await;
         let (Ok(mode), Ok(may_lack_receipt)) = (mode, self.may_lack_receipt(payload, step).await) else {
             return aborted();

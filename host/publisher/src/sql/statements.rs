@@ -8,7 +8,7 @@
 //! that are already queued. Every call passes through here, which makes this the one place that keeps unapproved text
 //! from running, however a run came by its generation.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use forebay_core::model::ids::WorkItemId;
@@ -103,10 +103,12 @@ impl StatementCache {
     /// Returns those of `names` that the statement's destination may have had, or have in a later generation (DST-9).
     ///
     /// Nothing records that a destination has been renamed. But a name on which the same generation, or another active
-    /// pack, uses the statement's scope is a destination in its own right, which applies each business key too.
+    /// pack, uses the statement's scope is a destination in its own right, which applies each business key too. The
+    /// exception is a name to or from which some pack has moved that scope, and the other pack has yet to follow.
     pub(super) async fn other_names(
         &self,
         found: &FoundStatement,
+        destination: &DestinationName,
         mut names: Vec<DestinationName>,
     ) -> Result<Vec<DestinationName>, StoreError> {
         let Some(scope) = found.statement.key_scope() else { return Ok(Vec::new()) };
@@ -114,10 +116,24 @@ impl StatementCache {
             generation.on(name).any(|statement| statement.definition.key_scope.as_deref() == Some(scope))
         };
         names.retain(|name| !uses_scope(&found.generation, name));
-        if !names.is_empty() {
-            for (pack, generation) in self.store.packs().active_statements().await? {
-                names.retain(|name| pack == found.pack || !uses_scope(&generation, name));
-            }
+        if names.is_empty() {
+            return Ok(names);
+        }
+        let active = self.store.packs().active_statements().await?;
+        let is_used_by_another = |name: &DestinationName| {
+            active.iter().any(|(pack, generation)| *pack != found.pack && uses_scope(generation, name))
+        };
+        if names.iter().any(is_used_by_another) {
+            let generations = self.store.packs().all_statements().await?;
+            let packs_only_on = |name: &DestinationName, other: &DestinationName| {
+                let matching =
+                    generations.iter().filter(|(_, each)| uses_scope(each, name) && !uses_scope(each, other));
+                BTreeSet::from_iter(matching.map(|(pack, _)| pack))
+            };
+            names.retain(|name| {
+                !is_used_by_another(name)
+                    || !packs_only_on(name, destination).is_disjoint(&packs_only_on(destination, name))
+            });
         }
         Ok(names)
     }

@@ -30,6 +30,8 @@ const OF_ACTIVE: &str = "
     SELECT generation.pack, statements FROM generation JOIN pack ON name = generation.pack
     WHERE number = active_generation ORDER BY generation.pack";
 
+const OF_ALL: &str = "SELECT pack, statements FROM generation ORDER BY pack, number";
+
 const SET_STATEMENTS: &str = "UPDATE generation SET statements = :statements WHERE pack = :pack AND digest = :digest";
 
 row_struct! {
@@ -47,7 +49,7 @@ row_struct! {
 }
 
 row_struct! {
-    struct ActiveStatements {
+    struct StoredStatements {
         pack: PackName,
         statements: String,
     }
@@ -55,6 +57,10 @@ row_struct! {
 
 fn decode(json: &str) -> Result<GenerationStatements, StoreError> {
     serde_json::from_str(json).map_err(|error| corrupt("statements", error).into())
+}
+
+fn decode_all(rows: Vec<StoredStatements>) -> Result<Vec<(PackName, GenerationStatements)>, StoreError> {
+    rows.into_iter().map(|row| Ok((row.pack, decode(&row.statements)?))).collect()
 }
 
 impl Generation {
@@ -106,12 +112,16 @@ impl Packs<'_> {
     ///
     /// A [read error](StoreError#reads).
     pub async fn active_statements(self) -> Result<Vec<(PackName, GenerationStatements)>, StoreError> {
-        let rows: Vec<ActiveStatements> = self.store.query_all(query!(OF_ACTIVE)).await?;
-        let mut packs = Vec::new();
-        for ActiveStatements { pack, statements } in rows {
-            packs.push((pack, decode(&statements)?));
-        }
-        Ok(packs)
+        decode_all(self.store.query_all(query!(OF_ACTIVE)).await?)
+    }
+
+    /// Returns the statements of every stored generation.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
+    pub async fn all_statements(self) -> Result<Vec<(PackName, GenerationStatements)>, StoreError> {
+        decode_all(self.store.query_all(query!(OF_ALL)).await?)
     }
 
     /// Stores the approvals in `statements` for the generation with this `digest`.
