@@ -48,7 +48,7 @@ use super::flow::Flow;
 use super::input::Input;
 use super::occupancy::OccupiedSlot;
 use super::outcome::{Emitter, OutputKeys, without_output};
-use super::overlap::Overlap;
+use super::overlap::{Overlap, Turn};
 use super::reads::ReadTransport;
 
 /// A run stays in memory for a sleep or timeout of at most this length.
@@ -274,11 +274,9 @@ impl Execution {
     }
 
     /// Keeps the new steps of a tick from repeating the writes of the ticks that it overlaps (HLD-5).
-    pub(super) async fn guard_overlap(&mut self, store: &Store, item: &ClaimedWorkItem) -> Result<(), Failure> {
-        if let Some(overlap) = &mut self.overlap {
-            Box::pin(overlap.guard(store, item.id, &mut self.run.cursor)).await?;
-        }
-        Ok(())
+    pub(super) async fn guard_overlap(&mut self, store: &Store, item: &ClaimedWorkItem) -> Result<Turn, Failure> {
+        let Some(overlap) = &mut self.overlap else { return Ok(Turn::Granted) };
+        Ok(Box::pin(overlap.guard(store, item.id, &self.manifest, &mut self.run.cursor)).await?)
     }
 
     /// Determines what to commit once the run has advanced as far as it can: a suspension, or that it is done.

@@ -42,9 +42,13 @@ use super::loader::query_with_retry;
 use super::metrics::{ExecutorMetrics, StageTimes};
 use super::occupancy::{Occupancy, OccupiedSlot, Purpose};
 use super::outcome::{self, OutputKeys, RouteLanePolicy};
+use super::overlap::Turn;
 use super::reads::{BatchTicket, EventReads};
 use super::row::ClaimedRow;
 use super::span::{self, Timing};
+
+/// Time for which a tick stands back while one that it overlaps is executing (HLD-5).
+const OVERLAP_DELAY: Duration = Duration::from_millis(250);
 
 type LoadedFlow = (Arc<dyn Flow>, RouteLanePolicy);
 
@@ -416,7 +420,14 @@ impl FlowRunner {
         {
             return Ok(Concluded::without_guest(Ok(Disposition::Release)));
         }
-        execution.guard_overlap(&self.deps.service.repository, item).await?;
+        match execution.guard_overlap(&self.deps.service.repository, item).await? {
+            Turn::Granted => {}
+            Turn::NeedsClaim => return Ok(Concluded::without_guest(Ok(Disposition::Release))),
+            Turn::Taken => {
+                let run_after = env.now() + OVERLAP_DELAY;
+                return Ok(Concluded::without_guest(Ok(Disposition::Postpone { run_after })));
+            }
+        }
         match execution.conclude(item, &input.event, &journal, self.host()).await {
             Err(failure) if failure.class == FailureClass::NotRun => Err(failure),
             outcome => Ok(Concluded { outcome, execution: Some(execution) }),

@@ -233,6 +233,18 @@ fn requested_delay(failure: &Failure, retry: &RetryPolicy) -> Option<Duration> {
     }
 }
 
+/// What the ticks that overlap an execution have written, or why that cannot be told yet (HLD-5).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum OverlappingWrites {
+    /// The writes that have taken effect or may do so, each given by its execution, its number and the size of its
+    /// body. No other is added while the asking execution keeps its claim.
+    Known(Vec<(WorkItemId, u32, u64)>),
+    /// The asking execution has no claim, so the others cannot tell that it is about to write.
+    Unclaimed,
+    /// Others are claimed, and may be about to write. This is the oldest of them.
+    Contended(WorkItemId),
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

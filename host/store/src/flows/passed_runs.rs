@@ -10,6 +10,7 @@ use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::keys::digest_parts;
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::time::Timestamp;
+use forebay_core::model::work_item::OverlappingWrites;
 use forebay_sql::{columns, query, row_struct};
 
 use super::ScheduleId;
@@ -31,15 +32,19 @@ const SUCCESSORS: &str = "
     WHERE chain_id = :chain AND created_at >= :passed_at AND (finished_at IS NULL OR finished_at >= :since)
     LIMIT :limit {union_all}";
 
-/// Selects the runs of a schedule that have written since a chain began.
+/// Selects the runs of a schedule that have written since a chain began, or may be about to.
 const LATER_TICKS: &str = "
     SELECT work_item.id FROM event {indexed_by:event_by_source}
     {join} work_item {index:PRIMARY} ON work_item.ordinal = {original_item}
     WHERE event.source_key = :name AND event.id >= :first_event AND event.tenant = :tenant AND event.pack_name = :pack
         AND coalesce(work_item.chain_id, work_item.id) <> :chain
-        AND (SELECT number FROM step WHERE step.work_item_id = work_item.id AND is_write = 1
-            AND (step.finished_at IS NULL OR status < 400) LIMIT 1) IS NOT NULL
+        AND (work_item.state = {processing}
+            OR (SELECT number FROM step WHERE step.work_item_id = work_item.id AND is_write = 1
+                AND (step.finished_at IS NULL OR status < 400) LIMIT 1) IS NOT NULL)
     ORDER BY event.id LIMIT :limit";
+
+const CLAIMED: &str = "
+    SELECT id FROM {batch} {join} work_item {index:work_item_id} ON id = :id AND state = {processing}";
 
 const WRITES: &str = "
     SELECT work_item_id, number, length(request_body) AS body_bytes FROM step
@@ -62,8 +67,7 @@ pub(crate) fn marker(tenant: &TenantName, pack: &PackName, schedule: &str) -> Wo
 }
 
 impl Journals<'_> {
-    /// Returns the writes that have taken effect or may do so, of the ticks of `schedule` that overlap its execution
-    /// `id`. Each is given by its execution, its number and the size of its body.
+    /// Returns the writes of the ticks of `schedule` that overlap its execution `id`.
     ///
     /// Unless a tick has passed a run of the schedule, this is one lookup.
     ///
@@ -74,12 +78,12 @@ impl Journals<'_> {
         self,
         id: WorkItemId,
         schedule: &ScheduleId,
-    ) -> Result<Vec<(WorkItemId, u32, u64)>, StoreError> {
+    ) -> Result<OverlappingWrites, StoreError> {
         let ScheduleId { tenant, pack, name } = schedule;
         let name = name.as_str();
         let passed: Vec<PassedRun> = self.store.query_all(query!(PASSED, marker = marker(tenant, pack, name))).await?;
         if passed.is_empty() {
-            return Ok(Vec::new());
+            return Ok(OverlappingWrites::Known(Vec::new()));
         }
         let chain: Option<WorkItemId> = self.store.query_optional(query!(CHAIN, id)).await?;
         let chain = chain.unwrap_or(id);
@@ -100,13 +104,26 @@ impl Journals<'_> {
                 ));
             }
         }
-        if passed.iter().any(|run| run.chain == chain) {
+        let is_passed = passed.iter().any(|run| run.chain == chain);
+        if is_passed {
             let first_event = EventId::new(since, [0; 10]);
             lookups.push(query!(LATER_TICKS, name, first_event, tenant, pack, chain, limit = EXECUTIONS_MAX));
         }
         let others: Vec<WorkItemId> = self.store.query_all(lookups).await?;
         runs.extend(others);
+        if runs.is_empty() && !is_passed {
+            return Ok(OverlappingWrites::Known(Vec::new()));
+        }
+        // Claims are read before writes, because a run stores its writes when it gives up its claim.
+        let lookups = Vec::from_iter(runs.iter().copied().chain([id]).map(|id| query!(CLAIMED, id)));
+        let claimed: Vec<WorkItemId> = self.store.query_all(lookups).await?;
+        if !claimed.contains(&id) {
+            return Ok(OverlappingWrites::Unclaimed);
+        }
+        if let Some(oldest) = claimed.into_iter().filter(|other| *other != id).min() {
+            return Ok(OverlappingWrites::Contended(oldest));
+        }
         let writes = self.store.query(Vec::from_iter(runs.into_iter().map(|id| query!(WRITES, id)))).await?;
-        Ok(writes.all(columns!(work_item_id, number, body_bytes))?)
+        Ok(OverlappingWrites::Known(writes.all(columns!(work_item_id, number, body_bytes))?))
     }
 }

@@ -94,6 +94,27 @@ async fn one_command_resolves_all_held_steps() -> anyhow::Result<()> {
     Ok(())
 }
 
+// HLD-1, LAN-6
+#[tokio::test(flavor = "multi_thread")]
+async fn destination_still_holds_after_its_shown_settings_are_written_back() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    let url = format!("http://{}/hooks/token", host.env.harness.sink.address());
+    for (name, keys) in [
+        ("plain", json!({"url": url, "partitions": 2, "idempotent": true})),
+        ("chosen", json!({"url": url, "uncertain": "retry", "ordering": "exact", "deadline_ms": 15_000})),
+    ] {
+        let path = format!("destinations/{name}");
+        let shown = host.env.api("PUT", &path, keys.clone()).await?["destination"]["settings"].take();
+        for key in ["uncertain", "ordering"] {
+            assert_eq!(shown[key], keys[key], "{name}");
+        }
+        for method in ["PATCH", "PUT"] {
+            assert_eq!(host.env.api(method, &path, shown.clone()).await?["destination"]["settings"], shown);
+        }
+    }
+    Ok(())
+}
+
 // HLD-2
 #[tokio::test(flavor = "multi_thread")]
 async fn write_that_was_carried_out_is_sent_neither_by_a_retry_nor_by_a_replay() -> anyhow::Result<()> {
@@ -263,6 +284,25 @@ async fn held_run_does_not_repeat_the_writes_of_a_tick_that_has_passed_it() -> a
     host.env.forebay(&format!("message resolve {message} --as retry")).await?;
     host.ended(&first, "succeeded").await?;
     assert_eq!(["/first", "/second"].map(|path| host.env.count(path).0), [2, 1]);
+    Ok(())
+}
+
+// HLD-5
+#[tokio::test(flavor = "multi_thread")]
+async fn resolved_run_and_tick_that_start_a_write_together_send_it_once() -> anyhow::Result<()> {
+    let host = Host::polling(json!([post("/first/hangup,ok"), call("/gate/ok"), post("/second/ok")])).await?;
+    let gate = host.env.hold("/api/gate/ok");
+    let first = host.poll_now().await?;
+    let message = host.held_message(&first).await?;
+    let second = host.poll_now().await?;
+    host.env.await_requests("/api/gate/ok", 1).await?;
+    host.env.forebay(&format!("message resolve {message} --as retry")).await?;
+    host.env.await_requests("/api/gate/ok", 2).await?;
+    gate.open();
+    for run in [&first, &second] {
+        host.ended(run, "succeeded").await?;
+    }
+    assert_eq!(host.env.count("/second").0, 1);
     Ok(())
 }
 

@@ -106,6 +106,56 @@ async fn business_key_stays_spent_when_its_destination_is_renamed() -> anyhow::R
 // DST-9
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
+async fn business_key_stays_spent_while_another_pack_keeps_the_former_name() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    let env = &host.env;
+    let statements = json!({"pay": keyed("payment", "id")});
+    host.define(statements.clone()).await?;
+    assert_eq!(env.run("k", json!([pay("a")])).await?, [APPLIED]);
+
+    let statements = host.statements(statements);
+    let pack = PackFile::parse(&std::fs::read(&env.harness.deployment.host.packs[0])?)?;
+    let mut manifest = pack.manifest_text.replace(r#"name = "scripted""#, r#"name = "other""#);
+    for path in ["path = '", r#"path = ""#] {
+        manifest = manifest.replace(path, &format!("{path}other-"));
+    }
+    let other = PackFile::encode(&manifest, &pack.component)?;
+    env.harness.admin().deploy(&forebay_testkit::pack_file::with_statements(&other, &statements)?).await?;
+
+    env.api("PUT", "destinations/second", json!({"url": host.destination_url()?, "credential": "db"})).await?;
+    env.deploy_statements(json!({"second": statements["db"]})).await?;
+    let mut renamed = pay("a");
+    renamed["call"]["to"] = "second".into();
+    assert_eq!(env.run("k", json!([renamed])).await?, [DUPLICATE]);
+    Ok(())
+}
+
+// HLD-5
+#[apply(local_servers)]
+#[tokio::test(flavor = "multi_thread")]
+async fn tick_does_not_repeat_the_statement_of_a_held_run() -> anyhow::Result<()> {
+    let mut host = Host::prepare().await?;
+    let ops = json!([add(1), {"call": {"method": "POST", "path": "/hangup"}}]);
+    let script = json!({"ops": [{"try": {"ops": ops, "recover": true}}]});
+    let tables =
+        format!("[settings]\non_tick = '{script}'\n[[schedules]]\nname = 'poll'\ncron = '0 0 29 2 *'\n[state]");
+    host.env.edit_manifest("[state]", &tables)?;
+    host.env.harness.restart().await?;
+    host.define(json!({})).await?;
+    for (pointer, expected) in [("/waiting/reason", "uncertain"), ("/status", "succeeded")] {
+        let start = json!({"pack": "scripted", "flow": "poll"});
+        let run = host.env.api("POST", &format!("runs?tenant={TENANT}"), start).await?;
+        let path = format!("runs/{}", run["id"].as_str().context("no ID")?);
+        let show = async || host.env.api("GET", &path, Value::Null).await;
+        wait::until(expected, show, |run| run.pointer(pointer).is_some_and(|value| value == expected)).await?;
+    }
+    assert_eq!(host.counter()?, 1);
+    Ok(())
+}
+
+// DST-9
+#[apply(local_servers)]
+#[tokio::test(flavor = "multi_thread")]
 async fn row_that_changes_nothing_spends_no_key() -> anyhow::Result<()> {
     let host = Host::start().await?;
     let env = &host.env;

@@ -12,7 +12,7 @@ use crate::model::journal::{KeyChoice, StepEntry, operation_bytes};
 use crate::model::keys::Occurrence;
 use crate::model::pack::GuestLimits;
 use crate::model::record::read_bytes_max;
-use crate::model::step::{Operation, StepError, StepErrorKind, StepKind};
+use crate::model::step::{Operation, StepError, StepErrorKind, StepKind, StepRequest};
 
 /// The reason why a flow cannot start a step.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -152,13 +152,15 @@ impl Cursor {
     }
 
     /// Keeps the new steps from repeating the `writes` of another run (HLD-5). A request is marked, so that the
-    /// publisher sends it only if that is safe, and any other step is refused.
-    pub fn withhold(&mut self, writes: &BTreeSet<WriteIdentity>) {
+    /// publisher sends it only if that is safe. Any other step is refused, and so is a request that is known to be unsafe.
+    pub fn withhold(&mut self, writes: &BTreeSet<WriteIdentity>, is_unsafe: impl Fn(&StepRequest) -> bool) {
         for unsent in &mut self.unsent {
             if WriteIdentity::of(&unsent.operation).is_none_or(|identity| !writes.contains(&identity)) {
                 continue;
             }
-            if let Operation::Request(request) = &mut unsent.operation {
+            if let Operation::Request(request) = &mut unsent.operation
+                && !is_unsafe(request)
+            {
                 request.options.is_repeat = true;
             } else {
                 let message = "an overlapping tick of the schedule has taken the same step".to_owned();
