@@ -11,6 +11,7 @@ pub mod anomaly;
 pub mod blob;
 pub mod cancellation;
 pub mod change_log;
+pub mod connection;
 pub mod destination;
 pub mod destination_lane;
 pub mod erasure_key;

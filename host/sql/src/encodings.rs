@@ -1,11 +1,10 @@
 //! Column encodings of the domain types that are neither plain numbers nor [enum codes](crate::codes).
 //!
 //! A [`StepTag`], which marks a queued message as a step (a recorded operation) of a run, is packed into one integer.
-//! An [`AccountStamp`] records under which of its tenant's accounts at providers a run began, so that the run cannot
-//! use an account that later replaces one. It is JSON, as are the tenant's current `Accounts`. A [`Gate`], which says
-//! whether a tenant's queue of messages to one destination is open, paused or closed, is a small integer.
+//! An [`AccountStamp`] and [`Accounts`] are JSON, a [`StorageScope`] is its text, and a [`Gate`] is a small integer.
 
 use forebay_core::model::account::{AccountStamp, Accounts};
+use forebay_core::model::connection::{ConnectionNumber, StorageScope};
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::step::StepTag;
 
@@ -62,6 +61,26 @@ impl Column for Accounts {
 
     fn from_null() -> Result<Self, SqlError> {
         Ok(Self::default())
+    }
+}
+
+impl Column for StorageScope {
+    type Stored<'r> = &'r str;
+
+    fn from_stored(stored: &str) -> Result<Self, SqlError> {
+        stored.parse().map_err(|error| corrupt("scope", error))
+    }
+
+    fn from_null() -> Result<Self, SqlError> {
+        Ok(Self::Tenant)
+    }
+}
+
+impl Column for ConnectionNumber {
+    type Stored<'r> = i64;
+
+    fn from_stored(stored: i64) -> Result<Self, SqlError> {
+        u32::from_stored(stored).map(Self)
     }
 }
 

@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use forebay_core::model::account::{AccountStamp, Accounts};
+use forebay_core::model::connection::{ConnectionNumber, StorageScope};
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::{
@@ -110,6 +111,7 @@ impl_into_value! {
     u64 as Integer: |number| i64::try_from(number).unwrap_or(i64::MAX);
     usize as Integer: |number| i64::try_from(number).unwrap_or(i64::MAX);
     GenerationNumber as Integer: |number| number.0.into();
+    ConnectionNumber as Integer: |number| number.0.into();
     ShardId as Integer: |shard| shard.0.into();
     Blockers as Integer: |blockers| blockers.0.into();
     Timestamp as Integer: |time| time.as_millis();
@@ -120,6 +122,7 @@ impl_into_value! {
     &RouteName as Text: |name| name.as_str().to_owned();
     &CredentialName as Text: |name| name.as_str().to_owned();
     &DestinationName as Text: |name| name.as_str().to_owned();
+    &StorageScope as Text: |scope| scope.to_string();
     FailureClass as Text: |class| class.as_str().to_owned();
     TraceContext as Text: |context| context.to_string();
     &RequestOptions as Text: |options| serde_json::json!(options).to_string();

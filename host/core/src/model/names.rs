@@ -151,6 +151,10 @@ name!(
     CredentialName, "credential", check_credential_name
 );
 name!(
+    /// Name of one of a tenant's connections to an app.
+    ConnectionName, "connection"
+);
+name!(
     /// Name of an API token, unique within its tenant.
     TokenName, "token"
 );
@@ -170,6 +174,21 @@ name!(
 
 /// Starts the names that no tenant can be given.
 const NOTIFIER_PREFIX: char = '_';
+
+const DEFAULT_CONNECTION: &str = "default";
+
+impl Default for ConnectionName {
+    fn default() -> Self {
+        Self(DEFAULT_CONNECTION.into())
+    }
+}
+
+impl ConnectionName {
+    /// Returns `true` for `default`, the name that applies unless the application gives one.
+    pub fn is_default(&self) -> bool {
+        self.as_str() == DEFAULT_CONNECTION
+    }
+}
 
 impl TenantName {
     /// Returns the owner of the notifications about this tenant, such as `_acme` (NTF-3).

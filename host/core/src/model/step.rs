@@ -509,7 +509,7 @@ impl StepError {
     /// A tenant can connect another account at a provider, such as a different Slack workspace. Runs that began before
     /// that must not act on the new one (APP-24).
     pub fn account_changed() -> Self {
-        Self { kind: StepErrorKind::AccountChanged, message: super::account::ACCOUNT_CHANGED.to_owned() }
+        Self { kind: StepErrorKind::AccountChanged, message: super::connection::AccountError::Changed.to_string() }
     }
 
     /// Returns the error that marks a step which the flow has *withdrawn*, such as a wait that has lost a race. Left
