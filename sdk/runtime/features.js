@@ -40,7 +40,7 @@ export const FEATURES = {
   compression: ["CompressionStream", "DecompressionStream"],
 
   // Steps and timers.
-  records: [".records"],
+  records: [".records", ".tenantRecords"],
   timers: ["setTimeout", "setInterval", "setImmediate", "clearTimeout", "clearInterval", "clearImmediate"],
   abort: ["AbortController", "AbortSignal"],
   blob: ["Blob", "File", "FormData", ".blob"],

@@ -27,6 +27,7 @@ mod runs;
 mod servers;
 mod slots;
 mod sql;
+mod two_apps;
 mod urls;
 mod view;
 

@@ -11,13 +11,17 @@ const DOCUMENT: &str = "docs/reference/retention.md";
 /// The first word of the rule for a table whose number of rows is bounded, so that nothing needs to delete them.
 const FIXED: &str = "Never";
 
+/// Returns the tables that MySQL's scripts leave, which rename none. The store's tests compare the other engines.
 fn tables() -> BTreeSet<String> {
     let mut tables = BTreeSet::new();
-    for engine in fs::read_dir(root().join("migrations")).unwrap() {
-        for file in fs::read_dir(engine.unwrap().path()).unwrap() {
-            let schema = fs::read_to_string(file.unwrap().path()).unwrap();
-            let definitions = schema.lines().filter_map(|line| line.strip_prefix("CREATE TABLE "));
-            tables.extend(definitions.map(|rest| rest.trim_end_matches([' ', '(']).to_owned()));
+    let scripts = fs::read_dir(root().join("migrations/mysql")).unwrap();
+    for script in BTreeSet::from_iter(scripts.map(|script| script.unwrap().path())) {
+        for line in fs::read_to_string(script).unwrap().lines().map(|line| line.trim_end_matches([' ', '(', ';'])) {
+            if let Some(table) = line.strip_prefix("CREATE TABLE ") {
+                tables.insert(table.to_owned());
+            } else if let Some(table) = line.strip_prefix("DROP TABLE ") {
+                tables.remove(table);
+            }
         }
     }
     tables

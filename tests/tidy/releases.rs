@@ -28,6 +28,8 @@ const BREAKS: &[(&str, &str)] = &[
     ("settings > in_flight_mib", "`settings` leave out"),
     ("settings > ordering", "`settings` leave out"),
     ("settings > uncertain", "`settings` leave out"),
+    (r#"kind: "displaced"#, "`displaced`, `displaced_state` and `staged_timer`"),
+    (r#"kind: "staged_timer""#, "`displaced`, `displaced_state` and `staged_timer`"),
 ];
 
 /// Returns each release's directory name, and its copy of the file at `path`.

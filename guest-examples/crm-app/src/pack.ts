@@ -15,10 +15,7 @@ export default connector({
   flows: {
     // This also runs when a customer reconnects, so it must be safe to repeat.
     async subscribe(ctx) {
-      const crm = ctx.destination("crm");
-      const { account } = (await crm.get("/me")).json<{ account: string }>();
-      await crm.put("/subscription", { json: { events: ["contact.created"] } });
-      return { account };
+      await ctx.destination("crm").put("/subscription", { json: { events: ["contact.created"] } });
     },
     async unsubscribe(ctx) {
       // If the customer has withdrawn their consent, the API would refuse the request.

@@ -33,3 +33,12 @@ test("a round that fails deletes nothing", async () => {
   await assert.rejects(host.flow(tick), /403/);
   assert.deepEqual(statements(host), []);
 });
+
+test("clearing one connection leaves the issues of another", async () => {
+  const host = new TestHost().connections("gitea", ["work", "home"]);
+  host.putRecord("issue/3", {}, { connection: "work" }).putRecord("issue/4", {}, { connection: "home" });
+  host.respond("app", 200, { json: { rows: [], count: 1 } });
+  await host.flow(event({}, { trigger: "start", route: "clear", connection: "home" }));
+  assert.deepEqual(statements(host), [["/delete_issue", [{ id: "4" }]]]);
+  assert.deepEqual([host.recordsOf("gitea.1").size, host.recordsOf("gitea.2").size], [1, 0]);
+});

@@ -31,6 +31,8 @@ export default connector({
   },
   flows: {
     round: issues.round,
+    // A disconnected account's issues stay until the application starts this for its connection.
+    clear: issues.clear,
     // This also runs when a customer enters another token, so it must be safe to repeat.
     async subscribe(ctx) {
       const earlier = await findHooks(ctx);

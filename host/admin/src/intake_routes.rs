@@ -57,9 +57,11 @@ impl IntakeRoutes {
             Verification::Signature { .. } => "signature",
         };
         let app = entry.route.app.as_ref().map(|app| app.name.clone());
+        let url = format!("{base}{}", entry.path());
         api::Route {
             name: entry.route.path.clone(),
-            url: format!("{base}{}", entry.path()),
+            connection_url: entry.route.registered_secret().map(|_| format!("{url}/{{connection}}")),
+            url,
             pack: entry.pack.clone(),
             generation: entry.generation,
             verification: verification.to_owned(),

@@ -82,7 +82,7 @@ pub(crate) fn event_keys(caller: &Caller, event: &mut api::EventSummary) {
 /// A *lane* is a queue of messages, named `TENANT/DESTINATION`. If messages are ordered by a key, which can come from a
 /// payload, each key has its own lane, whose name goes on with `:` or `~`.
 pub(crate) fn lane_key(caller: &Caller, lane: &mut api::LaneView) {
-    let prefix = format!("{}/{}", lane.tenant, lane.destination);
+    let prefix = lane.endpoint().to_string();
     if caller.only_monitors() && lane.lane.strip_prefix(&prefix).is_some_and(|rest| rest.starts_with([':', '~'])) {
         lane.lane = format!("{prefix}:…");
     }

@@ -53,11 +53,14 @@ const ALLOWED: &[(&str, &str)] = &[
     ("list_events", "tenant pack route type key key_kind tag status failure signal since until after limit"),
     ("show_event", ""),
     ("export_fixture", "run"),
-    ("list_runs", "tenant pack flow status stuck failure tag source_key parent active_since since until after limit"),
+    (
+        "list_runs",
+        "tenant connection pack flow status stuck failure tag source_key parent active_since since until after limit",
+    ),
     ("show_run", "wait_ms"),
     ("show_execution", "journal from_step from_child"),
-    ("start_run", "tenant pack flow input source_key idempotency_key wait_ms"),
-    ("send_signal", "tenant pack name key body idempotency_key"),
+    ("start_run", "tenant pack flow connection input source_key idempotency_key wait_ms"),
+    ("send_signal", "tenant pack name key connection body idempotency_key"),
     ("cancel_run", ""),
     ("cancel_runs", "ids"),
     ("resolve_run", "as step attempt response"),
@@ -69,7 +72,7 @@ const ALLOWED: &[(&str, &str)] = &[
     (
         "send_messages",
         "tenant messages destination type body body_text body_base64 content_type headers idempotency_key \
-         ordering_key due_at delay_ms expire_at",
+         ordering_key due_at delay_ms expire_at connection",
     ),
     ("cancel_message", ""),
     ("cancel_messages", "ids"),
@@ -79,13 +82,13 @@ const ALLOWED: &[(&str, &str)] = &[
     ("list_lanes", "tenant destination degraded"),
     ("set_gate", "tenant destination gate reason"),
     // What packs keep for the tenant.
-    ("list_records", "tenant pack kind prefix after limit"),
-    ("list_record_changes", "tenant pack prefix cursor limit"),
-    ("show_record", "tenant pack kind key"),
+    ("list_records", "tenant pack connection kind prefix after limit"),
+    ("list_record_changes", "tenant pack connection prefix cursor limit"),
+    ("show_record", "tenant pack connection kind key"),
     ("show_settings", ""),
     ("patch_settings", "overrides"),
-    ("list_schedules", ""),
-    ("patch_schedule", "name paused every_seconds"),
+    ("list_schedules", "connection"),
+    ("patch_schedule", "name connection paused every_seconds"),
     // Its configuration.
     ("list_destinations", "tenant"),
     ("show_destination", ""),
@@ -99,10 +102,10 @@ const ALLOWED: &[(&str, &str)] = &[
     ("remove_credential", "tenant"),
     ("create_credential_link", "tenant origin return_url variables"),
     ("list_connections", "tenant app status account after limit"),
-    ("show_connection", "tenant"),
-    ("set_connection", "tenant fields"),
-    ("remove_connection", "tenant"),
-    ("create_connection_link", "tenant origin return_url variables"),
+    ("show_connection", "tenant connection"),
+    ("set_connection", "tenant connection same_account fields"),
+    ("remove_connection", "tenant connection"),
+    ("create_connection_link", "tenant connection same_account origin return_url variables"),
     ("list_secrets", "after limit"),
     ("set_secret", "values"),
     ("remove_secret", ""),
@@ -215,7 +218,7 @@ pub(crate) async fn check_replay(deps: &AdminDeps, caller: &Caller, id: WorkItem
     if run.status != RunStatus::Failed {
         return caller.require_host("replay a run that has not failed");
     }
-    if !is_offered(deps, &run)? {
+    if !is_offered(deps, &run).await? {
         return caller.require_host("replay a child, a timer, or a flow that the active pack does not offer to it");
     }
     if deps.store.queries().is_given_up(id).await? {
@@ -238,7 +241,7 @@ pub(crate) async fn check_replay(deps: &AdminDeps, caller: &Caller, id: WorkItem
 }
 
 /// Returns `true` for the run of a webhook, of an offered flow, or of a schedule that the tenant may run now.
-fn is_offered(deps: &AdminDeps, run: &api::Execution) -> Result<bool, ApiError> {
+async fn is_offered(deps: &AdminDeps, run: &api::Execution) -> Result<bool, ApiError> {
     // A child run, or the run of a timer, was started by the pack's own code and not by the tenant.
     if run.parent_id.is_some() || run.work_type != WorkType::ConnectorEvent {
         return Ok(false);
@@ -247,8 +250,10 @@ fn is_offered(deps: &AdminDeps, run: &api::Execution) -> Result<bool, ApiError> 
     let Some(manifest) = services.supervisor.active_manifest(&run.pack) else { return Ok(false) };
     if let Some(schedule) = manifest.schedule(&run.route) {
         let id = ScheduleId { tenant: run.tenant.clone(), pack: run.pack.clone(), name: run.route.clone() };
-        // A schedule with an `app` works with the tenant's account at a provider. Any other is the operator's.
-        return Ok(schedule.app.is_some() && !services.resources().schedule_override(&id).is_paused_by_operator);
+        let connection = deps.store.queries().run(run.id).await?.and_then(|stored| stored.listed.run.connection);
+        let own = services.resources().schedule_override(&id, connection.as_ref());
+        // A schedule without an `app` is the operator's.
+        return Ok(schedule.app.is_some() && !own.is_paused_by_operator);
     }
     Ok(manifest.api.flows.contains(&run.route) || manifest.routes.iter().any(|route| route.path == run.route))
 }

@@ -39,7 +39,7 @@ use forebay_platform::secrets::{Secret, Secrets};
 use forebay_platform::semaphore::FairSemaphore;
 use forebay_platform::trace::{self, Operation};
 use forebay_store::{EnqueueOutcome, Store, StoreError, Webhook};
-use forebay_tenants::LinkPage;
+use forebay_tenants::{LinkPage, Verifier};
 use http::header::EXPECT;
 use http::request::Parts;
 use http::{Method, Request, Response, Uri};
@@ -280,8 +280,9 @@ impl Intake {
         let body_bytes = bytes.len();
         let received = self.monotonic();
 
+        let Verifier { secrets, owner } = self.verifier(&entry)?;
         let submission = Submission {
-            secrets: self.route_secrets(&entry)?,
+            secrets,
             uri: self.signed_uri(&entry, &parts.uri)?,
             query: parts.uri.query().unwrap_or_default().to_owned(),
             entry: entry.clone(),
@@ -296,7 +297,10 @@ impl Intake {
                 // Authenticated connections are ranked separately for eviction, so strangers cannot displace them all.
                 connection.authenticate(&webhook.tenant);
                 let span = self.start_span(parts, &webhook, started, received);
-                Ok(Outcome::Accepted(self.accept(webhook, body_bytes, span, deadline).await?, entry))
+                Ok(Outcome::Accepted(
+                    self.accept(Webhook { owner, ..webhook }, body_bytes, span, deadline).await?,
+                    entry,
+                ))
             }
             ValidatedRequest::Accounts(accounts, signed) => {
                 connection.authenticate_shared();
@@ -517,18 +521,27 @@ impl Intake {
         Ok(accepted)
     }
 
-    fn route_secrets(&self, entry: &RouteEntry) -> Result<Arc<[Secret]>, Rejection> {
-        match &entry.route.app {
-            Some(app) => self.apps.secrets(&app.name, &entry.route).map_err(|error| self.secret_rejection(&error)),
-            None => self.lookup_secrets(entry, entry.route.verification.secret()),
+    fn verifier(&self, entry: &RouteEntry) -> Result<Verifier, Rejection> {
+        if let Some(tenant) = &entry.tenant
+            && let Some(name) = entry.route.registered_secret()
+        {
+            let verifier = self.apps.tenants.route_verifier(tenant, name, entry.connection.as_ref());
+            if let Some(verifier) = verifier.map_err(|error| self.secret_rejection(&error))? {
+                return Ok(verifier);
+            }
         }
+        let secrets = match &entry.route.app {
+            Some(app) => self.apps.secrets(&app.name, &entry.route).map_err(|error| self.secret_rejection(&error))?,
+            None => self.lookup_secrets(entry, entry.route.verification.secret())?,
+        };
+        Ok(Verifier { secrets, owner: None })
     }
 
     /// Returns the handshake's own tokens if it declares any, otherwise the route's secrets.
     fn handshake_secrets(&self, entry: &RouteEntry) -> Result<Arc<[Secret]>, Rejection> {
         match entry.route.handshake.as_ref().and_then(Handshake::secret) {
             Some(token) => self.lookup_secrets(entry, Some(token)),
-            None => self.route_secrets(entry),
+            None => Ok(self.verifier(entry)?.secrets),
         }
     }
 

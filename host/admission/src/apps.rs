@@ -1,20 +1,21 @@
-//! Finds the tenant of an event on the route of an app, and gives parked events to it (APP-15, APP-19).
+//! Finds the connection of an event on the route of an app, and gives parked events to it (APP-15, APP-19).
 //!
 //! An *app* is an operator's client at a provider, which sends the webhooks of all customers to one route. Each event
-//! names an *account* at that provider, and belongs to the tenant that has connected that account. An event that no
+//! names an *account* at that provider, and belongs to the connection that has that account. An event that no
 //! tenant can take yet is *parked*: it is stored without a run, until [`Apps::hand_over`] admits it for a tenant.
 //!
 //! A parked event keeps the dedup key that it arrived with. In all other respects it is admitted when it is handed
 //! over, under the route's rules in the version of the pack that is active then.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_api as api;
 use forebay_core::health::{Finding, SECRETS_CHECK};
-use forebay_core::model::account::AppLink;
+use forebay_core::model::account::Owner;
 use forebay_core::model::anomaly::Anomaly;
+use forebay_core::model::connection::ConnectionState;
 use forebay_core::model::handshake::Handshake;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
@@ -31,7 +32,7 @@ use forebay_store::{
     AccountEvents, EnqueueOutcome, NewEvent, PARKED_PAGE_MAX, PageRequest, ParkedAccount, ParkedEvent, Store,
     StoreError, Webhook,
 };
-use forebay_tenants::{CredentialId, Credentials, TenantError, Tenants};
+use forebay_tenants::{Credentials, TenantError, Tenants};
 use http::{HeaderMap, HeaderValue};
 use metrics::counter;
 use parking_lot::Mutex;
@@ -56,7 +57,7 @@ const DROP_REPORTED_FOR: Duration = Duration::from_secs(3_600);
 pub struct Apps {
     pub(super) store: Store,
     pub(super) routes: RouteTable,
-    tenants: Tenants,
+    pub(super) tenants: Tenants,
     pub(super) env: Env,
     /// Held during a hand-over, which bounds its memory, and keeps concurrent requests from repeating it.
     handing_over: Arc<tokio::sync::Mutex<()>>,
@@ -64,8 +65,13 @@ pub struct Apps {
     pub(super) findings: Arc<Mutex<Vec<Finding>>>,
     /// What the connected accounts of each app had parked in that pass. The store does not know who owns an account.
     pub(super) connected: Arc<Mutex<BTreeMap<CredentialName, Amount>>>,
+    /// The tenants whose accounts had together parked, in that pass, what one account may (APP-18).
+    pub(super) full_tenants: Arc<Mutex<BTreeSet<TenantRoute>>>,
     dropped: Arc<Mutex<BTreeMap<CredentialName, Dropped>>>,
 }
+
+/// A tenant, on one route of an app.
+pub(super) type TenantRoute = (CredentialName, RouteName, TenantName);
 
 /// The events of an app that this host has dropped since it started.
 #[derive(Default)]
@@ -109,6 +115,7 @@ impl Apps {
             handing_over: Arc::default(),
             findings: Arc::default(),
             connected: Arc::default(),
+            full_tenants: Arc::default(),
             dropped: Arc::default(),
         }
     }
@@ -136,6 +143,12 @@ impl Apps {
     /// Returns what the connected accounts of `app` had parked in the latest pass.
     pub(super) fn connected_amount(&self, app: &CredentialName) -> Amount {
         self.connected.lock().get(app).copied().unwrap_or_default()
+    }
+
+    /// Returns `true` if the tenant of `account` may park no more on `route`, although that account alone might.
+    pub(super) fn is_tenant_full(&self, app: &CredentialName, route: &RouteName, account: &str) -> bool {
+        let key = self.owner(app, account).map(|tenant| (app.clone(), route.clone(), tenant));
+        key.is_some_and(|key| self.full_tenants.lock().contains(&key))
     }
 
     /// Reports events of unknown accounts that are acknowledged without being stored (APP-18).
@@ -240,25 +253,28 @@ impl Apps {
 
     /// Returns the tenant that has connected `account`, unless it is being deleted.
     pub(super) fn owner(&self, app: &CredentialName, account: &str) -> Option<TenantName> {
-        let owner = self.tenants.credentials().account_owner(app, account);
-        owner.filter(|tenant| self.tenants.resources().tenants().serves(tenant))
+        self.connection(app, account).map(|(tenant, _)| tenant)
     }
 
-    /// Returns the tenant that takes the account's events for `pack` now, or the reason to park them.
+    fn connection(&self, app: &CredentialName, account: &str) -> Option<(TenantName, Owner)> {
+        let connection = self.credentials().account_owner(app, account);
+        connection.filter(|(tenant, _)| self.tenants.resources().tenants().serves(tenant))
+    }
+
+    /// Returns the connection that takes the account's events for `pack` now, or the reason to park them.
     pub(super) fn recipient(
         &self,
         app: &CredentialName,
         pack: &PackName,
         account: &str,
-    ) -> Result<TenantName, ParkedReason> {
+    ) -> Result<(TenantName, Owner), ParkedReason> {
         if account.is_empty() {
             return Err(ParkedReason::AccountMissing);
         }
-        let tenant = self.owner(app, account).ok_or(ParkedReason::NotConnected)?;
-        // When a tenant connects an account, the packs' *connect flows* run and may still refuse it. The account is
-        // provisional until then, and its events must not reach a tenant that may lose it.
-        if self.credentials().is_account_provisional(&CredentialId { tenant: Some(tenant.clone()), name: app.clone() })
-        {
+        let (tenant, owner) = self.connection(app, account).ok_or(ParkedReason::NotConnected)?;
+        // The connect flows may yet refuse the account, whose events must then not have reached the tenant.
+        let entry = self.credentials().connection_entry(&tenant, &owner.connection);
+        if !entry.is_some_and(|entry| entry.state == ConnectionState::Connected && entry.check(&owner).is_ok()) {
             return Err(ParkedReason::NotConnected);
         }
         let tenants = self.tenants.resources().tenants();
@@ -269,15 +285,8 @@ impl Apps {
         } else if tenants.level(&tenant) >= QuotaLevel::Reached {
             Err(ParkedReason::QuotaExceeded)
         } else {
-            Ok(tenant)
+            Ok((tenant, owner))
         }
-    }
-
-    /// Returns what ties events to the account that they name: the number of the *grant* (the tokens or key) with which
-    /// the tenant connected it. If the tenant connects another account before the events are stored, their runs
-    /// therefore cannot use the new one. Returns `None` if it already has.
-    pub(super) fn link(&self, tenant: &TenantName, app: &CredentialName, account: &str) -> Option<AppLink> {
-        Some(AppLink::Grant(app.clone(), self.credentials().grant_of(tenant, app, account)?))
     }
 
     /// Returns the route of parked events if they can be handed over, and otherwise the reason.
@@ -311,8 +320,7 @@ impl Apps {
         }
         // The cache may have been stale, so the recipient is determined again.
         self.sync().await?;
-        let Ok(tenant) = recipient() else { return Ok(HandedOver::default()) };
-        let Some(link) = self.link(&tenant, &routes.app, account) else { return Ok(HandedOver::default()) };
+        let Ok((tenant, owner)) = recipient() else { return Ok(HandedOver::default()) };
 
         let now = self.env.now();
         let mut seed = IdEntropy::default();
@@ -322,7 +330,7 @@ impl Apps {
             let Some(entry) = routes.get(&event.route) else { continue };
             let ordinal = event.ordinal;
             let webhook = readmit(entry, tenant.clone(), event, now, derive_entropy(&seed, position));
-            webhooks.push((ordinal, Webhook { app: Some(link.clone()), ..webhook }));
+            webhooks.push((ordinal, Webhook { owner: Some(owner.clone()), ..webhook }));
         }
         // Events are listed by ID, so the IDs must ascend in the order of arrival.
         order_ids(webhooks.iter_mut().flat_map(|(_, webhook)| &mut webhook.events).collect());

@@ -17,14 +17,14 @@ use std::time::Duration;
 
 use forebay_core::health::{Finding, Severity};
 use forebay_core::model::names::CredentialName;
-use forebay_core::model::parking::{ACCOUNT_MAX, Amount, CROWDED, unknown_share};
+use forebay_core::model::parking::{ACCOUNT_MAX, Amount, CROWDED, Room, unknown_share};
 use forebay_platform::env;
 use forebay_platform::rate_limited_log::RateLimitedLog;
 use forebay_store::{PAGE_ROWS_MAX, PageRequest, ParkedAccount, StoreError};
 use metrics::gauge;
 use tokio_util::sync::CancellationToken;
 
-use super::apps::Apps;
+use super::apps::{Apps, TenantRoute};
 use super::metrics::{PARKED_BYTES, PARKED_EVENTS};
 
 pub(super) const CHECK: &str = "parked";
@@ -67,8 +67,9 @@ pub(super) async fn pass(apps: &Apps, reported: &mut BTreeSet<CredentialName>) -
     let mut findings = Vec::new();
     if totals.is_empty() {
         apps.connected.lock().clear();
+        apps.full_tenants.lock().clear();
     } else {
-        findings = visit_accounts(apps).await?;
+        findings = visit_accounts(apps, &totals).await?;
     }
     for (app, total) in &totals {
         findings.extend(check_app(app, total.saturating_sub(apps.connected_amount(app))));
@@ -81,11 +82,12 @@ pub(super) async fn pass(apps: &Apps, reported: &mut BTreeSet<CredentialName>) -
 }
 
 /// Hands over the events of each account that has a recipient, and returns the problems of the others.
-async fn visit_accounts(apps: &Apps) -> Result<Vec<Finding>, StoreError> {
+async fn visit_accounts(apps: &Apps, totals: &BTreeMap<CredentialName, Amount>) -> Result<Vec<Finding>, StoreError> {
     // Another host may have connected an account, so the cached owners are refreshed first.
     apps.sync().await?;
     let mut crowded = BTreeMap::new();
     let mut connected = BTreeMap::<CredentialName, Amount>::new();
+    let mut by_tenant = BTreeMap::<TenantRoute, (usize, Amount)>::new();
     let mut failure = None;
     let mut after = None;
     loop {
@@ -95,7 +97,11 @@ async fn visit_accounts(apps: &Apps) -> Result<Vec<Finding>, StoreError> {
             if let Err(error) = drain(apps, &parked).await {
                 failure = Some(Finding::failure(CHECK, format!("failed to hand over parked events: {error}")));
             }
-            if apps.owner(&parked.app, &parked.account).is_some() {
+            if let Some(tenant) = apps.owner(&parked.app, &parked.account) {
+                let (accounts, amount) =
+                    by_tenant.entry((parked.app.clone(), parked.route.clone(), tenant)).or_default();
+                *accounts += 1;
+                *amount += parked.amount;
                 *connected.entry(parked.app.clone()).or_default() += parked.amount;
             }
             if let Some(severity) = severity(parked.amount, ACCOUNT_MAX) {
@@ -109,6 +115,11 @@ async fn visit_accounts(apps: &Apps) -> Result<Vec<Finding>, StoreError> {
         env::sleep(PAGE_INTERVAL).await;
     }
     *apps.connected.lock() = connected;
+    // The store itself bounds a single account, and does so without delay.
+    by_tenant.retain(|(app, ..), (accounts, amount)| {
+        *accounts > 1 && Room::for_connected(*amount, totals.get(app).copied().unwrap_or_default()) == Room::Refuse
+    });
+    *apps.full_tenants.lock() = by_tenant.into_keys().collect();
     let mut findings = Vec::new();
     for ((app, severity), count) in crowded {
         findings.push(crowded_accounts(&app, severity, count));

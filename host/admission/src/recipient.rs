@@ -187,7 +187,7 @@ impl Recipient {
             coalescing: Coalescing::None,
             reused_key: ReusedKey::Refuse,
             kind,
-            app: None,
+            owner: None,
             trace: None,
             events: vec![event],
         }

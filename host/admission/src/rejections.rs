@@ -119,5 +119,5 @@ fn intended_route(routes: &RouteTable, path: &str) -> Option<Arc<RouteEntry>> {
     let route = segments.next()?;
     let tenant = segments.next()?;
     let find = |path: String| routes.find(&path.to_ascii_lowercase());
-    find(format!("/in/{tenant}/{route}")).or_else(|| find(format!("/in/{route}")))
+    routes.find(path).or_else(|| find(format!("/in/{tenant}/{route}"))).or_else(|| find(format!("/in/{route}")))
 }

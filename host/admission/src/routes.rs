@@ -2,7 +2,8 @@
 //!
 //! The supervisor replaces the table when packs change, and intake looks up every request in it. An ordinary route is
 //! served at `/in/TENANT/ROUTE`. The route of an *app* is served at `/in/ROUTE`, because its provider sends the events
-//! of all tenants to one URL. The health checks also use the table, to find routes whose secrets are unusable.
+//! of all tenants to one URL. A registered route is also served at `/in/TENANT/ROUTE/ID`, for the connections that are
+//! not named `default`. The health checks also use the table, to find routes whose secrets are unusable.
 //!
 //! A *handshake* is the request by which a provider verifies a webhook URL. Some providers present a separate secret in
 //! it, the *token*, and others have the host sign a challenge with the route's secret.
@@ -18,7 +19,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use forebay_core::health::{self, Finding};
-use forebay_core::model::account::AppLink;
+use forebay_core::model::connection::ConnectionId;
 use forebay_core::model::handshake::Handshake;
 use forebay_core::model::ids::ReceiptId;
 use forebay_core::model::names::{CredentialName, PackName, SecretName, TenantName};
@@ -83,6 +84,8 @@ pub struct ActiveGeneration {
 pub struct RouteEntry {
     /// The tenant that receives the events. `None` for the route of an app, where each event has its own.
     pub tenant: Option<TenantName>,
+    /// The connection that the URL of a registered route names.
+    pub connection: Option<ConnectionId>,
     /// The pack that declares the route.
     pub pack: PackName,
     /// The generation that admits webhooks.
@@ -94,13 +97,15 @@ pub struct RouteEntry {
 impl RouteEntry {
     /// Returns the path of the route's URL.
     pub fn path(&self) -> String {
-        match &self.tenant {
-            Some(tenant) => format!("{PREFIX}{tenant}/{}", self.route.path),
-            None => format!("{PREFIX}{}", self.route.path),
+        let path = &self.route.path;
+        match (&self.tenant, &self.connection) {
+            (Some(tenant), Some(connection)) => format!("{PREFIX}{tenant}/{path}/{connection}"),
+            (Some(tenant), None) => format!("{PREFIX}{tenant}/{path}"),
+            (None, _) => format!("{PREFIX}{path}"),
         }
     }
 
-    /// Returns a webhook of `tenant` under the route's rules, as yet without a content type or headers.
+    /// Returns a webhook of `tenant` under the route's rules, as yet without an owner, a content type or headers.
     pub(super) fn webhook(
         &self,
         tenant: TenantName,
@@ -127,13 +132,7 @@ impl RouteEntry {
                 (None, Some(_)) => WebhookKind::App,
                 (None, None) => WebhookKind::Provider,
             },
-            // This says which of the tenant's accounts at a provider the work belongs to, so that it cannot use an
-            // account that later replaces it. If a flow has registered the route's secret at a provider, that is the
-            // account for which it did so.
-            app: match &route.app {
-                Some(app) => Some(AppLink::Current(app.name.clone())),
-                None => route.registered_secret().cloned().map(AppLink::Registered),
-            },
+            owner: None,
             events,
             trace: None,
         }
@@ -272,8 +271,13 @@ impl RouteTable {
         let mut by_path = HashMap::new();
         for ActiveGeneration { pack, number, manifest } in active {
             for route in &manifest.routes {
-                let entry =
-                    RouteEntry { tenant: None, pack: pack.clone(), generation: *number, route: route.clone().into() };
+                let entry = RouteEntry {
+                    tenant: None,
+                    connection: None,
+                    pack: pack.clone(),
+                    generation: *number,
+                    route: route.clone().into(),
+                };
                 if let Some(first) = by_path.insert(route.path.to_string(), entry) {
                     return Err(RouteConflict(format!(
                         "packs `{}` and `{pack}` both declare the route `{}`: rename one, or serve only one of them",
@@ -352,7 +356,13 @@ impl RouteTable {
     pub(super) fn find(&self, path: &str) -> Option<Arc<RouteEntry>> {
         let path = path.strip_prefix(PREFIX)?;
         let Some((tenant, path)) = path.split_once('/') else { return self.app_route(path).map(Arc::new) };
-        self.entries.read().entry(tenant.parse().ok()?, path).filter(|entry| entry.tenant.is_some()).map(Arc::new)
+        let (path, connection) = match path.split_once('/') {
+            Some((path, connection)) => (path, Some(connection.parse().ok()?)),
+            None => (path, None),
+        };
+        let entry = self.entries.read().entry(tenant.parse().ok()?, path)?;
+        let is_served = entry.tenant.is_some() && (connection.is_none() || entry.route.registered_secret().is_some());
+        is_served.then(|| Arc::new(RouteEntry { connection, ..entry }))
     }
 }
 
@@ -399,6 +409,7 @@ mod tests {
             "/in//acme/github",
             "/in/acme//github",
             "/in/acme/github/x",
+            "/in/acme/github/crm.2",
             "/in/acme%2Fgithub",
             "/in/acme/GitHub",
             "/in/acme/./github",

@@ -87,6 +87,7 @@ impl Sample<'_> {
         Submission {
             entry: Arc::new(RouteEntry {
                 tenant: self.route.app.is_none().then(|| self.tenant.clone()),
+                connection: None,
                 pack: self.pack.clone(),
                 generation: self.generation,
                 route: Arc::new(self.route.clone()),

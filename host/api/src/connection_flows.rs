@@ -5,7 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use forebay_core::model::names::CredentialName;
+use forebay_core::model::connection::{ConnectionId, ConnectionNumber};
+use forebay_core::model::names::{ConnectionName, CredentialName};
 use serde::Serialize;
 
 /// The body of the Event that starts an `on_connect` or `on_disconnect` flow.
@@ -13,6 +14,10 @@ use serde::Serialize;
 pub struct ConnectionInput {
     /// Name of the app.
     pub app: CredentialName,
+    /// The connection's ID.
+    pub connection: ConnectionId,
+    /// The connection's name.
+    pub name: ConnectionName,
     /// The account, if it is known.
     pub account: Option<String>,
     /// The API's URL for this account, if it is known.
@@ -21,13 +26,22 @@ pub struct ConnectionInput {
     pub reconnected: bool,
     /// Whether the grant no longer works, so that calling the API is pointless.
     pub revoked: bool,
-    /// The public URL of each of the pack's routes for this tenant. Empty if the host knows no URL of its own.
+    /// The public URL of each of the pack's routes for this connection. Empty if the host knows no URL of its own.
     pub routes: BTreeMap<String, String>,
 }
 
 impl ConnectionInput {
     /// Returns the input for a first connection about which nothing is known.
     pub fn new(app: CredentialName) -> Self {
-        Self { app, account: None, api_url: None, reconnected: false, revoked: false, routes: BTreeMap::new() }
+        Self {
+            connection: ConnectionId { app: app.clone(), number: ConnectionNumber::FIRST },
+            name: ConnectionName::default(),
+            app,
+            account: None,
+            api_url: None,
+            reconnected: false,
+            revoked: false,
+            routes: BTreeMap::new(),
+        }
     }
 }

@@ -1,11 +1,10 @@
 //! Request and response types for connections, which link a tenant to its account at an app.
 //!
-//! An *app* is the operator's OAuth2 client at a provider, or a form in which a customer enters a key. A connection
-//! contains the *grant*: the tokens or the key that the customer has given. A pack can declare *connect flows*, which
-//! run with a new grant and may refuse it.
+//! `docs/reference/connections.md` defines the terms.
 
+use forebay_core::model::connection::ConnectionId;
 use forebay_core::model::ids::WorkItemId;
-use forebay_core::model::names::{CredentialName, TenantName};
+use forebay_core::model::names::{ConnectionName, CredentialName, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_core::named_enum;
 use macro_rules_attribute::apply;
@@ -17,6 +16,10 @@ pub struct Connection {
     pub tenant: TenantName,
     /// Name of the app.
     pub app: CredentialName,
+    /// Its ID, such as `gmail.2`, which has one account for life. Null if its only grant was refused.
+    pub id: Option<ConnectionId>,
+    /// Its name among the tenant's connections to the app, which can later pass to another.
+    pub name: ConnectionName,
     /// Whether the connection works.
     pub status: ConnectionStatus,
     /// Why it is `rejected`. Null in any other status.
@@ -25,6 +28,8 @@ pub struct Connection {
     pub error: Option<String>,
     /// The customer's account ID at the provider, if it is known.
     pub account: Option<String>,
+    /// What people call the account, such as an email address, if the app has a `label`.
+    pub label: Option<String>,
     /// The base URL of the customer's API, if it is known.
     pub api_url: Option<String>,
     /// The runs that it waits for while it is connecting or disconnecting.
@@ -46,7 +51,7 @@ pub enum ConnectionStatus {
     Rejected,
     /// The `on_disconnect` flows are running, or the grant is being revoked.
     Disconnecting,
-    /// It no longer exists. Only the response to its deletion has this status.
+    /// It has been disconnected or replaced. Until its data is erased, its ID finds it, and so does this filter.
     Removed,
 }
 

@@ -62,11 +62,15 @@ pub enum CredentialSpec {
 pub struct ConnectionGrant {
     /// What a customer has entered for an app of the type `form`. It is checked, and the connect flows run.
     pub fields: BTreeMap<String, String>,
+    /// Whether the grant is for the account that the connection has or last had, which renews it, or for a new one. It
+    /// counts only if the host cannot compare the two, as for an app without `account`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub same_account: Option<bool>,
     /// To import: the refresh token. Nothing else may use it afterwards.
     pub refresh_token: Option<String>,
     /// To import: an access token that does not expire.
     pub access_token: Option<String>,
-    /// To import: the customer's account ID.
+    /// To import: the customer's account ID. Without it, the app's `check` names the account.
     pub account: Option<String>,
     /// To import: the base URL of the customer's API.
     pub api_url: Option<String>,
@@ -106,8 +110,17 @@ pub struct FormSpec {
     /// A URL, or a path below `api_url`, that answers a `GET` with a 2xx status only if the key works. Without it, a
     /// pack's `on_connect` flow has to check the key.
     pub check: Option<String>,
+    /// A JSON object, such as a GraphQL query, that makes the check a `POST`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub check_body: BTreeMap<String, Value>,
     /// Template of the customer's account ID, such as `{/id}`, which is a JSON pointer into the check's response.
     pub account: Option<String>,
+    /// Template of what people call the account, such as `{/email}`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub label: Option<String>,
+    /// For an app without `account`, the default of `same_account` in links, forms and imports.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub same_account: Option<bool>,
     /// Template of the customer's base URL, such as `https://{site}.example.com/api`.
     pub api_url: Option<String>,
     /// The hosts that the check's response or a connect flow may name in the base URL.

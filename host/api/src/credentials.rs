@@ -85,6 +85,10 @@ pub struct LinkRequest {
     /// Values for the variables in the app's URLs, such as `shop`. For a form, these fix some of the fields that
     /// are not secret.
     pub variables: BTreeMap<String, String>,
+    /// Whether the grant is for the account that the connection has or last had, which renews it, or for a new one. It
+    /// counts only if the host cannot compare the two, as for an app without `account`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub same_account: Option<bool>,
     /// Create the tenant if it does not exist.
     pub create_tenant: bool,
 }

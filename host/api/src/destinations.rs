@@ -80,7 +80,7 @@ pub struct DestinationSettings {
     /// Whether a tenant without that credential uses the shared one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub allow_shared_credential: Option<bool>,
-    /// Request rate of each tenant, such as `100/10s`.
+    /// Request rate of each tenant, or of each of its connections, such as `100/10s`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rate_limit: Option<RateLimit>,
     /// Request rate of all tenants together.

@@ -14,7 +14,7 @@ use forebay_core::model::blob::Blob;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::{EventId, MessageId};
 use forebay_core::model::journal::{Reception, Step};
-use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::names::{ConnectionName, CredentialName, DestinationName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::redraw::Redraw;
 use forebay_core::model::step::{Operation, Relation, StepErrorKind, StepRequest};
@@ -75,6 +75,10 @@ pub struct Scenario {
     pub start: Option<Timestamp>,
     /// Tenant of the events.
     pub tenant: Option<TenantName>,
+    /// The names of the tenant's connections by app, in the order of their IDs. An app of the manifest that is not
+    /// listed has one named `default`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub connections: BTreeMap<CredentialName, Vec<ConnectionName>>,
     /// Overrides of the pack's settings.
     pub settings: BTreeMap<String, String>,
     /// The tenant's base URLs by destination, for absolute URLs that the manifest does not cover.
@@ -142,6 +146,8 @@ with_body! {
         route: String,
         /// Source key of a timer, a flow or a stored event.
         source: String,
+        /// Name or ID of the connection that its runs belong to.
+        connection: String,
         /// Marks an event that intake has already split and identified.
         stored: StoredEvent,
         /// Query of the request, without its `?`.

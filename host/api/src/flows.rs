@@ -347,7 +347,7 @@ impl From<&step::StepResponse> for StepResponse {
 
 impl RecordDetail {
     /// Describes the record `id`.
-    pub fn new(RecordId { tenant, pack, kind, key }: RecordId, record: Record) -> Self {
+    pub fn new(RecordId { tenant, pack, kind, key, .. }: RecordId, record: Record) -> Self {
         let Record { value, version, updated_at, expire_at } = record;
         Self { tenant, pack, kind, key, version, updated_at, expire_at, value: Body::complete(&value) }
     }

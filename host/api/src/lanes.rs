@@ -7,7 +7,8 @@
 //! that are promised under it.
 
 use forebay_core::lanes::{BlockReason, Envelope, HostLoad, LimitReason};
-use forebay_core::model::destination_lane::Gate;
+use forebay_core::model::connection::ConnectionNumber;
+use forebay_core::model::destination_lane::{EndpointName, Gate};
 use forebay_core::model::ids::ShardId;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
@@ -34,8 +35,8 @@ pub const LANES_LISTED_MAX: usize = 1_000;
 /// A Destination Lane.
 #[apply(response!)]
 pub struct LaneView {
-    /// Lane name: `tenant/destination`, followed by `#bulk` for the lane of bulk runs, or by `#domain` or `:key` for an
-    /// ordered lane.
+    /// Lane name: `tenant/destination`, then `@number` if it has a `connection`, and then `#bulk` for the lane of bulk
+    /// runs, or `#domain` or `:key` for an ordered lane.
     // `bulk` is the lowest priority of runs. An ordered destination has a lane for each ordering key, or for each
     // *domain*, which is a bucket into which keys are hashed.
     pub lane: String,
@@ -43,6 +44,8 @@ pub struct LaneView {
     pub tenant: TenantName,
     /// Destination name.
     pub destination: DestinationName,
+    /// Number of its connection, such as 2 for `gmail.2`. Null for the first, or if the destination needs none.
+    pub connection: Option<u32>,
     /// Whether messages are delivered in order, one at a time.
     pub ordered: bool,
     /// Shard that contains the lane.
@@ -71,6 +74,14 @@ pub struct LaneView {
     pub eligible_from: Option<Timestamp>,
     /// Reason why the lane's head is due but not being sent, or null if the lane is not blocked.
     pub blocked_by: Option<BlockReason>,
+}
+
+impl LaneView {
+    /// Returns the lane's endpoint.
+    pub fn endpoint(&self) -> EndpointName {
+        let connection = self.connection.map(ConnectionNumber).unwrap_or_default();
+        EndpointName { tenant: self.tenant.clone(), destination: self.destination.clone(), connection }
+    }
 }
 
 /// The longest waits of ready lanes for service.

@@ -39,6 +39,8 @@ pub struct MessageSummary {
     pub adapter: String,
     /// The destination, or `timer:PACK` for an action.
     pub destination: DestinationName,
+    /// Number of the connection that it is sent with, such as 2 for `gmail.2`. Null for the first, or if it needs none.
+    pub connection: Option<u32>,
     /// Current state.
     pub state: MessageState,
     /// Starts at 1 and increases with each reschedule or redrive. Unrelated to the pack generation in

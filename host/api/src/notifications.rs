@@ -3,8 +3,9 @@
 //! A *notification* is a message with which the host tells the operator's application that a run or a connection has
 //! changed. The OpenAPI document describes [`Notification`] under `webhooks`.
 
+use forebay_core::model::connection::ConnectionId;
 use forebay_core::model::ids::WorkItemId;
-use forebay_core::model::names::{CredentialName, PackName, RouteName, TenantName};
+use forebay_core::model::names::{ConnectionName, CredentialName, PackName, RouteName, TenantName};
 use forebay_core::model::run_status::RunStatus;
 use forebay_core::model::time::Timestamp;
 use macro_rules_attribute::apply;
@@ -117,6 +118,10 @@ pub struct ConnectionNotice {
     pub tenant: TenantName,
     /// Its app.
     pub app: CredentialName,
+    /// Its ID, such as `gmail.2`. Null on the removal of a name whose only grant was not kept.
+    pub id: Option<ConnectionId>,
+    /// Its name, which is `default` unless the application has given one.
+    pub name: ConnectionName,
     /// Why it has changed.
     pub cause: ConnectionCause,
 }

@@ -30,6 +30,10 @@ pub struct OAuth2Spec {
     pub refresh_url: Option<String>,
     /// The endpoint at which a grant is revoked on disconnecting (RFC 7009).
     pub revoke_url: Option<String>,
+    /// Whether revoking ends the account's other grants too. It is then left out while another connection may have that
+    /// account.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub revoke_ends_account: bool,
     /// Client ID. Only a key file makes it unnecessary.
     #[serde(default)]
     pub client_id: String,
@@ -113,8 +117,24 @@ pub struct OAuth2Spec {
     pub return_urls: Vec<String>,
     /// The provider's issuer identifier. If set, its redirect must have the same `iss` (RFC 9207).
     pub issuer: Option<String>,
+    /// A URL that an app requests with each new grant, for the pointers in `account`, `label` and `api_url`. A path is
+    /// below `api_url`, or else at the host of `token_url`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub check: Option<String>,
+    /// A JSON object, such as a GraphQL query, that makes the check a `POST`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub check_body: BTreeMap<String, Value>,
     /// Template of the customer's account ID, such as `{/team/id}` or `{/id_token/sub}`.
     pub account: Option<String>,
+    /// Scopes that an app requests besides `scopes`, because `account` or `label` needs them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub account_scopes: Vec<String>,
+    /// Template of what people call the account, such as `{/email}`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub label: Option<String>,
+    /// For an app without `account`, the default of `same_account` in links, forms and imports.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub same_account: Option<bool>,
     /// Template of the customer's base URL, such as `{/instance_url}`, `https://{shop}.example.com` or
     /// `https://api.example.com/company/{callback.realmId}`.
     pub api_url: Option<String>,

@@ -22,6 +22,9 @@ pub struct Route {
     pub name: RouteName,
     /// URL to give to the provider.
     pub url: String,
+    /// For a registered route, the URL of each connection that is not named `default`. It ends in `{connection}`, which
+    /// stands for the connection's ID.
+    pub connection_url: Option<String>,
     /// Pack that declares the route.
     pub pack: PackName,
     /// Generation that admits new events.

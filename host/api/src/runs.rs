@@ -3,10 +3,11 @@
 //! A *run* is one whole job, as applications see it. Its steps and its log are in its executions (see `executions`). A
 //! *replay* is a new execution that an operator starts, usually after a failure.
 
+use forebay_core::model::connection::ConnectionId;
 use forebay_core::model::failure::Failure;
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
 use forebay_core::model::message::Resolution;
-use forebay_core::model::names::{DestinationName, PackName, RouteName, TenantName};
+use forebay_core::model::names::{ConnectionName, DestinationName, PackName, RouteName, TenantName};
 pub use forebay_core::model::run_status::RunStatus;
 use forebay_core::model::time::Timestamp;
 use forebay_core::named_enum;
@@ -32,6 +33,8 @@ pub struct Run {
     pub pack: PackName,
     /// Name of the flow, schedule or route with which it began.
     pub flow: RouteName,
+    /// ID of the connection that it belongs to, or null if it is the tenant's own.
+    pub connection: Option<ConnectionId>,
     /// What it is doing, or how it has ended. Only a run that has failed can go on, if it is replayed.
     pub status: RunStatus,
     /// The value that the flow has returned. In a list, it is null if it exceeds 4 KiB.
@@ -66,12 +69,15 @@ pub struct Waiting {
     /// Only if the reason is `uncertain`: the first 100 steps that are held.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub held: Vec<HeldStep>,
+    /// Only if it waits for a connection other than `default`: the name of that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub connection: Option<ConnectionName>,
 }
 
 impl Waiting {
     /// Creates a wait without held steps.
     pub fn new(reason: WaitReason, target: Option<String>, until: Option<Timestamp>) -> Self {
-        Self { reason, target, until, held: Vec::new() }
+        Self { reason, target, until, held: Vec::new(), connection: None }
     }
 }
 

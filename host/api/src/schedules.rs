@@ -1,8 +1,9 @@
 //! Request and response types for the schedules of one tenant.
 //!
-//! A pack's manifest declares its schedules, each of which starts a run at every *tick*. One tenant's can be paused, or
-//! given another period.
+//! A pack's manifest declares its schedules, each of which starts a run at every *tick*. It can be paused, or given another
+//! period, for a tenant or for one of its connections.
 
+use forebay_core::model::connection::ConnectionId;
 use forebay_core::model::names::{CredentialName, RouteName};
 use forebay_core::model::time::Timestamp;
 use macro_rules_attribute::apply;
@@ -22,13 +23,14 @@ pub struct TenantSchedule {
     /// Its name. Starting the flow of this name runs it now.
     pub name: RouteName,
     /// The app to which the tenant must be connected, if any.
-    // An app is the operator's registration at a provider. Each tenant connects to it with its own tokens or key.
     pub app: Option<CredentialName>,
+    /// The connection that the request has named. If null, `state` and `next_at` are those of the one that is due first.
+    pub connection: Option<ConnectionId>,
     /// Whether it ticks.
     pub state: ScheduleState,
     /// When it ticks, such as `every 3600 s`.
     pub cadence: String,
-    /// The tenant's own period, or null if the manifest's cadence applies.
+    /// The period of the tenant or connection, or null if the manifest's cadence applies.
     pub every_seconds: Option<u32>,
     /// When its next run starts, or null unless it is active.
     pub next_at: Option<Timestamp>,
@@ -54,9 +56,12 @@ pub enum ScheduleState {
 pub struct ScheduleUpdate {
     /// Name of the schedule.
     pub name: RouteName,
+    /// The name or ID of the only connection to change it for. That stays paused while its tenant is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub connection: Option<String>,
     /// Whether it is paused. If it has missed any ticks when it is resumed, it runs once.
     pub paused: Option<bool>,
-    /// The tenant's own period in seconds. 0 restores the manifest's cadence.
+    /// The period in seconds. 0 restores the manifest's cadence, or for a connection that of its tenant.
     #[schema(maximum = 31_536_000)]
     pub every_seconds: Option<u32>,
 }

@@ -85,6 +85,9 @@ pub struct SendMessage {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(pattern = "^[!-~]{1,255}$")]
     pub idempotency_key: Option<String>,
+    /// Name or ID of the connection to send it with. Required if the tenant has several to the destination's app.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub connection: Option<String>,
 }
 
 /// Response to `POST /api/v1/messages`.

@@ -23,6 +23,10 @@ pub struct StartRun {
     pub pack: PackName,
     /// One of the `api.flows` in the pack's manifest. An operator of all tenants can start any of its `flows`.
     pub flow: RouteName,
+    /// The name or ID of the connection that the run belongs to. For a flow, that may also be a disconnected or replaced
+    /// one. By default, a flow's run is the tenant's, and a schedule with an `app` runs for the only connection.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub connection: Option<String>,
     /// Any JSON value, which the flow receives byte for byte as the body of its event. Defaults to null.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<serde_json::Value>)]
@@ -31,7 +35,7 @@ pub struct StartRun {
     /// Except for an operator of all tenants, the flow must be in the manifest's `api.with_source_key`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source_key: Option<String>,
-    /// Makes retries safe: for each tenant, pack and flow, only the first use of a key starts a run.
+    /// Makes retries safe: for each tenant, connection, pack and flow, only the first use of a key starts a run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(pattern = "^[!-~]{1,255}$")]
     pub idempotency_key: Option<String>,
@@ -71,11 +75,14 @@ pub struct SendSignal {
     /// What it is about, such as the ID of an expense. At most 512 bytes, and empty by default.
     #[serde(default)]
     pub key: String,
+    /// The name or ID of the connection that it comes from. It then reaches no run of another account at that app.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub connection: Option<String>,
     /// Any JSON value, up to the pack's `limits.response_kib`. Defaults to null.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<serde_json::Value>)]
     pub body: Option<Box<RawValue>>,
-    /// Makes retries safe: for each tenant, pack and name, only the first use of a key sends a signal.
+    /// Makes retries safe: for each tenant, connection, pack and name, only the first use of a key sends a signal.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(pattern = "^[!-~]{1,255}$")]
     pub idempotency_key: Option<String>,

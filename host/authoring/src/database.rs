@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
+use forebay_core::model::connection::ConnectionId;
 use forebay_core::model::destination::DEFAULT_DEADLINE;
 use forebay_core::model::header::Header;
 use forebay_core::model::journal::StepOutcome;
@@ -104,6 +105,7 @@ impl TestDatabase {
     pub(crate) async fn call(
         &self,
         tenant: &TenantName,
+        connection: Option<&ConnectionId>,
         incarnation: &Incarnation,
         request: &StepRequest,
     ) -> StepOutcome {
@@ -111,7 +113,8 @@ impl TestDatabase {
         // The call of a statement has the form of an HTTP request: the path is its name, and `GET` marks a read. A
         // refusal by the database likewise becomes a response with an error status.
         let name = request.path.trim_start_matches('/');
-        let executed = timeout_at(env::deadline(timeout), self.execute(name, tenant, incarnation, request, timeout));
+        let executed =
+            timeout_at(env::deadline(timeout), self.execute(name, tenant, connection, incarnation, request, timeout));
         let failed = |kind, reason: String| StepError { kind, message: format!("statement `{name}`: {reason}") };
         let (status, body) = match executed.await {
             Ok(Ok(result)) => (200, result),
@@ -128,6 +131,7 @@ impl TestDatabase {
         &self,
         name: &str,
         tenant: &TenantName,
+        connection: Option<&ConnectionId>,
         incarnation: &Incarnation,
         request: &StepRequest,
         timeout: Duration,
@@ -159,7 +163,8 @@ impl TestDatabase {
         } else {
             Mode::AtLeastOnce
         };
-        let call = Call { statement, tenant, body: &request.body, mode, bytes_max: self.bytes_max, timeout };
+        let call =
+            Call { statement, tenant, connection, body: &request.body, mode, bytes_max: self.bytes_max, timeout };
         let result = match session.execute(&call).await {
             Ok(Executed::Done(result)) => Ok(result),
             // The driver leaves the commit of a write to its caller.

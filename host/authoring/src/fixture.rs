@@ -107,6 +107,8 @@ impl<'e> EntryKind<'e> {
              their own"
         );
         ensure!(entry.key.is_none() || matches!(kind, Self::Signal(_)), "only a `signal` has a `key`");
+        let starts_runs = matches!(kind, Self::Webhook | Self::Injected | Self::Schedule(_) | Self::Flow(_));
+        ensure!(entry.connection.is_none() || starts_runs, "only an entry that starts a run has a `connection`");
         ensure!(entry.force.is_none() || matches!(kind, Self::Cancel(_)), "only `cancel` can have `force`");
         Ok(kind)
     }

@@ -11,7 +11,9 @@
 //! in the recorded order. Each run that ends is also put through a journal replay, to test both ways of resuming it.
 
 pub(crate) mod blobs;
+pub(crate) mod connections;
 mod effects;
+pub(crate) mod records;
 mod requests;
 mod run;
 pub(crate) mod stubs;
@@ -21,7 +23,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use forebay_core::model::account::AccountStamp;
 use forebay_core::model::cancellation::Cancellation;
+use forebay_core::model::connection::{ConnectionId, ConnectionNumber, StorageScope};
 use forebay_core::model::event::Event;
 use forebay_core::model::flow::{FlowChanges, TimerKey};
 use forebay_core::model::ids::MessageId;
@@ -40,6 +44,7 @@ use forebay_wasm::{Deadline, LoadedGeneration, LogBuffer};
 use parking_lot::Mutex;
 
 use self::effects::Signals;
+use self::records::ScopedRecords;
 use self::requests::{DatabaseCall, OpenRequest};
 pub(crate) use self::run::HostedRun;
 use self::stubs::Stubs;
@@ -105,8 +110,8 @@ pub(crate) struct RunReport {
 /// Identifies a queue of runs that execute one at a time.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum OrderingLane {
-    Source(String),
-    Route(RouteName),
+    Source(StorageScope, String),
+    Route(StorageScope, RouteName),
 }
 
 /// Orders the agenda: by recorded position first, and then by time.
@@ -168,16 +173,11 @@ pub(crate) struct MemoryHost {
     /// The attempts that have begun, and have yet to reach their database.
     database_calls: VecDeque<DatabaseCall>,
     /// The times until which destinations have asked for no requests.
-    backoffs: BTreeMap<DestinationName, Timestamp>,
+    backoffs: BTreeMap<(DestinationName, ConnectionNumber), Timestamp>,
     /// The state that the pack keeps for each *source*, the object that an event is about, by that source's key.
-    pub(crate) states: BTreeMap<String, Record>,
+    pub(crate) states: ScopedRecords,
     /// The pack's key-value records, by key.
-    pub(crate) records: BTreeMap<String, Record>,
-    /// The number of the latest round. A flow begins a round in order to delete, later, the records that it has not
-    /// written since.
-    last_round: u64,
-    /// The round in which each record was last written.
-    seen_rounds: BTreeMap<String, u64>,
+    pub(crate) records: ScopedRecords,
     /// Pending timers, in firing order.
     timers: Vec<PendingTimer>,
     /// Timers that have fired, and whose runs have not begun. They can still be cancelled.
@@ -216,8 +216,10 @@ impl MemoryHost {
         stubs: Stubs,
     ) -> Self {
         let expire_at = flow.manifest().state.as_ref().and_then(|policy| policy.ttl).map(|ttl| now + ttl);
-        let states =
-            states.into_iter().map(|(key, value)| (key, Record { value, version: 0, updated_at: now, expire_at }));
+        let mut initial = ScopedRecords::default();
+        for (key, value) in states {
+            initial.set(&[StorageScope::Tenant], key, Some(Record { value, version: 0, updated_at: now, expire_at }));
+        }
         Self {
             now,
             reads: None,
@@ -229,10 +231,8 @@ impl MemoryHost {
             incarnation: Incarnation::new(),
             database_calls: VecDeque::new(),
             backoffs: BTreeMap::new(),
-            states: states.collect(),
-            records: BTreeMap::new(),
-            last_round: 0,
-            seen_rounds: BTreeMap::new(),
+            states: initial,
+            records: ScopedRecords::default(),
             timers: Vec::new(),
             fired: BTreeMap::new(),
             setters: BTreeMap::new(),
@@ -248,8 +248,20 @@ impl MemoryHost {
     }
 
     /// Stores a record that no flow has written.
-    pub(crate) fn put_record(&mut self, key: String, value: Bytes) {
-        self.records.insert(key, Record { value, version: 1, updated_at: self.now, expire_at: None });
+    pub(crate) fn put_record(&mut self, scope: StorageScope, key: String, value: Bytes) {
+        self.records.set(&[scope], key, Some(Record { value, version: 1, updated_at: self.now, expire_at: None }));
+    }
+
+    /// Returns the scopes that a run of the tenant sees.
+    pub(crate) fn tenant_scopes(&self) -> Vec<StorageScope> {
+        self.stubs.connections.lock().stamp(None).visible_scopes()
+    }
+
+    /// Returns the records of each connection that has any.
+    pub(crate) fn connection_records(&self) -> BTreeMap<ConnectionId, Vec<(&String, &Record)>> {
+        let connections = self.stubs.connections.lock();
+        let records = |id: ConnectionId| (id.clone(), self.records.visible(&[StorageScope::Connection(id)]));
+        connections.all().map(|(id, _)| records(id)).filter(|(_, records)| !records.is_empty()).collect()
     }
 
     /// Returns the number of runs so far, which is the index of the next one.
@@ -404,8 +416,10 @@ impl MemoryHost {
             Some(route) if input.timer.is_none() => route.ordering,
             _ => Ordering::Source,
         };
-        let source = if ordering == Ordering::None { None } else { event.source_key.clone().map(OrderingLane::Source) };
-        let route = (ordering == Ordering::Route).then(|| OrderingLane::Route(event.route.clone()));
+        let scope = input.accounts.lane_scope();
+        let key = if ordering == Ordering::None { None } else { event.source_key.clone() };
+        let source = key.map(|key| OrderingLane::Source(scope.clone(), key));
+        let route = (ordering == Ordering::Route).then(|| OrderingLane::Route(scope, event.route.clone()));
         let lanes = Vec::from_iter(source.into_iter().chain(route));
         for lane in &lanes {
             self.lanes.entry(lane.clone()).or_default().push_back(self.runs.len());
@@ -416,6 +430,7 @@ impl MemoryHost {
     /// Adds a run that already has its place in `lanes`.
     fn add_run(&mut self, mut input: RunInput, lanes: Vec<OrderingLane>) -> RunIndex {
         let index = self.runs.len();
+        input.accounts = input.accounts.completed(&self.stubs.connections.lock().accounts());
         input.settings = Some(Arc::clone(&self.settings));
         input.reads = self.reads.clone().unwrap_or(RecordedReads::NONE);
         let mut rerun = Rerun::new(Arc::clone(&self.flow), input, Arc::<Stubs>::clone(&self.stubs), Duration::MAX);
@@ -471,9 +486,9 @@ impl MemoryHost {
 
     /// Applies the state and the timers of a run that is done.
     fn commit_output(&mut self, index: RunIndex, event: &Event, changes: FlowChanges, messages: &[NewMessage]) {
+        let accounts = self.runs[index].rerun.input.accounts.clone();
         if let Some((source, state)) = changes.state {
-            self.states.remove(&source.key);
-            self.states.extend(state.map(|state| (source.key, state)));
+            self.states.set(&accounts.visible_scopes(), source.key, state);
         }
         for (key, id) in changes.timers {
             self.setters.insert(key, index);
@@ -484,22 +499,29 @@ impl MemoryHost {
             }
             // A timer without a message has been cancelled.
             if let Some(id) = id {
-                self.timers.extend(pending_timer(event, key, id, messages));
+                self.timers.extend(pending_timer(event, &accounts, key, id, messages));
             }
         }
         self.timers.sort_by_key(|timer| timer.due_at);
     }
 
-    /// Returns the state of the event's source, unless that has expired.
-    fn state(&self, event: &Event) -> Option<Bytes> {
-        let state = self.states.get(event.source_key.as_ref()?)?;
+    /// Returns the state of a run's source, unless that has expired.
+    fn state(&self, RunInput { event, accounts, .. }: &RunInput) -> Option<Bytes> {
+        let state = self.states.get(&accounts.visible_scopes(), event.source_key.as_ref()?)?;
         state.expire_at.is_none_or(|expire_at| self.now < expire_at).then(|| state.value.clone())
     }
 }
 
 /// Builds a timer from the message `id`, which is how a real host would store it.
-fn pending_timer(event: &Event, key: TimerKey, id: MessageId, messages: &[NewMessage]) -> Option<PendingTimer> {
+fn pending_timer(
+    event: &Event,
+    accounts: &AccountStamp,
+    key: TimerKey,
+    id: MessageId,
+    messages: &[NewMessage],
+) -> Option<PendingTimer> {
     let NewMessage { body, due_at, action, .. } = messages.iter().find(|message| message.id == id)?.clone();
     let timer = DueAction { id, name: action?.name, body, due_at };
-    Some(PendingTimer { due_at, key, input: RunInput::new(event.clone(), Some(timer)) })
+    let input = RunInput { accounts: accounts.clone(), ..RunInput::new(event.clone(), Some(timer)) };
+    Some(PendingTimer { due_at, key, input })
 }

@@ -18,6 +18,8 @@ use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use forebay_api::fixture::{Entry, Response, Scenario};
+use forebay_core::model::connection::StorageScope;
+use forebay_core::model::names::{ConnectionName, CredentialName};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::url;
 use forebay_store::CancelMode;
@@ -49,9 +51,14 @@ enum Command {
         name: String,
         value: String,
     },
+    Connections {
+        app: CredentialName,
+        names: Vec<ConnectionName>,
+    },
     Record {
         key: String,
         json: String,
+        connection: Option<String>,
     },
     Respond {
         to: String,
@@ -134,7 +141,12 @@ impl TestHost<'_> {
                 ensure!(manifest.settings.contains_key(&name), "pack.toml has no `{name}` in `[settings]`");
                 Arc::make_mut(&mut host.settings).insert(name, value);
             }
-            Command::Record { key, json } => host.put_record(key, json.into()),
+            Command::Connections { app, names } => host.stubs.connections.lock().set(app, &names)?,
+            Command::Record { key, json, connection } => {
+                let owner = connection.map(|selector| host.stubs.connections.lock().select(&selector)).transpose()?;
+                let scope = owner.map_or(StorageScope::Tenant, |owner| StorageScope::Connection(owner.connection));
+                host.put_record(scope, key, json.into());
+            }
             Command::Respond { to, response } => {
                 let is_known = url::is_absolute(&to)
                     || manifest.destination_names().any(|name| name.as_str() == to)

@@ -45,14 +45,17 @@ Exit code 4: the app has connections.";
 
 const TYPES: [&str; 2] = ["form", "oauth2"];
 /// The keys of `oauth2` that the help describes.
-const OAUTH2_KEYS: [&str; 10] = [
+const OAUTH2_KEYS: [&str; 13] = [
     "account",
     "api_hosts",
     "api_url",
     "authorize_url",
+    "check",
     "client_id",
+    "label",
     "return_urls",
     "revoke_url",
+    "same_account",
     "scopes",
     "token_url",
     "webhook_secrets",

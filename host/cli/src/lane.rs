@@ -14,7 +14,7 @@ use clap::Subcommand;
 use forebay_api as api;
 use forebay_core::lanes::Envelope;
 use forebay_core::lanes::LimitReason;
-use forebay_core::model::destination_lane::Gate;
+use forebay_core::model::destination_lane::{EndpointName, Gate};
 use forebay_core::model::names::{DestinationName, ParseNameError, TenantName};
 
 use super::choice::one_of;
@@ -37,7 +37,7 @@ pub(super) enum Command {
     #[command(after_help = SHOW_HELP)]
     Show {
         /// TENANT/DESTINATION, or DESTINATION for all tenants; omit it to list lanes
-        #[arg(conflicts_with_all = ["tenant", "destination", "degraded"])]
+        #[arg(conflicts_with_all = ["tenant", "destination", "degraded"], value_parser = parse_shown)]
         lane: Option<LaneSelector>,
         /// Filter by tenant
         #[arg(long, value_name = "NAME")]
@@ -105,6 +105,14 @@ impl FromStr for LaneSelector {
             None => (None, text),
         };
         Ok(Self { tenant: tenant.map(str::parse).transpose()?, destination: destination.parse()? })
+    }
+}
+
+/// Also accepts the name of one connection's lane, such as `acme/mail@2`, which is shown beside those of the others.
+fn parse_shown(text: &str) -> Result<LaneSelector, ParseNameError> {
+    match EndpointName::parse(text) {
+        Some(EndpointName { tenant, destination, .. }) => Ok(LaneSelector { tenant: Some(tenant), destination }),
+        None => text.parse(),
     }
 }
 

@@ -217,7 +217,9 @@ pub(super) fn message_table(messages: &[api::MessageSummary], rewinds: &api::Rew
             &message.id,
             &message.due_at,
             &message.tenant,
-            &message.destination,
+            &message
+                .connection
+                .map_or_else(|| message.destination.to_string(), |number| format!("{}@{number}", message.destination)),
             &format!("{}{}", message.state, if is_held { " (held)" } else { "" }),
             &message.attempt,
             &display_or(&message.event_type, NONE),
@@ -268,6 +270,7 @@ fn format_message(api::DiagnosedMessage { message, diagnosis }: api::DiagnosedMe
         ("run", optional(&summary.run_id)),
         ("tenant", Some(&summary.tenant)),
         ("destination", Some(&summary.destination)),
+        ("connection", optional(&summary.connection)),
         ("adapter", Some(&summary.adapter)),
         ("action", optional(&action.map(|action| action.name.as_str()))),
         ("pack", optional(&action.map(|action| format_generation(&action.pack, action.generation)))),

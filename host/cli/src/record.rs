@@ -60,6 +60,9 @@ pub(super) enum Command {
         /// Tenant that owns the records
         #[arg(long, value_name = "NAME")]
         tenant: TenantName,
+        /// Only the records of this connection, by name or ID
+        #[arg(long, value_name = "NAME")]
+        connection: Option<String>,
         /// Only the keys that start with this
         #[arg(long, value_name = "TEXT")]
         prefix: Option<String>,
@@ -94,6 +97,9 @@ pub(super) struct OwnerArguments {
     /// Tenant that owns the records
     #[arg(long, value_name = "NAME")]
     tenant: TenantName,
+    /// Only the records of this connection, by name or ID
+    #[arg(long, value_name = "NAME")]
+    connection: Option<String>,
     /// Select the state of the pack's sources, by source key or schedule name
     #[arg(long)]
     state: bool,
@@ -107,6 +113,7 @@ pub(super) struct OwnerArguments {
 impl OwnerArguments {
     fn query(&self, path: &str) -> Query {
         let query = Query::new(path).param("tenant", Some(&self.tenant)).param("pack", Some(&self.pack));
+        let query = query.param("connection", self.connection.as_ref());
         query.param("kind", self.state.then_some(RecordKind::State).or(self.deleted.then_some(RecordKind::Deleted)))
     }
 }
@@ -120,9 +127,9 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
             let query = owner.query("/api/v1/record").param("key", Some(key));
             Client::new(&owner.host)?.get(query.as_str()).await?.print(&owner.host, |record| format_record(&record))
         }
-        Command::Changes { pack, tenant, prefix, cursor, host } => {
+        Command::Changes { pack, tenant, connection, prefix, cursor, host } => {
             let query = Query::new("/api/v1/records/changes").param("tenant", Some(tenant)).param("pack", Some(pack));
-            let query = query.param("prefix", prefix).param("cursor", cursor);
+            let query = query.param("connection", connection).param("prefix", prefix).param("cursor", cursor);
             Client::new(&host)?.get(query.as_str()).await?.print(&host, format_changes)
         }
         // An empty prefix is usually a variable that a script has failed to set.

@@ -9,7 +9,8 @@ use super::exit::CliError;
 use super::output::{NONE, Table, display_or, format_fields, optional, sanitize};
 
 const HELP: &str = "\
-URLs start with `intake.public_url`, or else with the listener's address.
+URLs start with `intake.public_url`, or else with the listener's address. A registered route has a further URL for \
+each connection that is not named `default`, which ends in the connection's ID.
 
 Each host keeps its own log of rejections in memory. Header values and bodies are never recorded.
 
@@ -57,6 +58,9 @@ fn format_routes(Routes { items, .. }: Routes) -> String {
         // verified with the app's secret instead of a tenant's.
         let secret = route.app.as_ref().map_or_else(|| display_or(&route.secret, NONE), |app| format!("app {app}"));
         table.row([&route.url, &route.pack, &route.verification, &secret]);
+        if let Some(url) = &route.connection_url {
+            table.row([url, &route.pack, &route.verification, &"one for each connection"]);
+        }
         problems.extend(route.problem.iter().map(|problem| format!("\nroute {}: {}\n", route.name, sanitize(problem))));
     }
     table.render() + &problems

@@ -5,6 +5,7 @@
 
 use clap::Args;
 use forebay_api::{List, RunStatus, SignalState};
+use forebay_core::model::connection::ConnectionId;
 use forebay_core::model::event::KeyKind;
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::ids::{EventId, WorkItemId};
@@ -27,7 +28,7 @@ pub(super) const FILTERS: &str = "Filters";
 /// The heading of the filters that select runs by their events.
 const EVENT_FILTERS: &str = "Event filters";
 /// The filters of runs that a search of events lacks.
-const RUNS_ONLY: [&str; 3] = ["stuck", "parent", "active_since"];
+const RUNS_ONLY: [&str; 4] = ["connection", "stuck", "parent", "active_since"];
 
 /// The filters that every search has.
 #[derive(Debug, Args)]
@@ -92,6 +93,9 @@ impl EventFilter {
 pub(super) struct RunFilter {
     #[command(flatten)]
     scope: Scope,
+    /// Filter by the ID of one of the tenant's connections, such as gmail.2
+    #[arg(long, help_heading = FILTERS, value_name = "ID")]
+    connection: Option<ConnectionId>,
     /// Filter by pack
     #[arg(long, help_heading = FILTERS, value_name = "NAME")]
     pub(super) pack: Option<PackName>,
@@ -122,6 +126,7 @@ impl RunFilter {
     pub(super) fn into_query(self) -> Query {
         self.scope
             .into_query("/api/v1/runs")
+            .param("connection", self.connection)
             .param("pack", self.pack)
             .param("flow", self.flow)
             .param("status", self.status)
@@ -139,7 +144,7 @@ impl RunFilter {
     id = "filter",
     args = [
         "tenant", "since", "until", "pack", "flow", "status", "stuck", "failure", "tag", "parent", "active_since",
-        "event_type", "key", "key_kind",
+        "connection", "event_type", "key", "key_kind",
     ]
 )]
 pub(super) struct RunSelection {

@@ -4,7 +4,7 @@
 //! which run executes next. A *lane* is a Destination Lane, which queues one tenant's messages to one destination. A
 //! *shard* is a partition of the pending messages, and has one owning host.
 //!
-//! An *endpoint* is one destination as used by one tenant. It can have many lanes: *ordered* ones, which send one
+//! An [endpoint](crate::model::destination_lane::EndpointName) can have many lanes: *ordered* ones, which send one
 //! message at a time, and unordered ones. An *executor* runs one flow at a time, and a *queue class* is a run's
 //! priority. A *work class* is a category of a shard's own work, such as expiring messages.
 //!

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_core::clock::JumpHistory;
+use forebay_core::model::account::AccountStamp;
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::destination::StepTerms;
 use forebay_core::model::event::Event;
@@ -28,6 +29,7 @@ use forebay_core::model::journal::{
 };
 use forebay_core::model::keys::RunKeys;
 use forebay_core::model::message::NewMessage;
+use forebay_core::model::names::DestinationName;
 use forebay_core::model::pack::{GuestLimits, Manifest};
 use forebay_core::model::progress::Progress;
 use forebay_core::model::reading::{Reading, RecordedReads, RequestedRead, RunRecord};
@@ -43,6 +45,7 @@ use forebay_wasm::{
     Deadline, Invocation, JournalSource, LogBuffer, RandomSeed, Run, RunOutcome, StateChange, describe_operation,
     ignored_digest,
 };
+use http::Uri;
 
 use super::flow::Flow;
 use super::input::Input;
@@ -91,6 +94,8 @@ pub(super) struct Execution {
     pub(super) began_at: Timestamp,
     /// The results of the batch reads, until a suspension has recorded them along with `seen`.
     unrecorded: Option<Vec<Reading>>,
+    /// The run's stamp, if those reads have added a binding that is not stored yet.
+    pub(super) accounts: Option<Box<AccountStamp>>,
     /// Set once the flow has asked for a step to be sent again. Only a journal replay can give it the response.
     needs_replay: bool,
     /// The failure that it has concluded with, even if that still waits for outstanding requests.
@@ -175,9 +180,10 @@ impl Start {
     }
 
     /// Returns the arguments for the guest.
-    pub(super) fn invocation<'a>(&'a self, item: &ClaimedWorkItem, input: &'a Input) -> Invocation<'a> {
+    pub(super) fn invocation<'a>(&'a self, item: &'a ClaimedWorkItem, input: &'a Input) -> Invocation<'a> {
         Invocation {
             began_at: self.began_at,
+            connection: item.accounts.owner.as_ref().map(|owner| &owner.connection),
             class: item.class,
             seed: Some(&self.seed),
             timer: input.action.as_ref(),
@@ -233,6 +239,7 @@ impl Start {
             seen: self.seen,
             began_at: self.began_at,
             unrecorded: (!self.is_resumed).then_some(readings),
+            accounts: None,
             needs_replay: false,
             failure: None,
         }
@@ -242,6 +249,10 @@ impl Start {
 impl Execution {
     pub(super) fn run(&self) -> &Run {
         &self.run
+    }
+
+    pub(super) fn manifest(&self) -> &Manifest {
+        &self.manifest
     }
 
     pub(super) fn cursor_mut(&mut self) -> &mut Cursor {
@@ -276,7 +287,7 @@ impl Execution {
     /// Keeps the new steps of a tick from repeating the writes of the ticks that it overlaps (HLD-5).
     pub(super) async fn guard_overlap(&mut self, store: &Store, item: &ClaimedWorkItem) -> Result<Turn, Failure> {
         let Some(overlap) = &mut self.overlap else { return Ok(Turn::Granted) };
-        Ok(Box::pin(overlap.guard(store, item.id, &self.manifest, &mut self.run.cursor)).await?)
+        Ok(Box::pin(overlap.guard(store, item, &self.manifest, &mut self.run.cursor)).await?)
     }
 
     /// Determines what to commit once the run has advanced as far as it can: a suspension, or that it is done.
@@ -292,11 +303,8 @@ impl Execution {
         // A step with an absolute URL is matched to a destination by the tenant's base URLs when it is stored. A retry
         // that the flow requests is stored like a new step, so it may need them too.
         let may_retry = matches!(self.run.outcome(), Some(Ok(RunOutcome::RetryStep { .. })));
-        let base_urls = if may_retry || self.run.cursor.needs_base_urls() {
-            host.transport.base_urls(&event.tenant, &manifest)
-        } else {
-            Vec::new()
-        };
+        let base_urls =
+            if may_retry || self.run.cursor.needs_base_urls() { self.base_urls(item, host) } else { Vec::new() };
         // Some settings of a destination are copied into each new step, which keeps them even if they change later.
         let mut terms = Vec::new();
         for name in manifest.destination_names() {
@@ -387,18 +395,25 @@ impl Execution {
     /// Returns `true` if a new step has an absolute URL that the tenant's current base URLs leave without a destination.
     ///
     /// Such a step would be refused for good, so the caller first reloads the tenant's settings.
-    pub(super) fn has_unresolved_url(&self, event: &Event, host: HostContext<'_>) -> bool {
+    pub(super) fn has_unresolved_url(&self, item: &ClaimedWorkItem, host: HostContext<'_>) -> bool {
         let cursor = &self.run.cursor;
         let manifest = &self.manifest;
         if !cursor.needs_base_urls() {
             return false;
         }
-        let base_urls = host.transport.base_urls(&event.tenant, manifest);
+        let base_urls = self.base_urls(item, host);
         let mut requests =
             cursor.unsent().filter_map(|(_, operation)| operation.request().zip(operation.absolute_url()));
         requests.any(|(request, url)| {
             url_mapping::resolve(&manifest.destinations, &base_urls, request.destination.as_ref(), url).is_err()
         })
+    }
+
+    /// Returns the base URLs of the connections that new steps name, or that a step which is sent again may have named.
+    fn base_urls(&self, item: &ClaimedWorkItem, host: HostContext<'_>) -> Vec<(DestinationName, Uri)> {
+        let unsent = self.run.cursor.unsent().filter_map(|(_, operation)| operation.connection());
+        let stored = item.accounts.named.values().flat_map(|named| named.keys().map(String::as_str));
+        host.transport.base_urls(&item.tenant, &self.manifest, &item.accounts, unsent.chain(stored))
     }
 
     /// Returns `true` if the guest can go on from where it is.
@@ -426,6 +441,7 @@ impl Execution {
         if let Some(update) = update {
             self.run.cursor.confirm(update);
             self.unrecorded = None;
+            self.accounts = None;
         }
     }
 
@@ -514,7 +530,8 @@ impl Execution {
                         return Err(repeated_output("has another output, whose messages could get new keys"));
                     }
                 }
-                changes.state = state_change(output.state, event, &self.manifest, now)?;
+                changes.state =
+                    state_change(output.state, RecordId::state_of(event, &item.accounts), &self.manifest, now)?;
                 changes.result = output.result;
                 let emitter = Emitter::new(item, event, record.output_digest);
                 let mut messages = emitter.messages(output.messages, now);
@@ -611,15 +628,15 @@ async fn has_unfinished_request(journal: &dyn JournalSource, mut start: u32) -> 
 
 fn state_change(
     change: StateChange,
-    event: &Event,
+    source: Option<RecordId>,
     manifest: &Manifest,
     now: Timestamp,
 ) -> Result<Option<(RecordId, Option<Record>)>, Failure> {
     match change {
         StateChange::Keep => Ok(None),
-        StateChange::Delete => Ok(RecordId::state_of(event).map(|source| (source, None))),
+        StateChange::Delete => Ok(source.map(|source| (source, None))),
         StateChange::Set(value) => {
-            let source = RecordId::state_of(event).ok_or_else(|| {
+            let source = source.ok_or_else(|| {
                 Failure::new(FailureClass::InvalidInput, "cannot store state: the event has no source key")
             })?;
             let expire_at = manifest.state.as_ref().and_then(|policy| policy.ttl).map(|ttl| now + ttl);

@@ -592,9 +592,8 @@ impl Shared {
             }
         };
         let tally = Tally::from(&disposition);
-        // The store may fail or postpone a run that changes its source's state or timers, if the tenant has connected
-        // another account at the provider since the run began, or may be doing so (APP-26). Such a run is therefore
-        // counted only after its commit.
+        // The store may fail or postpone a run that changes its source's state or timers, if its account is gone or a
+        // flow of its connection has passed it (APP-26). Such a run is therefore counted only after its commit.
         let may_be_refused = disposition.changes().is_some_and(FlowChanges::changes_source);
         if !may_be_refused {
             self.metrics.record_outcome(tally);

@@ -172,8 +172,10 @@ impl Recorder {
         // The entry exists before the commit, and stays locked until after it. No response or claim can then miss it.
         let mut kept = run.and_then(|run| residents.keep(run, entry, wait, &self.continue_run, env.now()));
         let mut update = None;
+        let mut accounts = None;
         if kept.is_some() {
             update = disposition.changes().and_then(|changes| changes.journal.clone());
+            accounts = disposition.changes().and_then(|changes| changes.accounts.clone());
         } else if matches!(authority, Authority::Lease { .. }) {
             // The lease already keeps other executions out, so the entry's room is given back at once.
             *entry = None;
@@ -201,6 +203,9 @@ impl Recorder {
                     let growth = update.as_ref().map_or(0, |update| update.bytes);
                     run.item.journal_bytes = run.item.journal_bytes.saturating_add_signed(growth);
                     run.unconfirmed.clear();
+                    if let Some(accounts) = accounts {
+                        run.item.accounts = accounts;
+                    }
                 }
                 // The publisher records the answers instead, and the next claim goes on from where the guest is.
                 RecordResult::NotRecorded | RecordResult::Unstorable(_) if run.is_ahead() => {}
@@ -226,8 +231,9 @@ impl Recorder {
         disposition: &Disposition,
         answers: &[Answer],
     ) -> Vec<StepPermit> {
-        let Disposition::Wait { messages, .. } = disposition else { return Vec::new() };
-        self.deps.lanes.acquire(&item.tenant, item.id, &item.accounts, item.class, messages, answers).await
+        let Disposition::Wait { messages, changes, .. } = disposition else { return Vec::new() };
+        let accounts = changes.accounts.as_ref().unwrap_or(&item.accounts);
+        self.deps.lanes.acquire(&item.tenant, item.id, accounts, item.class, messages, answers).await
     }
 
     /// Frees the row's slot unless a `successor` may take it over, and records the outcome while the lease is renewed.

@@ -10,7 +10,6 @@ use bytes::Bytes;
 use forebay_core::model::event::Event;
 use forebay_core::model::journal::{JournalHead, RecordedInput};
 use forebay_core::model::message::DueAction;
-use forebay_core::model::record::RecordId;
 use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_store::LoadedFlows;
 
@@ -38,10 +37,7 @@ impl Input {
         // A run has a recorded input once it has suspended. From then on it continues, whatever becomes of its timer.
         let is_obsolete =
             journal.input.is_none() && action.as_ref().is_some_and(|action| !current_timers.contains(&action.id));
-        let source = if states.is_empty() { None } else { RecordId::state_of(&event) };
-        // The tenant may have connected another account at the provider. A run does not see a state that belongs to
-        // another account than the one under which it began (APP-26).
-        let state = source.and_then(|source| states.get(&source)).and_then(|state| state.value_for(&item.accounts));
+        let state = states.remove(&item.id);
         Self { event, action, is_obsolete, state, journal }
     }
 

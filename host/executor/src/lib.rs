@@ -34,6 +34,7 @@
 //! - Rerunning an event on the same generation produces the same message ids.
 //! - Payloads, headers and keys never appear in logs, metrics or failure messages.
 
+mod binding;
 mod catalog;
 pub mod compat;
 mod continuation;

@@ -14,7 +14,7 @@ use forebay_core::model::record::RecordId;
 use forebay_core::model::retry::Backoff;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
 use forebay_platform::env;
-use forebay_store::{FlowQuery, Follower, StoreError};
+use forebay_store::{FlowQuery, Follower, StateQuery, StoreError};
 use futures_util::FutureExt;
 
 use super::ExecutorDeps;
@@ -102,15 +102,15 @@ impl InputLoader {
             let Some(event) = events.get(&item.event_id) else { continue };
             // A source is the object that an event is about. Its state is read only if the pack keeps state. If this
             // version of the pack is not loaded, that is unknown, and it may be loaded by the time the item runs.
-            if generations.get(pack, item.generation).is_none_or(|flow| flow.manifest().state.is_some()) {
-                query.sources.extend(RecordId::state_of(event));
+            if generations.get(pack, item.generation).is_none_or(|flow| flow.manifest().state.is_some())
+                && let Some(source) = RecordId::state_of(event, &item.accounts)
+            {
+                query.states.push(StateQuery { run: item.id, source, accounts: item.accounts.clone() });
             }
             if item.journal_bytes > 0 {
                 query.journals.push(item.id);
             }
         }
-        query.sources.sort_unstable();
-        query.sources.dedup();
         let mut flows = service.repository.journals().load_flows(query, env.now()).await?;
         let mut inputs = Inputs(HashMap::with_capacity(items.len()));
         for item in items {

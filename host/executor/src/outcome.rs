@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use forebay_core::model::connection::{ConnectionNumber, StorageScope};
 use forebay_core::model::event::Event;
 use forebay_core::model::failure::Failure;
 use forebay_core::model::flow::{FlowChanges, TimerKey};
@@ -139,12 +140,19 @@ pub(super) struct Emitter<'e> {
     id_salt: Option<WorkItemId>,
     /// Digest of the flow's whole output.
     output: [u8; 32],
+    timer_scope: StorageScope,
 }
 
 impl<'e> Emitter<'e> {
     /// Creates an emitter for the output that has the digest `output`.
     pub(super) fn new(item: &ClaimedWorkItem, event: &'e Event, output: [u8; 32]) -> Self {
-        Self { event, generation: item.generation, id_salt: item.replay.then_some(item.id), output }
+        Self {
+            event,
+            generation: item.generation,
+            id_salt: item.replay.then_some(item.id),
+            output,
+            timer_scope: item.accounts.lane_scope(),
+        }
     }
 
     pub(super) fn messages(&self, emitted: Vec<EmittedMessage>, now: Timestamp) -> Vec<NewMessage> {
@@ -153,6 +161,7 @@ impl<'e> Emitter<'e> {
             .map(|(position, message)| NewMessage {
                 id: self.id(position),
                 destination: message.destination,
+                connection: ConnectionNumber::FIRST,
                 body: message.body,
                 content_type: message.content_type,
                 headers: message.headers,
@@ -195,7 +204,7 @@ impl<'e> Emitter<'e> {
     /// Returns a timer's key and, unless it is cancelled, the message to the pack's own flow that will fire it.
     fn timer(&self, timer: TimerChange, id: MessageId, now: Timestamp) -> (TimerKey, Option<NewMessage>) {
         let (TimerChange::Set { name, .. } | TimerChange::Cancel { name }) = &timer;
-        let key = TimerKey::new(self.event, name);
+        let key = TimerKey::new(self.event, &self.timer_scope, name);
         let pack = &self.event.pack;
         let TimerChange::Set { name, body, due } = timer else { return (key, None) };
         let action = NewMessage {
@@ -257,7 +266,7 @@ mod tests {
     }
 
     fn emitter(event: &Event, id_salt: Option<WorkItemId>) -> Emitter<'_> {
-        Emitter { event, generation: GenerationNumber(5), id_salt, output: [0; 32] }
+        Emitter { event, generation: GenerationNumber(5), id_salt, output: [0; 32], timer_scope: StorageScope::Tenant }
     }
 
     fn timer() -> TimerChange {

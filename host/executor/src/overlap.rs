@@ -13,11 +13,12 @@ use std::time::Duration;
 use forebay_core::model::event::Event;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::journal::{Cursor, Step, WriteIdentity};
+use forebay_core::model::names::{PackName, RouteName};
 use forebay_core::model::pack::Manifest;
 use forebay_core::model::step::{Operation, StepKind, StepRequest};
-use forebay_core::model::work_item::OverlappingWrites;
+use forebay_core::model::work_item::{ClaimedWorkItem, OverlappingWrites};
 use forebay_platform::env;
-use forebay_store::{ScheduleId, Store};
+use forebay_store::Store;
 
 use super::loader::{LoadError, query_with_retry};
 
@@ -36,7 +37,8 @@ pub(super) enum Turn {
 
 /// What one execution of a tick has read of other ticks' journals.
 pub(super) struct Overlap {
-    schedule: ScheduleId,
+    pack: PackName,
+    schedule: RouteName,
     /// Whether the execution begins with something that an earlier one has left: a state, or a successor's input.
     has_input: bool,
     /// By run and step. `None` stands for a step that was itself withheld, unless it was safe to repeat.
@@ -49,17 +51,18 @@ impl Overlap {
         let name = event.chain_route.as_ref().unwrap_or(&event.route);
         manifest.schedule(name)?;
         Some(Box::new(Self {
-            schedule: ScheduleId { tenant: event.tenant.clone(), pack: event.pack.clone(), name: name.clone() },
+            pack: event.pack.clone(),
+            schedule: name.clone(),
             has_input: manifest.state.is_some() || event.chain_route.is_some(),
             identities: HashMap::new(),
         }))
     }
 
-    /// Withholds those new steps of the execution `id` that an overlapping tick has taken.
+    /// Withholds those new steps of `item` that an overlapping tick has taken.
     pub(super) async fn guard(
         &mut self,
         store: &Store,
-        id: WorkItemId,
+        item: &ClaimedWorkItem,
         manifest: &Manifest,
         cursor: &mut Cursor,
     ) -> Result<Turn, LoadError> {
@@ -70,11 +73,13 @@ impl Overlap {
         }
         // A younger tick that keeps its claim for longer than it can execute has lost its host, or waits for this slot.
         let gives_up_at = env::deadline(manifest.limits.deadline);
+        let read =
+            || store.journals().overlapping_writes(item.id, &item.tenant, &item.accounts, &self.pack, &self.schedule);
         let mut writes = loop {
-            match query_with_retry(|| store.journals().overlapping_writes(id, &self.schedule)).await? {
+            match query_with_retry(read).await? {
                 OverlappingWrites::Known(writes) => break writes,
                 OverlappingWrites::Unclaimed => return Ok(Turn::NeedsClaim),
-                OverlappingWrites::Contended(other) if other < id || env::has_passed(gives_up_at) => {
+                OverlappingWrites::Contended(other) if other < item.id || env::has_passed(gives_up_at) => {
                     return Ok(Turn::Taken);
                 }
                 OverlappingWrites::Contended(_) => env::sleep(POLL_INTERVAL).await,

@@ -18,10 +18,12 @@
 //! steps, unlike `RunInput::timer`, which is a named timer that has started the run. *Reads* are the lookups that the
 //! guest's `prepare` function asks for before the flow starts.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use forebay_core::model::account::AccountStamp;
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::event::Event;
 use forebay_core::model::failure::{Failure, FailureClass};
@@ -44,6 +46,7 @@ use forebay_wasm::{
 };
 
 use super::ExecuteOptions;
+use super::binding::{Binder, Cache};
 use super::durable::{Execution, HostContext, Start};
 use super::input::Input;
 use super::occupancy::{Occupancy, OccupiedSlot, Purpose};
@@ -62,6 +65,8 @@ pub struct RunInput {
     pub event: Event,
     /// The timer that fired, if one started the run.
     pub timer: Option<DueAction>,
+    /// Its connections. A commit adds the bindings that it makes.
+    pub accounts: AccountStamp,
     /// The number of the attempt.
     pub attempt: u32,
     /// The secret from which the run's random values and idempotency keys derive.
@@ -86,6 +91,7 @@ impl RunInput {
             seed: RandomSeed::public(&event, timer.as_ref()),
             event,
             timer,
+            accounts: AccountStamp::default(),
             attempt: 1,
             state: None,
             settings: None,
@@ -228,12 +234,29 @@ impl Rerun {
             Err(failure) => return dead(failure.clone()),
         };
         let host = HostContext { now, public_url: Some(PUBLIC_URL), entropy: &NoEntropy, transport: &*self.transport };
-        let (messages, mut changes, is_done) = match execution.conclude(&item, event, journal, host).await {
+        let mut concluded = execution.conclude(&item, event, journal, host).await;
+        // A playback has the refusals of its past run among its outcomes.
+        if let (Ok(disposition), None) = (&mut concluded, self.input.began_at) {
+            let mut binder = Binder {
+                tenant: &item.tenant,
+                manifest: self.flow.manifest(),
+                transport: &*self.transport,
+                stamp: Cow::Borrowed(&item.accounts),
+                cache: Cache::Fresh,
+            };
+            if let Err(error) = binder.bind(disposition) {
+                concluded = Err(execution.failure.insert(error.into()).clone());
+            }
+        }
+        let (messages, mut changes, is_done) = match concluded {
             Ok(Disposition::Wait { messages, changes, .. }) => (messages, *changes, false),
             Ok(Disposition::Done { messages, changes, .. }) => (messages, *changes.unwrap_or_default(), true),
             Ok(_) => unreachable!("`conclude` returns failures as errors"),
             Err(failure) => return dead(failure),
         };
+        if let Some(accounts) = changes.accounts.take() {
+            self.input.accounts = accounts;
+        }
         let mut update = changes.journal.take();
         for step in update.iter_mut().flat_map(|update| &mut update.steps) {
             if answers(step, &messages) && step.operation.kind() != StepKind::Timer {
@@ -400,7 +423,7 @@ impl Rerun {
             failures: 0,
             crashes: 0,
             seed_key: 1,
-            accounts: Default::default(),
+            accounts: self.input.accounts.clone(),
             reclaimed: false,
             origin: if timer.is_some() { RunOrigin::Timer } else { RunOrigin::Route },
             // The store sets this for the runs of timers too, so that their messages get IDs of their own.

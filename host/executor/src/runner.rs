@@ -8,11 +8,13 @@
 //! starts, its `prepare` function names the *reads*, which are lookups that several events can share. An *ordering
 //! lane* is a queue of runs that execute one after another. A *generation* is an installed version of a pack.
 
+use std::borrow::Cow;
 use std::panic::AssertUnwindSafe;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
+use forebay_core::model::account::AccountStamp;
 use forebay_core::model::event::{CONNECTION_KEY_PREFIX, Event};
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::flow::FlowChanges;
@@ -20,8 +22,8 @@ use forebay_core::model::journal::ReplayTerms;
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::CredentialName;
 use forebay_core::model::origin::RunOrigin;
-use forebay_core::model::pack::{Coalescing, GuestLimits};
-use forebay_core::model::reading::{Reading, RequestedRead};
+use forebay_core::model::pack::{Coalescing, GuestLimits, Manifest};
+use forebay_core::model::reading::RequestedRead;
 use forebay_core::model::retry::RetryPolicy;
 use forebay_core::model::work_item::{CRASHES_MAX, ClaimedWorkItem, WorkType};
 use forebay_platform::trace::{Operation, run_span};
@@ -33,6 +35,7 @@ use futures_util::future::OptionFuture;
 use tokio_util::sync::CancellationToken;
 
 use super::ExecutorDeps;
+use super::binding::{Binder, Cache, Unbound};
 use super::durable::{Execution, HostContext, Start, final_input, seen_input};
 use super::flow::Flow;
 use super::input::Input;
@@ -185,6 +188,14 @@ impl FlowRunner {
         {
             disposition = Disposition::Release;
         }
+        if let Some(execution) = execution.as_deref() {
+            let binder = self.binder(item, execution.manifest(), execution.accounts.as_deref());
+            match self.bind(binder, &mut disposition).await {
+                Ok(()) => {}
+                Err(Unbound::NeedsRefresh) => disposition = Disposition::Release,
+                Err(error) => disposition = fail(error.into()),
+            }
+        }
         // An operator may later preview the failed run, which needs the state and settings that it saw.
         if let Disposition::Dead { changes, .. } = &mut disposition {
             *changes = self.unrecorded_input(item, input);
@@ -287,6 +298,30 @@ impl FlowRunner {
         }
         keys.assign(messages);
         true
+    }
+
+    /// Returns a binder for the stamp of `item`, unless that has gained bindings which are `unstored`.
+    fn binder<'a>(
+        &'a self,
+        item: &'a ClaimedWorkItem,
+        manifest: &'a Manifest,
+        unstored: Option<&AccountStamp>,
+    ) -> Binder<'a> {
+        let stamp = unstored.cloned().map_or(Cow::Borrowed(&item.accounts), Cow::Owned);
+        Binder { tenant: &item.tenant, manifest, transport: &*self.deps.transport, stamp, cache: Cache::MaybeStale }
+    }
+
+    async fn bind(&self, mut binder: Binder<'_>, disposition: &mut Disposition) -> Result<(), Unbound> {
+        let bound = binder.bind(disposition);
+        if self.refresh(&mut binder, &bound).await { binder.bind(disposition) } else { bound }
+    }
+
+    /// Brings the cache up to date if `result` asks for that. Returns `true` if it has, so that `binder` can go on.
+    async fn refresh(&self, binder: &mut Binder<'_>, result: &Result<(), Unbound>) -> bool {
+        if matches!(result, Err(Unbound::NeedsRefresh)) && Box::pin(self.deps.resources.sync()).await.is_ok() {
+            binder.cache = Cache::Fresh;
+        }
+        binder.cache == Cache::Fresh
     }
 
     /// Returns what this host contributes to new steps at this moment.
@@ -415,9 +450,7 @@ impl FlowRunner {
         }
         // A step whose absolute URL matches the base URL of no destination is refused for good. The tenant may have
         // just been given such a base URL through another host, so this host first brings its copy of them up to date.
-        if execution.has_unresolved_url(&input.event, self.host())
-            && Box::pin(self.deps.resources.sync()).await.is_err()
-        {
+        if execution.has_unresolved_url(item, self.host()) && Box::pin(self.deps.resources.sync()).await.is_err() {
             return Ok(Concluded::without_guest(Ok(Disposition::Release)));
         }
         match execution.guard_overlap(&self.deps.service.repository, item).await? {
@@ -449,6 +482,7 @@ impl FlowRunner {
         let deadline = Deadline::after(limit);
         let execution = async {
             let prepare_start = self.now();
+            let mut binder = self.binder(item, flow.manifest(), None);
             let readings = if start.is_resumed {
                 // The reads were recorded at the first suspension, so the batch must not wait for this run.
                 drop(ticket);
@@ -463,7 +497,19 @@ impl FlowRunner {
                 if !reads.is_empty() {
                     timing.operation.begin_stage("read");
                 }
-                let readings = self.read(flow, item, &input.event, ticket, reads, deadline.clone()).await;
+                let mut bound = binder.bind_reads(&reads);
+                if self.refresh(&mut binder, &bound).await {
+                    bound = binder.bind_reads(&reads);
+                }
+                bound?;
+                let request = self.event_reads(flow, item, &binder.stamp, &input.event, reads, deadline.clone())?;
+                let readings = match request {
+                    Some(request) => ticket.read(request).await,
+                    None => {
+                        drop(ticket);
+                        Ok(Vec::new())
+                    }
+                };
                 let had_no_reads = readings.as_ref().is_ok_and(Vec::is_empty);
                 timing.times.read = if had_no_reads { None } else { Some(self.now().since(prepared_at)) };
                 readings?
@@ -471,7 +517,10 @@ impl FlowRunner {
             let run_start = self.now();
             timing.operation.begin_stage("run");
             let limits = GuestLimits { deadline: limit, ..flow.manifest().limits };
-            let execution = start.run(slot, item, input, readings, deadline.clone(), limits).await;
+            let mut execution = start.run(slot, item, input, readings, deadline.clone(), limits).await;
+            if let Cow::Owned(accounts) = binder.stamp {
+                execution.accounts = Some(Box::new(accounts));
+            }
             timing.times.run = self.now().since(run_start);
             Ok(execution)
         };
@@ -507,33 +556,32 @@ impl FlowRunner {
             .map_err(|error| Failure::new(FailureClass::Host, error.to_string()))
     }
 
-    /// Performs the event's reads together with those of the rest of its batch.
-    async fn read(
+    /// Returns the event's part of a batch of reads, unless it has none.
+    fn event_reads(
         &self,
         flow: &Arc<dyn Flow>,
         item: &ClaimedWorkItem,
+        accounts: &AccountStamp,
         event: &Event,
-        ticket: BatchTicket,
         reads: Vec<RequestedRead>,
         deadline: Deadline,
-    ) -> Result<Vec<Reading>, Failure> {
+    ) -> Result<Option<EventReads>, Failure> {
         if reads.is_empty() {
-            return Ok(Vec::new());
+            return Ok(None);
         }
-        let request = EventReads {
+        Ok(Some(EventReads {
             flow: Arc::clone(flow),
             generation: item.generation,
             tenant: event.tenant.clone(),
             // This prefix marks the runs that set up or remove a connection to a provider. Only they may read with new
             // tokens that are not confirmed yet (APP-11).
             connection_run: event.dedup_key.starts_with(CONNECTION_KEY_PREFIX).then_some(item.id),
-            accounts: item.accounts.clone(),
+            accounts: accounts.clone(),
             received_at: event.received_at,
             settings: self.settings(event)?,
             reads,
             deadline,
-        };
-        ticket.read(request).await
+        }))
     }
 
     pub(super) fn now(&self) -> MonotonicTime {

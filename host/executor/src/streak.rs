@@ -66,9 +66,14 @@ impl Streak {
             // A pack can keep state for each source, the object that an event is about. The followers loaded theirs
             // before this item changed it, and the change is not in the store yet.
             if let Some((source, state)) = &changes.state {
-                for (_, input) in
-                    self.pending.iter_mut().filter(|(_, input)| input.event.source_key.as_ref() == Some(&source.key))
-                {
+                let has_source = |input: &Input| input.event.source_key.as_ref() == Some(&source.key);
+                // Only the store can tell whether a run of another scope sees the change.
+                let foreign = self
+                    .pending
+                    .iter()
+                    .position(|(item, input)| has_source(input) && item.accounts.scope() != source.scope);
+                self.pending.truncate(foreign.unwrap_or(usize::MAX));
+                for (_, input) in self.pending.iter_mut().filter(|(_, input)| has_source(input)) {
                     input.state = state.as_ref().map(|state| state.value.clone());
                 }
             }

@@ -9,12 +9,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use forebay_core::model::connection::ConnectionNumber;
 use forebay_core::model::destination::{DEFAULT_DEADLINE, Destination};
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::{SecretName, TenantName};
+use forebay_core::model::step::Registration;
 use forebay_platform::secrets::{Secret, SecretError, Secrets};
 use forebay_store::Payload;
-use forebay_tenants::{Access, Postponement, Tenants, Traffic};
+use forebay_tenants::{Access, AccountCheck, Postponement, TenantError, Tenants, Traffic};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
@@ -39,8 +41,13 @@ pub(super) trait Adapter: Send + Sync {
     ///
     /// `run` is the run whose step the message is, if that has been looked up. It matters while a tenant is connecting
     /// an account, because only the runs that check the new credential may use it until they have ended.
-    fn try_access(&self, _tenant: &TenantName, _run: Option<WorkItemId>) -> Result<Access, Postponement> {
+    fn try_access(&self, _message: &ClaimedMessage, _run: Option<WorkItemId>) -> Result<Access, Postponement> {
         Ok(Access::default())
+    }
+
+    /// See [`Tenants::early_check`].
+    fn early_check(&self, _message: &ClaimedMessage) -> Option<AccountCheck> {
+        None
     }
 
     /// Returns the time within which an attempt with this payload must be answered.
@@ -71,12 +78,12 @@ pub(super) trait Adapter: Send + Sync {
     ///
     /// A *fingerprint* is a keyed hash of how a request is authenticated. A rejected message stores it, and is retried
     /// without waiting for its backoff once the fingerprint has changed (CRD-23).
-    fn next_fingerprint(&self, _tenant: &TenantName) -> Option<u64> {
+    fn next_fingerprint(&self, _tenant: &TenantName, _connection: ConnectionNumber) -> Option<u64> {
         None
     }
 
     /// Returns the local configuration problem, such as a missing secret, that prevents all attempts for the tenant.
-    fn config_error(&self, _tenant: &TenantName) -> Option<String> {
+    fn config_error(&self, _tenant: &TenantName, _connection: ConnectionNumber) -> Option<String> {
         None
     }
 }
@@ -94,13 +101,18 @@ impl Adapter for HttpDestination {
         true
     }
 
-    fn try_access(&self, tenant: &TenantName, run: Option<WorkItemId>) -> Result<Access, Postponement> {
+    fn try_access(&self, message: &ClaimedMessage, run: Option<WorkItemId>) -> Result<Access, Postponement> {
+        let tenant = &message.tenant;
         // Large bodies go through the object store, so a tenant's requests are postponed while it has its share of a
         // busy one. This comes first, because access counts against the rate limit.
         if let Some(blobs) = &self.http.blobs {
             blobs.load.admit(tenant, &self.destination.name).inspect_err(Postponement::count)?;
         }
-        self.tenants.try_access(run, tenant, &self.destination, Traffic::Messages)
+        self.tenants.try_access(run, tenant, message.connection, &self.destination, Traffic::Messages)
+    }
+
+    fn early_check(&self, message: &ClaimedMessage) -> Option<AccountCheck> {
+        self.tenants.early_check(&message.tenant, message.connection, &self.destination)
     }
 
     fn timeout(&self, payload: Option<&Payload>) -> Duration {
@@ -121,8 +133,6 @@ impl Adapter for HttpDestination {
             let Some(payload) = payload else {
                 return AttemptResult::Aborted("failed to load the message body".to_owned()).into();
             };
-            // The tenant may have connected another account at the provider since this work began. Work for the old
-            // account must not be sent with the new one's credential (APP-24).
             if let Err(error) = access.check_account(&payload.accounts) {
                 return AttemptReport::for_wrong_account(error, &payload);
             }
@@ -138,7 +148,8 @@ impl Adapter for HttpDestination {
             // Notes which credential was rejected, so that replacing it retries the message early.
             let marked = move |mut report: AttemptReport, secrets: &[Secret]| {
                 if report.may_blame_credential(access) {
-                    report.rejected_with = tenants.fingerprint(tenant, destination, access, secrets);
+                    report.rejected_with =
+                        tenants.fingerprint(tenant, message.connection, destination, access, secrets);
                 }
                 report
             };
@@ -161,23 +172,23 @@ impl Adapter for HttpDestination {
             // route's secret. The registrar puts the secret into the request, or takes it out of the response.
             // The future is boxed, so that other attempts do not carry its state.
             let report = Box::pin(async {
-                let credential = destination.access.credential.as_ref();
-                let mut registrar = Registrar {
-                    tenants,
-                    tenant,
-                    destination: &destination.name,
-                    credential,
-                    registration: *registration,
-                    trial: None,
-                };
                 let mut access = access.clone();
                 let mut payload = payload;
-                if let Err(error) = registrar.prepare(&mut payload, &mut access).await {
-                    return AttemptReport::waiting(
-                        format!("the route has no secret: {error}"),
-                        payload.failed_attempts,
-                    );
-                }
+                let prepared = async {
+                    let Registration { secret, pointer } = *registration;
+                    let secret =
+                        tenants.begin_registration(tenant, access.connection(), &secret, &destination.name).await?;
+                    let registrar = Registrar { tenants, secret, pointer };
+                    registrar.prepare(&mut payload, &mut access).await?;
+                    Ok::<_, TenantError>(registrar)
+                };
+                let registrar = match prepared.await {
+                    Ok(registrar) => registrar,
+                    Err(error) => {
+                        let reason = format!("the route has no secret: {error}");
+                        return AttemptReport::waiting(reason, payload.failed_attempts);
+                    }
+                };
                 registrar
                     .conclude(http.call(destination, tenant, &access, &secrets, payload, send_deadline).await)
                     .await
@@ -188,13 +199,13 @@ impl Adapter for HttpDestination {
         .boxed()
     }
 
-    fn next_fingerprint(&self, tenant: &TenantName) -> Option<u64> {
+    fn next_fingerprint(&self, tenant: &TenantName, connection: ConnectionNumber) -> Option<u64> {
         let secrets = signing_secrets(&self.destination, tenant, self.receiver(tenant), &self.secrets).ok()?;
-        self.tenants.next_fingerprint(tenant, &self.destination, &secrets)
+        self.tenants.next_fingerprint(tenant, connection, &self.destination, &secrets)
     }
 
-    fn config_error(&self, tenant: &TenantName) -> Option<String> {
-        self.tenants.problem(tenant, &self.destination).or_else(|| {
+    fn config_error(&self, tenant: &TenantName, connection: ConnectionNumber) -> Option<String> {
+        self.tenants.problem(tenant, connection, &self.destination).or_else(|| {
             let checked = check_secret_for(&self.destination, tenant, self.receiver(tenant), &self.secrets);
             checked.err().map(|error| error.to_string())
         })

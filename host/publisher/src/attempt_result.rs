@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use forebay_core::http::ResponseMeaning;
 use forebay_core::lanes;
-use forebay_core::model::account::AccountError;
+use forebay_core::model::connection::AccountError;
 use forebay_core::model::destination::DeliveryPolicy;
 use forebay_core::model::failure;
 use forebay_core::model::ids::MessageId;

@@ -1,19 +1,17 @@
-//! Stores *backoffs*: periods in which a tenant sends nothing to a destination, because a response (as with
+//! Stores *backoffs*: periods in which an [endpoint](EndpointName) sends nothing, because a response (as with
 //! `Retry-After`) or a flow has asked for that (STP-17).
 //!
 //! The shard that sees the response stops at once. The other shards learn of the backoff from the store, as does the
 //! same shard after a restart. They read it together with the gates, which say whether a lane is open or paused. The
 //! publisher writes it, and not the shard, because a response can arrive after its shard has moved to another host.
 //!
-//! A *shard* is a partition of the pending messages, and a *lane* is its queue for one tenant and destination. Each
-//! host sends its own runs' requests from one of its own shards, so several shards can have a lane to the same
-//! destination.
+//! Each host sends its own runs' requests from one of its own shards, so several shards can have the same endpoint.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::destination_lane::EndpointName;
 use forebay_platform::env;
 use forebay_store::{Backoff, Store};
 use parking_lot::Mutex;
@@ -25,14 +23,12 @@ use super::store_retry::StoreRetry;
 /// The least time between two writes of one host, each of which makes all hosts read the gates.
 const WRITE_PAUSE: Duration = Duration::from_millis(100);
 
-type LaneKey = (TenantName, DestinationName);
-
 /// The backoffs that this host has yet to store.
 pub(super) struct BackoffWriter {
     store: Store,
     runtime: Handle,
     /// `None` while no task writes.
-    unstored: Mutex<Option<BTreeMap<LaneKey, Backoff>>>,
+    unstored: Mutex<Option<BTreeMap<EndpointName, Backoff>>>,
     task: TaskTracker,
 }
 
@@ -43,7 +39,7 @@ impl BackoffWriter {
 
     /// Stores `backoff` in the background.
     pub(super) fn add(self: &Arc<Self>, backoff: Backoff) {
-        let lane = (backoff.tenant.clone(), backoff.destination.clone());
+        let lane = backoff.endpoint.clone();
         let mut unstored = self.unstored.lock();
         if unstored.is_none() {
             env::spawn_on(&self.runtime, "backoff writer", self.task.track_future(Arc::clone(self).run()));
@@ -95,8 +91,8 @@ mod tests {
         let fixture = Fixture::new().await;
         let writer = BackoffWriter::new(fixture.store.clone());
         let add = |name: &str| {
-            let destination = name.parse().unwrap();
-            writer.add(Backoff { tenant: tenant(), destination, started_at: START, ends_at: START + LEASE });
+            let endpoint = EndpointName::first(tenant(), name.parse().unwrap());
+            writer.add(Backoff { endpoint, started_at: START, ends_at: START + LEASE });
         };
         tokio::time::pause();
         // The second round begins after the writer's task has ended.

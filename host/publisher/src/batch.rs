@@ -117,11 +117,13 @@ impl Engine {
             for AdmissionBatch { latest, claims, .. } in &mut batches {
                 // These come first, so that a postponed step takes nothing from a rate limit.
                 Box::pin(self.postpone_steps_over_quota(claims)).await;
+                let refused = self.take_refused(claims).await;
                 let screened = self.screen(std::mem::take(claims), *latest).await;
                 let RoutedClaims { mut granted, postponed } = self.refresh_routes(screened, |_| None);
                 if !postponed.is_empty() {
                     granted.extend(Box::pin(self.connect_steps(postponed)).await);
                 }
+                granted.extend(refused);
                 *claims = self.retain_unexpired(granted, *latest);
             }
             let claims = batches.iter().flat_map(|batch| &batch.claims);
@@ -167,6 +169,25 @@ impl Engine {
         }
     }
 
+    /// Takes out the claims whose attempts will fail as `account_changed`, so that they take nothing from a rate limit.
+    ///
+    /// A claim does not know its stamp, so this reads the store if any may be outdated. If that
+    /// fails, the attempts still find out.
+    async fn take_refused(&self, claims: &mut Vec<Claim>) -> Vec<Claim> {
+        let check_of = |claim: &Claim| Some((claim.message.id, claim.route.adapter.early_check(&claim.message)?));
+        let checks: HashMap<_, _> = claims.iter().filter_map(check_of).collect();
+        if checks.is_empty() {
+            return Vec::new();
+        }
+        let ids = Vec::from_iter(claims.iter().map(|claim| claim.message.id).filter(|id| checks.contains_key(id)));
+        let stamps = Box::pin(self.store.messages().stamps(&ids)).await.unwrap_or_default();
+        let mut refusals: HashMap<_, _> =
+            stamps.iter().filter_map(|(id, stamp)| Some((*id, checks.get(id)?.refusal(stamp)?))).collect();
+        let refused = claims
+            .extract_if(.., |claim| refusals.remove(&claim.message.id).map(|refusal| claim.access = refusal).is_some());
+        refused.collect()
+    }
+
     /// Updates each claim to its destination's current *route* (its adapter and policy), and recalls claims whose
     /// destination was removed. Claims that lack a credential or exceed a rate limit return to their lanes.
     pub(super) fn refresh_routes(
@@ -181,7 +202,7 @@ impl Engine {
                 claim.settle(ClaimResult::Recalled);
                 continue;
             };
-            match route.adapter.try_access(&claim.message.tenant, run_of(claim.message.id)) {
+            match route.adapter.try_access(&claim.message, run_of(claim.message.id)) {
                 Ok(access) => {
                     claim.route = route;
                     claim.access = access;
@@ -499,8 +520,7 @@ impl Engine {
     fn store_backoff(&self, message: &ClaimedMessage, now: Timestamp, until: Timestamp) {
         if now < until {
             self.backoffs.add(Backoff {
-                tenant: message.tenant.clone(),
-                destination: message.destination.clone(),
+                endpoint: message.endpoint(),
                 started_at: now,
                 ends_at: until.min(now + Backoff::REQUESTED_MAX),
             });

@@ -303,7 +303,11 @@ impl DestinationRegistry {
     }
 
     /// Returns the destinations as they are stored now, even if another host has only just changed them.
-    pub(crate) async fn latest(&self, publisher: &Publisher) -> Result<Arc<Destinations>, StoreError> {
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store cannot be read.
+    pub async fn latest(&self, publisher: &Publisher) -> Result<Arc<Destinations>, StoreError> {
         self.refresh(Some(publisher)).await?;
         Ok(Arc::clone(&self.shared.current.borrow()))
     }

@@ -29,6 +29,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use forebay_core::http::{Hop, ResponseMeaning};
 use forebay_core::model::destination::{Destination, HttpTarget};
+use forebay_core::model::destination_lane::EndpointName;
 use forebay_core::model::idempotence::Repetition;
 use forebay_core::model::message::UncertainPolicy;
 use forebay_core::model::names::TenantName;
@@ -343,7 +344,8 @@ impl HttpAdapter {
         let _pause = attempt.timer.pause();
         drop(attempt.origin_permit.lock().take());
         let Destination { name, limits, .. } = attempt.destination;
-        let lane = (attempt.identity.tenant.clone(), name.clone());
+        let connection = attempt.access.connection().map(|id| id.number).unwrap_or_default();
+        let lane = EndpointName { tenant: attempt.identity.tenant.clone(), destination: name.clone(), connection };
         let share = self.origins.acquire(lane, limits.messages, url::origin(&hop.url));
         let Some(permit) = self.waits.observe(WaitReason::Origin, name, share).await else {
             self.waits.record_postponed(WaitReason::Origin, name, attempt.payload.failed_attempts);

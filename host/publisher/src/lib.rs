@@ -1,7 +1,7 @@
 //! The publisher: performs Publish Admission, calls the destination and records the Publish Outcome.
 //!
 //! Pending messages are partitioned into *shards*, each of which one host owns under a lease. The host's *heartbeat*
-//! keeps its leases valid. A shard queues its messages in *lanes*, one for each tenant and destination, and the
+//! keeps its leases valid. A shard queues its messages in *lanes*, by tenant, destination and connection, and the
 //! *timeline* is the component that runs the shards. A shard *claims* a due message and hands it to the publisher,
 //! which *settles* the claim by reporting its result. A *step* is a request whose response a flow's run awaits.
 //!
@@ -81,7 +81,7 @@ use claim::Claim;
 pub use claim::{Settlement, TimeUpperBound};
 use forebay_core::lanes::InFlightLimits;
 use forebay_core::model::destination::{Destination, Destinations, Target};
-use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::destination_lane::EndpointName;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::{self, Env};
 use forebay_platform::outbound::{self, ClientError, ClientOptions, Dialer, Guard, PoolLimits, UrlRefused};
@@ -426,17 +426,17 @@ impl Publisher {
         }
     }
 
-    /// Returns the local configuration problem that prevents `tenant` from sending to `destination`, if any.
-    pub fn config_error(&self, tenant: &TenantName, destination: &DestinationName) -> Option<String> {
-        self.engine.routes.get(destination)?.adapter.config_error(tenant)
+    /// Returns the local configuration problem that prevents `endpoint` from sending, if any.
+    pub fn config_error(&self, endpoint: &EndpointName) -> Option<String> {
+        self.engine.routes.get(&endpoint.destination)?.adapter.config_error(&endpoint.tenant, endpoint.connection)
     }
 
-    /// Returns the fingerprint of the credential that `tenant` would now send to `destination`, if that is known.
+    /// Returns the fingerprint of the credential that `endpoint` would now send, if that is known.
     ///
     /// A rejected attempt stores such a hash. Once this one differs, the credential has been replaced, and the message
     /// is retried without waiting for its backoff (CRD-23).
-    pub fn next_fingerprint(&self, tenant: &TenantName, destination: &DestinationName) -> Option<u64> {
-        self.engine.routes.get(destination)?.adapter.next_fingerprint(tenant)
+    pub fn next_fingerprint(&self, endpoint: &EndpointName) -> Option<u64> {
+        self.engine.routes.get(&endpoint.destination)?.adapter.next_fingerprint(&endpoint.tenant, endpoint.connection)
     }
 
     /// Returns the record of what admitted attempts wait for.

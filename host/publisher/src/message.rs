@@ -1,7 +1,7 @@
 //! A message that a shard has claimed, and the possible results of publishing it.
 //!
-//! A *shard* is a partition of the pending messages, with one owning host. It queues them in *lanes*, one for each
-//! tenant and destination, which take turns in a round robin.
+//! A *shard* is a partition of the pending messages, with one owning host. It queues them in *lanes*, which take
+//! turns in a round robin.
 //!
 //! A shard hands a [`ClaimedMessage`] to the publisher, and gets exactly one [`ClaimResult`] back. A message is
 //! *admitted* once the commit that records the start of its attempt is durable. Until then, nothing has been sent.
@@ -9,6 +9,8 @@
 use std::time::Duration;
 
 use forebay_core::lanes::{AttemptHealth, Load, Withholding};
+use forebay_core::model::connection::ConnectionNumber;
+use forebay_core::model::destination_lane::EndpointName;
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::message::AfterAttempt;
 use forebay_core::model::names::{DestinationName, TenantName};
@@ -26,6 +28,8 @@ pub struct ClaimedMessage {
     pub tenant: TenantName,
     /// Target destination.
     pub destination: DestinationName,
+    /// The connection that it is sent with.
+    pub connection: ConnectionNumber,
     /// Size of body and headers, in bytes.
     pub bytes: u32,
     /// Expiry time, if any.
@@ -68,6 +72,11 @@ pub enum ClaimKind {
 }
 
 impl ClaimedMessage {
+    /// Returns the endpoint of its lane.
+    pub fn endpoint(&self) -> EndpointName {
+        EndpointName { tenant: self.tenant.clone(), destination: self.destination.clone(), connection: self.connection }
+    }
+
     /// Opens the span whose IDs the log lines about this message carry. `run` is the run that has caused it, if known.
     pub(super) fn log_span(&self, run: Option<WorkItemId>) -> tracing::Span {
         forebay_platform::trace::message_span(self.id, Some((&self.tenant, &self.destination)), run)

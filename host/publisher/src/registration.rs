@@ -13,11 +13,10 @@
 //! - A secret of the provider's is durable before the response is recorded, and is not part of that.
 
 use bytes::Bytes;
-use forebay_core::model::names::{CredentialName, DestinationName, TenantName};
-use forebay_core::model::step::{ROUTE_SECRET_PLACEHOLDER, Registration, StepError, StepErrorKind, StepResponse};
+use forebay_core::model::step::{ROUTE_SECRET_PLACEHOLDER, StepError, StepErrorKind, StepResponse};
 use forebay_core::pointer;
 use forebay_store::Payload;
-use forebay_tenants::{Access, CredentialId, TenantError, Tenants};
+use forebay_tenants::{Access, RouteSecret, TenantError, Tenants};
 
 use super::attempt_result::AttemptReport;
 use super::store_retry::StoreRetry;
@@ -28,32 +27,22 @@ const MASK: &str = "********";
 /// The part of an attempt that concerns its route's secret.
 pub(super) struct Registrar<'a> {
     pub(super) tenants: &'a Tenants,
-    pub(super) tenant: &'a TenantName,
-    pub(super) destination: &'a DestinationName,
-    /// The destination's credential.
-    pub(super) credential: Option<&'a CredentialName>,
-    pub(super) registration: Registration,
-    /// The phase of connecting that the request belongs to, if its grant may yet be refused. `prepare` sets it.
-    pub(super) trial: Option<String>,
+    pub(super) secret: RouteSecret,
+    /// Where the response has the secret, if the provider chooses it.
+    pub(super) pointer: Option<String>,
 }
 
 impl Registrar<'_> {
     /// Puts the host's secret into the request, unless the provider chooses one.
-    pub(super) async fn prepare(&mut self, payload: &mut Payload, access: &mut Access) -> Result<(), TenantError> {
+    pub(super) async fn prepare(&self, payload: &mut Payload, access: &mut Access) -> Result<(), TenantError> {
         let Some(call) = &mut payload.step else { return Ok(()) };
-        // If the credential is a tenant's connection to an account, the secret is deleted along with it. A disconnected
-        // account could otherwise send webhooks in the name of the next one.
-        if let Some(name) = self.credential {
-            let id = CredentialId { tenant: Some(self.tenant.clone()), name: name.clone() };
-            self.trial = self.tenants.credentials().attach_route_secret(&id, &self.registration.secret).await?;
-        }
-        if self.registration.pointer.is_some() {
+        if self.pointer.is_some() {
             // A large response would go to the object store before the secret could be taken out of it, so that is not
             // allowed.
             call.blob_bytes_max = 0;
             return Ok(());
         }
-        let secret = self.tenants.ensure_secret(self.tenant, &self.registration.secret, self.destination).await?;
+        let secret = self.tenants.ensure_secret(&self.secret).await?;
         call.path = call.path.replace(ROUTE_SECRET_PLACEHOLDER, &secret);
         for part in payload.headers.iter_mut().map(|header| &mut header.value).chain([&mut payload.body]) {
             *part = replace(part, ROUTE_SECRET_PLACEHOLDER, &secret);
@@ -65,7 +54,7 @@ impl Registrar<'_> {
 
     /// Takes the provider's secret out of the response, if it has chosen one.
     pub(super) async fn conclude(&self, mut report: AttemptReport) -> AttemptReport {
-        let Some(pointer) = &self.registration.pointer else { return report };
+        let Some(pointer) = &self.pointer else { return report };
         // Drop the excerpt of the body that would go to the attempt log. Even an error can describe the subscription,
         // and the pointer cannot find the secret in a part of the JSON.
         report.response = Bytes::new();
@@ -99,16 +88,16 @@ impl Registrar<'_> {
         // A value of asterisks is not a secret. Either the host has already masked one that the tenant has, or the
         // provider hides it. Both are fine as long as a secret is stored.
         if secret.bytes().all(|byte| byte == b'*') {
-            let known = self.tenants.secret(self.tenant, &self.registration.secret);
-            return known.map(drop).map_err(|_| Problem::Missing(pointer.to_owned()));
+            return if self.tenants.has_secret(&self.secret) {
+                Ok(())
+            } else {
+                Err(Problem::Missing(pointer.to_owned()))
+            };
         }
         // A provider shows its secret only once, so keep trying for as long as the database is away.
         let mut retry = StoreRetry::until_closed(self.tenants.store());
         loop {
-            let name = &self.registration.secret;
-            let added =
-                self.tenants.add_secret(self.tenant, name, self.destination, &secret, self.trial.as_deref()).await;
-            let error = match added {
+            let error = match self.tenants.add_secret(&self.secret, &secret).await {
                 Err(TenantError::Store(error)) => error,
                 result => return Ok(result?),
             };

@@ -12,20 +12,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_core::model::destination::{Destination, HttpTarget};
+use forebay_core::model::destination_lane::EndpointName;
 use forebay_core::model::idempotence::Repetition;
 use forebay_core::model::message::UncertainPolicy;
-use forebay_core::model::names::TenantName;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::url;
 use forebay_store::Payload;
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 
-/// The most pauses of one tenant.
+/// The most pauses of one endpoint.
 const PAUSES_MAX: usize = 64;
 /// The longest scope that is remembered, in bytes.
 const SCOPE_BYTES_MAX: usize = 256;
-/// The time between two searches for tenants whose pauses have ended unnoticed.
+/// The time between two searches for endpoints whose pauses have ended unnoticed.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The pauses of all tenants on one destination. All times are monotonic.
@@ -39,8 +39,8 @@ pub(super) struct Screen {
 
 #[derive(Default)]
 struct State {
-    /// Has no entry for a tenant whose requests succeed.
-    tenants: HashMap<TenantName, Pauses>,
+    /// Has no entry for an endpoint whose requests succeed.
+    endpoints: HashMap<EndpointName, Pauses>,
     swept_at: Duration,
 }
 
@@ -106,23 +106,28 @@ impl Screen {
         Profile { origin: None, server: self.base_server, path: has_scopes.then(|| below_base.into_owned()), is_risky }
     }
 
-    /// Returns `true` if some of the tenant's requests are paused.
-    pub(super) fn has_pauses(&self, tenant: &TenantName, now: Duration) -> bool {
+    /// Returns `true` if some of the endpoint's requests are paused.
+    pub(super) fn has_pauses(&self, endpoint: &EndpointName, now: Duration) -> bool {
         let mut state = self.state.lock();
-        let Some(pauses) = state.tenants.get_mut(tenant) else { return false };
-        if pauses.tenant_id == self.tenants.id(tenant) && pauses.prune(now) {
+        let Some(pauses) = state.endpoints.get_mut(endpoint) else { return false };
+        if pauses.tenant_id == self.tenants.id(&endpoint.tenant) && pauses.prune(now) {
             return true;
         }
-        state.tenants.remove(tenant);
+        state.endpoints.remove(endpoint);
         false
     }
 
     /// Returns for how much longer a request is paused, if it is.
-    pub(super) fn remaining_pause(&self, tenant: &TenantName, request: &Profile, now: Duration) -> Option<Duration> {
+    pub(super) fn remaining_pause(
+        &self,
+        endpoint: &EndpointName,
+        request: &Profile,
+        now: Duration,
+    ) -> Option<Duration> {
         let path = request.path.as_deref()?;
         let rules = &self.target().response_rules;
         let state = self.state.lock();
-        let pauses = state.tenants.get(tenant)?.ends.iter();
+        let pauses = state.endpoints.get(endpoint)?.ends.iter();
         let applicable = pauses.filter(|((rule, scope), _)| rules[*rule].scope_of(path) == Some(scope.as_str()));
         applicable.map(|(_, until)| until.saturating_sub(now)).max().filter(|wait| !wait.is_zero())
     }
@@ -131,7 +136,7 @@ impl Screen {
     /// scopes or there is no room, and the whole lane must wait instead.
     pub(super) fn pause(
         &self,
-        tenant: &TenantName,
+        endpoint: &EndpointName,
         request: &Profile,
         rule: usize,
         delay: Duration,
@@ -140,14 +145,14 @@ impl Screen {
         let scope = request.path.as_deref().and_then(|path| self.target().response_rules.get(rule)?.scope_of(path));
         let Some(scope) = scope.filter(|scope| scope.len() <= SCOPE_BYTES_MAX) else { return false };
         let key = (rule, scope.to_owned());
-        let tenant_id = self.tenants.id(tenant);
+        let tenant_id = self.tenants.id(&endpoint.tenant);
         let mut state = self.state.lock();
         if now > state.swept_at + SWEEP_INTERVAL {
             state.swept_at = now;
-            state.tenants.retain(|_, pauses| pauses.prune(now));
+            state.endpoints.retain(|_, pauses| pauses.prune(now));
         }
         let Pauses { ends, .. } =
-            state.tenants.entry(tenant.clone()).or_insert_with(|| Pauses { tenant_id, ends: BTreeMap::new() });
+            state.endpoints.entry(endpoint.clone()).or_insert_with(|| Pauses { tenant_id, ends: BTreeMap::new() });
         let has_room = ends.len() < PAUSES_MAX || ends.contains_key(&key);
         if has_room {
             let until = ends.entry(key).or_default();

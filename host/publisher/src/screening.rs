@@ -5,7 +5,7 @@
 //! shard's index has no methods and paths.
 //!
 //! Screening precedes Publish Admission and the rate limits, so a request that is withheld costs no attempt, no commit
-//! and no capacity. It has to load the payloads first, which it does only while there is such a cause for the tenant.
+//! and no capacity. It has to load the payloads first, which it does only while there is such a cause for the endpoint.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -24,13 +24,13 @@ use metrics::counter;
 use super::attempt_result::{AttemptReport, AttemptResult};
 use super::batch::Engine;
 use super::claim::{Claim, TimeUpperBound};
-use super::message::{ClaimResult, ClaimedMessage};
+use super::message::ClaimResult;
 use super::screen::Profile;
 use super::write_guards::Ticket;
 
 /// The timeout of a guard's `HEAD`, which meanwhile has the permits of the write that it stands in for.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
-/// The most servers outside the base URL for which one tenant and destination have guards.
+/// The most servers outside the base URL for which one endpoint has guards.
 const ORIGINS_MAX: usize = 64;
 /// The wait of a write that a stopping host leaves to its successor.
 const STOPPING: Withholding =
@@ -89,6 +89,10 @@ impl Engine {
     ) {
         let now = latest.now(&*self.env.clock);
         claims.retain_mut(|claim| {
+            let check = claim.route.adapter.early_check(&claim.message);
+            if check.is_some_and(|check| check.refusal(&payload_of(claim.message.id).accounts).is_some()) {
+                return false;
+            }
             if self.is_screened(claim, now) {
                 let Decision::Send(trial) = self.decide(claim, &payload_of(claim.message.id), now) else {
                     return false;
@@ -100,18 +104,18 @@ impl Engine {
     }
 
     fn is_screened(&self, claim: &Claim, now: Timestamp) -> bool {
-        let ClaimedMessage { tenant, destination, .. } = &claim.message;
+        let endpoint = &claim.message.endpoint();
         claim.route.screen.as_ref().is_some_and(|screen| {
-            screen.has_pauses(tenant, self.env.clock.monotonic())
+            screen.has_pauses(endpoint, self.env.clock.monotonic())
                 || self.risky_writes.is_closed()
-                || self.write_guards.any_is_closed(tenant, destination, now)
+                || self.write_guards.any_is_closed(endpoint, now)
         })
     }
 
     fn decide(&self, claim: &Claim, payload: &Payload, now: Timestamp) -> Decision {
         let Some(screen) = &claim.route.screen else { return Decision::Send(None) };
         let request = screen.profile(payload);
-        if let Some(wait) = screen.remaining_pause(&claim.message.tenant, &request, self.env.clock.monotonic()) {
+        if let Some(wait) = screen.remaining_pause(&claim.message.endpoint(), &request, self.env.clock.monotonic()) {
             return Decision::Withhold(Withholding { reason: BlockReason::Throttled, min: wait, max: wait });
         }
         if !request.is_risky {
@@ -158,10 +162,9 @@ impl Engine {
         let trial = claim.trial.take();
         let lane_delay = report.lane_delay(&claim.route.policy.retry);
         let Some((screen, request)) = claim.route.screen.as_ref().zip(request) else { return lane_delay };
-        let tenant = &claim.message.tenant;
         let now = self.env.clock.monotonic();
         if let Some((delay, rule)) = lane_delay.zip(report.rule)
-            && screen.pause(tenant, &request, rule.index, delay.min(Backoff::REQUESTED_MAX), now)
+            && screen.pause(&claim.message.endpoint(), &request, rule.index, delay.min(Backoff::REQUESTED_MAX), now)
         {
             return None;
         }
@@ -189,8 +192,7 @@ impl Engine {
 }
 
 fn guard_id(claim: &Claim, request: &Profile) -> GuardId {
-    let ClaimedMessage { tenant, destination, .. } = &claim.message;
-    GuardId { tenant: tenant.clone(), destination: destination.clone(), server: request.server }
+    GuardId { endpoint: claim.message.endpoint(), server: request.server }
 }
 
 /// Returns whether a result shows a working server, or `None` if it says nothing about that.

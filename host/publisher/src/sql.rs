@@ -24,6 +24,7 @@ mod statements;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forebay_core::model::connection::ConnectionNumber;
 use forebay_core::model::destination::Destination;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::WorkItemId;
@@ -166,9 +167,11 @@ impl SqlDestination {
         };
         let timeout = self.timeout(Some(payload));
         let bytes_max = step.response_bytes_max as usize;
+        let owner = payload.accounts.owner.as_ref().map(|owner| &owner.connection);
+        let run_connection = owner.or(step.options.sql_connection());
         let attempt = SqlAttempt {
             pool: &self.pool,
-            call: Call { statement, tenant, body: &payload.body, mode, bytes_max, timeout },
+            call: Call { statement, tenant, connection: run_connection, body: &payload.body, mode, bytes_max, timeout },
             name,
             failed_attempts: payload.failed_attempts,
             may_lack_receipt,
@@ -393,8 +396,14 @@ impl Adapter for SqlDestination {
         true
     }
 
-    fn try_access(&self, tenant: &TenantName, run: Option<WorkItemId>) -> Result<Access, Postponement> {
-        self.pool.tenants.try_access(run, tenant, &self.pool.destination, Traffic::Messages)
+    fn try_access(&self, message: &ClaimedMessage, run: Option<WorkItemId>) -> Result<Access, Postponement> {
+        self.pool.tenants.try_access(
+            run,
+            &message.tenant,
+            message.connection,
+            &self.pool.destination,
+            Traffic::Messages,
+        )
     }
 
     fn timeout(&self, payload: Option<&Payload>) -> Duration {
@@ -429,18 +438,19 @@ impl Adapter for SqlDestination {
             let is_waiting = matches!(report.result, AttemptResult::Aborted(_)) && report.delay.is_some();
             if is_waiting || report.may_blame_credential(access) {
                 let Pool { tenants, destination, .. } = &*self.pool;
-                report.rejected_with = tenants.fingerprint(&message.tenant, destination, access, &[]);
+                report.rejected_with =
+                    tenants.fingerprint(&message.tenant, message.connection, destination, access, &[]);
             }
             report
         }
         .boxed()
     }
 
-    fn next_fingerprint(&self, tenant: &TenantName) -> Option<u64> {
-        self.pool.tenants.next_fingerprint(tenant, &self.pool.destination, &[])
+    fn next_fingerprint(&self, tenant: &TenantName, connection: ConnectionNumber) -> Option<u64> {
+        self.pool.tenants.next_fingerprint(tenant, connection, &self.pool.destination, &[])
     }
 
-    fn config_error(&self, tenant: &TenantName) -> Option<String> {
-        self.pool.tenants.problem(tenant, &self.pool.destination)
+    fn config_error(&self, tenant: &TenantName, connection: ConnectionNumber) -> Option<String> {
+        self.pool.tenants.problem(tenant, connection, &self.pool.destination)
     }
 }

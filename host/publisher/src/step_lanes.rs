@@ -156,12 +156,14 @@ impl StepLanes {
     ) -> BTreeMap<ShardId, Vec<NewStep>> {
         let steps = steps.iter().filter_map(|message| Some((message, message.step.as_ref()?.tag)));
         // A step has `throttles_lane` if the flow retries it after seeing a rate limit. It makes its lane back off, but
-        // only once the shard has read it from the store. The run's other steps to that destination are queued too, so
+        // only once the shard has read it from the store. The run's other steps to that endpoint are queued too, so
         // that they cannot get ahead of the backoff.
         let throttling = steps.clone().filter(|(_, tag)| tag.throttles_lane);
-        let throttled: Vec<_> = throttling.map(|(message, _)| &message.destination).collect();
+        let throttled: Vec<_> = throttling.map(|(message, _)| (&message.destination, message.connection)).collect();
         let due = steps.filter(|(message, tag)| {
-            !tag.is_timer && message.due_after == Some(Duration::ZERO) && !throttled.contains(&&message.destination)
+            !tag.is_timer
+                && message.due_after == Some(Duration::ZERO)
+                && !throttled.contains(&(&message.destination, message.connection))
         });
         let mut shards = BTreeMap::<_, Vec<_>>::new();
         for (message, tag) in due.take(DIRECT_STEPS_MAX) {
@@ -170,6 +172,7 @@ impl StepLanes {
                 kind: ClaimKind::Direct { run, number: tag.number },
                 tenant: tenant.clone(),
                 destination: message.destination.clone(),
+                connection: message.connection,
                 bytes: u32::try_from(message.bytes()).unwrap_or(u32::MAX),
                 expire_at: message.expire_at,
                 lateness: Duration::ZERO,

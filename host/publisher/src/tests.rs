@@ -27,6 +27,7 @@ use tokio::sync::{Semaphore, watch};
 use super::testing::options;
 use super::*;
 
+mod connections;
 mod outcomes;
 mod send_deadline;
 mod steps;
@@ -39,6 +40,7 @@ struct Fixture {
     shared: testing::Fixture,
     store: Store,
     publisher: Publisher,
+    tenants: Tenants,
     lease: ShardLease,
 }
 
@@ -80,8 +82,9 @@ impl Fixture {
             shared.env.clone(),
         );
         let publisher =
-            Publisher::start(options, &destinations, store.clone(), secrets, tenants, shared.env.clone()).unwrap();
-        Self { shared, store, publisher, lease }
+            Publisher::start(options, &destinations, store.clone(), secrets, tenants.clone(), shared.env.clone())
+                .unwrap();
+        Self { shared, store, publisher, tenants, lease }
     }
 
     /// Emits `count` due messages to `sink` and returns them as claims.
@@ -153,6 +156,7 @@ fn to_claim(message: &NewMessage) -> ClaimedMessage {
         kind: ClaimKind::Queued { generation: 1, seq: 1 },
         tenant: tenant(),
         destination: message.destination.clone(),
+        connection: message.connection,
         bytes: 2,
         expire_at: message.expire_at,
         lateness: Duration::ZERO,

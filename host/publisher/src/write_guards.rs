@@ -12,7 +12,7 @@ use std::sync::Arc;
 use forebay_core::lanes::{
     GuardChange, GuardEvent, GuardId, GuardTicket, GuardUpdate, GuardWatch, Passage, Witness, WriteGuard,
 };
-use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::destination_lane::EndpointName;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env;
 use forebay_store::{Store, StoreError};
@@ -27,7 +27,7 @@ const CHANGES_PER_CALL_MAX: usize = 256;
 /// The most guards that a server outside the base URL has on average: the common one, and those of hosts.
 const GUARDS_PER_SERVER_MAX: usize = 16;
 
-/// The write guards of all tenants and destinations.
+/// The write guards of all endpoints.
 pub struct WriteGuards {
     store: Store,
     host_key: u64,
@@ -51,12 +51,8 @@ impl State {
         self.guards.get(id).map(|(guard, _)| *guard)
     }
 
-    fn of_lane(
-        &self,
-        tenant: &TenantName,
-        destination: &DestinationName,
-    ) -> impl Iterator<Item = (&GuardId, WriteGuard)> {
-        let id = |server| GuardId { tenant: tenant.clone(), destination: destination.clone(), server };
+    fn of_endpoint(&self, endpoint: &EndpointName) -> impl Iterator<Item = (&GuardId, WriteGuard)> {
+        let id = |server| GuardId { endpoint: endpoint.clone(), server };
         self.guards.range(id(0)..=id(u64::MAX)).map(|(id, (guard, _))| (id, *guard))
     }
 
@@ -143,19 +139,19 @@ impl WriteGuards {
         Ok(())
     }
 
-    /// Returns `true` if some of the tenant's writes to `destination` may have to wait.
-    pub(super) fn any_is_closed(&self, tenant: &TenantName, destination: &DestinationName, now: Timestamp) -> bool {
+    /// Returns `true` if some of the writes of `endpoint` may have to wait.
+    pub(super) fn any_is_closed(&self, endpoint: &EndpointName, now: Timestamp) -> bool {
         let state = self.state.lock();
         !state.guards.is_empty()
-            && state.of_lane(tenant, destination).any(|(_, guard)| guard.is_closed() && !guard.has_lapsed(now))
+            && state.of_endpoint(endpoint).any(|(_, guard)| guard.is_closed() && !guard.has_lapsed(now))
     }
 
-    /// Returns `true` if `id` has a guard, or its tenant and destination have fewer than `guards_max` common ones.
+    /// Returns `true` if `id` has a guard, or its endpoint has fewer than `guards_max` common ones.
     ///
     /// The hosts' own guards can outlast those, and so have a bound too.
     pub(super) fn has_room(&self, id: &GuardId, guards_max: usize) -> bool {
         let state = self.state.lock();
-        let guards = || state.of_lane(&id.tenant, &id.destination);
+        let guards = || state.of_endpoint(&id.endpoint);
         state.guards.contains_key(id)
             || state.guards.contains_key(&id.of_host(self.host_key))
             || (guards().filter(|(id, _)| !id.is_of_host()).count() < guards_max
@@ -281,7 +277,7 @@ mod tests {
     async fn hosts_share_the_losses_the_trials_and_the_recovery() {
         let fixture = Fixture::new().await;
         let hosts = [1, 2, 3, 4, 5, 6].map(|key| WriteGuards::new(fixture.store.clone(), key));
-        let id = GuardId { tenant: tenant(), destination: "api".parse().unwrap(), server: 7 };
+        let id = GuardId { endpoint: EndpointName::first(tenant(), "api".parse().unwrap()), server: 7 };
         let now = START + Duration::from_secs(1);
         let pass_on_all = async || {
             for host in &hosts {
@@ -306,7 +302,7 @@ mod tests {
     async fn successes_of_another_host_let_no_further_writes_be_lost() {
         let fixture = Fixture::new().await;
         let start = |key| WriteGuards::new(fixture.store.clone(), key);
-        let id = GuardId { tenant: tenant(), destination: "api".parse().unwrap(), server: 7 };
+        let id = GuardId { endpoint: EndpointName::first(tenant(), "api".parse().unwrap()), server: 7 };
         let healthy = start(1);
         let mut lost = 0;
         for minute in 0..60 {

@@ -245,7 +245,9 @@ impl RunningApp {
         // These are messages that tell the operator about problems, such as failed deliveries.
         if let Some(options) = config.operational_events.clone() {
             let credentials = Arc::clone(tenants.credentials());
-            let task = OperationalEvents { options, store, timeline, credentials, apps, env: env.clone() };
+            let destinations = shared.registry.clone();
+            let task =
+                OperationalEvents { options, store, timeline, destinations, credentials, apps, env: env.clone() };
             self.started.operational_events =
                 Some(AbortOnDropHandle::new(env::spawn("operational events", task.run())));
         }
@@ -293,7 +295,7 @@ impl RunningApp {
         let registry =
             DestinationRegistry::open(options::destinations(config, &secrets, &self.store, &tenants)).await?;
         tenants.credentials().follow_destinations(registry.subscribe());
-        tenants.convert_format_0().await?;
+        tenants.convert_documents().await?;
         // A binding is a tenant's overrides for a destination, and must not outlive it. On a database server, a
         // destination that this host lacks may be in the configuration of another, so the supervisor decides.
         let is_only_host = config.database_url.is_none();

@@ -116,9 +116,6 @@ codes! {
         Shared, "record_shared" = 0;
         State, "record_state" = 1;
         Deleted, "record_deleted" = 2;
-        Displaced, "record_displaced" = 3;
-        DisplacedState, "record_displaced_state" = 4;
-        StagedTimer, "record_staged_timer" = 5;
     }
     StepKind, "step kind" {
         Request, "step_request" = 0;
@@ -271,7 +268,8 @@ pub const CONSTANTS: &[(&str, &str)] = &[
         "message_entry",
         "message.id, seq, event_id, work_item_id, tenant, destination, state, message.generation, attempt, due_at, \
             eligible_at, expire_at, bytes, ordering_key, coalesce(lane_seq, seq) AS lane_seq, step, \
-            message.queue_class, is_read, head_start_ms, message.admitted_epoch, {awaits_release} AS awaits_release",
+            message.queue_class, is_read, head_start_ms, message.admitted_epoch, message.connection_number, \
+            {awaits_release} AS awaits_release",
     ),
     // A message has its own type, or else that of its Event.
     (

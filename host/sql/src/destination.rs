@@ -35,6 +35,7 @@ mod values;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;
 
+use forebay_core::model::connection::{ConnectionId, StorageScope};
 use forebay_core::model::failure::truncate_message;
 use forebay_core::model::names::{DestinationName, TenantName};
 pub use forebay_core::model::sql::Family;
@@ -65,6 +66,8 @@ pub struct Call<'a> {
     pub statement: &'a Statement,
     /// The value of the parameter `:tenant`. The host binds it, so that a flow cannot act as another tenant.
     pub tenant: &'a TenantName,
+    /// The run's connection: the value of `:connection`, and the owner of the call's business keys.
+    pub connection: Option<&'a ConnectionId>,
     /// A JSON object with the other parameters, or an array of such objects.
     pub body: &'a [u8],
     /// Whether it writes, and under what guarantee.
@@ -664,6 +667,8 @@ async fn lock_business_keys(
             return Err(CallError::Misconfigured("its `key` needs receipts: raise `receipt_days`".to_owned()));
         }
     };
+    let owner = call.connection.map_or(StorageScope::Tenant, StorageScope::of_keys);
+    let scope = &receipts::owned_scope(scope, &owner);
     let mut keys = Vec::new();
     let mut indexes: HashMap<ReceiptId, usize> = HashMap::new();
     let mut repeats = BTreeMap::new();
@@ -702,7 +707,7 @@ async fn lock_business_keys(
     }
     spent.retain(|index, _| !outputs.contains_key(index));
     // A tenant that was created after the conversion does not inherit the keys of an earlier one of its name.
-    if terms.format_0_until.is_some_and(|until| created_at <= until) {
+    if owner == StorageScope::Tenant && terms.format_0_until.is_some_and(|until| created_at <= until) {
         distinct.retain(|(index, _)| !outputs.contains_key(index) && !spent.contains_key(index));
         spent.extend(format_0::spent_keys(driver, call, &distinct).await?);
     }

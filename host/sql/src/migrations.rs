@@ -21,6 +21,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::connection::Connection;
 use crate::dialect::Engine;
 use crate::error::{Class, SqlError};
+use crate::heartbeats;
 use crate::privileges;
 use crate::query;
 use crate::row_struct;
@@ -44,14 +45,24 @@ pub struct Migration {
 }
 
 /// The migrations of this binary, in order.
-pub const MIGRATIONS: &[Migration] = &[Migration {
-    version: 1,
-    description: "schema",
-    compatible_from: 1,
-    sqlite: include_str!("../../../migrations/sqlite/0001_schema.sql"),
-    mysql: include_str!("../../../migrations/mysql/0001_schema.sql"),
-    postgres: include_str!("../../../migrations/postgres/0001_schema.sql"),
-}];
+pub const MIGRATIONS: &[Migration] = &[
+    Migration {
+        version: 1,
+        description: "schema",
+        compatible_from: 1,
+        sqlite: include_str!("../../../migrations/sqlite/0001_schema.sql"),
+        mysql: include_str!("../../../migrations/mysql/0001_schema.sql"),
+        postgres: include_str!("../../../migrations/postgres/0001_schema.sql"),
+    },
+    Migration {
+        version: 2,
+        description: "connections",
+        compatible_from: 2,
+        sqlite: include_str!("../../../migrations/sqlite/0002_connections.sql"),
+        mysql: include_str!("../../../migrations/mysql/0002_connections.sql"),
+        postgres: include_str!("../../../migrations/postgres/0002_connections.sql"),
+    },
+];
 
 /// One row for each migration that was started. `statements` counts the completed statements on the MySQL family.
 const CREATE_HISTORY: &str = "CREATE TABLE IF NOT EXISTS schema_migration (version BIGINT NOT NULL PRIMARY KEY, \
@@ -141,10 +152,10 @@ pub enum MigrationError {
     )]
     Unrecorded,
     #[error(
-        "the database has format 0, and a host is running on it: stop all hosts, because that release cannot work \
+        "the database has format {0}, and a host is running on it: stop all hosts, because that release cannot work \
          beside this one"
     )]
-    HostRunning,
+    HostRunning(i64),
     #[error(
         "the database has format 0, and the name of the tenant `{0}` exceeds the 62 characters that this release \
          allows: with the old release, move its work to another tenant and delete it"
@@ -260,12 +271,15 @@ pub async fn tables(connection: &mut Connection<'_>) -> Result<Vec<String>, SqlE
     connection.query_all(list).await
 }
 
-/// Returns the names of the history table and of the tables that `migrations` create.
+/// Returns the names of the history table and of the tables that `migrations` leave.
 fn own_tables(migrations: &[Migration], engine: Engine) -> Vec<&'static str> {
     let mut tables = vec!["schema_migration"];
-    for migration in migrations {
-        let definitions = migration.script(engine).lines().filter_map(|line| line.strip_prefix("CREATE TABLE "));
-        tables.extend(definitions.filter_map(|definition| definition.split_whitespace().next()));
+    for line in migrations.iter().flat_map(|migration| migration.script(engine).lines()) {
+        match line.split_once(" TABLE ") {
+            Some(("CREATE", definition)) => tables.extend(definition.split_whitespace().next()),
+            Some(("DROP", dropped)) => tables.retain(|table| *table != dropped.trim_end_matches(';')),
+            _ => {}
+        }
     }
     tables
 }
@@ -350,7 +364,17 @@ pub async fn run(connection: &mut Connection<'_>, migrations: &[Migration]) -> R
     if report.from == Some(0) {
         format_0::require_convertible(connection).await?;
     }
-    for (migration, recorded) in plan(migrations, report.from) {
+    let plan = plan(migrations, report.from);
+    // A host that notices the new schema only stops claiming, and would go on writing what has been converted already.
+    // On SQLite, the lock on the data directory keeps it out.
+    if let Some(from) = report.from
+        && plan.iter().any(|(migration, _)| migration.compatible_from > from)
+        && engine.is_server()
+        && heartbeats::is_host_running(connection).await?
+    {
+        return Err(MigrationError::HostRunning(from));
+    }
+    for (migration, recorded) in plan {
         let Migration { version, description, .. } = *migration;
         tracing::info!(version, description, "applying schema migration");
         // The tables of a new database are empty, so its migrations take no time.
@@ -495,6 +519,13 @@ fn is_already_applied(error: &SqlError) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The MySQL family cannot grant a host's privileges on a table that does not exist.
+    #[test]
+    fn dropped_tables_need_no_privileges() {
+        let tables = own_tables(MIGRATIONS, Engine::Postgres);
+        assert!(tables.contains(&"schedule_cursor") && !tables.contains(&"schedule_tick"), "{tables:?}");
+    }
 
     // MIG-3
     #[test]

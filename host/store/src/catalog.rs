@@ -1,8 +1,8 @@
 //! What runs and messages refer to: tenants, their code, their configuration and their large bodies.
 //!
 //! `packs` has the generations (installed versions) of each pack, and `resources` the configuration documents that are
-//! managed at run time, including tenants and credentials. `accounts` records which account a tenant has at each
-//! provider, and `connections` notifies the application when a tenant's connection to one changes. `blobs` lists what
+//! managed at run time, including tenants and credentials. `connections` has the tenants' connections to
+//! providers, and `accounts` the summary of those that new work is bound to. `blobs` lists what
 //! is in the object store, and `quotas` tells how much each tenant stores.
 
 pub(crate) mod accounts;

@@ -22,24 +22,26 @@ pub(crate) mod records;
 mod redraws;
 pub(crate) mod resume;
 pub(crate) mod runs;
-mod schedules;
+pub(crate) mod schedules;
 pub(crate) mod summary;
 pub(crate) mod timers;
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use forebay_core::model::account::{AccountStamp, Accounts, Standing};
+use bytes::Bytes;
+use forebay_core::model::account::AccountStamp;
+use forebay_core::model::connection::StorageScope;
 use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::journal::JournalHead;
 use forebay_core::model::record::RecordId;
 use forebay_core::model::time::Timestamp;
-use forebay_sql::{ReadBatch, SqlError, columns, query};
+use forebay_sql::{ReadBatch, SqlError, query};
 
 use self::journal::{Admissions, FinishedStep, HeadReads};
-pub use self::records::LoadedState;
 use self::records::LockedRecords;
-pub use self::schedules::{RecordedTick, ScheduleId, ScheduleStatus};
+use self::records::state::{LoadedStates, StateChanges};
+pub use self::schedules::{CursorId, RecordedTick, ScheduleId, ScheduleStatus};
 use crate::StoreError;
 use crate::commit::transaction::Transaction;
 use crate::handles::Journals;
@@ -49,11 +51,22 @@ use crate::handles::Journals;
 pub struct FlowQuery {
     /// WorkItems whose journals' heads to load.
     pub journals: Vec<WorkItemId>,
-    /// Distinct sources whose state to load.
-    pub sources: Vec<RecordId>,
+    /// The states to load.
+    pub states: Vec<StateQuery>,
     /// Actions of timers that have fired. A timer may have been replaced or cancelled since, and its run must then do
     /// nothing.
     pub timers: Vec<MessageId>,
+}
+
+/// Asks for the state that a run sees.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StateQuery {
+    /// The run.
+    pub run: WorkItemId,
+    /// Its source.
+    pub source: RecordId,
+    /// Its stamp, which the store completes.
+    pub accounts: AccountStamp,
 }
 
 /// Result of [`Journals::load_flows`](crate::handles::Journals::load_flows).
@@ -62,7 +75,7 @@ pub struct LoadedFlows {
     /// The heads of the journals that exist.
     pub journals: HashMap<WorkItemId, JournalHead>,
     /// The states that exist and have not expired.
-    pub states: HashMap<RecordId, LoadedState>,
+    pub states: HashMap<WorkItemId, Bytes>,
     /// The timers that were neither replaced nor cancelled.
     pub current_timers: HashSet<MessageId>,
 }
@@ -74,13 +87,17 @@ impl Journals<'_> {
     ///
     /// A [read error](StoreError#reads), or a [write error](StoreError#writes) while copying a journal that a replay
     /// inherits.
-    pub async fn load_flows(self, query: FlowQuery, now: Timestamp) -> Result<LoadedFlows, StoreError> {
+    pub async fn load_flows(self, mut query: FlowQuery, now: Timestamp) -> Result<LoadedFlows, StoreError> {
         if query == FlowQuery::default() {
             return Ok(LoadedFlows::default());
         }
         let mut reads = ReadBatch::default();
         let journals = HeadReads::push(&mut reads, query.journals.clone());
-        let states = reads.add(query.sources.iter().map(records::select_state));
+        let mut sources = BTreeSet::new();
+        for StateQuery { source, accounts, .. } in &query.states {
+            sources.extend(source.clone().in_scopes(&accounts.visible_scopes()));
+        }
+        let states = reads.add(sources.iter().map(LoadedStates::select));
         let timers = reads.add(query.timers.iter().map(|&message_id| query!(timers::CURRENT, message_id)));
         let results = reads.fetch(&mut self.store.read_connection().await?.connection()).await?;
         // An operator's replay of a run starts with a copy of that run's steps. A long journal is not copied when the
@@ -92,11 +109,25 @@ impl Journals<'_> {
             }
             return Box::pin(self.load_flows(query, now)).await;
         }
-        let mut states: Vec<(RecordId, LoadedState)> = results.read_with(states, columns!(source, state))?;
-        states.retain(|(_, state)| !state.has_expired(now));
+        let loaded = LoadedStates::receive(&results, states)?;
+        let mut states = HashMap::new();
+        let mut has_missed_scopes = false;
+        for StateQuery { run, source, accounts } in &mut query.states {
+            if let Some(current) = loaded.accounts.get(&source.tenant) {
+                *accounts = std::mem::take(accounts).completed(current);
+            }
+            let scopes = accounts.visible_scopes();
+            has_missed_scopes |= source.clone().in_scopes(&scopes).any(|id| !sources.contains(&id));
+            let state = loaded.latest(source, &scopes).filter(|state| !state.has_expired(now));
+            states.extend(state.map(|state| (*run, state.document.clone())));
+        }
+        // The tenant has connected an app since a run began.
+        if has_missed_scopes {
+            return Box::pin(self.load_flows(query, now)).await;
+        }
         Ok(LoadedFlows {
             journals: journals.decode(&results)?,
-            states: states.into_iter().collect(),
+            states,
             current_timers: results.read(timers)?.into_iter().collect(),
         })
     }
@@ -105,13 +136,8 @@ impl Journals<'_> {
 /// The changes of one run whose lease has been verified.
 pub(crate) struct RunChanges {
     pub(crate) work_item: WorkItemId,
-    /// The provider accounts under which the run began. They are stored with its state, which hides that state from the
-    /// runs of another account.
-    pub(crate) accounts: AccountStamp,
-    /// The tenant's accounts, if one of them has a new grant (tokens or a key) that may still be refused. If the run
-    /// uses that grant, and it may be another account's, the state that the run replaces is copied, so that a refusal
-    /// can restore it, and its timers are staged.
-    pub(crate) undecided: Option<Accounts>,
+    /// The scopes that the run sees, if it changes its state.
+    pub(crate) scopes: Vec<StorageScope>,
     pub(crate) changes: Box<FlowChanges>,
     pub(crate) now: Timestamp,
 }
@@ -131,22 +157,9 @@ pub(crate) async fn write(
     let Some(now) = runs.last().map(|run| run.now).or(finished.last().map(|step| step.at)) else { return Ok(()) };
     let mut inputs = Vec::new();
     let mut journals = Vec::new();
-    let mut states = BTreeMap::new();
+    let mut states = StateChanges::default();
     let mut timers = BTreeMap::new();
-    for RunChanges { work_item, accounts, undecided, mut changes, .. } in runs {
-        if let Some(current) = &undecided {
-            let is_on_trial = current.standing(&accounts) == Standing::Provisional;
-            if is_on_trial && let Some((source, _)) = &changes.state {
-                records::displaced::preserve_state(tx, current, source, &accounts, now).await?;
-            }
-            if is_on_trial && !changes.timers.is_empty() {
-                records::staged_timers::stage(tx, work_item, &accounts, &mut changes.timers, now).await?;
-            } else if !changes.timers.is_empty() {
-                records::staged_timers::precede_decision(tx, work_item, current).await?;
-            }
-        }
-        // These are the providers that the run's pack connects to. `runs` needs them to refuse a step on records if the
-        // tenant has since replaced its account at one.
+    for RunChanges { work_item, scopes, changes, .. } in runs {
         if !changes.pack_apps.is_empty() {
             tx.effects.pack_apps.insert(work_item, changes.pack_apps);
         }
@@ -159,14 +172,16 @@ pub(crate) async fn write(
             }
             journals.push((work_item, update));
         }
-        states.extend(changes.state.map(|(source, state)| (source, (state, accounts))));
+        if let Some((source, state)) = changes.state {
+            states.add(locked, source, state, &scopes);
+        }
         for (key, message) in changes.timers {
             timers.insert(key, message.map(|message_id| timers::NewTimer { message_id, setter: work_item }));
         }
     }
     timers::write(tx, timers, now).await?;
     journal::write(tx, inputs, finished, journals, admissions);
-    locked.write(tx, states);
+    states.write(tx, locked);
     Ok(())
 }
 

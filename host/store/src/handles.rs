@@ -36,6 +36,8 @@ handles! {
     destinations: Destinations,
     /// What remains of format 0 in a database that has been converted from it.
     format_0: Format0,
+    /// The part of the conversion of format 1 that its migration has left.
+    format_1: Format1,
     /// Checks of the database and of what it holds.
     health: HealthChecks,
     /// The traffic history that the console shows.

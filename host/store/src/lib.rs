@@ -53,7 +53,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use catalog::blobs::{BlobCatalog, BlobOrigin, BlobReservation, BlobRoom, BlobRow};
-pub use catalog::connections::ConnectionChange;
+pub use catalog::connections::CONNECTION_KIND;
+pub use catalog::connections::notices::ConnectionChange;
 pub use catalog::packs::statements::RunGeneration;
 pub use catalog::packs::{
     ActivateOutcome, GENERATIONS_SHOWN_MAX, Generation, GenerationStatus, InstallMode, InstallOutcome,
@@ -61,7 +62,7 @@ pub use catalog::packs::{
 };
 pub use catalog::resources::{
     CREDENTIAL_KIND, REWINDS_KIND, Resource, ResourceChange, ResourceDelta, ResourceKey, ResourceOp, ResourceOutcome,
-    TENANT_KIND, TOKEN_KIND,
+    SCHEDULES_KIND, SECRET_KIND, TENANT_KIND, TOKEN_KIND,
 };
 pub use commit::request_shares::RequestShares;
 pub use commit::rewind::hold::HoldCursor;
@@ -96,7 +97,7 @@ pub use flows::runs::cancel::{CancelMode, CancelRunOutcome};
 pub use flows::runs::lookup::Callback;
 pub use flows::runs::truncation::JournalTail;
 pub use flows::runs::waiters::RunResponse;
-pub use flows::{FlowQuery, LoadedFlows, LoadedState, RecordedTick, ScheduleId, ScheduleStatus};
+pub use flows::{CursorId, FlowQuery, LoadedFlows, RecordedTick, ScheduleId, ScheduleStatus, StateQuery};
 use forebay_core::clock::ClockName;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
@@ -261,6 +262,7 @@ impl Store {
         let Notifiers { activity, peers, .. } = store.writer.notifiers.clone();
         // This task notices when the database is not changing, so that services can poll less often.
         store.writer.spawn("store-activity", activity.run(peers, store.env.clone()));
+        store.format_1().convert().await?;
         // The database may have been rewound while this host was stopped.
         store.rewinds().check_saved_witness().await?;
         store.rewinds().check_for_backup().await?;

@@ -8,7 +8,7 @@
 //! transaction (`materialize`, `claiming`, `finalize`).
 //!
 //! Operators can execute an Event again (`replay`), and move unfinished runs to another version of their pack
-//! (`drain`). `sweep` repairs ordering lanes whose next run was not made ready.
+//! (`drain`). `sweep` repairs ordering lanes whose next run was not made ready, and `owners` ends a connection's runs.
 //!
 //! An *app* is a provider integration whose webhook route all tenants share. Such a route first ties a request to the
 //! customer's account at the provider (`signatures`), and keeps the events that no tenant can take yet (`parked`).
@@ -54,6 +54,7 @@ pub(crate) mod dead_heads;
 mod deadlocks;
 pub(crate) mod drain;
 pub(crate) mod moves;
+pub(crate) mod owners;
 pub(crate) mod rebind;
 pub(crate) mod replay;
 pub(crate) mod sweep;

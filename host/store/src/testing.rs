@@ -1,6 +1,7 @@
 //! Test fixture: a real store in a temporary directory, with the tenant `acme`, the pack `github` and a manual
 //! clock.
 
+mod connections;
 mod raw_connection;
 mod steps;
 
@@ -12,6 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use forebay_api::Notification;
 use forebay_core::model::anomaly::Anomalies;
+use forebay_core::model::connection::ConnectionNumber;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::{EventId, HostId, LeaseToken, MessageId, ReceiptId, WorkItemId};
 use forebay_core::model::message::{NewAction, NewMessage};
@@ -246,7 +248,7 @@ impl Fixture {
             coalescing: pack::Coalescing::None,
             reused_key: pack::ReusedKey::NewEvent,
             kind: crate::WebhookKind::Provider,
-            app: None,
+            owner: None,
             events,
             trace: None,
         }
@@ -348,6 +350,7 @@ impl Fixture {
         NewMessage {
             id: MessageId::new(self.now(), self.entropy()),
             destination: destination.parse().unwrap(),
+            connection: ConnectionNumber::FIRST,
             body: Bytes::from_static(b"{}"),
             content_type: "application/json".to_owned(),
             headers: vec![Header { name: "x-kind".to_owned(), value: Bytes::from_static(b"reminder") }],

@@ -11,6 +11,7 @@ mod contention;
 mod differential;
 mod durability;
 mod format_0;
+mod format_1;
 mod interleavings;
 mod lifecycle;
 mod lock_order;

@@ -1,11 +1,8 @@
 //! Runs the `on_connect` and `on_disconnect` flows of connections, and applies their results.
 //!
-//! A connection is a tenant's grant at a provider. While it is being set up or removed, it is in a *phase*: connecting,
-//! disconnecting or revoking (see `credentials::phases` in `forebay-tenants`). The supervisor spawns one
-//! [`ConnectionRunner`], which starts the flows of each phase, waits for their runs and then ends the phase.
-//!
-//! A *grant* is the OAuth2 tokens or the key that a customer has given. Packs can declare flows that run with a new
-//! grant, for example to register webhooks, and flows that undo this. A new grant is kept only if its flows succeed.
+//! While a connection is being set up or removed, it is in a *phase* (see `credentials::phases` in `forebay-tenants`).
+//! The supervisor spawns one [`ConnectionRunner`], which starts the flows of each phase, waits for their runs and then
+//! ends the phase. It follows each connection by itself, so that slow flows delay no other (APP-30).
 //!
 //! Every host follows every connection that is in a phase, and any host may advance it. Each action is safe to repeat:
 //! a phase's ID is the dedup key of its Events, and the connection's stored document changes only while it is still in
@@ -16,6 +13,7 @@
 //!   operator's replay of one.
 //! - A phase ends after its runs have, so a host that starts them late only stores duplicates.
 
+pub(super) mod cleanup;
 #[cfg(test)]
 mod tests;
 
@@ -25,6 +23,7 @@ use std::time::Duration;
 
 use forebay_admission::{ActiveGeneration, Recipient};
 use forebay_api::{ConnectionInput, Execution, RunStatus};
+use forebay_core::model::account::Owner;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::ConnectionFlows;
@@ -271,13 +270,12 @@ impl ConnectionRunner {
     /// run.
     async fn enqueue(&self, tenant: &TenantName, flow: Flow, phase: &PendingPhase) -> Result<WorkItemId, StoreError> {
         let Flow { generation: ActiveGeneration { pack, number, manifest }, name, source_key } = flow;
-        let routes = self.public_url.as_ref().map(|base| manifest.route_urls(base, tenant)).unwrap_or_default();
+        let scope = phase.owner.as_ref().map(Owner::lane_scope).unwrap_or_default();
+        let routes = self.public_url.as_ref().map(|base| manifest.route_urls(base, tenant, &scope)).unwrap_or_default();
         let input = serde_json::json!(ConnectionInput { routes, ..phase.input.clone() }).to_string();
         let recipient = Recipient { tenant: tenant.clone(), pack, generation: number };
         let mut webhook = recipient.connection(name, input.into(), source_key, &phase.id, &self.env);
-        // Other work belongs to the account that the tenant has had so far. This run, and whatever it starts, belongs
-        // to the phase's grant, which may be for a different account and may yet be refused.
-        webhook.app = Some(phase.link.clone());
+        webhook.owner.clone_from(&phase.owner);
         let new_run = webhook.events[0].work_item_id;
         let run = match self.store.work().enqueue(webhook).await? {
             EnqueueOutcome::Stored { .. } => Some(new_run),

@@ -310,6 +310,7 @@ impl Supervisor {
             options.connection_base.clone(),
         );
         tasks.track(env::spawn("connections", runner.run()));
+        tasks.track(env::spawn("connection cleanup", connections::cleanup::run(Arc::clone(&deps.credentials))));
         if let Some(peers) = peers {
             let shared = Arc::clone(&supervisor.shared);
             tasks.track(env::spawn("peers", async move { peers.run(&shared.rollouts).await }));

@@ -22,12 +22,14 @@ use std::time::Duration;
 use forebay_admission::Apps;
 use forebay_api::{CredentialState, Rewind, Rewinds};
 use forebay_core::lanes::BlockReason;
+use forebay_core::model::account::AccountStamp;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{NewMessage, type_header};
 use forebay_core::model::names::{CredentialName, TenantName};
 use forebay_core::model::operational_events::OperationalEventOptions;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
+use forebay_publisher::destinations::DestinationRegistry;
 use forebay_store::{IncidentKey, IncidentKind, Occurrences, SendItem, SendRequest, Store, StoreError};
 use forebay_tenants::{Credentials, Listing};
 use forebay_timeline::Timeline;
@@ -55,6 +57,8 @@ pub struct OperationalEvents {
     pub store: Store,
     /// Reports open circuits.
     pub timeline: Timeline,
+    /// Knows the connection that the destination needs, if any.
+    pub destinations: DestinationRegistry,
     /// Reports the credentials that need reconnecting.
     pub credentials: Arc<Credentials>,
     /// Reports the events that this host has dropped.
@@ -92,7 +96,7 @@ impl OperationalEvents {
         let mut incidents: Vec<_> = pending.incidents.iter().filter(|(key, _)| !self.is_own(key)).collect();
         let messages =
             incidents.chunk_by_mut(|a, b| a.0.kind == b.0.kind).map(|kind| self.message(kind, &rewinds, now)).collect();
-        let items = vec![SendItem { key: None, messages }];
+        let items = vec![self.item(messages)];
         let request = SendRequest { tenant: self.options.tenant.clone(), items, now };
         self.store.incidents().report(pending, request, self.options.interval).await.map(drop)
     }
@@ -111,7 +115,7 @@ impl OperationalEvents {
         }
         if !drops.is_empty() {
             let messages = vec![self.message(&mut Vec::from_iter(&drops), &Rewinds::default(), now)];
-            let items = vec![SendItem { key: None, messages }];
+            let items = vec![self.item(messages)];
             if !self.store.incidents().announce(SendRequest { tenant: self.options.tenant.clone(), items, now }).await?
             {
                 return Ok(());
@@ -167,6 +171,19 @@ impl OperationalEvents {
         !matches!(key.kind, IncidentKind::LostAuthorization | IncidentKind::Quota)
             && key.tenant == self.options.tenant.as_str()
             && key.subject == self.options.destination.as_str()
+    }
+
+    /// Binds `messages` to their connection. If the tenant has several, they fail instead of guessing.
+    fn item(&self, mut messages: Vec<NewMessage>) -> SendItem {
+        let OperationalEventOptions { tenant, destination, .. } = &self.options;
+        let destinations = self.destinations.subscribe().borrow().clone();
+        let mut accounts = AccountStamp::default();
+        let tenants = self.destinations.tenants();
+        let connection = destinations.get(destination).and_then(|own| tenants.bind(tenant, own, &mut accounts).ok());
+        for message in &mut messages {
+            message.connection = connection.unwrap_or_default();
+        }
+        SendItem { key: None, messages, accounts }
     }
 
     fn message(&self, incidents: &mut [Incident<'_>], rewinds: &Rewinds, now: Timestamp) -> NewMessage {

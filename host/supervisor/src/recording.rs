@@ -11,7 +11,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use forebay_api::fixture::{Content, Entry, Response, Scenario, StoredEvent, header_map, stub_name};
 use forebay_api::{Execution, RunStatus, hex};
+use forebay_core::model::account::AccountStamp;
 use forebay_core::model::event::Event;
+use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::journal::{Amendments, JournalHead, RecordedInput, Step, outcome_bytes};
 use forebay_core::model::names::DestinationName;
 use forebay_core::model::query::QUERY_HEADER;
@@ -22,7 +24,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::url;
 use forebay_core::model::work_item::{WorkState, WorkType};
 use forebay_executor::RunInput;
-use forebay_store::{ReplayBasis, Store, StoreError};
+use forebay_store::{FlowQuery, ReplayBasis, StateQuery, Store, StoreError};
 use forebay_tenants::{ResourceCache, Settings};
 use forebay_wasm::RandomSeed;
 
@@ -82,11 +84,12 @@ impl Recording {
             }
         }
         let head = store.journals().head(item.id).await?;
+        let accounts = store.journals().accounts(item.id).await?;
         let (state, settings) = match head.input.clone() {
             Some(input) => (input.state, input.settings),
             // A finished run has stored its input if it saw any state or settings, so this one saw none.
             None if matches!(item.state, WorkState::Done | WorkState::Dead) => (None, None),
-            None => current_input(store, resources, event, now).await?,
+            None => current_input(store, resources, item.id, event, &accounts, now).await?,
         };
         // Reads are the data that the host has fetched from a provider for the flow, before it began.
         let reads = if head.readings.is_empty() {
@@ -109,6 +112,7 @@ impl Recording {
             seed: RandomSeed { redraws, ..RandomSeed::derive(&key, event, timer.as_ref()) },
             event: event.clone(),
             timer,
+            accounts,
             attempt: item.attempt.max(1),
             state,
             settings,
@@ -129,7 +133,8 @@ impl Recording {
     pub(super) async fn for_replay(self, runner: &DryRunner, end: u32) -> Result<Option<Self>, StoreError> {
         let DryRunner { store, resources, env, .. } = runner;
         let Some(basis) = store.journals().replay_basis(self.input.id, end).await? else { return Ok(None) };
-        let (state, settings) = current_input(store, resources, &self.input.event, env.now()).await?;
+        let RunInput { id, event, accounts, .. } = &self.input;
+        let (state, settings) = current_input(store, resources, *id, event, accounts, env.now()).await?;
         let mut input = RunInput { state, settings, attempt: 1, was_cancelled: false, ..self.input };
         input.seed.redraws.push(store.journals().redraw(input.id, env.now(), basis.handled).await?);
         // `handled` tells the replay which failures the flow has coped with, so that it reuses them instead of sending
@@ -212,7 +217,8 @@ impl Recording {
     fn base_url(&self, step: &Step, runner: &DryRunner) -> Option<(DestinationName, String)> {
         let requested = url::parse(step.operation.absolute_url()?).ok()?;
         let destination = step.operation.request()?.destination.clone()?;
-        let base = runner.transport.base_url(&self.input.event.tenant, &destination)?;
+        let RunInput { event, accounts, .. } = &self.input;
+        let base = runner.transport.base_url(&event.tenant, &destination, accounts, step.operation.connection())?;
         url::relative_to(&base, &requested).map(|_| (destination, url::origin(&base) + base.path()))
     }
 
@@ -221,6 +227,7 @@ impl Recording {
         responses: BTreeMap<String, Vec<Response>>,
         fired_timers: BTreeMap<u32, Timestamp>,
     ) -> Scenario {
+        let connection = self.input.accounts.owner.as_ref().map(|owner| owner.connection.to_string());
         let RunInput { event, attempt, timer, seed, state, settings, reads, was_cancelled, began_at, .. } = self.input;
         let stored = StoredEvent {
             id: event.id,
@@ -241,6 +248,7 @@ impl Recording {
             timer: timer.as_ref().map(|timer| timer.name.clone()),
             route: Some(event.route.to_string()),
             source: event.source_key.clone(),
+            connection,
             stored: Some(stored),
             query: headers.remove(QUERY_HEADER).map(|query| query.as_slice().concat()),
             headers: Some(headers),
@@ -270,13 +278,15 @@ impl Recording {
 async fn current_input(
     store: &Store,
     resources: &ResourceCache,
+    run: WorkItemId,
     event: &Event,
+    accounts: &AccountStamp,
     now: Timestamp,
 ) -> Result<(Option<Bytes>, Option<Arc<Settings>>), StoreError> {
-    let state = match RecordId::state_of(event) {
-        Some(source) => store.records().get(&source, now).await?.map(|state| state.value),
-        None => None,
-    };
+    let state =
+        RecordId::state_of(event, accounts).map(|source| StateQuery { run, source, accounts: accounts.clone() });
+    let query = FlowQuery { states: Vec::from_iter(state), ..FlowQuery::default() };
+    let state = store.journals().load_flows(query, now).await?.states.remove(&run);
     let settings = resources.settings(&event.tenant, &event.pack);
     Ok((state, settings.map_err(|error| StoreError::Rejected(error.to_string()))?))
 }

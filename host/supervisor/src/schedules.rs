@@ -1,30 +1,34 @@
-//! Turns the ticks of the schedules in pack manifests into Events, for each tenant.
+//! Turns the ticks of the schedules in pack manifests into Events, for each tenant or connection.
 //!
 //! A schedule's *cadence* is its period or cron expression, and a *tick* is one time at which it is due. On every host,
-//! the supervisor polls a [`ScheduleRunner`] twice a second. The runner keeps an *agenda* of when each tenant is next
-//! due, so that a poll usually costs no query.
+//! the supervisor polls a [`ScheduleRunner`] twice a second. The runner keeps an *agenda* of when each [`Subject`] is next
+//! due, so that a poll usually costs no query, and a change of one connection affects no other.
 //!
 //! The tick is the Event's dedup key, so each is stored once however many hosts enqueue it. Only the latest tick is
 //! ever enqueued, which collapses those missed during downtime. At most one tick queues up behind a slow or failing
 //! run, and stands in for all that follow until it starts.
 
+#[cfg(test)]
+mod connection_tests;
 mod plan;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use forebay_admission::{ActiveGeneration, Recipient};
 use forebay_api::ScheduleState;
-use forebay_core::model::account::AppLink;
+use forebay_core::model::account::Owner;
+use forebay_core::model::connection::StorageScope;
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::{Cadence, GenerationNumber};
 use forebay_core::model::tenant::TenantState;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::Env;
 use forebay_platform::trace::Operation;
-use forebay_store::{RecordedTick, ScheduleId, ScheduleStatus, Store, StoreError, Webhook};
+use forebay_store::{CursorId, RecordedTick, ScheduleId, ScheduleStatus, Store, StoreError, Webhook};
+use forebay_tenants::ScheduleChange;
 use futures_util::future::try_join_all;
 
 pub use self::plan::SchedulePlanner;
@@ -38,13 +42,16 @@ const BATCH_MAX: usize = 64;
 /// A recorded tick further ahead than this came from a wrong clock, and must not suspend the schedule until then.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(300);
 
+/// A tenant, and the scope of the cursors that are planned together.
+type Subject = (TenantName, StorageScope);
+
 /// Enqueues due ticks. It queries the store only when there are some.
 pub(super) struct ScheduleRunner {
     store: Store,
     env: Env,
-    tenants: HashMap<TenantName, Progress>,
-    /// When each tenant has to be looked at next. One whose schedules do not tick is left out until it changes.
-    agenda: BTreeSet<(Timestamp, TenantName)>,
+    subjects: BTreeMap<Subject, Progress>,
+    /// When each subject has to be looked at next. One whose schedules do not tick is left out until it changes.
+    agenda: BTreeSet<(Timestamp, Subject)>,
     /// What the agenda is based on: the active generations (installed versions of packs), the time, and the revisions
     /// of the tenants and of their *resources*, which include their overrides and connections.
     generations: Vec<(PackName, GenerationNumber)>,
@@ -58,7 +65,7 @@ pub(super) struct ScheduleRunner {
 struct Progress {
     /// The latest tick of each schedule, which is known to be handled.
     handled: Vec<Tick>,
-    /// The tenant's time in the agenda.
+    /// The subject's time in the agenda.
     due_at: Option<Timestamp>,
 }
 
@@ -71,19 +78,17 @@ struct TickTimes {
 
 /// Caches [`TickTimes`] by cadence and delay. Most tenants share them, and evaluating a cron expression is slow.
 ///
-/// The delay is a fixed offset of one tenant's ticks, which keeps all tenants from starting at once.
+/// The delay is a fixed offset of one cursor's ticks, which keeps them all from starting at once.
 type Times = HashMap<(Cadence, Duration), TickTimes>;
 
-/// A tick of one tenant's schedule.
+/// A tick of one cursor.
 #[derive(Clone, PartialEq)]
 struct Tick {
-    schedule: ScheduleId,
+    cursor: CursorId,
     generation: GenerationNumber,
-    /// Set if the schedule works for the tenant's account at a provider. It ties the run to the account that is
-    /// connected when the Event is stored.
-    app: Option<AppLink>,
+    owner: Option<Owner>,
     cadence: String,
-    /// When the tenant's own period was last changed.
+    /// When the period of the tenant or connection was last changed.
     changed_at: Option<Timestamp>,
     at: Timestamp,
     /// See [`SchedulePlanner::holds`]. The release changes this, so that the tick no longer counts as handled.
@@ -111,7 +116,7 @@ impl ScheduleRunner {
         Self {
             store,
             env,
-            tenants: HashMap::new(),
+            subjects: BTreeMap::new(),
             agenda: BTreeSet::new(),
             generations: Vec::new(),
             polled_at: Timestamp::default(),
@@ -121,7 +126,7 @@ impl ScheduleRunner {
         }
     }
 
-    /// Enqueues the latest tick of each schedule in each tenant, unless some host already has.
+    /// Enqueues the latest tick of each cursor, unless some host already has.
     pub(super) async fn poll(
         &mut self,
         active: &[ActiveGeneration],
@@ -130,87 +135,108 @@ impl ScheduleRunner {
         // After a sudden jump of the wall clock, the host does not know at first which time is right. It takes the
         // earlier one, so that no tick fires early.
         let mut now = self.env.time().earliest();
-        for tenant in self.changed_tenants(active, planner, now) {
-            // A changed tenant is due at once, which recomputes its place in the agenda.
-            self.set_due(&tenant, Some(Timestamp::default()));
+        for (tenant, scope) in self.changes(active, planner, now) {
+            for scope in scope.map_or_else(|| self.scopes(active, planner, &tenant), |scope| vec![scope]) {
+                // A changed subject is due at once, which recomputes its place in the agenda.
+                self.set_due(&(tenant.clone(), scope), Some(Timestamp::default()));
+            }
         }
-        let due = Vec::from_iter(self.agenda.iter().take_while(|(at, _)| *at <= now).map(|(_, tenant)| tenant.clone()));
+        let due =
+            Vec::from_iter(self.agenda.iter().take_while(|(at, _)| *at <= now).map(|(_, subject)| subject.clone()));
         let mut needs_clock = self.store.uses_database_clock();
         let mut times = Times::new();
-        for tenants in due.chunks(BATCH_MAX) {
-            let (mut ticks, mut progress) = self.due_ticks(active, planner, tenants, &mut times, now);
+        for subjects in due.chunks(BATCH_MAX) {
+            let (mut ticks, mut progress) = self.due_ticks(active, planner, subjects, &mut times, now);
             if needs_clock && !ticks.is_empty() {
                 // A host whose clock is ahead must not fire early.
                 now = self.store.database_time().await?.now.earliest();
                 needs_clock = false;
                 times.clear();
-                (ticks, progress) = self.due_ticks(active, planner, tenants, &mut times, now);
+                (ticks, progress) = self.due_ticks(active, planner, subjects, &mut times, now);
             }
             for batch in ticks.chunks(BATCH_MAX) {
                 self.enqueue(batch).await?;
                 self.batches.fetch_add(1, Ordering::Relaxed);
             }
-            for (tenant, Progress { handled, due_at }) in tenants.iter().zip(progress) {
-                self.tenants.entry(tenant.clone()).or_default().handled = handled;
+            for (subject, Progress { handled, due_at }) in subjects.iter().zip(progress) {
+                self.subjects.entry(subject.clone()).or_default().handled = handled;
                 // The agenda follows the host's clock, which may be far behind the database's. If `now` has come from
                 // the database, its lead over the host's time `polled_at` is therefore subtracted.
-                self.set_due(tenant, due_at.map(|at| at - now.since(self.polled_at)));
+                self.set_due(subject, due_at.map(|at| at - now.since(self.polled_at)));
             }
             tokio::task::yield_now().await;
         }
         Ok(())
     }
 
-    /// Returns the tenants whose times in the agenda may have become wrong since the last poll.
-    fn changed_tenants(
+    /// Returns whose times in the agenda may have become wrong since the last poll.
+    fn changes(
         &mut self,
         active: &[ActiveGeneration],
         planner: &SchedulePlanner,
         now: Timestamp,
-    ) -> Vec<TenantName> {
+    ) -> BTreeSet<ScheduleChange> {
         let generations = Vec::from_iter(active.iter().map(|generation| (generation.pack.clone(), generation.number)));
         let is_unchanged = generations == self.generations && now >= self.polled_at;
         self.generations = generations;
         self.polled_at = now;
         let by_resource = planner.resources.changed_schedules(&mut self.resource_revision);
+        let whole = |tenant: TenantName| (tenant, None);
         match (planner.tenants.catch_up(&mut self.tenant_revision), by_resource) {
-            (Some(by_state), Some(by_resource)) if is_unchanged => [by_state, by_resource].concat(),
+            (Some(by_state), Some(by_resource)) if is_unchanged => {
+                by_state.into_iter().map(whole).chain(by_resource).collect()
+            }
             // The generations have changed, the clock was set back or the list of changes is unknown, so every tenant
             // is affected.
-            _ => self.tenants.keys().cloned().chain(planner.tenants.in_state(TenantState::Active)).collect(),
+            _ => {
+                let known = self.subjects.keys().map(|(tenant, _)| tenant.clone());
+                known.chain(planner.tenants.in_state(TenantState::Active)).map(whole).collect()
+            }
         }
     }
 
-    /// Moves a tenant in the agenda, or with `None` forgets it.
-    fn set_due(&mut self, tenant: &TenantName, due_at: Option<Timestamp>) {
-        let progress = self.tenants.remove(tenant).unwrap_or_default();
+    /// Returns the scopes of a tenant that are in the agenda, or may have to be.
+    fn scopes(&self, active: &[ActiveGeneration], planner: &SchedulePlanner, tenant: &TenantName) -> Vec<StorageScope> {
+        let schedules = active.iter().flat_map(|generation| &generation.manifest.schedules);
+        let apps = BTreeSet::from_iter(schedules.filter_map(|schedule| schedule.app.as_ref()));
+        let known = self.subjects.range((tenant.clone(), StorageScope::Tenant)..).map(|(subject, _)| subject);
+        let mut scopes = planner.scopes(tenant, apps);
+        scopes.extend(known.take_while(|(other, _)| other == tenant).map(|(_, scope)| scope.clone()));
+        scopes
+    }
+
+    /// Moves a subject in the agenda, or with `None` forgets it.
+    fn set_due(&mut self, subject: &Subject, due_at: Option<Timestamp>) {
+        let progress = self.subjects.remove(subject).unwrap_or_default();
         if let Some(previous) = progress.due_at {
-            self.agenda.remove(&(previous, tenant.clone()));
+            self.agenda.remove(&(previous, subject.clone()));
         }
         if let Some(at) = due_at {
-            self.agenda.insert((at, tenant.clone()));
-            self.tenants.insert(tenant.clone(), Progress { due_at, ..progress });
+            self.agenda.insert((at, subject.clone()));
+            self.subjects.insert(subject.clone(), Progress { due_at, ..progress });
         }
     }
 
-    /// Returns the ticks of `tenants` that are not known to be handled, and each tenant's progress once they are.
+    /// Returns the ticks of `subjects` that are not known to be handled, and the progress of each once they are.
     fn due_ticks(
         &self,
         active: &[ActiveGeneration],
         planner: &SchedulePlanner,
-        tenants: &[TenantName],
+        subjects: &[Subject],
         times: &mut Times,
         now: Timestamp,
     ) -> (Vec<Tick>, Vec<Progress>) {
         let mut due = Vec::new();
         let mut all = Vec::new();
-        for tenant in tenants {
+        for subject in subjects {
+            let (tenant, scope) = subject;
             let mut progress = Progress::default();
             for ActiveGeneration { pack, number, manifest } in active {
                 for declared in &manifest.schedules {
                     let schedule =
                         ScheduleId { tenant: tenant.clone(), pack: pack.clone(), name: declared.name.clone() };
-                    let plan = planner.plan(&schedule, declared);
+                    let cursor = CursorId { scope: scope.clone(), schedule };
+                    let plan = planner.plan(&cursor, declared);
                     if plan.state != ScheduleState::Active {
                         continue;
                     }
@@ -220,9 +246,9 @@ impl ScheduleRunner {
                     progress.due_at = progress.due_at.into_iter().chain(next_due).min();
                     let Some(at) = latest else { continue };
                     progress.handled.push(Tick {
-                        schedule,
+                        cursor,
                         generation: *number,
-                        app: declared.app.clone().map(AppLink::Current),
+                        owner: plan.owner.clone(),
                         cadence: plan.cadence.to_string(),
                         changed_at: plan.own.changed_at,
                         at,
@@ -230,7 +256,7 @@ impl ScheduleRunner {
                     });
                 }
             }
-            let handled = &self.tenants[tenant].handled;
+            let handled = &self.subjects[subject].handled;
             due.extend(progress.handled.iter().filter(|tick| !handled.contains(tick)).cloned());
             all.push(progress);
         }
@@ -239,11 +265,14 @@ impl ScheduleRunner {
 
     /// Stores the Events before recording their ticks. After a crash in between, the second Event is a duplicate.
     async fn enqueue(&self, ticks: &[Tick]) -> Result<(), StoreError> {
-        let schedules = self.store.schedules().list(ticks.iter().map(|tick| tick.schedule.clone()).collect()).await?;
+        let cursors = ticks
+            .iter()
+            .map(|tick| (tick.cursor.clone(), tick.owner.as_ref().map(Owner::lane_scope).unwrap_or_default()));
+        let schedules = self.store.schedules().list(cursors.collect()).await?;
         let mut webhooks = Vec::new();
         let mut recorded = Vec::new();
         for tick in ticks {
-            match schedules.get(&tick.schedule) {
+            match schedules.get(&tick.cursor) {
                 Some(status) if tick.is_held && tick.fires(status) => continue,
                 Some(status) if tick.fires(status) => webhooks.push(self.store.work().enqueue(self.webhook(tick))),
                 Some(status) if tick.is_recorded(&status.last, self.env.now()) => continue,
@@ -251,7 +280,7 @@ impl ScheduleRunner {
                 // continues with the next. Installing a monthly job must not run it.
                 Some(_) | None => {}
             }
-            recorded.push((tick.schedule.clone(), RecordedTick { at: tick.at, cadence: tick.cadence.clone() }));
+            recorded.push((tick.cursor.clone(), RecordedTick { at: tick.at, cadence: tick.cadence.clone() }));
         }
         try_join_all(webhooks).await?;
         if recorded.is_empty() { Ok(()) } else { self.store.schedules().record_ticks(recorded).await }
@@ -259,7 +288,7 @@ impl ScheduleRunner {
 
     /// Builds the Event of a tick. The store takes every kind of Event in the form of a webhook.
     fn webhook(&self, tick: &Tick) -> Webhook {
-        let ScheduleId { tenant, pack, name } = tick.schedule.clone();
+        let ScheduleId { tenant, pack, name } = tick.cursor.schedule.clone();
         let span = tracing::debug_span!(
             parent: None,
             "schedule",
@@ -270,7 +299,7 @@ impl ScheduleRunner {
         );
         let span = Operation::entry(span, None);
         let recipient = Recipient { tenant, pack, generation: tick.generation };
-        Webhook { trace: span.context(), app: tick.app.clone(), ..recipient.tick(name, tick.at, &self.env) }
+        Webhook { trace: span.context(), owner: tick.owner.clone(), ..recipient.tick(name, tick.at, &self.env) }
     }
 }
 
@@ -360,7 +389,7 @@ mod tests {
         let id = ScheduleId { tenant: "acme".parse().unwrap(), pack: pack(), name: "poll".parse().unwrap() };
         assert_eq!(poll_all(&fixture).await, 0);
         let tick = RecordedTick { at: fixture.now(), cadence: "every 1 s".to_owned() };
-        fixture.store.schedules().record_ticks(vec![(id, tick)]).await.unwrap();
+        fixture.store.schedules().record_ticks(vec![(id.into(), tick)]).await.unwrap();
         fixture.advance(HOUR);
         assert_eq!(poll_all(&fixture).await, 2);
     }
@@ -371,7 +400,7 @@ mod tests {
         let fixture = Fixture::new().await;
         let id = ScheduleId { tenant: "acme".parse().unwrap(), pack: pack(), name: "poll".parse().unwrap() };
         let tick = RecordedTick { at: fixture.now() + 10_000 * HOUR, cadence: "every 3600 s".to_owned() };
-        fixture.store.schedules().record_ticks(vec![(id, tick)]).await.unwrap();
+        fixture.store.schedules().record_ticks(vec![(id.into(), tick)]).await.unwrap();
         assert_eq!(poll_all(&fixture).await, 0);
         fixture.advance(HOUR);
         assert_eq!(poll_all(&fixture).await, 2);

@@ -16,9 +16,8 @@ use std::time::Duration;
 
 use forebay_api::LaneView;
 use forebay_core::lanes::BlockReason;
-use forebay_core::model::destination_lane::Gate;
+use forebay_core::model::destination_lane::{EndpointName, Gate};
 use forebay_core::model::ids::{EventId, ShardId};
-use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::Env;
 use forebay_publisher::destinations::DestinationRegistry;
@@ -33,9 +32,6 @@ const ROUND_PAGES_MAX: usize = 40;
 /// Pause between two looks at the held steps and at the ordering lanes. A schedule's next tick can wait this long.
 const WAITS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A tenant and a destination.
-type Endpoint = (TenantName, DestinationName);
-
 /// The state of the search for stuck runs.
 pub struct StuckRunSearch {
     store: Store,
@@ -47,7 +43,7 @@ pub struct StuckRunSearch {
     /// The position in each shard's messages after which its scan continues.
     shard_cursors: BTreeMap<ShardId, i64>,
     /// The first of the consecutive rounds that have found each endpoint blocked.
-    blocked_since: BTreeMap<(ShardId, Endpoint), Timestamp>,
+    blocked_since: BTreeMap<(ShardId, EndpointName), Timestamp>,
 }
 
 impl StuckRunSearch {
@@ -107,18 +103,18 @@ impl StuckRunSearch {
 
     /// Returns the endpoints of this host's shards that have been blocked for [`STUCK_AFTER`]. Without that delay, a short
     /// outage would make a whole backlog stuck.
-    async fn blocked_endpoints(&mut self) -> BTreeMap<ShardId, BTreeMap<Endpoint, Gate>> {
+    async fn blocked_endpoints(&mut self) -> BTreeMap<ShardId, BTreeMap<EndpointName, Gate>> {
         // The Timeline runs the shards that this host owns. It returns a view of each, with the views of its lanes.
         let shards = self.timeline.inspect().await;
         let now = self.env.now();
         let previous = std::mem::take(&mut self.blocked_since);
-        let mut blocked: BTreeMap<ShardId, BTreeMap<Endpoint, Gate>> = BTreeMap::new();
+        let mut blocked: BTreeMap<ShardId, BTreeMap<EndpointName, Gate>> = BTreeMap::new();
         for lane in shards.into_iter().flat_map(|(_, lanes)| lanes) {
             tokio::task::coop::consume_budget().await;
             if !self.is_blocked(&lane) {
                 continue;
             }
-            let key = (lane.shard, (lane.tenant, lane.destination));
+            let key = (lane.shard, lane.endpoint());
             // A time from the future means that the clock was set back.
             let since = previous.get(&key).map_or(now, |since| now.min(*since));
             if now.since(since) >= STUCK_AFTER {
@@ -147,7 +143,10 @@ impl StuckRunSearch {
         let destination = destinations.get(&lane.destination);
         // The lane itself looks healthy if only the tenant's credential or its overrides for the destination are at
         // fault.
-        destination.is_some_and(|destination| self.destinations.tenants().problem(&lane.tenant, destination).is_some())
+        let connection = lane.endpoint().connection;
+        destination.is_some_and(|destination| {
+            self.destinations.tenants().problem(&lane.tenant, connection, destination).is_some()
+        })
     }
 }
 

@@ -28,7 +28,7 @@ use forebay_core::model::work_item::WorkState;
 use forebay_core::watchdog::{CLOCK_TOLERANCE, Overdue, ROUND_INTERVAL, RepairBackoff, Stage, Stopwatch};
 use forebay_platform::env;
 use forebay_store::{
-    LastTick, Overview, QueueEnd, QueueProgress, RunCount, ScheduleId, Store, StoreError, StoreTime, StuckRuns,
+    CursorId, LastTick, Overview, QueueEnd, QueueProgress, RunCount, Store, StoreError, StoreTime, StuckRuns,
     WaitingCursor,
 };
 use forebay_timeline::{ShardWatchdog, Timeline};
@@ -76,8 +76,8 @@ pub struct Watchdog {
     /// Waiting runs whose steps have finished, until they are resumed.
     stuck: Vec<WorkItemId>,
     steps: Stopwatch<WorkItemId>,
-    /// The schedule after which the cycle through the schedules continues.
-    ticks_after: Option<ScheduleId>,
+    /// The cursor after which the cycle through the schedules continues.
+    ticks_after: Option<CursorId>,
     /// The first overdue tick, and the progress of this host's schedules.
     ticks: Stopwatch<(LastTick, u64)>,
     /// The version of the configuration that read connections see, while it is older than the primary's.
@@ -326,7 +326,7 @@ impl Watchdog {
         let first = page.iter().find(|last| is_tick_overdue(last, &active, &planner, now)).cloned();
         // The scan stays on a page with an overdue tick, so that the next round can see whether it has moved.
         if first.is_none() {
-            self.ticks_after = page.last().map(|last| last.schedule.clone());
+            self.ticks_after = page.last().map(|last| last.cursor.clone());
         }
         Ok(self.ticks.observe(first.map(|first| (first, shared.tick_batches.load(Ordering::Relaxed)))))
     }
@@ -406,10 +406,11 @@ impl Watchdog {
 
 /// Returns `true` if a later tick than `last` is due for its schedule, according to the `active` generations.
 fn is_tick_overdue(last: &LastTick, active: &[ActiveGeneration], planner: &SchedulePlanner, now: Timestamp) -> bool {
-    let LastTick { schedule, tick } = last;
+    let LastTick { cursor, tick } = last;
+    let schedule = &cursor.schedule;
     let Some(generation) = active.iter().find(|generation| generation.pack == schedule.pack) else { return false };
     let Some(declared) = generation.manifest.schedule(&schedule.name) else { return false };
-    let plan = planner.plan(schedule, declared);
+    let plan = planner.plan(cursor, declared);
     plan.state == ScheduleState::Active
         && plan.latest_tick(now).is_some_and(|at| at > *tick && !planner.holds(&plan, at))
 }

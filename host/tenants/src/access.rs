@@ -3,45 +3,47 @@
 //! The publisher and the executors call [`Tenants::try_access`] before each request. It combines the destination's
 //! settings with the tenant's *binding* (its overrides of the URL, credential and rate limit), and returns either an
 //! [`Access`] or a [`Postponement`], which says when to ask again. A destination is either *shared*, which means that
-//! an operator has defined it for all tenants, or *owned* by one tenant. The credential may be a *connection*: the
-//! tokens or key that a customer has given for an *app*, which is an operator's client at a provider. Those are the
-//! connection's *grant*. A new grant is first tried by the packs' *connect flows*, and is kept only if they succeed.
+//! an operator has defined it for all tenants, or *owned* by one tenant. If it names an app, the credential is the
+//! grant of the [connection](forebay_core::model::connection) that the request is bound to.
 //!
 //! A tenant can define credentials and destinations of its own through its API token, and is not trusted. Many checks
 //! here keep it from sending an operator's secret to a server of its choice, or from redirecting a shared destination.
 //!
 //! [`Exchange`](crate::Exchange) then uses the [`Access`] to add the credential to each *hop* (the request itself, or a
-//! redirect that follows it), and to *mask* the response, which overwrites every copy of a secret with asterisks.
+//! redirect that follows it), and to [mask](masking) the response.
 
-use std::ops::Deref;
+mod masking;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_core::http::{Hop, Verdict};
-use forebay_core::model::account::{AccountError, AccountStamp};
+use forebay_core::model::account::{AccountStamp, BindError};
+use forebay_core::model::connection::{AccountError, ConnectionEntry, ConnectionId, ConnectionNumber};
 use forebay_core::model::destination::{Destination, HttpTarget, Target};
+use forebay_core::model::destination_lane::EndpointName;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::message::fold_header;
-use forebay_core::model::names::{CredentialName, DestinationName, TenantName};
+use forebay_core::model::names::{ConnectionName, CredentialName, DestinationName, TenantName};
+use forebay_core::model::pack::Manifest;
 use forebay_core::model::tenant::TenantState;
-use forebay_core::model::url::{self, decode_fully};
-use forebay_platform::offload;
+use forebay_core::model::url;
 use forebay_platform::outbound::AllowHttp2;
 use forebay_platform::secrets::Secret;
 use forebay_platform::semaphore::FairSemaphore;
-use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode, Uri};
-use memchr::memmem;
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Uri};
 use metrics::counter;
 
+pub(crate) use self::masking::Masking;
 use crate::credentials::{ActiveCredential, AwsSigner, CredentialId, Credentials, SignError, SignedBody, rebase};
 use crate::rate_limiter::Limits;
 use crate::{Binding, TenantError, Tenants, Traffic};
 
 /// Longest postponement, and thus the delay before a postponed request notices an operator's change.
 const POSTPONEMENT_MAX: Duration = Duration::from_secs(2);
-/// Size from which a segment of a base URL's path is taken for a token.
-const PATH_TOKEN_BYTES_MIN: usize = 20;
+/// Postponement of a request that has come across a change of its connection.
+const CHANGE_WAIT: Duration = Duration::from_millis(50);
 
 /// Permission to send one request, with its base URL and credential. The default adds nothing to the request.
 #[derive(Clone, Default)]
@@ -49,8 +51,8 @@ pub struct Access {
     /// The base URL for this tenant. `None` means the destination's own.
     url: Option<Uri>,
     credential: Option<Arc<ActiveCredential>>,
-    /// The name of the credential, if it belongs to an account at that app.
-    app: Option<CredentialName>,
+    /// Decides which work may use it. `None` unless the tenant has ever connected to the destination's app.
+    account: Option<Arc<AccountRule>>,
     signer: Option<Arc<AwsSigner>>,
     /// The secrets that the credential had until recently.
     retired_secrets: Vec<String>,
@@ -74,18 +76,36 @@ pub struct Access {
     pub(crate) windows: Option<(Arc<FairSemaphore>, TenantName)>,
 }
 
-/// The [`Access`] that masks one response. Unlike a `Cow`, it adds little to the size of every attempt's future.
-pub(crate) struct Masking<'a> {
-    access: &'a Access,
-    /// A copy with further secrets, if the response needs one.
-    extended: Option<Box<Access>>,
+/// Which work may make a request to an app.
+enum AccountRule {
+    /// That of this connection, whose grant the request has, unless the connection has ended.
+    Connection(ConnectionId, ConnectionEntry),
+    /// That which is bound to no connection, because another credential stands in for the tenant's former ones.
+    Unbound(CredentialName),
 }
 
-impl Deref for Masking<'_> {
-    type Target = Access;
+impl AccountRule {
+    fn check(&self, stamp: &AccountStamp) -> Result<(), AccountError> {
+        match self {
+            Self::Connection(id, entry) => {
+                if let Some(owner) = stamp.owner.as_ref().filter(|owner| owner.connection == *id) {
+                    entry.check(owner)?;
+                }
+                if entry.has_ended() || !stamp.permits(id) { Err(AccountError::Changed) } else { Ok(()) }
+            }
+            Self::Unbound(app) => stamp.bound(app, None).map_or(Ok(()), |_| Err(AccountError::Changed)),
+        }
+    }
+}
 
-    fn deref(&self) -> &Access {
-        self.extended.as_deref().unwrap_or(self.access)
+/// The result of [`Tenants::early_check`].
+pub struct AccountCheck(Arc<AccountRule>);
+
+impl AccountCheck {
+    /// Returns an access that [refuses](Access::check_account) the work with this `stamp`, if it may never be sent.
+    pub fn refusal(&self, stamp: &AccountStamp) -> Option<Access> {
+        let is_refused = self.0.check(stamp) == Err(AccountError::Changed);
+        is_refused.then(|| Access { account: Some(Arc::clone(&self.0)), ..Access::default() })
     }
 }
 
@@ -148,6 +168,9 @@ impl Tenants {
     /// Grants one request and counts it against the rate limits, or says when to ask again. Never waits for the
     /// network.
     ///
+    /// The caller must then [check](Access::check_account) the request's stamp. A connection that has ended gets an
+    /// access which always fails that check, and takes nothing from the rate limits.
+    ///
     /// `run` is the run whose step or read it is. That only matters while the tenant is connecting, when only the runs
     /// of the connect flows may use the new grant.
     ///
@@ -159,11 +182,14 @@ impl Tenants {
         &self,
         run: Option<WorkItemId>,
         tenant: &TenantName,
+        connection: ConnectionNumber,
         destination: &Destination,
         traffic: Traffic,
     ) -> Result<Access, Postponement> {
-        let (access, limits) = self.resolve(run, tenant, destination, traffic).inspect_err(Postponement::count)?;
-        if let Err(wait) = self.limiter.try_acquire(tenant, &destination.name, traffic, limits) {
+        let (access, limits) =
+            self.resolve(run, tenant, connection, destination, traffic).inspect_err(Postponement::count)?;
+        let endpoint = EndpointName { tenant: tenant.clone(), destination: destination.name.clone(), connection };
+        if let Err(wait) = self.limiter.try_acquire(endpoint, traffic, limits) {
             let retry_in = wait.min(POSTPONEMENT_MAX);
             let postponement = Postponement { retry_in, reason: PostponementReason::RateLimit };
             postponement.count();
@@ -178,21 +204,99 @@ impl Tenants {
     }
 
     /// Returns the problem with the credential or binding that postpones the requests of `tenant`, if any.
-    pub fn problem(&self, tenant: &TenantName, destination: &Destination) -> Option<String> {
-        match self.resolve(None, tenant, destination, Traffic::Messages).err()?.reason {
+    pub fn problem(
+        &self,
+        tenant: &TenantName,
+        connection: ConnectionNumber,
+        destination: &Destination,
+    ) -> Option<String> {
+        match self.resolve(None, tenant, connection, destination, Traffic::Messages).err()?.reason {
             PostponementReason::Unusable(message) => Some(message),
             reason @ PostponementReason::Connecting => Some(reason.to_string()),
             PostponementReason::RateLimit | PostponementReason::Refresh | PostponementReason::ObjectStore => None,
         }
     }
 
-    /// Returns the connection that `tenant` needs in order to call `destination`, if it needs one. That may not exist.
-    pub fn connection_for(&self, tenant: &TenantName, destination: &Destination) -> Option<CredentialId> {
-        destination.http()?;
+    /// Returns the app whose connection `tenant` needs in order to call `destination`, even if it has none yet.
+    pub fn app_of(&self, tenant: &TenantName, destination: &Destination) -> Option<CredentialName> {
+        let app = destination.http().and(destination.access.credential.as_ref())?;
+        if destination.name.is_owned() {
+            return None;
+        }
+        let has_connected = self.has_connected(tenant, app);
+        if !has_connected && (!self.credentials.is_app(app) || self.credentials.has_plain_credential(tenant, app)) {
+            return None;
+        }
+        // Only while a tenant has no grant can a binding or the shared credential take the place of a connection.
+        let binding = self.resources.binding(tenant, &destination.name).ok().flatten();
+        let has_stand_in =
+            redirects(binding.as_deref(), app) || self.may_use_shared(destination, binding.as_deref(), app);
+        (!has_stand_in || self.credentials.has_grant(tenant, app)).then(|| app.clone())
+    }
+
+    /// Returns the apps that a manifest names, and those of its destinations. One can occur more than once.
+    pub fn pack_apps(&self, tenant: &TenantName, manifest: &Manifest) -> Vec<CredentialName> {
+        let known = self.credentials.destinations().unwrap_or_default();
+        let names = manifest.destination_names().chain(manifest.readers.iter().map(|reader| &reader.destination));
+        let apps = names.filter_map(|name| self.app_of(tenant, known.get(name)?));
+        manifest.apps().cloned().chain(apps).collect()
+    }
+
+    /// Returns the connection with which work that names none calls `destination`, and binds its `stamp` to that.
+    ///
+    /// # Errors
+    ///
+    /// [`BindError::Ambiguous`] if the tenant has several.
+    pub fn bind(
+        &self,
+        tenant: &TenantName,
+        destination: &Destination,
+        stamp: &mut AccountStamp,
+    ) -> Result<ConnectionNumber, BindError> {
+        let Some(app) = self.app_of(tenant, destination) else { return Ok(ConnectionNumber::FIRST) };
+        stamp.bind(&app, None, || self.credentials.roster_for(tenant, &app, None))
+    }
+
+    /// Returns the connection with which work that has this `stamp` would call `destination`, without binding it.
+    ///
+    /// Returns `None` if the destination has no app, or if `selector` or its absence leaves the choice open.
+    pub fn connection_of(
+        &self,
+        tenant: &TenantName,
+        destination: &Destination,
+        stamp: &AccountStamp,
+        selector: Option<&str>,
+    ) -> Option<ConnectionNumber> {
+        let app = self.app_of(tenant, destination)?;
+        if let Some(id) = selector.and_then(|text| text.parse::<ConnectionId>().ok()) {
+            return (id.app == app).then_some(id.number);
+        }
+        let name = selector.map(str::parse::<ConnectionName>).transpose().ok()?;
+        stamp.clone().bind(&app, name.as_ref(), || self.credentials.roster_for(tenant, &app, name.as_ref())).ok()
+    }
+
+    /// Returns the check of [`Access::check_account`] in advance, if the destination has a rate limit and the
+    /// connection may have outdated work. That work would otherwise use up the limit before it is refused.
+    pub fn early_check(
+        &self,
+        tenant: &TenantName,
+        number: ConnectionNumber,
+        destination: &Destination,
+    ) -> Option<AccountCheck> {
+        destination.access.credential.as_ref()?;
         let binding = self.resources.binding(tenant, &destination.name).ok()?;
-        let id = self.credential_id(tenant, destination, binding.as_deref()).ok()??;
-        let is_connection = self.credentials.is_app(&id.name) || self.credentials.is_connection(&id);
-        if id.tenant.is_some() && is_connection { Some(id) } else { None }
+        if limits(destination, binding.as_deref()) == Limits::default() {
+            return None;
+        }
+        let id = ConnectionId { app: self.app_of(tenant, destination)?, number };
+        let entry = self.credentials.connection_entry(tenant, &id).filter(|entry| entry.last_grant > 1)?;
+        Some(AccountCheck(Arc::new(AccountRule::Connection(id, entry))))
+    }
+
+    /// Returns `true` if the tenant has ever had a grant for `app`. The entry of its first connection is never removed.
+    fn has_connected(&self, tenant: &TenantName, app: &CredentialName) -> bool {
+        let first = ConnectionId { app: app.clone(), number: ConnectionNumber::FIRST };
+        self.credentials.connection_entry(tenant, &first).is_some()
     }
 
     /// Makes all checks of [`Self::try_access`] except for the rate limits, which it returns.
@@ -200,32 +304,15 @@ impl Tenants {
         &self,
         run: Option<WorkItemId>,
         tenant: &TenantName,
+        connection: ConnectionNumber,
         destination: &Destination,
         traffic: Traffic,
     ) -> Result<(Access, Limits), Postponement> {
-        if !destination.name.is_usable_by(tenant) {
-            return Err(Postponement::unusable(format!(
-                "destination `{}` belongs to another tenant",
-                destination.name
-            )));
-        }
-        // An operator can hold all delivery after the database has lost commits or been restored, since messages could
-        // then be sent twice. That and an inactive tenant stop only messages and steps. A postponed read would make its
-        // flow fail.
-        if traffic == Traffic::Messages && self.resources.tenants().is_on_hold() {
-            return Err(Postponement::unusable("delivery is held: run forebay rewind --release".to_owned()));
-        }
-        if traffic == Traffic::Messages
-            && let Some(state) = self.resources.tenants().get(tenant).map(|tenant| tenant.state)
-            && state != TenantState::Active
-        {
-            return Err(Postponement::unusable(format!("tenant `{tenant}` is in the state `{state}`")));
-        }
+        self.check_sender(tenant, destination, traffic)?;
         let policy = &destination.access;
         let bound = self.resources.binding(tenant, &destination.name)?;
         let binding = bound.as_deref();
-        let rate_limit = binding.and_then(|binding| binding.rate_limit);
-        let limits = Limits { tenant: rate_limit.or(policy.rate_limit), total: policy.total_rate_limit };
+        let limits = limits(destination, binding);
         let windows = Some((Arc::clone(&self.windows), tenant.clone()));
         // This is a SQL database. All tenants reach it at the operator's URL and with the operator's login (DST-1).
         let Some(target) = destination.http() else {
@@ -238,6 +325,14 @@ impl Tenants {
             let credential = database_credential(destination).and_then(|id| self.credentials.peek(&id));
             return Ok((Access { credential, binding: bound, ..Access::default() }, limits));
         };
+        let connection = self.app_of(tenant, destination).map(|app| ConnectionId { app, number: connection });
+        let entry = connection.as_ref().and_then(|id| self.credentials.connection_entry(tenant, id));
+        if let (Some(id), Some(entry)) = (&connection, &entry)
+            && entry.has_ended()
+        {
+            let account = Some(Arc::new(AccountRule::Connection(id.clone(), entry.clone())));
+            return Ok((Access { account, ..Access::default() }, Limits::default()));
+        }
         if bound.is_none() && self.resources.awaits_binding(tenant, &destination.name) {
             return Err(Postponement::unusable(format!(
                 "the tenant's binding was removed while messages were pending: run forebay destination bind {} \
@@ -246,12 +341,22 @@ impl Tenants {
             )));
         }
         self.check_signing_secret(destination)?;
-        let route_secrets = self.registered_secrets(tenant, &destination.name);
-        let Some(id) = self.credential_id(tenant, destination, binding)? else {
+        let route_secrets = self.registered_secrets(tenant, connection.as_ref(), &destination.name);
+        let Some(id) = self.credential_id(tenant, connection.as_ref(), destination, binding)? else {
             let url = Some(effective_url(target, binding, None));
             return Ok((Access { url, route_secrets, binding: bound, windows, ..Access::default() }, limits));
         };
         let credential = self.credentials.try_use(&id)?;
+        let account = match connection {
+            // The connection may have changed since its entry was read, and its name may even have passed to another.
+            Some(id)
+                if credential.connection() != Some(&id) || self.credentials.connection_entry(tenant, &id) != entry =>
+            {
+                return Err(Postponement { retry_in: CHANGE_WAIT, reason: PostponementReason::Refresh });
+            }
+            Some(id) => entry.map(|entry| AccountRule::Connection(id, entry)),
+            None => policy.credential.clone().filter(|app| self.has_connected(tenant, app)).map(AccountRule::Unbound),
+        };
         credential.check_user(run)?;
         // A connection's token is for the operator's app, so it goes only to a shared destination that names it
         // (APP-8).
@@ -278,11 +383,40 @@ impl Tenants {
         let has_tenant_secrets = credential.has_tenant_secrets() && !destination.name.is_owned();
         let is_restricted = credential.is_tenant_defined() && !destination.name.is_owned();
         let mut access = Access::with_credential(&self.credentials, &id.name, credential, url)?;
+        access.account = account.map(Arc::new);
         access.protected_header = is_restricted.then(|| target.idempotency_header.clone());
         Ok((
             Access { route_secrets, has_tenant_secrets, is_renewable, observer, binding: bound, windows, ..access },
             limits,
         ))
+    }
+
+    /// Checks that `tenant` may use `destination` at all, and may send now.
+    fn check_sender(
+        &self,
+        tenant: &TenantName,
+        destination: &Destination,
+        traffic: Traffic,
+    ) -> Result<(), Postponement> {
+        if !destination.name.is_usable_by(tenant) {
+            return Err(Postponement::unusable(format!(
+                "destination `{}` belongs to another tenant",
+                destination.name
+            )));
+        }
+        // An operator can hold all delivery after the database has lost commits or been restored, since messages could
+        // then be sent twice. That and an inactive tenant stop only messages and steps. A postponed read would make its
+        // flow fail.
+        if traffic == Traffic::Messages && self.resources.tenants().is_on_hold() {
+            return Err(Postponement::unusable("delivery is held: run forebay rewind --release".to_owned()));
+        }
+        if traffic == Traffic::Messages
+            && let Some(state) = self.resources.tenants().get(tenant).map(|tenant| tenant.state)
+            && state != TenantState::Active
+        {
+            return Err(Postponement::unusable(format!("tenant `{tenant}` is in the state `{state}`")));
+        }
+        Ok(())
     }
 
     /// Checks that a tenant's destination signs with an operator's secret only if an operator has named that there.
@@ -334,14 +468,15 @@ impl Tenants {
 
     /// Returns a number that identifies how a request was authenticated, or `None` if the host has no encryption key.
     ///
-    /// It covers the tenant and the destination, the credential, the signing `secrets`, and the URL, which may contain
-    /// a key. It is the same on every host, and does not change when a token is refreshed (CRD-23).
+    /// It covers the endpoint, the credential, the signing `secrets`, and the URL, which may contain a key.
+    /// It is the same on every host, and does not change when a token is refreshed (CRD-23).
     ///
     /// It is stored with a message whose authentication was rejected. Once the next request would have another
     /// fingerprint, someone has replaced the credential, and the message is retried without waiting for its backoff.
     pub fn fingerprint(
         &self,
         tenant: &TenantName,
+        connection: ConnectionNumber,
         destination: &Destination,
         access: &Access,
         secrets: &[Secret],
@@ -352,64 +487,116 @@ impl Tenants {
         };
         let credential = access.credential.as_deref().map(ActiveCredential::definition);
         let secrets = Vec::from_iter(secrets.iter().map(Secret::expose));
-        self.keyring.fingerprint(&(tenant.as_str(), destination.name.as_str(), url, credential, secrets))
+        let name = &destination.name;
+        let name = connection.unless_first().map_or_else(|| name.to_string(), |number| format!("{name}@{number}"));
+        self.keyring.fingerprint(&(tenant.as_str(), name, url, credential, secrets))
     }
 
     /// Returns the [fingerprint](Self::fingerprint) of the next request, or `None` if its credential is not available.
-    pub fn next_fingerprint(&self, tenant: &TenantName, destination: &Destination, secrets: &[Secret]) -> Option<u64> {
+    pub fn next_fingerprint(
+        &self,
+        tenant: &TenantName,
+        connection: ConnectionNumber,
+        destination: &Destination,
+        secrets: &[Secret],
+    ) -> Option<u64> {
         let binding = self.resources.binding(tenant, &destination.name).ok()?;
         let id = match &destination.target {
-            Target::Http(_) => self.credential_id(tenant, destination, binding.as_deref()).ok()?,
+            Target::Http(_) => self.next_credential(tenant, connection, destination, binding.as_deref()).ok()?,
             Target::Sql(_) => database_credential(destination),
         };
         let credential = match id {
             Some(id) => Some(self.credentials.peek(&id)?),
             None => None,
         };
-        self.fingerprint(tenant, destination, &Access { credential, binding, ..Access::default() }, secrets)
+        self.fingerprint(tenant, connection, destination, &Access { credential, binding, ..Access::default() }, secrets)
     }
 
     /// Returns the base URL at which `tenant` reaches `destination`, unless its binding is unusable.
-    pub fn base_url(&self, tenant: &TenantName, destination: &Destination) -> Option<Uri> {
+    pub fn base_url(
+        &self,
+        tenant: &TenantName,
+        connection: ConnectionNumber,
+        destination: &Destination,
+    ) -> Option<Uri> {
         let binding = self.resources.binding(tenant, &destination.name).ok()?;
-        let id = self.credential_id(tenant, destination, binding.as_deref()).ok().flatten();
+        let id = self.next_credential(tenant, connection, destination, binding.as_deref()).ok().flatten();
         let api_url = id.and_then(|id| self.credentials.api_url(&id));
         Some(effective_url(destination.http()?, binding.as_deref(), api_url.as_ref()))
     }
 
-    /// Returns the credential that `tenant` sends to `destination`, which may not exist.
-    fn credential_id(
+    /// Like [`Self::credential_id`], for a connection's number.
+    fn next_credential(
         &self,
         tenant: &TenantName,
+        number: ConnectionNumber,
         destination: &Destination,
         binding: Option<&Binding>,
     ) -> Result<Option<CredentialId>, Postponement> {
-        let policy = &destination.access;
-        let own = |name: &CredentialName| CredentialId { tenant: Some(tenant.clone()), name: name.clone() };
+        let connection = self.app_of(tenant, destination).map(|app| ConnectionId { app, number });
+        self.credential_id(tenant, connection.as_ref(), destination, binding)
+    }
+
+    /// Returns the credential that `tenant` sends to `destination`: the grant of `connection` if it needs one, or else
+    /// one that may not exist.
+    fn credential_id(
+        &self,
+        tenant: &TenantName,
+        connection: Option<&ConnectionId>,
+        destination: &Destination,
+        binding: Option<&Binding>,
+    ) -> Result<Option<CredentialId>, Postponement> {
         let bound_name = binding.and_then(|binding| binding.credential.as_ref());
-        let has_url = binding.is_some_and(|binding| binding.url.is_some());
-        // A server that the tenant chose would get the app's token, and could tell a connect flow any account (APP-8).
-        if let Some(name) = &policy.credential
-            && (has_url || bound_name.is_some_and(|bound| bound != name))
-            && self.credentials.is_connection(&own(name))
-        {
-            return Err(misused_connection(name));
+        let Some(name) = bound_name.or(destination.access.credential.as_ref()) else { return Ok(None) };
+        let own = match connection {
+            Some(id) => self.credentials.grant_id(tenant, id).ok_or_else(|| self.not_connected(tenant, id))?,
+            None => CredentialId::new(Some(tenant.clone()), name.clone()),
+        };
+        // A server that the tenant chose would get the app's token, and could name any account (APP-8).
+        if connection.is_some_and(|id| redirects(binding, &id.app)) && self.credentials.is_connection(&own) {
+            return Err(misused_connection(&own.name));
         }
-        let Some(name) = bound_name.or(policy.credential.as_ref()) else { return Ok(None) };
-        // A binding must neither choose among the shared credentials nor redirect one to its own server.
-        let may_share = policy.allow_shared_credential && bound_name.is_none() && !has_url;
-        let own = own(name);
-        let shared = CredentialId { tenant: None, name: name.clone() };
+        if own.name != *name {
+            return Ok(Some(CredentialId::new(Some(tenant.clone()), name.clone())));
+        }
         // Only an operator can put another credential in the place of a shared one, even if the tenant's is older.
-        let is_shared = may_share
-            && self.credentials.exists(&shared)
+        let is_shared = self.may_use_shared(destination, binding, name)
             && (!self.credentials.exists(&own) || self.credentials.is_tenant_defined(&own));
-        Ok(Some(if is_shared { shared } else { own }))
+        Ok(Some(if is_shared { CredentialId::new(None, name.clone()) } else { own }))
+    }
+
+    /// Returns `true` if there is a shared credential `name`, which a tenant with this `binding` may use.
+    fn may_use_shared(&self, destination: &Destination, binding: Option<&Binding>, name: &CredentialName) -> bool {
+        // A binding must neither choose among the shared credentials nor redirect one to its own server.
+        destination.access.allow_shared_credential
+            && binding.is_none_or(|binding| binding.url.is_none() && binding.credential.is_none())
+            && self.credentials.exists(&CredentialId::new(None, name.clone()))
+    }
+
+    fn not_connected(&self, tenant: &TenantName, id: &ConnectionId) -> Postponement {
+        let app = &id.app;
+        let name = self.credentials.connection_entry(tenant, id).map(|entry| entry.name);
+        let option =
+            name.filter(|name| !name.is_default()).map(|name| format!(" --connection {name}")).unwrap_or_default();
+        Postponement::unusable(format!(
+            "the tenant is not connected to `{app}`: run forebay connection link {app} --tenant {tenant}{option}"
+        ))
     }
 }
 
+/// Returns `true` if `binding` sends a destination's requests elsewhere, or without its credential `name`.
+fn redirects(binding: Option<&Binding>, name: &CredentialName) -> bool {
+    binding.is_some_and(|own| own.url.is_some() || own.credential.as_ref().is_some_and(|bound| bound != name))
+}
+
+fn limits(destination: &Destination, binding: Option<&Binding>) -> Limits {
+    let policy = &destination.access;
+    let rate_limit = binding.and_then(|binding| binding.rate_limit);
+    Limits { tenant: rate_limit.or(policy.rate_limit), total: policy.total_rate_limit }
+}
+
 fn database_credential(destination: &Destination) -> Option<CredentialId> {
-    Some(CredentialId { tenant: None, name: destination.access.credential.clone()? })
+    Some(CredentialId::new(None, destination.access.credential.clone()?))
 }
 
 /// Returns the base URL: the binding's, or else the `api_url` that the provider has named, or else the destination's.
@@ -421,52 +608,6 @@ fn effective_url(destination: &HttpTarget, binding: Option<&Binding>, api_url: O
         Some(api_url) => rebase(&destination.url, api_url),
         None => destination.url.clone(),
     }
-}
-
-/// Returns `true` if a segment of a path is long, and more than lowercase words.
-fn may_be_token(segment: &str) -> bool {
-    segment.len() >= PATH_TOKEN_BYTES_MIN
-        && segment.bytes().any(|byte| byte.is_ascii_digit() || byte.is_ascii_uppercase())
-}
-
-/// Replaces the copies of `secrets` in the first `end` bytes of `body` with asterisks.
-fn overwrite<'a>(mut body: Bytes, end: usize, secrets: impl Iterator<Item = &'a str>) -> Bytes {
-    for secret in secrets.filter(|secret| secret.len() <= end) {
-        // The search takes linear time, even if the server chooses both the token and the body.
-        let mut masked = None;
-        for start in memmem::find_iter(&body[..end], secret) {
-            masked.get_or_insert_with(|| body.to_vec())[start..][..secret.len()].fill(b'*');
-        }
-        body = masked.map_or(body, Bytes::from);
-    }
-    body
-}
-
-/// Finds the copies of `secret` that are not a part of a longer word. One may follow an escape, such as `%20` or `\n`.
-fn find_words(body: &[u8], secret: &str) -> Vec<usize> {
-    memmem::find_iter(body, secret).filter(|start| is_whole_word(body, *start, secret.len())).collect()
-}
-
-/// Returns `true` if the `length` bytes of `body` at `start` neither continue a word nor are continued by one.
-fn is_whole_word(body: &[u8], start: usize, length: usize) -> bool {
-    let is_in_word = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_';
-    let before = &body[..start];
-    let follows_escape = matches!(before, [.., b'%', _, _] | [.., b'\\', _]);
-    let begins_word = follows_escape || !before.last().is_some_and(is_in_word);
-    begins_word && !body.get(start + length).is_some_and(is_in_word)
-}
-
-/// Returns `true` if masking would find a copy of `secret` in `text`.
-fn contains_secret(text: &[u8], secret: &str) -> bool {
-    if secret.len() >= Access::MASKED_BYTES_MIN {
-        return memmem::find(text, secret.as_bytes()).is_some();
-    }
-    secret.len() >= Access::MASKED_WORD_BYTES_MIN && !find_words(text, secret).is_empty()
-}
-
-fn is_in_header_name(headers: &HeaderMap, secret: &str) -> bool {
-    let lowercase = secret.to_ascii_lowercase();
-    secret.len() >= Access::MASKED_BYTES_MIN && headers.keys().any(|name| name.as_str().contains(&lowercase))
 }
 
 fn misused_connection(name: &CredentialName) -> Postponement {
@@ -482,10 +623,6 @@ impl Access {
     /// A tenant's token may send to a shared destination only through a binding. Its messages get this header, so that
     /// removing the binding also stops those that are still queued.
     pub const REQUIRES_BINDING: &str = "forebay-requires-binding";
-    /// Shorter secrets are masked only as whole words, because they would also match parts of ordinary data.
-    pub const MASKED_BYTES_MIN: usize = 12;
-    /// Shorter values are not masked at all. They protect nothing, like the dummy passwords that some APIs take.
-    pub const MASKED_WORD_BYTES_MIN: usize = 4;
 
     /// Returns the permission to send `credential` below `base`.
     pub(crate) fn with_credential(
@@ -502,42 +639,22 @@ impl Access {
             )
         })?;
         let signer = credentials.signer(name, &credential, &url)?;
-        let app = credential.app_account().map(|_| name.clone());
         let retired_secrets = credentials.retired_secrets(&credential);
-        Ok(Self { url: Some(url), credential: Some(credential), app, signer, retired_secrets, ..Self::default() })
+        Ok(Self { url: Some(url), credential: Some(credential), signer, retired_secrets, ..Self::default() })
     }
 
-    /// Checks that a run or message may use the credential (APP-24). Its `stamp` records which of the customer's
-    /// accounts the tenant had connected when the work began.
+    /// Checks that the run or message with this `stamp` may use the credential (APP-24).
     ///
     /// # Errors
     ///
-    /// Fails if the work belongs to an earlier account than the credential, to the disconnection of an earlier grant,
-    /// or to a later grant.
+    /// See [`AccountError`].
     pub fn check_account(&self, stamp: &AccountStamp) -> Result<(), AccountError> {
-        match (&self.app, self.credential.as_deref().and_then(ActiveCredential::app_account)) {
-            (Some(app), Some(account)) => account.check_use(app, stamp),
-            _ => Ok(()),
-        }
+        self.account.as_ref().map_or(Ok(()), |rule| rule.check(stamp))
     }
 
-    /// Also masks `secret` in the response.
-    pub fn hide(&mut self, secret: String) {
-        self.route_secrets.push(secret);
-    }
-
-    /// Returns the access that masks a response with this `status`.
-    ///
-    /// A long random segment of the base URL's path may be a token, as in a chat's incoming webhook, and error pages
-    /// quote the path. It may also be an account's ID, so a successful response keeps it.
-    pub(crate) fn for_response(&self, status: StatusCode) -> Masking<'_> {
-        let mut extended: Option<Box<Self>> = None;
-        if !status.is_success() {
-            for segment in self.url.iter().flat_map(|url| url.path().split('/')).filter(|part| may_be_token(part)) {
-                extended.get_or_insert_with(|| Box::new(self.clone())).hide(segment.to_owned());
-            }
-        }
-        Masking { access: self, extended }
+    /// Returns the connection whose grant this is.
+    pub fn connection(&self) -> Option<&ConnectionId> {
+        self.credential.as_ref()?.connection()
     }
 
     /// Builds the request for a hop. Below the base URL, it has the credential's client certificate, and may use
@@ -583,7 +700,10 @@ impl Access {
     /// Returns `true` if a disconnect flow has caused the work with this `stamp`, and the grant cannot be refreshed. That
     /// work may use no later grant, so no retry would change a `401`.
     pub fn is_last_grant_for(&self, stamp: &AccountStamp) -> bool {
-        let is_disconnecting = self.app.as_ref().is_some_and(|app| stamp.disconnected_grant(app).is_some());
+        let is_disconnecting = stamp
+            .owner
+            .as_ref()
+            .is_some_and(|owner| owner.is_disconnecting && self.connection() == Some(&owner.connection));
         is_disconnecting && self.credential.as_deref().is_some_and(ActiveCredential::is_unrefreshable)
     }
 
@@ -666,30 +786,6 @@ impl Access {
         self.credential.as_ref().map_or(&[], |credential| &credential.rendered.headers)
     }
 
-    /// Returns `true` if `url` contains a secret, whether or not it is percent-encoded. A redirect that would take such
-    /// a URL outside the base URL is not followed.
-    pub(crate) fn is_disclosed_by(&self, url: &Uri) -> bool {
-        let decoded = decode_fully(&url.to_string());
-        self.secrets().any(|secret| memmem::find(&decoded, &decode_fully(secret)).is_some())
-    }
-
-    /// Calls `work`, which masks `bytes` of a body. Long work is offloaded, and counts against the tenant's share.
-    pub(crate) async fn offload_masking<T>(&self, bytes: usize, work: impl FnOnce() -> T) -> T {
-        let tenant = self.windows.as_ref().map(|(_, tenant)| tenant);
-        offload::compute(tenant, bytes * self.secrets().chain(self.short_secrets()).count(), work).await
-    }
-
-    /// Returns how many bytes at the end of an incomplete body may belong to a secret that is not masked yet.
-    pub(crate) fn held_bytes(&self) -> usize {
-        // `mask_start` ends its search for route secrets early by `partial_bytes_max`, which doubles the unsafe part.
-        if self.route_secrets.is_empty() { self.partial_bytes_max() } else { 2 * self.partial_bytes_max() }
-    }
-
-    /// Returns the length of the longest incomplete copy of a secret.
-    fn partial_bytes_max(&self) -> usize {
-        self.secrets().map(|secret| secret.len() - 1).max().unwrap_or(0)
-    }
-
     /// Reports the response to a request with the credential. Returns `true` if it causes a new access token.
     pub(crate) fn report(&self, verdict: Verdict) -> bool {
         if let Some(observer) = &self.observer
@@ -702,91 +798,6 @@ impl Access {
             credential.reject();
         }
         renews
-    }
-
-    /// Overwrites verbatim copies of the credential, and of the base URL's query parameters, with asterisks.
-    pub(crate) fn mask(&self, body: Bytes) -> Bytes {
-        self.mask_words(self.mask_end(body))
-    }
-
-    /// Masks the short secrets. This is not applied to the chunks of a stream, because a chunk can end inside a word.
-    pub(crate) fn mask_words(&self, mut body: Bytes) -> Bytes {
-        for secret in self.short_secrets() {
-            let mut masked = None;
-            for start in find_words(&body, secret) {
-                masked.get_or_insert_with(|| body.to_vec())[start..][..secret.len()].fill(b'*');
-            }
-            body = masked.map_or(body, Bytes::from);
-        }
-        body
-    }
-
-    /// Like [`Self::held_bytes`], for [`Self::mask_words`].
-    pub(crate) fn held_word_bytes(&self) -> usize {
-        self.short_secrets().map(str::len).max().unwrap_or(0)
-    }
-
-    /// Returns `true` if a flow must not get a response that contains `text`.
-    ///
-    /// A tenant can choose any text as a secret, such as `payouts_blocked`. Masking that would let it edit what a
-    /// shared destination tells the operator's flow, and showing it would break the rule that no guest sees a
-    /// credential (CRD-1).
-    pub(crate) fn must_withhold(&self, text: &[u8]) -> bool {
-        self.has_tenant_secrets && self.own_secrets().any(|secret| contains_secret(text, secret))
-    }
-
-    /// Like [`Self::must_withhold`], for response headers.
-    pub(crate) fn must_withhold_headers(&self, headers: &HeaderMap) -> bool {
-        if !self.has_tenant_secrets {
-            return false;
-        }
-        self.own_secrets().any(|secret| is_in_header_name(headers, secret))
-            || headers.values().any(|value| self.must_withhold(value.as_bytes()))
-    }
-
-    /// Masks the last chunk of a stream.
-    pub(crate) fn mask_end(&self, body: Bytes) -> Bytes {
-        let end = body.len();
-        overwrite(body, end, self.secrets())
-    }
-
-    /// Like [`Self::mask_end`], for the start of a body. Its last [`Self::held_bytes`] are not safe to show yet.
-    pub(crate) fn mask_start(&self, body: Bytes) -> Bytes {
-        let end = body.len();
-        let masked = overwrite(body, end, self.credential_secrets());
-        // A copy of the credential may begin in the last bytes, and must still be found once it is complete.
-        overwrite(masked, end.saturating_sub(self.partial_bytes_max()), self.route_secrets())
-    }
-
-    /// Returns the long secrets in the order in which they are masked.
-    ///
-    /// Those that a tenant can choose come last. Otherwise, one that overlaps a copy of an operator's secret would hide
-    /// that copy from the search, and the asterisks would confirm a guess at the first bytes of the operator's secret.
-    fn secrets(&self) -> impl Iterator<Item = &str> {
-        self.credential_secrets().chain(self.route_secrets())
-    }
-
-    /// Returns the credential, and each `name=value` of the base URL's query. A bare value is not masked,
-    /// because it often holds an account ID that responses rightly contain. For the path, see [`Self::for_response`].
-    fn credential_secrets(&self) -> impl Iterator<Item = &str> {
-        let parameters = self.url.iter().filter_map(Uri::query).flat_map(|query| query.split('&'));
-        parameters.chain(self.own_secrets()).filter(|secret| secret.len() >= Self::MASKED_BYTES_MIN)
-    }
-
-    /// Returns the secrets of the credential itself, of any length.
-    fn own_secrets(&self) -> impl Iterator<Item = &str> {
-        let secrets = self.credential.iter().flat_map(|credential| &credential.rendered.secrets);
-        let of_signer = self.signer.iter().flat_map(|signer| signer.secrets());
-        secrets.chain(of_signer).chain(&self.retired_secrets).map(String::as_str)
-    }
-
-    fn short_secrets(&self) -> impl Iterator<Item = &str> {
-        let secrets = self.own_secrets().chain(self.route_secrets.iter().map(String::as_str));
-        secrets.filter(|secret| (Self::MASKED_WORD_BYTES_MIN..Self::MASKED_BYTES_MIN).contains(&secret.len()))
-    }
-
-    fn route_secrets(&self) -> impl Iterator<Item = &str> {
-        self.route_secrets.iter().map(String::as_str).filter(|secret| secret.len() >= Self::MASKED_BYTES_MIN)
     }
 
     /// Converts an absolute `target` to a path below the base URL, if a `template` credential has appended a secret to
@@ -807,21 +818,5 @@ impl Access {
         paths.into_iter().find_map(|path| {
             url::relative_to(&url::parse(&format!("{}{path}{query}", url::origin(base))).ok()?, &target)
         })
-    }
-
-    /// Like [`Access::mask`], for response headers. One with a secret in its name is removed.
-    pub(crate) fn mask_headers(&self, headers: &mut HeaderMap) {
-        // Names have been converted to lowercase.
-        for secret in self.secrets().map(str::to_ascii_lowercase) {
-            for name in Vec::from_iter(headers.keys().filter(|name| name.as_str().contains(&secret)).cloned()) {
-                headers.remove(name);
-            }
-        }
-        if self.secrets().chain(self.short_secrets()).next().is_some() {
-            for value in headers.values_mut() {
-                let masked = self.mask(Bytes::copy_from_slice(value.as_bytes()));
-                *value = HeaderValue::from_maybe_shared(masked).unwrap_or(HeaderValue::from_static("*"));
-            }
-        }
     }
 }

@@ -1,43 +1,48 @@
 //! Stored credentials: the passwords, keys and OAuth2 clients that the host adds to outgoing requests.
 //!
-//! Each is one encrypted *resource* (a versioned document in the store), whose plaintext is a [`Document`]. It is
-//! *shared* if it belongs to no tenant. An *app* is a shared credential through which customers connect: an OAuth2
-//! client with a consent page, or a form that asks for a key. A *connection* is a tenant's credential with the name of
-//! an app. It stores only the customer's *grant* (the tokens or the key), and takes everything else from the app. A
-//! *link* is the single-use URL at which a customer gives a grant. *Variables* are the values that differ per customer
-//! in an app's URLs, such as `{shop}`.
+//! Each is one encrypted resource, whose plaintext is a [`Document`]. It is *shared* if it belongs to no tenant. Apps
+//! and the grants of connections are stored as credentials too, and are defined in `docs/reference/connections.md`.
 //!
 //! This file has the document, [`Credentials`] and the status that the admin API shows. The submodules add the
-//! operations: `changes` sets credentials, `links` and `forms` obtain grants, `phases` tracks the flows that run when a
-//! tenant connects or disconnects, `refresh` keeps access tokens valid, and `render` turns a credential into headers.
+//! operations: `changes` sets credentials, `links` and `forms` obtain grants, `placement` decides which connection a
+//! grant belongs to, `phases` tracks the flows that try it, `removal` and `cleanup` end it, `refresh` keeps access
+//! tokens valid, and `render` turns a credential into headers.
 
-mod accounts;
 mod app_spec;
 mod apps;
 mod aws;
 mod changes;
+mod check;
+mod cleanup;
 mod connections;
 mod fields;
+mod format_1;
 mod forms;
 pub mod fuzzing;
+mod import;
+mod learning;
 mod links;
+mod lookup;
 mod oauth;
 mod phases;
+mod placement;
 mod refresh;
 mod rejections;
+mod removal;
 mod render;
 mod retired;
 mod revealed;
 mod spec;
 mod template;
+mod upgrade;
 mod variables;
 
 use std::sync::{Arc, OnceLock};
 
 use forebay_api::{ConnectionCause, ConnectionGrant, Credential, CredentialSpec, CredentialState, OAuth2Spec};
-use forebay_core::model::account::Account;
+use forebay_core::model::connection::{ConnectionNumber, Transition};
 use forebay_core::model::destination::Destinations;
-use forebay_core::model::names::{CredentialName, SecretName, TenantName};
+use forebay_core::model::names::{ConnectionName, CredentialName, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 use forebay_platform::outbound::Client;
@@ -47,33 +52,37 @@ use http::Uri;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use self::apps::PreviousSecret;
-pub(crate) use self::apps::account_key;
 pub use self::apps::uses_links;
+pub(crate) use self::apps::{account_key, connection_key};
 pub(crate) use self::aws::AwsSigner;
 use self::aws::MissingScope;
 pub use self::aws::{SignError, SignedBody};
 pub use self::changes::{Author, Change};
+use self::learning::Inquiry;
 pub(crate) use self::links::OUTCOMES as LINK_OUTCOMES;
 pub use self::links::{LinkPage, redirect_uri};
 use self::oauth::Caller;
 pub(crate) use self::phases::ENDED_PHASES;
 use self::phases::{FlowCheck, Phase};
-pub use self::phases::{PendingPhase, PhaseKind, PhaseWatch, Removal};
+pub use self::phases::{PendingPhase, PhaseKind, PhaseWatch};
 pub(crate) use self::refresh::ActiveCredential;
 use self::refresh::{REQUEST_TIMEOUT, Session};
+pub use self::removal::{Data, Removal};
 use self::retired::RetiredSecret;
 pub(crate) use self::revealed::rebase;
 use self::revealed::{Refusal, Revealed};
 use self::template::Variables;
+pub(crate) use self::upgrade::upgrade_app;
 use crate::TenantError;
 use crate::entry::Entry;
 use crate::keyring::{Keyring, key_id};
 use crate::resources::{CREDENTIAL_KIND, Listing, ResourceCache, not_found};
+use crate::turns::Turns;
 
 /// Concurrent token refreshes per host, which tenants share.
 const REFRESHES_MAX: usize = 64;
@@ -85,16 +94,34 @@ pub struct CredentialId {
     pub tenant: Option<TenantName>,
     /// Name within the tenant.
     pub name: CredentialName,
+    /// For a grant at the app `name`, the name of its connection. It is `default` for any other credential.
+    pub connection: ConnectionName,
 }
 
 impl CredentialId {
+    /// Returns the identity of a credential, or of the grant of a connection named `default`.
+    pub fn new(tenant: Option<TenantName>, name: CredentialName) -> Self {
+        Self { tenant, name, connection: ConnectionName::default() }
+    }
+
+    /// Returns the name by which it is stored and listed within its tenant.
+    pub fn resource_name(&self) -> String {
+        self.key().name
+    }
+
+    fn of(key: &ResourceKey) -> Option<Self> {
+        let (name, connection) = key.credential_names()?;
+        Some(Self { tenant: key.tenant.clone(), name, connection })
+    }
+
     fn key(&self) -> ResourceKey {
-        ResourceKey::new(CREDENTIAL_KIND, self.tenant.as_ref(), self.name.as_str())
+        ResourceKey::credential(self.tenant.as_ref(), &self.name, &self.connection)
     }
 
     fn cli_arguments(&self) -> String {
         match &self.tenant {
-            Some(tenant) => format!("{} --tenant {tenant}", self.name),
+            Some(tenant) if self.connection.is_default() => format!("{} --tenant {tenant}", self.name),
+            Some(tenant) => format!("{} --tenant {tenant} --connection {}", self.name, self.connection),
             None => format!("{} --shared", self.name),
         }
     }
@@ -142,14 +169,24 @@ struct Document {
     variables: Variables,
     /// For a connection to a form, what the customer has entered.
     fields: Variables,
-    /// For a connection, the names of the webhook secrets that flows have obtained by subscribing a pack's routes at
-    /// the provider. They are deleted with the connection.
-    route_secrets: Vec<SecretName>,
     /// The customer's account and API URL, as the provider has named them.
     revealed: Revealed,
-    /// Decides which runs and messages may use the grant. A tenant can connect again with another of the customer's
-    /// accounts, which work that began earlier must not reach. Set for a connection, and for a credential in its place.
-    account: Option<Account>,
+    /// The connection whose grant it has, or last had on trial. A plain credential under an app's name has one too.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    number: Option<ConnectionNumber>,
+    /// What the store has to apply to the tenant's connections with the change that is about to be stored.
+    #[serde(skip)]
+    transitions: Vec<(ConnectionNumber, Transition)>,
+    /// Whether its connection is deleted once it has been disconnected.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_erased: bool,
+    /// For a connection without an account, the last attempt to learn it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    inquiry: Option<Inquiry>,
+    /// Set for an app without `account` that is older than `same_account`. By default, a grant then renews the
+    /// connection that occupies its name.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    presumes_renewal: bool,
     /// Why the account or API URL in the last refresh's response was ignored.
     refusal: Option<String>,
     /// Set while flows run for a connection, or while the grant is being revoked.
@@ -187,9 +224,12 @@ impl Document {
             client_id: None,
             variables: Variables::new(),
             fields: Variables::new(),
-            route_secrets: Vec::new(),
             revealed: Revealed::default(),
-            account: None,
+            number: None,
+            transitions: Vec::new(),
+            is_erased: false,
+            inquiry: None,
+            presumes_renewal: false,
             refusal: None,
             phase: None,
             failure: None,
@@ -259,6 +299,8 @@ struct NewGrant {
     variables: Variables,
     fields: Variables,
     revealed: Revealed,
+    /// What the application has said about its account.
+    same_account: Option<bool>,
 }
 
 /// The credentials of all tenants.
@@ -270,13 +312,17 @@ pub struct Credentials {
     runtime: Handle,
     /// Limits concurrent refreshes.
     permits: Arc<FairSemaphore>,
+    /// Taken to count an attempt at a form, which may have to wait.
+    attempt_turns: Turns,
     /// Cancelled at shutdown, after which no refresh starts.
     stopped: CancellationToken,
     tasks: TaskTracker,
     /// Says whether any pack has flows to run for a connection. The supervisor sets it.
     flow_check: RwLock<Box<FlowCheck>>,
-    /// The current destinations, whose settings apply when a form's key is tried at its provider.
+    /// The current destinations, whose settings apply to checks.
     destinations: OnceLock<watch::Receiver<Arc<Destinations>>>,
+    /// Starts a search for connections that can learn their accounts.
+    learning_due: Notify,
 }
 
 impl Credentials {
@@ -293,10 +339,12 @@ impl Credentials {
             env,
             runtime: Handle::current(),
             permits,
+            attempt_turns: Turns::default(),
             stopped,
             tasks,
             flow_check,
             destinations,
+            learning_due: Notify::new(),
         }
     }
 
@@ -328,7 +376,7 @@ impl Credentials {
                 let document: Document = self.keyring.open(&entry)?;
                 document.is_tenant_defined || document.is_connection()
             }
-            None => !self.exists(&CredentialId { tenant: None, name: id.name.clone() }) || self.is_app(&id.name),
+            None => !self.exists(&CredentialId::new(None, id.name.clone())) || self.is_app(&id.name),
         };
         if is_own {
             return Ok(());
@@ -357,10 +405,10 @@ impl Credentials {
     pub fn ids(&self, name: Option<&CredentialName>, listing: &Listing) -> Vec<CredentialId> {
         self.resources.page(CREDENTIAL_KIND, listing, |entry| {
             let key = &entry.resource.key;
-            if name.is_some_and(|name| key.name != name.as_str()) {
+            if name.is_some_and(|name| app_name(key) != name.as_str()) {
                 return None;
             }
-            Some(CredentialId { tenant: key.tenant.clone(), name: key.name.parse().ok()? })
+            CredentialId::of(key)
         })
     }
 
@@ -454,6 +502,11 @@ impl Credentials {
             })
             .await
     }
+}
+
+/// Returns the name of a credential, which for a grant is that of its app.
+fn app_name(key: &ResourceKey) -> &str {
+    key.name.split_once('.').map_or(&key.name, |(app, _)| app)
 }
 
 fn invalid(message: impl Into<String>) -> TenantError {

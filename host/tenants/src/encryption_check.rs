@@ -58,9 +58,9 @@ impl EncryptionCheck {
         let missing_seed_key = tenants.resources.prepare_seed_keys().await;
         let keys = tenants.keyring.current();
         let key_ids = keys.clone().map(|keys| keys.iter().map(|key| key.id.clone()).collect());
-        // The key that the documents of format 0 need may have been added since the start.
+        // The key that the documents of an earlier format need may have been added since the start.
         if self.checked.as_ref().is_none_or(|checked| checked.key_ids != key_ids)
-            && let Err(error) = tenants.convert_format_0().await
+            && let Err(error) = tenants.convert_documents().await
         {
             return vec![Finding::failure(NAME, error)];
         }

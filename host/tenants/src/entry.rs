@@ -9,6 +9,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use forebay_store::{Resource, ResourceKey};
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 
 use crate::{Author, TenantError};
@@ -19,12 +20,14 @@ pub(crate) struct Entry {
     /// Monotonic time at which this host first saw the version. Leases and backoffs on a resource are measured from it,
     /// so that they do not depend on the clock of the host that wrote it.
     pub(crate) seen_at: Duration,
+    /// For a grant that works until it changes, the version of its app with which that has been found.
+    pub(crate) works_with: Mutex<Option<u64>>,
     derived: OnceLock<Arc<dyn Any + Send + Sync>>,
 }
 
 impl Entry {
     pub(crate) fn new(resource: Resource, seen_at: Duration) -> Self {
-        Self { resource, seen_at, derived: OnceLock::new() }
+        Self { resource, seen_at, works_with: Mutex::default(), derived: OnceLock::new() }
     }
 
     pub(crate) fn parse<T: DeserializeOwned>(&self) -> Result<T, TenantError> {

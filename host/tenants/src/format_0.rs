@@ -1,72 +1,46 @@
-//! Converts the credentials and secrets of format 0. They are encrypted, so the database's migration has left them.
+//! Converts the credentials and secrets of format 0 to format 1, whose own conversion then goes on with them.
 //!
-//! Each document shows by its own shape whether it has been converted, and changes by compare-and-swap. The pass can
-//! therefore be interrupted, repeated and run by several hosts at once. It works on plain JSON, because it must go on
-//! writing format 1 when the types change.
+//! This works on plain JSON, because the types of both formats are gone.
 
-use forebay_core::model::account::{Account, Succession};
+use std::collections::BTreeMap;
+
 use forebay_core::model::names::{SecretName, TenantName};
-use forebay_store::{ResourceKey, ResourceOp, StoreError};
-use futures_util::{StreamExt, TryStreamExt, stream};
-use serde_json::{Value, json};
+use forebay_store::{ResourceKey, StoreError};
+use serde_json::{Map, Value, json};
 
+use crate::Tenants;
 use crate::credentials::account_key;
-use crate::entry::Entry;
-use crate::resources::{CREDENTIAL_KIND, SECRET_KIND};
-use crate::{TenantError, Tenants};
-
-/// Number of documents that are written at once, so that they share commits.
-const WRITES_MAX: usize = 64;
+use crate::resources::CREDENTIAL_KIND;
 
 impl Tenants {
-    /// Converts every credential and secret of format 0 that this host has the key for.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the store does. Some documents may have been converted.
-    pub async fn convert_format_0(&self) -> Result<(), StoreError> {
+    /// Has the store make a first connection of each tenant's credential of format 0 that has the name of an app. The
+    /// apps must have been converted.
+    pub(crate) async fn adopt_accounts_of_format_0(&self) -> Result<(), StoreError> {
         if self.store().format_0().until().is_none() {
             return Ok(());
         }
-        self.resources.sync().await?;
-        let (shared, owned): (Vec<_>, Vec<_>) = [CREDENTIAL_KIND, SECRET_KIND]
-            .into_iter()
-            .flat_map(|kind| self.resources.list(kind))
-            .partition(|entry| entry.resource.key.tenant.is_none());
-        let mut converted = 0;
-        // Whether a tenant's credential has an account depends on the app of its name, so the apps come first.
-        for entries in [shared, owned] {
-            let writes = stream::iter(entries).map(|entry| async move { self.convert(&entry).await });
-            let results: Vec<bool> = writes.buffer_unordered(WRITES_MAX).try_collect().await?;
-            converted += results.into_iter().filter(|is_converted| *is_converted).count();
-            self.resources.sync().await?;
+        let mut tenants: BTreeMap<TenantName, Map<String, Value>> = BTreeMap::new();
+        for entry in self.resources.list(CREDENTIAL_KIND) {
+            let key = &entry.resource.key;
+            if let Some(tenant) = &key.tenant
+                && let Ok(document) = self.keyring.open::<Value>(&entry)
+                && is_credential_of_format_0(&document)
+                && self.has_account(key, &document)
+            {
+                tenants.entry(tenant.clone()).or_default().insert(key.name.clone(), account(&key.name, &document));
+            }
         }
-        if converted > 0 {
-            tracing::info!(converted, "converted the credentials and secrets of format 0");
+        for (tenant, accounts) in tenants {
+            self.store().format_1().adopt(tenant, accounts).await?;
         }
-        Ok(())
+        self.store().format_1().convert().await
     }
 
-    /// Returns `true` if this call has converted the document.
-    async fn convert(&self, entry: &Entry) -> Result<bool, StoreError> {
-        let key = &entry.resource.key;
-        // The check of the encryption key reports what cannot be opened.
-        let op = match self.keyring.open(entry) {
-            Ok(Value::Array(values)) if key.kind == SECRET_KIND => {
-                self.keyring.seal(key, &self.converted_secret(key, &values))
-            }
-            Ok(document @ Value::Object(_))
-                if key.kind == CREDENTIAL_KIND && document.get("has_tenant_secrets").is_none() =>
-            {
-                self.converted_credential(entry, document)
-            }
-            _ => return Ok(false),
-        };
-        let Ok(op) = op else { return Ok(false) };
-        match self.resources.compare_and_swap(key, entry.resource.version, op).await {
-            Err(TenantError::Store(error)) => Err(error),
-            // Any other refusal means that the tenant is being erased.
-            result => Ok(result.unwrap_or(false)),
+    /// Converts a credential if it has format 0. Of its account, the next conversion needs only that it has one.
+    pub(crate) fn convert_credential_of_format_0(&self, key: &ResourceKey, document: &mut Value) {
+        if is_credential_of_format_0(document) {
+            document["has_tenant_secrets"] = document["is_tenant_defined"].clone();
+            document["account"] = json!(self.has_account(key, document).then(Map::new));
         }
     }
 
@@ -74,12 +48,12 @@ impl Tenants {
     ///
     /// Who has set it is unknown, so it counts as an operator's. That of a registered route was masked at every
     /// destination.
-    fn converted_secret(&self, key: &ResourceKey, values: &[Value]) -> Value {
+    pub(crate) fn secret_of_format_0(&self, key: &ResourceKey, values: &[Value]) -> Value {
         let destinations = match &key.tenant {
             Some(tenant) if key.name.starts_with(SecretName::REGISTERED_PREFIX) => self.destinations_of(tenant),
             _ => Vec::new(),
         };
-        let value = |text| json!({"text": text, "is_generated": false, "destinations": destinations, "trial": null});
+        let value = |text| json!({"text": text, "is_generated": false, "destinations": destinations});
         json!({"values": Vec::from_iter(values.iter().map(value)), "is_tenant_defined": false})
     }
 
@@ -89,45 +63,28 @@ impl Tenants {
         names.filter(|name| name.is_usable_by(tenant)).map(ToString::to_string).collect()
     }
 
-    /// Returns the write that converts a credential. One that has the name of an app gets its tenant's first account there.
-    fn converted_credential(&self, entry: &Entry, mut document: Value) -> Result<ResourceOp, TenantError> {
-        let key = &entry.resource.key;
-        let unique_key = entry.resource.unique_key.clone();
-        document["has_tenant_secrets"] = document["is_tenant_defined"].clone();
-        let is_connection = document["spec"]["type"] == "connection";
+    fn has_account(&self, key: &ResourceKey, document: &Value) -> bool {
         let has_app = key.name.parse().is_ok_and(|name| self.credentials.is_app(&name));
-        if key.tenant.is_none() || !(is_connection || has_app) {
-            return self.keyring.seal_unique(key, &document, unique_key);
-        }
-        let mut account = if is_connection { connected_account(&key.name, &document) } else { kept_account(None) };
-        account.is_connection = is_connection;
-        account.route_secrets =
-            serde_json::from_value(document["route_secrets"].clone()).map_err(|_| entry.unsupported())?;
-        document["account"] = json!(account);
-        let document = self.keyring.encrypt(key, &document)?;
-        Ok(ResourceOp::SetConnection { document, unique_key, account: Box::new(account), change: None })
+        key.tenant.is_some() && (document["spec"]["type"] == "connection" || has_app)
     }
 }
 
-/// Returns the account of a connection. While its connect flows run, its grant is on trial and follows the saved one.
-fn connected_account(app: &str, connection: &Value) -> Account {
-    let identity = |grant: &Value| Some(account_key(app, grant["revealed"]["account"].as_str()?));
-    let previous = connection.pointer("/phase/stage/connecting/previous");
-    let kept = previous.unwrap_or(connection);
-    // A connection has no client ID until it is given a grant.
-    let mut account = if kept["client_id"].is_null() { Account::default() } else { kept_account(identity(kept)) };
-    if let Some(previous) = previous {
-        let is_same_site = previous["variables"] == connection["variables"];
-        let succession = if is_same_site { Succession::Renewal } else { Succession::Fresh };
-        account.begin_grant(identity(connection).as_deref(), succession);
-    }
-    account
+fn is_credential_of_format_0(document: &Value) -> bool {
+    document.is_object() && document.get("has_tenant_secrets").is_none()
 }
 
-/// Returns a tenant's first account at an app, to which all work without a stamp belongs.
-fn kept_account(identity: Option<String>) -> Account {
-    let mut account = Account::default();
-    account.begin_grant(identity.as_deref(), Succession::Fresh);
-    account.keep_grant(identity);
-    account
+/// Returns a tenant's first account at an app, to which all of its work belongs. So does a grant that is on trial.
+fn account(app: &str, credential: &Value) -> Value {
+    let previous = credential.pointer("/phase/stage/connecting/previous");
+    let kept = previous.unwrap_or(credential);
+    let is_connection = credential["spec"]["type"] == "connection";
+    let identity = kept["revealed"]["account"].as_str().filter(|_| is_connection);
+    json!({
+        "last": 1,
+        // A connection has no client ID until it is given a grant.
+        "has_connected": !is_connection || !kept["client_id"].is_null(),
+        "identity": identity.map(|account| account_key(app, account)),
+        "trial": previous.map(|_| json!({"succession": "renewal", "seems_same": true})),
+        "route_secrets": credential["route_secrets"],
+    })
 }

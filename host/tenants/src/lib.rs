@@ -28,6 +28,7 @@ mod quotas;
 mod rate_limiter;
 mod receipts;
 mod resources;
+mod rosters;
 mod schedules;
 mod secrets;
 mod seed_keys;
@@ -37,6 +38,7 @@ pub mod testing;
 #[cfg(test)]
 mod tests;
 mod tokens;
+mod turns;
 
 use std::sync::Arc;
 
@@ -48,12 +50,12 @@ use forebay_platform::semaphore::FairSemaphore;
 use forebay_store::{Store, StoreError};
 use metrics::{counter, describe_counter, describe_gauge};
 
-pub use self::access::{Access, Postponement, PostponementReason};
+pub use self::access::{Access, AccountCheck, Postponement, PostponementReason};
 pub use self::bindings::{BINDING_KIND, Binding};
 #[doc(hidden)]
 pub use self::credentials::fuzzing;
 pub use self::credentials::{
-    Author, Change, CredentialId, Credentials, LinkPage, PendingPhase, PhaseKind, PhaseWatch, Removal, SignError,
+    Author, Change, CredentialId, Credentials, Data, LinkPage, PendingPhase, PhaseKind, PhaseWatch, Removal, SignError,
     SignedBody, TokenClients, redirect_uri, uses_links,
 };
 pub use self::destinations::TENANT_KEYS;
@@ -66,7 +68,8 @@ pub use self::presets::{ApiPreset, PresetError};
 use self::rate_limiter::RateLimiter;
 pub use self::rate_limiter::Traffic;
 pub use self::resources::{Listing, ResourceCache};
-pub use self::schedules::ScheduleOverride;
+pub use self::schedules::{ScheduleChange, ScheduleOverride};
+pub use self::secrets::registered::{RouteSecret, Verifier};
 pub use self::settings::Settings;
 pub use self::tokens::PresentedToken;
 

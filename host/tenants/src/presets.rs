@@ -33,8 +33,8 @@ static PRESETS: LazyLock<Vec<ApiPreset>> =
     LazyLock::new(|| FILES.iter().map(|(name, text)| ApiPreset::parse(name, text)).collect());
 
 /// The keys of a credential that name an endpoint of its provider.
-const ENDPOINTS: [&str; 6] =
-    ["token_url", "authorize_url", "refresh_url", "revoke_url", "installation_token_url", "installations_url"];
+const ENDPOINTS: [&str; 7] =
+    ["token_url", "authorize_url", "refresh_url", "revoke_url", "installation_token_url", "installations_url", "check"];
 
 type Document = Map<String, Value>;
 
@@ -223,9 +223,10 @@ pub(crate) fn partial_move(base: &Document, change: &Document) -> Option<(&'stat
     (!inherited.is_empty()).then_some((moved, inherited))
 }
 
-fn origin<'a>(document: &'a Document, key: &str) -> Option<&'a str> {
+pub(crate) fn origin<'a>(document: &'a Document, key: &str) -> Option<&'a str> {
     let (origin, _) = url::split_origin(document.get(key)?.as_str()?);
-    Some(origin)
+    // A `check` that is only a path moves with the other endpoints.
+    (!origin.is_empty()).then_some(origin)
 }
 
 /// Returns `true` if `document` has a value at the dotted `key` that is not empty.

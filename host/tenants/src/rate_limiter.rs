@@ -1,13 +1,14 @@
 //! Enforces the rate limits of destinations across all hosts, without a database write for every request.
 //!
 //! [`Tenants::try_access`](crate::Tenants::try_access) calls this before each request. A destination can have a limit
-//! per tenant and a total one, and the store keeps a bucket for each.
+//! per tenant, which applies to each of its connections, and a total one. The store keeps a bucket for each.
 //!
-//! Each *consumer* (the messages or the reads of one tenant and destination on this host) reserves a block of
+//! Each *consumer* (the messages or the reads of one endpoint on this host) reserves a block of
 //! requests in the store and spends it from memory. Blocks double while they are used up, and shrink when they expire.
 //! The reservations of all consumers share one store request, sent at most once per [`FLUSH_INTERVAL`].
 //!
-//! A consumer has one block at a time and buckets serve reservations in order, so busy consumers alternate.
+//! A consumer has one block at a time and buckets serve reservations in order, so busy consumers alternate. The
+//! connections of a tenant wait for the total limit one after another, and so get one consumer's share of it (APP-30).
 //!
 //! Invariant: a block is used only within the time that the store has granted it for. `forebay_core::model::rate_limit`
 //! explains why no period then has more requests than the limit.
@@ -16,7 +17,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::connection::ConnectionNumber;
+use forebay_core::model::destination_lane::EndpointName;
 use forebay_core::model::rate_limit::{BlockReply, BlockRequest, RateLimit, Stage};
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::{self, Env};
@@ -53,14 +55,20 @@ pub(crate) struct Limits {
     pub(crate) total: Option<RateLimit>,
 }
 
-/// The messages or the reads of one tenant and destination on this host.
+/// The messages or the reads of one endpoint on this host.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct Consumer {
-    tenant: TenantName,
+    endpoint: EndpointName,
     /// Keeps a new tenant from waiting for the reservation of an erased one with the same name (TEN-6).
     tenant_id: Option<u64>,
-    destination: DestinationName,
     traffic: Traffic,
+}
+
+impl Consumer {
+    /// Returns the consumer that stands for all connections of its tenant.
+    fn for_tenant(&self) -> Self {
+        Self { endpoint: EndpointName { connection: ConnectionNumber::FIRST, ..self.endpoint.clone() }, ..*self }
+    }
 }
 
 /// A number of requests that a consumer has reserved, or is reserving.
@@ -120,6 +128,8 @@ struct State {
     blocks: HashMap<Consumer, Block>,
     /// At most one per consumer.
     queued: Vec<(Consumer, RateReservation)>,
+    /// When the turn comes that a [tenant](Consumer::for_tenant) has last reserved under a total limit.
+    total_turns: HashMap<Consumer, Duration>,
     is_flushing: bool,
     swept_at: Duration,
 }
@@ -140,19 +150,20 @@ impl RateLimiter {
     /// Takes one request from the consumer's block, or returns the time after which to try again.
     pub(crate) fn try_acquire(
         self: &Arc<Self>,
-        tenant: &TenantName,
-        destination: &DestinationName,
+        endpoint: EndpointName,
         traffic: Traffic,
         limits: Limits,
     ) -> Result<(), Duration> {
         if limits == Limits::default() {
             return Ok(());
         }
-        let tenant_id = self.tenants.id(tenant);
-        let consumer = Consumer { tenant: tenant.clone(), tenant_id, destination: destination.clone(), traffic };
-        let State { blocks, queued, is_flushing, .. } = &mut *self.state.lock();
+        let consumer = Consumer { tenant_id: self.tenants.id(&endpoint.tenant), endpoint, traffic };
+        let State { blocks, queued, total_turns, is_flushing, .. } = &mut *self.state.lock();
         let now = self.env.clock.monotonic();
         let block = blocks.entry(consumer.clone()).or_insert_with(|| Block::new(limits, 1, now));
+        if block.limits != limits {
+            total_turns.remove(&consumer.for_tenant());
+        }
         if block.limits != limits && !matches!(block.phase, Phase::RequestedAt(_)) {
             *block = Block::new(limits, 1, now);
         } else if let Some(successor) = block.successor(now) {
@@ -170,11 +181,15 @@ impl RateLimiter {
         };
         block.phase = Phase::RequestedAt(now);
         let reservation = RateReservation {
-            destination: destination.clone(),
-            tenant: tenant.clone(),
+            endpoint: consumer.endpoint.clone(),
             tenant_limit: limits.tenant,
             total_limit: limits.total,
-            block: BlockRequest { stage, requests: block.size, grace: block.grace.unwrap_or_default() },
+            block: BlockRequest {
+                stage,
+                requests: block.size,
+                grace: block.grace.unwrap_or_default(),
+                defers_grant: false,
+            },
             now: self.env.now(),
         };
         queued.push((consumer, reservation));
@@ -187,37 +202,63 @@ impl RateLimiter {
 
     /// Sends the queued reservations until there are none.
     async fn flush(self: Arc<Self>) {
-        while let Some((consumers, reservations)) = self.next_batch() {
-            let replies = self.store.rate_limits().reserve(reservations).await;
-            if let Err(error) = &replies {
-                tracing::warn!(%error, "failed to reserve rate limit capacity; holding the requests");
-                env::sleep(FAILURE_BACKOFF).await;
+        while let Some(batch) = self.next_batch() {
+            if !batch.is_empty() {
+                self.reserve(batch).await;
             }
-            self.complete(&consumers, &replies.unwrap_or_default());
             env::sleep(FLUSH_INTERVAL).await;
         }
     }
 
-    /// Takes the next reservations to send. If there are none, it records that the flushing task ends.
-    fn next_batch(&self) -> Option<(Vec<Consumer>, Vec<RateReservation>)> {
-        let mut state = self.state.lock();
-        let count = state.queued.len().min(FLUSH_RESERVATIONS_MAX);
-        state.is_flushing = count > 0;
-        if count == 0 {
-            return None;
-        }
-        Some(state.queued.drain(..count).unzip())
+    /// Takes the next reservations to send, which are none if all have to wait. If none is queued, it records that the
+    /// flushing task ends.
+    fn next_batch(&self) -> Option<Vec<(Consumer, RateReservation)>> {
+        let State { queued, total_turns, is_flushing, .. } = &mut *self.state.lock();
+        *is_flushing = !queued.is_empty();
+        let now = self.env.clock.monotonic();
+        total_turns.retain(|_, at| now < *at);
+        let mut requested = HashMap::<Consumer, u32>::new();
+        let sendable = queued.extract_if(.., |(consumer, RateReservation { total_limit, block, .. })| {
+            let Some(total) = total_limit.filter(|_| block.stage < Stage::Grant) else { return true };
+            let tenant = consumer.for_tenant();
+            let has_turn = total_turns.contains_key(&tenant);
+            let requests = requested.entry(tenant).or_default();
+            *requests += block.requests;
+            // Together, the connections reserve no more at once than one could.
+            let must_wait = has_turn || *requests > total.block_max();
+            block.defers_grant |= must_wait;
+            !must_wait
+        });
+        let batch = sendable.take(FLUSH_RESERVATIONS_MAX).collect();
+        is_flushing.then_some(batch)
     }
 
-    /// Applies the store's reply. `replies` is empty if the request failed.
-    fn complete(&self, consumers: &[Consumer], replies: &[BlockReply]) {
-        let State { blocks, swept_at, .. } = &mut *self.state.lock();
+    async fn reserve(&self, batch: Vec<(Consumer, RateReservation)>) {
+        let (consumers, mut reservations): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
+        for reservation in reservations.iter_mut().filter(|reservation| reservation.block.defers_grant) {
+            reservation.now = self.env.now();
+        }
+        let stages = Vec::from_iter(reservations.iter().map(|reservation| reservation.block.stage));
+        let replies = self.store.rate_limits().reserve(reservations).await;
+        if let Err(error) = &replies {
+            tracing::warn!(%error, "failed to reserve rate limit capacity; holding the requests");
+            env::sleep(FAILURE_BACKOFF).await;
+        }
+        self.complete(&consumers, &stages, &replies.unwrap_or_default());
+    }
+
+    /// Applies the store's reply to requests for `stages`. `replies` is empty if the request failed.
+    fn complete(&self, consumers: &[Consumer], stages: &[Stage], replies: &[BlockReply]) {
+        let State { blocks, total_turns, swept_at, .. } = &mut *self.state.lock();
         let now = self.env.clock.monotonic();
         for (index, consumer) in consumers.iter().enumerate() {
             match blocks.get_mut(consumer).zip(replies.get(index)) {
                 Some((block, BlockReply { wait, next })) => {
                     let at = now + *wait;
                     block.phase = next.map_or(Phase::UsableAt(at), |stage| Phase::Due(stage, at));
+                    if block.limits.total.is_some() && stages[index] < Stage::Grant && *next == Some(Stage::Grant) {
+                        total_turns.insert(consumer.for_tenant(), at);
+                    }
                 }
                 None => _ = blocks.remove(consumer),
             }

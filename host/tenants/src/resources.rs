@@ -7,24 +7,24 @@
 //! [`ResourceCache::update`] changes a resource by compare-and-swap on its version, and starts over if another writer
 //! was faster. The other modules of this crate add the methods for each kind.
 //!
-//! The cache also logs which resources have changed, so that background tasks need not scan all of them. An *app* is a
-//! credential without a tenant, through which tenants connect to a provider, and a *connection* is a tenant's
-//! credential for an app.
-
+//! The cache also logs which resources have changed, so that background tasks need not scan all of them.
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use forebay_core::model::account::Owner;
 use forebay_core::model::change_log::ChangeLog;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::tenant::TenantDirectory;
+use forebay_core::model::time::Timestamp;
 use forebay_platform::env::Env;
-pub(crate) use forebay_store::CREDENTIAL_KIND;
 use forebay_store::{
-    DESTINATION_KIND, ResourceChange, ResourceKey, ResourceOp, ResourceOutcome, Store, StoreError, TENANT_KIND,
+    CONNECTION_KIND, DESTINATION_KIND, ResourceChange, ResourceKey, ResourceOp, ResourceOutcome, SCHEDULES_KIND, Store,
+    StoreError, TENANT_KIND,
 };
+pub(crate) use forebay_store::{CREDENTIAL_KIND, SECRET_KIND};
 use parking_lot::RwLock;
 use tokio::sync::{Mutex, Notify};
 
@@ -32,20 +32,25 @@ use crate::TenantError;
 use crate::entry::Entry;
 use crate::hosts::HOST_KIND;
 use crate::keyring::Keyring;
+use crate::rosters::Rosters;
+use crate::secrets::registered::Registrants;
+use crate::turns::Turns;
 
 pub(crate) const LINK_KIND: &str = "link";
-pub(crate) const SCHEDULES_KIND: &str = "schedules";
-pub(crate) const SECRET_KIND: &str = "secret";
 pub(crate) const SEED_KEY_KIND: &str = "seed_key";
 /// The kinds of resources that are always encrypted. A binding is if it has a URL.
 pub(crate) const ENCRYPTED_KINDS: [&str; 4] = [CREDENTIAL_KIND, LINK_KIND, SECRET_KIND, SEED_KEY_KIND];
 
 /// Number of times that an update is tried while other writers keep winning.
-const UPDATE_ATTEMPTS_MAX: usize = 16;
+const UPDATE_ATTEMPTS_MAX: usize = 64;
 /// Time after which a background task repeats an update that the store has failed.
 pub(crate) const STORE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum resources of one kind in a tenant. Every host keeps them in memory.
 const RESOURCES_PER_KIND_MAX: usize = 1_024;
+/// The same for the grants, and for the links, of connections other than `default`. Their names have a dot.
+const NAMED_CONNECTIONS_MAX: usize = 4_096;
+/// The same for the secrets of those connections' routes.
+const CONNECTION_SECRETS_MAX: usize = 4 * NAMED_CONNECTIONS_MAX;
 
 /// All resources, as of the last [`ResourceCache::sync`].
 pub struct ResourceCache {
@@ -58,6 +63,10 @@ pub struct ResourceCache {
     /// Locked for the duration of a sync.
     synced: Mutex<Synced>,
     state: RwLock<State>,
+    /// Taken by an update that has lost a race. Of many that keep racing, some would never win.
+    retries: Turns,
+    /// Notified when a connection comes to need a cleanup.
+    pub(crate) cleanup_needed: Notify,
     /// Notified when [`ResourceCache::changed_credentials`] has news.
     pub(crate) credential_changed: Notify,
     /// The same, for the task that refreshes unused grants.
@@ -85,10 +94,12 @@ struct State {
     /// The store lets only one resource have each unique key. That of a connection stands for its account at the
     /// provider, so this finds the tenant that a webhook is for.
     by_unique_key: HashMap<String, ResourceKey>,
+    rosters: Rosters,
+    registrants: Registrants,
     destination_changes: ChangeLog<DestinationName>,
     credential_changes: ChangeLog<ResourceKey>,
     app_changes: ChangeLog<String>,
-    schedule_changes: ChangeLog<TenantName>,
+    schedule_changes: ChangeLog<ResourceKey>,
     /// Number of changes to encrypted resources.
     encrypted_revision: u64,
     /// Monotonic time of the last store failure.
@@ -123,6 +134,8 @@ impl ResourceCache {
             calls: AtomicU64::new(0),
             synced: Mutex::default(),
             state: RwLock::default(),
+            retries: Turns::default(),
+            cleanup_needed: Notify::new(),
             credential_changed: Notify::new(),
             grant_changed: Notify::new(),
             app_changed: Notify::new(),
@@ -198,13 +211,23 @@ impl ResourceCache {
                 self.app_changed.notify_one();
             }
         }
+        if key.kind == CONNECTION_KIND
+            && let Some(tenant) = &key.tenant
+            && let Ok(id) = key.name.parse()
+        {
+            state.registrants.replace(state.entries.get(&key).map(Arc::as_ref), entry.as_ref());
+            state.rosters.set(tenant, id, entry.as_ref().and_then(|entry| entry.parse().ok()));
+            if !state.rosters.unclean.is_empty() {
+                self.cleanup_needed.notify_one();
+            }
+        }
         if key.kind == HOST_KIND {
             self.host_changed.notify_one();
         }
         // A schedule that names an app runs only while the tenant is connected to it, so credentials affect schedules.
-        if key.kind == CREDENTIAL_KIND || key.kind == SCHEDULES_KIND {
+        if [CREDENTIAL_KIND, CONNECTION_KIND, SCHEDULES_KIND].contains(&&*key.kind) {
             match &key.tenant {
-                Some(tenant) => state.schedule_changes.record(tenant.clone()),
+                Some(_) => state.schedule_changes.record(key.clone()),
                 // A change to an app can make all of its connections work again.
                 None => state.schedule_changes.record_all(),
             }
@@ -251,8 +274,8 @@ impl ResourceCache {
         self.state.read().app_changes.catch_up(revision)
     }
 
-    /// Like [`Self::changed_destinations`], for the tenants whose schedules or connections may have changed.
-    pub fn changed_schedules(&self, revision: &mut u64) -> Option<Vec<TenantName>> {
+    /// Like [`Self::changed_destinations`], for the resources of tenants that their schedules depend on.
+    pub(crate) fn changed_schedule_inputs(&self, revision: &mut u64) -> Option<Vec<ResourceKey>> {
         self.state.read().schedule_changes.catch_up(revision)
     }
 
@@ -281,6 +304,26 @@ impl ResourceCache {
 
     pub(crate) fn get(&self, key: &ResourceKey) -> Option<Arc<Entry>> {
         self.state.read().entries.get(key).cloned()
+    }
+
+    /// Calls `read` under the cache's lock, so it must not use the cache.
+    pub(crate) fn rosters<T>(&self, read: impl FnOnce(&Rosters) -> T) -> T {
+        read(&self.state.read().rosters)
+    }
+
+    /// Returns the connection that has registered a route's `secret`, and that secret as of the same moment.
+    pub(crate) fn registrant(&self, secret: &ResourceKey) -> Option<(Owner, Option<Arc<Entry>>)> {
+        let state = self.state.read();
+        Some((state.registrants.get(secret)?.clone(), state.entries.get(secret).cloned()))
+    }
+
+    /// Returns up to `limit` resources with the kind and tenant of `prefix`, whose names begin with its name.
+    pub(crate) fn with_prefix(&self, prefix: &ResourceKey, limit: usize) -> Vec<Arc<Entry>> {
+        let state = self.state.read();
+        let entries = state.entries.range::<ResourceKey, _>(prefix..).take_while(|(key, _)| {
+            key.kind == prefix.kind && key.tenant == prefix.tenant && key.name.starts_with(&prefix.name)
+        });
+        entries.take(limit).map(|(_, entry)| Arc::clone(entry)).collect()
     }
 
     /// Returns the resource that has `unique_key`.
@@ -334,8 +377,27 @@ impl ResourceCache {
         expected: u64,
         op: ResourceOp,
     ) -> Result<bool, TenantError> {
-        let now = self.env.now();
-        let count_max = key.tenant.as_ref().map(|_| RESOURCES_PER_KIND_MAX);
+        self.swap_at(key, expected, op, self.env.now()).await
+    }
+
+    /// Like [`Self::compare_and_swap`], for a new form of the same contents, which keeps the time of the last change.
+    pub(crate) async fn rewrite(&self, entry: &Entry, op: ResourceOp) -> Result<bool, TenantError> {
+        self.swap_at(&entry.resource.key, entry.resource.version, op, entry.resource.changed_at).await
+    }
+
+    async fn swap_at(
+        &self,
+        key: &ResourceKey,
+        expected: u64,
+        op: ResourceOp,
+        now: Timestamp,
+    ) -> Result<bool, TenantError> {
+        let limit = match &*key.kind {
+            _ if !key.name.contains('.') => RESOURCES_PER_KIND_MAX,
+            SECRET_KIND => CONNECTION_SECRETS_MAX,
+            _ => NAMED_CONNECTIONS_MAX,
+        };
+        let count_max = key.tenant.as_ref().map(|_| limit);
         let change = ResourceChange { key: key.clone(), op, expected: Some(expected), count_max, now };
         let outcome = self.store.resources().change(change).await.inspect_err(|_| self.record_failure())?;
         let tenant = || format!("tenant `{}`", key.tenant.as_ref().map_or("", TenantName::as_str));
@@ -345,7 +407,7 @@ impl ResourceCache {
             ResourceOutcome::NoTenant => Err(TenantError::NotFound(tenant())),
             ResourceOutcome::Taken => Err(TenantError::Taken),
             ResourceOutcome::TooMany => Err(TenantError::Conflict(format!(
-                "{} has reached the limit of {RESOURCES_PER_KIND_MAX}: remove an unused {} first",
+                "{} has reached the limit of {limit}: remove an unused {} first",
                 tenant(),
                 key.kind
             ))),
@@ -369,12 +431,16 @@ impl ResourceCache {
         key: &ResourceKey,
         mut decide: impl FnMut(Option<&Entry>) -> Result<Option<ResourceOp>, E>,
     ) -> Result<(), E> {
+        let mut turn = None;
         for _ in 0..UPDATE_ATTEMPTS_MAX {
             self.sync().await.map_err(TenantError::from)?;
             let entry = self.get(key);
             let Some(op) = decide(entry.as_deref())? else { return Ok(()) };
             if self.compare_and_swap(key, entry.map_or(0, |entry| entry.resource.version), op).await? {
                 return Ok(self.sync().await.map_err(TenantError::from)?);
+            }
+            if turn.is_none() {
+                turn = Some(self.retries.take(key.tenant.as_ref()).await);
             }
         }
         Err(TenantError::Conflict(format!("{} `{}` is being changed concurrently: retry", key.kind, key.name)).into())

@@ -1,22 +1,23 @@
 //! A tenant's overrides of the schedules in a pack's manifest: pausing one, or giving it another period (TMR-6).
 //!
-//! The admin API sets them, and the supervisor reads them when it plans a schedule's *ticks*, which are the times at
-//! which it starts a run. All overrides of one tenant and pack are stored as one document.
+//! The admin API sets them, and the supervisor reads them when it plans a schedule's ticks. Those of a tenant are one
+//! document for each pack, and apply to all of its connections. A connection's own are one further document.
 
 use std::collections::BTreeMap;
 
 use forebay_api::ScheduleUpdate;
-use forebay_core::model::names::RouteName;
+use forebay_core::model::connection::{ConnectionId, StorageScope};
+use forebay_core::model::names::TenantName;
 use forebay_core::model::pack::Manifest;
 use forebay_core::model::time::Timestamp;
-use forebay_store::{ResourceKey, ResourceOp, ScheduleId};
+use forebay_store::{ResourceKey, ResourceOp, SCHEDULES_KIND, ScheduleId};
 use serde::{Deserialize, Serialize};
 
 use crate::entry::Entry;
-use crate::resources::{ResourceCache, SCHEDULES_KIND};
+use crate::resources::{CREDENTIAL_KIND, ResourceCache};
 use crate::{Author, TenantError};
 
-/// How a schedule differs from its manifest in one tenant.
+/// How a schedule differs from its manifest for one tenant or connection.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ScheduleOverride {
@@ -34,6 +35,19 @@ pub struct ScheduleOverride {
 }
 
 impl ScheduleOverride {
+    /// Combines a connection's override with that of its `tenant`. Either can pause it. The connection's period takes
+    /// precedence, unless only the other is an operator's.
+    fn within(self, tenant: Self) -> Self {
+        let has_period = self.every_seconds.is_some() && (self.is_period_fixed || !tenant.is_period_fixed);
+        let period = if has_period { self } else { tenant };
+        Self {
+            is_paused: self.is_paused || tenant.is_paused,
+            is_paused_by_operator: self.is_paused_by_operator || tenant.is_paused_by_operator,
+            changed_at: self.changed_at.max(tenant.changed_at),
+            ..period
+        }
+    }
+
     fn apply(&mut self, update: &ScheduleUpdate, author: Author, now: Timestamp) -> Result<(), TenantError> {
         let is_operator = author != Author::Tenant;
 
@@ -63,17 +77,46 @@ fn set_by_operator(change: &str) -> TenantError {
     TenantError::Forbidden(format!("an operator has {change}: ask one to change that"))
 }
 
-type Overrides = BTreeMap<RouteName, ScheduleOverride>;
+/// By the schedule's name, which in the document of a connection follows `PACK/`.
+type Overrides = BTreeMap<String, ScheduleOverride>;
 
-fn key(id: &ScheduleId) -> ResourceKey {
-    ResourceKey::new(SCHEDULES_KIND, Some(&id.tenant), id.pack.as_str())
+/// Returns the document that has an override, and what its names for the schedules of that pack begin with.
+fn locate(id: &ScheduleId, connection: Option<&ConnectionId>) -> (ResourceKey, String) {
+    let key = |name: &str| ResourceKey::new(SCHEDULES_KIND, Some(&id.tenant), name);
+    match connection {
+        Some(connection) => (key(&connection.to_string()), format!("{}/", id.pack)),
+        None => (key(id.pack.as_str()), String::new()),
+    }
 }
 
+/// Whose schedules have changed: those with one [key scope](StorageScope::of_keys), or without one all of a tenant's.
+pub type ScheduleChange = (TenantName, Option<StorageScope>);
+
 impl ResourceCache {
-    /// Returns what has been changed of a schedule.
-    pub fn schedule_override(&self, id: &ScheduleId) -> ScheduleOverride {
-        let overrides = self.get(&key(id)).and_then(|entry| entry.derived::<Overrides>(Entry::parse).ok());
-        overrides.and_then(|overrides| overrides.get(&id.name).copied()).unwrap_or_default()
+    /// Like [`Self::changed_destinations`], for schedules.
+    pub fn changed_schedules(&self, revision: &mut u64) -> Option<Vec<ScheduleChange>> {
+        Some(self.changed_schedule_inputs(revision)?.iter().filter_map(|key| self.affected_by(key)).collect())
+    }
+
+    fn affected_by(&self, key: &ResourceKey) -> Option<ScheduleChange> {
+        let tenant = key.tenant.clone()?;
+        if key.kind != CREDENTIAL_KIND {
+            // The resource is named after a connection, or else after a pack.
+            return Some((tenant, key.name.parse().ok().map(|id| StorageScope::of_keys(&id))));
+        }
+        // A grant that has moved or gone has changed its connection's entry too.
+        let (app, name) = key.credential_names()?;
+        let number = self.rosters(|rosters| rosters.get(&tenant, &app)?.occupant(&name)).unwrap_or_default();
+        Some((tenant, Some(StorageScope::of_keys(&ConnectionId { app, number }))))
+    }
+
+    /// Returns what has been changed of a schedule for its tenant, and for `connection`.
+    pub fn schedule_override(&self, id: &ScheduleId, connection: Option<&ConnectionId>) -> ScheduleOverride {
+        let (key, prefix) = locate(id, connection);
+        let overrides = self.get(&key).and_then(|entry| entry.derived::<Overrides>(Entry::parse).ok());
+        let own = overrides.and_then(|overrides| overrides.get(&format!("{prefix}{}", id.name)).copied());
+        let own = own.unwrap_or_default();
+        if connection.is_some() { own.within(self.schedule_override(id, None)) } else { own }
     }
 
     /// Changes a schedule, and drops the overrides of schedules that `manifest` no longer has. An operator's overrides
@@ -86,17 +129,24 @@ impl ResourceCache {
     pub async fn patch_schedule(
         &self,
         id: &ScheduleId,
+        connection: Option<&ConnectionId>,
         update: &ScheduleUpdate,
         manifest: &Manifest,
         author: Author,
     ) -> Result<(), TenantError> {
-        self.update(&key(id), |entry| {
+        let (key, prefix) = locate(id, connection);
+        self.update(&key, |entry| {
+            // What an operator has set for the tenant also holds for each connection.
+            self.schedule_override(id, None).apply(update, author, self.env.now())?;
             let mut overrides: Overrides =
                 entry.map(|entry| entry.parse_for_patch(author)).transpose()?.unwrap_or_default();
             overrides.retain(|name, own| {
-                manifest.schedule(name).is_some() || own.is_paused_by_operator || own.is_period_fixed
+                let is_removed = name
+                    .strip_prefix(&prefix)
+                    .is_some_and(|name| manifest.schedules.iter().all(|schedule| schedule.name.as_str() != name));
+                !is_removed || own.is_paused_by_operator || own.is_period_fixed
             });
-            overrides.entry(id.name.clone()).or_default().apply(update, author, self.env.now())?;
+            overrides.entry(format!("{prefix}{}", id.name)).or_default().apply(update, author, self.env.now())?;
             Ok(Some(ResourceOp::Set(serde_json::json!(overrides).to_string())))
         })
         .await

@@ -1,26 +1,21 @@
 //! A tenant's verification and signing secrets, stored encrypted, and the rotation of the encryption key.
 //!
 //! Operators and tenants set secrets through the admin API, and [`Tenants::overlay`] lets them take precedence over the
-//! files in the secrets directory. A secret is *registered* if a flow subscribes to a provider's webhooks with it. The
-//! host then generates it or stores the provider's choice, and *masks* it (overwrites it with asterisks) in responses.
+//! files in the secrets directory. The host writes only the secrets of [`registered`] routes.
 //!
 //! Each secret is one *resource*: a small versioned document in the store, which every host caches. The keyring *seals*
 //! (encrypts) it before a write and *opens* (decrypts) it after a read, with a key from a file on the host.
 //!
-//! Invariants:
-//! - Only the host writes the secrets of registered routes, and each value is masked only in the responses of the
-//!   destinations at which it was registered (APP-23).
-//! - A tenant neither changes nor hides a secret of an operator's (ACC-19).
+//! A tenant neither changes nor hides a secret of an operator's (ACC-19).
+
+pub(crate) mod registered;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
-use data_encoding::HEXLOWER;
 use forebay_api::{Rekeyed, StoredSecret};
 use forebay_core::model::names::{DestinationName, SecretName, TenantName};
 use forebay_core::model::tenant::TenantDirectory;
-use forebay_platform::env;
 use forebay_platform::secrets::{self, SECRETS_PER_FILE_MAX, Secret, SecretError, Secrets};
 use forebay_store::{Resource, ResourceKey, ResourceOp};
 use serde::{Deserialize, Serialize};
@@ -28,19 +23,12 @@ use serde_json::Value;
 
 use crate::bindings::{BINDING_KIND, has_plain_url};
 use crate::entry::Entry;
-use crate::keyring::{self, Keyring, key_id};
-use crate::resources::{Listing, ResourceCache, SECRET_KIND, not_found};
+use crate::keyring::{self, key_id};
+use crate::resources::{SECRET_KIND, not_found};
 use crate::{Author, TenantError, Tenants};
 
 /// Maximum resources re-encrypted per call.
 const REKEY_BATCH_MAX: usize = 100;
-
-/// Maximum number of a tenant's registered secrets that each response is searched for.
-const REGISTERED_MAX: usize = 64;
-/// Maximum size of a secret that a provider has chosen.
-const REGISTERED_BYTES_MAX: usize = 1_024;
-/// Time after which every host that shares the database has loaded a new secret.
-const PROPAGATION_DELAY: Duration = Duration::from_secs(2);
 
 /// The plaintext of a secret resource.
 #[derive(Default, Serialize, Deserialize)]
@@ -59,41 +47,11 @@ struct SecretValue {
     is_generated: bool,
     /// The destinations at which it has been registered.
     destinations: BTreeSet<DestinationName>,
-    /// The ID of the phase of connecting in which a provider has chosen it, if that phase's grant could be another
-    /// account's. The value is deleted if that grant is refused.
-    trial: Option<String>,
 }
 
 impl SecretValue {
     fn given(text: &str) -> Self {
-        Self { text: text.to_owned(), is_generated: false, destinations: BTreeSet::new(), trial: None }
-    }
-}
-
-impl Document {
-    /// Makes `value` the newest. The earlier ones stay valid, up to the limit, because the provider still signs the
-    /// webhooks of older subscriptions with them.
-    ///
-    /// The values of a `trial` that is under way have a limit of their own, because its grant may be refused.
-    fn add(&mut self, value: SecretValue, trial: Option<&str>) {
-        self.values.insert(0, value);
-        let mut on_trial = 0;
-        let mut others = 0;
-        self.values.retain(|value| {
-            let count = if trial.is_some() && value.trial.as_deref() == trial { &mut on_trial } else { &mut others };
-            *count += 1;
-            *count <= SECRETS_PER_FILE_MAX
-        });
-    }
-
-    /// Makes the value `text`, which `destination` has chosen, the newest. It may already be one of the values.
-    fn register_given(&mut self, text: &str, destination: &DestinationName, trial: Option<&str>) {
-        let mut value = match self.values.iter().position(|earlier| earlier.text == text) {
-            Some(index) => self.values.remove(index),
-            None => SecretValue { trial: trial.map(str::to_owned), ..SecretValue::given(text) },
-        };
-        value.destinations.insert(destination.clone());
-        self.add(value, trial);
+        Self { text: text.to_owned(), is_generated: false, destinations: BTreeSet::new() }
     }
 }
 
@@ -113,37 +71,6 @@ fn not_own(name: &SecretName) -> TenantError {
 
 fn key(tenant: &TenantName, name: &SecretName) -> ResourceKey {
     ResourceKey::new(SECRET_KIND, Some(tenant), name.as_str())
-}
-
-/// Deletes the values that providers have chosen for the routes of `tenant` during `trial`, whose grant is refused. They
-/// would otherwise let another account send webhooks, and push out the present account's values (APP-26).
-pub(crate) async fn remove_trial_values(
-    resources: &ResourceCache,
-    keyring: &Keyring,
-    tenant: &TenantName,
-    trial: &str,
-) -> Result<(), TenantError> {
-    for entry in resources.list_in(SECRET_KIND, tenant) {
-        let key = &entry.resource.key;
-        if !key.name.starts_with(SecretName::REGISTERED_PREFIX) {
-            continue;
-        }
-        let remove = |latest: Option<&Entry>| {
-            // A secret that cannot be decrypted verifies nothing, and must not keep the phase from ending.
-            let Some(Ok(mut document)) = latest.map(|latest| keyring.open::<Document>(latest)) else { return Ok(None) };
-            let count = document.values.len();
-            document.values.retain(|value| value.trial.as_deref() != Some(trial));
-            if document.values.len() == count {
-                Ok(None)
-            } else if document.values.is_empty() {
-                Ok(Some(ResourceOp::Purge))
-            } else {
-                keyring.seal(key, &document).map(Some)
-            }
-        };
-        resources.update(key, remove).await?;
-    }
-    Ok(())
 }
 
 impl Tenants {
@@ -183,9 +110,11 @@ impl Tenants {
         files.with_stored(stored, TenantDirectory::default())
     }
 
-    /// Describes the secrets of a tenant, in name order.
+    /// Describes the secrets of a tenant, in name order, without those that its connections have to themselves.
     pub fn secrets(&self, tenant: &TenantName) -> Vec<StoredSecret> {
-        self.resources.list_in(SECRET_KIND, tenant).iter().map(|entry| self.describe_secret(entry)).collect()
+        let mut entries = self.resources.list_in(SECRET_KIND, tenant);
+        entries.retain(|entry| !entry.resource.key.name.contains('.'));
+        entries.iter().map(|entry| self.describe_secret(entry)).collect()
     }
 
     /// Describes one secret.
@@ -258,118 +187,6 @@ impl Tenants {
             None => !name.is_registered(),
         };
         if is_own { Ok(()) } else { Err(not_own(name)) }
-    }
-
-    /// Returns the value that the host has generated for a route's secret, and generates it if there is none. The value
-    /// is about to be sent to `destination`, in a flow's request that subscribes to webhooks.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the secret cannot be stored or decrypted.
-    pub async fn ensure_secret(
-        &self,
-        tenant: &TenantName,
-        name: &SecretName,
-        destination: &DestinationName,
-    ) -> Result<String, TenantError> {
-        self.resources.generate_key_if_missing();
-        let key = key(tenant, name);
-        // 48 hexadecimal digits need no escaping anywhere, and are also the base64 that Standard Webhooks expects.
-        let mut bytes = [0; 24];
-        self.resources.env.entropy.fill(&mut bytes);
-        self.resources.update(&key, |entry| self.register_generated(&key, entry, destination, &bytes)).await?;
-        let entry = self.propagated(&key).await?;
-        let generated = self.keyring.open::<Document>(&entry)?.values.into_iter().find(|value| value.is_generated);
-        generated.map(|value| value.text).ok_or_else(|| entry.unsupported())
-    }
-
-    /// Returns the write that registers the secret's generated value at `destination`, or `None` if it already is. If
-    /// there is no such value, one is made from `random_bytes`.
-    fn register_generated(
-        &self,
-        key: &ResourceKey,
-        entry: Option<&Entry>,
-        destination: &DestinationName,
-        random_bytes: &[u8],
-    ) -> Result<Option<ResourceOp>, TenantError> {
-        let mut document = self.document_or_empty(entry)?;
-        // Only a generated value is reused. Masking edits a response, so a value that one provider has chosen must not
-        // be masked in the responses of another.
-        if let Some(value) = document.values.iter_mut().find(|value| value.is_generated) {
-            if !value.destinations.insert(destination.clone()) {
-                return Ok(None);
-            }
-        } else {
-            let destinations = BTreeSet::from([destination.clone()]);
-            let text = HEXLOWER.encode(random_bytes);
-            document.add(SecretValue { text, is_generated: true, destinations, trial: None }, None);
-        }
-        self.keyring.seal(key, &document).map(Some)
-    }
-
-    fn document_or_empty(&self, entry: Option<&Entry>) -> Result<Document, TenantError> {
-        match entry {
-            Some(entry) => self.keyring.open(entry),
-            None => Ok(Document::default()),
-        }
-    }
-
-    /// Adds the value that `destination` has chosen to a route's secret. `trial` is what
-    /// [`attach_route_secret`](crate::Credentials::attach_route_secret) has returned.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the value is not one short line, or cannot be stored.
-    pub async fn add_secret(
-        &self,
-        tenant: &TenantName,
-        name: &SecretName,
-        destination: &DestinationName,
-        text: &str,
-        trial: Option<&str>,
-    ) -> Result<(), TenantError> {
-        if !is_line(text) || text.len() > REGISTERED_BYTES_MAX {
-            return Err(TenantError::Invalid(format!("it is not one line of at most {REGISTERED_BYTES_MAX} bytes")));
-        }
-        self.resources.generate_key_if_missing();
-        let key = key(tenant, name);
-        self.resources
-            .update(&key, |entry| {
-                let mut document = self.document_or_empty(entry)?;
-                document.register_given(text, destination, trial);
-                self.keyring.seal(&key, &document).map(Some)
-            })
-            .await?;
-        self.propagated(&key).await.map(drop)
-    }
-
-    /// Returns a secret once the other hosts have had time to load it. Any of them may have to verify the first
-    /// webhook, which the provider may never send again, or to mask the flow's next response.
-    async fn propagated(&self, key: &ResourceKey) -> Result<Arc<Entry>, TenantError> {
-        let entry = self.resources.get(key).ok_or_else(|| not_found(key))?;
-        if self.resources.store.is_shared() {
-            env::sleep(PROPAGATION_DELAY.saturating_sub(self.resources.unchanged_for(&entry))).await;
-        }
-        Ok(entry)
-    }
-
-    /// Returns the values of the secrets that a tenant's flows have registered at `destination`, which must be masked
-    /// in its responses.
-    pub(crate) fn registered_secrets(&self, tenant: &TenantName, destination: &DestinationName) -> Vec<String> {
-        let prefix = SecretName::REGISTERED_PREFIX;
-        // The listing is in name order, and all registered secrets share a prefix, so they follow this cursor.
-        let after = Some((Some(tenant.clone()), prefix.to_owned()));
-        let listing = Listing { tenant: Some(tenant.clone()), after, limit: REGISTERED_MAX };
-        let mut values = Vec::new();
-        for entry in self.resources.page(SECRET_KIND, &listing, |entry| Some(Arc::clone(entry))) {
-            if entry.resource.key.name.starts_with(prefix)
-                && let Ok(opened) = self.open_secret(&entry)
-            {
-                let registered = opened.document.values.iter().filter(|value| value.destinations.contains(destination));
-                values.extend(registered.map(|value| value.text.clone()));
-            }
-        }
-        values
     }
 
     /// Deletes a secret.
@@ -456,28 +273,5 @@ impl Tenants {
             key_id: key_id(entry),
             changed_at: entry.resource.changed_at,
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    // APP-26
-    #[test]
-    fn values_of_an_undecided_grant_push_out_no_others() {
-        let destination = "api".parse().unwrap();
-        let mut document = Document::default();
-        for (prefix, trial) in [("present", None), ("undecided", Some("phase"))] {
-            for number in 0..SECRETS_PER_FILE_MAX + 2 {
-                document.register_given(&format!("{prefix}-{number}"), &destination, trial);
-            }
-        }
-        for prefix in ["present", "undecided"] {
-            let count = document.values.iter().filter(|value| value.text.starts_with(prefix)).count();
-            assert_eq!(count, SECRETS_PER_FILE_MAX, "{prefix}");
-        }
-        document.register_given("later", &destination, None);
-        assert_eq!(document.values.len(), SECRETS_PER_FILE_MAX);
     }
 }

@@ -1,11 +1,14 @@
 //! Two hosts on one store, with a manual clock and a scripted token endpoint.
 
+mod access;
+mod format_1;
 mod oauth;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use forebay_api::{CredentialState, ScheduleUpdate};
+use forebay_core::model::connection::ConnectionNumber;
 use forebay_core::model::destination::Destination;
 use forebay_core::model::pack::{ApiAccess, GuestLimits, Manifest};
 use forebay_core::model::tenant::TenantState;
@@ -32,7 +35,7 @@ struct Cluster {
 
 /// An empty tenant stands for the shared credential.
 fn id(tenant: &str) -> CredentialId {
-    CredentialId { tenant: tenant.parse().ok(), name: "api".parse().unwrap() }
+    CredentialId::new(tenant.parse().ok(), "api".parse().unwrap())
 }
 
 fn bearer(token: &str) -> Value {
@@ -94,7 +97,7 @@ impl Cluster {
     }
 
     fn access(&self, host: usize) -> Result<Access, Postponement> {
-        self.hosts[host].try_access(None, &tenant(), &self.destination, Traffic::Messages)
+        self.hosts[host].try_access(None, &tenant(), ConnectionNumber::FIRST, &self.destination, Traffic::Messages)
     }
 
     /// Returns the header value that the second host would send, or the reason for its hold.
@@ -193,7 +196,8 @@ async fn token_in_the_path_is_masked_in_an_error() {
     const PATH: &str = "/organization_memberships/T0123/x9Kq2mVb7RtY4wLp8NcZ1aHs";
     let cluster = Cluster::new().await;
     let destination = Destination::new("hook".parse().unwrap(), format!("http://a.example{PATH}").parse().unwrap());
-    let access = cluster.hosts[0].try_access(None, &tenant(), &destination, Traffic::Messages).unwrap();
+    let access =
+        cluster.hosts[0].try_access(None, &tenant(), ConnectionNumber::FIRST, &destination, Traffic::Messages).unwrap();
     let client = Client::allowing(&["127.0.0.0/8"]);
     // A successful response keeps the segment, which may be an account's ID.
     for (status, expected) in [(404, "/organization_memberships/T0123/************************"), (200, PATH)] {
@@ -255,8 +259,15 @@ async fn only_hops_below_the_base_url_are_signed() {
 async fn decoder_windows_are_bounded_and_shared() {
     let cluster = Cluster::new().await;
     let destination = Destination::new("plain".parse().unwrap(), "http://plain.example/".parse().unwrap());
-    let access =
-        |tenant: &str| cluster.hosts[0].try_access(None, &tenant.parse().unwrap(), &destination, Traffic::Reads);
+    let access = |tenant: &str| {
+        cluster.hosts[0].try_access(
+            None,
+            &tenant.parse().unwrap(),
+            ConnectionNumber::FIRST,
+            &destination,
+            Traffic::Reads,
+        )
+    };
     let (acme, other) = (access("acme").unwrap(), access("other").unwrap());
     // The body is an empty `br` stream with the largest window.
     let sink = Sink::start(|request| {
@@ -352,7 +363,7 @@ async fn rekey_encrypts_the_url_of_an_old_binding_and_rotates_its_key() {
     let old = json!({"url": url, "credential": null, "rate_limit": null}).to_string();
     host.resources.compare_and_swap(&key, 0, ResourceOp::Set(old)).await.unwrap();
     cluster.settle().await;
-    let bound_url = || host.base_url(&tenant(), &cluster.destination).unwrap().to_string();
+    let bound_url = || host.base_url(&tenant(), ConnectionNumber::FIRST, &cluster.destination).unwrap().to_string();
     assert_eq!(bound_url(), url);
     assert_eq!(host.rekey().await.unwrap().rekeyed, 1);
     assert!(!host.resources.get(&key).unwrap().resource.document.contains(TOKEN));
@@ -617,9 +628,9 @@ async fn only_an_operator_replaces_unreadable_settings() {
 async fn only_an_operator_replaces_unreadable_schedule_overrides() {
     let cluster = Cluster::new().await;
     let cache = &cluster.hosts[0].resources;
-    store_unreadable(cache, crate::resources::SCHEDULES_KIND).await;
+    store_unreadable(cache, forebay_store::SCHEDULES_KIND).await;
     let id = ScheduleId { tenant: tenant(), pack: pack(), name: "sync".parse().unwrap() };
-    let update = ScheduleUpdate { name: id.name.clone(), paused: None, every_seconds: Some(60) };
+    let update = ScheduleUpdate { name: id.name.clone(), connection: None, paused: None, every_seconds: Some(60) };
     let manifest = Manifest {
         name: pack(),
         version: "1.0.0".to_owned(),
@@ -637,10 +648,10 @@ async fn only_an_operator_replaces_unreadable_schedule_overrides() {
         forward: None,
     };
 
-    let refusal = cache.patch_schedule(&id, &update, &manifest, Author::Tenant).await;
+    let refusal = cache.patch_schedule(&id, None, &update, &manifest, Author::Tenant).await;
     assert!(matches!(refusal, Err(TenantError::Forbidden(_))), "{refusal:?}");
-    cache.patch_schedule(&id, &update, &manifest, Author::Operator { force: false }).await.unwrap();
-    assert_eq!(cache.schedule_override(&id).every_seconds, Some(60));
+    cache.patch_schedule(&id, None, &update, &manifest, Author::Operator { force: false }).await.unwrap();
+    assert_eq!(cache.schedule_override(&id, None).every_seconds, Some(60));
 }
 
 // CRD-2, TEN-2

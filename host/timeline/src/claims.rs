@@ -1,7 +1,7 @@
 //! Claims due messages for the publisher, and tracks each claim until its outcome is known.
 //!
 //! A *shard* is a partition of the pending messages. The host that owns it mirrors their rows in a local RocksDB
-//! *index*, where they are queued in *lanes*, each for one tenant and destination. The `Schedule` serves the lanes
+//! *index*, where they are queued in *lanes*, each of one endpoint. The `Schedule` serves the lanes
 //! round robin, and the *publisher* sends what has been claimed. Each period of ownership has an *epoch*.
 //!
 //! The session (the shard's event loop) calls [`Claims::pick`] to claim, [`Claims::settle`] with the publisher's
@@ -641,7 +641,7 @@ impl Claims {
                 }
                 Choice::Wait => break,
             };
-            // The chosen message may be in another lane of the same tenant and destination.
+            // The chosen message may be in another lane of the same endpoint.
             let number = head.lane;
             // An index that was not closed cleanly may lack the outcomes of attempts. The lane then waits until this
             // part of its queue has been compared with the rows in SQL.
@@ -702,6 +702,7 @@ fn claimed_message(batch: &IndexBatch<'_>, entry: &Entry, service_gap: ServiceGa
         kind: ClaimKind::Queued { generation: entry.generation, seq: entry.seq },
         tenant: name.tenant.clone(),
         destination: name.destination.clone(),
+        connection: name.connection,
         bytes: entry.bytes,
         expire_at: entry.expire_at,
         lateness: now.since(entry.eligible_at),

@@ -190,6 +190,7 @@ fn rows_within(rows: &[MessageEntry], bytes_max: usize) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use forebay_core::model::connection::ConnectionNumber;
     use forebay_core::model::ids::MessageId;
     use forebay_core::model::message::MessageState;
     use forebay_core::model::queue::QueueClass;
@@ -206,6 +207,7 @@ mod tests {
             work_item_id: None,
             tenant: "acme".parse().unwrap(),
             destination: "sink".parse().unwrap(),
+            connection: ConnectionNumber::FIRST,
             state: MessageState::Scheduled,
             generation: 1,
             attempt: 0,

@@ -2,7 +2,7 @@
 //!
 //! A *shard* is a partition of the pending messages, and its *lanes* each queue one tenant's messages to one
 //! destination. A *gate* is an operator's setting that opens, pauses or closes the lanes to a destination. A *backoff*
-//! is a pause of one tenant's requests to a destination, which the destination or a flow has asked for. Those requests
+//! is a pause of one [endpoint](EndpointName)'s requests, which the destination or a flow has asked for. Those requests
 //! can be spread over several shards, so the shard that is asked stores the pause for the others to observe.
 //!
 //! The snapshot is reloaded after every local change, and its version is polled for the changes of other hosts. It is
@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_api::GateStatus;
-use forebay_core::model::destination_lane::{Gate, LaneName};
+use forebay_core::model::destination_lane::{EndpointName, Gate, LaneName};
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_publisher::WriteGuards;
@@ -31,7 +31,7 @@ const SHARED_POLL_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Gates {
     gates: BTreeMap<DestinationName, DestinationGates>,
-    backoffs: BTreeMap<TenantName, BTreeMap<DestinationName, Backoff>>,
+    backoffs: BTreeMap<EndpointName, Backoff>,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -47,13 +47,13 @@ impl Gates {
         gates.by_tenant.get(&lane.tenant).copied().max(gates.all_tenants).unwrap_or(Gate::Open)
     }
 
-    /// Returns the stored backoff of the lane's tenant and destination, which may be over.
+    /// Returns the stored backoff of the lane's endpoint, which may be over.
     pub(super) fn backoff(&self, lane: &LaneName) -> Option<&Backoff> {
-        self.backoffs.get(&lane.tenant)?.get(&lane.destination)
+        self.backoffs.get(&lane.endpoint())
     }
 
-    /// Iterates over the tenants that have a backoff, and whose backoffs differ from `previous`.
-    pub(super) fn throttled_since<'a>(&'a self, previous: &'a Self) -> impl Iterator<Item = &'a TenantName> {
+    /// Iterates over the endpoints that have a backoff which differs from `previous`.
+    pub(super) fn throttled_since<'a>(&'a self, previous: &'a Self) -> impl Iterator<Item = &'a EndpointName> {
         self.backoffs.keys().filter(|name| self.backoffs.get(name) != previous.backoffs.get(name))
     }
 
@@ -128,7 +128,7 @@ async fn refresh(
         (version, rows) = store.destinations().witnessed_gates().await?;
         let mut snapshot = Gates::from_iter(rows);
         for backoff in store.destinations().backoffs().await? {
-            snapshot.backoffs.entry(backoff.tenant.clone()).or_default().insert(backoff.destination.clone(), backoff);
+            snapshot.backoffs.insert(backoff.endpoint.clone(), backoff);
         }
         guards.reload().await?;
         gates.send_replace(Some(Arc::new(snapshot)));

@@ -206,8 +206,7 @@ impl Index {
             }
             // Lane numbers are dense, so an unused lane stays in the index as *vacant*, until its number is reused.
             if is_vacant {
-                let endpoint = (name.tenant.clone(), name.destination.clone());
-                index.lanes.vacant.entry(endpoint).or_default().push(number);
+                index.lanes.vacant.entry(name.endpoint()).or_default().push(number);
             } else {
                 index.lanes.numbers.insert(name.clone(), number);
             }

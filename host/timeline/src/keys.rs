@@ -36,7 +36,7 @@ use forebay_core::model::time::Timestamp;
 use super::frame::{FieldReader, encode_time};
 
 /// Format version of all keys and values. An index with a different version is rebuilt.
-pub(super) const VERSION: u8 = 11;
+pub(super) const VERSION: u8 = 12;
 
 const DUE: u8 = 1;
 const EXPIRY: u8 = 3;

@@ -146,20 +146,19 @@ impl Scanner {
     }
 
     /// Closes the circuit of each replaced credential in a sorted page, and returns the messages that were sent with
-    /// one. The rejections may have opened the circuit breaker of that tenant and destination, which would delay the
-    /// retries.
+    /// one. The rejections may have opened the circuit breaker of that endpoint, which would delay the retries.
     fn close_circuits(&self, shard: ShardId, page: &[RejectedMessage]) -> Vec<MessageEntry> {
         let mut outdated = Vec::new();
-        // A fingerprint belongs to one tenant and destination.
+        // A fingerprint belongs to one endpoint.
         for rows in page.chunk_by(|left, right| left.rejected_with == right.rejected_with) {
-            let MessageEntry { tenant, destination, .. } = &rows[0].entry;
-            if self.publisher.next_fingerprint(tenant, destination).is_none_or(|next| next == rows[0].rejected_with) {
+            let endpoint = rows[0].entry.endpoint();
+            if self.publisher.next_fingerprint(&endpoint).is_none_or(|next| next == rows[0].rejected_with) {
                 continue;
             }
             if let Some(session) = self.status(shard).request_sender() {
                 // The circuit belongs to the shard's event loop. If that is too busy to take the request, the circuit
                 // closes after its next trial requests instead.
-                _ = session.try_send(ShardRequest::CloseCircuit(tenant.clone(), destination.clone()));
+                _ = session.try_send(ShardRequest::CloseCircuit(endpoint));
             }
             outdated.extend(rows.iter().map(|row| row.entry.clone()));
         }

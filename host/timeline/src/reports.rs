@@ -1,4 +1,4 @@
-//! Keeps each shard's latest report on its lanes, summed up by *endpoint* (one destination as used by one tenant).
+//! Keeps each shard's latest report on its lanes, summed up by [endpoint](EndpointName).
 //!
 //! A shard is a partition of the pending messages, and a lane is one of an endpoint's queues in it. A tenant's lanes
 //! are served round robin, and a *turn* is one lane's chance to send.
@@ -8,7 +8,8 @@
 //! the load in `evidence`. An endpoint's *lag* is the time for which its oldest queued message has been eligible.
 //!
 //! The metrics recorder never forgets a series, and any number of tenants may be among the worst at some time. The
-//! series of lanes are therefore made anew for each scrape, from the reports.
+//! series of lanes are therefore made anew for each scrape, from the reports. A tenant's connections to one destination
+//! share their series, so that they cannot crowd out other tenants.
 
 mod peers;
 
@@ -18,6 +19,8 @@ use std::time::Duration;
 
 use forebay_core::health::Finding;
 use forebay_core::lanes::{BlockReason, LimitReason};
+use forebay_core::model::connection::ConnectionNumber;
+use forebay_core::model::destination_lane::EndpointName;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_platform::{env, recorder};
 use forebay_store::{BlockedLane, ShardId};
@@ -31,6 +34,8 @@ pub(super) use self::peers::Peers;
 
 /// Number of endpoints per shard that have their own series. The rest are summed as `other`.
 const LABELED_ENDPOINTS_MAX: usize = 64;
+/// Number of a tenant's connections to one destination that a shard reports to other hosts as blocked.
+const BLOCKED_CONNECTIONS_MAX: usize = 4;
 /// Other hosts are told why a lane waits once a message has been due for this long.
 const BLOCKED_AFTER: Duration = Duration::from_secs(1);
 /// A lag of this length becomes a finding once a shard has had one for as long again. The second condition is needed
@@ -57,6 +62,10 @@ pub(super) struct LaneReports {
 struct ShardReport {
     /// The endpoints with the largest backlogs and the longest lags, which get their own series.
     worst: Vec<EndpointReport>,
+    /// What the other hosts should be told, with the lag of each endpoint.
+    blocked: Vec<(Duration, BlockedLane)>,
+    /// Number of endpoints that are failing.
+    failing: usize,
     /// The sum of the remaining endpoints.
     other: Option<LaneSums>,
     busy_tenants: BTreeMap<TenantName, BusyTenant>,
@@ -79,13 +88,19 @@ pub(super) struct BusyTenant {
 fn sum_busy_tenants(endpoints: &[EndpointReport]) -> BTreeMap<TenantName, BusyTenant> {
     let busy = endpoints.iter().filter(|endpoint| endpoint.sums.busy_lanes > 0);
     let mut weights = BTreeMap::<&TenantName, u32>::new();
-    for endpoint in busy.clone() {
-        *weights.entry(&endpoint.tenant).or_default() += endpoint.weight;
+    let mut connections = BTreeMap::<_, u32>::new();
+    for EndpointReport { tenant, destination, weight, .. } in busy.clone() {
+        let count = connections.entry((tenant, destination)).or_default();
+        if *count == 0 {
+            *weights.entry(tenant).or_default() += weight;
+        }
+        *count += 1;
     }
     let mut tenants = BTreeMap::<TenantName, BusyTenant>::new();
-    for EndpointReport { tenant, weight, sums, .. } in busy {
-        // A tenant's turns go to its destinations by weight, however many lanes each of them has.
-        let turns = sums.busy_lanes.saturating_mul(weights[tenant]).div_ceil((*weight).max(1));
+    for EndpointReport { tenant, destination, weight, sums, .. } in busy {
+        // A tenant's turns go to its destinations by weight, and then to their connections, however many lanes each has.
+        let rounds = sums.busy_lanes.saturating_mul(connections[&(tenant, destination)]);
+        let turns = rounds.saturating_mul(weights[tenant]).div_ceil((*weight).max(1));
         let sum = tenants.entry(tenant.clone()).or_default();
         sum.lanes += sums.busy_lanes;
         sum.turns = sum.turns.max(turns);
@@ -94,11 +109,34 @@ fn sum_busy_tenants(endpoints: &[EndpointReport]) -> BTreeMap<TenantName, BusyTe
     tenants
 }
 
-/// The lanes of one tenant and destination.
+/// Merges the reports of each tenant and destination into that of the connection with the longest lag, and returns the
+/// lanes that other hosts should know to be blocked.
+fn merge_connections(shard: ShardId, endpoints: &mut Vec<EndpointReport>) -> Vec<(Duration, BlockedLane)> {
+    endpoints.sort_by_key(|report| (report.tenant.clone(), report.destination.clone(), Reverse(report.sums.lag)));
+    let is_same = |a: &EndpointReport, b: &EndpointReport| a.tenant == b.tenant && a.destination == b.destination;
+    let mut blocked = Vec::new();
+    for connections in endpoints.chunk_by(is_same) {
+        let lanes = connections.iter().filter_map(|report| Some((report.sums.lag(), report.blocked_lane(shard)?)));
+        blocked.extend(lanes.take(BLOCKED_CONNECTIONS_MAX));
+    }
+    blocked.sort_by_key(|(lag, _)| Reverse(*lag));
+    blocked.truncate(BlockedLane::REPORTED_MAX);
+    endpoints.dedup_by(|later, first| {
+        let is_merged = is_same(later, first);
+        if is_merged {
+            first.sums.add(later.sums);
+        }
+        is_merged
+    });
+    blocked
+}
+
+/// The lanes of one endpoint.
 #[derive(Debug)]
 pub(super) struct EndpointReport {
     pub tenant: TenantName,
     pub destination: DestinationName,
+    pub connection: ConnectionNumber,
     /// The destination's weight within the tenant.
     pub weight: u32,
     /// The limits on the requests in flight of the unordered lanes, for all messages and for writes alone. They can
@@ -118,6 +156,25 @@ struct LongLag {
 }
 
 impl EndpointReport {
+    /// Returns why the endpoint waits, if only this host knows that.
+    fn blocked_lane(&self, shard: ShardId) -> Option<BlockedLane> {
+        let reason = match self.sums.lag {
+            // Every host can read from the database that a lane is closed or paused.
+            Some((_, BlockReason::LaneClosed | BlockReason::LanePaused)) => return None,
+            // The other hosts restrain their own lanes, even if nothing is due here at the moment.
+            _ if self.is_failing && self.sums.pending > 0 => BlockReason::CircuitOpen,
+            // That one ordering key waits for its first message says nothing about the endpoint's other keys.
+            Some((lag, reason)) if lag >= BLOCKED_AFTER && reason != BlockReason::OrderingHead => reason,
+            Some(_) | None => return None,
+        };
+        let EndpointName { tenant, destination, connection } = self.name();
+        Some(BlockedLane { shard, tenant, destination, connection, reason })
+    }
+
+    fn name(&self) -> EndpointName {
+        EndpointName { tenant: self.tenant.clone(), destination: self.destination.clone(), connection: self.connection }
+    }
+
     /// Returns the endpoint's lag if it is at least [`LASTING_LAG`] and needs a finding.
     fn long_lag(&self) -> Option<LongLag> {
         let (lag, reason) = self.sums.lag.filter(|(lag, _)| *lag >= LASTING_LAG)?;
@@ -191,6 +248,8 @@ impl LaneReports {
     /// Replaces a shard's report.
     pub(super) fn set(&self, shard: ShardId, mut endpoints: Vec<EndpointReport>) {
         let busy_tenants = sum_busy_tenants(&endpoints);
+        let failing = endpoints.iter().filter(|endpoint| endpoint.is_failing).count();
+        let blocked = merge_connections(shard, &mut endpoints);
         // Half of the series go to the largest backlogs, and the rest to the longest lags.
         endpoints.sort_by_key(|EndpointReport { sums, .. }| Reverse(sums.pending + u64::from(sums.in_flight)));
         let mut other = None::<LaneSums>;
@@ -204,11 +263,10 @@ impl LaneReports {
         let mut reports = self.shards.lock();
         let previous = reports.get(&shard).and_then(|report| report.findings_from);
         let findings_from = has_long_lag.then(|| previous.unwrap_or_else(|| env::deadline(LASTING_LAG)));
-        let failing = |endpoints: &[EndpointReport]| endpoints.iter().filter(|endpoint| endpoint.is_failing).count();
-        if failing(&endpoints) > reports.get(&shard).map_or(0, |report| failing(&report.worst)) {
+        if failing > reports.get(&shard).map_or(0, |report| report.failing) {
             self.outage_began.notify_one();
         }
-        reports.insert(shard, ShardReport { worst: endpoints, other, busy_tenants, findings_from });
+        reports.insert(shard, ShardReport { worst: endpoints, blocked, failing, other, busy_tenants, findings_from });
     }
 
     /// Describes the longest lasting wait for each reason (OBS-16).
@@ -222,9 +280,9 @@ impl LaneReports {
         waits.dedup_by_key(|(wait, _)| wait.reason);
         let mut findings = Vec::new();
         for (LongLag { lag, reason, remedy }, endpoint) in waits {
-            let EndpointReport { tenant, destination, limit, write_limit, .. } = endpoint;
+            let EndpointReport { limit, write_limit, .. } = endpoint;
             let seconds = lag.as_secs();
-            let mut detail = format!("work for `{tenant}/{destination}` has been due for {seconds} s ({reason})");
+            let mut detail = format!("work for `{}` has been due for {seconds} s ({reason})", endpoint.name());
             if reason == BlockReason::LaneFull {
                 detail += &format!(", with a limit of {} ({})", limit.0, limit.1);
                 if write_limit != limit {
@@ -256,22 +314,7 @@ impl LaneReports {
 
     /// Returns the lanes that have waited longest for a reason that only this host knows.
     pub(super) fn blocked_lanes(&self) -> Vec<BlockedLane> {
-        let mut lanes = Vec::new();
-        for (&shard, report) in self.shards.lock().iter() {
-            for EndpointReport { tenant, destination, is_failing, sums, .. } in &report.worst {
-                let reason = match sums.lag {
-                    // Every host can read from the database that a lane is closed or paused.
-                    Some((_, BlockReason::LaneClosed | BlockReason::LanePaused)) => continue,
-                    // The other hosts restrain their own lanes, even if nothing is due here at the moment.
-                    _ if *is_failing && sums.pending > 0 => BlockReason::CircuitOpen,
-                    // That one ordering key waits for its first message says nothing about the endpoint's other keys.
-                    Some((lag, reason)) if lag >= BLOCKED_AFTER && reason != BlockReason::OrderingHead => reason,
-                    Some(_) | None => continue,
-                };
-                let lane = BlockedLane { shard, tenant: tenant.clone(), destination: destination.clone(), reason };
-                lanes.push((sums.lag(), lane));
-            }
-        }
+        let mut lanes = Vec::from_iter(self.shards.lock().values().flat_map(|report| report.blocked.iter().cloned()));
         lanes.sort_by_key(|(lag, _)| Reverse(*lag));
         lanes.into_iter().map(|(_, lane)| lane).take(BlockedLane::REPORTED_MAX).collect()
     }

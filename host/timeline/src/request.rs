@@ -10,9 +10,9 @@
 
 use forebay_api::{LaneView, ShardView};
 use forebay_core::lanes::BlockReason;
+use forebay_core::model::destination_lane::EndpointName;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::MessageEntry;
-use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_store::CheckpointRow;
 use tokio::sync::{mpsc, oneshot};
 
@@ -26,9 +26,8 @@ pub(super) const REQUESTS_MAX: usize = 16;
 pub(super) enum ShardRequest {
     /// Returns views of the shard and its lanes.
     Inspect(oneshot::Sender<(ShardView, Vec<LaneView>)>),
-    /// Closes the circuit breaker of a tenant and destination, because the credential that was rejected has been
-    /// replaced.
-    CloseCircuit(TenantName, DestinationName),
+    /// Closes the circuit breaker of an endpoint, because the credential that was rejected has been replaced.
+    CloseCircuit(EndpointName),
     /// Creates a checkpoint immediately. That is a copy of the index in the object store, for the shard's next owner.
     Checkpoint(CheckpointReply),
     /// Returns the reason why a queued message would be blocked if it were due.

@@ -1,13 +1,14 @@
-//! Decides which of a shard's lanes is served next, by deficit round robin over tenants, destinations and lanes.
+//! Decides which of a shard's lanes is served next, by deficit round robin over tenants, destinations,
+//! connections and lanes.
 //!
 //! A lane queues one tenant's messages to one destination, and is *active* while it is in the round robin. The index
 //! keeps a *ready set*, which orders the lanes by the time at which they may have a message to send. A lane is
 //! activated when [`Schedule::discover`] reaches it in that set, or when it changes and its ready time has already
 //! passed. It is deactivated when its queue is empty, its head is not due, or the lane itself is blocked.
 //!
-//! All lanes of one tenant and destination share an *endpoint*. A blocked endpoint is *parked* as a whole: the round
-//! robin skips it, and its lanes keep their positions. An endpoint is parked while it waits for one of the host's
-//! in-flight permits, or is *suspended* by its circuit breaker or by a backoff that the destination requested.
+//! All lanes of one tenant, destination and connection share an *endpoint*. A blocked endpoint is *parked* as a whole:
+//! the round robin skips it, and its lanes keep their positions. An endpoint is parked while it waits for one of the
+//! host's in-flight permits, or is *suspended* by its circuit breaker or by a backoff that the destination requested.
 //!
 //! An endpoint has up to two unordered lanes, one of them for bulk runs. These *siblings* share its limits, so a change
 //! in one can block or unblock the other.
@@ -33,6 +34,7 @@ use forebay_core::lanes::{
     AttemptHealth, BlockReason, Circuit, CircuitPolicy, Demand, DestinationLane, InheritedPermit, LimitReason, Load,
     MESSAGE_COST_MAX, Offer, Permit, Pick, SharedLimits, StreamSpec, Turn, TurnLimits, message_cost,
 };
+use forebay_core::model::connection::ConnectionNumber;
 use forebay_core::model::destination::{DeliveryPolicy, Destinations, LaneLimits, delivery_policy};
 use forebay_core::model::destination_lane::{Gate, LaneName, Ordering};
 use forebay_core::model::ids::MessageId;
@@ -177,8 +179,8 @@ impl Schedule {
     pub(super) fn throttle(&mut self, number: LaneNumber, until: Timestamp, now: Timestamp) {
         self.back_off(number, until, now);
         if now < until {
-            let (tenant, destination) = self.endpoints.names(self.lane_endpoint(number));
-            self.new_backoffs.push(Backoff { tenant, destination, started_at: now, ends_at: until });
+            let endpoint = self.endpoints.name(self.lane_endpoint(number));
+            self.new_backoffs.push(Backoff { endpoint, started_at: now, ends_at: until });
         }
     }
 
@@ -187,7 +189,7 @@ impl Schedule {
         std::mem::take(&mut self.new_backoffs)
     }
 
-    /// Applies the backoff that is stored in SQL for a lane's tenant and destination. Their requests can be spread over
+    /// Applies the backoff that is stored in SQL for a lane's endpoint. Its requests can be spread over
     /// several shards, and all must observe a pause that one of them has been asked for.
     pub(super) fn adopt_backoff(&mut self, batch: &IndexBatch<'_>, number: LaneNumber, now: Timestamp) {
         if let Some(backoff) = self.gates.backoff(&batch.lane(number).name)
@@ -487,13 +489,11 @@ impl Schedule {
         destinations: &Destinations,
     ) -> Option<LaneNumber> {
         let mode = destinations.ordering_of(&row.destination);
-        let tenant = row.tenant.clone();
-        let destination = row.destination.clone();
         let ordering = mode.domain(row.ordering_key.as_deref()).for_class(row.queue_class);
         if !belongs_in_queue(row.state, ordering.is_ordered()) {
             return None;
         }
-        let number = self.open_lane(batch, &LaneName { tenant, destination, ordering }, mode, destinations);
+        let number = self.open_lane(batch, &LaneName::new(row.endpoint(), ordering), mode, destinations);
         // While a destination keeps failing, such recent lanes are searched first for a message that has not been
         // tried.
         self.mark_recent(number);
@@ -529,10 +529,12 @@ impl Schedule {
         self.insert_lane(number, name, destinations);
     }
 
-    /// Returns `true` for a lane of a tenant that was created at runtime, or of a destination that a tenant has defined
-    /// for itself. Their number is not bounded by the configuration, so they exist only while they are in use.
+    /// Returns `true` for a lane of a tenant that was created at runtime, of a tenant's own destination or of a later
+    /// connection. Their number is not bounded by the configuration, so they exist only while they are in use.
     pub(super) fn is_transient(&self, name: &LaneName) -> bool {
-        name.destination.is_owned() || !self.tenants.is_configured(&name.tenant)
+        name.destination.is_owned()
+            || name.connection != ConnectionNumber::FIRST
+            || !self.tenants.is_configured(&name.tenant)
     }
 
     /// Frees a lane's number for reuse, if the lane is unused and has no open circuit or backoff worth remembering. No
@@ -577,9 +579,11 @@ impl Schedule {
     /// See [`Endpoints::remove_lane`].
     fn remove_lane(&mut self, number: LaneNumber) -> Option<StreamSpec> {
         let endpoint = self.lane_endpoint(number);
-        let stream = self.endpoints.remove_lane(endpoint, number)?;
-        self.deferred.remove(&endpoint);
-        Some(stream)
+        let stream = self.endpoints.remove_lane(endpoint, number);
+        if self.endpoints.lanes(endpoint).is_empty() {
+            self.deferred.remove(&endpoint);
+        }
+        stream
     }
 
     fn insert_lane(&mut self, number: LaneNumber, name: &LaneName, destinations: &Destinations) {
@@ -607,7 +611,7 @@ impl Schedule {
             destination: name.destination.clone(),
             destination_weight: weight,
         };
-        let endpoint = self.endpoints.add_lane(number, class, spec, circuit_policy(policy.as_ref()));
+        let endpoint = self.endpoints.add_lane(number, class, spec, name.connection, circuit_policy(policy.as_ref()));
         self.endpoints.endpoint_mut(endpoint).set_limits(policy.map_or(LaneLimits::ZERO, |policy| policy.limits));
         let state = ScheduledLane {
             lane,

@@ -462,18 +462,14 @@ impl<'s> Session<'s> {
         if summary.fenced { Err(SessionEnd::Fenced) } else { Ok(settlements.len()) }
     }
 
-    /// Takes back the claims of newly blocked endpoints (pairs of tenant and destination) from the publisher, unless
-    /// admission has started. Their messages return to their queues, and lose no attempt.
+    /// Takes back the claims of newly blocked endpoints from the publisher, unless admission has started.
+    /// Their messages return to their queues, and lose no attempt.
     fn recall_blocked(&mut self) {
         let endpoints = self.queues.schedule.endpoints.take_pending_recalls();
         if endpoints.is_empty() {
             return;
         }
-        self.ctx.publisher.recall(self.lease.lease(), |message| {
-            endpoints
-                .iter()
-                .any(|(tenant, destination)| message.destination == *destination && message.tenant == *tenant)
-        });
+        self.ctx.publisher.recall(self.lease.lease(), |message| endpoints.contains(&message.endpoint()));
     }
 
     /// Applies the next feed page and returns its size.
@@ -525,8 +521,8 @@ impl<'s> Session<'s> {
                     self.inbox.requests.put_back(ShardRequest::Inspect(reply));
                     break;
                 }
-                ShardRequest::CloseCircuit(tenant, destination) => {
-                    self.queues.schedule.endpoints.close_circuit(&tenant, destination, now.earliest);
+                ShardRequest::CloseCircuit(endpoint) => {
+                    self.queues.schedule.endpoints.close_circuit(&endpoint, now.earliest);
                     self.wake_timers();
                 }
                 ShardRequest::Checkpoint(reply) => self.checkpointer.request(reply),

@@ -13,6 +13,7 @@
 use std::str::FromStr;
 use std::time::Duration;
 
+use forebay_core::model::connection::ConnectionNumber;
 use forebay_core::model::destination_lane::{LaneKey, LaneName, Ordering, OrderingDomain};
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{MessageEntry, MessageState};
@@ -287,7 +288,7 @@ impl KeyRecord {
 ///
 /// A `KEY` lane has one ordering key, and a `HASH` lane all keys with the same hash. A `BULK` lane keeps the unordered
 /// messages of bulk runs from delaying other work. A `VACANT` lane is a former `KEY` lane, which another key of the
-/// same tenant and destination may reuse.
+/// same endpoint may reuse.
 const UNORDERED: u8 = 0;
 const HASH: u8 = 1;
 const KEY: u8 = 2;
@@ -348,6 +349,7 @@ pub(super) fn encode_lane(name: &LaneName, [pending, members]: [Backlog; 2]) -> 
         value.push(u8::try_from(component.len()).expect("names are at most 63 bytes"));
         value.extend_from_slice(component.as_bytes());
     }
+    value.extend_from_slice(&name.connection.0.to_be_bytes());
     match &name.ordering {
         OrderingDomain::Unordered => value.push(UNORDERED),
         OrderingDomain::Bulk => value.push(BULK),
@@ -371,6 +373,7 @@ pub(super) fn decode_lane(value: &[u8]) -> Option<StoredLane> {
     let members = Backlog { messages: fields.u64()?, bytes: fields.u64()?, retries: fields.u64()? };
     let tenant = TenantName::from_str(fields.string()?).ok()?;
     let destination = DestinationName::from_str(fields.string()?).ok()?;
+    let connection = ConnectionNumber(fields.u32()?);
     let kind = fields.u8()?;
     let ordering = match kind {
         VACANT => OrderingDomain::Key(LaneKey::default()),
@@ -382,7 +385,12 @@ pub(super) fn decode_lane(value: &[u8]) -> Option<StoredLane> {
         _ => return None,
     };
     fields.finish()?;
-    Some(StoredLane { name: LaneName { tenant, destination, ordering }, pending, members, is_vacant: kind == VACANT })
+    Some(StoredLane {
+        name: LaneName { tenant, destination, connection, ordering },
+        pending,
+        members,
+        is_vacant: kind == VACANT,
+    })
 }
 
 /// Encodes an ORDER value.

@@ -12,6 +12,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use forebay_core::model::connection::ConnectionId;
 use forebay_core::model::failure::{FAILURE_MESSAGE_BYTES_MAX, Failure, FailureClass};
 use forebay_core::model::pack::{GenerationNumber, Manifest, Reader};
 use forebay_core::model::run_log::LogLevel;
@@ -66,6 +67,8 @@ pub(super) struct CallState {
     /// When the segment began, or `preemption` last looked at its deadline.
     pub(super) checked_at: Instant,
     pub(super) manifest: Arc<Manifest>,
+    /// See [`Invocation::connection`].
+    pub(super) connection: Option<ConnectionId>,
     /// Whether an earlier execution has written the log lines of this segment.
     is_replaying_journal: bool,
     pub(super) log_buffer: LogBuffer,
@@ -111,6 +114,7 @@ impl CallState {
         let random = Sequences::new(entry.into(), seed);
         Self {
             is_replaying_journal: entry == EntryPoint::Run && invocation.is_replaying_journal,
+            connection: invocation.connection.cloned(),
             log_buffer: invocation.log.cloned().unwrap_or_default(),
             setting_overrides: invocation.settings.cloned(),
             log_share: Some(log_share),
@@ -166,6 +170,7 @@ impl CallState {
             blobs: None,
             deadline: None,
             checked_at: env::instant(),
+            connection: None,
             is_replaying_journal: false,
             log_buffer: LogBuffer::default(),
             setting_overrides: None,

@@ -40,6 +40,7 @@ use crate::operation::take_successor;
 use crate::output::{FUTURE_MAX, bad_output, validate_result};
 use crate::run::{Command, Instance, Segment, SegmentEnd};
 use crate::step_state::{Mailbox, Pause, Resumption, StepState};
+use crate::syncs::OpenSyncs;
 
 /// Fuel for one read of a blob, which bounds the requests that a segment can make to the object store.
 const BLOB_FUEL_PER_READ: u64 = 50_000;
@@ -85,6 +86,7 @@ pub(super) async fn run(call: Call, source: PermitSource, invocation: Invocation
         commands: Vec::new(),
         command_bytes: 0,
         started_at,
+        syncs: OpenSyncs::new(invocation, &manifest),
         empty_backtrace: Some(WasmBacktrace::capture(&store)),
     });
     let access = |blobs| BlobAccess::new(Arc::clone(blobs), invocation.event.tenant.clone());
@@ -201,8 +203,14 @@ pub(super) fn add_steps_to_linker(linker: &mut Linker<CallState>) -> wasmtime::R
     let mut interface = linker.instance(&format!("{PACKAGE}/steps@{VERSION}"))?;
     interface.func_wrap("start", |mut store, (step,): (steps::Step,)| {
         let CallState { steps, manifest, .. } = store.data_mut();
-        Ok((steps.as_mut().ok_or_else(outside_run)?.start(step, manifest).map_err(Stop)?,))
+        Ok((steps.as_mut().ok_or_else(outside_run)?.start(step, None, manifest).map_err(Stop)?,))
     })?;
+    interface.func_wrap("start-in", |mut store, (step, scope): (steps::Step, steps::Scope)| {
+        let CallState { steps, manifest, .. } = store.data_mut();
+        Ok((steps.as_mut().ok_or_else(outside_run)?.start(step, Some(scope), manifest).map_err(Stop)?,))
+    })?;
+    interface
+        .func_wrap("connection", |store, (): ()| Ok((store.data().connection.as_ref().map(ToString::to_string),)))?;
     interface.func_wrap("withdraw", |mut store, (handle,): (steps::Handle,)| {
         let CallState { steps, manifest, .. } = store.data_mut();
         Ok(steps.as_mut().ok_or_else(outside_run)?.withdraw(handle, manifest).map_err(Stop)?)

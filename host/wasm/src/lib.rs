@@ -47,6 +47,7 @@ mod report;
 mod response;
 mod run;
 mod step_state;
+mod syncs;
 #[cfg(test)]
 mod tests;
 mod waiting;
@@ -57,6 +58,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use forebay_core::model::connection::ConnectionId;
 use forebay_core::model::event::Event;
 use forebay_core::model::header::Header;
 use forebay_core::model::message::DueAction;
@@ -133,6 +135,8 @@ pub struct Invocation<'a> {
     pub event: &'a Event,
     /// Attempt number, starting at 1.
     pub attempt: u32,
+    /// The connection that the run belongs to, if any.
+    pub connection: Option<&'a ConnectionId>,
     /// The guest's clock. The default is the time at which the event was admitted.
     pub began_at: Timestamp,
     /// The run's priority. A tenant's time on the cores rotates among its packs and classes, so that computation in one
@@ -158,6 +162,7 @@ impl<'a> Invocation<'a> {
         Self {
             event,
             attempt,
+            connection: None,
             began_at: event.received_at,
             class: QueueClass::Default,
             timer: None,

@@ -20,7 +20,7 @@ use forebay_core::model::ids::ParseIdError;
 use forebay_core::model::message::limits::check_content_type;
 use forebay_core::model::names::{DestinationName, RouteName, SignalName};
 use forebay_core::model::pack::{Manifest, Route};
-use forebay_core::model::record::{CALL_RECORDS_MAX, RecordCall, RecordRange, RecordWrite, VALUE_BYTES_MAX};
+use forebay_core::model::record::{CALL_RECORDS_MAX, Reach, RecordCall, RecordRange, RecordWrite, VALUE_BYTES_MAX};
 use forebay_core::model::signal::{CALLBACK_SIGNAL, CallbackToken, SignalAddress};
 use forebay_core::model::step::{
     ChildRun, Operation, ROUTE_SECRET_PLACEHOLDER, Registration, Relation, RequestOptions, Retries, StepRequest,
@@ -39,6 +39,8 @@ use crate::response::check_response;
 
 /// Maximum number of ranges of blobs in the body of one request.
 const ATTACHMENTS_MAX: usize = 256;
+/// No name or ID of a connection is longer.
+const SELECTOR_BYTES_MAX: usize = 80;
 
 /// Validates an argument of `steps.start`, in a flow that began at `since`.
 pub(super) fn validate_step(step: steps::Step, manifest: &Manifest, since: Timestamp) -> Result<Operation, Failure> {
@@ -83,6 +85,28 @@ pub(super) fn validate_step(step: steps::Step, manifest: &Manifest, since: Times
     })
 }
 
+/// Gives a step the scope that was passed to `steps.start-in`. Whether a connection exists is decided when it is stored.
+pub(super) fn apply_scope(operation: &mut Operation, scope: steps::Scope) -> Result<(), Failure> {
+    match (operation, scope) {
+        (_, steps::Scope::Connection(selector)) if !(1..=SELECTOR_BYTES_MAX).contains(&selector.len()) => {
+            return Err(bad_output(format!(
+                "the name or ID of a connection must have 1 to {SELECTOR_BYTES_MAX} bytes"
+            )));
+        }
+        (Operation::Request(request), steps::Scope::Connection(selector)) => {
+            request.options.select(&selector);
+        }
+        (Operation::Child(child), steps::Scope::Connection(selector)) => child.connection = Some(selector.into()),
+        (Operation::Records { body, is_sync, .. }, steps::Scope::Tenant) => {
+            *is_sync = false;
+            let (call, _) = RecordCall::decode(body).expect("the host has written the call");
+            *body = call.encode(&Reach::Tenant);
+        }
+        _ => return Err(bad_output("only a request or a child can name a connection, and only records the tenant")),
+    }
+    Ok(())
+}
+
 /// Takes the successor out of a flow's result, and returns the step that starts it.
 ///
 /// A flow returns a successor in order to continue as a new execution, with an empty journal.
@@ -109,7 +133,7 @@ pub(super) fn take_successor(
 }
 
 fn records_operation(call: &RecordCall) -> Operation {
-    Operation::Records { verb: call.verb(), body: serde_json::to_vec(call).expect("a call is JSON").into() }
+    Operation::Records { verb: call.verb(), body: call.encode(&Reach::Visible), is_sync: false }
 }
 
 fn validate_range(steps::RecordRange { prefix, after, limit }: steps::RecordRange) -> Result<RecordRange, Failure> {
@@ -351,7 +375,7 @@ fn validate_child(child: steps::Child, relation: Relation, manifest: &Manifest) 
         )));
     }
     let input = validate_json(input, format_args!("the input for `{flow}`"), manifest)?;
-    Ok(Operation::Child(ChildRun { flow, input, source_key, relation }))
+    Ok(Operation::Child(ChildRun { flow, input, source_key, connection: None, relation }))
 }
 
 fn validate_response(response: types::HttpResponse, manifest: &Manifest) -> Result<StepResponse, Failure> {
@@ -377,13 +401,16 @@ pub fn describe_operation(operation: &Operation) -> String {
         Some(relative) => format!(" of {} ms", relative.delay().unwrap_or_default().as_millis()),
         None => String::new(),
     };
+    let connection = operation.connection().map(|selector| format!(", connection {}", digest(selector.as_bytes())));
+    let connection = connection.unwrap_or_default();
     match operation {
         Operation::Request(request) => {
             let StepRequest { method, path, content_type, headers, .. } = request;
             let (path, query) = path.split_once('?').unwrap_or((path, ""));
             let query = digest(query.as_bytes());
             let headers = digest(format!("{content_type}{headers:?}").as_bytes());
-            let details = format!("query {query}, headers {headers}, body {body}{}", describe_options(request));
+            let details =
+                format!("query {query}, headers {headers}, body {body}{connection}{}", describe_options(request));
             match url::split_origin(path) {
                 ("", _) => format!("`{method} {path:.200}` to `{target}` ({details})"),
                 // The path of a callback or a pre-signed URL can be its secret.
@@ -393,7 +420,9 @@ pub fn describe_operation(operation: &Operation) -> String {
         Operation::Sleep(_) => format!("a sleep{end}"),
         Operation::Wait { .. } => format!("a wait{end} for `{target}` (key {key})"),
         Operation::Callback => "a new callback URL".to_owned(),
-        Operation::Child(_) => format!("a {} of `{target}` (source key {key}, input {body})", operation.kind()),
+        Operation::Child(_) => {
+            format!("a {} of `{target}` (source key {key}, input {body}{connection})", operation.kind())
+        }
         Operation::Records { verb, .. } => format!("a `{verb}` of records (body {body})"),
         Operation::Timer(_) => format!("a timer{end} that fired"),
         Operation::Signal { .. } => format!("the signal `{target}` (key {key}, body {body})"),

@@ -9,15 +9,17 @@ use std::sync::Arc;
 use forebay_core::model::failure::Failure;
 use forebay_core::model::journal::{Completion, operation_bytes};
 use forebay_core::model::pack::Manifest;
+use forebay_core::model::step::Operation;
 use forebay_core::model::time::Timestamp;
 use parking_lot::Mutex;
 use wasmtime::WasmBacktrace;
 
 use crate::contract::steps;
 use crate::deadline::Deadline;
-use crate::operation::validate_step;
+use crate::operation::{apply_scope, validate_step};
 use crate::output::bad_output;
 use crate::run::Command;
+use crate::syncs::OpenSyncs;
 
 /// What a command and each header of a step count against `limits.output_kib` besides their contents, so that the limit
 /// also bounds the host's memory for many empty ones.
@@ -36,6 +38,7 @@ pub(super) struct StepState {
     pub(super) command_bytes: u64,
     /// The time on the guest's clock when the flow began.
     pub(super) started_at: Timestamp,
+    pub(super) syncs: OpenSyncs,
     /// Attached to the error that unwinds a dropped instance. Wasmtime walks and symbolicates the stack for any error
     /// that has no backtrace.
     pub(super) empty_backtrace: Option<WasmBacktrace>,
@@ -64,8 +67,23 @@ pub(super) struct Resumption {
 
 impl StepState {
     /// Adds a step to the segment's commands, without any I/O. The handle is the step's number.
-    pub(super) fn start(&mut self, step: steps::Step, manifest: &Manifest) -> Result<steps::Handle, Failure> {
-        let operation = validate_step(step, manifest, self.started_at)?;
+    pub(super) fn start(
+        &mut self,
+        step: steps::Step,
+        scope: Option<steps::Scope>,
+        manifest: &Manifest,
+    ) -> Result<steps::Handle, Failure> {
+        self.syncs.observe(&step);
+        let uses_sync_records = self.syncs.uses_records(&step);
+        let mut operation = validate_step(step, manifest, self.started_at)?;
+        match &mut operation {
+            Operation::Request(request) => request.options.sync = self.syncs.purpose_of(request, manifest),
+            Operation::Records { is_sync, .. } => *is_sync = uses_sync_records,
+            _ => {}
+        }
+        if let Some(scope) = scope {
+            apply_scope(&mut operation, scope)?;
+        }
         let content_type = operation.request().map_or(0, |request| request.content_type.len() as u64);
         let overhead = HEADER_OVERHEAD_BYTES * operation.headers().len() as u64;
         let bytes = operation_bytes(&operation) + content_type + overhead;

@@ -36,6 +36,8 @@ pub(crate) fn create<'js>(ctx: &Ctx<'js>) -> Result<Object<'js>> {
     );
     let steps = object!(ctx,
         "start": |Wit(step)| steps::start(&step),
+        "startIn": |Wit(step), Wit(scope)| steps::start_in(&step, &scope),
+        "connection": || Wit(steps::connection()),
         "withdraw": steps::withdraw,
         "shield": steps::shield,
         "tag": |Wit::<String>(tag)| steps::tag(&tag),

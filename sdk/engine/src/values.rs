@@ -326,6 +326,7 @@ lower_variants! {
         Retry(val): "retry", Reject(val): "reject", InvalidInput(val): "invalid-input", Other(val): "other",
         RetryStep(val): "retry-step", Cancelled(val): "cancelled",
     }
+    steps::Scope { Tenant: "tenant", Connection(val): "connection" }
     steps::Step {
         Request(val): "request", Sleep(val): "sleep", Wait(val): "wait", CreateCallback: "create-callback",
         WaitCallback(val): "wait-callback", Start(val): "start", Call(val): "call", Signal(val): "signal",

@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 use crate::bindings::forebay::connector::steps::Child;
 use crate::decode::{read_json, read_text};
 use crate::encode::write_json;
-use crate::step::{Step, StepFuture};
+use crate::step::{Scope, Step, StepFuture};
 use crate::{Context, Failure, Successor, Trigger};
 
 impl Context {
@@ -113,6 +113,12 @@ impl Start<'_> {
         self.0.draft().source_key = Some(key.into());
         self
     }
+
+    /// Starts the child for the tenant's connection of this name or ID, instead of the run's own.
+    pub fn connection(mut self, connection: impl Into<String>) -> Self {
+        self.0.scope = Some(Scope::Connection(connection.into()));
+        self
+    }
 }
 
 impl Future for Start<'_> {
@@ -141,6 +147,12 @@ impl<T> Call<'_, T> {
     /// and could never start.
     pub fn source_key(mut self, key: impl Into<String>) -> Self {
         self.0.draft().source_key = Some(key.into());
+        self
+    }
+
+    /// Starts the child for the tenant's connection of this name or ID, instead of the run's own.
+    pub fn connection(mut self, connection: impl Into<String>) -> Self {
+        self.0.scope = Some(Scope::Connection(connection.into()));
         self
     }
 }

@@ -87,9 +87,14 @@ impl Context {
         }
     }
 
+    /// Returns the ID of the connection that the run belongs to, such as `gmail.2`, or `None` for a run of the tenant.
+    pub fn connection(&self) -> Option<String> {
+        host::connection()
+    }
+
     /// Returns a client for one of the `destinations` in `pack.toml`.
     pub fn destination<'a>(&'a self, name: &'a str) -> Destination<'a> {
-        Destination { queue: &self.steps, name }
+        Destination { queue: &self.steps, name, connection: None }
     }
 
     /// Sends a message after the flow has finished.

@@ -1,4 +1,4 @@
-//! *Records*: the key-value store that all runs of one tenant and pack share (REC-1).
+//! *Records*: a pack's key-value store for each tenant and connection (REC-1).
 //!
 //! A flow gets a client from [`Context::records`]. Each call is a *step*, which the host carries out once and records.
 //! The host answers with JSON in the body of the step's response, and with the status 409 for a version conflict.
@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::bindings::forebay::connector::steps::{RecordRange, RecordWrite};
 use crate::decode::read_json;
-use crate::step::{Step, StepFuture, StepQueue};
+use crate::step::{Scope, Step, StepFuture, StepQueue};
 use crate::{Context, Failure, Response, StepErrorKind};
 
 /// The most that the host returns at a time.
@@ -28,7 +28,7 @@ const PAGE_RECORDS_MAX: u32 = 1_000;
 const MASS_DELETION_RECORDS_MIN: u64 = 10;
 
 impl Context {
-    /// Returns the key-value store that all runs of this tenant and pack share.
+    /// Returns the pack's key-value store for the run's connection, or else its tenant.
     ///
     /// ```
     /// # use forebay_sdk::{Context, Failure};
@@ -40,7 +40,12 @@ impl Context {
     /// # }
     /// ```
     pub fn records(&self) -> Records<'_> {
-        Records(&self.steps)
+        Records { queue: &self.steps, is_tenants: false }
+    }
+
+    /// Returns the tenant's own records, through which the runs of all its connections can share data.
+    pub fn tenant_records(&self) -> Records<'_> {
+        Records { queue: &self.steps, is_tenants: true }
     }
 }
 
@@ -48,7 +53,10 @@ impl Context {
 ///
 /// A key has 1 to 512 bytes. A value is JSON of at most 256 KiB, and half of `limits.response_kib`.
 #[derive(Clone, Copy)]
-pub struct Records<'a>(&'a StepQueue);
+pub struct Records<'a> {
+    queue: &'a StepQueue,
+    is_tenants: bool,
+}
 
 /// An entry of the [store](Context::records).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,6 +79,12 @@ pub struct RecordPage<T> {
 }
 
 impl<'a> Records<'a> {
+    fn step<D>(self, draft: D) -> StepFuture<'a, D> {
+        let mut step = StepFuture::new(self.queue, draft);
+        step.scope = self.is_tenants.then_some(Scope::Tenant);
+        step
+    }
+
     /// Returns a record, or `None` if it does not exist.
     pub async fn get<T: DeserializeOwned>(self, key: impl Into<String>) -> Result<Option<Record<T>>, Failure> {
         Ok(self.get_many([key]).await?.pop())
@@ -81,7 +95,7 @@ impl<'a> Records<'a> {
         self,
         keys: impl IntoIterator<Item: Into<String>>,
     ) -> Result<Vec<Record<T>>, Failure> {
-        let mut step = StepFuture::new(self.0, keys.into_iter().map(Into::into).collect());
+        let mut step = self.step(keys.into_iter().map(Into::into).collect());
         let build = |keys| (Step::GetRecords(keys), "get records".to_owned());
         let (_, response) = poll_fn(|cx| step.poll(cx, build)).await?;
         read_json("the records", &response.body).map(|page: RecordPage<T>| page.records)
@@ -90,7 +104,7 @@ impl<'a> Records<'a> {
     /// Returns a page of the records whose keys start with `prefix`.
     pub fn list<T: DeserializeOwned>(self, prefix: impl Into<String>) -> ListRecords<'a, T> {
         let range = RecordRange { prefix: prefix.into(), after: None, limit: PAGE_RECORDS_MAX };
-        ListRecords(StepFuture::new(self.0, range), PhantomData)
+        ListRecords(self.step(range), PhantomData)
     }
 
     /// Creates or replaces a record, and returns its new version.
@@ -103,7 +117,7 @@ impl<'a> Records<'a> {
 
     /// Deletes a record, if it exists.
     pub fn delete(self, key: impl Into<String>) -> WriteRecords<'a> {
-        WriteRecords(StepFuture::new(self.0, vec![RecordWrite { key: key.into(), value: None, version: None }]))
+        WriteRecords(self.step(vec![RecordWrite { key: key.into(), value: None, version: None }]))
     }
 
     /// Makes one step of puts and deletes of up to 1,000 distinct keys. Either all take effect or none does.
@@ -117,8 +131,11 @@ impl<'a> Records<'a> {
     /// # }
     /// ```
     pub fn write(self, batch: impl IntoIterator<Item = WriteRecords<'a>>) -> WriteRecords<'a> {
-        let mut step = StepFuture::new(self.0, Vec::new());
+        let mut step = self.step(Vec::new());
         for mut part in batch {
+            if part.0.scope.is_some() != self.is_tenants {
+                step.or_fail::<()>(Err(Failure::reject("a write cannot mix `records` and `tenant_records`")));
+            }
             // The parts never become steps of their own. If one could not be serialized, the whole batch fails.
             let writes = step.or_fail(part.0.take_draft());
             step.draft().extend(writes);
@@ -144,7 +161,7 @@ impl<'a> Records<'a> {
             round: Round,
         }
 
-        let mut step = StepFuture::new(self.0, ());
+        let mut step = self.step(());
         let (_, response) = poll_fn(|cx| step.poll(cx, |()| (Step::BeginRound, "begin a round".to_owned()))).await?;
         read_json("the round", &response.body).map(|Begun { round }| round)
     }
@@ -161,7 +178,7 @@ impl<'a> Records<'a> {
 
     /// Deletes all records whose keys start with `prefix`.
     pub fn delete_prefix(self, prefix: impl Into<String>) -> DeleteRecords<'a> {
-        DeleteRecords { queue: self.0, prefix: prefix.into(), round: None, confirmed: u64::MAX }
+        DeleteRecords { records: self, prefix: prefix.into(), round: None, confirmed: u64::MAX }
     }
 }
 
@@ -172,7 +189,7 @@ pub struct Round(u64);
 /// A deletion that takes one step for every 1,000 records under its prefix. A sweep first takes as many to count them.
 #[must_use = "records are not deleted without `finish`"]
 pub struct DeleteRecords<'a> {
-    queue: &'a StepQueue,
+    records: Records<'a>,
     prefix: String,
     round: Option<u64>,
     confirmed: u64,
@@ -224,7 +241,7 @@ impl DeleteRecords<'_> {
     async fn for_each_page(&self, limit: u32, mut visit: impl FnMut(&DeletionPage)) -> Result<(), Failure> {
         let mut range = RecordRange { prefix: self.prefix.clone(), after: None, limit };
         loop {
-            let mut step = StepFuture::new(self.queue, (range.clone(), self.round));
+            let mut step = self.records.step((range.clone(), self.round));
             let build = |page| (Step::DeleteRecords(page), "delete records".to_owned());
             let (_, response) = poll_fn(|cx| step.poll(cx, build)).await?;
             let page: DeletionPage = read_json("the deleted keys", &response.body)?;

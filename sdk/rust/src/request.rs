@@ -12,7 +12,7 @@ use futures_util::future::FusedFuture;
 use serde::Serialize;
 
 use crate::bindings::forebay::connector::{steps, types as wire};
-use crate::step::{Step, StepFuture, StepQueue};
+use crate::step::{Scope, Step, StepFuture, StepQueue};
 use crate::time::millis;
 use crate::{Body, Context, Failure, Header, HttpRequest, Multipart, Refusal, Response, StepErrorKind, form};
 
@@ -52,17 +52,36 @@ impl Context {
 pub struct Destination<'a> {
     pub(crate) queue: &'a StepQueue,
     pub(crate) name: &'a str,
+    pub(crate) connection: Option<&'a str>,
 }
 
 impl<'a> Destination<'a> {
+    /// Sends the requests with the tenant's connection of this name or ID, instead of the run's own.
+    ///
+    /// ```
+    /// # use forebay_sdk::{Context, Failure};
+    /// # async fn flow(ctx: &Context) -> Result<(), Failure> {
+    /// ctx.destination("gmail").connection("work").get("/profile").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn connection(self, connection: &'a str) -> Self {
+        Self { connection: Some(connection), ..self }
+    }
+
+    fn with_scope<R>(self, mut request: Request<'a, R>) -> Request<'a, R> {
+        request.step.scope = self.connection.map(|connection| Scope::Connection(connection.to_owned()));
+        request
+    }
+
     /// Starts a request with an [`http::Method`] or an uppercase string as its method.
     pub fn request(self, method: impl AsRef<str>, path: impl Into<String>) -> Request<'a> {
-        Request::new(self.queue, Some(self.name), HttpRequest::new(method, path))
+        self.with_scope(Request::new(self.queue, Some(self.name), HttpRequest::new(method, path)))
     }
 
     /// Like [`Context::fetch`], for this destination. The URI may be a path.
     pub fn fetch(self, request: http::Request<impl Into<Body>>) -> Request<'a, http::Response<Body>> {
-        Request::from_http(self.queue, Some(self.name), request.map(Into::into))
+        self.with_scope(Request::from_http(self.queue, Some(self.name), request.map(Into::into)))
     }
 
     /// Starts a `GET` request.
@@ -173,6 +192,12 @@ impl<'a, R> Request<'a, R> {
         self.body(&content_type, body)
     }
 
+    /// Sends the request with the tenant's connection of this name or ID, instead of the run's own.
+    pub fn connection(mut self, connection: impl Into<String>) -> Self {
+        self.step.scope = Some(Scope::Connection(connection.into()));
+        self
+    }
+
     /// Declares that a repeat of this request is harmless, as for a search.
     ///
     /// After an attempt that may have taken effect, the host retries such a request. It holds any other `POST` or
@@ -231,7 +256,7 @@ impl<'a, R> Request<'a, R> {
     }
 
     /// Marks this as the request that subscribes to a provider's webhooks, for a route that has `registered = true`.
-    /// Such a route verifies webhooks with a secret for each tenant, which the flow never sees. The host puts it in
+    /// Such a route verifies webhooks with a secret per connection, which the flow never sees. The host puts it in
     /// place of the one [`ROUTE_SECRET`] in the path, the headers or the body.
     pub fn registers(mut self, route: &str) -> Self {
         self.options().registers = Some(steps::Registration { route: route.to_owned(), pointer: None });

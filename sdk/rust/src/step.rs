@@ -30,8 +30,8 @@ use std::task::{self, Poll, Wake, Waker};
 use std::time::Duration;
 
 use self::linger::Skips;
-pub(crate) use crate::bindings::forebay::connector::steps::Step;
 use crate::bindings::forebay::connector::steps::{self, ErrorKind, Outcome, Response};
+pub(crate) use crate::bindings::forebay::connector::steps::{Scope, Step};
 use crate::bindings::forebay::connector::types::Due;
 use crate::encode::write_json;
 use crate::time::millis;
@@ -188,15 +188,16 @@ impl Drop for Deadline<'_> {
 struct Slot {
     class: Class,
     is_shielded: bool,
+    scope: Option<Scope>,
     state: Cell<State>,
     result: Cell<Option<StepResult>>,
     waker: Cell<Option<Waker>>,
 }
 
 impl Slot {
-    fn new(class: Class, is_shielded: bool) -> Rc<Self> {
+    fn new(class: Class, is_shielded: bool, scope: Option<Scope>) -> Rc<Self> {
         let state = Cell::new(State::Queued);
-        Rc::new(Self { class, is_shielded, state, result: Cell::new(None), waker: Cell::new(None) })
+        Rc::new(Self { class, is_shielded, scope, state, result: Cell::new(None), waker: Cell::new(None) })
     }
 
     fn is_pending(&self) -> bool {
@@ -233,6 +234,8 @@ enum State {
 pub(crate) struct StepFuture<'a, D> {
     queue: &'a StepQueue,
     draft: Option<D>,
+    /// Set if the step is not for the run's own connection.
+    pub(crate) scope: Option<Scope>,
     /// An error in the draft, which is returned instead of starting the step.
     error: Option<Failure>,
     /// Set from the first poll until the result is taken.
@@ -251,7 +254,15 @@ pub(crate) struct UnreadWait {
 
 impl<'a, D> StepFuture<'a, D> {
     pub(crate) fn new(queue: &'a StepQueue, draft: D) -> Self {
-        Self { queue, draft: Some(draft), error: None, slot: None, is_detached: false, label: String::new() }
+        Self {
+            queue,
+            draft: Some(draft),
+            scope: None,
+            error: None,
+            slot: None,
+            is_detached: false,
+            label: String::new(),
+        }
     }
 
     pub(crate) fn draft(&mut self) -> &mut D {
@@ -306,7 +317,7 @@ impl<'a, D> StepFuture<'a, D> {
     fn enqueue(&mut self, build: impl FnOnce(D) -> (Step, String)) -> Result<(), Failure> {
         if self.is_draft() {
             let (step, label) = build(self.take_draft()?);
-            let slot = Slot::new(step.class(), self.queue.is_shielded.get());
+            let slot = Slot::new(step.class(), self.queue.is_shielded.get(), self.scope.take());
             self.label = label;
             self.slot = Some(Rc::clone(&slot));
             if slot.class == Class::Wait {
@@ -447,7 +458,10 @@ impl Executor<'_> {
         for (step, slot) in self.queue.starts.take() {
             if slot.state.get() == State::Queued {
                 self.shield(slot.is_shielded);
-                let handle = steps::start(&step);
+                let handle = match &slot.scope {
+                    Some(scope) => steps::start_in(&step, scope),
+                    None => steps::start(&step),
+                };
                 slot.state.set(State::Started(handle));
                 self.outstanding.insert(handle, slot);
             }

@@ -1,14 +1,15 @@
 //! The helper for paged syncs, which keeps a table of the application equal to a provider's data (SYN-1).
 //!
 //! Changes come from webhooks and from *rounds*. A round lists all of the provider's pages, saves their records, and
-//! deletes the rows that the provider no longer has. This file has the public API, `sync/round.rs` the rounds, and
-//! `sync/table.rs` the decision which of two changes is newer.
+//! deletes the rows that the provider no longer has. This file has the public API, `sync/round.rs` the rounds,
+//! `sync/table.rs` the decision which of two changes is newer, and `sync/clear.rs` the removal of everything.
 //!
 //! The TypeScript SDK has the same helper, and docs/design/sync.md explains why the table converges.
 //!
 //! A round's flow *continues as itself*: it ends after each page, and the host starts it afresh with the next position.
 //! Runs with the same *source*, a key that names what they are about, execute one after another.
 
+mod clear;
 mod round;
 mod table;
 
@@ -164,7 +165,7 @@ impl Context {
 }
 
 /// The result of [`Context::sync`].
-#[must_use = "nothing is synced without `round`, `save` or `delete`"]
+#[must_use = "nothing is synced without `round`, `save`, `delete` or `clear`"]
 pub struct Syncer<'a, S> {
     ctx: &'a Context,
     definition: &'a S,
@@ -181,6 +182,14 @@ impl<S: PagedSync> Syncer<'_, S> {
     /// any deletion if a record is listed without a key.
     pub async fn round(self) -> Result<(), Failure> {
         round::run(Table::new(self.ctx, self.definition)?).await
+    }
+
+    /// Deletes the rows and the records of the run's connection.
+    ///
+    /// Return this from one of the pack's `flows`, which then continues as itself for each page. A flow that cannot,
+    /// such as `on_disconnect`, can await it for all pages at once, or else [call](Context::call) such a flow.
+    pub async fn clear(self) -> Result<(), Failure> {
+        clear::run(Table::new(self.ctx, self.definition)?).await
     }
 
     /// Saves the record of a webhook, unless a newer one or its deletion is known. Returns why it was skipped, if it was.

@@ -83,6 +83,8 @@ pub struct TestHost {
     latest: usize,
     /// The runs of timers whose outcomes the test has been given.
     seen_timers: BTreeSet<usize>,
+    /// The connection of the events to come.
+    connection: Option<String>,
 }
 
 impl TestHost {
@@ -98,6 +100,7 @@ impl TestHost {
             requests: Vec::new(),
             latest: 0,
             seen_timers: BTreeSet::new(),
+            connection: None,
         }
     }
 
@@ -106,10 +109,24 @@ impl TestHost {
         self.with(json!({ "setting": { "name": name.into(), "value": value.into() } }))
     }
 
+    /// Gives the tenant these connections to `app`, with the IDs `APP.1`, `APP.2` and so on.
+    ///
+    /// Otherwise it has one named `default` to each app in `pack.toml`. A destination uses the app of its own name.
+    pub fn connections(self, app: &str, names: &[&str]) -> Self {
+        self.with(json!({ "connections": { "app": app, "names": names } }))
+    }
+
+    /// Gives the events and records that follow to the connection of this name or ID.
+    pub fn connection(mut self, connection: impl Into<String>) -> Self {
+        self.connection = Some(connection.into());
+        self
+    }
+
     /// Adds a [record](crate::Context::records).
     pub fn record(self, key: impl Into<String>, value: &impl Serialize) -> Self {
         let json = serde_json::to_string(value).expect("the value should serialize");
-        self.with(json!({ "record": { "key": key.into(), "json": json } }))
+        let command = json!({ "record": { "key": key.into(), "json": json, "connection": self.connection } });
+        self.with(command)
     }
 
     /// Queues a JSON response for the next attempt to a destination or a reader, or to a URL that starts with `to`.
@@ -231,7 +248,9 @@ impl TestHost {
     pub fn flow(&mut self, event: &Event) -> Result<Option<Output>, RunFailure> {
         // A cancellation must follow the event that creates its run.
         let cancellations = Vec::from_iter(self.commands.extract_if(.., |it| it["after"][1]["cancel"].is_object()));
-        self.commands.push(play(entry(event)));
+        let mut entry = entry(event);
+        entry["connection"] = self.connection.clone().into();
+        self.commands.push(play(entry));
         self.commands.extend(cancellations);
         self.exchange();
         // These are the runs that the event has created. A route can split a batched webhook into several.
@@ -347,10 +366,14 @@ impl TestHost {
         })
     }
 
-    /// Returns all records. Panics if one does not match `T`.
+    /// Returns the records of the tenant and its connections named `default`. Panics if one does not match `T`.
     pub fn records<T: DeserializeOwned>(&self) -> BTreeMap<String, T> {
-        let parse = |value| serde_json::from_slice(&bytes(value)).expect("the record should match the type");
-        list(&self.report["records"]).iter().map(|pair| (text(&pair[0]), parse(&pair[1]))).collect()
+        report::records(&self.report["records"])
+    }
+
+    /// Returns the records of the connection with this ID. Panics if one does not match `T`.
+    pub fn records_of<T: DeserializeOwned>(&self, connection: &str) -> BTreeMap<String, T> {
+        report::records(&self.report["connection_records"][connection])
     }
 
     /// Returns the state of the latest event's source. Panics if it does not match `T`.

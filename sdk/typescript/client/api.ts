@@ -62,6 +62,12 @@ export interface components {
             connected_at: components["schemas"]["Timestamp"] | null;
             /** The latest problem, in words. A `ready` connection can have one, such as an outage of the token endpoint. */
             error: string | null;
+            /** Its ID, such as `gmail.2`, which has one account for life. Null if its only grant was refused. */
+            id: components["schemas"]["ConnectionId"] | null;
+            /** What people call the account, such as an email address, if the app has a `label`. */
+            label: string | null;
+            /** Its name among the tenant's connections to the app, which can later pass to another. */
+            name: components["schemas"]["ConnectionName"];
             /** The runs that it waits for while it is connecting or disconnecting. */
             runs: components["schemas"]["RunId"][];
             /** Whether the connection works. */
@@ -78,7 +84,7 @@ export interface components {
         ConnectionGrant: {
             /** To import: an access token that does not expire. */
             access_token?: string | null;
-            /** To import: the customer's account ID. */
+            /** To import: the customer's account ID. Without it, the app's `check` names the account. */
             account?: string | null;
             /** To import: the base URL of the customer's API. */
             api_url?: string | null;
@@ -88,17 +94,25 @@ export interface components {
             };
             /** To import: the refresh token. Nothing else may use it afterwards. */
             refresh_token?: string | null;
+            /** Whether the grant is for the account that the connection has or last had, which renews it, or for a new one. It counts only if the host cannot compare the two, as for an app without `account`. */
+            same_account?: boolean | null;
             /** To import: values for the variables in the app's URLs. */
             variables?: {
                 [key: string]: string;
             };
         };
+        ConnectionId: string;
+        ConnectionName: string;
         /** The connection that a notification is about. */
         ConnectionNotice: {
             /** Its app. */
             app: components["schemas"]["CredentialName"];
             /** Why it has changed. */
             cause: components["schemas"]["ConnectionCause"];
+            /** Its ID, such as `gmail.2`. Null on the removal of a name whose only grant was not kept. */
+            id: components["schemas"]["ConnectionId"] | null;
+            /** Its name, which is `default` unless the application has given one. */
+            name: components["schemas"]["ConnectionName"];
             /** Its tenant. */
             tenant: components["schemas"]["TenantName"];
         };
@@ -183,6 +197,8 @@ export interface components {
             origin?: string | null;
             /** Where the browser goes afterwards: one of the app's `return_urls`, optionally with a query. The host adds `status`, `error`, `tenant` and `app`. Without it, the host shows the result on a page of its own. */
             return_url?: string | null;
+            /** Whether the grant is for the account that the connection has or last had, which renews it, or for a new one. It counts only if the host cannot compare the two, as for an app without `account`. */
+            same_account?: boolean | null;
             /** Values for the variables in the app's URLs, such as `shop`. For a form, these fix some of the fields that are not secret. */
             variables?: {
                 [key: string]: string;
@@ -330,6 +346,8 @@ export interface components {
         RouteName: string;
         /** A job: what a start, a webhook, a schedule or a timer has caused. It keeps its ID when its flow continues as a new execution, and when it is replayed after a failure. */
         Run: {
+            /** ID of the connection that it belongs to, or null if it is the tenant's own. */
+            connection: components["schemas"]["ConnectionId"] | null;
             /** When it was started. */
             created_at: components["schemas"]["Timestamp"];
             /** Why it has failed, or why its flow will be tried again. */
@@ -398,6 +416,8 @@ export interface components {
             body_base64?: string | null;
             /** A text body. The content type defaults to `text/plain; charset=utf-8`. */
             body_text?: string | null;
+            /** Name or ID of the connection to send it with. Required if the tenant has several to the destination's app. */
+            connection?: string | null;
             /** Value of the `content-type` header. */
             content_type?: string | null;
             /**
@@ -438,7 +458,9 @@ export interface components {
         SendSignal: {
             /** Any JSON value, up to the pack's `limits.response_kib`. Defaults to null. */
             body?: unknown;
-            /** Makes retries safe: for each tenant, pack and name, only the first use of a key sends a signal. */
+            /** The name or ID of the connection that it comes from. It then reaches no run of another account at that app. */
+            connection?: string | null;
+            /** Makes retries safe: for each tenant, connection, pack and name, only the first use of a key sends a signal. */
             idempotency_key?: string | null;
             /** What it is about, such as the ID of an expense. At most 512 bytes, and empty by default. */
             key?: string;
@@ -469,9 +491,11 @@ export interface components {
         };
         /** Request body of `POST /api/v1/runs`. */
         StartRun: {
+            /** The name or ID of the connection that the run belongs to. For a flow, that may also be a disconnected or replaced one. By default, a flow's run is the tenant's, and a schedule with an `app` runs for the only connection. */
+            connection?: string | null;
             /** One of the `api.flows` in the pack's manifest. An operator of all tenants can start any of its `flows`. */
             flow: components["schemas"]["RouteName"];
-            /** Makes retries safe: for each tenant, pack and flow, only the first use of a key starts a run. */
+            /** Makes retries safe: for each tenant, connection, pack and flow, only the first use of a key starts a run. */
             idempotency_key?: string | null;
             /** Any JSON value, which the flow receives byte for byte as the body of its event. Defaults to null. */
             input?: unknown;
@@ -590,6 +614,8 @@ export interface components {
         Timestamp: string;
         /** What a run waits for. If it waits for several steps, this is a request that is held or failing, or else the first step. */
         Waiting: {
+            /** Only if it waits for a connection other than `default`: the name of that. */
+            connection?: components["schemas"]["ConnectionName"] | null;
             /** Only if the reason is `uncertain`: the first 100 steps that are held. */
             held?: components["schemas"]["HeldStep"][];
             /** Why it waits. */
@@ -623,7 +649,7 @@ export interface operations {
                 app?: components["schemas"]["CredentialName"];
                 /** Maximum number of items. A short or empty page is not necessarily the last. */
                 limit?: number;
-                /** Filter by status. */
+                /** Filter by status. Only `removed` lists the connections that have been disconnected or replaced. */
                 status?: components["schemas"]["ConnectionStatus"];
                 /** Filter by tenant. */
                 tenant?: components["schemas"]["TenantName"];
@@ -647,6 +673,8 @@ export interface operations {
     show_connection: {
         parameters: {
             query: {
+                /** Name or ID of the connection. Defaults to `default`. */
+                connection?: string;
                 /** The tenant of the connection. */
                 tenant: components["schemas"]["TenantName"];
             };
@@ -671,6 +699,8 @@ export interface operations {
     set_connection: {
         parameters: {
             query: {
+                /** Name or ID of the connection. Defaults to `default`. */
+                connection?: string;
                 /** The tenant of the connection. */
                 tenant: components["schemas"]["TenantName"];
             };
@@ -699,6 +729,10 @@ export interface operations {
     remove_connection: {
         parameters: {
             query: {
+                /** Name or ID of the connection. Defaults to `default`. */
+                connection?: string;
+                /** Also erase its records and state, and end its waiting work. It may have been disconnected or replaced already. */
+                erase?: boolean;
                 /** Cancel the connection's flows instead of waiting for them. */
                 force?: boolean;
                 /** The tenant of the connection. */
@@ -725,6 +759,8 @@ export interface operations {
     create_connection_link: {
         parameters: {
             query: {
+                /** Name or ID of the connection. Defaults to `default`. */
+                connection?: string;
                 /** The tenant of the connection. */
                 tenant: components["schemas"]["TenantName"];
             };
@@ -783,6 +819,8 @@ export interface operations {
                 active_since?: components["schemas"]["Timestamp"];
                 /** Pagination cursor: the `next` value of the previous page. */
                 after?: string;
+                /** Filter by the ID of a connection, such as `gmail.2`. Requires `tenant`. */
+                connection?: components["schemas"]["ConnectionId"];
                 /** Filter by the class of the most recent failure of the latest execution. */
                 failure?: components["schemas"]["FailureClass"];
                 /** Filter by the flow, schedule or route with which the run began. */

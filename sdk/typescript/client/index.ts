@@ -48,6 +48,12 @@ export interface ForebayOptions extends TransportOptions {
   notificationSecret?: string | string[];
 }
 
+/** The options of the calls about one connection. */
+export interface ConnectionOptions extends CallOptions {
+  /** Its name or ID. Defaults to `default`. */
+  connection?: string;
+}
+
 /** The options of the calls that take a run's ID. */
 export interface RunOptions extends CallOptions {
   /** Treats a run of any other tenant as `not_found`. Pass this whenever the ID comes from a customer. */
@@ -112,7 +118,7 @@ class Tenants {
 
 /**
  * The connections of tenants to apps. An *app* defines how customers connect to one provider, by OAuth2 or with a key,
- * and a *connection* holds one tenant's tokens or key for it.
+ * and a *connection* is one account there. A tenant can have several to one app, each with a name.
  */
 class Connections {
   readonly #transport: Transport;
@@ -122,24 +128,35 @@ class Connections {
     this.#transport = transport;
   }
 
-  /** Yields all connections of a tenant. */
-  list(tenant: string, { signal }: CallOptions = {}): AsyncGenerator<Connection, void> {
-    const query = inTenant(tenant);
+  /** Yields the connections of a tenant. Only the status `removed` yields the disconnected and replaced ones. */
+  list(
+    tenant: string,
+    { app, status, signal }: CallOptions & { app?: string; status?: Connection["status"] } = {},
+  ): AsyncGenerator<Connection, void> {
+    const query = { ...inTenant(tenant), app, status };
     return items((page) => this.#transport.call("list_connections", { query: { ...query, ...page }, signal }));
   }
 
-  /** Returns a connection, or `null` if the tenant has none to this app. */
-  async get(tenant: string, app: string, { signal }: CallOptions = {}): Promise<Connection | null> {
-    return unlessMissing(this.#transport.call("show_connection", { path: { app }, query: inTenant(tenant), signal }));
+  /** Returns a connection, or `null` if the tenant has no such one. Only its ID finds one that has been removed. */
+  async get(tenant: string, app: string, { connection, signal }: ConnectionOptions = {}): Promise<Connection | null> {
+    const query = { ...inTenant(tenant), connection };
+    return unlessMissing(this.#transport.call("show_connection", { path: { app }, query, signal }));
   }
 
   /** Returns a single-use link at which the customer connects to an app. It needs a `return_url` or an `origin`. */
-  async link(tenant: string, app: string, body: LinkRequest, { signal }: CallOptions = {}): Promise<Link> {
-    return this.#transport.call("create_connection_link", { path: { app }, query: inTenant(tenant), body, signal });
+  async link(
+    tenant: string,
+    app: string,
+    body: LinkRequest,
+    { connection, signal }: ConnectionOptions = {},
+  ): Promise<Link> {
+    const query = { ...inTenant(tenant), connection };
+    return this.#transport.call("create_connection_link", { path: { app }, query, body, signal });
   }
 
   /**
-   * Connects a tenant with what the customer has entered for the fields of the app's form, such as an API key.
+   * Connects a tenant with what the customer has entered for the fields of the app's form, such as an API key. If
+   * the app cannot name accounts, `sameAccount` says whether that renews the connection.
    *
    * @throws {ApiError} With the code `unprocessable` if the provider rejects the key.
    */
@@ -147,14 +164,24 @@ class Connections {
     tenant: string,
     app: string,
     fields: Record<string, string>,
-    { signal }: CallOptions = {},
+    { connection, sameAccount, signal }: ConnectionOptions & { sameAccount?: boolean } = {},
   ): Promise<Connection> {
-    return this.#transport.call("set_connection", { path: { app }, query: inTenant(tenant), body: { fields }, signal });
+    const query = { ...inTenant(tenant), connection };
+    const body = { fields, same_account: sameAccount };
+    return this.#transport.call("set_connection", { path: { app }, query, body, signal });
   }
 
-  /** Disconnects a tenant from an app, unless it is not connected. */
-  async delete(tenant: string, app: string, { signal }: CallOptions = {}): Promise<void> {
-    await unlessMissing(this.#transport.call("remove_connection", { path: { app }, query: inTenant(tenant), signal }));
+  /**
+   * Disconnects a tenant from an app, unless it is not connected. With `erase`, which needs the role `operate` too, the
+   * connection's records and state are erased, and its waiting work ends.
+   */
+  async delete(
+    tenant: string,
+    app: string,
+    { connection, erase, signal }: ConnectionOptions & { erase?: boolean } = {},
+  ): Promise<void> {
+    const query = { ...inTenant(tenant), connection, erase };
+    await unlessMissing(this.#transport.call("remove_connection", { path: { app }, query, signal }));
   }
 }
 

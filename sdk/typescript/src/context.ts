@@ -8,13 +8,13 @@
 // that takes over after `continueAs`. A *signal* is an event that starts no flow, but ends a wait.
 
 import { ambient } from "./ambient.js";
-import type { Child, Outcome } from "./contract.js";
-import { Destination } from "./destination.js";
+import type { Outcome, Step } from "./contract.js";
+import { Destination, type DestinationOptions } from "./destination.js";
 import { type Due, checkDue } from "./duration.js";
 import { Failure } from "./failure.js";
 import { type Content, Payload, toPayload } from "./http.js";
 import type { Records } from "./records.js";
-import { type Steps, responseOf } from "./steps.js";
+import { type Steps, responseOf, scopeOf } from "./steps.js";
 import { type Key, decode, decodeJson, encodeJson, toKey, toText } from "./text.js";
 
 /** The cause of a flow. `start` means that the API or another run has started it. */
@@ -67,6 +67,8 @@ export interface Callback {
 export interface ChildOptions {
   /** Orders the child with the other runs of this source, whose state it shares. */
   sourceKey?: Key;
+  /** The name or ID of the tenant's connection that the child belongs to, instead of the run's own. */
+  connection?: string | null;
 }
 
 /** The answer to the request that caused a run. */
@@ -138,14 +140,28 @@ export class Context<State = unknown> {
     this.#steps = steps;
   }
 
-  /** Returns a client for one of the `destinations` in `pack.toml`. */
-  destination(name: string): Destination {
-    return new Destination(typeof name === "string" ? name : String(name), this.#steps);
+  /** The ID of the connection that the run belongs to, such as `gmail.2`, or `null` for a run of the tenant. */
+  get connection(): string | null {
+    return this.#steps.host.connection();
   }
 
-  /** The key-value store of the tenant and pack. The build includes its class only if the pack mentions `records`. */
+  /** Returns a client for one of the `destinations` in `pack.toml`. */
+  destination(name: string, options?: DestinationOptions): Destination {
+    const scope = options === undefined ? undefined : scopeOf(options?.connection);
+    return new Destination(typeof name === "string" ? name : String(name), this.#steps, scope);
+  }
+
+  /**
+   * The pack's key-value store for the run's connection, or else its tenant. The build includes its class only if the
+   * pack mentions it.
+   */
   get records(): Records {
     return new ambient.Records(this.#steps);
+  }
+
+  /** The tenant's own records, through which the runs of all its connections can share data. */
+  get tenantRecords(): Records {
+    return new ambient.Records(this.#steps, { tag: "tenant" });
   }
 
   /** Waits for a number of milliseconds or until a time. The run survives restarts, and holds no memory for long. */
@@ -182,12 +198,12 @@ export class Context<State = unknown> {
 
   /** Starts one of the pack's `flows` with a JSON input, and returns the ID of its run without waiting for it. */
   start(flow: string, input?: unknown, options?: ChildOptions): Promise<string> {
-    return this.#steps.start({ tag: "start", val: toChild(flow, input, options) }, readRunId, flow);
+    return this.#steps.start(toChild("start", flow, input, options), readRunId, flow);
   }
 
   /** Starts one of the pack's `flows` with a JSON input, and waits for its result. `T` is not checked. */
   call<T = unknown>(flow: string, input?: unknown, options?: ChildOptions): Promise<T> {
-    return this.#steps.startDetached({ tag: "call", val: toChild(flow, input, options) }, readResult<T>, flow);
+    return this.#steps.startDetached(toChild("call", flow, input, options), readResult<T>, flow);
   }
 
   /**
@@ -343,9 +359,10 @@ export class Context<State = unknown> {
   }
 }
 
-function toChild(flow: string, input: unknown, options: ChildOptions | undefined): Child {
+function toChild(tag: "start" | "call", flow: string, input: unknown, options: ChildOptions | undefined): Step {
   const sourceKey = options?.sourceKey === undefined ? null : toKey(options.sourceKey);
-  return { flow: toText(flow), input: encodeJson(input, "input"), sourceKey };
+  const val = { flow: toText(flow), input: encodeJson(input, "input"), sourceKey };
+  return { tag, val, scope: scopeOf(options?.connection) };
 }
 
 function readNothing(outcome: Outcome, handle: number, label: string): void {

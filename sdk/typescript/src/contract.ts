@@ -70,7 +70,13 @@ export interface HostRange {
   limit: number;
 }
 
-export type Step =
+/** Whom a step is for, if not the run's own connection. */
+export type Scope = { tag: "tenant" } | { tag: "connection"; val: string };
+
+/** With a `scope`, which is no part of the WIT's type, a step is passed to `startIn`. */
+export type Step = BareStep & { scope?: Scope };
+
+type BareStep =
   | { tag: "request"; val: HostRequest }
   | { tag: "sleep"; val: HostDue }
   | { tag: "wait"; val: [Address, HostDue | null] }
@@ -103,6 +109,8 @@ export interface Completion {
 /** The host's `steps` interface, without `next`, which whoever drives the flow calls. */
 export interface StepHost {
   start(step: Step): number;
+  startIn(step: Step, scope: Scope): number;
+  connection(): string | null;
   /** Gives up a step that has not completed. */
   withdraw(handle: number): void;
   /** Sets whether the steps that start from now on are carried out even if the run is cancelled. */

@@ -5,7 +5,7 @@
 // The host commits a write together with a *receipt*, a row by which it recognizes a repeated call.
 
 import { ambient } from "./ambient.js";
-import type { HostResponse, Outcome } from "./contract.js";
+import type { HostResponse, Outcome, Scope } from "./contract.js";
 import { Failure, STEP, StepError, latestRequest } from "./failure.js";
 import { type DeliveryOptions, Payload, type RequestOptions } from "./http.js";
 import { IDEMPOTENT, REDIRECT_STATUSES, toHostOptions, toRequest } from "./http.js";
@@ -13,6 +13,12 @@ import { type Part, copyBytes, partsOf, readParts } from "./parts.js";
 import type { Response } from "./payload.js";
 import type { Steps } from "./steps.js";
 import { decodeLatin1, encodeJson } from "./text.js";
+
+/** The options of `ctx.destination`. */
+export interface DestinationOptions {
+  /** The name or ID of the tenant's connection to send with, instead of the run's own. */
+  connection?: string | null;
+}
 
 /** The options of a step. */
 export interface StepOptions extends RequestOptions, DeliveryOptions {
@@ -62,11 +68,13 @@ export interface Refusal {
 export class Destination {
   readonly #name: string;
   readonly #steps: Steps;
+  readonly #scope: Scope | undefined;
 
   /** @internal */
-  constructor(name: string, steps: Steps) {
+  constructor(name: string, steps: Steps, scope?: Scope) {
     this.#name = name;
     this.#steps = steps;
+    this.#scope = scope;
   }
 
   /** Sends a request. */
@@ -88,7 +96,8 @@ export class Destination {
       const val = { destination, request, options: toHostOptions(options, isManual, attachments) };
       const sent: Sent = { method, destination };
       if (allow || isManual) sent.allow = isManual ? [...REDIRECT_STATUSES, ...(allow ?? [])] : allow;
-      return this.#steps.start({ tag: "request", val }, read, sent, signal);
+      const scope = this.#scope;
+      return this.#steps.start(scope ? { tag: "request", val, scope } : { tag: "request", val }, read, sent, signal);
     } catch (error) {
       return Promise.reject(error);
     }

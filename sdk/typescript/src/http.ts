@@ -120,7 +120,7 @@ export interface DeliveryOptions {
   store?: boolean;
   /**
    * Marks the request that subscribes to a provider's webhooks, for a route that has `registered = true`. Such a route
-   * verifies webhooks with a secret for each tenant, which the flow never sees. The host puts it in place of the
+   * verifies webhooks with a secret per connection, which the flow never sees. The host puts it in place of the
    * one `ROUTE_SECRET` in the request. If the provider chooses the secret instead, give a JSON `pointer` to it in the
    * response, from which the host then removes it.
    */

@@ -15,7 +15,7 @@ export { connector } from "./connector.js";
 export type { Connector, Flow, ReadRequest } from "./connector.js";
 export type { Context, Event, Message, MessageOptions, Output, Trigger } from "./context.js";
 export type { Callback, ChildOptions, RespondOptions, Signal, WaitOptions } from "./context.js";
-export type { Destination, Refusal, Rows, StatementOptions, StepOptions } from "./destination.js";
+export type { Destination, DestinationOptions, Refusal, Rows, StatementOptions, StepOptions } from "./destination.js";
 export { days, hours, minutes, seconds } from "./duration.js";
 export type { Due } from "./duration.js";
 export { Failure, StepError, isCancelled } from "./failure.js";

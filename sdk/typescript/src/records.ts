@@ -1,4 +1,4 @@
-// `ctx.records`, the key-value store that all runs of one tenant and pack share.
+// `ctx.records` and `ctx.tenantRecords`, a pack's key-value store for each tenant and connection.
 //
 // Each call is a *step*, which the host carries out once and records. It answers with JSON in the body of the step's
 // response. The build includes this code only if the pack mentions `records`.
@@ -7,7 +7,7 @@
 // the provider lists. Each write marks its record, even if the value is unchanged, and `sweep` deletes the unmarked
 // rest. It counts them first, because a *mass deletion* needs a confirmation.
 
-import type { HostRange, HostWrite, Step } from "./contract.js";
+import type { HostRange, HostResponse, HostWrite, Scope, Step } from "./contract.js";
 import { Failure, StepError } from "./failure.js";
 import { type Steps, responseOf } from "./steps.js";
 import { type Key, codec, decodeJson, encodeJson, toKey } from "./text.js";
@@ -62,15 +62,17 @@ export interface RecordPage<T = unknown> {
 }
 
 /**
- * JSON values by key, which all runs of the tenant and pack share. Each call is a step, so a write takes effect at once
- * and exactly once. A key has 1 to 512 bytes, and a value at most 256 KiB. `T` is not checked.
+ * JSON values by key, which the pack's runs for one connection or tenant share. Each call is a step, so a write takes
+ * effect at once and exactly once. A key has 1 to 512 bytes, and a value at most 256 KiB. `T` is not checked.
  */
 export class Records {
   readonly #steps: Steps;
+  readonly #scope: Scope | undefined;
 
   /** @internal */
-  constructor(steps: Steps) {
+  constructor(steps: Steps, scope?: Scope) {
     this.#steps = steps;
+    this.#scope = scope;
   }
 
   /** Returns a record, or `undefined` if it does not exist. */
@@ -119,7 +121,7 @@ export class Records {
     if (val.length === 0) return 0;
     if (val.length > CALL_RECORDS_MAX) throw Failure.reject(`write at most ${CALL_RECORDS_MAX} records at once`);
     if (new Set(val.map(({ key }) => key)).size < val.length) throw Failure.reject("a write has the same key twice");
-    const { body } = await this.#steps.start({ tag: "write-records", val }, responseOf, "write of records");
+    const { body } = await this.#start({ tag: "write-records", val }, "write of records");
     const { version, conflicts } = decodeJson<{ version: number; conflicts?: string[] }>(body, "response");
     if (!conflicts) return version;
     const reason = `a write of records failed: ${conflicts.length} of them had another version than required`;
@@ -131,7 +133,7 @@ export class Records {
    * that the provider has, and then `sweep`.
    */
   async beginRound(): Promise<number> {
-    const { body } = await this.#steps.start({ tag: "begin-round" }, responseOf, "beginning of a round");
+    const { body } = await this.#start({ tag: "begin-round" }, "beginning of a round");
     return decodeJson<{ round: number }>(body, "response").round;
   }
 
@@ -186,15 +188,20 @@ export class Records {
     do {
       const range: HostRange = { prefix: prefix && toRecordKey(prefix), after, limit };
       const step: Step = { tag: "delete-records", val: [range, round] };
-      const { body } = await this.#steps.start(step, responseOf, "deletion of records");
+      const { body } = await this.#start(step, "deletion of records");
       const page: Page & { next?: string } = decodeJson(body, "response");
       visit(page);
       after = page.next ?? null;
     } while (after !== null);
   }
 
+  #start(step: Step, label: string): Promise<HostResponse> {
+    if (this.#scope) step.scope = this.#scope;
+    return this.#steps.start(step, responseOf, label);
+  }
+
   async #read<T>(step: Step): Promise<RecordPage<T>> {
-    return decodeJson((await this.#steps.start(step, responseOf, "read of records")).body, "response");
+    return decodeJson((await this.#start(step, "read of records")).body, "response");
   }
 }
 

@@ -16,7 +16,7 @@
 // the run ends without waiting. Otherwise its new steps are held back until the skipped time has really passed, which
 // is measured by an *alarm*: a sleep step that the flow's own code did not start.
 
-import type { Completion, HostDue, HostErrorKind, HostResponse, Outcome, Step, StepHost } from "./contract.js";
+import type { Completion, HostDue, HostErrorKind, HostResponse, Outcome, Scope, Step, StepHost } from "./contract.js";
 import { Dependents, inspector } from "./dependents.js";
 import { type Due, checkDue, minutes, toHostDue } from "./duration.js";
 import { Failure, StepError, findCancellation, unwrapFailure } from "./failure.js";
@@ -135,6 +135,17 @@ function withoutStack(error: unknown): unknown {
 export function responseOf(outcome: Outcome, handle: number, label: string): HostResponse {
   if (outcome.tag === "response") return outcome.val;
   throw new StepError(outcome.val.kind, `step ${handle} (${label}) failed: ${outcome.val.message}`);
+}
+
+/**
+ * Returns the scope for the option `connection`. `null` is what `ctx.connection` has if the run belongs to none.
+ *
+ * @internal
+ */
+export function scopeOf(connection: unknown): Scope | undefined {
+  if (connection == null) return undefined;
+  if (typeof connection !== "string") throw Failure.reject("`connection` must be the name or the ID of a connection");
+  return { tag: "connection", val: connection };
 }
 
 /**
@@ -531,7 +542,8 @@ export class Steps {
     }
     // The host applies its setting to all later steps, so it is told only of changes.
     if (promise[SHIELDED] !== this.#hostShield) this.host.shield(!!(this.#hostShield = promise[SHIELDED]));
-    this.#inFlight[(promise[HANDLE] = this.host.start(step))] = promise;
+    const handle = step.scope ? this.host.startIn(step, step.scope) : this.host.start(step);
+    this.#inFlight[(promise[HANDLE] = handle)] = promise;
     this.inFlightCount++;
   }
 

@@ -17,6 +17,8 @@
 // The records' *change feed* is the API through which an application follows changes to them. It omits identical
 // writes, so a round that finds nothing new takes care to leave the entries' bytes as they are.
 //
+// The host recognizes a sync's statements by the steps on entries around them (host/wasm/src/syncs.rs).
+//
 // sync.ts calls this. See docs/design/sync.md.
 
 import type { Context } from "./context.js";

@@ -25,6 +25,8 @@ const REPEATED_PAGES_MAX = 10;
 const EMPTY_PAGES_MAX = 1_000;
 /** For how long rounds revisit a deletion. After that, only webhooks look it up. */
 const DELETION_LIFETIME_MS = 7 * 86_400_000;
+/** Begins the dedup keys of the flows that connect and disconnect, which cannot continue as new executions. */
+const CONNECTION_KEY_PREFIX = "forebay:connection:";
 const REPORTED_RECORDS_MAX = 100;
 /** If this many records are skipped and none is saved, the round fails, because the pack is probably at fault. */
 const SUSPECT_SKIPS_MIN = 10;
@@ -123,6 +125,13 @@ export interface Sync<T> {
    * A webhook with a higher `version` brings the row back. Without one, only a later round does.
    */
   delete(ctx: Context, key: Key, version?: SyncVersion): Promise<SkippedRecord | undefined>;
+  /**
+   * Deletes the rows and the records of the run's connection.
+   *
+   * Return this from one of the pack's `flows`, which then continues as itself for each page. A flow that cannot, such
+   * as `on_disconnect`, can await it for all pages at once, or else `call` such a flow.
+   */
+  clear(ctx: Context): Promise<void>;
 }
 
 /** One listing of all pages. */
@@ -193,7 +202,31 @@ export function sync<T, Row extends object = object, Cursor = unknown>(
       if (key) await table.apply([{ key, kind: "deleted", version: toVersion(version), at: ctx.event.receivedAt }]);
       return noteSkipped(ctx, table.skipped);
     },
+    clear: (ctx) => clear(ctx, definition),
   };
+}
+
+/** Each page of rows leaves the table before its records do, so a run that fails can simply be started again. */
+async function clear<T, Row extends object>(ctx: Context, definition: SyncDefinition<T, Row, any>): Promise<void> {
+  const { event, records } = ctx;
+  const { rows, seen, gone } = new Table(ctx, definition);
+  const entries = `sync:${definition.name}/`;
+  // No such record exists. Reading it tells the host what the statements that follow are for.
+  await records.get(`${entries}clear`);
+  const canContinue = event.trigger === "start" && !event.dedupKey.startsWith(CONNECTION_KEY_PREFIX);
+  // A run that has recorded a deletion may have failed before it reached the table.
+  for (const prefix of [rows, gone]) {
+    for (;;) {
+      const page = await records.list({ prefix, limit: BATCH_KEYS_MAX });
+      const keys = page.records.map(({ key }) => key.slice(prefix.length));
+      if (keys.length > 0) await definition.delete(ctx, [...keys]);
+      const recordKeys = keys.flatMap((key) => [rows + key, seen + key, gone + key]);
+      await records.write(recordKeys.map((key) => ({ key, delete: true })));
+      if (page.next === undefined) break;
+      if (canContinue) return ctx.continueAs(event.route, event.body.length > 0 ? event.json() : null);
+    }
+  }
+  await records.deletePrefix(entries);
 }
 
 function readInput({ event }: Context): { sync?: Position; confirm_deletions?: unknown } {

@@ -11,6 +11,8 @@ import { decodeJson, encode } from "./text.js";
 /** An attempt of a request, or a batch read. `to` is its destination or reader. */
 export type TestRequest = HttpRequest & {
   to: string;
+  /** The ID of the connection that it was sent with, if its destination has an app. */
+  connection?: string;
   /** The whole URL, unless only the operator knows that of the destination. `path` is relative to the latter. */
   url?: string;
   /** Whether the flow has aborted the request after this attempt began, and before another one did. */
@@ -49,6 +51,7 @@ export interface Report {
     id: string;
     route: string;
     source_key: string | null;
+    connection: string | null;
     is_timer: boolean;
     status: RunStatus;
     output: WireOutput | null;
@@ -60,11 +63,19 @@ export interface Report {
     progress: Base64 | null;
     log: [string, string][];
   }[];
-  requests: (WireContent & { to: string; method: string; path: string; url: string | null; is_aborted: boolean })[];
+  requests: (WireContent & {
+    to: string;
+    connection: string | null;
+    method: string;
+    path: string;
+    url: string | null;
+    is_aborted: boolean;
+  })[];
   signals: { name: string; key: string }[];
   unused_responses: number;
   callbacks: string[];
   records: [string, Base64][];
+  connection_records: Record<string, [string, Base64][] | undefined>;
   states: [string, Base64][];
 }
 
@@ -91,8 +102,9 @@ export function readPayload({ headers = [], body = "" }: WireContent): Payload {
 
 /** @internal */
 export function readRequest(sent: Report["requests"][number]): TestRequest {
-  const { to, method, path, url } = sent;
-  return Object.assign(readPayload(sent), { to, method, path, url: url ?? undefined, isAborted: sent.is_aborted });
+  const { to, connection, method, path, url } = sent;
+  const request = { to, method, path, url: url ?? undefined, isAborted: sent.is_aborted };
+  return Object.assign(readPayload(sent), request, connection ? { connection } : {});
 }
 
 const readDue = ({ after, at }: WireDue): Due | undefined => (at === undefined ? after : new Date(at));

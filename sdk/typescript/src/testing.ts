@@ -25,12 +25,15 @@ const START = 1_700_000_000_000;
 /** A body and headers, and the time until they arrive on the simulated clock. */
 export type Delayed = Content & { delayMs?: number };
 
+/** An event, and the name or ID of the connection that its run belongs to. */
+export type TestEvent = Event & { connection?: string };
+
 /**
  * Creates a webhook. Set `route` if the pack has several. For one of its `flows` or schedules, also set `trigger`.
  *
  * A {@link TestHost} assigns the IDs and times itself, and the route extracts the keys and chooses the headers to keep.
  */
-export function event(content: Content, fields: Partial<Omit<Event, keyof Payload>> = {}): Event {
+export function event(content: Content, fields: Partial<Omit<TestEvent, keyof Payload>> = {}): TestEvent {
   const payload = toPayload(content);
   return Object.assign(payload, {
     id: "evt_0000000000007000800000000000000a",
@@ -114,9 +117,14 @@ export class TestHost<State = unknown> {
     return this.report().signals;
   }
 
-  /** The values of all records, by key. */
+  /** The values of the records of the tenant and its connections named `default`, by key. */
   get records(): Map<string, unknown> {
     return new Map(this.report().records.map(([key, value]) => [key, readJson(value)]));
+  }
+
+  /** Returns the values of the records of the connection with this ID, by key. */
+  recordsOf(id: string): Map<string, unknown> {
+    return new Map(this.report().connection_records[id]?.map(([key, value]) => [key, readJson(value)]));
   }
 
   /** The number of responses that are left. Unlike in a fixture, they are no error. */
@@ -129,9 +137,20 @@ export class TestHost<State = unknown> {
     return this.report().now - START;
   }
 
-  /** Creates or replaces a record. */
-  putRecord(key: Key, value: unknown): this {
-    this.#commands.push({ record: { key: toKey(key), json: decode(encodeJson(value, "record")) } });
+  /**
+   * Gives the tenant these connections to `app`, with the IDs `APP.1`, `APP.2` and so on.
+   *
+   * Otherwise it has one named `default` to each app in `pack.toml`. A destination uses the app of its own name.
+   */
+  connections(app: string, names: string[]): this {
+    this.#commands.push({ connections: { app, names } });
+    return this;
+  }
+
+  /** Creates or replaces a record of the tenant, or of a connection. */
+  putRecord(key: Key, value: unknown, options: { connection?: string } = {}): this {
+    const json = decode(encodeJson(value, "record"));
+    this.#commands.push({ record: { key: toKey(key), json, connection: options.connection } });
     return this;
   }
 
@@ -173,7 +192,7 @@ export class TestHost<State = unknown> {
    * its events and returns the last output. Rejects with a {@link RunFailure} if one of these runs or a timer
    * fails, or with an error if the flow is stuck.
    */
-  async flow(event: Event): Promise<Output> {
+  async flow(event: TestEvent): Promise<Output> {
     let output: Output = { ignored: true, messages: [], timers: new Map() };
     for (const run of this.#admit(event)) output = await run.finish();
     this.#takeTimers((run) => run.status === "failed");
@@ -181,7 +200,7 @@ export class TestHost<State = unknown> {
   }
 
   /** Runs a flow as far as it gets without advancing the clock. */
-  async begin(event: Event): Promise<TestRun> {
+  async begin(event: TestEvent): Promise<TestRun> {
     const [run] = this.#admit(event);
     if (!run) throw new Error("the event has started no run: use `flow` for a route that sends signals");
     return run;
@@ -214,11 +233,11 @@ export class TestHost<State = unknown> {
   }
 
   /** Delivers an event, and returns the runs that it creates: several for a batched webhook, and none for a signal. */
-  #admit(event: Event): TestRun[] {
+  #admit(event: TestEvent): TestRun[] {
     const { trigger, route, sourceKey: source } = event;
     if (trigger === "timer") throw new Error("to run a timer, have a flow set it and call `advance`");
-    const content = { source, query: event.header("forebay-query"), ...describe(event) };
-    if (trigger === "schedule") this.#play({ schedule: route });
+    const content = { source, connection: event.connection, query: event.header("forebay-query"), ...describe(event) };
+    if (trigger === "schedule") this.#play({ schedule: route, connection: event.connection });
     else this.#play(trigger === "start" ? { flow: route, ...content } : { route: route || undefined, ...content });
     const { runs, submitted } = this.report();
     for (const index of submitted) this.#sourceKey = runs[index].source_key;
@@ -259,6 +278,11 @@ export class TestRun {
   /** The route of its event, or the name of its schedule or flow. */
   get route(): string {
     return this.#run.route;
+  }
+
+  /** The ID of the connection that it belongs to, if any. */
+  get connection(): string | null {
+    return this.#run.connection;
   }
 
   get status(): RunStatus {

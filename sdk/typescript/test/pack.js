@@ -1,4 +1,5 @@
 import "./flows/cancellation.js";
+import "./flows/connections.js";
 import "./flows/content.js";
 import "./flows/ending.js";
 import "./flows/fetch.js";

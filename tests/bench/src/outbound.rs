@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use bytes::Bytes;
+use forebay_core::model::connection::ConnectionNumber;
 use forebay_core::model::destination::{DEFAULT_DELIVERY_POLICY, Destination, Destinations, LaneLimits};
 use forebay_core::model::ids::{HostId, MessageId};
 use forebay_core::model::message::NewMessage;
@@ -122,6 +123,7 @@ pub(super) fn message(destination: &DestinationName, due_at: Timestamp, body: &B
     NewMessage {
         id: MessageId::new(due_at, env.id_entropy()),
         destination: destination.clone(),
+        connection: ConnectionNumber::FIRST,
         body: body.clone(),
         content_type: "application/json".to_owned(),
         headers: Vec::new(),

@@ -173,7 +173,7 @@ impl Queue {
             coalescing: Coalescing::None,
             reused_key: ReusedKey::NewEvent,
             kind: forebay_store::WebhookKind::Provider,
-            app: None,
+            owner: None,
             events,
             trace: None,
         }

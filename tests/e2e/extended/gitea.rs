@@ -33,10 +33,11 @@ use crate::support::{paths, wait};
 
 const USER: &str = "tester";
 const OTHER_USER: &str = "other";
+const THIRD_USER: &str = "third";
 const REPO: &str = "repos/tester/demo";
 const PASSWORD: &str = "only-for-this-test";
 
-/// A temporary Gitea server with two users.
+/// A temporary Gitea server with three users.
 struct Gitea {
     address: SocketAddr,
     _process: Child,
@@ -72,7 +73,7 @@ impl Gitea {
             let options = "--must-change-password=false";
             format!("admin user create --username {user} --password {PASSWORD} --email {user}@example.com {options}")
         };
-        for arguments in ["migrate".to_owned(), create_user(USER), create_user(OTHER_USER)] {
+        for arguments in ["migrate".to_owned(), create_user(USER), create_user(OTHER_USER), create_user(THIRD_USER)] {
             let output = command(&arguments).output().await?;
             ensure!(output.status.success(), "gitea {arguments}: {output:?}");
         }

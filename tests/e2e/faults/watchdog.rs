@@ -80,7 +80,7 @@ async fn unrecorded_ticks_and_unreclaimed_leases_are_overdue() -> anyhow::Result
     host.deliver(&signed("abandoned", "push", push_body(1, 2_000))).await?;
     // The counters still call the run ready.
     execute(&host, "UPDATE work_item SET state = 3, sort_key = 1, lease_token = id WHERE pack = 'github'").await?;
-    let refuse = "CREATE TRIGGER refuse BEFORE UPDATE ON schedule_tick BEGIN SELECT RAISE(ABORT, 'refused'); END";
+    let refuse = "CREATE TRIGGER refuse BEFORE UPDATE ON schedule_cursor BEGIN SELECT RAISE(ABORT, 'refused'); END";
     execute(&host, refuse).await?;
     host.admin().wait_for_metric(r#"forebay_overdue_seconds{stage="leases"}"#, 2.0).await?;
     host.admin().wait_for_metric(r#"forebay_overdue_seconds{stage="schedules"}"#, 2.0).await

@@ -4,6 +4,8 @@
 //! `TestEnv` (in `flows.rs`) is a host with the `scripted` pack, and a fake API that records that pack's requests. The
 //! pack performs the operations (`ops`) that each event lists.
 
+mod origins;
+
 use http::Request;
 
 use super::*;
@@ -69,9 +71,14 @@ impl Host {
 
     /// Like [`Self::start`], with further tables in the manifest.
     async fn start_with(account: Value, tables: &str) -> anyhow::Result<Self> {
+        Self::start_with_retries(account, tables, API_SETTINGS).await
+    }
+
+    /// Like [`Self::start_with`], with `retries` in place of the [`API_SETTINGS`].
+    async fn start_with_retries(account: Value, tables: &str, retries: &str) -> anyhow::Result<Self> {
         let mut env = TestEnv::prepare(&format!("{MANIFEST}{tables}"), "").await?;
         let path = &env.harness.deployment.host.config;
-        let config = std::fs::read_to_string(path)?.replace(API_SETTINGS, &format!("{API_SETTINGS}\n{DESTINATION}"));
+        let config = std::fs::read_to_string(path)?.replace(API_SETTINGS, &format!("{retries}\n{DESTINATION}"));
         std::fs::write(path, config)?;
         env.start_hosts().await?;
         let form = json!({
@@ -95,6 +102,14 @@ impl Host {
         let response = self.enter(app, &format!("key-of-{account}"), json!({"id": account})).await?;
         ensure!(response.status == 200, "{response:?}");
         Ok(())
+    }
+
+    /// Connects `account` to `crm` under the name `work`.
+    async fn connect_work(&self, account: &str) -> anyhow::Result<()> {
+        let body = json!({"id": account}).to_string().into();
+        self.0.answer("/me", Reply::Custom { status: StatusCode::OK, headers: HeaderMap::new(), body });
+        let connection = json!({"fields": {"key": format!("key-of-{account}")}});
+        self.0.api("PUT", &format!("connections/crm?tenant={TENANT}&connection=work"), connection).await.map(drop)
     }
 
     async fn set_connect_flow(&self, ops: Value) -> anyhow::Result<()> {
@@ -229,6 +244,98 @@ async fn nothing_that_began_under_one_account_reaches_the_next() -> anyhow::Resu
     Ok(())
 }
 
+// APP-24
+#[tokio::test(flavor = "multi_thread")]
+async fn connections_are_found_by_name_or_id_until_they_are_erased() -> anyhow::Result<()> {
+    let host = Host::start("{/id}".into()).await?;
+    let env = &host.0;
+    let path = |query: &str| format!("connections/crm?tenant={TENANT}{query}");
+    let set = async |name: &str, account: &str| {
+        let body = json!({"id": account}).to_string().into();
+        env.answer("/me", Reply::Custom { status: StatusCode::OK, headers: HeaderMap::new(), body });
+        let file = env.harness.deployment.host.config.with_file_name("key");
+        std::fs::write(&file, format!("key-{name}"))?;
+        let target = format!("crm --tenant {TENANT} --connection {name}");
+        env.forebay(&format!("connection set {target} fields.key=@{}", file.display())).await
+    };
+    // Pages through the list one connection at a time.
+    let listed = async |filter: &str| {
+        let mut found = Vec::new();
+        let mut after = String::new();
+        loop {
+            let page =
+                env.api("GET", &format!("connections?tenant={TENANT}&limit=1{filter}{after}"), Value::Null).await?;
+            found.extend(page["items"].as_array().into_iter().flatten().map(|item| item["id"].clone()));
+            let Some(next) = page["next"].as_str() else { return anyhow::Ok(found) };
+            after = format!("&after={next}");
+        }
+    };
+    for (name, account) in [("home", "a"), ("shop", "b"), ("work", "c")] {
+        set(name, account).await?;
+    }
+    assert!(set("other", "a").await?.contains("home"), "a known account renews its connection");
+    assert_eq!(listed("").await?, ["crm.1", "crm.2", "crm.3"]);
+    assert_eq!(listed("&app=crm&account=b").await?, ["crm.2"]);
+    assert_eq!(env.api("GET", &path("&connection=crm.3"), Value::Null).await?["name"], "work");
+    for method in ["GET", "DELETE"] {
+        let missing = env.try_api(method, &path(""), Value::Null).await?;
+        assert!(
+            missing.status == 404 && String::from_utf8_lossy(&missing.body).contains("`home`, `shop`"),
+            "{missing:?}"
+        );
+    }
+
+    for name in ["shop", "work"] {
+        env.forebay(&format!("connection delete crm --tenant {TENANT} --connection {name}")).await?;
+    }
+    assert_eq!(env.try_api("GET", &path("&connection=shop"), Value::Null).await?.status, 404);
+    assert_eq!(env.api("GET", &path("&connection=crm.2"), Value::Null).await?["status"], "removed");
+    assert_eq!(listed("&status=removed").await?, ["crm.2", "crm.3"]);
+    env.forebay(&format!("connection delete crm --tenant {TENANT} --connection crm.2 --erase")).await?;
+    assert_eq!(listed("&status=removed").await?, ["crm.3"]);
+    assert_eq!(env.try_api("PUT", &path("&connection=crm.2"), json!({"fields": {"key": "k"}})).await?.status, 404);
+    set("crm.3", "c").await?;
+    assert_eq!(listed("").await?, ["crm.1", "crm.3"]);
+    Ok(())
+}
+
+// APP-24, APP-30
+#[apply(one_and_two_hosts)]
+#[tokio::test(flavor = "multi_thread")]
+async fn message_goes_through_its_connection_while_another_is_throttled() -> anyhow::Result<()> {
+    let host = Host::start_with_retries("{/id}".into(), "", "retry_max_ms = 3_600_000").await?;
+    let env = &host.0;
+    host.connect("crm", "a").await?;
+    host.connect_work("b").await?;
+    let send = async |connection: Value| {
+        let message = json!({"destination": "api", "body": {}, "connection": connection});
+        env.try_api("POST", &format!("messages?tenant={TENANT}"), message).await
+    };
+    for (connection, expected) in
+        [(Value::Null, "several connections"), ("home".into(), "home"), ("chat.1".into(), "chat.1")]
+    {
+        let refusal = send(connection).await?;
+        assert!(refusal.status == 422 && String::from_utf8_lossy(&refusal.body).contains(expected), "{refusal:?}");
+    }
+
+    let headers = HeaderMap::from_iter([(http::header::RETRY_AFTER, 3_600.into())]);
+    env.answer("/api", Reply::Custom { status: StatusCode::TOO_MANY_REQUESTS, headers, body: "".into() });
+    env.forebay(&format!("message send --tenant {TENANT} --to api --connection work --body 1")).await?;
+    let messages = async || env.harness.admin().messages().await;
+    let all = wait::until("it is throttled", messages, |all| all.iter().any(|one| one["state"] == "retrying")).await?;
+    let throttled =
+        env.api("GET", &format!("messages/{}?why=true", all[0]["id"].as_str().context("no ID")?), Value::Null).await?;
+    assert_eq!(throttled["connection"], 2);
+    assert_eq!(throttled["diagnosis"]["lane"], format!("{TENANT}/api@2"));
+
+    env.answer("/api", Reply::Custom { status: StatusCode::OK, headers: HeaderMap::new(), body: "".into() });
+    send("crm.2".into()).await?;
+    send("default".into()).await?;
+    wait::until("the other is sent", messages, |all| all.iter().any(|one| one["state"] == "published")).await?;
+    assert_eq!([host.paths_of("a").len(), host.paths_of("b").len()], [1, 1]);
+    Ok(())
+}
+
 // APP-26
 #[apply(one_and_two_hosts)]
 #[tokio::test(flavor = "multi_thread")]
@@ -242,6 +349,9 @@ async fn new_account_starts_afresh_and_leaves_the_old_records() -> anyhow::Resul
     env.run("own", json!(["increment", put_record("own")])).await?;
     host.switch_to("a").await?;
     assert_eq!(host.tick("poll", json!(["get_state", {"get_records": ["r/1"]}])).await?, ["1", "records r/1=1"]);
+    let feed = format!("records/changes?tenant={TENANT}&pack=scripted");
+    let page = env.api("GET", &feed, Value::Null).await?;
+    let feed = format!("{feed}&cursor={}", page["cursor"].as_str().context("no cursor")?);
     let writer = env.send("writer", json!([wait_for("late"), put_record("r/4")])).await?;
     let counter = env.send("own", json!([wait_for("late"), "increment"])).await?;
 
@@ -255,9 +365,25 @@ async fn new_account_starts_afresh_and_leaves_the_old_records() -> anyhow::Resul
     let list = json!({"list_records": {"prefix": "r/", "limit": 1}});
     let round = |ops: Value| json!({"round": {"prefix": "r/", "ops": ops}});
     let ops = json!(["increment", list, round(json!([create])), round(json!([]))]);
-    assert_eq!(host.tick("poll", ops).await?, ["1", "records", "next r/1", "written", "deleted 0", "deleted 1"]);
-    let kept = env.forebay(&format!("record show scripted --tenant {TENANT}")).await?;
-    assert_eq!(["r/1", "r/2", "r/3", "r/4"].map(|key| kept.contains(key)), [true, false, true, false], "{kept}");
+    assert_eq!(host.tick("poll", ops).await?, ["1", "records", "written", "deleted 0", "deleted 1"]);
+    let listed = async |options: &str| {
+        let table = env.forebay(&format!("record {options} scripted --tenant {TENANT}")).await?;
+        anyhow::Ok(["r/1", "r/2", "r/4", "own"].map(|key| table.contains(key)))
+    };
+    // The feed has the deletion of the new account's own `r/2`.
+    for command in ["show", "changes"] {
+        assert_eq!(listed(command).await?, [false, command == "changes", false, true]);
+        assert_eq!(listed(&format!("{command} --connection crm.1")).await?, [true, true, false, false]);
+    }
+    assert_eq!(env.try_api("GET", &feed, Value::Null).await?.json()?["error"]["code"], "cursor_expired");
+    env.forebay(&format!("record delete scripted r/2 --tenant {TENANT} --connection crm.1")).await?;
+    assert_eq!(listed("show --connection crm.1").await?, [true, false, false, false]);
+    // Both apps have a `default`.
+    for (selector, status) in [("default", 422), ("work", 404), ("crm.3", 404)] {
+        let path = format!("records?tenant={TENANT}&pack=scripted&connection={selector}");
+        let response = env.try_api("GET", &path, Value::Null).await?;
+        assert_eq!(response.status, status, "{response:?}");
+    }
 
     let others = json!(["get_state", {"get_records": ["chat", "own"]}]);
     assert_eq!(host.tick("digest", others.clone()).await?, ["1", "records chat=1 own=1"]);
@@ -275,9 +401,11 @@ async fn without_a_name_only_a_disconnect_changes_the_account() -> anyhow::Resul
         host.signal(key).await?;
         anyhow::Ok(env.results(event).await?.remove(1))
     };
-    let (before_first, before_second) = (begin("first").await?, begin("second").await?);
+    let before_first = begin("first").await?;
     host.connect("crm", "a").await?;
-    host.connect("crm", "b").await?;
+    let before_second = begin("second").await?;
+    let renewal = json!({"fields": {"key": "key-of-b"}, "same_account": true});
+    env.api("PUT", &format!("connections/crm?tenant={TENANT}"), renewal).await?;
     assert_eq!(result("first", &before_first).await?, "200 old");
     host.switch_to("b").await?;
     assert_eq!(result("second", &before_second).await?, "error refused");
@@ -345,15 +473,14 @@ async fn failed_connect_of_another_account_loses_no_records() -> anyhow::Result<
 
 // APP-23, APP-26
 #[tokio::test(flavor = "multi_thread")]
-async fn refused_grant_leaves_no_secret_on_a_route_of_the_present_account() -> anyhow::Result<()> {
-    let host = Host::start_with(Value::Null, CONNECT_FLOW).await?;
+async fn refused_grant_leaves_no_secret_on_a_route_of_the_next_account() -> anyhow::Result<()> {
+    let host = Host::start_with("{/id}".into(), CONNECT_FLOW).await?;
     let register = json!({"call": {"method": "POST", "path": "/hooks", "registers": "hook", "pointer": "/secret"}});
-    // The second grant is refused, because its connect flow names another account.
-    for account in ["a", "b"] {
+    for (account, ops) in [("b", json!([register, {"reject_unless": "never"}])), ("a", json!([register]))] {
         let body = json!({"secret": format!("the-long-secret-of-{account}")}).to_string().into();
         host.0.answer("/api/hooks", Reply::Custom { status: StatusCode::OK, headers: HeaderMap::new(), body });
-        host.set_connect_flow(json!([register, {"result": {"account": account}}])).await?;
-        host.enter("crm", &format!("key-of-{account}"), json!({})).await?;
+        host.set_connect_flow(ops).await?;
+        host.enter("crm", &format!("key-of-{account}"), json!({"id": account})).await?;
         host.settled().await?;
     }
     assert_eq!(host.paths_of("b"), ["/api/hooks"]);
@@ -427,7 +554,7 @@ async fn late_cleanup_of_a_disconnect_flow_leaves_the_next_connection_alone() ->
     let timer_run = env.finished(&event_of("unsubscribe").await?, 1).await?;
     host.signal("child").await?;
     let child = env.results(&event_of("child").await?).await?;
-    assert!(timer_run["failure"].to_string().contains("account_changed"), "{timer_run}, {child:?}");
+    assert_eq!(timer_run["status"], "ignored", "{timer_run}");
     assert_eq!(child[1], "error refused");
 
     fire(renewal).await?;
@@ -468,31 +595,28 @@ async fn run_of_a_timer_that_a_connection_has_replaced_does_not_set_it_again() -
 
 // APP-26
 #[tokio::test(flavor = "multi_thread")]
-async fn early_webhook_changes_state_only_if_its_grant_is_kept() -> anyhow::Result<()> {
+async fn early_webhook_changes_only_the_state_of_its_own_account() -> anyhow::Result<()> {
     let host = Host::start_with("{/id}".into(), CONNECT_FLOW).await?;
     let env = &host.0;
-    // Connects `account`, whose flow goes on with `last_ops` once an early webhook has tried to change the state.
+    // Connects `account`, whose flow goes on with `last_ops` once an early webhook has changed the state. Returns the
+    // webhook's results.
     let connect = async |account: &str, attempt: usize, last_ops: Vec<Value>| {
         host.set_connect_flow([vec![register_hook(), wait_for(account)], last_ops].concat().into()).await?;
         let deliver = async {
             env.await_requests("/api/hooks", attempt).await?;
-            let released = async || env.sum("forebay_executions_total", "released").await;
-            let before = released().await?;
             let event = host.deliver(&host.registered_secret()?, json!(["increment"])).await?;
-            wait::until("the webhook is postponed", released, |count| *count > before).await?;
-            host.signal(account).await.map(|()| event)
+            let results = env.results(&event).await?;
+            host.signal(account).await.map(|()| results)
         };
         let key = format!("key-of-{account}");
-        let (_, event) = tokio::try_join!(host.enter("crm", &key, json!({"id": account})), deliver)?;
-        host.settled().await.map(|_| event)
+        let (_, results) = tokio::try_join!(host.enter("crm", &key, json!({"id": account})), deliver)?;
+        host.settled().await.map(|_| results)
     };
-    let early = connect("account-a", 1, Vec::new()).await?;
-    assert_eq!(env.results(&early).await?, ["1"]);
+    assert_eq!(connect("account-a", 1, Vec::new()).await?, ["1"]);
     host.disconnect().await?;
     host.settled().await?;
 
-    let early = connect("account-b", 2, vec![json!({"reject_unless": "never"})]).await?;
-    assert_eq!(env.finished(&early, 0).await?["failure"]["class"], "account_changed");
+    assert_eq!(connect("account-b", 2, vec![json!({"reject_unless": "never"})]).await?, ["1"]);
 
     host.set_connect_flow(json!([register_hook()])).await?;
     host.connect("crm", "account-a").await?;
@@ -557,7 +681,6 @@ async fn registered_route_starts_afresh_and_is_not_blocked_by_old_runs() -> anyh
     let failing = host.deliver(&secret, json!([wait_for("old"), {"try": {"ops": [post("/old")]}}])).await?;
     host.switch_to("b").await?;
     let next = host.deliver(&register().await?, json!(["increment"])).await?;
-    host.signal("old").await?;
     let failure = env.finished(&failing, 0).await?["failure"].to_string();
     assert!(failure.contains("account_changed"), "{failure}");
     assert_eq!(env.results(&next).await?, ["1"]);
@@ -566,7 +689,7 @@ async fn registered_route_starts_afresh_and_is_not_blocked_by_old_runs() -> anyh
 
 // APP-24
 #[tokio::test(flavor = "multi_thread")]
-async fn other_site_needs_a_disconnect_while_a_route_is_registered() -> anyhow::Result<()> {
+async fn other_site_needs_a_disconnect() -> anyhow::Result<()> {
     let host = Host::start(Value::Null).await?;
     let env = &host.0;
     let form = json!({
@@ -576,14 +699,48 @@ async fn other_site_needs_a_disconnect_while_a_route_is_registered() -> anyhow::
     env.api("PUT", "credentials/crm?shared=true", form).await?;
     env.answer("/me", Reply::Custom { status: StatusCode::OK, headers: HeaderMap::new(), body: "{}".into() });
     let enter = async |site: &str| {
-        let connection = json!({"fields": {"key": "a-working-key", "site": site}});
+        let connection = json!({"fields": {"key": "a-working-key", "site": site}, "same_account": true});
         anyhow::Ok(env.try_api("PUT", &format!("connections/crm?tenant={TENANT}"), connection).await?.status.as_u16())
     };
-    assert_eq!([enter("a").await?, enter("b").await?], [200, 200]);
-    env.run("register", json!([register_hook()])).await?;
-    assert_eq!([enter("b").await?, enter("c").await?], [200, 409]);
+    assert_eq!([enter("b").await?, enter("b").await?, enter("c").await?], [200, 200, 409]);
     host.disconnect().await?;
     assert_eq!(enter("c").await?, 200);
+    Ok(())
+}
+
+// APP-26
+#[tokio::test(flavor = "multi_thread")]
+async fn two_accounts_with_equal_keys_and_timers_do_not_touch_each_other() -> anyhow::Result<()> {
+    let host = Host::start("{/id}".into()).await?;
+    let env = &host.0;
+    host.connect("crm", "a").await?;
+    host.connect_work("b").await?;
+    let ops = json!([post("/began"), wait_for("both"), timer("later", 3_600_000, &json!([post("/timer")]))]);
+    let mut runs = Vec::new();
+    for connection in ["default", "work"] {
+        let start = json!({
+            "pack": "scripted", "flow": "child", "input": {"ops": ops}, "connection": connection,
+            "source_key": "same", "idempotency_key": "same",
+        });
+        runs.push(env.api("POST", &format!("runs?tenant={TENANT}"), start).await?);
+    }
+    assert_eq!([&runs[0]["connection"], &runs[1]["connection"]], ["crm.1", "crm.2"]);
+    env.await_requests("/api/began", 2).await?;
+    host.signal("both").await?;
+    host.signal("both").await?;
+    for run in &runs {
+        host.ended(&run["id"]).await?;
+    }
+    for timer in env.harness.admin().scheduled_messages().await?.iter().filter(|one| one["kind"] == "message") {
+        let id = timer["id"].as_str().context("no ID")?;
+        env.api("POST", &format!("messages/{id}/reschedule"), json!({"delay_ms": 0})).await?;
+    }
+    env.await_requests("/api/timer", 2).await?;
+    assert_eq!([host.paths_of("a"), host.paths_of("b")], [["/api/began", "/api/timer"]; 2]);
+
+    let listed = env.forebay(&format!("run list --tenant {TENANT} --connection crm.2")).await?;
+    assert!(listed.contains(&format!("{TENANT}/crm.2")) && !listed.contains("crm.1"), "{listed}");
+    assert_eq!(env.try_api("GET", "runs?connection=crm.2", Value::Null).await?.status, 422);
     Ok(())
 }
 
@@ -604,8 +761,9 @@ async fn signals_stay_with_their_account() -> anyhow::Result<()> {
     host.switch_to("b").await?;
     signal("a", "awaited").await?;
     let expected = [signal("b", "left").await?, signal("b", "awaited").await?];
-    assert_eq!(env.results(&old).await?, ["error refused"]);
     assert_eq!(env.run("new", json!([wait_for("left"), wait_for("awaited")])).await?, expected);
+    host.signal("awaited").await?;
+    assert_eq!(env.results(&old).await?, ["signal null"]);
     Ok(())
 }
 
@@ -613,11 +771,11 @@ async fn signals_stay_with_their_account() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn check_of_a_key_has_the_headers_and_rules_of_its_destination() -> anyhow::Result<()> {
     let host = Host::start(Value::Null).await?;
+    assert_eq!(host.enter("crm", "a-wrong-key", json!({"error": "invalid_auth"})).await?.status, 422);
     host.connect("crm", "a").await?;
-    let headers = host.0.requests.lock()[0].headers.clone();
+    let headers = host.0.requests.lock()[1].headers.clone();
     assert_eq!(headers.get("x-version").context("the check has no version")?, "2");
     assert_eq!(headers["accept"], "application/vnd.crm+json");
-    assert_eq!(host.enter("crm", "a-wrong-key", json!({"error": "invalid_auth"})).await?.status, 422);
     host.connect("chat", "a").await?;
     assert!(!host.0.requests.lock()[2].headers.contains_key("x-version"));
     Ok(())

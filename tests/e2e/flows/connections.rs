@@ -12,12 +12,17 @@ use super::*;
 const RETURN_URL: &str = "https://app.example/done";
 const TOKEN: &str = "the-access-token";
 
+/// Returns a result of a connect flow that makes the host refuse its grant.
+fn refusal() -> Value {
+    json!({"api_url": "https://unlisted.example"})
+}
+
 /// A host whose destination `api` uses the app `crm`. The API is also the provider.
 struct Host(TestEnv);
 
 impl Host {
     async fn start() -> anyhow::Result<Self> {
-        let subscribe = json!({"ops": [call("/subscribe/ok"), {"set_state": "id-1"}, {"result": {"account": 7}}]});
+        let subscribe = json!({"ops": [call("/subscribe/ok"), {"set_state": "id-1"}]});
         let unsubscribe = json!({"ops": [call("/unsubscribe/{state}/ok"), "delete_state"]});
         let manifest = format!(
             "[settings]\nsubscribe = '{subscribe}'\nunsubscribe = '{unsubscribe}'\n\
@@ -32,6 +37,7 @@ impl Host {
         let host = Self(env);
         let app = json!({
             "type": "oauth2", "client_id": "app", "client_secret": "secret", "return_urls": [RETURN_URL],
+            "account": "{/org}",
             "authorize_url": "https://crm.example/authorize",
             "token_url": format!("http://{api}/token"), "revoke_url": format!("http://{api}/revoke"),
         });
@@ -40,7 +46,9 @@ impl Host {
         Ok(host)
     }
 
-    fn issue(&self, status: StatusCode, body: Value) {
+    /// Sets the response of the token endpoint, which is for the account 7 unless it names one.
+    fn issue(&self, status: StatusCode, mut body: Value) {
+        body["org"] = body.get("org").cloned().unwrap_or(json!(7));
         self.0.answer("/token", Reply::Custom { status, headers: HeaderMap::new(), body: body.to_string().into() });
     }
 
@@ -103,7 +111,9 @@ impl Host {
 #[tokio::test(flavor = "multi_thread")]
 async fn delete_command_reports_a_failed_flow() -> anyhow::Result<()> {
     let host = Host::start().await?;
-    host.0.api("PUT", &format!("connections/crm?tenant={TENANT}"), json!({"refresh_token": "r"})).await?;
+    host.0
+        .api("PUT", &format!("connections/crm?tenant={TENANT}"), json!({"refresh_token": "r", "account": "7"}))
+        .await?;
     host.0.forebay(&format!("pack settings scripted --tenant {TENANT} unsubscribe=invalid")).await?;
     let output = host.0.try_forebay(&format!("connection delete crm --tenant {TENANT}")).await?;
     let error = String::from_utf8_lossy(&output.stderr);
@@ -126,7 +136,7 @@ async fn cancelled_flow_and_revoked_grant_end_their_phases() -> anyhow::Result<(
     assert!(failed["error"].as_str().is_some_and(|error| error.contains(&run)), "{failed}");
     latch.open();
 
-    let grant = json!({"refresh_token": "ended"});
+    let grant = json!({"refresh_token": "ended", "account": "7"});
     host.0.api("PUT", &format!("connections/crm?tenant={TENANT}"), grant).await?;
     host.issue(StatusCode::BAD_REQUEST, json!({"error": "invalid_grant"}));
     host.disconnect(TENANT).await?;
@@ -141,13 +151,13 @@ async fn backlog_waits_until_a_new_grant_is_accepted() -> anyhow::Result<()> {
     const ORDERED: usize = 20;
     const BACKLOG: usize = 200;
     let host = Host::start().await?;
-    let sign_in = async |account: u32| {
-        host.issue(StatusCode::OK, json!({"access_token": format!("token-{account}"), "refresh_token": "r"}));
-        let script = json!({"ops": [call("/first"), call("/me"), {"result": {"account": account}}]});
+    let sign_in = async |grant: u32, result: Value| {
+        host.issue(StatusCode::OK, json!({"access_token": format!("token-{grant}"), "refresh_token": "r"}));
+        let script = json!({"ops": [call("/first"), call("/me"), {"result": result}]});
         host.0.forebay(&format!("pack settings scripted --tenant {TENANT} subscribe={script}")).await
     };
-    let sent_with = |account: u32| {
-        let (token, mut requests) = (format!("Bearer token-{account}"), host.0.requests.lock().clone());
+    let sent_with = |grant: u32| {
+        let (token, mut requests) = (format!("Bearer token-{grant}"), host.0.requests.lock().clone());
         requests.retain(|request| request.headers.get("authorization").is_some_and(|value| *value == token));
         requests
     };
@@ -162,7 +172,7 @@ async fn backlog_waits_until_a_new_grant_is_accepted() -> anyhow::Result<()> {
     host.0.waiting_at(&other_run, 0).await?;
     host.status(TENANT, |status| status["status"] == "rejected").await?;
 
-    sign_in(8).await?;
+    sign_in(8, refusal()).await?;
     let latch = host.0.hold("/api/first");
     let explain = async {
         host.0.await_requests("/api/first", 1).await?;
@@ -176,7 +186,7 @@ async fn backlog_waits_until_a_new_grant_is_accepted() -> anyhow::Result<()> {
     assert_eq!(Vec::from_iter(sent_with(8).into_iter().map(|request| request.path)), ["/api/first", "/api/me"]);
     assert_eq!(refused["account"], "7");
 
-    sign_in(7).await?;
+    sign_in(7, json!({})).await?;
     host.connect(TENANT).await?;
     assert_eq!(host.0.results(&other_run).await?, ["200 other"]);
     let numbers = async || {
@@ -235,8 +245,8 @@ async fn timer_replay_and_redrive_of_a_disconnect_flow_cannot_use_the_next_grant
     env.forebay(&format!("run signal scripted go timer --tenant {TENANT}")).await?;
     let timer_run = env.finished(event, 1).await?;
     let flow = env.finished(event, 0).await?;
-    env.forebay(&format!("run replay {} --from-start", flow["id"].as_str().context("no ID")?)).await?;
-    let replay = env.finished(event, 2).await?;
+    let replay = env.try_forebay(&format!("run replay {} --from-start", flow["id"].as_str().context("no ID")?)).await?;
+    assert!(String::from_utf8_lossy(&replay.stderr).contains("account_changed"), "{replay:?}");
 
     let is_message = |message: &&Value| message["kind"] == "message";
     let oldest_message = async || Ok(admin.messages().await?.iter().rfind(is_message).cloned().unwrap_or_default());
@@ -250,7 +260,7 @@ async fn timer_replay_and_redrive_of_a_disconnect_flow_cannot_use_the_next_grant
     let mut requests = env.requests.lock().clone();
     requests.retain(|request| request.headers.get("authorization").is_some_and(|value| value == "Bearer next-token"));
     assert_eq!(Vec::from_iter(requests.into_iter().map(|request| request.path)), ["/api/subscribe/ok"]);
-    for refused in [timer_run, replay, redriven] {
+    for refused in [timer_run, redriven] {
         assert!(refused.to_string().contains("account_changed"), "{refused}");
     }
     Ok(())
@@ -281,8 +291,8 @@ mod smoke {
         assert!(host.connect(TENANT).await?.starts_with("?status=pending&"));
         let route = format!("http://{}/in/{TENANT}/ordered", host.0.harness.deployment.host.intake);
         let input = json!({
-            "app": "crm", "account": null, "api_url": null, "reconnected": false, "revoked": false,
-            "routes": {"ordered": route},
+            "app": "crm", "connection": "crm.1", "name": "default", "account": "7", "api_url": null,
+            "reconnected": false, "revoked": false, "routes": {"ordered": route},
         });
         assert_eq!(host.pending_run(TENANT).await?.1, input);
         host.0.await_requests("/api/subscribe", 1).await?;
@@ -295,7 +305,6 @@ mod smoke {
         let start = json!({"pack": "scripted", "flow": "subscribe"});
         assert_eq!(host.0.try_api("POST", &format!("runs?tenant={TENANT}"), start).await?.status, 404);
         assert!(host.connect("other").await?.starts_with("?status=failed&error=account_taken&"));
-        host.disconnect("other").await?;
         host.status("other", |status| status["status"].is_null()).await?;
         assert_eq!((host.0.count("/unsubscribe").0, host.revocations()), (0, 0));
 
@@ -322,13 +331,13 @@ mod smoke {
 async fn children_of_a_connect_flow_belong_to_its_grant() -> anyhow::Result<()> {
     let host = Host::start().await?;
     let env = &host.0;
-    let connect = async |account: u32| {
-        host.issue(StatusCode::OK, json!({"access_token": format!("token-{account}"), "refresh_token": "r"}));
+    let connect = async |account: u32, result: Value, status: &str| {
+        host.issue(StatusCode::OK, json!({"access_token": TOKEN, "refresh_token": "r", "org": account}));
         let sync = json!([{"wait": {"name": "go", "key": "sync"}}, call(&format!("/sync/{account}/ok"))]);
-        let script = json!({"ops": [{"start": {"ops": sync}}, {"result": {"account": account}}]});
+        let script = json!({"ops": [{"start": {"ops": sync}}, {"result": result}]});
         env.forebay(&format!("pack settings scripted --tenant {TENANT} subscribe={script}")).await?;
         host.connect(TENANT).await?;
-        host.status(TENANT, |status| status["status"] == "ready").await?;
+        host.status(TENANT, |connection| connection["status"] == status).await?;
         let events = env.harness.admin().events().await?;
         let child = events.iter().find(|event| event["route"] == "child").context("no child")?;
         anyhow::Ok(child["id"].as_str().context("no ID")?.to_owned())
@@ -341,16 +350,21 @@ async fn children_of_a_connect_flow_belong_to_its_grant() -> anyhow::Result<()> 
         env.forebay(&format!("run signal scripted go sync --tenant {TENANT}")).await?;
         anyhow::Ok(env.results(child).await?.remove(1))
     };
-    let first = connect(7).await?;
+    let assert_ended = async |child: &str| {
+        let run = env.finished(child, 0).await?;
+        assert!(run["failure"].to_string().contains("account_changed"), "{run}");
+        anyhow::Ok(())
+    };
+    let first = connect(7, json!({}), "ready").await?;
     disconnect().await?;
-    let again = connect(7).await?;
+    let again = connect(7, json!({}), "ready").await?;
     assert_eq!([result(&first).await?, result(&again).await?], ["200 ok"; 2]);
-    let refused = connect(8).await?;
-    assert_eq!(result(&refused).await?, "error refused", "its grant was not kept");
-    let old = connect(7).await?;
+    let old = connect(7, json!({}), "ready").await?;
     disconnect().await?;
-    let new = connect(8).await?;
-    assert_eq!([result(&old).await?, result(&new).await?], ["error refused", "200 ok"]);
+    assert_ended(&connect(8, refusal(), "rejected").await?).await?;
+    let new = connect(8, json!({}), "ready").await?;
+    assert_ended(&old).await?;
+    assert_eq!(result(&new).await?, "200 ok");
     assert_eq!([env.count("/sync/7").0, env.count("/sync/8").0], [2, 1]);
     Ok(())
 }

@@ -104,6 +104,11 @@ impl Host {
         wait::until(state, show, |status| status["status"] == state).await.map(drop)
     }
 
+    async fn await_account(&self, account: &str) -> anyhow::Result<Value> {
+        let show = async || self.env.api("GET", &format!("connections/crm?tenant={TENANT}"), Value::Null).await;
+        wait::until("the account is known", show, |connection| connection["account"] == account).await
+    }
+
     async fn await_removal(&self) -> anyhow::Result<()> {
         let show = async || self.env.try_api("GET", &format!("connections/crm?tenant={TENANT}"), Value::Null).await;
         wait::until("the connection is removed", show, |response| response.status == 404).await.map(drop)
@@ -177,6 +182,7 @@ async fn connect_flow_alone_refuses_a_key_and_the_working_one_stays() -> anyhow:
     .await?;
     let mut app = host.app();
     (app["check"], app["account"]) = (Value::Null, Value::Null);
+    app["same_account"] = true.into();
     host.define(app).await?;
     host.connect(TENANT, KEY).await?;
     host.await_state("ready").await?;
@@ -307,6 +313,29 @@ async fn templates_use_the_parameters_of_a_callback() -> anyhow::Result<()> {
     assert!(sent.path == "/company/Ab_1/a" && sent.headers["x-realm"] == "app Ab_1");
     let forgeable = json!({"account": "{callback.realmId}"});
     assert_eq!(host.env.try_api("PATCH", "credentials/crm?shared=true", forgeable).await?.status, 422);
+    // The provider confirms the parameter by answering a check whose URL has it.
+    let confirmed = json!({"account": "{callback.realmId}", "check": "/info"});
+    host.env.api("PATCH", "credentials/crm?shared=true", confirmed).await?;
+    host.await_account("Ab_1").await?;
+    assert_eq!(host.requests.lock().pop().unwrap().path, "/company/Ab_1/info");
+    Ok(())
+}
+
+// APP-25
+#[tokio::test(flavor = "multi_thread")]
+async fn key_needs_same_account_until_the_connection_has_learned_its_account() -> anyhow::Result<()> {
+    let host = Host::start("").await?;
+    let mut app = host.app();
+    app["account"].take();
+    host.define(app).await?;
+    assert_eq!([host.connect(TENANT, KEY).await?, host.connect(TENANT, OTHER_KEY).await?], [200, 409]);
+    assert_eq!(host.requests.lock().len(), 1, "the refused key has not been tried");
+    let renewal = json!({"fields": {"user": "ada", "key": OTHER_KEY}, "same_account": true});
+    host.env.api("PUT", &format!("connections/crm?tenant={TENANT}"), renewal).await?;
+
+    host.env.forebay("app set crm account={/id} label=user-{/id}").await?;
+    assert_eq!(host.await_account("7").await?["label"], "user-7");
+    assert_eq!(host.connect(TENANT, KEY).await?, 200);
     Ok(())
 }
 

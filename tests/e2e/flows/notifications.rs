@@ -170,7 +170,7 @@ async fn start_hosts_with_app() -> anyhow::Result<(TestEnv, Receiver)> {
     env.peer = Some(peer);
     let app = json!({
         "type": "form", "fields": [{"name": "key"}], "check": format!("http://{}/me", crm.address),
-        "credential": {"type": "bearer", "token": "{key}"},
+        "credential": {"type": "bearer", "token": "{key}"}, "same_account": true,
     });
     env.api("PUT", "credentials/crm?shared=true", app).await?;
     Ok((env, crm))

@@ -154,7 +154,9 @@ async fn app_is_set_changed_and_removed_by_keys() -> anyhow::Result<()> {
         let error = cli(&host, line, "").await.unwrap_err().to_string();
         assert!(error.contains(expected), "{line}: {error}");
     }
-    for (command, row) in [("app", "crm "), ("connection", "demo    crm  ready"), ("credential", "demo    own ")] {
+    for (command, row) in
+        [("app", "crm "), ("connection", "demo    crm  default  crm.1  ready"), ("credential", "demo    own ")]
+    {
         let table = cli(&host, &format!("{command} show"), "").await?;
         assert!(table.lines().count() == 2 && table.contains(row), "{table}");
     }

@@ -46,7 +46,7 @@ fn check(input: &[u8]) -> bool {
     let Some(page) = LinkPage::parse(&request) else { return false };
     let path = request.uri.path();
     assert!(!path.starts_with("/in/"));
-    if let Some(CredentialId { tenant, name }) = claimed_credential(&page) {
+    if let Some(CredentialId { tenant, name, .. }) = claimed_credential(&page) {
         let (directory, token) = path.rsplit_once('/').unwrap();
         assert_eq!(directory.rsplit(['/', '.']).next(), Some(name.as_str()));
         assert!(tenant.map_or(!token.contains('.'), |tenant| token.starts_with(&format!("{tenant}."))), "{path}");
@@ -70,7 +70,7 @@ fn check_callback(query: &BTreeMap<String, String>) {
 }
 
 fn check_return_url(return_url: &str) {
-    let id = CredentialId { tenant: "acme".parse().ok(), name: "crm".parse().unwrap() };
+    let id = CredentialId::new("acme".parse().ok(), "crm".parse().unwrap());
     let Some(location) = return_location(&CLIENT, return_url, &id) else { return };
     assert!(HeaderValue::from_str(&location).is_ok(), "{location:?}");
     let url = Url::parse(&location).unwrap();

@@ -64,9 +64,13 @@ const routes = {
   "/github/token": ({ form }) => (form.get("code") === "the-code" ? { access_token: "user" } : { error: "bad_code" }),
   "/github/user/installations"({ bearer, query }) {
     if (bearer !== "user") throw new Error("not the user");
-    const all = Array.from({ length: 150 }, (_, index) => ({ id: index + 1 }));
+    const all = Array.from({ length: 150 }, (_, index) => ({ id: index + 1, target_type: "User", account: { id: 7 } }));
     const [size, page] = [Math.min(query.get("per_page") ?? 30, 100), query.get("page") ?? 1];
     return { total_count: all.length, installations: all.slice((page - 1) * size, page * size) };
+  },
+  async "/github/user"({ bearer }) {
+    if (bearer !== "user") throw new Error("not the user");
+    return { id: 7 };
   },
   async "/github/app/installations/ID/access_tokens"({ bearer, id, request }) {
     const { payload } = await verify(bearer, { algorithms: ["RS256"], issuer: "forebay", requiredClaims: ["exp"] });

@@ -209,7 +209,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Target {
         if tenant.is_some() == shared {
             return Err(ApiError::Unprocessable("pass either `tenant=NAME` or `shared=true`".to_owned()));
         }
-        Ok(Self(CredentialId { tenant, name }))
+        Ok(Self(CredentialId::new(tenant, name)))
     }
 }
 
@@ -251,7 +251,8 @@ pub(super) fn page_of<T>(
     describe: impl Fn(&CredentialId) -> Option<T>,
 ) -> api::List<T> {
     // A shared credential has no tenant, so its cursor begins with the slash.
-    let cursor = |id: &CredentialId| format!("{}/{}", id.tenant.as_ref().map_or("", TenantName::as_str), id.name);
+    let cursor =
+        |id: &CredentialId| format!("{}/{}", id.tenant.as_ref().map_or("", TenantName::as_str), id.resource_name());
     let ids = services.tenants().credentials().ids(name, &Listing { limit: SCANNED_MAX, ..page.listing(tenant) });
     let mut found = Vec::from_iter(ids.iter().filter_map(|id| Some((id, describe(id)?))).take(page.lookahead()));
     let mut next = page.cut(&mut found, |(id, _)| cursor(id));

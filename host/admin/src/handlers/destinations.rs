@@ -316,7 +316,7 @@ fn check_new_references(
         tenants.check_own_secret(tenant, &name)?;
     }
     if let Some(name) = new_name("credential").and_then(|name| name.parse().ok()) {
-        tenants.credentials().check_own(&CredentialId { tenant: Some(tenant.clone()), name })?;
+        tenants.credentials().check_own(&CredentialId::new(Some(tenant.clone()), name))?;
     }
     Ok(())
 }

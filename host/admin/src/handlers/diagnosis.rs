@@ -60,7 +60,7 @@ pub(super) async fn diagnose(
     }
     Ok(api::MessageDiagnosis {
         message: id,
-        lane: format!("{}/{}", entry.tenant, entry.destination),
+        lane: entry.endpoint().to_string(),
         shard,
         state: entry.state,
         reason: diagnosis.reason,
@@ -188,7 +188,8 @@ pub(super) fn reported_reason(
     let mut reasons = Vec::from_iter((entry.eligible_at > now).then_some(BlockReason::RetryBackoff));
     for lane in lanes {
         // A host that lacks a destination lacks it for every tenant and shard, and its report may not name them all.
-        let applies = lane.reason == BlockReason::Capability || (lane.shard == shard && lane.tenant == entry.tenant);
+        let applies =
+            lane.reason == BlockReason::Capability || (lane.shard == shard && lane.endpoint() == entry.endpoint());
         if applies && lane.destination == entry.destination {
             reasons.push(lane.reason);
         }
@@ -272,7 +273,7 @@ fn local_problem(deps: &AdminDeps, reason: BlockReason, entry: &MessageEntry) ->
     ) {
         return None;
     }
-    deps.services().ok()?.publisher.config_error(&entry.tenant, &entry.destination)
+    deps.services().ok()?.publisher.config_error(&entry.endpoint())
 }
 
 /// Returns advice for resolving an attempt with an unknown outcome.
@@ -320,7 +321,7 @@ fn diagnose_blocked(reason: BlockReason, entry: &MessageEntry) -> Diagnosis {
     let tenant = &entry.tenant;
     let destination = &entry.destination;
     let lane = format!("{tenant}/{destination}");
-    let show_lane = format!("See forebay lane show {lane}");
+    let show_lane = format!("See forebay lane show {}", entry.endpoint());
     let (explanation, advice) = match reason {
         BlockReason::LaneClosed => {
             ("The lane is closed.".to_owned(), format!("To open it: forebay lane set {lane} open"))

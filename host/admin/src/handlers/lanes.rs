@@ -79,7 +79,9 @@ async fn list(State(deps): Deps, caller: Caller, Query(filter): Query<Filter>) -
         (0..deps.store.shard_count()).map(ShardId).filter(|shard| !local_shards.contains(shard)).collect();
     let lanes = snapshots.into_iter().flat_map(|(_, lanes)| lanes);
     let mut lanes: Vec<_> = lanes.filter(|lane| filter.matches_lane(lane)).collect();
-    lanes.sort_by(|a, b| (&a.tenant, &a.destination, &a.lane).cmp(&(&b.tenant, &b.destination, &b.lane)));
+    lanes.sort_by(|a, b| {
+        (&a.tenant, &a.destination, a.connection, &a.lane).cmp(&(&b.tenant, &b.destination, b.connection, &b.lane))
+    });
     let has_more = lanes.len() > api::LANES_LISTED_MAX;
     lanes.truncate(api::LANES_LISTED_MAX);
     lanes.iter_mut().for_each(|lane| redact::lane_key(&caller, lane));

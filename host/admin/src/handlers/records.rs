@@ -1,12 +1,9 @@
-//! Reading and deleting *records*: the key-value data that a pack's flows keep for each tenant (REC-1).
-//!
-//! One kind of record is the *state* of a source, which is the object that a series of events is about. An application
-//! can keep a copy of a pack's records by following the *feed*, which returns their changes after a cursor. Only flows
-//! write records.
+//! Reading and deleting the records of packs (REC-1), and following their feed (REC-2). Only flows write records.
 
 use axum::Json;
 use axum::extract::State;
 use forebay_api as api;
+use forebay_core::model::connection::{ConnectionId, StorageScope};
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::record::{CALL_RECORDS_MAX, RecordId, RecordKind};
 use forebay_store::FeedCursor;
@@ -59,14 +56,26 @@ struct Owner {
     tenant: TenantName,
     /// Pack name.
     pack: PackName,
+    /// Name or ID of a connection, to select only its records. The default is what a run of the tenant sees.
+    connection: Option<String>,
     /// `state` selects the states of the pack's sources, and `deleted` the feed's tombstones. Defaults to `shared`.
     #[serde(default)]
     kind: RecordKind,
 }
 
 impl Owner {
-    fn id(self, key: String) -> RecordId {
-        RecordId { tenant: self.tenant, pack: self.pack, kind: self.kind, key }
+    async fn id(self, deps: &AdminDeps, key: String) -> Result<RecordId, ApiError> {
+        let Self { tenant, pack, connection, kind } = self;
+        let Some(selector) = connection else {
+            return Ok(RecordId { tenant, pack, kind, key, scope: StorageScope::Tenant });
+        };
+        let services = deps.synced_services().await?;
+        let manifest = services.supervisor.active_manifest(&pack);
+        let mut apps = manifest.map_or_else(Vec::new, |manifest| services.tenants().pack_apps(&tenant, &manifest));
+        // Records outlast the pack's use of an app.
+        apps.extend(selector.parse().ok().map(|id: ConnectionId| id.app));
+        let owner = services.tenants().credentials().select(&tenant, &apps, &selector)?;
+        Ok(RecordId { tenant, pack, kind, key, scope: StorageScope::Connection(owner.connection) })
     }
 }
 
@@ -92,7 +101,8 @@ async fn list(
     Query(page): Query<Page<String>>,
 ) -> Result<Paged<api::RecordSummary>, ApiError> {
     deps.check_installed(&owner.pack).await?;
-    Ok(Paged(deps.store.records().list(&owner.id(prefix), page.into(), deps.env.now()).await?.into()))
+    let prefix = owner.id(&deps, prefix).await?;
+    Ok(Paged(deps.store.records().list(&prefix, page.into(), deps.env.now()).await?.into()))
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -102,6 +112,8 @@ struct FeedQuery {
     tenant: TenantName,
     /// Pack name.
     pack: PackName,
+    /// Name or ID of a connection, to select only its records. The default is what a run of the tenant sees.
+    connection: Option<String>,
     /// The `cursor` of the previous response, for the same `prefix`. Without it, the feed begins with all records.
     cursor: Option<String>,
     /// Maximum number of changes. The default is 1,000.
@@ -111,7 +123,7 @@ struct FeedQuery {
 
 async fn changes(
     State(deps): Deps,
-    Query(FeedQuery { tenant, pack, cursor, limit }): Query<FeedQuery>,
+    Query(FeedQuery { tenant, pack, connection, cursor, limit }): Query<FeedQuery>,
     Query(Prefix { prefix }): Query<Prefix>,
 ) -> Reply<api::RecordChanges> {
     let limit = limit.unwrap_or(CALL_RECORDS_MAX as u32);
@@ -123,12 +135,10 @@ async fn changes(
     deps.check_installed(&pack).await?;
     // An unknown tenant must be an error, because the reader would take its empty feed for an exact copy.
     deps.synced_services().await?.check_tenant(&tenant)?;
-    let prefix = RecordId { tenant, pack, kind: RecordKind::Shared, key: prefix };
-    // The store refuses a cursor from before a rewind, because the reader's copy may contain changes that no longer
-    // exist.
+    let prefix = Owner { tenant, pack, connection, kind: RecordKind::Shared }.id(&deps, prefix).await?;
     deps.store.records().changes(&prefix, cursor, limit).await?.map(Json).ok_or_else(|| {
-        let message = "the cursor is too old, precedes a rewind, or is that of another tenant, pack or prefix: start again \
-                       without it, and replace your copy";
+        let message = "the cursor is too old, precedes a rewind or a change of account, or is that of another tenant, \
+                       connection, pack or prefix: start again without it, and replace your copy";
         ApiError::new(codes::CURSOR_EXPIRED, message)
     })
 }
@@ -146,8 +156,8 @@ async fn remove_many(
     Query(RequiredPrefix { prefix }): Query<RequiredPrefix>,
 ) -> Reply<api::RecordsDeleted> {
     deps.check_installed(&owner.pack).await?;
-    let deleted =
-        deps.store.records().delete_prefix(&owner.id(prefix), CALL_RECORDS_MAX as u32, deps.env.now()).await?;
+    let prefix = owner.id(&deps, prefix).await?;
+    let deleted = deps.store.records().delete_prefix(&prefix, CALL_RECORDS_MAX as u32, deps.env.now()).await?;
     Ok(Json(api::RecordsDeleted { deleted: deleted as u64, has_more: deleted == CALL_RECORDS_MAX }))
 }
 
@@ -156,7 +166,7 @@ async fn show(
     Query(owner): Query<Owner>,
     Query(Key { key }): Query<Key>,
 ) -> Reply<api::RecordDetail> {
-    find(&deps, owner.id(key)).await
+    find(&deps, owner.id(&deps, key).await?).await
 }
 
 async fn remove(
@@ -164,7 +174,7 @@ async fn remove(
     Query(owner): Query<Owner>,
     Query(Key { key }): Query<Key>,
 ) -> Reply<api::RecordDetail> {
-    let id = owner.id(key);
+    let id = owner.id(&deps, key).await?;
     let deleted = find(&deps, id.clone()).await?;
     deps.store.records().delete(id, deps.env.now()).await?;
     Ok(deleted)

@@ -179,7 +179,7 @@ fn check_account(deps: &AdminDeps, caller: &Caller, name: &DestinationName) -> R
     }
     let services = deps.services()?;
     let destinations = services.destinations.subscribe().borrow().clone();
-    match destinations.get(name).and_then(|destination| services.tenants().connection_for(tenant, destination)) {
+    match destinations.get(name).and_then(|destination| services.tenants().app_of(tenant, destination)) {
         Some(_) => Ok(()),
         None => caller.require_host("decide what a shared destination has received"),
     }

@@ -11,6 +11,7 @@
 use axum::extract::State;
 use axum::{Extension, Json};
 use forebay_api as api;
+use forebay_core::model::connection::{AccountError, ConnectionId};
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::names::{PackName, RouteName, TenantName};
@@ -104,6 +105,8 @@ pub(super) fn operations() -> Vec<Operation> {
 struct Filter {
     /// Filter by tenant.
     tenant: Option<TenantName>,
+    /// Filter by the ID of a connection, such as `gmail.2`. Requires `tenant`.
+    connection: Option<ConnectionId>,
     /// Filter by pack.
     pack: Option<PackName>,
     /// Filter by the flow, schedule or route with which the run began.
@@ -132,7 +135,13 @@ async fn list(
     Query(period): Query<Period>,
     Query(page): Query<Page<String>>,
 ) -> Result<Paged<api::ListedRun>, ApiError> {
-    let Filter { tenant, pack, flow, status, stuck, failure, tag, source_key, parent, active_since } = filter;
+    let Filter { tenant, connection, pack, flow, status, stuck, failure, tag, source_key, parent, active_since } =
+        filter;
+    if connection.is_some() && tenant.is_none() {
+        return Err(ApiError::Unprocessable(
+            "`connection` requires `tenant`, within which its ID is unique".to_owned(),
+        ));
+    }
     let (since, until) = period.bounds()?;
     // A search would confirm guesses at the keys and tags that a monitor does not see (ACC-17).
     let role_for_all_runs = if tag.is_some() || source_key.is_some() { Role::Read } else { Role::Monitor };
@@ -147,6 +156,7 @@ async fn list(
     }
     let filter = RunFilter {
         tenant,
+        connection,
         pack,
         flow,
         status,
@@ -365,6 +375,7 @@ fn check_outcome(
         ReplayOutcome::Compensated => Err(ApiError::new(codes::WOULD_REPEAT, COMPENSATED)),
         ReplayOutcome::Overtaken(later) => Err(ApiError::new(codes::WOULD_REPEAT, overtaken(later))),
         ReplayOutcome::JournalPruned => Err(ApiError::new(codes::WOULD_REPEAT, JOURNAL_PRUNED)),
+        ReplayOutcome::AccountChanged => Err(ApiError::new(codes::NOT_REPLAYABLE, AccountError::Changed.to_string())),
         ReplayOutcome::Signal => Err(ApiError::new(
             codes::NOT_REPLAYABLE,
             "the event is a signal, which has no flow to replay: send a new one with `forebay run signal`",

@@ -1,8 +1,6 @@
-//! Listing, pausing and changing the period of a pack's schedules in one tenant (TMR-6).
+//! Listing, pausing and changing the period of a pack's schedules, for a tenant or a connection (TMR-6).
 //!
-//! A schedule is declared in the pack's manifest, and starts a run at each *tick*, a time at which it is due. One that
-//! names an `app` works with the account that the tenant has connected at a provider, so the tenant and the
-//! *application* (the operator's program that uses this API) may control it. Any other is the operator's.
+//! A tenant and the application may control a schedule that names an `app`. Any other is the operator's.
 //! `POST /api/v1/runs` runs a schedule at once.
 
 use std::time::Duration;
@@ -10,16 +8,20 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::State;
 use forebay_api as api;
+use forebay_core::model::account::Owner;
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::{Manifest, Schedule};
 use forebay_core::model::time::Timestamp;
 use forebay_store::ScheduleId;
+use forebay_tenants::Credentials;
 use forebay_wasm::next_tick;
+use serde::Deserialize;
+use utoipa::IntoParams;
 
 use crate::deps::Services;
 use crate::error::ApiError;
 use crate::error_codes as codes;
-use crate::extract::{Deps, JsonBody, Path, Reply};
+use crate::extract::{Deps, JsonBody, Path, Query, Reply};
 use crate::operation::{Operation, get, patch};
 use crate::scope::{Caller, Role, Scope};
 
@@ -35,14 +37,22 @@ pub(super) fn operations() -> Vec<Operation> {
         patch("/api/v1/packs/{pack}/schedules/{tenant}", "patch_schedule", modify)
             .requires(Role::Operate, Scope::Pack)
             .admits_connectors()
-            .audit_values(&["name", "paused", "every_seconds"])
+            .audit_values(&["name", "connection", "paused", "every_seconds"])
             .summary("Pauses or resumes a schedule in a tenant, or changes its period")
             .description(
-                "Only an operator of all tenants can change a schedule without an `app`. A tenant's own token cannot \
+                "The change applies to all of the tenant's connections, unless it names one. \
+                 Only an operator of all tenants can change a schedule without an `app`. A tenant's own token cannot \
                  make one tick more often than its manifest says, nor change what an operator has set.",
             )
             .errors(&[codes::CONFLICT]),
     ]
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct Selection {
+    /// The name or ID of a connection. Only the schedules of its app are then listed, as they apply to it.
+    connection: Option<String>,
 }
 
 async fn list(
@@ -50,16 +60,24 @@ async fn list(
     caller: Caller,
     Path(pack): Path<PackName>,
     Path(tenant): Path<TenantName, 1>,
+    Query(Selection { connection }): Query<Selection>,
 ) -> Reply<api::Schedules> {
     let services = deps.synced_services().await?;
     let planner = services.supervisor.schedule_planner();
+    let mut schedules = find_manifest(&services, &pack, &tenant)?.schedules;
+    let apps = Vec::from_iter(schedules.iter().filter_map(|schedule| schedule.app.clone()));
+    let owner = connection.map(|selector| services.tenants().credentials().select(&tenant, &apps, &selector));
+    let connection = owner.transpose()?.map(|owner| owner.connection);
+    if let Some(connection) = &connection {
+        schedules.retain(|schedule| schedule.app.as_ref() == Some(&connection.app));
+    }
     let mut items = Vec::new();
-    for declared in find_manifest(&services, &pack, &tenant)?.schedules {
+    for declared in schedules {
         // A caller without `monitor` was admitted for its role `connect`, which covers only the schedules with an
         // `app`.
         if declared.app.is_some() || caller.has_role(Role::Monitor) {
             let id = ScheduleId { tenant: tenant.clone(), pack: pack.clone(), name: declared.name.clone() };
-            items.push(planner.describe(&id, &declared, deps.env.now()));
+            items.push(planner.describe(&id, connection.clone(), &declared, deps.env.now()));
         }
     }
     Ok(Json(api::Schedules { items }))
@@ -90,9 +108,25 @@ async fn modify(
             "this token is limited to a tenant, and cannot set less than {period} s"
         )));
     }
+    let owner = select(services.tenants().credentials(), &tenant, declared, update.connection.as_deref())?;
+    let connection = owner.map(|owner| owner.connection);
     let id = ScheduleId { tenant, pack, name };
-    services.resources().patch_schedule(&id, &update, &manifest, caller.author()).await?;
-    Ok(Json(services.supervisor.schedule_planner().describe(&id, declared, deps.env.now())))
+    services.resources().patch_schedule(&id, connection.as_ref(), &update, &manifest, caller.author()).await?;
+    Ok(Json(services.supervisor.schedule_planner().describe(&id, connection, declared, deps.env.now())))
+}
+
+/// Returns the connection to the app of `schedule` that a request names, if it has a `selector`.
+pub(super) fn select(
+    credentials: &Credentials,
+    tenant: &TenantName,
+    schedule: &Schedule,
+    selector: Option<&str>,
+) -> Result<Option<Owner>, ApiError> {
+    let Some(selector) = selector else { return Ok(None) };
+    if schedule.app.is_none() {
+        return Err(ApiError::Unprocessable(format!("schedule `{}` has no `app`: omit `connection`", schedule.name)));
+    }
+    Ok(Some(credentials.select(tenant, schedule.app.as_slice(), selector)?))
 }
 
 /// Fails unless the schedule belongs to a connection, or the caller is an operator. Any other schedule could be one

@@ -15,6 +15,8 @@ use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use forebay_admission::{SendPermit, retry_after};
 use forebay_api as api;
+use forebay_core::model::account::{AccountStamp, BindError};
+use forebay_core::model::destination::Destinations;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::limits::{
@@ -27,7 +29,7 @@ use forebay_platform::env::{self, Env};
 use forebay_platform::offload::INLINE_BYTES_MAX;
 use forebay_platform::trace;
 use forebay_store::{SendItem, SendKey, SendOutcome, SendRequest};
-use forebay_tenants::Access;
+use forebay_tenants::{Access, TenantError, Tenants};
 use http::{HeaderMap, StatusCode, header};
 use metrics::{counter, describe_counter};
 use serde::Deserialize;
@@ -130,11 +132,19 @@ async fn accept(
     let parse = move |json| {
         Sender { caller: own_caller, tenant: own_tenant, services: own_services, now: env.now(), env }.parse(json)
     };
-    let (mut request, permit) = receive(deps, caller, &tenant, headers, body, parse).await?;
+    let ((mut request, selectors), permit) = receive(deps, caller, &tenant, headers, body, parse).await?;
     if caller.tenant.is_some() {
         deps.store.format_0().keep_send_keys(&mut request).await?;
     }
     require_bindings(&services, caller, &mut request)?;
+    let destinations = destinations_of(&services, &request).await?;
+    if uses_app(services.tenants(), &destinations, &request) {
+        // Another host may just have made the connection, or given its name to another account.
+        Box::pin(services.resources().sync()).await?;
+    }
+    for (index, (item, selector)) in request.items.iter_mut().zip(selectors).enumerate() {
+        bind(services.tenants(), &destinations, &tenant, item, selector).map_err(|reason| invalid(index, &reason))?;
+    }
     let mut span = start_span(deps, &tenant, headers, started);
     span.span().record("forebay.messages", request.rows() as i64);
     request.items.iter_mut().flat_map(|item| &mut item.messages).for_each(|message| message.trace = span.context());
@@ -232,6 +242,48 @@ fn require_bindings(services: &Services, caller: &Caller, request: &mut SendRequ
     Ok(())
 }
 
+/// Returns the host's destinations, after loading any shared one of `request` that another host has just added.
+async fn destinations_of(services: &Services, request: &SendRequest) -> Result<Arc<Destinations>, ApiError> {
+    let known = services.destinations.subscribe().borrow().clone();
+    let mut names = request.items.iter().flat_map(|item| &item.messages).map(|message| &message.destination);
+    if names.all(|name| name.is_owned() || known.get(name).is_some()) {
+        return Ok(known);
+    }
+    Ok(Box::pin(services.destinations.latest(&services.publisher)).await?)
+}
+
+/// Returns `true` if any message of `request` needs a connection.
+fn uses_app(tenants: &Tenants, destinations: &Destinations, request: &SendRequest) -> bool {
+    let messages = request.items.iter().flat_map(|item| &item.messages);
+    let mut known = messages.filter_map(|message| destinations.get(&message.destination));
+    known.any(|destination| tenants.app_of(&request.tenant, destination).is_some())
+}
+
+/// Binds a message to the connection that `selector` names, or else to the tenant's only one.
+///
+/// A message with several copies needs none, because only a tenant's own destinations can subscribe to a type.
+fn bind(
+    tenants: &Tenants,
+    destinations: &Destinations,
+    tenant: &TenantName,
+    item: &mut SendItem,
+    selector: Option<String>,
+) -> Result<(), InvalidMessage> {
+    for message in &mut item.messages {
+        let destination = destinations.get(&message.destination);
+        message.connection = match &selector {
+            Some(selector) => {
+                let app = destination.and_then(|own| tenants.app_of(tenant, own)).ok_or(InvalidMessage::NoApp)?;
+                item.accounts.owner.insert(tenants.credentials().select(tenant, &[app], selector)?).connection.number
+            }
+            None => {
+                destination.map(|own| tenants.bind(tenant, own, &mut item.accounts)).transpose()?.unwrap_or_default()
+            }
+        };
+    }
+    Ok(())
+}
+
 /// Opens the span of a request that has been received, which began at the monotonic time `started`.
 pub(super) fn start_span(
     deps: &AdminDeps,
@@ -280,6 +332,12 @@ enum InvalidMessage {
     PrivilegedHeader(String),
     #[error("`expire_at` must be later than `due_at`")]
     ExpiresBeforeDue,
+    #[error("its destination uses no connection: remove `connection`")]
+    NoApp,
+    #[error(transparent)]
+    Selector(#[from] TenantError),
+    #[error("{0} with `connection`")]
+    Unbound(#[from] BindError),
     #[error(transparent)]
     Part(#[from] MessagePartError),
     #[error(transparent)]
@@ -296,16 +354,18 @@ struct Sender {
 }
 
 impl Sender {
-    fn parse(self, json: Vec<u8>) -> Result<SendRequest, ApiError> {
+    /// Also returns the `connection` of each item.
+    fn parse(self, json: Vec<u8>) -> Result<(SendRequest, Vec<Option<String>>), ApiError> {
         let messages = api::SendBody::parse(&json)
             .map_err(|error| ApiError::Invalid(format!("malformed request body: {error}")))?;
         drop(json);
+        let selectors = messages.iter().map(|message| message.connection.clone()).collect();
         let mut items = Vec::with_capacity(messages.len());
         for (index, message) in messages.into_iter().enumerate() {
             let destinations = self.destinations(index, &message)?;
             items.push(self.item(message, destinations).map_err(|reason| invalid(index, &reason))?);
         }
-        Ok(SendRequest { tenant: self.tenant, items, now: self.now })
+        Ok((SendRequest { tenant: self.tenant, items, now: self.now }, selectors))
     }
 
     /// Returns the destination that a message names, or else all that subscribe to its type.
@@ -368,7 +428,7 @@ impl Sender {
                 ..NewMessage::new(id, destination, &content_type, body.clone(), self.now)
             }
         });
-        Ok(SendItem { key, messages: messages.collect() })
+        Ok(SendItem { key, messages: messages.collect(), accounts: AccountStamp::default() })
     }
 }
 

@@ -16,23 +16,23 @@ use axum::extract::{Extension, State};
 use axum::response::{IntoResponse, Response};
 use forebay_admission::{Recipient, RouteTable};
 use forebay_api as api;
-use forebay_core::model::account::AppLink;
+use forebay_core::model::account::{Choice, Owner};
+use forebay_core::model::connection::ConnectionId;
 use forebay_core::model::event::KEY_BYTES_MAX;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::message::limits::check_idempotency_key;
 use forebay_core::model::names::{PackName, RouteName, TenantName};
-use forebay_core::model::pack::Manifest;
+use forebay_core::model::pack::{Manifest, Schedule};
 use forebay_core::model::signal::{CALLBACK_SIGNAL, SignalAddress};
 use forebay_platform::env::Env;
-use forebay_store::{EnqueueOutcome, ScheduleId, Store, Webhook};
-use forebay_supervisor::SchedulePlanner;
-use forebay_tenants::ResourceCache;
+use forebay_store::{EnqueueOutcome, ScheduleId, Store, Webhook, WebhookKind};
+use forebay_tenants::Tenants;
 use http::{HeaderMap, StatusCode};
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 
 use super::runs;
-use super::send::{self, Owner};
+use super::send;
 use crate::access::reauthenticate;
 use crate::audit::AuditDetails;
 use crate::deps::AdminDeps;
@@ -87,19 +87,26 @@ struct Parser {
     caller: Caller,
     tenant: TenantName,
     routes: RouteTable,
-    planner: SchedulePlanner,
-    resources: Arc<ResourceCache>,
     env: Env,
 }
 
+/// An Event that has yet to be given to its connection.
+#[derive(Debug)]
+struct Parsed {
+    webhook: Webhook,
+    manifest: Arc<Manifest>,
+    /// The name or ID that the request has given.
+    selector: Option<String>,
+}
+
 /// [`Parser::start`] or [`Parser::signal`].
-type Parse = fn(&Parser, &[u8]) -> Result<Webhook, ApiError>;
+type Parse = fn(&Parser, &[u8]) -> Result<Parsed, ApiError>;
 
 async fn start(
     State(deps): Deps,
     Extension(waits): Extension<Arc<Waits>>,
     caller: Caller,
-    Query(owner): Query<Owner>,
+    Query(owner): Query<send::Owner>,
     Query(wait): Query<WaitTime>,
     headers: HeaderMap,
     body: Body,
@@ -149,7 +156,7 @@ async fn original_run(store: Store, event: EventId) -> Result<WorkItemId, ApiErr
 async fn signal(
     State(deps): Deps,
     caller: Caller,
-    Query(owner): Query<Owner>,
+    Query(owner): Query<send::Owner>,
     headers: HeaderMap,
     body: Body,
 ) -> Response {
@@ -166,7 +173,7 @@ async fn signal(
 async fn store(
     deps: &AdminDeps,
     caller: &Caller,
-    owner: Owner,
+    owner: send::Owner,
     headers: &HeaderMap,
     body: Body,
     parse: Parse,
@@ -175,12 +182,10 @@ async fn store(
     let tenant = owner.tenant();
     let started = deps.env.clock.monotonic();
     let routes = services.intake.table.clone();
-    let planner = services.supervisor.schedule_planner();
-    let resources = Arc::clone(services.tenants().resources());
-    let parser =
-        Parser { caller: caller.clone(), tenant: tenant.clone(), routes, planner, resources, env: deps.env.clone() };
-    let (mut webhook, permit) =
+    let parser = Parser { caller: caller.clone(), tenant: tenant.clone(), routes, env: deps.env.clone() };
+    let (parsed, permit) =
         send::receive(deps, caller, &tenant, headers, body, move |json| parse(&parser, &json)).await?;
+    let mut webhook = parsed.into_owned(services.tenants(), caller).await?;
     if caller.tenant.is_some() {
         deps.store.format_0().keep_event_key(&mut webhook, TENANT_KEY_PREFIX).await?;
     }
@@ -208,9 +213,68 @@ async fn store(
     Ok(Stored { event, new_run, audit })
 }
 
+impl Parsed {
+    /// Returns the Event with its owner.
+    async fn into_owned(self, tenants: &Tenants, caller: &Caller) -> Result<Webhook, ApiError> {
+        let Self { mut webhook, manifest, selector } = self;
+        let schedule = manifest.schedule(&webhook.route).filter(|_| webhook.kind == WebhookKind::Tick);
+        if selector.is_some() || schedule.is_some() {
+            // The connection may just have been made on another host.
+            tenants.resources().sync().await?;
+        }
+        if let Some(schedule) = schedule {
+            let owner = tick_owner(tenants, &webhook.tenant, schedule, selector.as_deref())?;
+            let id =
+                ScheduleId { tenant: webhook.tenant.clone(), pack: webhook.pack.clone(), name: schedule.name.clone() };
+            let own = tenants.resources().schedule_override(&id, owner.as_ref().map(|owner| &owner.connection));
+            if own.is_paused_by_operator && !caller.is_operator() {
+                return Err(ApiError::Forbidden(format!(
+                    "an operator has paused `{}`, so only one can run it",
+                    id.name
+                )));
+            }
+            webhook.owner = owner;
+        } else if let Some(selector) = selector {
+            let apps = tenants.pack_apps(&webhook.tenant, &manifest);
+            webhook.owner = Some(tenants.credentials().select(&webhook.tenant, &apps, &selector)?);
+        }
+        Ok(webhook)
+    }
+}
+
+/// Returns the connection for which a schedule runs now: the one that `selector` names, or else the only one.
+fn tick_owner(
+    tenants: &Tenants,
+    tenant: &TenantName,
+    schedule: &Schedule,
+    selector: Option<&str>,
+) -> Result<Option<Owner>, ApiError> {
+    let credentials = tenants.credentials();
+    let named = super::schedules::select(credentials, tenant, schedule, selector)?;
+    let Some(app) = &schedule.app else { return Ok(None) };
+    let choice = match named {
+        Some(owner) => Choice::Only(owner.connection.number),
+        None => credentials.roster_for(tenant, app, None).implied(),
+    };
+    let Choice::Only(number) = choice else {
+        return Err(ApiError::Unprocessable(format!(
+            "the tenant has several connections to `{app}`: name one in `connection`"
+        )));
+    };
+    let id = ConnectionId { app: app.clone(), number };
+    let problem = match credentials.connection_entry(tenant, &id) {
+        Some(entry) if credentials.is_connected(tenant, &id) => return Ok(Some(entry.owner(id))),
+        _ if selector.is_some() => format!("connection `{id}` has no working grant: connect it again"),
+        _ if credentials.has_plain_credential(tenant, app) => return Ok(None),
+        _ => format!("the tenant is not connected to the app of `{}`", schedule.name),
+    };
+    Err(ApiError::new(codes::CONFLICT, problem))
+}
+
 impl Parser {
-    fn start(&self, json: &[u8]) -> Result<Webhook, ApiError> {
-        let api::StartRun { pack, flow, input, source_key, idempotency_key } = parse_object(json)?;
+    fn start(&self, json: &[u8]) -> Result<Parsed, ApiError> {
+        let api::StartRun { pack, flow, connection: selector, input, source_key, idempotency_key } =
+            parse_object(json)?;
         let (recipient, manifest) = self.recipient(pack)?;
         let mut key = self.scoped_key(idempotency_key)?;
         // A tenant's run always gets a key, because the prefix of the key is what later allows the tenant to cancel it.
@@ -220,23 +284,10 @@ impl Parser {
         // The name of a schedule makes it run once now, as an extra *tick*, instead of starting a flow.
         if let Some(schedule) = manifest.schedule(&flow) {
             super::schedules::check_offered(&self.caller, schedule)?;
-            let id = ScheduleId { tenant: self.tenant.clone(), pack: recipient.pack.clone(), name: flow.clone() };
-            if !self.caller.is_operator() && self.resources.schedule_override(&id).is_paused_by_operator {
-                return Err(ApiError::Forbidden(format!("an operator has paused `{flow}`, so only one can run it")));
-            }
             if input.is_some() || source_key.is_some() {
                 return Err(ApiError::Unprocessable(format!("`{flow}` is a schedule: omit `input` and `source_key`")));
             }
-            // A schedule that names an `app` works with the tenant's account at that provider. It needs one to be
-            // connected, and `AppLink` ties the run to it.
-            if !self.planner.is_connected(&self.tenant, schedule) {
-                return Err(ApiError::new(
-                    codes::CONFLICT,
-                    format!("the tenant is not connected to the app of `{flow}`"),
-                ));
-            }
-            let app = schedule.app.clone().map(AppLink::Current);
-            return Ok(Webhook { app, ..recipient.extra_tick(flow, key.as_deref(), &self.env) });
+            return Ok(Parsed { webhook: recipient.extra_tick(flow, key.as_deref(), &self.env), manifest, selector });
         }
         self.check_offered(&flow, &manifest.api.flows, "api.flows")?;
         if source_key.is_some() {
@@ -254,11 +305,12 @@ impl Parser {
         if source_key.as_ref().is_some_and(|key| !(1..=KEY_BYTES_MAX).contains(&key.len())) {
             return Err(ApiError::Unprocessable(format!("`source_key` must have 1 to {KEY_BYTES_MAX} bytes")));
         }
-        Ok(recipient.start(flow, json_bytes(input), source_key, key.as_deref(), &self.env))
+        let webhook = recipient.start(flow, json_bytes(input), source_key, key.as_deref(), &self.env);
+        Ok(Parsed { webhook, manifest, selector })
     }
 
-    fn signal(&self, json: &[u8]) -> Result<Webhook, ApiError> {
-        let api::SendSignal { pack, name, key, body, idempotency_key } = parse_object(json)?;
+    fn signal(&self, json: &[u8]) -> Result<Parsed, ApiError> {
+        let api::SendSignal { pack, name, key, connection: selector, body, idempotency_key } = parse_object(json)?;
         let (recipient, manifest) = self.recipient(pack)?;
         // A flow can create a secret callback URL, whose requests reach it as signals of this name. The API must not
         // offer a way around that URL.
@@ -279,7 +331,8 @@ impl Parser {
             return Err(ApiError::new(codes::TOO_LARGE, message));
         }
         let idempotency_key = self.scoped_key(idempotency_key)?;
-        Ok(recipient.signal(SignalAddress { name, key }, body, idempotency_key.as_deref(), &self.env))
+        let webhook = recipient.signal(SignalAddress { name, key }, body, idempotency_key.as_deref(), &self.env);
+        Ok(Parsed { webhook, manifest, selector })
     }
 
     /// Validates an idempotency key, and returns its stored form.
@@ -336,33 +389,24 @@ mod tests {
 
     use super::*;
 
-    async fn parser() -> Parser {
-        let fixture = Fixture::new().await;
-        let tenants = forebay_tenants::testing::tenants(&fixture.store, fixture.directory.path(), &fixture.env).await;
+    fn parser() -> Parser {
         let manifest = "name = 'jobs'\nversion = '1'\nflows = ['export', 'sync']\nlimits.response_kib = 1";
         let manifest = Arc::new(forebay_wasm::parse_manifest(manifest).unwrap());
         let active = ActiveGeneration { pack: manifest.name.clone(), number: GenerationNumber(3), manifest };
         let (tenant, routes): (TenantName, _) = ("acme".parse().unwrap(), RouteTable::empty());
         routes.replace(&TenantDirectory::new([tenant.clone()]), &[active]).unwrap();
-        Parser {
-            caller: Caller::root(),
-            tenant,
-            routes,
-            planner: SchedulePlanner::new(TenantDirectory::default(), tenants.resources(), tenants.credentials()),
-            resources: Arc::clone(tenants.resources()),
-            env: Env::system(),
-        }
+        Parser { caller: Caller::root(), tenant, routes, env: Env::system() }
     }
 
     // RUN-1
-    #[tokio::test]
-    async fn input_is_kept_byte_for_byte() {
+    #[test]
+    fn input_is_kept_byte_for_byte() {
         let json = br#"{"pack":"jobs","flow":"export","input":{"b": 1.0,"a":12345678901234567890123}}"#;
-        let parser = parser().await;
-        let webhook = parser.start(json).unwrap();
+        let parser = parser();
+        let webhook = parser.start(json).unwrap().webhook;
         assert_eq!(webhook.events[0].body, r#"{"b": 1.0,"a":12345678901234567890123}"#);
         assert_eq!((webhook.route.as_str(), webhook.generation), ("export", GenerationNumber(3)));
-        assert_eq!(parser.signal(br#"{"pack":"jobs","name":"go"}"#).unwrap().events[0].body, "null");
+        assert_eq!(parser.signal(br#"{"pack":"jobs","name":"go"}"#).unwrap().webhook.events[0].body, "null");
     }
 
     // RUN-1
@@ -384,9 +428,9 @@ mod tests {
     }
 
     // RUN-1, SIG-1
-    #[tokio::test]
-    async fn bad_requests_get_clear_errors() {
-        let (parser, long, mut errors) = (parser().await, "x".repeat(1_023), String::new());
+    #[test]
+    fn bad_requests_get_clear_errors() {
+        let (parser, long, mut errors) = (parser(), "x".repeat(1_023), String::new());
         let cases: [(Parse, _); 10] = [
             (Parser::start, json!(["jobs", "export"])),
             (Parser::start, json!({"pack": "jobs"})),
@@ -413,7 +457,7 @@ mod tests {
             422 the name `callback` is reserved: send a request to the run's callback URL instead
             422 `key` must have at most 512 bytes
             413 the signal exceeds 1024 bytes: send less, or raise the pack's `limits.response_kib`
-            400 malformed request body: unknown field `tenant`, expected one of `pack`, `name`, `key`, `body`, `idempotency_key` at line 1 column 9
+            400 malformed request body: unknown field `tenant`, expected one of `pack`, `name`, `key`, `connection`, `body`, `idempotency_key` at line 1 column 9
         "#]]
         .assert_eq(&errors);
     }

@@ -15,7 +15,8 @@ use std::collections::hash_map::Entry;
 
 use forebay_api::{ConnectionStatus, GateStatus, WaitReason, Waiting};
 use forebay_core::lanes::BlockReason;
-use forebay_core::model::destination_lane::Gate;
+use forebay_core::model::connection::{ConnectionId, ConnectionNumber};
+use forebay_core::model::destination_lane::{EndpointName, Gate};
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::ids::HostId;
 use forebay_core::model::message::{MessageEntry, MessageState};
@@ -23,7 +24,6 @@ use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_publisher::CAPABILITY_LOST;
 use forebay_store::{BlockedLane, PendingRequest, ShardRow, StoredRun};
-use forebay_tenants::TenantError;
 use http::StatusCode;
 
 use super::diagnosis::{gate_applies, reported_reason};
@@ -46,8 +46,7 @@ struct Lanes<'a> {
 /// The requests that share one answer of a shard: those in the same lane that are all due, or all not due.
 #[derive(PartialEq, Eq, Hash)]
 struct AnswerKey {
-    tenant: TenantName,
-    destination: DestinationName,
+    endpoint: EndpointName,
     is_due: bool,
 }
 
@@ -107,7 +106,7 @@ impl Lanes<'_> {
             && run.error.as_ref().is_some_and(|error| matches!(error.class, FailureClass::ReadFailed { .. }))
             && let Some(manifest) = self.services.supervisor.active_manifest(&run.pack)
             && let Some(unconnected) =
-                manifest.readers.iter().find_map(|reader| self.waiting_for_connection(&run.tenant, &reader.destination))
+                manifest.readers.iter().find_map(|reader| self.waiting_for_reader(stored, &reader.destination))
         {
             return Some(unconnected);
         }
@@ -115,7 +114,7 @@ impl Lanes<'_> {
     }
 
     async fn waiting_for_request(&mut self, stored: &StoredRun, request: &PendingRequest) -> Result<Waiting, ApiError> {
-        let MessageEntry { tenant, destination, state, eligible_at, .. } = &request.entry;
+        let MessageEntry { tenant, destination, connection, state, eligible_at, .. } = &request.entry;
         let waiting = |reason, until| Waiting::new(reason, Some(destination.to_string()), until);
         // It is unknown whether the receiver has processed the last attempt, and somebody has to decide.
         if *state == MessageState::Uncertain {
@@ -131,7 +130,7 @@ impl Lanes<'_> {
         // The host keeps retrying with a rejected key. An attempt in flight is checked too, so that the reason does not
         // change for the duration of each retry.
         if (state.is_pending() || request.failing_since.is_some())
-            && let Some(unconnected) = self.waiting_for_connection(tenant, destination)
+            && let Some(unconnected) = self.waiting_for_connection(tenant, *connection, destination)
         {
             return Ok(unconnected);
         }
@@ -144,7 +143,7 @@ impl Lanes<'_> {
         let next_attempt = (*eligible_at > self.now).then_some(*eligible_at);
         // `CAPABILITY_LOST` marks a SQL write that must apply exactly once, which its destination can no longer ensure.
         let is_misconfigured = request.error.as_deref() == Some(CAPABILITY_LOST)
-            || self.services.publisher.config_error(tenant, destination).is_some();
+            || self.services.publisher.config_error(&request.entry.endpoint()).is_some();
         if is_misconfigured {
             return Ok(waiting(WaitReason::DestinationFailing, next_attempt));
         }
@@ -152,23 +151,36 @@ impl Lanes<'_> {
         Ok(waiting(classify(blocked, request.status, next_attempt), next_attempt))
     }
 
-    /// Returns the wait of a request that needs a connection, unless the tenant has one that works.
-    ///
-    /// A *connection* holds the *grant*, the tokens or key with which the host uses the tenant's account at a provider.
-    fn waiting_for_connection(&self, tenant: &TenantName, destination: &DestinationName) -> Option<Waiting> {
+    fn waiting_for_reader(&self, stored: &StoredRun, destination: &DestinationName) -> Option<Waiting> {
+        let tenant = &stored.listed.run.tenant;
         let destinations = self.services.destinations.subscribe().borrow().clone();
         let tenants = self.services.tenants();
-        let id = tenants.connection_for(tenant, destinations.get(destination)?)?;
-        let reason = match tenants.credentials().connection(&id).map(|connection| connection.status) {
-            Ok(ConnectionStatus::Rejected) => WaitReason::ConnectionRejected,
-            // Packs can run flows to set up a new connection. Until those have ended, only they may use the grant.
-            Ok(ConnectionStatus::Connecting) => WaitReason::Queued,
-            Err(TenantError::NotFound(_)) if !tenants.credentials().is_connected(tenant, &id.name) => {
-                WaitReason::ConnectionMissing
-            }
-            Ok(_) | Err(_) => return None,
+        let number = tenants.connection_of(tenant, destinations.get(destination)?, &stored.accounts, None)?;
+        self.waiting_for_connection(tenant, number, destination)
+    }
+
+    /// Returns the wait of a request that needs a connection, unless that works.
+    fn waiting_for_connection(
+        &self,
+        tenant: &TenantName,
+        number: ConnectionNumber,
+        destination: &DestinationName,
+    ) -> Option<Waiting> {
+        let destinations = self.services.destinations.subscribe().borrow().clone();
+        let tenants = self.services.tenants();
+        let id = ConnectionId { app: tenants.app_of(tenant, destinations.get(destination)?)?, number };
+        let reason = match tenants.credentials().grant_id(tenant, &id) {
+            Some(grant) => match tenants.credentials().connection(&grant).ok()?.status {
+                ConnectionStatus::Rejected => WaitReason::ConnectionRejected,
+                // Until the connect flows have ended, only they may use the grant.
+                ConnectionStatus::Connecting => WaitReason::Queued,
+                _ => return None,
+            },
+            None => WaitReason::ConnectionMissing,
         };
-        Some(Waiting::new(reason, Some(id.name.to_string()), None))
+        let name = tenants.credentials().connection_entry(tenant, &id).map(|entry| entry.trial.unwrap_or(entry.name));
+        let connection = name.filter(|name| !name.is_default());
+        Some(Waiting { connection, ..Waiting::new(reason, Some(id.app.to_string()), None) })
     }
 
     /// Returns `true` if the destination is paused or closed, for this tenant or for all.
@@ -182,11 +194,7 @@ impl Lanes<'_> {
     /// Asks the request's shard, or reads what the host that owns it has reported.
     async fn block_reason(&mut self, request: &PendingRequest) -> Result<Option<BlockReason>, ApiError> {
         let &PendingRequest { ref entry, shard, .. } = request;
-        let key = AnswerKey {
-            tenant: entry.tenant.clone(),
-            destination: entry.destination.clone(),
-            is_due: entry.eligible_at <= self.now,
-        };
+        let key = AnswerKey { endpoint: entry.endpoint(), is_due: entry.eligible_at <= self.now };
         let answer = match self.answers.entry(key) {
             Entry::Occupied(answer) => *answer.get(),
             Entry::Vacant(slot) => *slot.insert(self.services.timeline.block_reason(shard, entry.clone()).await),

@@ -3,7 +3,7 @@
 //! An *app* is an operator's client at a provider, which sends the webhooks of all customers to one URL. Each event
 //! names an *account*, such as a Slack workspace, and one request can have events of many. An account is *connected* if
 //! a tenant has connected it, and otherwise *unknown*. [`Intake::distribute`] stores each account's events for its
-//! tenant. If no tenant can take them yet, it *parks* them: they are stored without a run, and *handed over* later.
+//! connection. If that cannot take them yet, it *parks* them: they are stored without a run, and *handed over* later.
 //!
 //! The *budget* bounds the requests and bytes that wait for the store, and a *permit* is a share of it. Which tenant
 //! *owns* (has connected) an account is cached on each host, and `Apps::sync` brings that cache up to date.
@@ -325,6 +325,14 @@ impl Intake {
         }
         let (connected, unknown): (Vec<_>, Vec<_>) =
             unplaced.into_iter().partition(|admitted| self.apps.owner(&routes.app, &admitted.events.account).is_some());
+        let (refused, connected): (Vec<_>, Vec<_>) = connected.into_iter().partition(|admitted| {
+            self.apps.is_tenant_full(&routes.app, &request.entry.route.path, &admitted.events.account)
+        });
+        let refused: usize = refused.iter().map(|admitted| admitted.events.events.len()).sum();
+        if refused > 0 {
+            counter!(PARKING, "outcome" => "refused").increment(refused as u64);
+            progress.rejection.get_or_insert(Rejection::ParkingFull);
+        }
         if !connected.is_empty() {
             progress.add_parked(self.park_connected(request, &routes.app, connected).await);
         }
@@ -353,18 +361,13 @@ impl Intake {
     ) -> Result<Placement, Rejection> {
         // Even an account with an owner may have no recipient, for example if the tenant is disabled or does not use
         // the pack.
-        let Ok(tenant) = self.apps.recipient(app, &request.entry.pack, &admitted.events.account) else {
-            return Ok(Placement::Unplaced(admitted));
-        };
-        // The link ties the events to this account. If the tenant connects another one before they are stored, their
-        // runs will not act on the new account.
-        let Some(link) = self.apps.link(&tenant, app, &admitted.events.account) else {
+        let Ok((tenant, owner)) = self.apps.recipient(app, &request.entry.pack, &admitted.events.account) else {
             return Ok(Placement::Unplaced(admitted));
         };
         let now = self.env.now();
         let receipt_id = ReceiptId::new(now, self.env.id_entropy());
         let mut webhook = webhook_for(&request.entry, tenant.clone(), receipt_id, now, admitted.events.clone());
-        webhook.app = Some(link);
+        webhook.owner = Some(owner);
         // Events are listed in the order of their IDs, which date from the request's arrival. With a new time, they
         // come after the parked events that have been handed over since. Deduplication goes by key, and is not
         // affected.

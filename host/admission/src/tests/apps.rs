@@ -1,5 +1,7 @@
 //! The route of an app: one URL for all tenants, and parked events.
 
+mod connections;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -70,7 +72,7 @@ impl Hosts {
     }
 
     async fn set(&self, tenant: Option<TenantName>, spec: Value) {
-        let id = CredentialId { tenant, name: app() };
+        let id = CredentialId::new(tenant, app());
         let spec = serde_json::from_value(spec).unwrap();
         self.other.credentials().submit(&id, Change::Replace(&spec), Author::Operator { force: false }).await.unwrap();
     }
@@ -254,7 +256,7 @@ async fn events_follow_an_account_that_has_moved_on_another_host() {
     let hosts = Hosts::start(vec![route("hooks", "github", BATCHES)]).await;
     hosts.connect("acme", "1").await;
     hosts.send("a", &[1]).await;
-    let connection = CredentialId { tenant: Some(name("acme")), name: app() };
+    let connection = CredentialId::new(Some(name("acme")), app());
     hosts.other.credentials().remove(&connection, Removal::Orderly).await.unwrap();
     hosts.connect("beta", "1").await;
     hosts.send("b", &[1]).await;
@@ -472,7 +474,13 @@ fn accounts_on(route: Route, body: &str) -> Vec<(String, bool)> {
     let shop = ("shopify-shop-domain".parse().unwrap(), "a.myshopify.com".parse().unwrap());
     let submission = Submission {
         headers: resolve_aliases(&route, [shop].into_iter().collect()),
-        entry: Arc::new(RouteEntry { tenant: None, pack: pack(), generation: GENERATION, route: Arc::new(route) }),
+        entry: Arc::new(RouteEntry {
+            tenant: None,
+            connection: None,
+            pack: pack(),
+            generation: GENERATION,
+            route: Arc::new(route),
+        }),
         uri: String::new(),
         query: String::new(),
         body: body.to_owned().into(),

@@ -163,6 +163,7 @@ impl Harness {
         let directory = setup.options.tenants.clone();
         let tenants =
             Tenants::new(store.clone(), directory, secrets.clone(), Client::allowing(&[]).into(), env.clone());
+        let secrets = tenants.overlay(secrets);
         let apps = Apps::new(store.clone(), routes.clone(), tenants, env.clone());
 
         let recorder = PrometheusBuilder::new().build_recorder();
@@ -233,7 +234,11 @@ impl Harness {
 
 /// Returns the GitHub signature header value for `body`.
 pub(super) fn signature(body: &[u8]) -> String {
-    let mut mac = Hmac::<Sha256>::new_from_slice(SECRET.as_bytes()).unwrap();
+    signature_with(SECRET, body)
+}
+
+pub(super) fn signature_with(secret: &str, body: &[u8]) -> String {
+    let mut mac = Hmac::<Sha256>::new_from_slice(secret.as_bytes()).unwrap();
     mac.update(body);
     format!("sha256={}", HEXLOWER.encode(&mac.finalize().into_bytes()))
 }

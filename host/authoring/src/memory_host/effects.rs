@@ -1,4 +1,4 @@
-//! Carries out the steps that a run of the `MemoryHost` has committed: timers, signals, records, children and
+//! Carries out the steps that a run of the `MemoryHost` has committed: timers, signals, children and
 //! cancellation. It imitates in memory what `forebay_store::flows::runs` does in SQL, and must behave the same.
 //!
 //! A step that has a *stub*, a canned outcome from the test, has no effect and just ends as the stub says. Whatever is
@@ -6,24 +6,23 @@
 //! A *shielded* step is one that is carried out even if its run is cancelled, so that the flow can compensate.
 //!
 //! A *signal* is an event that ends one *wait* with the same name and key, which together are its *address*. A
-//! *playback* is a run that was exported from a real host, and receives its outcomes in the recorded order. *Records*
-//! are the pack's key-value data.
+//! *playback* is a run that was exported from a real host, and receives its outcomes in the recorded order.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
+use forebay_core::model::account::Owner;
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::event::Event;
 use forebay_core::model::failure::Failure;
 use forebay_core::model::header::Header;
-use forebay_core::model::ids::{EventId, MessageId, ReceiptId, WorkItemId};
-use forebay_core::model::journal::{Effect, JournalUpdate, Step, StepOutcome, timer_outcome};
+use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
+use forebay_core::model::journal::{Effect, JournalUpdate, Step, timer_outcome};
 use forebay_core::model::lineage::FamilyLimits;
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::SignalName;
 use forebay_core::model::pack::Manifest;
-use forebay_core::model::record::{Record, RecordCall, RecordRange, decide_writes, read_response, round_response};
 use forebay_core::model::retention::SIGNAL_LIFETIME;
 use forebay_core::model::signal::{CallbackToken, SignalAddress};
 use forebay_core::model::step::{ChildRun, Operation, Relation, StepError, StepErrorKind, StepKind, StepResponse};
@@ -226,7 +225,8 @@ impl MemoryHost {
                     self.start_successor(run, id, child);
                 }
                 Effect::Records { number, id, call, bytes_max, .. } => {
-                    let outcome = self.use_records(id, &call, bytes_max);
+                    let outcome =
+                        self.records.call(&self.runs[run].rerun.input.accounts, id, &call, bytes_max, self.now);
                     self.end_step((run, number), outcome);
                 }
                 Effect::Abort(number) => {
@@ -238,7 +238,9 @@ impl MemoryHost {
                     self.signals.queue(&address).waits.push_back((run, number));
                     self.pair(&address);
                 }
-                Effect::Child { number, id, child, limits, .. } => self.start_child((run, number), id, child, limits),
+                Effect::Child { number, id, child, owner, limits, .. } => {
+                    self.start_child((run, number), id, child, owner, limits);
+                }
                 Effect::Signal { id, address, body, .. } if !stubbed_signals.contains(&id) => {
                     self.signal(&address, Vec::new(), "application/json", body);
                 }
@@ -354,14 +356,23 @@ impl MemoryHost {
     }
 
     /// Creates the child that `step` asks for, or fails the step if that would exceed the family's `limits`.
-    fn start_child(&mut self, step: StepKey, id: WorkItemId, child: ChildRun, limits: FamilyLimits) {
+    fn start_child(
+        &mut self,
+        step: StepKey,
+        id: WorkItemId,
+        child: ChildRun,
+        owner: Option<Owner>,
+        limits: FamilyLimits,
+    ) {
         // A family is a run with all its descendants. The lineage limits its depth and size. It also refuses a child
         // with the source key of an ancestor that waits for it, because the child would queue behind that ancestor
         // forever.
         let parent = &self.runs[step.0];
+        let inherited = &parent.rerun.input.accounts;
+        let accounts = if owner.is_some() { inherited.handed_to(owner) } else { inherited.clone() };
         let source_key = parent.lanes.iter().find_map(|lane| match lane {
-            OrderingLane::Source(key) => Some(key.as_str()),
-            OrderingLane::Route(_) => None,
+            OrderingLane::Source(scope, key) if *scope == accounts.lane_scope() => Some(key.as_str()),
+            OrderingLane::Source(..) | OrderingLane::Route(..) => None,
         });
         let root = parent.family.root;
         let first = parent.family.first;
@@ -374,7 +385,7 @@ impl MemoryHost {
         };
         let is_awaited = child.relation == Relation::Awaited;
         let event = self.child_event(step.0, id, child);
-        let index = self.create(RunInput::new(event, None));
+        let index = self.create(RunInput { accounts, ..RunInput::new(event, None) });
         self.runs[root].family.size += 1;
         self.runs[step.0].family.children.insert(step.1, index);
         let family = &mut self.runs[index].family;
@@ -399,7 +410,8 @@ impl MemoryHost {
         for lane in &lanes {
             self.lanes.entry(lane.clone()).or_default()[0] = self.runs.len();
         }
-        let index = self.add_run(RunInput::new(self.child_event(run, id, child), None), lanes);
+        let accounts = self.runs[run].rerun.input.accounts.clone();
+        let index = self.add_run(RunInput { accounts, ..RunInput::new(self.child_event(run, id, child), None) }, lanes);
         let predecessor = &mut self.runs[run].family;
         predecessor.successor = Some(index);
         let lineage = predecessor.lineage.successor(id);
@@ -426,54 +438,6 @@ impl MemoryHost {
             received_at: self.now,
             ..self.runs[parent].rerun.input.event.clone()
         }
-    }
-
-    /// Returns the records of a page, and the next record if there is one, which shows that more follow.
-    fn page_of_records(&self, RecordRange { prefix, after, limit }: &RecordRange) -> Vec<(&String, &Record)> {
-        let range = self.records.range(after.as_ref().unwrap_or(prefix).max(prefix).clone()..);
-        let range = range.filter(|(key, _)| Some(*key) != after.as_ref());
-        range.take_while(|(key, _)| key.starts_with(prefix)).take(*limit as usize + 1).collect()
-    }
-
-    /// Carries out a step that reads or changes the pack's records. `call` is a `RecordCall` in JSON.
-    fn use_records(&mut self, id: MessageId, call: &[u8], bytes_max: u64) -> StepOutcome {
-        let call: RecordCall = serde_json::from_slice(call).expect("the host has written the call");
-        let found: Vec<_> = match &call {
-            RecordCall::Get(keys) => {
-                BTreeSet::from_iter(keys).into_iter().filter_map(|key| self.records.get_key_value(key)).collect()
-            }
-            RecordCall::List(range) => self.page_of_records(range),
-            // Each write notes the current round. A flow that copies a provider's data begins a new one, and afterwards
-            // deletes the records that it has not written since.
-            RecordCall::BeginRound => {
-                self.last_round += 1;
-                return Ok(round_response(self.last_round));
-            }
-            RecordCall::Delete { range, .. } | RecordCall::Count { range, .. } => {
-                let keys = self.page_of_records(range).into_iter().map(|(key, _)| key);
-                let found =
-                    Vec::from_iter(keys.map(|key| (key.clone(), self.seen_rounds.get(key).copied().unwrap_or(0))));
-                let (response, deleted) = call.decide_deletion(&found, self.last_round, bytes_max)?;
-                for key in deleted {
-                    self.records.remove(&key);
-                }
-                return Ok(response);
-            }
-            RecordCall::Write(writes) => {
-                let version_of = |key: &str| Some(self.records.get(key)?.version);
-                let (response, changes) = decide_writes(writes.clone(), version_of, id, self.now);
-                for (key, record) in changes {
-                    self.records.remove(&key);
-                    self.seen_rounds.insert(key.clone(), self.last_round);
-                    self.records.extend(record.map(|record| (key, record)));
-                }
-                return Ok(response);
-            }
-        };
-        let sizes = Vec::from_iter(found.iter().map(|&(key, record)| (key.clone(), record.value.len() as u64)));
-        let count = call.count_returned(&sizes, bytes_max)?;
-        let records = Vec::from_iter(found[..count].iter().map(|&(key, record)| (key.clone(), record.clone())));
-        Ok(read_response(&records, (count < found.len()).then(|| found[count - 1].0.as_str())))
     }
 }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_core::model::cancellation::Cancellation;
+use forebay_core::model::connection::{ConnectionId, ConnectionNumber};
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::DestinationName;
 use forebay_core::model::step::StepError;
@@ -22,7 +23,10 @@ use crate::held_writes;
 
 /// A request that is on the agenda.
 pub(super) struct OpenRequest {
-    destination: DestinationName,
+    /// Its destination, and its connection there.
+    lane: (DestinationName, ConnectionNumber),
+    /// The value of a statement's `:connection`, unless that is the run's owner.
+    sql_connection: Option<ConnectionId>,
     attempts: SimulatedRequest,
 }
 
@@ -39,23 +43,27 @@ impl MemoryHost {
     /// Sends a new request, or postpones it until it is due.
     pub(super) fn submit_request(&mut self, step: StepKey, message: &NewMessage) {
         let call = message.step.as_ref().expect("the message belongs to a step");
+        let lane = (message.destination.clone(), message.connection);
         // The flow has seen a rate limit and retries after a delay, so all requests to the destination wait that long.
         if call.tag.throttles_lane {
-            self.back_off(&message.destination, message.due_at);
+            self.back_off(&lane, message.due_at);
         }
         let manifest = self.flow.manifest();
         let destination = message.destination.as_str();
         self.held_writes.lock().observe(manifest, destination, call, &message.body);
         let repetition = held_writes::repetition(manifest, destination, call, &message.body);
         let attempts = SimulatedRequest::new(message, repetition).expect("the message belongs to a step");
-        self.send(step, Box::new(OpenRequest { destination: message.destination.clone(), attempts }));
+        self.send(
+            step,
+            Box::new(OpenRequest { lane, sql_connection: call.options.sql_connection().cloned(), attempts }),
+        );
     }
 
     /// Begins the next attempt, or puts it on the agenda if the request or its destination is backing off.
     pub(super) fn send(&mut self, step @ (index, number): StepKey, mut request: Box<OpenRequest>) {
         let run = &mut self.runs[index];
         run.journal[number as usize].sent_at = None;
-        let due_at = request.attempts.due_at(self.backoffs.get(&request.destination).copied().unwrap_or(self.now));
+        let due_at = request.attempts.due_at(self.backoffs.get(&request.lane).copied().unwrap_or(self.now));
         if due_at > self.now {
             run.postponed.insert(number);
             self.agenda.insert(AgendaKey::unplaced(due_at, step), Scheduled::Send(request));
@@ -66,14 +74,15 @@ impl MemoryHost {
             return self.end_step(step, Err(error));
         }
         let operation = &run.journal[number as usize].operation;
-        let stub = self.stubs.attempt(step, operation, request.attempts.timeout(), self.flow.manifest());
+        let stub =
+            self.stubs.attempt(step, operation, request.lane.1, request.attempts.timeout(), self.flow.manifest());
         // A stub for a failure takes precedence over a real database, so that a test can still simulate errors.
         let is_stubbed_failure = match &stub {
             None => false,
             Some(StubbedAttempt::Reply(_, SimulatedReply::Response(status, ..))) => !status.is_success(),
             Some(_) => true,
         };
-        let database = self.databases.iter().find(|database| database.name == request.destination).cloned();
+        let database = self.databases.iter().find(|database| database.name == request.lane.0).cloned();
         match (database, stub) {
             (Some(database), stub) if !is_stubbed_failure => {
                 self.database_calls.push_back(DatabaseCall { database, step, request, stub });
@@ -91,7 +100,9 @@ impl MemoryHost {
     pub(super) async fn call_database(&mut self, DatabaseCall { database, step, request, stub }: DatabaseCall) {
         let run = &self.runs[step.0];
         let call = run.journal[step.1 as usize].operation.request().expect("the step is a request");
-        let outcome = database.call(&run.rerun.input.event.tenant, &self.incarnation, call).await;
+        let owner = run.rerun.input.accounts.owner.as_ref().map(|owner| &owner.connection);
+        let connection = owner.or(request.sql_connection.as_ref());
+        let outcome = database.call(&run.rerun.input.event.tenant, connection, &self.incarnation, call).await;
         let attempt = match (outcome, stub) {
             (Ok(response), Some(stub)) if response.status == 200 => stub,
             (Ok(response), _) => {
@@ -146,7 +157,7 @@ impl MemoryHost {
     pub(super) fn receive(&mut self, step: StepKey, mut request: Box<OpenRequest>, reply: SimulatedReply) {
         let Decision { outcome, backoff_until } = request.attempts.conclude(reply, self.now);
         if let Some(until) = backoff_until {
-            self.back_off(&request.destination, until);
+            self.back_off(&request.lane, until);
         }
         let run = &self.runs[step.0];
         let entry = &run.journal[step.1 as usize];
@@ -161,8 +172,8 @@ impl MemoryHost {
         }
     }
 
-    fn back_off(&mut self, destination: &DestinationName, until: Timestamp) {
-        let known = self.backoffs.entry(destination.clone()).or_insert(until);
+    fn back_off(&mut self, lane: &(DestinationName, ConnectionNumber), until: Timestamp) {
+        let known = self.backoffs.entry(lane.clone()).or_insert(until);
         *known = until.max(*known);
     }
 }

@@ -111,7 +111,7 @@ pub(crate) struct Family {
     /// descendants applies across a chain.
     pub(super) first: RunIndex,
     /// Whether it is a child, or the successor of one.
-    pub(super) is_descendant: bool,
+    pub(crate) is_descendant: bool,
     /// The step that waits for this run.
     pub(super) caller: Option<StepKey>,
     /// The run that this one has continued as.
@@ -263,7 +263,7 @@ impl HostedRun {
 impl MemoryHost {
     /// Executes a run for the first time, with the current state of its source.
     pub(super) async fn begin(&mut self, index: RunIndex) {
-        let state = self.state(&self.runs[index].rerun.input.event);
+        let state = self.state(&self.runs[index].rerun.input);
         let run = &mut self.runs[index];
         run.has_begun = true;
         run.rerun.input.state = state;

@@ -12,10 +12,12 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use forebay_api::fixture::{Entry, Headers, Response, Scenario, stub_name};
+use forebay_core::model::account::AccountStamp;
 use forebay_core::model::blob::Blob;
+use forebay_core::model::connection::{ConnectionEntry, ConnectionId, ConnectionNumber, Roster};
 use forebay_core::model::header::Header;
 use forebay_core::model::journal::{Reception, StepOutcome};
-use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::names::{ConnectionName, CredentialName, DestinationName, TenantName};
 use forebay_core::model::pack::Manifest;
 use forebay_core::model::step::{Operation, StepError, StepErrorKind, StepKind, StepRequest, StepResponse};
 use forebay_core::model::time::Timestamp;
@@ -31,6 +33,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use super::blobs::MemoryBlobs;
+use super::connections::Connections;
 use super::{Answer, StepKey};
 use crate::duration::parse_delay_ms;
 
@@ -50,6 +53,8 @@ pub(crate) struct RecordedCall {
 pub(crate) struct SentRequest {
     /// The name of the destination or reader.
     pub(crate) to: String,
+    /// The connection that a step is sent with, if its destination has an app.
+    pub(crate) connection: Option<ConnectionId>,
     pub(crate) method: String,
     pub(crate) path: String,
     pub(crate) url: Option<String>,
@@ -147,6 +152,7 @@ impl Stub {
 #[derive(Default)]
 pub(crate) struct Stubs {
     base_urls: BTreeMap<DestinationName, Uri>,
+    pub(crate) connections: Mutex<Connections>,
     blobs: Arc<MemoryBlobs>,
     responses: Mutex<BTreeMap<String, VecDeque<Stub>>>,
     calls: Mutex<Vec<RecordedCall>>,
@@ -254,12 +260,15 @@ impl Stubs {
         &self,
         step: StepKey,
         operation: &Operation,
+        number: ConnectionNumber,
         timeout: Duration,
         manifest: &Manifest,
     ) -> Option<StubbedAttempt> {
         let request = operation.request()?;
+        let app = request.destination.as_ref().and_then(|destination| self.connections.lock().app_of(destination));
         self.sent.lock().push(SentRequest {
             to: operation.target().to_owned(),
+            connection: app.map(|app| ConnectionId { app, number }),
             method: request.method.to_string(),
             path: request.path.clone(),
             url: url_of(operation, manifest),
@@ -313,6 +322,7 @@ impl Stubs {
         });
         self.sent.lock().push(SentRequest {
             to: call.reader.name.to_string(),
+            connection: None,
             method: request.method.to_string(),
             path: request.path.clone(),
             url: None,
@@ -340,8 +350,26 @@ impl ReadTransport for Stubs {
         ready(self.respond(&call)).boxed()
     }
 
-    fn base_url(&self, _: &TenantName, destination: &DestinationName) -> Option<Uri> {
+    fn base_url(
+        &self,
+        _: &TenantName,
+        destination: &DestinationName,
+        _: &AccountStamp,
+        _: Option<&str>,
+    ) -> Option<Uri> {
         self.base_urls.get(destination).cloned()
+    }
+
+    fn app_of(&self, _: &TenantName, destination: &DestinationName) -> Option<CredentialName> {
+        self.connections.lock().app_of(destination)
+    }
+
+    fn roster_for(&self, _: &TenantName, app: &CredentialName, _: Option<&ConnectionName>) -> Roster {
+        self.connections.lock().roster(app)
+    }
+
+    fn connection_entry(&self, _: &TenantName, id: &ConnectionId) -> Option<ConnectionEntry> {
+        self.connections.lock().entry(id).cloned()
     }
 }
 

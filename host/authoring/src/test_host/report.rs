@@ -3,7 +3,6 @@
 //! The report lists everything that the test's runs have done so far, and the `TestHost` of each SDK parses it. Bodies
 //! and the values of headers are in base64, and times in milliseconds.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
 use data_encoding::BASE64;
@@ -26,6 +25,7 @@ pub(super) fn report(host: &MemoryHost, submitted: Range<RunIndex>) -> Value {
     let requests = sent.iter().map(|sent| {
         json!({
             "to": sent.to,
+            "connection": sent.connection,
             "method": sent.method,
             "path": sent.path,
             "url": sent.url,
@@ -34,6 +34,12 @@ pub(super) fn report(host: &MemoryHost, submitted: Range<RunIndex>) -> Value {
             "is_aborted": sent.is_aborted,
         })
     });
+    let shared = host.tenant_scopes();
+    // A test asks for the state of its latest event.
+    let latest = host.runs.iter().rfind(|run| !run.family.is_descendant && run.rerun.input.timer.is_none());
+    let state_scopes = latest.map_or_else(|| shared.clone(), |run| run.rerun.input.accounts.visible_scopes());
+    let of_connections =
+        host.connection_records().into_iter().map(|(id, records)| (id.to_string(), values(records, host.now)));
     let signals = host.signals().filter(|(_, is_consumed)| !is_consumed);
     json!({
         "now": host.now.as_millis(),
@@ -43,8 +49,9 @@ pub(super) fn report(host: &MemoryHost, submitted: Range<RunIndex>) -> Value {
         "unused_responses": host.stubs.unused_count(),
         "signals": Value::from_iter(signals.map(|(address, _)| json!({ "name": address.name, "key": address.key }))),
         "callbacks": Vec::from_iter(host.callbacks().iter().map(|(url, _)| url)),
-        "records": values(&host.records, host.now),
-        "states": values(&host.states, host.now),
+        "records": values(host.records.visible(&shared), host.now),
+        "connection_records": Value::Object(of_connections.collect()),
+        "states": values(host.states.visible(&state_scopes), host.now),
     })
 }
 
@@ -77,6 +84,7 @@ fn run(run: &HostedRun) -> Value {
         "id": run.family.chain,
         "route": input.event.route,
         "source_key": input.event.source_key,
+        "connection": input.accounts.owner.as_ref().map(|owner| &owner.connection),
         "is_timer": input.timer.is_some(),
         "status": status,
         "output": output,
@@ -156,7 +164,7 @@ fn headers(headers: &[Header]) -> Value {
 }
 
 /// Returns the pairs of key and value of the records that have not expired.
-fn values(records: &BTreeMap<String, Record>, now: Timestamp) -> Value {
-    let live = records.iter().filter(|(_, record)| record.expire_at.is_none_or(|expire_at| now < expire_at));
+fn values(records: Vec<(&String, &Record)>, now: Timestamp) -> Value {
+    let live = records.into_iter().filter(|(_, record)| record.expire_at.is_none_or(|expire_at| now < expire_at));
     live.map(|(key, record)| json!([key, BASE64.encode(&record.value)])).collect()
 }

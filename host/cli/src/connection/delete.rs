@@ -19,10 +19,13 @@ use crate::exit::CliError;
 
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(super) async fn run(target: Target, force: bool, no_wait: bool) -> Result<(), CliError> {
+pub(super) async fn run(target: Target, force: bool, erase: bool, no_wait: bool) -> Result<(), CliError> {
     let client = Client::new(&target.host)?;
-    let name = &target.app;
-    let response = client.delete(target.query("").param("force", force.then_some(true)).as_str()).await?;
+    let app = &target.app;
+    let name = target.connection.as_ref().map_or_else(|| app.to_string(), |selector| format!("{app} ({selector})"));
+    let response = client
+        .delete(target.query("").param("force", force.then_some(true)).param("erase", erase.then_some(true)).as_str())
+        .await?;
     let deadline = env::deadline(DISCONNECT_TIMEOUT);
     let mut runs = BTreeSet::new();
     while let Some(pending) = pending_runs(&client, &target).await? {
@@ -74,8 +77,9 @@ async fn describe_failures(
 
     let mut failures = Vec::new();
     for id in runs {
-        let Run { status, flow, pack, .. } = client.get(&format!("/api/v1/runs/{id}")).await?.json()?;
+        let Run { status, flow, pack, connection, .. } = client.get(&format!("/api/v1/runs/{id}")).await?.json()?;
         let problem = match status {
+            _ if connection.is_some() && connection != last.id => continue,
             RunStatus::Failed => "failed",
             RunStatus::Cancelled => "was cancelled",
             _ => continue,

@@ -53,10 +53,16 @@ impl LinkArguments {
         client: &Client,
         host: &HostArguments,
         path: Query,
+        same_account: Option<bool>,
     ) -> Result<Option<Instant>, CliError> {
         // The operator opens the link or hands it to the customer, so it is opened from no page.
         let origin = Some("*".to_owned());
-        let request = LinkRequest { origin, variables: self.variables.into_iter().collect(), ..LinkRequest::default() };
+        let request = LinkRequest {
+            origin,
+            variables: self.variables.into_iter().collect(),
+            same_account,
+            ..LinkRequest::default()
+        };
         let response = client.post_json(path.as_str(), &request).await?;
         if self.no_wait {
             response.print(host, |link: Link| format!("{}\n", sanitize(&link.url)))?;
@@ -81,7 +87,7 @@ pub(super) async fn run(Arguments { target, link }: Arguments) -> Result<(), Cli
     let client = Client::new(&target.host)?;
     // The credential may have a grant already, so only a change of this time shows that the link was used.
     let authorized_at = target.find(&client).await?.and_then(|credential| credential.authorized_at);
-    let Some(deadline) = link.create(&client, &target.host, target.query("/links")).await? else { return Ok(()) };
+    let Some(deadline) = link.create(&client, &target.host, target.query("/links"), None).await? else { return Ok(()) };
     while !env::has_passed(deadline) {
         env::sleep(POLL_INTERVAL).await;
         let response = client.get(target.query("").as_str()).await?;

@@ -75,7 +75,14 @@ impl FixtureSender {
         let pack = manifest.name.clone();
         let flow = flow.parse()?;
         let source_key = entry.source.clone();
-        let request = api::StartRun { pack, flow, input: entry.body.clone(), source_key, idempotency_key: None };
+        let request = api::StartRun {
+            pack,
+            flow,
+            connection: entry.connection.clone(),
+            input: entry.body.clone(),
+            source_key,
+            idempotency_key: None,
+        };
         self.post("/api/v1/runs", &request).await.map(|()| "started".to_owned())
     }
 
@@ -83,7 +90,8 @@ impl FixtureSender {
         let pack = manifest.name.clone();
         let name = name.parse()?;
         let key = entry.key.clone().unwrap_or_default();
-        let request = api::SendSignal { pack, name, key, body: entry.body.clone(), idempotency_key: None };
+        let request =
+            api::SendSignal { pack, name, key, connection: None, body: entry.body.clone(), idempotency_key: None };
         self.post("/api/v1/signals", &request).await.map(|()| "sent".to_owned())
     }
 
@@ -149,6 +157,7 @@ fn needs_simulation(file: &FixtureFile, manifest: &Manifest) -> anyhow::Result<b
         || manifest.state.is_some()
         || fixture::webhook(entry, manifest)?.is_some_and(|webhook| webhook.route.app.is_some())
         || matches!(EntryKind::of(entry)?, EntryKind::Flow(flow) if is_connection_flow(manifest, flow))
+        || entry.connection.is_some()
         || entry.readings.is_some()
         || entry.responses.is_some()
         || !matches!(EntryKind::of(entry)?, EntryKind::Webhook | EntryKind::Flow(_) | EntryKind::Signal(_)))

@@ -48,6 +48,9 @@ struct MessageArguments {
     /// Message type
     #[arg(long = "type", value_name = "TYPE")]
     event_type: Option<MessageType>,
+    /// Connection to send it with; required if the tenant has several to the app
+    #[arg(long, value_name = "NAME|ID")]
+    connection: Option<String>,
     /// The body
     #[arg(long, value_name = "TEXT")]
     body: Option<String>,
@@ -122,6 +125,7 @@ impl MessageArguments {
             expire_at: self.expire_at,
             ordering_key: self.ordering_key,
             idempotency_key: self.idempotency_key,
+            connection: self.connection,
             ..api::SendMessage::default()
         })
     }

@@ -95,7 +95,7 @@ const RUST_TEMPLATE: [(&str, &str); 9] = embed_files! {
 };
 
 /// Files copied verbatim: the SDK, the WIT contract and the examples' lockfile.
-const VENDORED_FILES: [(&str, &str); 39] = embed_files! {
+const VENDORED_FILES: [(&str, &str); 40] = embed_files! {
     "Cargo.lock" <- "guest-examples/Cargo.lock"
     "forebay/sdk/wit/forebay-connector.wit" <- "wit/forebay-connector.wit"
     "forebay/sdk/src/bindings.rs" <- "sdk/rust/src/bindings.rs"
@@ -126,6 +126,7 @@ const VENDORED_FILES: [(&str, &str); 39] = embed_files! {
     "forebay/sdk/src/step.rs" <- "sdk/rust/src/step.rs"
     "forebay/sdk/src/step/linger.rs" <- "sdk/rust/src/step/linger.rs"
     "forebay/sdk/src/sync.rs" <- "sdk/rust/src/sync.rs"
+    "forebay/sdk/src/sync/clear.rs" <- "sdk/rust/src/sync/clear.rs"
     "forebay/sdk/src/sync/round.rs" <- "sdk/rust/src/sync/round.rs"
     "forebay/sdk/src/sync/table.rs" <- "sdk/rust/src/sync/table.rs"
     "forebay/sdk/src/task.rs" <- "sdk/rust/src/task.rs"

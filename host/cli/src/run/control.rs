@@ -32,6 +32,7 @@ Examples:
   forebay run start reports export --input '{"month":"2030-01"}'
   forebay run start reports export --file input.json --wait --timeout 5m
   forebay run start billing sync --tenant acme --source-key cus_7 --idempotency-key sync-7
+  forebay run start mail sync --tenant acme --connection work
 
 Exit code 1: the run has failed or was cancelled. Exit code 4: the idempotency key was already used for a different input. Exit code 7: the run has not ended within --timeout."#;
 
@@ -102,6 +103,9 @@ struct CommonArguments {
     /// Tenant; defaults to the token's, or else to `default`
     #[arg(long, value_name = "NAME")]
     tenant: Option<TenantName>,
+    /// The name or ID of the connection that it belongs to
+    #[arg(long, value_name = "NAME")]
+    connection: Option<String>,
     /// Makes the command safe to repeat
     #[arg(long, value_name = "KEY")]
     idempotency_key: Option<String>,
@@ -128,8 +132,9 @@ pub(crate) struct CancelArguments {
 
 pub(super) async fn start(args: StartArguments) -> Result<(), CliError> {
     let StartArguments { pack, flow, input, file, source_key, wait, timeout_ms, common } = args;
-    let CommonArguments { tenant, idempotency_key, host } = common;
-    let request = api::StartRun { pack, flow, input: json_argument(input, file)?, source_key, idempotency_key };
+    let CommonArguments { tenant, connection, idempotency_key, host } = common;
+    let request =
+        api::StartRun { pack, flow, connection, input: json_argument(input, file)?, source_key, idempotency_key };
     let client = Client::new(&host)?;
     let response = client.post_json(Query::new("/api/v1/runs").param("tenant", tenant).as_str(), &request).await?;
     let api::StartedRun { run, duplicate } = response.json()?;
@@ -188,9 +193,9 @@ fn check_outcome(api::Run { id, status, error, .. }: &api::Run) -> Result<(), Cl
 }
 
 pub(super) async fn signal(args: SignalArguments) -> Result<(), CliError> {
-    let SignalArguments { pack, name, key, body, file, common: CommonArguments { tenant, idempotency_key, host } } =
-        args;
-    let request = api::SendSignal { pack, name, key, body: json_argument(body, file)?, idempotency_key };
+    let SignalArguments { pack, name, key, body, file, common } = args;
+    let CommonArguments { tenant, connection, idempotency_key, host } = common;
+    let request = api::SendSignal { pack, name, key, connection, body: json_argument(body, file)?, idempotency_key };
     let query = Query::new("/api/v1/signals").param("tenant", tenant);
     Client::new(&host)?.post_json(query.as_str(), &request).await?.print(&host, |sent: api::SentSignal| {
         format!("{} {}\n", if sent.duplicate { "already sent as" } else { "sent" }, sent.event_id)

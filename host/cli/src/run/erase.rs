@@ -137,7 +137,7 @@ fn remedy(kind: RemnantKind) -> &'static str {
         RemnantKind::ParentJournal | RemnantKind::SignalJournal => {
             "if its own event or requests have the data, erase it too"
         }
-        RemnantKind::Records | RemnantKind::State => "see `forebay record delete`",
+        RemnantKind::Records | RemnantKind::State => "see `forebay record delete` and its `--connection`",
         // One webhook can contain several events, which share its headers.
         RemnantKind::Batch => "erase the other events of the webhook too, or wait for retention",
         RemnantKind::Message => "wait for retention",

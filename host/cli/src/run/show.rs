@@ -69,10 +69,11 @@ pub(super) fn run_table(runs: &[api::ListedRun]) -> String {
         Table::new(["RUN", "STARTED", "TENANT", "PACK", "FLOW", "STATUS", "WAITING", "PROGRESS", "TAGS", "ERROR"]);
     for api::ListedRun { run, tags, request_error, .. } in runs {
         let error = run.error.as_ref().map(ToString::to_string).or_else(|| request_error.clone());
+        let owner = run.connection.as_ref().map_or_else(|| run.tenant.to_string(), |id| format!("{}/{id}", run.tenant));
         table.row([
             &run.id,
             &run.created_at,
-            &run.tenant,
+            &owner,
             &run.pack,
             &run.flow,
             &run.status,
@@ -98,6 +99,7 @@ pub(super) fn format_run(run: &api::Run) -> String {
         ("result", optional(&run.result)),
         ("error", optional(&run.error)),
         ("tenant", Some(&run.tenant)),
+        ("connection", optional(&run.connection)),
         ("pack", Some(&run.pack)),
         ("flow", Some(&run.flow)),
         ("started", Some(&run.created_at)),

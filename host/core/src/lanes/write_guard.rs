@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 pub use self::watch::{GuardTicket, GuardWatch, Passage, Witness};
-use crate::model::names::{DestinationName, TenantName};
+use crate::model::destination_lane::EndpointName;
 use crate::model::time::Timestamp;
 
 /// The losses in a row that close a guard.
@@ -32,13 +32,11 @@ const IDLE_MAX: Duration = Duration::from_secs(3_600);
 /// The bits that are set in the `server` of a host's own guard.
 const HOST_MARK: u64 = 0xffff << 48;
 
-/// Identifies the writes of one tenant, through one destination, to one server.
+/// Identifies the writes of one endpoint to one server.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct GuardId {
-    /// The tenant.
-    pub tenant: TenantName,
-    /// The destination.
-    pub destination: DestinationName,
+    /// The endpoint.
+    pub endpoint: EndpointName,
     /// A hash of the destination's URL, or of an origin outside it.
     pub server: u64,
 }

@@ -52,6 +52,14 @@ pub struct AppAccounts {
     pub default: Option<ConnectionNumber>,
 }
 
+impl AppAccounts {
+    /// Returns the `default` of some work if that has lost its name. The work can read its records, and must not take
+    /// them to the account that has replaced it.
+    fn replaced_default(&self, now: &Self) -> Option<Choice> {
+        if self.default == now.default { None } else { self.default.map(Choice::Only) }
+    }
+}
+
 /// A tenant's [`AppAccounts`], by app.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Accounts(pub BTreeMap<CredentialName, AppAccounts>);
@@ -87,9 +95,9 @@ pub struct AccountStamp {
     /// Its bindings at the apps other than its owner's.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub apps: BTreeMap<CredentialName, AppAccounts>,
-    /// The connections that its requests have named.
+    /// The connections that its requests have named, by the name or ID that they gave.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub named: BTreeMap<CredentialName, BTreeMap<ConnectionName, ConnectionNumber>>,
+    pub named: BTreeMap<CredentialName, BTreeMap<String, ConnectionNumber>>,
 }
 
 impl AccountStamp {
@@ -113,7 +121,7 @@ impl AccountStamp {
             {
                 bound.default = now.default;
             }
-            bound.connection = bound.connection.or(now.connection);
+            bound.connection = bound.connection.or(bound.replaced_default(now)).or(now.connection);
         }
         self
     }
@@ -143,7 +151,10 @@ impl AccountStamp {
             Some(owner) => owner.is_default.then_some(owner.connection.number),
             None => self.apps.get(app).and_then(|bound| bound.default),
         };
-        default.filter(|_| name.is_default()).or_else(|| self.named.get(app)?.get(name).copied()).map(Choice::Only)
+        default
+            .filter(|_| name.is_default())
+            .or_else(|| self.named.get(app)?.get(name.as_str()).copied())
+            .map(Choice::Only)
     }
 
     /// Returns the connection that a request uses at `app`. If that is not settled yet, this asks the app's `roster`,
@@ -160,13 +171,14 @@ impl AccountStamp {
     ) -> Result<ConnectionNumber, BindError> {
         let choice = match (self.bound(app, name), name) {
             (Some(choice), _) => choice,
-            (None, None) => *self.apps.entry(app.clone()).or_default().connection.insert(roster().implied()),
+            (None, None) => {
+                let roster = roster();
+                let bound = self.apps.entry(app.clone()).or_default();
+                *bound.connection.insert(bound.replaced_default(&roster.summary()).unwrap_or(roster.implied()))
+            }
             (None, Some(name)) => {
                 let number = roster().named(name).ok_or_else(|| BindError::Unknown(app.clone(), name.clone()))?;
-                if self.named.values().map(BTreeMap::len).sum::<usize>() >= NAMED_CONNECTIONS_MAX {
-                    return Err(BindError::TooMany);
-                }
-                self.named.entry(app.clone()).or_default().insert(name.clone(), number);
+                self.add_named(app, name.to_string(), number)?;
                 Choice::Only(number)
             }
         };
@@ -174,6 +186,24 @@ impl AccountStamp {
             Choice::Only(number) => Ok(number),
             Choice::Several => Err(BindError::Ambiguous(app.clone())),
         }
+    }
+
+    /// Like [`Self::bind`], for a request that gives the ID of an existing connection.
+    ///
+    /// # Errors
+    ///
+    /// [`BindError::TooMany`].
+    pub fn bind_id(&mut self, id: &ConnectionId) -> Result<(), BindError> {
+        let is_named = self.named.get(&id.app).is_some_and(|named| named.values().any(|number| *number == id.number));
+        if is_named { Ok(()) } else { self.add_named(&id.app, id.to_string(), id.number) }
+    }
+
+    fn add_named(&mut self, app: &CredentialName, given: String, number: ConnectionNumber) -> Result<(), BindError> {
+        if self.named.values().map(BTreeMap::len).sum::<usize>() >= NAMED_CONNECTIONS_MAX {
+            return Err(BindError::TooMany);
+        }
+        self.named.entry(app.clone()).or_default().insert(given, number);
+        Ok(())
     }
 
     /// Returns `true` if a message with this stamp may be sent with `connection`. That can only fail if the app of its

@@ -35,6 +35,11 @@ impl ConnectionNumber {
     /// The number of the first connection. Work that has to wait for a tenant to connect at all is bound to it, and
     /// whatever needs no connection has it too.
     pub const FIRST: Self = Self(1);
+
+    /// Returns the number that lanes and messages show, which they do not for the first.
+    pub fn unless_first(self) -> Option<u32> {
+        (self != Self::FIRST).then_some(self.0)
+    }
 }
 
 impl Default for ConnectionNumber {
@@ -141,6 +146,9 @@ pub struct ConnectionEntry {
     pub name: ConnectionName,
     /// A digest of what the provider calls the account, unless the app cannot tell.
     pub account: Option<String>,
+    /// A digest of the variables of its last kept grant, such as a subdomain. Other values mean another account.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site: Option<String>,
     /// How far it has come.
     pub state: ConnectionState,
     /// The name under which a grant is on trial.
@@ -214,7 +222,8 @@ impl ConnectionEntry {
         matches!(self.state, ConnectionState::Connected | ConnectionState::Disconnected)
     }
 
-    fn is_free(&self) -> bool {
+    /// Returns `true` if it has never had an account, and none is on trial.
+    pub fn is_free(&self) -> bool {
         self.state == ConnectionState::New && self.trial.is_none()
     }
 
@@ -226,6 +235,7 @@ impl ConnectionEntry {
         self.needs_cleanup = true;
         if self.loses_data() {
             self.account = None;
+            self.site = None;
         }
     }
 }
@@ -284,6 +294,8 @@ pub enum Transition {
     Delete,
     /// Names the account of a connection that has none, with this digest.
     Identify(String),
+    /// Sets its [site](ConnectionEntry::site).
+    Locate(String),
     /// Adds to its [route secrets](ConnectionEntry::route_secrets).
     Register(SecretName),
     /// Reports that the runs from before this [first grant](ConnectionEntry::first_grant) have been ended, and that any
@@ -384,6 +396,7 @@ impl Roster {
             Transition::Identify(account) if has_grant && entry.account.is_none() && !is_taken => {
                 entry.account = Some(account.clone());
             }
+            Transition::Locate(site) if has_grant => entry.site = Some(site.clone()),
             Transition::Register(secret) if has_grant => {
                 if !entry.route_secrets.contains(secret) {
                     entry.route_secrets.push(secret.clone());
@@ -403,6 +416,7 @@ impl Roster {
         let entry = self.0.entry(placement.number).or_insert_with(|| ConnectionEntry {
             name: placement.name.clone(),
             account: None,
+            site: None,
             state: ConnectionState::New,
             trial: None,
             last_grant: 0,

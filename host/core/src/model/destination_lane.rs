@@ -1,7 +1,7 @@
 //! Identity, ordering and gate of a Destination Lane, which is a queue of one tenant's messages to one destination.
 //!
 //! A message can have an *ordering key*, which its sender chooses. A destination's [`Ordering`] maps each message to an
-//! [`OrderingDomain`] by that key, and the host keeps one lane for each tenant, destination and domain. A lane that is
+//! [`OrderingDomain`] by that key, and the host keeps one lane for each [`EndpointName`] and domain. A lane that is
 //! blocked delays no other. Its [`Gate`] says whether it is open, paused or closed.
 
 use std::fmt;
@@ -9,6 +9,7 @@ use std::hash::{Hash, Hasher};
 
 use macro_rules_attribute::apply;
 
+use super::connection::ConnectionNumber;
 use super::hash::fnv1a;
 use super::names::{DestinationName, TenantName};
 use super::queue::QueueClass;
@@ -78,7 +79,7 @@ impl Hash for LaneKey {
     }
 }
 
-/// Tells the two unordered lanes of a tenant and destination apart.
+/// Tells the two unordered lanes of an endpoint apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LaneClass {
     /// The lane for everything but bulk runs.
@@ -141,22 +142,77 @@ impl OrderingDomain {
     }
 }
 
-/// Identity of a Destination Lane: tenant, destination and ordering domain.
+/// Identifies an *endpoint*: one destination as a tenant uses it through one connection.
+///
+/// Its lanes share a circuit, backoffs and limits, so that one connection delays no other (APP-30). Gates and shares
+/// of the host do not depend on the connection.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct EndpointName {
+    /// Owning tenant.
+    pub tenant: TenantName,
+    /// Target destination.
+    pub destination: DestinationName,
+    /// See [`NewMessage::connection`](super::message::NewMessage::connection).
+    pub connection: ConnectionNumber,
+}
+
+impl EndpointName {
+    /// Returns the endpoint of the first connection, which is the only one of a destination that has no app.
+    pub fn first(tenant: TenantName, destination: DestinationName) -> Self {
+        Self { tenant, destination, connection: ConnectionNumber::FIRST }
+    }
+
+    /// Parses what [`Display`](fmt::Display) writes.
+    pub fn parse(text: &str) -> Option<Self> {
+        let (names, number) = text.split_once('@').unwrap_or((text, "1"));
+        let (tenant, destination) = names.split_once('/')?;
+        let connection = ConnectionNumber(number.parse().ok()?);
+        Some(Self { tenant: tenant.parse().ok()?, destination: destination.parse().ok()?, connection })
+    }
+}
+
+impl fmt::Display for EndpointName {
+    /// Formats as `acme/sink` for the first connection, and as `acme/sink@2` for another. Stored IDs contain this.
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}/{}", self.tenant, self.destination)?;
+        match self.connection {
+            ConnectionNumber::FIRST => Ok(()),
+            ConnectionNumber(number) => write!(formatter, "@{number}"),
+        }
+    }
+}
+
+/// Identity of a Destination Lane: its [endpoint](EndpointName) and ordering domain.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct LaneName {
     /// Owning tenant.
     pub tenant: TenantName,
     /// Target destination, which also determines the adapter.
     pub destination: DestinationName,
-    /// Ordering domain within the destination.
+    /// See [`EndpointName::connection`].
+    pub connection: ConnectionNumber,
+    /// Ordering domain within the endpoint.
     pub ordering: OrderingDomain,
+}
+
+impl LaneName {
+    /// Names a lane of `endpoint`.
+    pub fn new(endpoint: EndpointName, ordering: OrderingDomain) -> Self {
+        let EndpointName { tenant, destination, connection } = endpoint;
+        Self { tenant, destination, connection, ordering }
+    }
+
+    /// Returns its endpoint.
+    pub fn endpoint(&self) -> EndpointName {
+        EndpointName { tenant: self.tenant.clone(), destination: self.destination.clone(), connection: self.connection }
+    }
 }
 
 impl fmt::Display for LaneName {
     /// Formats as `acme/sink` (unordered), `acme/sink#bulk`, `acme/sink#7` (hashed), `acme/sink:key` (exact),
     /// `acme/sink~FINGERPRINT` (exact, if the key is not known) or `acme/sink#*` (overflow).
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}/{}", self.tenant, self.destination)?;
+        write!(formatter, "{}", self.endpoint())?;
         match &self.ordering {
             OrderingDomain::Unordered => Ok(()),
             OrderingDomain::Bulk => formatter.write_str("#bulk"),
@@ -182,6 +238,16 @@ pub enum Gate {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    // APP-30
+    #[test]
+    fn only_a_later_connection_shows_in_a_name() {
+        for (number, expected) in [(1, "acme/sink"), (2, "acme/sink@2")] {
+            let endpoint = EndpointName::parse(expected).unwrap();
+            assert_eq!(endpoint.connection, ConnectionNumber(number));
+            assert_eq!(LaneName::new(endpoint, OrderingDomain::Key("k".into())).to_string(), format!("{expected}:k"));
+        }
+    }
 
     // LAN-1
     #[test]

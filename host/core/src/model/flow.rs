@@ -11,7 +11,9 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use utoipa::ToSchema;
 
+use super::account::AccountStamp;
 use super::cancellation::Cancellation;
+use super::connection::StorageScope;
 use super::event::Event;
 use super::ids::MessageId;
 use super::journal::{Effect, JournalUpdate, RecordedInput};
@@ -37,6 +39,8 @@ pub struct FlowChanges {
     pub state: Option<(RecordId, Option<Record>)>,
     /// The delayed message that each timer now stands for, which starts a run when it is due. `None` cancels the timer.
     pub timers: Vec<(TimerKey, Option<MessageId>)>,
+    /// Replaces the run's stamp, which has gained bindings. The messages, timers and children of this commit get it too.
+    pub accounts: Option<AccountStamp>,
     /// The result of a run that is done, as JSON.
     pub result: Option<Bytes>,
     /// Set to [`Cancellation::Completed`] if a run that is done has ended because it was cancelled.
@@ -129,19 +133,21 @@ impl FlowChanges {
     }
 }
 
-/// Identifies a timer: a digest of its source and name.
+/// Identifies a timer: a digest of its [scope](AccountStamp::lane_scope), source and name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TimerKey(pub [u8; 32]);
 
 impl TimerKey {
     /// Returns the key of the timer `name` in the source of `event`. An Event without a source key is its own source.
-    pub fn new(event: &Event, name: &str) -> Self {
+    pub fn new(event: &Event, scope: &StorageScope, name: &str) -> Self {
         let (source, id): (&str, &[u8]) = match &event.source_key {
             Some(key) => (key, &[]),
             None => ("", event.id.as_bytes()),
         };
+        // A tenant's name contains no slash.
+        let scoped = scope.connection().map(|connection| format!("{}/{connection}", event.tenant));
         let mut digest = Sha256::new();
-        for part in [event.tenant.as_str(), event.pack.as_str(), source, name] {
+        for part in [scoped.as_deref().unwrap_or(event.tenant.as_str()), event.pack.as_str(), source, name] {
             digest.update((part.len() as u64).to_be_bytes());
             digest.update(part);
         }
@@ -159,6 +165,7 @@ mod tests {
 
     use super::*;
     use crate::model::ids::EventId;
+    use crate::model::keys::digest_parts;
     use crate::testing::{self, assert_distinct, assert_parts_matter};
 
     #[test]
@@ -170,8 +177,18 @@ mod tests {
                 source_key: Some(source.to_owned()),
                 ..testing::event()
             };
-            TimerKey::new(&event, name)
+            TimerKey::new(&event, &StorageScope::Tenant, name)
         });
+    }
+
+    // APP-26
+    #[test]
+    fn only_the_scope_of_a_connection_changes_a_timer_key() {
+        let event = Event { source_key: Some("s".to_owned()), ..testing::event() };
+        let keys = ["", "crm.1", "crm.2"].map(|scope| TimerKey::new(&event, &scope.parse().unwrap(), "remind"));
+        let unscoped = [event.tenant.as_str(), event.pack.as_str(), "s", "remind"];
+        assert_eq!(keys[0].0, digest_parts(unscoped.map(str::as_bytes)));
+        assert_distinct(&keys);
     }
 
     #[test]
@@ -179,7 +196,7 @@ mod tests {
         let key = |id, source: Option<&str>| {
             let event =
                 Event { id: EventId::from_bytes([id; 16]), source_key: source.map(str::to_owned), ..testing::event() };
-            TimerKey::new(&event, "remind")
+            TimerKey::new(&event, &StorageScope::Tenant, "remind")
         };
         assert_eq!(key(1, Some("s")), key(2, Some("s")));
         assert_distinct(&[key(1, None), key(2, None), key(1, Some(""))]);

@@ -45,6 +45,7 @@ pub use self::repeats::WriteIdentity;
 pub use self::replay::{EarlierSuccess, ReplayTerms};
 pub use self::seniority::SENIORITY_STEPS_MIN;
 pub use self::timer::NOT_IN_FLIGHT;
+use super::account::Owner;
 use super::destination::StepTerms;
 use super::header::Header;
 use super::ids::{MessageId, WorkItemId};
@@ -259,6 +260,8 @@ pub enum Effect {
         replay_id: WorkItemId,
         /// What to start.
         child: ChildRun,
+        /// The connection that it is started for. `None` inherits the parent's.
+        owner: Option<Owner>,
         /// Whether it is a compensation, which only a forced cancellation of its ancestors ends.
         is_shielded: bool,
         /// The bounds of the family.

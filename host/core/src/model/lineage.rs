@@ -208,6 +208,7 @@ mod tests {
             flow: "job".parse().unwrap(),
             input: "null".into(),
             source_key: Some(key.to_owned()),
+            connection: None,
             relation: Relation::Awaited,
         }
     }

@@ -35,6 +35,8 @@ pub use lifecycle::{
     AttemptCompletion, Lifecycle, RedriveRejection, Resolution, TooLate, check_cancellable, is_resolvable,
 };
 
+use super::connection::ConnectionNumber;
+use super::destination_lane::EndpointName;
 use super::event::EVENT_TYPE_BYTES_MAX;
 use super::header::Header;
 use super::ids::{EventId, MessageId, WorkItemId};
@@ -233,6 +235,8 @@ pub struct NewMessage {
     pub id: MessageId,
     /// Target destination.
     pub destination: DestinationName,
+    /// The connection that it is sent with, at the app of its destination. The first if there is no such app.
+    pub connection: ConnectionNumber,
     /// Request body.
     pub body: bytes::Bytes,
     /// Value of the `content-type` header.
@@ -273,6 +277,7 @@ impl NewMessage {
         Self {
             id,
             destination,
+            connection: ConnectionNumber::FIRST,
             body,
             content_type: content_type.to_owned(),
             headers: Vec::new(),
@@ -350,6 +355,8 @@ pub struct MessageEntry {
     pub tenant: TenantName,
     /// Target destination.
     pub destination: DestinationName,
+    /// See [`NewMessage::connection`].
+    pub connection: ConnectionNumber,
     /// Ordering key, used if the destination is ordered.
     pub ordering_key: Option<String>,
     /// Position in an ordered lane.
@@ -381,6 +388,13 @@ pub struct MessageEntry {
     /// See [`NewMessage::head_start`]. A retry gives it up during its backoff, so as not to block the front of its
     /// lane, and regains it once it is due.
     pub head_start: Duration,
+}
+
+impl MessageEntry {
+    /// Returns the endpoint of its lane.
+    pub fn endpoint(&self) -> EndpointName {
+        EndpointName { tenant: self.tenant.clone(), destination: self.destination.clone(), connection: self.connection }
+    }
 }
 
 /// Outcome of a delivery attempt.

@@ -14,6 +14,7 @@ use std::time::Duration;
 use http::{HeaderName, Method, Uri};
 use macro_rules_attribute::apply;
 
+use super::connection::StorageScope;
 use super::handshake::Handshake;
 use super::idempotence::Idempotence;
 use super::names::{
@@ -263,6 +264,12 @@ impl Manifest {
         of_connections.chain(of_schedules).chain(of_routes)
     }
 
+    /// Returns the statement that a request to this destination and path calls, if it is one.
+    pub fn statement(&self, destination: &DestinationName, path: &str) -> Option<&StatementSpec> {
+        let declared = self.destinations.iter().find(|declared| declared.name == *destination)?;
+        declared.statements.get(path.strip_prefix('/')?)
+    }
+
     /// Returns the schedule called `name`.
     pub fn schedule(&self, name: &RouteName) -> Option<&Schedule> {
         self.schedules.iter().find(|schedule| schedule.name == *name)
@@ -279,11 +286,19 @@ impl Manifest {
     }
 
     /// Returns the URL of each route for `tenant`, on a host whose intake listener is reached at `base`.
-    pub fn route_urls(&self, base: &str, tenant: &TenantName) -> BTreeMap<String, String> {
+    ///
+    /// A connection with a [lane `scope`](super::account::Owner::lane_scope) of its own also has its own URL for each
+    /// registered route.
+    pub fn route_urls(&self, base: &str, tenant: &TenantName, scope: &StorageScope) -> BTreeMap<String, String> {
         let mut urls = BTreeMap::new();
-        for Route { path, app, .. } in &self.routes {
-            // All tenants share the route of an app.
-            let url = if app.is_some() { format!("{base}/in/{path}") } else { format!("{base}/in/{tenant}/{path}") };
+        for route in &self.routes {
+            let path = &route.path;
+            let url = match scope.connection() {
+                // All tenants share the route of an app.
+                _ if route.app.is_some() => format!("{base}/in/{path}"),
+                Some(id) if route.registered_secret().is_some() => format!("{base}/in/{tenant}/{path}/{id}"),
+                _ => format!("{base}/in/{tenant}/{path}"),
+            };
             urls.insert(path.to_string(), url);
         }
         urls

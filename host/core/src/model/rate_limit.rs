@@ -180,6 +180,8 @@ pub struct BlockRequest {
     pub requests: u32,
     /// By how much the grant is to outlast [`RateLimit::grant_ttl`]. All other callers are delayed by as much.
     pub grace: Duration,
+    /// Whether it stops before [`Stage::Grant`] even if it need not wait, because the caller may be slow to notice.
+    pub defers_grant: bool,
 }
 
 /// The reply to a [`BlockRequest`].
@@ -208,6 +210,9 @@ impl BlockRequest {
                     return BlockReply { wait, next: Some(next) };
                 }
             }
+        }
+        if self.defers_grant {
+            return BlockReply { wait: Duration::ZERO, next: Some(Stage::Grant) };
         }
         // The limit that grants a block earlier is stalled until the other does too, which must not be the total one.
         if let (Some(Buckets { limit, mut grants, .. }), Some(_)) = (tenant.as_deref().copied(), &total) {
@@ -267,7 +272,7 @@ mod tests {
         let mut tenant = buckets("1/h");
         let mut total = buckets("100/s");
         let mut ask = |stage| {
-            let request = BlockRequest { stage, requests: 1, grace: Duration::ZERO };
+            let request = BlockRequest { stage, requests: 1, grace: Duration::ZERO, defers_grant: false };
             let reply = request.apply(Some(&mut tenant), Some(&mut total), Timestamp::from_millis(0));
             (reply.next, total.turns, total.grants)
         };

@@ -1,5 +1,5 @@
-//! Records: the key-value store of a tenant and pack (REC-1). The *state* of a source is stored in the same way. It is
-//! the document that a pack keeps for one object that events are about, such as an order.
+//! Records: the key-value store of a pack, for a tenant or one of its connections (REC-1). The *state* of a source is
+//! stored in the same way. It is the document that a pack keeps for one object that events are about, such as an order.
 //!
 //! A flow reads and writes records through steps, whose body is a [`RecordCall`]. The store and the test host fetch the
 //! rows, and use the functions here to decide on the changes and the response.
@@ -13,6 +13,8 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::json;
 use serde_json::value::RawValue;
 
+use super::account::AccountStamp;
+use super::connection::{ConnectionId, StorageScope};
 use super::event::Event;
 use super::ids::MessageId;
 use super::names::{PackName, TenantName};
@@ -24,8 +26,6 @@ use crate::named_enum;
 pub const CALL_RECORDS_MAX: usize = 1_000;
 /// Maximum size of a record's value.
 pub const VALUE_BYTES_MAX: u64 = 256 << 10;
-/// Stands for the round of a key that [`RecordCall::decide_deletion`] must not delete.
-pub const SPARED: u64 = u64::MAX;
 
 /// Upper bound of what a response adds to a record's key and value.
 const RECORD_OVERHEAD_BYTES: u64 = 48;
@@ -42,15 +42,6 @@ pub enum RecordKind {
     // Applications follow the changes to shared records through a feed, in which a deletion needs this tombstone.
     /// It has no value, and tells the readers of the feed that the shared record with its key was deleted.
     Deleted,
-    // A connect flow runs when a tenant connects an account at a provider, and decides whether the new grant (its
-    // tokens or key) is kept. If it is not, the flow's writes must be undone, so the store keeps what they replace.
-    /// It is the earlier value of the shared record with its key, which comes back if the grant of the connect flow
-    /// that has replaced it is not kept.
-    Displaced,
-    /// Like `Displaced`, for the state of the source whose key it has.
-    DisplacedState,
-    /// It stands for a connect flow's change of a timer, which applies to the present account's if the grant is kept.
-    StagedTimer,
 }
 
 /// Identifies a record.
@@ -62,15 +53,23 @@ pub struct RecordId {
     pub pack: PackName,
     /// Who can reach it.
     pub kind: RecordKind,
-    /// Unique among the tenant's and pack's records of this kind.
+    /// Unique among the pack's records of this kind and scope.
     pub key: String,
+    /// Whose it is. This comes last, so that the records with one key are neighbours in a sorted map.
+    pub scope: StorageScope,
 }
 
 impl RecordId {
-    /// Returns the ID of the state of the source of `event`, or `None` if it has no source key.
-    pub fn state_of(event: &Event) -> Option<Self> {
+    /// Returns the ID under which a run with this stamp stores the state of its event's source, if there is one.
+    pub fn state_of(event: &Event, stamp: &AccountStamp) -> Option<Self> {
         let key = event.source_key.clone()?;
-        Some(Self { tenant: event.tenant.clone(), pack: event.pack.clone(), kind: RecordKind::State, key })
+        let Event { tenant, pack, .. } = event;
+        Some(Self { tenant: tenant.clone(), pack: pack.clone(), kind: RecordKind::State, key, scope: stamp.scope() })
+    }
+
+    /// Returns the IDs that its key has in `scopes`.
+    pub fn in_scopes(self, scopes: &[StorageScope]) -> impl Iterator<Item = Self> {
+        scopes.iter().map(move |scope| Self { scope: scope.clone(), ..self.clone() })
     }
 }
 
@@ -88,7 +87,26 @@ pub struct Record {
     pub expire_at: Option<Timestamp>,
 }
 
-/// What a step does with records. Its JSON is the step's body.
+/// Whose records a [`RecordCall`] uses.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Reach {
+    /// Those of the run's [visible scopes](AccountStamp::visible_scopes).
+    Visible,
+    /// Only the tenant's.
+    Tenant,
+    /// Those that a run of this connection uses.
+    Connection(ConnectionId),
+}
+
+/// The body of a step, unless it has [`Reach::Visible`].
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Redirected<T> {
+    Tenant(T),
+    Connection(ConnectionId, T),
+}
+
+/// What a step does with records.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RecordCall {
@@ -146,6 +164,31 @@ fn deserialize_value<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Optio
 }
 
 impl RecordCall {
+    /// Returns the body of its step, which is JSON.
+    pub fn encode(&self, reach: &Reach) -> Bytes {
+        let body = match reach {
+            Reach::Visible => serde_json::to_vec(self),
+            Reach::Tenant => serde_json::to_vec(&Redirected::Tenant(self)),
+            Reach::Connection(id) => serde_json::to_vec(&Redirected::Connection(id.clone(), self)),
+        };
+        body.expect("a call has only strings as keys").into()
+    }
+
+    /// Reverses [`Self::encode`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if that has not returned `body`.
+    pub fn decode(body: &[u8]) -> Result<(Self, Reach), serde_json::Error> {
+        if !body.starts_with(br#"{"tenant":"#) && !body.starts_with(br#"{"connection":"#) {
+            return Ok((serde_json::from_slice(body)?, Reach::Visible));
+        }
+        Ok(match serde_json::from_slice(body)? {
+            Redirected::Tenant(call) => (call, Reach::Tenant),
+            Redirected::Connection(id, call) => (call, Reach::Connection(id)),
+        })
+    }
+
     /// Returns the call's kind.
     pub fn verb(&self) -> RecordVerb {
         match self {
@@ -201,8 +244,7 @@ impl RecordCall {
 
     /// Decides on a deletion or a count, and returns its response and the keys to delete.
     ///
-    /// `found` has the keys of its range in order, each with the round of its last write or with [`SPARED`]. It may
-    /// exceed the limit.
+    /// `found` has the keys of its range in order, each with the round of its last write. It may exceed the limit.
     ///
     /// # Errors
     ///
@@ -219,11 +261,10 @@ impl RecordCall {
             return Err(StepError { kind: StepErrorKind::Refused, message });
         }
         let count = self.count_returned(&Vec::from_iter(found.iter().map(|(key, _)| (key.clone(), 0))), bytes_max)?;
-        let unseen = found[..count].iter().filter(|(_, seen)| *seen < round.unwrap_or(SPARED));
+        let unseen = found[..count].iter().filter(|(_, seen)| round.is_none_or(|round| *seen < round));
         let (mut response, deleted) = if let Self::Count { .. } = self {
-            let own = found[..count].iter().filter(|(_, seen)| *seen != SPARED).count();
             let missing = unseen.count();
-            (json!({ "found": own - missing, "missing": missing }), Vec::new())
+            (json!({ "found": count - missing, "missing": missing }), Vec::new())
         } else {
             let deleted = Vec::from_iter(unseen.map(|(key, _)| key.clone()));
             (json!({ "deleted": deleted }), deleted)
@@ -290,7 +331,7 @@ pub fn decide_writes(
 /// The store executes a read in the transaction that stores the step, and adds the result to the run's journal. It
 /// needs this bound beforehand, to estimate the size of that transaction.
 pub fn read_bytes_max(call: &[u8], response_bytes_max: u64) -> u64 {
-    let records = match serde_json::from_slice(call) {
+    let records = match RecordCall::decode(call).map(|(call, _)| call) {
         Ok(RecordCall::Get(keys)) => keys.len() as u64,
         Ok(RecordCall::List(range) | RecordCall::Delete { range, .. }) => u64::from(range.limit),
         // The response has only two numbers and a key.
@@ -320,12 +361,12 @@ mod tests {
 
     // REC-3
     #[test]
-    fn count_deletes_nothing_and_leaves_out_what_a_sweep_does_not_cover() {
-        let found = [("a", 0), ("b", 1), ("c", 2), ("d", SPARED), ("e", 0)].map(|(key, seen)| (key.to_owned(), seen));
+    fn count_deletes_nothing() {
+        let found = [("a", 0), ("b", 1), ("c", 2), ("d", 2), ("e", 0)].map(|(key, seen)| (key.to_owned(), seen));
         let count = RecordCall::Count { range: RecordRange { prefix: String::new(), after: None, limit: 4 }, round: 2 };
         let (response, deleted) = count.decide_deletion(&found, 2, 1_024).unwrap();
         let body: serde_json::Value = serde_json::from_slice(&response.body).unwrap();
-        assert_eq!((body, deleted.len()), (json!({"found": 1, "missing": 2, "next": "d"}), 0));
+        assert_eq!((body, deleted.len()), (json!({"found": 2, "missing": 2, "next": "d"}), 0));
     }
 
     #[test]
@@ -337,7 +378,7 @@ mod tests {
                 source_key: Some(source.to_owned()),
                 ..crate::testing::event()
             };
-            let id = RecordId::state_of(&event).unwrap();
+            let id = RecordId::state_of(&event, &AccountStamp::default()).unwrap();
             assert_eq!(id.kind, RecordKind::State, "steps could reach it");
             id
         });

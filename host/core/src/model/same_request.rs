@@ -34,6 +34,9 @@ pub fn is_same_request(stored: &Operation, new: &Operation) -> bool {
 /// Headers, the query, the body and the API's version may differ, but not what the request is aimed at. Otherwise a flow
 /// that has gained a step would receive the response to another.
 pub fn has_same_target(stored: &Operation, new: &Operation) -> bool {
+    if stored.connection() != new.connection() {
+        return false;
+    }
     let (Some(stored_request), Some(new_request)) = (stored.request(), new.request()) else {
         return stored.is_write()
             && (stored.kind(), stored.target(), stored.key()) == (new.kind(), new.target(), new.key());

@@ -53,11 +53,16 @@ impl Family {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct StatementSpec {
-    /// One statement, with parameters such as `:id`. The host binds `:tenant` to the name of the run's tenant.
+    /// One statement, with parameters such as `:id`. The host binds `:tenant` to the name of the run's tenant, and
+    /// `:connection` to the ID of its connection.
     pub sql: String,
     /// Whether the statement may lack `:tenant`, and so reach the rows of all tenants.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub all_tenants: bool,
+    // In a generation that was stored without this, a parameter of that name is the flow's own.
+    /// Whether the statement has `:connection`, which the host binds.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub binds_connection: bool,
     // A receipt covers the attempts of one call. A business key, such as a payment's ID, covers all calls of all runs.
     // It is *spent* once a row of arguments with that key has been applied.
     /// The parameters whose values, in this order, form a business key. A row with a spent key is never applied again.
@@ -75,8 +80,8 @@ pub struct StatementSpec {
 }
 
 impl StatementSpec {
-    /// Returns `true` if the statement has the parameter `:tenant`, outside its quotations and comments.
-    pub fn has_tenant(&self) -> bool {
+    /// Returns `true` if the statement has `parameter`, such as `:tenant`, outside its quotations and comments.
+    pub fn has_parameter(&self, parameter: &str) -> bool {
         // The MySQL family needs the type of every parameter, and PostgreSQL takes none.
         let family = if self.types.is_empty() { Family::Postgres } else { Family::MySql };
         let mut rest = self.sql.as_str();
@@ -84,7 +89,7 @@ impl StatementSpec {
             let token;
             (token, rest) = rest.split_at(bytes);
             match token {
-                ":tenant" => return true,
+                _ if token == parameter => return true,
                 // A statement without parameters may still be for the MySQL family, where this begins a comment.
                 // PostgreSQL's operators for JSON do not.
                 "#" if !rest.starts_with(['>', '-']) => rest = rest.split_once('\n').map_or("", |(_, next)| next),
@@ -128,7 +133,8 @@ mod tests {
     // DST-7
     #[test]
     fn tenant_counts_only_as_a_parameter() {
-        let has_tenant = |sql: &str| StatementSpec { sql: sql.to_owned(), ..StatementSpec::default() }.has_tenant();
+        let has_tenant =
+            |sql: &str| StatementSpec { sql: sql.to_owned(), ..StatementSpec::default() }.has_parameter(":tenant");
         for sql in ["SELECT :tenant::int", "SELECT j #> '{a}', :tenant", "SELECT 1 -- it's\n, :tenant;"] {
             assert!(has_tenant(sql), "{sql}");
         }
@@ -138,6 +144,9 @@ mod tests {
             assert!(!has_tenant(&format!("SELECT 1 {rest}")), "{rest}");
         }
         let types = BTreeMap::from([("tenant".to_owned(), ValueType::Text)]);
-        assert!(StatementSpec { sql: r"SELECT '\'', :tenant".to_owned(), types, ..Default::default() }.has_tenant());
+        assert!(
+            StatementSpec { sql: r"SELECT '\'', :tenant".to_owned(), types, ..Default::default() }
+                .has_parameter(":tenant")
+        );
     }
 }

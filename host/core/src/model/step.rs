@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::blob::{Attachment, Blob};
+use super::connection::ConnectionId;
 use super::destination::StepTimeouts;
 use super::header::Header;
 use super::names::{DestinationName, RouteName, SecretName};
@@ -59,6 +60,8 @@ pub enum Operation {
         verb: RecordVerb,
         /// A [`RecordCall`](super::record::RecordCall), as JSON.
         body: Bytes,
+        /// Whether a sync helper of the SDKs may have made the call. This is not stored.
+        is_sync: bool,
     },
     /// A timer in the flow's code, such as a timeout, that has fired after running for this long. Unlike a sleep, it
     /// becomes a step only then, so a timer that never fires costs no write (SLP-2).
@@ -74,6 +77,8 @@ pub struct ChildRun {
     pub input: Bytes,
     /// If set, the run executes one after another with the other runs that have this key.
     pub source_key: Option<String>,
+    /// The name or ID of the connection that it is for, unless it inherits its parent's.
+    pub connection: Option<Box<str>>,
     /// What it is to the run that starts it.
     pub relation: Relation,
 }
@@ -189,6 +194,15 @@ impl Operation {
         }
     }
 
+    /// Returns the name or ID of the connection that a request or a child names.
+    pub fn connection(&self) -> Option<&str> {
+        match self {
+            Self::Request(request) => request.options.selector(),
+            Self::Child(child) => child.connection.as_deref(),
+            _ => None,
+        }
+    }
+
     /// Returns the headers that the operation sends.
     pub fn headers(&self) -> &[Header] {
         match self {
@@ -263,6 +277,11 @@ impl Operation {
         for header in self.headers() {
             add(header.name.as_bytes());
             add(&header.value[..]);
+        }
+        if let Some(connection) = self.connection() {
+            // No header has this name.
+            add(b":connection");
+            add(connection.as_bytes());
         }
         digest.finalize().into()
     }
@@ -347,6 +366,31 @@ pub struct RequestOptions {
     /// slow write and tries again. It is then sent only if it is safe to repeat.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_repeat: bool,
+    /// Set if the request is not simply for the run's own connection.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub connection: Option<Box<RequestConnection>>,
+    /// Set if a sync helper of the SDKs executes this statement.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sync: Option<SyncPurpose>,
+}
+
+/// The connections of a request that are not its run's own.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RequestConnection {
+    /// The name or ID of the one that the flow has chosen.
+    pub selector: Option<Box<str>>,
+    /// In a [`StepCall`], the value of its statement's `:connection`.
+    pub sql: Option<ConnectionId>,
+}
+
+/// What a sync executes a statement for (APP-31).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SyncPurpose {
+    /// To apply the changes of a round or a webhook.
+    Update,
+    /// To delete all rows of its connection.
+    Clear,
 }
 
 /// The text in a registering request that the host replaces with the route's secret. No encoding changes it.
@@ -385,6 +429,21 @@ impl Retries {
 }
 
 impl RequestOptions {
+    /// Returns the name or ID of the connection that the flow has chosen.
+    pub fn selector(&self) -> Option<&str> {
+        self.connection.as_ref()?.selector.as_deref()
+    }
+
+    /// Makes the request name a connection.
+    pub fn select(&mut self, selector: &str) {
+        self.connection.get_or_insert_default().selector = Some(selector.into());
+    }
+
+    /// See [`RequestConnection::sql`].
+    pub fn sql_connection(&self) -> Option<&ConnectionId> {
+        self.connection.as_ref()?.sql.as_ref()
+    }
+
     /// Returns the options if they have to be stored.
     pub fn unless_default(&self) -> Option<&Self> {
         (*self != Self::default()).then_some(self)
@@ -607,6 +666,8 @@ mod tests {
                 |request| request.report_uncertain = true,
                 |request| request.options.manual_redirect = true,
                 |request| request.options.store = true,
+                |request| request.options.select("work"),
+                |request| request.options.select("home"),
                 |request| request.options.registers = Some(registration("a", None)),
                 |request| request.options.registers = Some(registration("b", None)),
                 |request| request.options.registers = Some(registration("a", Some("/secret"))),
@@ -636,6 +697,7 @@ mod tests {
                 flow: flow.parse().unwrap(),
                 input: input.to_owned().into(),
                 source_key: Some(source.to_owned()),
+                connection: None,
                 relation,
             })
         };
@@ -660,9 +722,9 @@ mod tests {
             child(["a"; 3], Relation::Detached),
             child(["a"; 3], Relation::Awaited),
             child(["a"; 3], Relation::Successor),
-            Operation::Records { verb: RecordVerb::Get, body: "a".into() },
-            Operation::Records { verb: RecordVerb::Get, body: "b".into() },
-            Operation::Records { verb: RecordVerb::List, body: "a".into() },
+            Operation::Records { verb: RecordVerb::Get, body: "a".into(), is_sync: false },
+            Operation::Records { verb: RecordVerb::Get, body: "b".into(), is_sync: false },
+            Operation::Records { verb: RecordVerb::List, body: "a".into(), is_sync: false },
             Operation::Respond(StepResponse { status: 201, ..response.clone() }),
             Operation::Respond(StepResponse { body: "a".into(), ..response.clone() }),
             Operation::Respond(response),

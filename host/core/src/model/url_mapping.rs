@@ -17,7 +17,8 @@ use super::names::DestinationName;
 use super::pack::DeclaredDestination;
 use super::url::{self, UrlError, is_same_origin, relative_to};
 
-/// The base URLs at which a tenant reaches those of a pack's destinations that exist.
+/// The base URLs at which a tenant reaches those of a pack's destinations that exist. A destination has several if
+/// the new steps use several connections. Each request is checked against its own connection's when it is sent.
 pub type BaseUrls = [(DestinationName, Uri)];
 
 /// The reason why an absolute URL has no destination.
@@ -107,14 +108,11 @@ pub fn resolve<'a>(
 ) -> Result<&'a DestinationName, ResolveError> {
     let url = url::parse(url)?;
     let origin = url::origin(&url);
-    let base_url = |name: &DestinationName| base_urls.iter().find(|(other, _)| other == name).map(|(_, base)| base);
+    let bases = |name: &'a DestinationName| base_urls.iter().filter(move |(own, _)| own == name).map(|(_, base)| base);
     let mut above = Vec::new();
     for DeclaredDestination { name, .. } in candidates(declared, named) {
-        if let Some(base) = base_url(name)
-            && relative_to(base, &url).is_some()
-        {
-            above.push((depth(base), name));
-        }
+        let closest = bases(name).filter(|base| relative_to(base, &url).is_some()).map(depth).max();
+        above.extend(closest.map(|depth| (depth, name)));
     }
     above.sort_by_key(|(depth, _)| *depth);
     match above[..] {
@@ -137,7 +135,7 @@ pub fn resolve<'a>(
 
     // No destination covers the URL. What follows only chooses the most helpful error.
     for candidate in candidates(declared, named) {
-        if candidate.url.iter().chain(base_url(&candidate.name)).any(|base| is_same_origin(base, &url)) {
+        if candidate.url.iter().chain(bases(&candidate.name)).any(|base| is_same_origin(base, &url)) {
             return Err(ResolveError::OutsideBase { name: candidate.name.clone(), origin });
         }
     }

@@ -69,8 +69,7 @@ pub(crate) struct EventReads {
     /// Set if the run is that of a flow for connecting the tenant to a provider, or for disconnecting it. Only such
     /// runs may use new tokens that are not confirmed yet, so they share no call with other runs (APP-11).
     pub(crate) connection_run: Option<WorkItemId>,
-    /// The accounts that the tenant had connected at providers when the run began. A call is refused if its account has
-    /// been replaced since, so only runs with the same accounts share one.
+    /// Only runs with the same stamp share a call, so that each reads from its own connection (APP-24).
     pub(crate) accounts: AccountStamp,
     pub(crate) received_at: Timestamp,
     pub(crate) settings: Option<Arc<Settings>>,

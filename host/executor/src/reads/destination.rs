@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_core::http::{Hop, Redirects};
-use forebay_core::model::account::AccountError;
+use forebay_core::model::account::AccountStamp;
+use forebay_core::model::connection::{AccountError, ConnectionEntry, ConnectionId, Roster};
 use forebay_core::model::destination::{Destination, Destinations, StepTerms};
 use forebay_core::model::failure::FailureClass;
-use forebay_core::model::names::{CredentialName, DestinationName, TenantName};
+use forebay_core::model::names::{ConnectionName, CredentialName, DestinationName, TenantName};
 use forebay_core::model::pack::Reader;
 use forebay_platform::env::{self, Env};
 use forebay_platform::outbound::{CallFailure, Client};
@@ -137,12 +138,14 @@ impl DestinationTransport {
         deadline: Instant,
     ) -> Result<Access, ReadCallError> {
         let give_up_at = env::partial_deadline(deadline, 1, 2).min(env::deadline(WAIT_MAX));
+        let mut stamp = call.accounts.clone();
+        let bound = self.tenants.bind(call.tenant, destination, &mut stamp);
+        let connection =
+            bound.map_err(|error| ReadCallError::permanent(CallOutcome::NoCredential, call.reader, error))?;
         loop {
-            match self.tenants.try_access(call.connection_run, call.tenant, destination, Traffic::Reads) {
+            match self.tenants.try_access(call.connection_run, call.tenant, connection, destination, Traffic::Reads) {
                 Ok(access) => {
-                    // If the tenant has connected another account at the provider since the runs began, they must not
-                    // read that account's data (APP-24).
-                    access.check_account(call.accounts).map_err(|error| wrong_account(error, call.reader))?;
+                    access.check_account(&stamp).map_err(|error| wrong_account(error, call.reader))?;
                     return Ok(access);
                 }
                 Err(Postponement { reason: PostponementReason::Unusable(reason), .. }) => {
@@ -172,13 +175,34 @@ impl ReadTransport for DestinationTransport {
         self.send(call, deadline).boxed()
     }
 
-    fn base_url(&self, tenant: &TenantName, destination: &DestinationName) -> Option<Uri> {
+    fn base_url(
+        &self,
+        tenant: &TenantName,
+        destination: &DestinationName,
+        stamp: &AccountStamp,
+        selector: Option<&str>,
+    ) -> Option<Uri> {
         let destination = self.destinations.borrow().get(destination)?.clone();
-        self.tenants.base_url(tenant, &destination)
+        // A step that cannot be bound fails for that reason, which says more than a URL without a destination.
+        let connection = self.tenants.connection_of(tenant, &destination, stamp, selector).unwrap_or_default();
+        self.tenants.base_url(tenant, connection, &destination)
     }
 
     fn credential(&self, destination: &DestinationName) -> Option<CredentialName> {
         self.destinations.borrow().get(destination)?.access.credential.clone()
+    }
+
+    fn app_of(&self, tenant: &TenantName, destination: &DestinationName) -> Option<CredentialName> {
+        let destination = self.destinations.borrow().get(destination)?.clone();
+        self.tenants.app_of(tenant, &destination)
+    }
+
+    fn roster_for(&self, tenant: &TenantName, app: &CredentialName, name: Option<&ConnectionName>) -> Roster {
+        self.tenants.credentials().roster_for(tenant, app, name)
+    }
+
+    fn connection_entry(&self, tenant: &TenantName, id: &ConnectionId) -> Option<ConnectionEntry> {
+        self.tenants.credentials().connection_entry(tenant, id)
     }
 
     fn step_terms(&self, destination: &DestinationName) -> StepTerms {

@@ -57,7 +57,7 @@ pub(super) struct ReadGroup<'a> {
     /// The run that reads, if it sets up or removes the tenant's connection to a provider. Only such a run may use
     /// tokens that are not confirmed yet.
     pub(super) connection_run: Option<WorkItemId>,
-    /// The tenant's accounts at providers when the runs began. The transport refuses to read from a different account.
+    /// The stamp of the runs, which decides the connection.
     pub(super) accounts: &'a AccountStamp,
     pub(super) reader: &'a Reader,
     pub(super) context: ReadContext,

@@ -8,14 +8,16 @@
 //! events can succeed. The transport also tells executors about destinations, for the requests that flows make
 //! themselves (*steps*).
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use forebay_core::http::Verdict;
 use forebay_core::model::account::AccountStamp;
+use forebay_core::model::connection::{ConnectionEntry, ConnectionId, Roster};
 use forebay_core::model::destination::StepTerms;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::ids::WorkItemId;
-use forebay_core::model::names::{CredentialName, DestinationName, TenantName};
+use forebay_core::model::names::{ConnectionName, CredentialName, DestinationName, TenantName};
 use forebay_core::model::pack::{Manifest, Reader};
 use forebay_core::model::time::Timestamp;
 use forebay_wasm::{ReadRequest, ReadResponse};
@@ -41,14 +43,36 @@ pub trait ReadTransport: Send + Sync {
         deadline: Instant,
     ) -> BoxFuture<'a, Result<ReadResponse, ReadCallError>>;
 
-    /// Returns the base URL at which a tenant reaches a destination, if it has one. Reads and steps share it.
-    fn base_url(&self, _tenant: &TenantName, _destination: &DestinationName) -> Option<Uri> {
+    /// Returns the base URL at which a tenant reaches a destination, if it has one. That depends on the connection
+    /// which the `selector` names, or else on that of the run with this `stamp`.
+    fn base_url(
+        &self,
+        _tenant: &TenantName,
+        _destination: &DestinationName,
+        _stamp: &AccountStamp,
+        _selector: Option<&str>,
+    ) -> Option<Uri> {
         None
     }
 
     /// Returns the name of the credential that a destination has, if any. From this, the executor knows at which
     /// providers a change of the tenant's account affects the pack's runs.
     fn credential(&self, _destination: &DestinationName) -> Option<CredentialName> {
+        None
+    }
+
+    /// Returns the app whose connection a tenant needs in order to call a destination, if any.
+    fn app_of(&self, _tenant: &TenantName, _destination: &DestinationName) -> Option<CredentialName> {
+        None
+    }
+
+    /// Returns enough of a tenant's connections to `app` to bind a request that gives this `name`, or none.
+    fn roster_for(&self, _tenant: &TenantName, _app: &CredentialName, _name: Option<&ConnectionName>) -> Roster {
+        Roster::default()
+    }
+
+    /// Returns what is known of one of a tenant's connections.
+    fn connection_entry(&self, _tenant: &TenantName, _id: &ConnectionId) -> Option<ConnectionEntry> {
         None
     }
 
@@ -59,9 +83,21 @@ pub trait ReadTransport: Send + Sync {
 }
 
 impl dyn ReadTransport {
-    /// Returns the base URLs of a pack's destinations, for resolving the absolute URLs of a tenant's steps.
-    pub fn base_urls(&self, tenant: &TenantName, manifest: &Manifest) -> Vec<(DestinationName, Uri)> {
-        manifest.destination_names().filter_map(|name| Some((name.clone(), self.base_url(tenant, name)?))).collect()
+    /// Returns the base URLs of a pack's destinations, for resolving the absolute URLs of a run's steps. `selectors` are
+    /// the connections that those name.
+    pub fn base_urls<'a>(
+        &self,
+        tenant: &TenantName,
+        manifest: &Manifest,
+        stamp: &AccountStamp,
+        selectors: impl Iterator<Item = &'a str>,
+    ) -> Vec<(DestinationName, Uri)> {
+        let mut urls = Vec::new();
+        for selector in BTreeSet::from_iter(selectors.map(Some).chain([None])) {
+            let base = |name: &DestinationName| Some((name.clone(), self.base_url(tenant, name, stamp, selector)?));
+            urls.extend(manifest.destination_names().filter_map(base));
+        }
+        urls
     }
 }
 
@@ -73,8 +109,7 @@ pub struct ReaderCall<'a> {
     /// The run that reads, if it sets up or removes the tenant's connection to a provider. Only such a run may use
     /// tokens that are not confirmed yet.
     pub connection_run: Option<WorkItemId>,
-    /// The accounts that the tenant had connected at providers when the reading runs began. The call is refused if the
-    /// credential now belongs to another account.
+    /// The stamp of the reading runs, which decides the connection.
     pub accounts: &'a AccountStamp,
     /// The reader's declaration.
     pub reader: &'a Reader,

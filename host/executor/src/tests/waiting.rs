@@ -1,5 +1,6 @@
 //! Tests of runs that sleep, wait, start children, abort requests, are cancelled, or replay another's writes.
 
+use forebay_core::model::connection::Transition;
 use forebay_core::model::destination::StepTerms;
 use forebay_core::model::failure::Failure;
 use forebay_core::model::ids::{HostId, MessageId, WorkItemId};
@@ -18,6 +19,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::*;
+use crate::binding::tests::Mail;
 use crate::reads::{ReadCallError, ReadTransport, ReaderCall};
 use crate::stubs::DisabledTransport;
 use crate::{ExecutorDeps, Flow, ResidencyOptions, Residents};
@@ -260,7 +262,13 @@ fn wait() -> Operation {
 }
 
 fn child(relation: Relation) -> Operation {
-    Operation::Child(ChildRun { flow: "child".parse().unwrap(), input: "null".into(), source_key: None, relation })
+    Operation::Child(ChildRun {
+        flow: "child".parse().unwrap(),
+        input: "null".into(),
+        source_key: None,
+        connection: None,
+        relation,
+    })
 }
 
 fn post(body: &'static str) -> Operation {
@@ -391,6 +399,60 @@ async fn abort_is_stored_however_the_flow_ends_and_an_attempt_in_flight_delays_t
             assert_eq!(env.state().await, state);
         }
     }
+}
+
+fn post_with(connection: &str) -> Operation {
+    let mut request = post("a").request().unwrap().clone();
+    request.options.select(connection);
+    request.into()
+}
+
+// APP-24
+#[tokio::test]
+async fn run_keeps_its_bindings_and_its_refusals() {
+    let mail = Arc::new(Mail::with(&["home", "work"]));
+    let steps = vec![post_with("shop"), post_with("work"), post_with("work"), sleep(HOUR)];
+    let env = TestEnv::queued(Arc::new(in_turn(steps, output())), Arc::<Mail>::clone(&mail)).await;
+    env.settle().await;
+    mail.apply(2, &Transition::Disconnect);
+    mail.connect("work");
+    mail.connect("shop");
+    env.respond(1).await;
+
+    let store = &env.harness.store;
+    let steps = store.journals().steps(env.id, 0..3).await.unwrap();
+    let refusal = steps[0].finished.clone().unwrap().0.unwrap_err();
+    assert_eq!(refusal.kind, StepErrorKind::Refused, "{refusal:?}");
+    assert_eq!(steps[2].operation, post_with("work"));
+    let entries = store.messages().entries(&[steps[0].message, steps[2].message]).await.unwrap();
+    assert_eq!(Vec::from_iter(entries.iter().map(|entry| entry.connection.0)), [2]);
+}
+
+// APP-24
+#[tokio::test]
+async fn child_is_started_for_the_connection_that_it_names() {
+    let Operation::Child(inheriting) = child(Relation::Awaited) else { unreachable!() };
+    let call = |name: &str| Operation::Child(ChildRun { connection: Some(name.into()), ..inheriting.clone() });
+    let script = Arc::new(in_turn(vec![call("shop"), call("work")], output()));
+    let env = TestEnv::queued(script, Arc::new(Mail::with(&["home", "work"]))).await;
+    env.settle().await;
+
+    let journals = env.harness.store.journals();
+    let steps = journals.steps(env.id, 0..2).await.unwrap();
+    assert_eq!(steps[0].finished.clone().unwrap().0.unwrap_err().kind, StepErrorKind::Refused);
+    assert_eq!(steps[1].operation, call("work"));
+    let owner = journals.accounts(steps[1].child().unwrap()).await.unwrap().owner.unwrap();
+    assert_eq!((owner.connection.to_string().as_str(), env.state().await), ("mail.2", WorkState::Done));
+}
+
+// APP-24
+#[tokio::test]
+async fn message_without_a_connection_fails_its_run() {
+    let end = Ok(RunOutcome::Completed(FlowOutput { messages: vec![message(Due::Now)], ..FlowOutput::EMPTY }));
+    let env = TestEnv::queued(Arc::new(in_turn(Vec::new(), end)), Arc::new(Mail::with(&["home", "work"]))).await;
+    env.settle().await;
+    assert_eq!(env.state().await, WorkState::Dead);
+    assert_eq!(env.failure().await.message, "the tenant has several connections to `mail`: name one");
 }
 
 /// Stands for an operator who has set `pack_retries` for every destination.

@@ -70,8 +70,8 @@ section! {
         credential: Option<String> = None,
         /// Whether a tenant without its own credential uses the shared credential of the same name.
         allow_shared_credential: bool = false,
-        /// Request rate of each tenant across all hosts, such as `100/10s` or `5000/h burst 50`. Messages, steps and
-        /// batch reads all count. If unset, there is no limit.
+        /// Request rate of each tenant, or of each of its connections, across all hosts, such as `100/10s` or
+        /// `5000/h burst 50`. Messages, steps and batch reads all count. If unset, there is no limit.
         rate_limit: Option<String> = None,
         /// Like `rate_limit`, but for all tenants together.
         total_rate_limit: Option<String> = None,

@@ -13,7 +13,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::destination_lane::EndpointName;
 use forebay_platform::env;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -23,12 +23,10 @@ use tokio::time::{Instant, timeout_at};
 /// meanwhile, which is cheaper than a retry as long as the origin answers.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-type Lane = (TenantName, DestinationName);
-
 /// The requests in flight outside their base URLs, by lane and origin.
 #[derive(Default)]
 pub(crate) struct OriginShares {
-    lanes: Mutex<HashMap<Lane, HashMap<String, Origin>>>,
+    lanes: Mutex<HashMap<EndpointName, HashMap<String, Origin>>>,
     released: Notify,
 }
 
@@ -41,13 +39,13 @@ struct Origin {
 /// One request's part of an origin's share. Released on drop.
 pub(crate) struct OriginPermit<'a> {
     shares: &'a OriginShares,
-    lane: Lane,
+    lane: EndpointName,
     origin: String,
 }
 
 impl OriginShares {
     /// Returns `None` if `origin` has its share of a lane of `limit` requests, and does not give any back soon.
-    pub(super) async fn acquire(&self, lane: Lane, limit: u32, origin: String) -> Option<OriginPermit<'_>> {
+    pub(super) async fn acquire(&self, lane: EndpointName, limit: u32, origin: String) -> Option<OriginPermit<'_>> {
         let deadline = env::deadline(PATIENCE);
         loop {
             let released = self.released.notified();
@@ -107,7 +105,7 @@ mod tests {
 
     /// The lane's limit gives its first origin two requests, and a second origin one.
     async fn acquire<'a>(shares: &'a OriginShares, origin: &str) -> Option<OriginPermit<'a>> {
-        shares.acquire(("acme".parse().unwrap(), "api".parse().unwrap()), 4, origin.to_owned()).await
+        shares.acquire(EndpointName::parse("acme/api").unwrap(), 4, origin.to_owned()).await
     }
 
     // HTP-10

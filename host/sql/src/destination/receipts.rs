@@ -25,6 +25,7 @@
 //! are in the table.
 
 use data_encoding::HEXLOWER;
+use forebay_core::model::connection::StorageScope;
 use forebay_core::model::keys::digest_parts;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
@@ -93,6 +94,11 @@ pub(super) struct StoredReceipt {
     pub(super) id: Vec<u8>,
     pub(super) key_count: Option<i64>,
     pub(super) result: Option<Vec<u8>>,
+}
+
+/// Returns the scope under which `owner` spends the business keys of a statement's `key_scope`, which has no `@`.
+pub(super) fn owned_scope(key_scope: &str, owner: &StorageScope) -> String {
+    owner.connection().map_or_else(|| key_scope.to_owned(), |id| format!("{key_scope}@{id}"))
 }
 
 impl Receipt {
@@ -266,6 +272,13 @@ mod tests {
         assert_parts_matter(|[tenant, key]| Receipt::of_call(&tenant.parse().unwrap(), key).id);
         assert_parts_matter(|parts| of_key(parts, 1).id);
         assert_ne!(of_key(["a"; 5], 1).id, of_key(["a"; 5], 2).id);
+    }
+
+    // APP-31
+    #[test]
+    fn connections_do_not_share_business_keys() {
+        let scope = |id: &str| owned_scope("payment", &StorageScope::of_keys(&id.parse().unwrap()));
+        assert_eq!(["mail.1", "mail.2", "mail.3"].map(scope), ["payment", "payment@mail.2", "payment@mail.3"]);
     }
 
     // DST-9

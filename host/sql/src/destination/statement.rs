@@ -10,8 +10,9 @@ use std::collections::BTreeMap;
 use forebay_core::model::sql::tokens::{is_word, token_bytes};
 use forebay_core::model::sql::{Family, StatementSpec, ValueType};
 
-/// The parameter that the host binds.
+/// The parameters that the host binds.
 pub(super) const TENANT: &str = "tenant";
+pub(super) const CONNECTION: &str = "connection";
 
 /// The words that a statement may start with. Any other statement could end the transaction, and so commit a write
 /// without the record that keeps a retry from repeating it.
@@ -26,6 +27,8 @@ pub struct Statement {
     pub(super) parameters: Vec<String>,
     /// For MySQL, the position of each placeholder in `sql`.
     pub(super) offsets: Vec<usize>,
+    /// See [`StatementSpec::binds_connection`].
+    pub(super) binds_connection: bool,
     /// The names of the parameters that form the business key.
     pub(super) key: Vec<String>,
     /// What the business key identifies. Statements with the same scope share their keys. Set exactly if there is a
@@ -96,6 +99,7 @@ impl Statement {
             sql: String::new(),
             parameters: Vec::new(),
             offsets: Vec::new(),
+            binds_connection: spec.binds_connection,
             key: spec.key.clone(),
             key_scope: spec.key_scope.clone(),
             must_change: spec.must_change,

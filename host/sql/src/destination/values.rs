@@ -6,7 +6,8 @@
 //!
 //! Values that serve as identities, namely `:tenant` and the *business key* by which rows are deduplicated, also have a
 //! canonical text, so that two spellings of one value cannot count as different.
-//! The host itself binds `:tenant` to the tenant's name, so that a flow cannot act as another tenant.
+//! The host itself binds `:tenant` to the tenant's name, so that a flow cannot act as another tenant, and likewise
+//! `:connection`.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +16,7 @@ use forebay_core::model::sql::ValueType;
 use serde_json::value::{RawValue, to_raw_value};
 
 use super::refusal::WRONG_PARAMETERS;
-use super::statement::TENANT;
+use super::statement::{CONNECTION, TENANT};
 use super::{Call, CallError};
 
 /// Maximum number of rows of parameters in one call.
@@ -52,18 +53,24 @@ pub(super) fn parse_rows(call: &Call<'_>) -> Result<Vec<Row>, CallError> {
     if objects.len() > ROWS_MAX {
         return Err(CallError::refused(WRONG_PARAMETERS, format!("a call may have up to {ROWS_MAX} rows: split it")));
     }
+    let mut bound = BTreeMap::from([(TENANT, to_raw_value(call.tenant.as_str()).map_err(malformed)?)]);
+    if call.statement.binds_connection {
+        let problem = "the run has no connection for `:connection`: start it for one";
+        let connection = call.connection.ok_or_else(|| CallError::refused(WRONG_PARAMETERS, problem))?;
+        bound.insert(CONNECTION, to_raw_value(connection).map_err(malformed)?);
+    }
     let mut rows = Vec::new();
     for (index, object) in objects.into_iter().enumerate() {
         let mut values: BTreeMap<String, Box<RawValue>> = serde_json::from_str(object.get()).map_err(malformed)?;
         let parameters = &call.statement.parameters;
         let invalid = |message: String| Err(CallError::refused(WRONG_PARAMETERS, message).in_row(index));
-        if values.contains_key(TENANT) {
-            return invalid(format!("the host binds `:{TENANT}`: remove it from the values"));
+        if let Some(name) = bound.keys().find(|name| values.contains_key(**name)) {
+            return invalid(format!("the host binds `:{name}`: remove it from the values"));
         }
         if let Some(name) = values.keys().find(|name| !parameters.contains(name)) {
             return invalid(format!("the statement has no parameter `:{name:.64}`: remove it from the values"));
         }
-        values.insert(TENANT.to_owned(), to_raw_value(call.tenant.as_str()).map_err(malformed)?);
+        values.extend(bound.iter().map(|(name, value)| ((*name).to_owned(), value.clone())));
         if let Some(name) = parameters.iter().find(|name| !values.contains_key(*name)) {
             return invalid(format!("`:{name}` has no value: pass null if that is meant"));
         }
@@ -233,7 +240,40 @@ pub(super) fn decimal_digits(text: &str) -> Option<(usize, usize)> {
 
 #[cfg(test)]
 mod tests {
+    use forebay_core::model::sql::{Family, StatementSpec};
+
     use super::*;
+    use crate::destination::{Mode, Statement};
+
+    /// Returns the value of `:connection`, or why the call is refused.
+    fn bind_connection(binds_connection: bool, connection: Option<&str>, body: &str) -> String {
+        let spec = StatementSpec { sql: "SELECT :connection".to_owned(), binds_connection, ..StatementSpec::default() };
+        let connection = connection.map(|id| id.parse().unwrap());
+        let rows = parse_rows(&Call {
+            statement: &Statement::parse("s", &spec, Family::Postgres).unwrap(),
+            tenant: &"acme".parse().unwrap(),
+            connection: connection.as_ref(),
+            body: body.as_bytes(),
+            mode: Mode::Read,
+            bytes_max: 0,
+            timeout: std::time::Duration::ZERO,
+        });
+        match rows {
+            Ok(rows) => rows[0].values[CONNECTION].get().to_owned(),
+            Err(CallError::Refused(refusal)) => format!("{}: {}", refusal.code, refusal.problem),
+            Err(error) => panic!("{error}"),
+        }
+    }
+
+    // APP-31
+    #[test]
+    fn host_binds_the_connection() {
+        let own = r#"{"connection": "mail.1"}"#;
+        assert_eq!(bind_connection(true, Some("mail.2"), "{}"), r#""mail.2""#);
+        assert!(bind_connection(true, Some("mail.2"), own).starts_with("07001: the host binds `:connection`"));
+        assert!(bind_connection(true, None, "{}").starts_with("07001: the run has no connection"));
+        assert_eq!(bind_connection(false, Some("mail.2"), own), r#""mail.1""#);
+    }
 
     // DST-9
     #[test]

@@ -9,7 +9,7 @@
 use super::{Migration, MigrationError, Started, checksum};
 use crate::connection::Connection;
 use crate::dialect::Engine;
-use crate::{heartbeats, query};
+use crate::query;
 
 pub(super) const CONVERSION: Migration = Migration {
     version: 1,
@@ -39,11 +39,6 @@ pub(super) fn is_recorded(history: &[Started], engine: Engine) -> bool {
 pub(super) async fn require_convertible(connection: &mut Connection<'_>) -> Result<(), MigrationError> {
     if let Some(tenant) = connection.query_optional(query!(TOO_LONG_NAME)).await? {
         return Err(MigrationError::TenantNameTooLong(tenant));
-    }
-    // A host of format 0 would fail on the new tables, and go on writing documents that have been converted already. On
-    // SQLite, the lock on the data directory keeps it out.
-    if connection.engine().is_server() && heartbeats::is_host_running(connection).await? {
-        return Err(MigrationError::HostRunning);
     }
     Ok(())
 }

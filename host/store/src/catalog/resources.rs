@@ -15,23 +15,26 @@
 
 use std::borrow::Cow;
 
-use forebay_core::model::account::Account;
+use forebay_core::model::connection::{ConnectionNumber, Transition};
 use forebay_core::model::names::TenantName;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::row::Column;
 use forebay_sql::{Connection, SqlError, columns, from_row, query, row_struct};
 
-use super::accounts;
-use super::connections::{self, ConnectionChange};
+use super::connections::Effect;
+use super::connections::notices::{self, ConnectionChange};
 use crate::StoreError;
 use crate::commit::transaction::Transaction;
 use crate::handles::Resources;
 
 /// Resource kind of tenants. Each tenant has at most one.
 pub const TENANT_KIND: &str = "tenant";
-/// Resource kind of credentials, *apps* (definitions of how tenants connect to a provider) and *connections* (the
-/// tokens or the key that one tenant has given for an app).
+/// Resource kind of credentials, apps and the grants of connections.
 pub const CREDENTIAL_KIND: &str = "credential";
+/// Resource kind of the secrets that verify and sign webhooks.
+pub const SECRET_KIND: &str = "secret";
+/// Resource kind of the overrides of schedules, which are named after their pack or their connection's ID.
+pub const SCHEDULES_KIND: &str = "schedules";
 /// Resource kind of API tokens.
 pub const TOKEN_KIND: &str = "token";
 /// Kind and name of the resource that records rewinds (`docs/design/rewinds.md`).
@@ -40,7 +43,7 @@ pub const REWINDS_KIND: &str = "rewinds";
 const PAGE_ROWS: u32 = 1_000;
 /// The number of rows to declare for the removal of a tenant, which notifies the application of each of its
 /// connections. The writer reserves the keys of new rows in advance, enough for two notifications per declared row, and
-/// a tenant has at most 1,024 connections.
+/// a tenant has at most 1,024 named `default`. Half a row is added for each of the others.
 const TENANT_REMOVAL_ROWS: usize = 512;
 /// Number of versions for which purges stay in their log. A host that is further behind reads all resources again.
 const PURGE_LOG_VERSIONS: u64 = 1 << 16;
@@ -52,7 +55,7 @@ pub struct ResourceKey {
     pub kind: Cow<'static, str>,
     /// Owning tenant, if any.
     pub tenant: Option<TenantName>,
-    /// Name of at most 63 bytes.
+    /// Name of at most 255 bytes. It has a dot if the resource belongs to one of several connections.
     pub name: String,
 }
 
@@ -99,23 +102,26 @@ pub enum ResourceOp {
         /// A key of at most 64 bytes.
         unique_key: String,
     },
-    /// Like `Set` or `SetUnique`, and also stores the tenant's *account*, its identity at the provider of the app that
-    /// has the resource's name. Both change together, so that work which began under one account never uses the
-    /// credential of another (APP-24).
+    /// Like `Set` or `SetUnique`, for the credential that has the grant of a connection. The tenant's connections to
+    /// its app change with it, so that work never uses the grant of another account than its own (APP-24).
     SetConnection {
         /// Contents, as JSON.
         document: String,
-        /// A key of at most 64 bytes.
+        /// A key of at most 64 bytes. Without one, this is a plain credential, whose removal is not reported.
         unique_key: Option<String>,
-        /// The account. It stays when the resource is deleted, so that the next connection can be compared with it.
-        account: Box<Account>,
+        /// The connection.
+        number: ConnectionNumber,
+        /// What to apply, in this order.
+        transitions: Vec<(ConnectionNumber, Transition)>,
         /// What to tell the application.
         change: Option<ConnectionChange>,
     },
     /// Leaves a tombstone that retains the document.
     Remove,
-    /// Deletes the row entirely.
+    /// Deletes the row entirely. If it has the grant of a connection, that is [disconnected](Transition::Disconnect).
     Purge,
+    /// Like `Purge`, and also [deletes](Transition::Delete) that connection.
+    Erase,
     /// Like `Purge`, and also deletes every tenant's resource that has this kind and the same name.
     ///
     /// This is how a shared destination is deleted together with the tenants' overrides for it.
@@ -131,7 +137,7 @@ pub struct ResourceChange {
     pub op: ResourceOp,
     /// Required current version (0 if the resource must not exist), or `None` to apply unconditionally.
     pub expected: Option<u64>,
-    /// Maximum number of resources of this kind in the tenant.
+    /// Maximum number of resources of this kind in the tenant. Those with a dot in their name count only for each other.
     pub count_max: Option<usize>,
     /// Current time.
     pub now: Timestamp,
@@ -142,7 +148,8 @@ pub struct ResourceChange {
 pub enum ResourceOutcome {
     /// The change was committed with this version.
     Applied(u64),
-    /// The expected version did not match. Contains the current version, or 0 if the resource does not exist.
+    /// The expected version or a transition did not fit. Contains the current version, or 0 if the resource does not
+    /// exist.
     Stale(u64),
     /// The resource does not exist.
     NotFound,
@@ -182,7 +189,8 @@ const CHANGED: &str = "
     WHERE version > :after ORDER BY version LIMIT :limit";
 
 const LOCK: &str = "
-    SELECT id, version, removed FROM resource WHERE kind = :kind AND tenant = :tenant AND name = :name FOR UPDATE";
+    SELECT id, version, removed, unique_key FROM resource WHERE kind = :kind AND tenant = :tenant AND name = :name
+    FOR UPDATE";
 
 const LOCK_KIND: &str = "
     SELECT kind, tenant, name, id, document, unique_key, version, removed, changed_at FROM resource WHERE kind = :kind
@@ -192,7 +200,9 @@ const LOCK_KIND_OF_TENANT: &str = "
     SELECT kind, tenant, name, id, document, unique_key, version, removed, changed_at FROM resource
     WHERE kind = :kind AND tenant = :tenant FOR UPDATE";
 
-const COUNT_OTHERS: &str = "SELECT count(*) FROM resource WHERE kind = :kind AND tenant = :tenant AND name <> :name";
+const COUNT_PLAIN: &str =
+    "SELECT count(*) FROM resource WHERE kind = :kind AND tenant = :tenant AND name NOT LIKE '%.%'";
+const COUNT_DOTTED: &str = "SELECT count(*) FROM resource WHERE kind = :kind AND tenant = :tenant AND name LIKE '%.%'";
 
 const LOCK_HOLDER: &str = "SELECT id FROM resource WHERE unique_key = :unique_key FOR UPDATE";
 
@@ -235,7 +245,12 @@ impl Resources<'_> {
     pub async fn change(self, change: ResourceChange) -> Result<ResourceOutcome, StoreError> {
         let removes_tenant = change.key.kind == TENANT_KIND && change.op == ResourceOp::Remove;
         let notifies = self.store.messages().notification_destination().is_some();
-        let rows = if removes_tenant && notifies { TENANT_REMOVAL_ROWS } else { 1 };
+        let mut rows = 1;
+        if removes_tenant && notifies {
+            let count = query!(COUNT_DOTTED, kind = CREDENTIAL_KIND, tenant = change.key.tenant());
+            let named: Option<u64> = self.store.query_optional(count).await?;
+            rows = TENANT_REMOVAL_ROWS + named.unwrap_or(0).div_ceil(2) as usize;
+        }
         self.store.write_rows("change_resource", rows, move |tx| Box::pin(apply(tx, change))).await
     }
 
@@ -388,6 +403,7 @@ row_struct! {
         id: u64,
         version: u64,
         removed: bool,
+        unique_key: Option<String>,
     }
 }
 
@@ -428,6 +444,10 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>, change: ResourceChange) -> R
             (None | Some(Some(_)), _) => return Ok(ResourceOutcome::NoTenant),
         }
     }
+    let is_connection = row.as_ref().is_some_and(|row| row.unique_key.is_some());
+    let Some(effect) = Effect::of(tx, &key, &op, is_connection).await? else {
+        return Ok(ResourceOutcome::Stale(current));
+    };
     let unique_key = unique_key_of(&op);
     let unique_key = unique_key.as_deref();
     if unique_key.is_some() {
@@ -438,49 +458,87 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>, change: ResourceChange) -> R
     }
     let is_set = matches!(op, Set(_) | SetUnique { .. } | SetConnection { .. });
     if is_set && row.is_none() {
-        let others: u64 = tx.connection.query_one(query!(COUNT_OTHERS, kind, tenant, name)).await?;
+        let count =
+            if name.contains('.') { query!(COUNT_DOTTED, kind, tenant) } else { query!(COUNT_PLAIN, kind, tenant) };
+        let others: u64 = tx.connection.query_one(count).await?;
         if count_max.is_some_and(|max| others >= max as u64) {
             return Ok(ResourceOutcome::TooMany);
         }
     }
-    // The save fails if another connection has been created since the caller read the account.
-    if let SetConnection { account, .. } = &op
-        && !accounts::save(tx, &key, current, account, now).await?
-    {
-        return Ok(ResourceOutcome::Stale(current));
+    if !is_set && row.is_none() {
+        return Ok(ResourceOutcome::NotFound);
     }
-    // A new connection is on trial until its tokens are kept or refused. If it is deleted before that, they count as
-    // refused, or the runs that wait for the decision would never end.
-    if op == ResourceOp::Purge && kind == CREDENTIAL_KIND && current > 0 {
-        accounts::refuse_undecided(tx, &key, current, now).await?;
-    }
-    let version = head + 1;
-    if tx.notifications.is_enabled() && (is_set || row.is_some()) {
-        connections::notify(tx, &key, &op, version, now).await?;
-    }
-    let write = match (op, row) {
-        (Set(document) | SetUnique { document, .. } | SetConnection { document, .. }, None) => {
-            query!(INSERT, kind, tenant, name, document, unique_key, version, now)
+    let head = effect.save(tx, &key, head, now).await?;
+    let version = match op {
+        Set(document) | SetUnique { document, .. } | SetConnection { document, .. } => {
+            let write = if row.is_some() { update } else { insert };
+            write(tx, &key, document, unique_key, head, now)
         }
-        (_, None) => return Ok(ResourceOutcome::NotFound),
-        (Set(document) | SetUnique { document, .. } | SetConnection { document, .. }, Some(_)) => {
-            query!(UPDATE, kind, tenant, name, document, unique_key, version, now)
+        ResourceOp::Remove => {
+            if let Some(tenant) = key.tenant.as_ref().filter(|_| kind == TENANT_KIND) {
+                notices::report_tenant_deleted(tx, tenant, head + 1, now).await?;
+            }
+            tx.connection.buffer(query!(REMOVE, kind, tenant, name, version = head + 1, now));
+            advance_head(tx, head, head + 1);
+            head + 1
         }
-        (ResourceOp::Remove, Some(_)) => query!(REMOVE, kind, tenant, name, version, now),
-        (op @ (ResourceOp::Purge | ResourceOp::PurgeWith(_)), Some(row)) => {
+        op @ (ResourceOp::Purge | ResourceOp::Erase | ResourceOp::PurgeWith(_)) => {
             let mut ids = Vec::new();
             if let ResourceOp::PurgeWith(kind) = op {
                 ids = tx.connection.query_all(query!(LOCK_NAMED, kind, name)).await?;
                 tx.connection.buffer(query!(PURGE_NAMED, kind, name));
             }
-            ids.push(row.id);
+            ids.extend(row.map(|row| row.id));
             tx.connection.buffer(query!(PURGE, kind, tenant, name));
-            return Ok(ResourceOutcome::Applied(log_purges(tx, head, ids)));
+            log_purges(tx, head, ids)
         }
     };
-    tx.connection.buffer(write);
-    advance_head(tx, head, version);
     Ok(ResourceOutcome::Applied(version))
+}
+
+/// Creates a resource with the version after `head`, which must be locked. Returns that version.
+pub(super) fn insert(
+    tx: &mut Transaction<'_>,
+    key: &ResourceKey,
+    document: String,
+    unique_key: Option<&str>,
+    head: u64,
+    now: Timestamp,
+) -> u64 {
+    let kind = &*key.kind;
+    let name = key.name.as_str();
+    let version = head + 1;
+    tx.connection.buffer(query!(INSERT, kind, tenant = key.tenant(), name, document, unique_key, version, now));
+    advance_head(tx, head, version);
+    version
+}
+
+/// Like [`insert`], for a resource that has a row.
+pub(super) fn update(
+    tx: &mut Transaction<'_>,
+    key: &ResourceKey,
+    document: String,
+    unique_key: Option<&str>,
+    head: u64,
+    now: Timestamp,
+) -> u64 {
+    let kind = &*key.kind;
+    let name = key.name.as_str();
+    let version = head + 1;
+    tx.connection.buffer(query!(UPDATE, kind, tenant = key.tenant(), name, document, unique_key, version, now));
+    advance_head(tx, head, version);
+    version
+}
+
+/// Deletes a resource if it exists. `head` must be locked, and the new one is returned.
+pub(super) async fn purge_if_present(tx: &mut Transaction<'_>, key: &ResourceKey, head: u64) -> Result<u64, SqlError> {
+    let kind = &*key.kind;
+    let tenant = key.tenant();
+    let name = key.name.as_str();
+    let row: Option<LockedResource> = tx.connection.query_optional(query!(LOCK, kind, tenant, name)).await?;
+    let Some(row) = row else { return Ok(head) };
+    tx.connection.buffer(query!(PURGE, kind, tenant, name));
+    Ok(log_purges(tx, head, vec![row.id]))
 }
 
 /// Returns the key that no other resource may have once `op` has been applied.

@@ -59,7 +59,7 @@ const MOVE_MESSAGES: &str = "
 
 /// Moves the pauses of message queues, which a destination or a flow has asked for.
 const MOVE_BACKOFFS: &str = "
-    UPDATE lane_backoff SET started_at = started_at + :jump_ms, ends_at = ends_at + :jump_ms
+    UPDATE endpoint_backoff SET started_at = started_at + :jump_ms, ends_at = ends_at + :jump_ms
     WHERE started_at >= :moves_from AND started_at <= :until";
 
 /// Moves the timeouts of the steps that wait for a signal. One without `delay_ms` has no relative timeout to move.
@@ -80,7 +80,7 @@ const MOVE_SIGNALS: &str = "
 
 /// Moves the expiry of the key-value records that packs store, unless they have expired already.
 const MOVE_RECORDS: &str = "
-    UPDATE pack_record SET expire_at = expire_at + :jump_ms, updated_at = updated_at + :jump_ms
+    UPDATE scoped_record SET expire_at = expire_at + :jump_ms, updated_at = updated_at + :jump_ms
     WHERE expire_at > :accepted_at AND updated_at >= :moves_from AND updated_at <= :until";
 
 /// Lists the prefixes of the claim index that may have runs in a state, so that `MOVE_RUNS` need not scan the table.

@@ -36,7 +36,7 @@ use forebay_core::model::origin::RunOrigin;
 use forebay_core::model::step::{StepCall, StepResponse, StepTag};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::trace::TraceContext;
-use forebay_sql::{Row, SqlError, from_row, query, row_struct};
+use forebay_sql::{Row, SqlError, columns, from_row, query, row_struct};
 
 pub use self::attempts::AttemptTrace;
 use crate::handles::Messages;
@@ -126,8 +126,7 @@ pub struct Payload {
     pub step: Option<StepCall>,
     /// The WorkItem that emitted the message, if any.
     pub work_item_id: Option<WorkItemId>,
-    /// The tenant's accounts at providers when the message, or the work that has caused it, began. If the tenant has
-    /// since connected another account, the message must not be sent with that one's credential (APP-24).
+    /// The connections of the message, or of the work that has caused it (APP-24).
     pub accounts: AccountStamp,
     /// Parent span of the request.
     pub trace: Option<TraceContext>,
@@ -145,7 +144,7 @@ impl Payload {
     ) -> Self {
         Self {
             id: message.id,
-            idempotency_key: outbox::idempotency_key(tenant, message),
+            idempotency_key: outbox::idempotency_key(tenant, accounts, message),
             content_type: message.content_type.clone(),
             headers: message.headers.clone(),
             body: message.body.clone(),
@@ -315,6 +314,19 @@ impl Messages<'_> {
         Ok(postponed)
     }
 
+    /// Returns the stamps of `ids`. Missing messages are omitted.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
+    pub async fn stamps(self, ids: &[MessageId]) -> Result<Vec<(MessageId, AccountStamp)>, StoreError> {
+        self.store
+            .read_with_timeout("stamps", async |connection| {
+                Ok(connection.query(ids.iter().map(|&id| query!(STAMPS, id))).await?.all(columns!(id, accounts))?)
+            })
+            .await
+    }
+
     /// Returns the payloads for `ids`. Missing messages are omitted.
     ///
     /// # Errors
@@ -446,6 +458,10 @@ struct PlacedEntry {
 
 from_row!(|row| PlacedEntry { shard, entry: row.read()? });
 
+const STAMPS: &str = "
+    SELECT id, accounts
+    FROM {batch} {join} message ON id = :id {join} message_payload AS payload ON payload.ordinal = message.ordinal";
+
 const PAYLOADS: &str = "
     SELECT id, failed_attempts, step, idempotency_key, content_type, headers, codec, body, traceparent, method, path,
         response_max, blob_max, request_options, work_item_id, uncertain_attempts,
@@ -468,6 +484,7 @@ from_row!(|row| MessageEntry {
     work_item_id,
     tenant,
     destination,
+    connection: row.get("connection_number")?,
     state,
     generation,
     attempt,

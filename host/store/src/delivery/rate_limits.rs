@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::destination_lane::EndpointName;
 use forebay_core::model::rate_limit::{BlockReply, BlockRequest, Bucket, Buckets, RateLimit};
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{SqlError, columns, from_row, query};
@@ -19,11 +19,9 @@ use crate::handles::RateLimits;
 /// A request to reserve capacity under a rate limit.
 #[derive(Debug, Clone)]
 pub struct RateReservation {
-    /// Destination that is limited.
-    pub destination: DestinationName,
-    /// Tenant that sends.
-    pub tenant: TenantName,
-    /// The tenant's current limit.
+    /// The endpoint that sends.
+    pub endpoint: EndpointName,
+    /// The tenant's current limit, which applies to each of its connections.
     pub tenant_limit: Option<RateLimit>,
     /// The current limit for all tenants together.
     pub total_limit: Option<RateLimit>,
@@ -45,8 +43,8 @@ impl RateReservation {
     fn bucket_ids(&self) -> [Option<BucketIds>; 2] {
         let ids = |limit, turns: String| BucketIds { limit, grants: format!("{turns}#grants"), turns };
         [
-            self.tenant_limit.map(|limit| ids(limit, format!("{}/{}", self.tenant, self.destination))),
-            self.total_limit.map(|limit| ids(limit, self.destination.to_string())),
+            self.tenant_limit.map(|limit| ids(limit, self.endpoint.to_string())),
+            self.total_limit.map(|limit| ids(limit, self.endpoint.destination.to_string())),
         ]
     }
 }
@@ -177,11 +175,15 @@ mod tests {
         /// Returns the reservation of one request under a tenant's limit.
         pub(crate) fn of_one(tenant: &str, destination: &str, limit: &str, now: super::Timestamp) -> Self {
             Self {
-                destination: destination.parse().unwrap(),
-                tenant: tenant.parse().unwrap(),
+                endpoint: super::EndpointName::first(tenant.parse().unwrap(), destination.parse().unwrap()),
                 tenant_limit: Some(limit.parse().unwrap()),
                 total_limit: None,
-                block: BlockRequest { stage: Stage::TenantTurn, requests: 1, grace: Duration::ZERO },
+                block: BlockRequest {
+                    stage: Stage::TenantTurn,
+                    requests: 1,
+                    grace: Duration::ZERO,
+                    defers_grant: false,
+                },
                 now,
             }
         }

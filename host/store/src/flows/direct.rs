@@ -21,6 +21,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use forebay_core::lanes::ShardEpoch;
+use forebay_core::model::connection::ConnectionNumber;
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::step::{StepCall, StepRequest, StepTag};
@@ -50,7 +51,8 @@ pub(crate) const OF_SHARD: &str = "
 const MESSAGE: &str = "
     SELECT work_item_id, number, message_id, idempotency_key, started_at, target, method, path, content_type,
         request_headers, request_body, report_uncertain, call_options AS request_options, expire_at, response_max,
-        blob_max, turn_age_ms, traceparent, event_id, tenant, accounts, queue_class, step.shard AS shard, admitted_epoch
+        blob_max, turn_age_ms, traceparent, event_id, tenant, accounts, queue_class, step.shard AS shard, admitted_epoch,
+        call_connection
     FROM {batch} {join} step {index:PRIMARY} ON work_item_id = :run AND number = :number
     {join} work_item {index:work_item_id} ON work_item.id = work_item_id";
 
@@ -68,7 +70,7 @@ const ADMITTED: &str = "
 const HAND_OVER: &str = "
     UPDATE step {index:PRIMARY}
     SET is_direct = 0, shard = NULL, expire_at = NULL, response_max = NULL, blob_max = NULL, call_options = NULL,
-        turn_age_ms = NULL, traceparent = NULL, sent_at = NULL
+        turn_age_ms = NULL, traceparent = NULL, sent_at = NULL, call_connection = NULL
     FROM {batch} WHERE (work_item_id = :run AND number = :number) AND message_id = :id";
 
 row_struct! {
@@ -242,6 +244,7 @@ fn decode_message(row: &Row) -> Result<EmittedMessage, SqlError> {
         options,
     };
     let message = NewMessage {
+        connection: row.get::<Option<ConnectionNumber>>("call_connection")?.unwrap_or_default(),
         headers,
         idempotency_key: Some(row.get::<MessageId>("idempotency_key")?.to_string()),
         due_after: Some(Duration::ZERO),

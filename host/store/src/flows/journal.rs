@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_core::lanes::ShardEpoch;
+use forebay_core::model::account::AccountStamp;
 use forebay_core::model::blob::Blob;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::{MessageId, WorkItemId};
@@ -33,7 +34,9 @@ use forebay_core::model::message::NewMessage;
 use forebay_core::model::reading::RecordedReads;
 use forebay_core::model::retention::SIGNAL_LIFETIME;
 use forebay_core::model::signal::SignalAddress;
-use forebay_core::model::step::{ChildRun, Operation, Relation, StepError, StepKind, StepRequest, StepResponse};
+use forebay_core::model::step::{
+    ChildRun, Operation, Relation, RequestOptions, StepError, StepKind, StepRequest, StepResponse,
+};
 use forebay_core::model::time::{Due, Timestamp};
 use forebay_sql::{Query, ReadBatch, ReadHandle, ReadResults, Row, SqlError, columns, corrupt, from_row, query};
 
@@ -78,6 +81,8 @@ const ATTEMPTS: &str = "
 const CHANGED: &str = "
     SELECT number, retries FROM step {indexed_by:step_changes} WHERE work_item_id = :id AND changed_epoch >= :epoch";
 
+const ACCOUNTS: &str = "SELECT accounts FROM work_item WHERE id = :id";
+
 const WAITING: &str = "SELECT id FROM work_item WHERE id = :id AND state = {waiting}";
 
 /// `handled` and `last_write` matter only to an operator's replay that has not suspended yet, and so has no
@@ -116,7 +121,7 @@ const INSERT_STEP: &str = "
         digest, message_id, idempotency_key, kind, is_write, is_shielded, started_at, sent_at, target, method, path, delay_ms, due_at, answer_status, content_type,
         request_headers, request_body, report_uncertain, request_options, finished_at, outcome_bytes, error_kind, error,
         status, blob_id, blob_bytes, redirected_to, response_headers, response_body, is_direct, shard, admitted_epoch,
-        expire_at, response_max, blob_max, turn_age_ms, call_options, traceparent)
+        expire_at, response_max, blob_max, turn_age_ms, call_options, traceparent, call_connection)
     VALUES {batch}";
 
 /// Stores a step's outcome, and clears the columns of a direct attempt. The condition on `message_id` ignores a late
@@ -128,7 +133,7 @@ pub(crate) const RECORD: &str = "
         error = :error, status = :status, blob_id = :blob_id, blob_bytes = :blob_bytes, redirected_to = :redirected_to,
         response_headers = :response_headers, response_body = :response_body, shard = NULL, admitted_epoch = NULL,
         expire_at = NULL, response_max = NULL, blob_max = NULL, turn_age_ms = NULL, call_options = NULL,
-        traceparent = NULL, changed_epoch = {changed_epoch}
+        traceparent = NULL, call_connection = NULL, changed_epoch = {changed_epoch}
     FROM {batch} WHERE (work_item_id = :work_item AND number = :number) AND message_id = :message";
 
 const DELETE_STEP: &str = "DELETE FROM step WHERE work_item_id = :id AND number = :number";
@@ -183,6 +188,16 @@ impl Journals<'_> {
     /// A [read error](StoreError#reads).
     pub async fn replay_basis(self, id: WorkItemId, end: u32) -> Result<Option<ReplayBasis>, StoreError> {
         self.store.query_optional(query!(REPLAY_BASIS, id, end)).await
+    }
+
+    /// Returns the stamp of a WorkItem, which is the default one if it does not exist.
+    ///
+    /// # Errors
+    ///
+    /// A [read error](StoreError#reads).
+    pub async fn accounts(self, id: WorkItemId) -> Result<AccountStamp, StoreError> {
+        let stamps: Vec<AccountStamp> = self.store.query(query!(ACCOUNTS, id)).await?.all(|row| row.get("accounts"))?;
+        Ok(stamps.into_iter().next().unwrap_or_default())
     }
 
     /// Returns the head of a WorkItem's journal, which is empty if the item recorded nothing or does not exist.
@@ -423,6 +438,11 @@ fn insert_step(work_item_id: WorkItemId, admission: Option<DirectAdmission>, ste
     let request = step.operation.request();
     let due_at = if let Some(Due::At(at)) = operation.due() { Some(at) } else { None };
     let answer_status = if let Operation::Respond(response) = operation { Some(response.status) } else { None };
+    // A child stores the connection that it names as a request does.
+    let mut child_options = RequestOptions::default();
+    if let (None, Some(selector)) = (request, operation.connection()) {
+        child_options.select(selector);
+    }
     let (outcome, finished_at) = step.finished.unzip();
     let outcome = outcome.map(OutcomeColumns::from).unwrap_or_default();
     let ReceptionColumns { completion, received_at, elapsed_ms } = step.reception.into();
@@ -455,7 +475,7 @@ fn insert_step(work_item_id: WorkItemId, admission: Option<DirectAdmission>, ste
         request_headers = operation.headers(),
         request_body = operation.body(),
         report_uncertain = request.is_some_and(|request| request.report_uncertain),
-        request_options = request.and_then(|request| request.options.unless_default()),
+        request_options = request.map_or(&child_options, |request| &request.options).unless_default(),
         finished_at,
         outcome_bytes = outcome.bytes,
         error_kind = outcome.error_kind,
@@ -475,6 +495,7 @@ fn insert_step(work_item_id: WorkItemId, admission: Option<DirectAdmission>, ste
         turn_age_ms = message.as_ref().and_then(|message| u64::try_from(message.head_start.as_millis()).ok()),
         call_options = call.and_then(|call| call.options.unless_default()),
         traceparent = message.as_ref().and_then(|message| message.trace),
+        call_connection = message.as_ref().map(|message| message.connection),
     )
 }
 
@@ -609,7 +630,9 @@ fn decode_address(row: &Row) -> Result<SignalAddress, SqlError> {
 fn decode_child(row: &Row, relation: Relation) -> Result<Operation, SqlError> {
     let flow = row.get("target")?;
     let input = row.get("request_body")?;
-    Ok(Operation::Child(ChildRun { flow, input, source_key: row.get("path")?, relation }))
+    let connection =
+        row.get::<Option<RequestOptions>>("request_options")?.and_then(|options| options.connection?.selector);
+    Ok(Operation::Child(ChildRun { flow, input, source_key: row.get("path")?, connection, relation }))
 }
 
 /// Decodes what a step does. All kinds share the columns of a request, so the meaning of `target`, `path` and
@@ -625,7 +648,9 @@ fn decode_operation(row: &Row) -> Result<Operation, SqlError> {
         StepKind::Start => decode_child(row, Relation::Detached)?,
         StepKind::Call => decode_child(row, Relation::Awaited)?,
         StepKind::Continue => decode_child(row, Relation::Successor)?,
-        StepKind::Records => Operation::Records { verb: row.get("target")?, body: row.get("request_body")? },
+        StepKind::Records => {
+            Operation::Records { verb: row.get("target")?, body: row.get("request_body")?, is_sync: false }
+        }
         StepKind::Timer => Operation::Timer(delay.ok_or_else(|| corrupt("timer", "no delay"))?),
         StepKind::Signal => Operation::Signal { address: decode_address(row)?, body: row.get("request_body")? },
         StepKind::Respond => Operation::Respond(StepResponse::new(

@@ -6,16 +6,18 @@
 
 use std::collections::BTreeSet;
 
+use forebay_core::model::account::AccountStamp;
+use forebay_core::model::connection::StorageScope;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::keys::digest_parts;
-use forebay_core::model::names::{PackName, TenantName};
+use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::OverlappingWrites;
 use forebay_sql::{columns, query, row_struct};
 
-use super::ScheduleId;
 use crate::StoreError;
 use crate::handles::Journals;
+use crate::queue::owners::owner_key;
 
 /// Number of later ticks, and of successors of a passed run, whose writes are looked at. Later ticks are taken in order,
 /// because the first ones have started from the passed run's state.
@@ -37,7 +39,7 @@ const LATER_TICKS: &str = "
     SELECT work_item.id FROM event {indexed_by:event_by_source}
     {join} work_item {index:PRIMARY} ON work_item.ordinal = {original_item}
     WHERE event.source_key = :name AND event.id >= :first_event AND event.tenant = :tenant AND event.pack_name = :pack
-        AND coalesce(work_item.chain_id, work_item.id) <> :chain
+        AND coalesce(event.owner_key, '') = :owner AND coalesce(work_item.chain_id, work_item.id) <> :chain
         AND (work_item.state = {processing}
             OR (SELECT number FROM step WHERE step.work_item_id = work_item.id AND is_write = 1
                 AND (step.finished_at IS NULL OR status < 400) LIMIT 1) IS NOT NULL)
@@ -61,8 +63,10 @@ row_struct! {
 }
 
 /// Returns the `superseded_by` of the runs that the ticks of a schedule have passed.
-pub(crate) fn marker(tenant: &TenantName, pack: &PackName, schedule: &str) -> WorkItemId {
-    let digest = digest_parts([tenant.as_str(), pack.as_str(), schedule].map(str::as_bytes));
+pub(crate) fn marker(tenant: &TenantName, pack: &PackName, scope: &StorageScope, schedule: &str) -> WorkItemId {
+    let scope = scope.connection().map(ToString::to_string);
+    let parts = [tenant.as_str(), pack.as_str(), schedule].into_iter().chain(scope.as_deref());
+    let digest = digest_parts(parts.map(str::as_bytes));
     WorkItemId::from_bytes(std::array::from_fn(|index| digest[index]))
 }
 
@@ -77,11 +81,14 @@ impl Journals<'_> {
     pub async fn overlapping_writes(
         self,
         id: WorkItemId,
-        schedule: &ScheduleId,
+        tenant: &TenantName,
+        accounts: &AccountStamp,
+        pack: &PackName,
+        schedule: &RouteName,
     ) -> Result<OverlappingWrites, StoreError> {
-        let ScheduleId { tenant, pack, name } = schedule;
-        let name = name.as_str();
-        let passed: Vec<PassedRun> = self.store.query_all(query!(PASSED, marker = marker(tenant, pack, name))).await?;
+        let name = schedule.as_str();
+        let marker = marker(tenant, pack, &accounts.lane_scope(), name);
+        let passed: Vec<PassedRun> = self.store.query_all(query!(PASSED, marker)).await?;
         if passed.is_empty() {
             return Ok(OverlappingWrites::Known(Vec::new()));
         }
@@ -107,7 +114,8 @@ impl Journals<'_> {
         let is_passed = passed.iter().any(|run| run.chain == chain);
         if is_passed {
             let first_event = EventId::new(since, [0; 10]);
-            lookups.push(query!(LATER_TICKS, name, first_event, tenant, pack, chain, limit = EXECUTIONS_MAX));
+            let owner = accounts.owner.as_ref().map(|owner| owner_key(tenant, &owner.connection)).unwrap_or_default();
+            lookups.push(query!(LATER_TICKS, name, first_event, tenant, pack, owner, chain, limit = EXECUTIONS_MAX));
         }
         let others: Vec<WorkItemId> = self.store.query_all(lookups).await?;
         runs.extend(others);
@@ -125,5 +133,21 @@ impl Journals<'_> {
         }
         let writes = self.store.query(Vec::from_iter(runs.into_iter().map(|id| query!(WRITES, id)))).await?;
         Ok(OverlappingWrites::Known(writes.all(columns!(work_item_id, number, body_bytes))?))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use forebay_core::testing::assert_distinct;
+
+    use super::*;
+
+    // APP-26
+    #[test]
+    fn only_the_scope_of_a_connection_changes_a_marker() {
+        let markers = ["", "crm.1", "crm.2"]
+            .map(|scope| marker(&"t".parse().unwrap(), &"p".parse().unwrap(), &scope.parse().unwrap(), "s"));
+        assert!(digest_parts(["t", "p", "s"].map(str::as_bytes)).starts_with(markers[0].as_bytes()));
+        assert_distinct(&markers);
     }
 }

@@ -27,18 +27,20 @@ pub(crate) mod truncation;
 pub(crate) mod waiters;
 pub(crate) mod wind_down;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::mem::take;
 
+use forebay_core::model::account::Owner;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
 use forebay_core::model::journal::Effect;
 use forebay_core::model::names::{RouteName, TenantName};
 use forebay_core::model::pack::{Coalescing, Ordering, ReusedKey};
 use forebay_core::model::queue::QueueClass;
+use forebay_core::model::record::RecordCall;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::trace::TraceContext;
-use forebay_sql::{SqlError, columns, query, row_struct};
+use forebay_sql::{SqlError, columns, corrupt, query, row_struct};
 use sha2::{Digest, Sha256};
 
 use self::cancel::{CancelMode, CancelRunOutcome};
@@ -48,7 +50,8 @@ use crate::catalog::blobs::references;
 use crate::commit::transaction::effects::{Ending, WindDown};
 use crate::commit::transaction::milestone::Milestone;
 use crate::commit::transaction::{Scope, Transaction};
-use crate::flows::records::{self, StepOnRecords};
+use crate::flows::records;
+use crate::flows::records::step::StepOnRecords;
 use crate::flows::resume::{self, StepKey};
 use crate::handles::Runs;
 use crate::queue::contention::OnBusy;
@@ -97,6 +100,7 @@ struct RunEvent<'a> {
     headers: Vec<Header>,
     body: bytes::Bytes,
     trace: Option<TraceContext>,
+    owner: Option<Owner>,
     source: &'a Source,
 }
 
@@ -186,10 +190,7 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>) -> Result<(), SqlError> {
 async fn apply_steps(tx: &mut Transaction<'_>, rendezvous: &mut Rendezvous, now: Timestamp) -> Result<(), SqlError> {
     let effects = take(&mut tx.effects.steps);
     let pack_apps = take(&mut tx.effects.pack_apps);
-    let mut runs = Vec::from_iter(effects.iter().filter(|(_, effect)| needs_source(effect)).map(|(run, _)| *run));
-    runs.dedup();
-    let sources = tx.connection.query(runs.into_iter().map(|id| query!(SOURCES, id))).await?;
-    let sources = std::collections::HashMap::<WorkItemId, Source>::from_iter(sources.all(columns!(id, source))?);
+    let sources = load_sources(tx, &effects).await?;
 
     let mut waits = Vec::new();
     let mut children = Vec::new();
@@ -206,18 +207,21 @@ async fn apply_steps(tx: &mut Transaction<'_>, rendezvous: &mut Rendezvous, now:
                 let due_at = timeout.map_or(Timestamp::MAX, |timeout| timeout.at(now).max(now));
                 waits.push(NewWait {
                     step: (run, number),
+                    tenant: tenant.clone(),
+                    accounts: waiter.accounts.clone(),
                     address: address.digest(tenant, &scope.pack),
                     due_at,
                     family_began_at: waiter.family().time(),
                     bytes_max,
                 });
             }
-            Effect::Child { number, id, replay_id, child, is_shielded, limits, headers, trace } => {
+            Effect::Child { number, id, replay_id, child, owner, is_shielded, limits, headers, trace } => {
                 children.push(NewChild {
                     step: (run, number),
                     id,
                     replay_id,
                     child,
+                    owner,
                     is_shielded,
                     limits,
                     headers,
@@ -233,6 +237,7 @@ async fn apply_steps(tx: &mut Transaction<'_>, rendezvous: &mut Rendezvous, now:
                 headers: Vec::new(),
                 body,
                 trace,
+                owner: sources[&run].run.accounts.owner.clone(),
                 source: &sources[&run],
             }),
             Effect::Respond(number) => {
@@ -248,7 +253,8 @@ async fn apply_steps(tx: &mut Transaction<'_>, rendezvous: &mut Rendezvous, now:
             Effect::Records { number, id: message, call, bytes_max, .. } => {
                 let Source { run: Relative { accounts, .. }, tenant, scope: Scope { pack, .. }, .. } = &sources[&run];
                 let pack_apps = pack_apps.get(&run).map_or(&[][..], Vec::as_slice);
-                let step = StepOnRecords { tenant, pack, accounts, pack_apps, message, call, bytes_max };
+                let (call, reach) = RecordCall::decode(&call).map_err(|error| corrupt("call on records", error))?;
+                let step = StepOnRecords { tenant, pack, accounts, pack_apps, message, call, reach, bytes_max };
                 record_steps.push(((run, number), step));
             }
         }
@@ -265,9 +271,18 @@ async fn apply_steps(tx: &mut Transaction<'_>, rendezvous: &mut Rendezvous, now:
     descendants::cancel_growth(tx, growth, now).await
 }
 
-/// Returns `true` if carrying out `effect` needs the [`Source`] row of its run.
-fn needs_source(effect: &Effect) -> bool {
-    !matches!(effect, Effect::Respond(_) | Effect::Withdraw(_) | Effect::Abort(_) | Effect::Abandon)
+/// Loads the runs of those `effects` that need them.
+async fn load_sources(
+    tx: &mut Transaction<'_>,
+    effects: &[(WorkItemId, Effect)],
+) -> Result<HashMap<WorkItemId, Source>, SqlError> {
+    let needs_source = |effect: &Effect| {
+        !matches!(effect, Effect::Respond(_) | Effect::Withdraw(_) | Effect::Abort(_) | Effect::Abandon)
+    };
+    let mut runs = Vec::from_iter(effects.iter().filter(|(_, effect)| needs_source(effect)).map(|(run, _)| *run));
+    runs.dedup();
+    let sources = tx.connection.query(runs.into_iter().map(|id| query!(SOURCES, id))).await?;
+    Ok(sources.all(columns!(id, source))?.into_iter().collect())
 }
 
 /// Carries out steps on records one by one, and ends them.
@@ -276,7 +291,7 @@ async fn use_records(
     steps: Vec<(StepKey, StepOnRecords<'_>)>,
     now: Timestamp,
 ) -> Result<(), SqlError> {
-    records::lock(tx, steps.iter().map(|(_, step)| (step.tenant, step.pack)));
+    records::lock(tx, steps.iter().flat_map(|(_, step)| step.locks()));
     let mut outcomes = Vec::new();
     for (key, step) in &steps {
         outcomes.push((*key, step.carry_out(tx, now).await?));
@@ -326,7 +341,7 @@ impl RunEvent<'_> {
                 coalescing: Coalescing::None,
                 reused_key: ReusedKey::Variant,
                 kind: self.kind,
-                app: None,
+                owner: self.owner,
                 trace: self.trace,
                 events: vec![NewEvent {
                     id: EventId::from_bytes(self.id),

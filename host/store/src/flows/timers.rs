@@ -60,8 +60,6 @@ const TRY_LOCK_PENDING: &str = "
     SELECT message_id FROM {batch} {join} timer {index:timer_message} ON message_id = :message_id AND ancestry IS NOT NULL
     FOR UPDATE OF timer SKIP LOCKED";
 
-const RENAME: &str = "UPDATE timer SET id = :new_id WHERE id = :id";
-
 const DELETE: &str = "DELETE FROM timer WHERE id IN {batch}";
 
 /// A timer that has fired keeps its row until retention deletes its action, because an operator's replay of its run
@@ -134,20 +132,8 @@ pub(super) async fn write(
 }
 
 /// Cancels the timer `key`, if there is one.
-pub(super) async fn cancel(tx: &mut Transaction<'_>, key: TimerKey, now: Timestamp) -> Result<(), SqlError> {
+pub(crate) async fn cancel(tx: &mut Transaction<'_>, key: TimerKey, now: Timestamp) -> Result<(), SqlError> {
     write(tx, BTreeMap::from([(key, None)]), now).await
-}
-
-/// Cancels the timer `to`, and gives its key to the timer `from`. Either may be missing.
-pub(super) async fn rename(
-    tx: &mut Transaction<'_>,
-    from: TimerKey,
-    to: TimerKey,
-    now: Timestamp,
-) -> Result<(), SqlError> {
-    cancel(tx, to, now).await?;
-    tx.connection.buffer(query!(RENAME, new_id = to.0, id = from.0));
-    Ok(())
 }
 
 /// Cancels up to `limit` pending timers whose ancestry begins with `ancestry`, and whose `shielded_depth` is less than

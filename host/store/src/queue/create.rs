@@ -19,6 +19,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use forebay_core::model::account::AccountStamp;
+use forebay_core::model::connection::StorageScope;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::lane::{Blockers, LaneKind};
 use forebay_core::model::lineage::Ancestry;
@@ -35,6 +36,7 @@ use forebay_sql::{Query, SqlError, from_row, query};
 use super::kinship::{ChildLink, Kinship, Relative};
 use super::lane::{LaneKey, LanePosition, Lanes};
 use super::ordinal::item_ordinal;
+use super::owners::owner_key;
 use super::projection;
 use super::tags::{self, TagChange};
 use crate::commit::transaction::{Scope, Transaction};
@@ -42,7 +44,8 @@ use crate::commit::transaction::{Scope, Transaction};
 const INSERT: &str = "
     INSERT INTO work_item (ordinal, id, event_id, work_type, tenant, pack, generation, state, sort_key, source_lane_id,
         route_lane_id, blockers, lane_ordinal, run_after, created_at, replay_of, replay_event, queue_class, coalesces,
-        action, projection_key, projection_active_key, mirror, origin, seed_key, accounts, progress, input_bytes)
+        action, projection_key, projection_active_key, mirror, origin, seed_key, accounts, progress, input_bytes,
+        run_owner, owner_grant)
     VALUES {batch}";
 
 /// Marks a run as having a successor. That has inherited `parent_step`, so a waiting parent gets the outcome of the
@@ -64,8 +67,7 @@ pub(crate) struct NewRun {
     pub(crate) queue_class: QueueClass,
     pub(crate) ordering: EventOrdering,
     pub(crate) origin: Origin,
-    /// The provider accounts that the run may use: those of whatever has caused it, or else the tenant's present ones.
-    /// If the tenant later connects another account, the run does not get that one's credentials (APP-24).
+    /// Must be [completed](AccountStamp::completed).
     pub(crate) accounts: AccountStamp,
     pub(crate) created_at: Timestamp,
 }
@@ -231,7 +233,7 @@ impl NewRun {
         let original = |origin| Inherited {
             origin,
             is_original: true,
-            lanes: self.ordering.lanes(&self.tenant, &self.scope.pack),
+            lanes: self.ordering.lanes(&self.tenant, &self.scope.pack, &self.accounts.lane_scope()),
             kinship: Kinship::default(),
             tags: None,
             progress: None,
@@ -295,6 +297,7 @@ impl NewRun {
         let Inherited { origin, is_original, seed_key, action, replay_of, is_mirror, .. } = *inherited;
         let coalesces = is_original && self.ordering.coalescing == Coalescing::LatestBySource;
         let projection_key = if is_original { self.ordering.projection_key() } else { None };
+        let owner = self.accounts.owner.as_ref();
         query!(
             INSERT,
             ordinal,
@@ -325,24 +328,27 @@ impl NewRun {
             seed_key,
             accounts = self.accounts.unless_default(),
             progress = inherited.progress.clone(),
-            input_bytes = inherited.progress_bytes()
+            input_bytes = inherited.progress_bytes(),
+            run_owner = owner.map(|owner| owner_key(&self.tenant, &owner.connection)),
+            owner_grant = owner.map(|owner| owner.grant)
         )
     }
 }
 
 impl EventOrdering {
     /// Returns the projection lane if there is one, and otherwise the route and source lanes.
-    pub(crate) fn lanes(&self, tenant: &TenantName, pack: &PackName) -> Vec<LaneKey> {
+    pub(crate) fn lanes(&self, tenant: &TenantName, pack: &PackName, scope: &StorageScope) -> Vec<LaneKey> {
+        let lane =
+            |kind, key| LaneKey { kind, tenant: tenant.clone(), pack: pack.clone(), key, lane_scope: scope.clone() };
         if let Some(source) = self.projection_key() {
-            return vec![projection::lane_key(tenant, pack, &self.route, source)];
+            return vec![lane(LaneKind::Projection, projection::lane_key(&self.route, source))];
         }
-        let lane = |kind, key: &str| LaneKey { kind, tenant: tenant.clone(), pack: pack.clone(), key: key.to_owned() };
         let mut lanes = Vec::new();
         if self.in_route_lane {
-            lanes.push(lane(LaneKind::Route, self.route.as_str()));
+            lanes.push(lane(LaneKind::Route, self.route.as_str().to_owned()));
         }
         if let Some(source) = &self.source_key {
-            lanes.push(lane(LaneKind::Source, source));
+            lanes.push(lane(LaneKind::Source, source.clone()));
         }
         lanes
     }

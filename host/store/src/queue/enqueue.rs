@@ -7,8 +7,10 @@
 //! *signal* starts no flow, but ends the wait of a run. A tenant's *quota* limits the rows and bytes that it stores.
 
 use bytes::Bytes;
-use forebay_core::model::account::{AccountStamp, AppLink};
+use forebay_core::model::account::{AccountStamp, Owner};
 use forebay_core::model::anomaly::{Anomalies, Anomaly};
+use forebay_core::model::connection::StorageScope;
+use forebay_core::model::event::API_KEY_PREFIX;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
 use forebay_core::model::names::{PackName, RouteName, SignalName, TenantName};
@@ -53,9 +55,8 @@ pub struct Webhook {
     pub reused_key: ReusedKey,
     /// What its events are.
     pub kind: WebhookKind,
-    /// The app that its events belong to, if any. An *app* defines how tenants connect their accounts at one provider.
-    /// The runs are tied to the tenant's account there, so that they cannot use one that replaces it.
-    pub app: Option<AppLink>,
+    /// The connection that its events belong to, or `None` if they are the tenant's.
+    pub owner: Option<Owner>,
     /// Span that admitted the request.
     pub trace: Option<TraceContext>,
     /// Events in payload order. Must not be empty.
@@ -88,7 +89,7 @@ pub struct NewEvent {
     pub id: EventId,
     /// Id to assign to the WorkItem if the Event is new.
     pub work_item_id: WorkItemId,
-    /// Deduplication key, unique per tenant and route.
+    /// Deduplication key, unique per tenant, route and [scope](Owner::key_scope).
     pub dedup_key: String,
     /// Key of the source lane, if the route orders by source.
     pub source_key: Option<String>,
@@ -146,6 +147,23 @@ impl Webhook {
         self.events.iter().map(|event| event.body.len()).sum()
     }
 
+    pub(super) fn key_scope(&self) -> StorageScope {
+        let Some(owner) = &self.owner else { return StorageScope::Tenant };
+        // The API can give one flow or signal to the tenant and to the first connections at several apps.
+        let is_named = matches!(self.kind, WebhookKind::Start | WebhookKind::Signal(_))
+            && self.events.first().is_some_and(|event| event.dedup_key.starts_with(API_KEY_PREFIX));
+        if is_named { StorageScope::Connection(owner.connection.clone()) } else { owner.key_scope() }
+    }
+
+    pub(super) fn lane_scope(&self) -> StorageScope {
+        self.owner.as_ref().map_or(StorageScope::Tenant, Owner::lane_scope)
+    }
+
+    /// Returns a stamp that has only its owner.
+    pub(super) fn owner_stamp(&self) -> AccountStamp {
+        AccountStamp { owner: self.owner.clone(), ..AccountStamp::default() }
+    }
+
     /// Returns the address of `event`, if it is a signal.
     pub(crate) fn signal_address(&self, event: &NewEvent) -> Option<SignalAddress> {
         let WebhookKind::Signal(name) = &self.kind else { return None };
@@ -175,7 +193,7 @@ pub(crate) struct EncodedWebhook {
     /// The run that has created it, if it is a child, a signal or a *successor*, the execution in which a flow
     /// continues with an empty journal.
     pub(super) sender: Option<WorkItemId>,
-    /// The provider accounts that the sender may use, which the new run inherits.
+    /// The stamp that it inherits from the sender.
     pub(super) accounts: Option<AccountStamp>,
     /// The origin of its run, if another run has caused that.
     pub(crate) cause: Option<Origin>,
@@ -195,14 +213,11 @@ impl EncodedWebhook {
         Self { headers, bodies, is_accepted, sender: None, accounts: None, cause: None, chain_route: None, webhook }
     }
 
-    /// Like [`Self::new`], for a child or a signal that a run creates.
-    pub(crate) fn from_run(sender: &Relative, webhook: Webhook) -> Self {
-        Self {
-            is_accepted: true,
-            sender: Some(sender.id),
-            accounts: Some(sender.accounts.clone()),
-            ..Self::new(webhook)
-        }
+    /// Like [`Self::new`], for a child or a signal that a run creates. It may have another owner than that run.
+    pub(crate) fn from_run(Relative { id, accounts, .. }: &Relative, webhook: Webhook) -> Self {
+        let accounts =
+            if webhook.owner == accounts.owner { accounts.clone() } else { accounts.handed_to(webhook.owner.clone()) };
+        Self { is_accepted: true, sender: Some(*id), accounts: Some(accounts), ..Self::new(webhook) }
     }
 
     /// Returns the origin of the runs of its events. A signal has none, and the result is then not stored.

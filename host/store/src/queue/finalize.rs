@@ -21,9 +21,9 @@
 //!
 //! A group takes three round trips: lock the items, the states that they change and the steps that they continued
 //! with; lock their lanes and read the successors; then write and commit. Runs that only suspend skip the second. On
-//! a server, children that end take one more to lock their parents.
+//! a server, children that end take one more to lock their parents. So does the `fence` of a connection's runs.
 
-mod accounts;
+mod fence;
 pub(crate) mod item_update;
 mod overtaken;
 pub(crate) mod renewal;
@@ -31,7 +31,8 @@ pub(crate) mod renewal;
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
-use forebay_core::model::account::{Account, AccountStamp, Accounts};
+use forebay_core::model::account::{AccountStamp, Accounts};
+use forebay_core::model::connection::StorageScope;
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::ids::{EventId, LeaseToken, MessageId, WorkItemId};
@@ -202,16 +203,14 @@ pub(crate) async fn finish(
         (reads.fetch(&mut tx.connection).await?, handles)
     };
     let messages = MessageSet::receive(tx, shards, &locked, handles.messages)?;
-    let states = LockedRecords::receive(&locked, handles.states)?;
+    let mut states = LockedRecords::receive(&locked, handles.states)?;
     let logs = StoredLogs::receive(&locked, handles.logs)?;
     let items: Vec<LockedItem> = locked.read(handles.items)?;
     let rows: HashMap<_, _> = items.into_iter().map(|row| (row.id, row)).collect();
-    // A source has one stored state and one set of timers, whichever account has written them. If a run would change
-    // those although its account has been replaced, or is not yet confirmed, this turns its result into a failure or a
-    // postponement (APP-26).
+    fence::apply(tx, &mut attempts, &rows, &mut states).await?;
     for attempt in &mut attempts {
-        overtaken::discard_outdated_state(tx, &mut attempt.request, &rows).await?;
-        accounts::fence(tx, &mut attempt.request, &rows, &states).await?;
+        overtaken::check_tick(tx, &mut attempt.request, &rows).await?;
+        overtaken::check_connection(tx, &mut attempt.request, &rows).await?;
     }
     let finishes = || attempts.iter().map(|attempt| &attempt.request);
 
@@ -374,7 +373,7 @@ impl Plan<'_> {
             }
         }
         let last = self.updates.last().expect("the head has been added");
-        // The store may have replaced the last result (see `accounts::fence`), which the caller must learn. An item
+        // The store may have replaced the last result (see `fence` and `overtaken`), which the caller must learn. An item
         // that is delayed without a failure has been postponed.
         Ok(match &last.failure {
             Some(failure) if failure.class == FailureClass::AccountChanged => FinishOutcome::AccountChanged(taken),
@@ -580,11 +579,12 @@ impl LockedItem {
     }
 
     fn run_changes(&self, changes: Box<FlowChanges>, now: Timestamp) -> RunChanges {
-        // A newly connected account is on trial until the pack's flow for that has succeeded. If it is then refused,
-        // what its runs have overwritten must be restored, so `flows::write` has to keep copies (APP-26).
-        let has_undecided_grant = self.current_accounts.0.values().any(Account::is_undecided);
-        let undecided = has_undecided_grant.then(|| self.current_accounts.clone());
-        RunChanges { work_item: self.id, accounts: self.accounts.clone(), undecided, changes, now }
+        let scopes = if changes.state.is_some() { self.visible_scopes() } else { Vec::new() };
+        RunChanges { work_item: self.id, scopes, changes, now }
+    }
+
+    fn visible_scopes(&self) -> Vec<StorageScope> {
+        self.accounts.clone().completed(&self.current_accounts).visible_scopes()
     }
 
     fn is_held_by(&self, lease: LeaseToken, epoch: u32) -> bool {

@@ -165,14 +165,12 @@ pub enum FinishOutcome {
     /// The result was committed, but only with this number of its followers. The others stay queued.
     Truncated(usize),
     /// Like `Truncated`, but the last item that was committed has failed as `account_changed`, whatever its result was
-    /// (APP-26). That happens if the tenant has connected another account at the provider since the run began, so that
-    /// the run would change the state or timers of that account.
+    /// (APP-26). It would have changed state or timers, although its account is gone or a flow of its connection has
+    /// changed them since it began.
     AccountChanged(usize),
     /// Like `Truncated`, but the store has postponed the last item instead of applying its result (APP-26).
     ///
-    /// When a tenant connects to a provider anew, the packs' connect flows first try out the new credential, which is
-    /// then kept or refused. It may belong to another account at that provider. So until that decision, an item that
-    /// would change the state or timers of its source has to wait.
+    /// A connect or disconnect flow has passed it, and may have changed its state or timer, so it begins again.
     Postponed(usize),
     /// The result was committed, and the source's latest waiting item was claimed for the caller.
     Continued(Box<ClaimedWorkItem>),

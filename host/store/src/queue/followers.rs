@@ -119,8 +119,7 @@ fn select(head: &ClaimedWorkItem, queues: &mut HashMap<i64, Vec<WaitingItem>>) -
         }
         let needs = (row.work_type, row.generation, row.queue_class);
         let is_next = row.blockers.0 == blockers_in_streak && needs == (head.work_type, head.generation, head.class);
-        // `accounts` names the tenant's accounts at providers under which a run began. A streak passes a source's state
-        // on in memory, which must not go from a replaced account to the next.
+        // A streak passes a source's state on in memory, so all of its items must see the same scopes.
         if !is_next || !row.is_eligible || row.accounts != head.accounts {
             break;
         }

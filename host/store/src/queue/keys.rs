@@ -35,29 +35,32 @@ use super::duplicates::{self, Difference, derived_key};
 use super::enqueue::{EncodedWebhook, NewEvent, Webhook};
 use super::erased::{self, Hashes, Tombstone};
 use super::event_key::EventKey;
+use super::owners::owner_key;
 use crate::StoreError;
 use crate::commit::transaction::{Transaction, check_row_count};
 
 pub(crate) const OWNERS: &str = "
-    SELECT event.tenant, route, dedup_key, event.ordinal, event.id, receipt.id AS receipt_id, receipt.pack,
+    SELECT event.tenant, route, dedup_key, key_scope, event.ordinal, event.id, receipt.id AS receipt_id, receipt.pack,
         receipt.generation, payload_digest, source_key, event_type, in_route_lane,
         work_item.ordinal IS NOT NULL AS has_work_item
     FROM {batch}
     {join} event {index:event_webhook} ON event.tenant = :tenant AND route = :route AND dedup_key = :dedup_key
+        AND key_scope = :key_scope
     {join} receipt {index:PRIMARY} ON receipt.ordinal = event.receipt
     LEFT JOIN work_item {index:PRIMARY} ON work_item.ordinal = {original_item}
     FOR UPDATE OF event";
 
 const INSERT: &str = "
     INSERT INTO event (ordinal, id, receipt, tenant, route, dedup_key, source_key, event_type, anomalies,
-        payload_digest, body_bytes, header_bytes, identity_hash, chain_route, pack_name)
-    VALUES {batch} ON CONFLICT (dedup_key, tenant, route) DO NOTHING";
+        payload_digest, body_bytes, header_bytes, identity_hash, chain_route, pack_name, key_scope, owner_key, owner_stamp)
+    VALUES {batch} ON CONFLICT (dedup_key, tenant, route, key_scope) DO NOTHING";
 
 const INSERTED: &str = "SELECT ordinal FROM {batch} {join} event ON ordinal = :ordinal AND receipt = :receipt";
 
 /// Selects the Event that owns `key`.
 fn select_owner(key: EventKey, lock: Lock) -> Query {
-    query!(OWNERS, tenant = &key.tenant, route = &key.route, dedup_key = key.dedup_key).with_lock(lock)
+    let EventKey { tenant, route, dedup_key, key_scope } = key;
+    query!(OWNERS, tenant = &tenant, route = &route, dedup_key, key_scope = &key_scope).with_lock(lock)
 }
 
 /// One event of a webhook.
@@ -108,7 +111,8 @@ impl<'a> Arrival<'a> {
             ReusedKey::Variant => &[],
             ReusedKey::NewEvent | ReusedKey::Refuse => &event.payload_digest,
         };
-        digest_parts([
+        let scope = self.key.key_scope.connection().map(ToString::to_string);
+        let parts: [&[u8]; 7] = [
             webhook.tenant.as_str().as_bytes(),
             // This tells the tenant from an erased one of the same name.
             &self.tenant_created_at.as_millis().to_be_bytes(),
@@ -118,11 +122,13 @@ impl<'a> Arrival<'a> {
             // A child run's key is its ID, which begins with a time that would differ the second time. This omits it.
             lasting_key(event.id, &event.dedup_key).as_bytes(),
             payload,
-        ])
+        ];
+        digest_parts(parts.into_iter().chain(scope.as_deref().map(str::as_bytes)))
     }
 
     fn insert(&self) -> Query {
         let Self { event, key, .. } = self;
+        let stamp = self.webhook.owner_stamp();
         query!(
             INSERT,
             ordinal = self.inserted,
@@ -139,7 +145,10 @@ impl<'a> Arrival<'a> {
             header_bytes = self.webhook.header_bytes(),
             identity_hash = self.identity(),
             chain_route = self.chain_route,
-            pack_name = &self.webhook.pack
+            pack_name = &self.webhook.pack,
+            key_scope = &key.key_scope,
+            owner_key = stamp.owner.as_ref().map(|owner| owner_key(&key.tenant, &owner.connection)),
+            owner_stamp = stamp.unless_default()
         )
     }
 }
@@ -453,7 +462,8 @@ impl Owners {
 
 #[cfg(test)]
 mod tests {
-    use forebay_core::testing::assert_parts_matter;
+    use forebay_core::model::account;
+    use forebay_core::testing::{assert_distinct, assert_parts_matter};
 
     use super::*;
     use crate::testing::Fixture;
@@ -498,9 +508,40 @@ mod tests {
     #[test]
     fn erased_key_is_scoped_to_its_tenant_and_route() {
         assert_parts_matter(|[tenant, route, key]| {
-            let key =
-                EventKey { tenant: tenant.parse().unwrap(), route: route.parse().unwrap(), dedup_key: key.to_owned() };
+            let key = EventKey {
+                tenant: tenant.parse().unwrap(),
+                route: route.parse().unwrap(),
+                dedup_key: key.to_owned(),
+                key_scope: Default::default(),
+            };
             key.hash(&ErasureKey::derive([0; 32]))
         });
+    }
+
+    // APP-26
+    #[tokio::test]
+    async fn only_a_later_connection_changes_the_digests_of_an_event() {
+        let fixture = Fixture::new().await;
+        let plain =
+            Webhook { reused_key: ReusedKey::Variant, ..fixture.webhook(vec![fixture.event("k", Some("s"), "")]) };
+        let secret = ErasureKey::derive([0; 32]);
+        let digests = |id: Option<&str>| {
+            let owner = id.map(|id| account::Owner {
+                connection: id.parse().unwrap(),
+                grant: 1,
+                is_default: true,
+                is_disconnecting: false,
+            });
+            let webhook = Webhook { owner, ..plain.clone() };
+            [identity(&webhook, 0), EventKey::new(&webhook, &webhook.events[0]).hash(&secret)]
+        };
+        let [tenant, pack, route] =
+            [plain.tenant.as_str(), plain.pack.as_str(), plain.route.as_str()].map(str::as_bytes);
+        let unscoped = [
+            digest_parts([tenant, [0; 8].as_slice(), pack, route, b"s", b"k", b""]),
+            secret.hash([tenant, route, b"k".as_slice()]),
+        ];
+        assert_eq!([digests(None), digests(Some("crm.1"))], [unscoped; 2]);
+        assert_distinct(&[unscoped, digests(Some("crm.2")), digests(Some("crm.3"))].concat());
     }
 }

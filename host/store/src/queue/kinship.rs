@@ -60,7 +60,7 @@ row_struct! {
         pub(crate) lanes: LaneIds,
         /// The number of the key from which its random values derive. A replay keeps it, to draw the same values.
         pub(crate) seed_key: u32,
-        /// The tenant's accounts at providers under which it began. The runs that it causes may use only those.
+        /// The runs that it causes inherit this.
         pub(crate) accounts: AccountStamp,
         pub(crate) tags: Option<Tags>,
         pub(crate) progress: Option<Bytes>,

@@ -16,6 +16,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
+use forebay_core::model::connection::StorageScope;
 pub(crate) use forebay_core::model::lane::LaneIds;
 use forebay_core::model::lane::{Blockers, Lane, LaneKind};
 use forebay_core::model::names::{PackName, TenantName};
@@ -38,6 +39,7 @@ row_struct! {
         pub(crate) pack: PackName,
         /// The source key or route name. A lane that coalesces one source's events on one route has both.
         pub(crate) key: String,
+        pub(crate) lane_scope: StorageScope,
     }
 }
 
@@ -78,17 +80,19 @@ pub(crate) struct LanePosition {
 
 /// With its lock, this also finds lanes that are newer than the snapshot, but MariaDB locks the gap before each key.
 const BY_KEY: &str = "
-    SELECT kind, tenant, pack, `key`, id, head, last_ordinal
+    SELECT kind, tenant, pack, `key`, lane_scope, id, head, last_ordinal
     FROM {batch} {join} lane {index:lane_key} ON tenant = :tenant AND pack = :pack AND kind = :kind AND `key` = :key
+        AND lane_scope = :lane_scope
     FOR UPDATE OF lane";
 
 /// The subquery resolves the key without locking its index entry or a gap.
 pub(crate) const BY_KEY_VIA_ID: &str = "
-    SELECT {merge:resolved} kind, tenant, pack, `key`, id, head, last_ordinal
+    SELECT {merge:resolved} kind, tenant, pack, `key`, lane_scope, id, head, last_ordinal
     FROM (
         SELECT (
             SELECT keyed.id FROM lane AS keyed
             WHERE keyed.tenant = :tenant AND keyed.pack = :pack AND keyed.kind = :kind AND keyed.`key` = :key
+                AND keyed.lane_scope = :lane_scope
         ) AS lane_id
         FROM {batch}
     ) AS resolved
@@ -99,8 +103,8 @@ const BY_ID: &str = "
     SELECT id, head, last_ordinal FROM {batch} {join} lane {index:PRIMARY} ON id = :id FOR UPDATE OF lane";
 
 const CREATE: &str = "
-    INSERT INTO lane (id, last_ordinal, tenant, pack, kind, `key`) VALUES {batch}
-    ON CONFLICT (tenant, pack, kind, `key`) DO NOTHING";
+    INSERT INTO lane (id, last_ordinal, tenant, pack, kind, `key`, lane_scope) VALUES {batch}
+    ON CONFLICT (tenant, pack, kind, `key`, lane_scope) DO NOTHING";
 
 /// `head` is the primary key of a WorkItem, or NULL if the lane is empty. No WorkItem has the key 0, so that can stand
 /// for NULL in the comparison. `last_ordinal` is the last position that the lane has given out.
@@ -139,8 +143,8 @@ impl Lanes {
         let locks = Some(lock_by_id(reads, unlocked.into_iter(), OnBusy::Wait));
         reads.add(missing.iter().map(|key| {
             let id = *self.allocated.entry(key.clone()).or_insert_with(|| tx.sequences.lane());
-            let LaneKey { kind, tenant, pack, key } = key;
-            query!(CREATE, id, last_ordinal = 0_i64, tenant, pack, kind = *kind, key = key.as_str())
+            let LaneKey { kind, tenant, pack, key, lane_scope } = key;
+            query!(CREATE, id, last_ordinal = 0_i64, tenant, pack, kind = *kind, key = key.as_str(), lane_scope)
         }));
         // Another transaction may have created the lane first.
         let by_key = reads.add(missing.iter().map(|key| key.select_via_id(Lock::Update)));
@@ -250,13 +254,13 @@ pub(super) fn save_lanes(tx: &mut Transaction<'_>, rows: impl Iterator<Item = La
 
 impl LaneKey {
     pub(crate) fn select(&self, lock: Lock) -> Query {
-        let Self { kind, tenant, pack, key } = self;
-        query!(BY_KEY, tenant, pack, kind = *kind, key = key.as_str()).with_lock(lock)
+        let Self { kind, tenant, pack, key, lane_scope } = self;
+        query!(BY_KEY, tenant, pack, kind = *kind, key = key.as_str(), lane_scope).with_lock(lock)
     }
 
     fn select_via_id(&self, lock: Lock) -> Query {
-        let Self { kind, tenant, pack, key } = self;
-        query!(BY_KEY_VIA_ID, tenant, pack, kind = *kind, key = key.as_str()).with_lock(lock)
+        let Self { kind, tenant, pack, key, lane_scope } = self;
+        query!(BY_KEY_VIA_ID, tenant, pack, kind = *kind, key = key.as_str(), lane_scope).with_lock(lock)
     }
 }
 

@@ -293,12 +293,8 @@ impl<'a> Plan<'a> {
             if mode.creates_work_items() && !owner.has_work_item {
                 // A later arrival in this group may have the same owner, and must not create a second item.
                 owner.has_work_item = true;
-                // A run records the tenant's accounts at providers under which it began, so that it cannot use an
-                // account that replaces one of them. What a run causes inherits its record.
-                let accounts = match &encoded.accounts {
-                    Some(inherited) => inherited.clone(),
-                    None => tx.authority.accounts(&encoded.webhook.tenant).stamp(encoded.webhook.app.as_ref()),
-                };
+                let accounts = encoded.accounts.clone().unwrap_or_else(|| encoded.webhook.owner_stamp());
+                let accounts = accounts.completed(tx.authority.accounts(&encoded.webhook.tenant));
                 let item = NewRun::original(owner, arrival, encoded.origin(mode.offers_to_legacy()), accounts);
                 match encoded.webhook.signal_address(arrival.event) {
                     Some(address) => self.signals.push(item.insert_signal(tx, address, encoded.sender)),
@@ -372,6 +368,7 @@ impl NewRun {
             event_id,
             ordinal: event_ordinal,
             name: address.name,
+            tenant: tenant.clone(),
             address: digest,
             sent_by,
             accounts,
@@ -412,7 +409,7 @@ fn lane_keys(EncodedWebhook { webhook, cause, .. }: &EncodedWebhook) -> Vec<Lane
             in_route_lane: webhook.ordering == Ordering::Route,
             coalescing: webhook.coalescing,
         };
-        keys.extend(ordering.lanes(&webhook.tenant, &webhook.pack));
+        keys.extend(ordering.lanes(&webhook.tenant, &webhook.pack, &webhook.lane_scope()));
     }
     keys
 }

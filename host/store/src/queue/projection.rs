@@ -24,19 +24,17 @@
 use std::collections::BTreeMap;
 
 use forebay_core::model::ids::WorkItemId;
-use forebay_core::model::lane::LaneKind;
-use forebay_core::model::names::{PackName, RouteName, TenantName};
+use forebay_core::model::names::RouteName;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{SqlError, query, row_struct};
 
 use super::compat::ownership;
-use super::lane::LaneKey;
 use super::supersede::{self, SupersededItem};
 use crate::commit::transaction::{Scope, Transaction};
 
-/// Returns the key of a projection's lane. Route names cannot contain a colon, so keys are unambiguous.
-pub(crate) fn lane_key(tenant: &TenantName, pack: &PackName, route: &RouteName, source: &str) -> LaneKey {
-    LaneKey { kind: LaneKind::Projection, tenant: tenant.clone(), pack: pack.clone(), key: format!("{route}:{source}") }
+/// Returns the `key` of a projection's lane. Route names cannot contain a colon, so keys are unambiguous.
+pub(crate) fn lane_key(route: &RouteName, source: &str) -> String {
+    format!("{route}:{source}")
 }
 
 /// Selects the queued items of locked lanes. Uses a locking read, because the snapshot may miss some. `waiting_source`
@@ -92,8 +90,6 @@ mod tests {
 
     #[test]
     fn each_route_and_source_has_its_own_lane() {
-        assert_parts_matter(|[tenant, pack, route, source]| {
-            lane_key(&tenant.parse().unwrap(), &pack.parse().unwrap(), &route.parse().unwrap(), source)
-        });
+        assert_parts_matter(|[route, source]| lane_key(&route.parse().unwrap(), source));
     }
 }

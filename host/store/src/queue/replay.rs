@@ -26,6 +26,7 @@ mod writes;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
+use forebay_core::model::account::{Accounts, Owner};
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
@@ -41,6 +42,7 @@ use super::dead_heads;
 use super::kinship::Relative;
 use super::lane::Lanes;
 use crate::StoreError;
+use crate::catalog::connections;
 use crate::commit::transaction::usage::UsageByTenant;
 use crate::commit::transaction::{Scope, Transaction};
 use crate::flows::inheritance::{self, Inheritance};
@@ -74,6 +76,8 @@ pub enum ReplayOutcome {
     /// The WorkItem belongs to this chain or descends from it, and the chain was cancelled (CAN-5). A *chain* is the
     /// WorkItems of one run, and has the ID of the first.
     Cancelled(WorkItemId),
+    /// The work of the connection that owns the WorkItem has ended (APP-26).
+    AccountChanged,
     /// The Event is a signal, which only ends the wait of another run, and has no flow to run.
     Signal,
     /// The WorkItem does not exist, or is being erased.
@@ -139,6 +143,7 @@ const LOCK_PARENTS: &str = "
         same_writes_below, uncopied_step IS NULL AS has_all_steps, journal_pruned, conclusion, created_at,
         coalesce((SELECT first_item.lane_ordinal FROM work_item AS first_item WHERE first_item.id = work_item.chain_id),
             lane_ordinal) AS arrival,
+        (SELECT current_accounts FROM tenant WHERE tenant.name = work_item.tenant) AS current_accounts,
         (SELECT 1 FROM erasure WHERE erasure.chain_id = coalesce(work_item.chain_id, work_item.id)) IS NOT NULL AS is_erased,
         EXISTS (
             SELECT 1 FROM step
@@ -177,6 +182,7 @@ row_struct! {
     struct Parent {
         run: Relative,
         tenant: TenantName,
+        current_accounts: Accounts,
         scope: Scope,
         queue_class: QueueClass,
         /// Ordinal of the timer's message, if a timer has started the item.
@@ -209,6 +215,8 @@ struct LockedRows {
     children: HashMap<WorkItemId, WorkItemId>,
     /// The cancelled chain of each parent that belongs to one.
     cancelled: HashMap<WorkItemId, WorkItemId>,
+    /// Those owners of the parents whose work has ended.
+    ended: BTreeSet<(TenantName, Owner)>,
     /// See [`writes::first_writes`].
     first_writes: HashMap<WorkItemId, ReplayOutcome>,
     /// The parents that have ended by undoing their writes.
@@ -264,7 +272,8 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>, batch: Vec<Replay>) -> Resul
     let mut keys = Vec::new();
     for request in batch.iter().filter(|request| locked.place_to_check(request).is_some()) {
         let parent = &locked.parents[&request.parent];
-        keys.extend(locked.orderings[&parent.run.event_id].lanes(&parent.tenant, &parent.scope.pack));
+        let scope = parent.run.accounts.lane_scope();
+        keys.extend(locked.orderings[&parent.run.event_id].lanes(&parent.tenant, &parent.scope.pack, &scope));
     }
     lanes.load(tx, keys).await?;
     locked.find_overtakers(tx, &batch).await?;
@@ -322,6 +331,7 @@ impl LockedRows {
         let events = HashMap::from_iter(results.read_with(events, columns!(id, event))?);
         let children = HashMap::from_iter(results.read_with(children, columns!(replay_of, id))?);
         let orderings = HashMap::from_iter(results.read_with(orderings, columns!(id, ordering))?);
+        let ended = connections::find_ended(tx, parents.values().filter_map(Parent::owner).collect()).await?;
         let overtakers = Overtakers::default();
         Ok(Self {
             events,
@@ -329,6 +339,7 @@ impl LockedRows {
             parents,
             children,
             cancelled,
+            ended,
             first_writes,
             compensated,
             overtakers,
@@ -346,7 +357,8 @@ impl LockedRows {
     /// Returns the place of a parent among the runs of its source, if it has one.
     fn place(&self, parent: &Parent) -> Option<Place> {
         let source_key = self.orderings.get(&parent.run.event_id)?.source_key.clone()?;
-        let source = Source { tenant: parent.tenant.clone(), pack: parent.scope.pack.clone(), source_key };
+        let lane_scope = parent.run.accounts.lane_scope();
+        let source = Source { tenant: parent.tenant.clone(), pack: parent.scope.pack.clone(), lane_scope, source_key };
         Some(Place { source, run: parent.run.chain(), arrival: parent.arrival })
     }
 
@@ -432,6 +444,9 @@ impl LockedRows {
         if event.is_signal {
             return Err(ReplayOutcome::Signal);
         }
+        if parent.owner().is_some_and(|owner| self.ended.contains(&owner)) {
+            return Err(ReplayOutcome::AccountChanged);
+        }
         if !request.includes_cancelled
             && let Some(&chain) = self.cancelled.get(&request.parent)
         {
@@ -466,6 +481,10 @@ impl LockedRows {
 }
 
 impl Parent {
+    fn owner(&self) -> Option<(TenantName, Owner)> {
+        self.run.accounts.owner.clone().map(|owner| (self.tenant.clone(), owner))
+    }
+
     /// Returns the number below which the child takes over the steps.
     fn steps_passed_on(&self, request: &Replay) -> u32 {
         let default = if self.run.state == WorkState::Dead { u32::MAX } else { 0 };
@@ -517,9 +536,7 @@ impl Plan {
                 action: parent.action,
                 arrival: parent.arrival,
             },
-            // The replay may use only the accounts at external services that the tenant had connected when the parent
-            // began, and not ones that replaced them.
-            accounts: parent.run.accounts.clone(),
+            accounts: parent.run.accounts.clone().completed(&parent.current_accounts),
             created_at: request.now,
         });
         if parent.run.is_dead_head() {

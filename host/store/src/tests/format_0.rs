@@ -105,14 +105,14 @@ const CONVERTED: [(i64, &str); 31] = [
 ];
 
 /// A database of the current test's engine.
-struct Database {
-    directory: TempDir,
+pub(super) struct Database {
+    pub(super) directory: TempDir,
     /// `None` on SQLite.
-    url: Option<String>,
+    pub(super) url: Option<String>,
 }
 
 impl Database {
-    fn empty() -> Self {
+    pub(super) fn empty() -> Self {
         let url = (Backend::current() != Backend::Sqlite).then(|| Backend::current().create_database());
         Self { directory: TempDir::new().unwrap(), url }
     }
@@ -128,14 +128,14 @@ impl Database {
         database
     }
 
-    async fn connect(&self) -> RawConnection {
+    pub(super) async fn connect(&self) -> RawConnection {
         match &self.url {
             Some(url) => RawConnection::Server(forebay_sql::server::session(&url.parse().unwrap()).await.unwrap()),
             None => RawConnection::open_dir(self.directory.path()).await,
         }
     }
 
-    async fn migrate(&self) -> Result<MigrationReport, SqlError> {
+    pub(super) async fn migrate(&self) -> Result<MigrationReport, SqlError> {
         let url = self.url.as_ref().map(|url| url.parse().unwrap());
         forebay_sql::migrate(self.directory.path(), url.as_ref()).await
     }

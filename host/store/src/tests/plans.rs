@@ -8,7 +8,7 @@ use crate::catalog::packs;
 use crate::flows::runs::{signals, wind_down};
 use crate::flows::{journal, resume};
 use crate::operations::watchdog::{messages, runs};
-use crate::queue::{candidate, claiming, drain, finalize, handoff, lane, projection, promotion, supersede};
+use crate::queue::{candidate, claiming, drain, finalize, handoff, lane, owners, projection, promotion, supersede};
 
 /// Returns the plan steps that access tables, omitting value lists and sorts.
 async fn plan(raw: &mut RawConnection, sql: &str) -> Vec<String> {
@@ -208,17 +208,41 @@ async fn journal_statements_use_keys() {
 async fn signals_and_wind_downs_read_index_ranges() {
     assert_plans([
         (
-            "first signals",
-            signals::FIRST_SIGNALS,
-            expect!["SEARCH signal_event USING INDEX signal_event_queue (address=? AND is_consumed=? AND expire_at>?)"],
+            "signals of an app",
+            signals::SIGNALS_OF_APP,
+            expect!["SEARCH signal_event USING INDEX signal_event_by_app (address=? AND sender_app=? AND is_consumed=? AND expire_at>?)"],
         ),
-        ("first waits", signals::FIRST_WAITS, expect!["SEARCH signal_wait USING INDEX signal_wait_queue (address=?)"]),
+        (
+            "signals of a connection",
+            signals::SIGNALS_OF_CONNECTION,
+            expect!["SEARCH signal_event USING INDEX signal_event_by_owner (sender_id=? AND address=? AND is_consumed=? AND expire_at>?)"],
+        ),
+        (
+            "waits of an app",
+            signals::WAITS_OF_APP,
+            expect![[r#"
+            SEARCH signal_wait USING INDEX signal_wait_by_app (address=? AND waiter_app=?)
+            SEARCH work_item USING INDEX sqlite_autoindex_work_item_1 (id=?)"#]],
+        ),
+        (
+            "waits of a connection",
+            signals::WAITS_OF_CONNECTION,
+            expect![[r#"
+            SEARCH signal_wait USING INDEX signal_wait_by_owner (waiter_id=? AND address=?)
+            SEARCH work_item USING INDEX sqlite_autoindex_work_item_1 (id=?)"#]],
+        ),
+        (
+            "runs of a connection",
+            owners::LIVE,
+            expect!["SEARCH work_item USING INDEX work_item_owner (live_owner=? AND owner_grant<?)"],
+        ),
         (
             "consumed signals",
             signals::CONSUMED,
             expect![[r#"
             SEARCH step USING INDEX sqlite_autoindex_step_1 (work_item_id=? AND number=?)
-            SEARCH signal_event USING PRIMARY KEY (event_id=?) LEFT-JOIN"#]],
+            SEARCH signal_event USING PRIMARY KEY (event_id=?) LEFT-JOIN
+            SEARCH work_item USING INDEX sqlite_autoindex_work_item_1 (id=?)"#]],
         ),
         (
             "outstanding steps",

@@ -50,7 +50,7 @@ impl Cluster {
             let runner = ConnectionRunner::new(store.clone(), env.clone(), credentials, routes, directory, public_url);
             hosts.push((tenants, runner));
         }
-        let id = CredentialId { tenant: "ada".parse().ok(), name: "crm".parse().unwrap() };
+        let id = CredentialId::new("ada".parse().ok(), "crm".parse().unwrap());
         let cluster = Self { fixture, hosts, id };
         let packs = Some(Some(["github", "b", "c"].map(|name| name.parse().unwrap()).into()));
         cluster.update(TenantUpdate { create: true, packs, quota_rows: Some(Some(1)), ..Default::default() }).await;

@@ -1,21 +1,22 @@
-//! Decides whether and when a schedule of a pack's manifest is due for one tenant. The schedule runner, the watchdog
-//! and the admin API all ask [`SchedulePlanner`], so they agree.
+//! Decides whether and when a schedule is due for one tenant or connection. The schedule runner, the watchdog and the
+//! admin API all ask [`SchedulePlanner`], so they agree.
 //!
-//! A *tick* is one time at which a schedule is due. A tenant may pause a schedule or override its period. If the
-//! manifest asks for a *spread*, each tenant's ticks are delayed by a fixed fraction of it, so that tenants do not all
-//! start at once.
+//! A schedule with an `app` has a cursor for each of the tenant's connections there. If the manifest asks for a
+//! *spread*, each cursor's ticks are delayed by a fixed fraction of it, so that they do not all start at once.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_api::{ScheduleState, TenantSchedule};
+use forebay_core::model::account::Owner;
+use forebay_core::model::connection::{ConnectionId, ConnectionNumber, StorageScope};
 use forebay_core::model::keys::digest_parts;
-use forebay_core::model::names::{PackName, TenantName};
+use forebay_core::model::names::{CredentialName, PackName, TenantName};
 use forebay_core::model::pack::{Cadence, Schedule};
 use forebay_core::model::storage::QuotaLevel;
 use forebay_core::model::tenant::{TenantDirectory, TenantState};
 use forebay_core::model::time::Timestamp;
-use forebay_store::ScheduleId;
+use forebay_store::{CursorId, ScheduleId};
 use forebay_tenants::{Credentials, ResourceCache, ScheduleOverride};
 use forebay_wasm::{latest_tick, next_tick};
 
@@ -27,13 +28,15 @@ pub struct SchedulePlanner {
     credentials: Arc<Credentials>,
 }
 
-/// A schedule as it applies to one tenant.
+/// A schedule as it applies to one cursor.
 pub(crate) struct Plan {
     pub(crate) state: ScheduleState,
+    /// The connection that it ticks for.
+    pub(super) owner: Option<Owner>,
     pub(super) cadence: Cadence,
     /// How long after its time each tick is due.
     pub(super) delay: Duration,
-    /// The tenant's own settings for the schedule.
+    /// The settings of the tenant and the connection for the schedule.
     pub(super) own: ScheduleOverride,
 }
 
@@ -55,13 +58,33 @@ impl SchedulePlanner {
         Self { tenants, resources: Arc::clone(resources), credentials: Arc::clone(credentials) }
     }
 
-    pub(crate) fn plan(&self, id: &ScheduleId, declared: &Schedule) -> Plan {
-        let own = self.resources.schedule_override(id);
+    /// Returns the scopes of the cursors that may tick in `tenant` for the schedules that name `apps`.
+    pub(super) fn scopes<'a>(
+        &self,
+        tenant: &TenantName,
+        apps: impl IntoIterator<Item = &'a CredentialName>,
+    ) -> Vec<StorageScope> {
+        let owners = apps.into_iter().flat_map(|app| self.credentials.connected(tenant, app));
+        let own = owners.map(|owner| owner.key_scope()).filter(|scope| *scope != StorageScope::Tenant);
+        [StorageScope::Tenant].into_iter().chain(own).collect()
+    }
+
+    pub(crate) fn plan(&self, CursorId { scope, schedule: id }: &CursorId, declared: &Schedule) -> Plan {
+        let number = scope.connection().map_or(ConnectionNumber::FIRST, |connection| connection.number);
+        let connection = declared.app.clone().map(|app| ConnectionId { app, number });
+        // A cursor can be left from a time when the schedule had another app.
+        let connection = connection.filter(|connection| StorageScope::of_keys(connection) == *scope);
+        let owner = connection.as_ref().and_then(|connection| self.owner(&id.tenant, connection));
+        let ticks_for_tenant = || {
+            *scope == StorageScope::Tenant
+                && declared.app.as_ref().is_none_or(|app| self.credentials.has_plain_credential(&id.tenant, app))
+        };
+        let own = self.resources.schedule_override(id, connection.as_ref());
         let state = if own.is_paused {
             ScheduleState::Paused
         } else if !gets_ticks(&self.tenants, &id.tenant, &id.pack) {
             ScheduleState::Held
-        } else if self.is_connected(&id.tenant, declared) {
+        } else if owner.is_some() || ticks_for_tenant() {
             ScheduleState::Active
         } else {
             ScheduleState::NotConnected
@@ -73,11 +96,13 @@ impl SchedulePlanner {
             Some(period) => (Cadence::Every(period), Schedule::spread_for(period)),
         };
         // Every host must compute the same delay, and names that differ in one digit must get unrelated ones.
-        let [high, low, ..] = digest_parts([id.tenant.as_str(), id.pack.as_str(), id.name.as_str()].map(str::as_bytes));
+        let connection = scope.connection().map(ToString::to_string);
+        let parts = [id.tenant.as_str(), id.pack.as_str(), id.name.as_str()].into_iter().chain(connection.as_deref());
+        let [high, low, ..] = digest_parts(parts.map(str::as_bytes));
         // The first 16 bits of the digest are the fraction of the spread.
         let delay =
             Duration::from_millis((spread.as_millis() as u64 * u64::from(u16::from_be_bytes([high, low]))) >> 16);
-        Plan { state, cadence, delay, own }
+        Plan { state, owner, cadence, delay, own }
     }
 
     /// Returns `true` if the tick `at` must wait for an operator, because the commits that a rewind has lost may have
@@ -86,25 +111,38 @@ impl SchedulePlanner {
         self.tenants.restored_work().is_some_and(|restored| restored.covers(at + plan.delay))
     }
 
-    /// Returns `false` if the schedule names an app to which the tenant is not connected.
-    ///
-    /// An *app* defines how tenants connect their accounts at one provider. A schedule that names one works with the
-    /// tenant's account there, and so has nothing to do without it.
-    pub fn is_connected(&self, tenant: &TenantName, declared: &Schedule) -> bool {
-        let Some(app) = &declared.app else { return true };
-        self.credentials.is_connected(tenant, app)
+    /// Returns the owner of the ticks of a connection, if it gets any.
+    fn owner(&self, tenant: &TenantName, connection: &ConnectionId) -> Option<Owner> {
+        let entry = self.credentials.connection_entry(tenant, connection)?;
+        self.credentials.is_connected(tenant, connection).then(|| entry.owner(connection.clone()))
     }
 
-    /// Describes the schedule `id`, which its manifest has `declared`.
-    pub fn describe(&self, id: &ScheduleId, declared: &Schedule, now: Timestamp) -> TenantSchedule {
-        let plan = self.plan(id, declared);
+    /// Describes the schedule `id`, which its manifest has `declared`, for one `connection` to its app or for all.
+    pub fn describe(
+        &self,
+        id: &ScheduleId,
+        connection: Option<ConnectionId>,
+        declared: &Schedule,
+        now: Timestamp,
+    ) -> TenantSchedule {
+        let scopes = match &connection {
+            Some(connection) => vec![StorageScope::of_keys(connection)],
+            None => self.scopes(&id.tenant, &declared.app),
+        };
+        let plans = scopes.into_iter().map(|scope| self.plan(&CursorId { scope, schedule: id.clone() }, declared));
+        let times = plans.map(|plan| (plan.state, plan.next_due(now).filter(|_| plan.state == ScheduleState::Active)));
+        let first = times.min_by_key(|&(state, at)| (state == ScheduleState::NotConnected, at.is_none(), at));
+        let (state, next_at) = first.unwrap_or((ScheduleState::NotConnected, None));
+        let every_seconds = self.resources.schedule_override(id, connection.as_ref()).every_seconds;
+        let period = every_seconds.map(|seconds| Cadence::Every(Duration::from_secs(seconds.into())));
         TenantSchedule {
             name: id.name.clone(),
             app: declared.app.clone(),
-            state: plan.state,
-            cadence: plan.cadence.to_string(),
-            every_seconds: plan.own.every_seconds,
-            next_at: if plan.state == ScheduleState::Active { plan.next_due(now) } else { None },
+            connection,
+            state,
+            cadence: period.as_ref().unwrap_or(&declared.cadence).to_string(),
+            every_seconds,
+            next_at,
         }
     }
 }

@@ -1,12 +1,12 @@
 //! The two kinds of apps, and the keys that they have in common.
 //!
-//! An *app* is an operator's definition of how tenants connect to one provider. It is either an OAuth2 client that asks
-//! the customer for consent, or a form in which the customer enters a key. The result of both is called a *grant*.
-//! [`AppKeys`] lets the code for links, validation and accounts treat the two kinds alike. A *link* is the single-use
-//! URL at which a customer gives a grant.
+//! [`AppKeys`] lets the code for links, validation and accounts treat an OAuth2 client and a form alike.
+
+use std::collections::BTreeMap;
 
 use forebay_api::{CredentialSpec, FormSpec, OAuth2Spec};
 use forebay_core::model::url::HostPattern;
+use serde_json::Value;
 
 /// The definition of an app, which decides where the customer's browser is sent to connect.
 #[derive(Clone)]
@@ -45,6 +45,16 @@ pub(super) struct AppKeys<'a> {
     pub(super) proof_url: &'a str,
     /// The template for the name of the customer's account, such as `{/team/id}`.
     pub(super) account: Option<&'a str>,
+    /// Whether the host learns the account of each new grant.
+    pub(super) names_accounts: bool,
+    /// The template for what people call the account.
+    pub(super) label: Option<&'a str>,
+    /// The default of a grant's `same_account`.
+    pub(super) same_account: Option<bool>,
+    /// The template for the URL or path of the [check](super::check).
+    pub(super) check: Option<&'a str>,
+    /// Unless it is empty, the check is a `POST` of this.
+    pub(super) check_body: &'a BTreeMap<String, Value>,
     /// The template for the base URL of the customer's API.
     pub(super) api_url: Option<&'a str>,
     /// The hosts that a provider's response may name in `api_url`.
@@ -72,6 +82,11 @@ impl<'a> From<&'a OAuth2Spec> for AppKeys<'a> {
             client_secret: client.client_secret.as_ref(),
             proof_url: &client.token_url,
             account: client.account.as_deref(),
+            names_accounts: client.account.is_some() || client.installation_token_url.is_some(),
+            label: client.label.as_deref(),
+            same_account: client.same_account,
+            check: client.check.as_deref(),
+            check_body: &client.check_body,
             api_url: client.api_url.as_deref(),
             api_hosts: &client.api_hosts,
             return_urls: &client.return_urls,
@@ -87,6 +102,11 @@ impl<'a> From<&'a FormSpec> for AppKeys<'a> {
             client_secret: None,
             proof_url: proof_url(form).unwrap_or_default(),
             account: form.account.as_deref(),
+            names_accounts: form.account.is_some(),
+            label: form.label.as_deref(),
+            same_account: form.same_account,
+            check: form.check.as_deref(),
+            check_body: &form.check_body,
             api_url: form.api_url.as_deref(),
             api_hosts: &form.api_hosts,
             return_urls: &form.return_urls,

@@ -1,13 +1,7 @@
 //! Apps, and the connections of tenants to them.
 //!
-//! An *app* is a credential that belongs to no tenant, and is either an OAuth2 client with an `authorize_url` or a
-//! form. A *connection* is a tenant's credential of the same name. It stores only its *grant*, which is the customer's
-//! tokens or what the customer has entered into the form. [`Credentials::open`] adds the rest from the app, and
-//! [`Credentials::seal`] encrypts it for the store. Intake asks this module for an app's webhook secrets, and for the
-//! tenant that has connected the *account* (the customer's identity at the provider) that an event names.
-//!
-//! *Variables* are the values that differ per customer in an app's URLs and headers, such as `{shop}`. They are stored
-//! with the grant. Most come with the *link*, the single-use URL at which the customer connects.
+//! An app is a shared credential: an OAuth2 client with an `authorize_url`, or a form. A connection's credential stores
+//! only its grant. [`Credentials::open`] adds the rest from the app, and [`Credentials::seal`] encrypts it for the store.
 //!
 //! Invariant: a connection's account is a unique key in the store, so an account has at most one tenant per app.
 
@@ -27,7 +21,7 @@ use serde_json::Value;
 
 use super::app_spec::{AppKeys, AppSpec};
 use super::variables::{callback_names, variable_names, with_variables};
-use super::{CredentialId, Credentials, Document, Resolved, fields};
+use super::{CredentialId, Credentials, Document, Resolved, app_name, fields};
 use crate::entry::Entry;
 use crate::resources::{CREDENTIAL_KIND, Listing};
 use crate::{TenantError, keyring};
@@ -37,7 +31,7 @@ const ROTATION_OVERLAP: Duration = Duration::from_secs(3_600);
 
 /// The keys of a client or a form that a status shows. Parameters and headers are left out, because they may hold
 /// secrets.
-const PUBLIC_KEYS: [&str; 15] = [
+const PUBLIC_KEYS: [&str; 19] = [
     "title",
     "check",
     "client_id",
@@ -51,6 +45,10 @@ const PUBLIC_KEYS: [&str; 15] = [
     "return_urls",
     "issuer",
     "account",
+    "account_scopes",
+    "label",
+    "same_account",
+    "revoke_ends_account",
     "api_url",
     "api_hosts",
 ];
@@ -79,11 +77,6 @@ impl PreviousSecret {
 }
 
 impl Credentials {
-    /// Returns the tenant whose connection to `app` has this account, as of this host's last sync.
-    pub fn account_owner(&self, app: &CredentialName, account: &str) -> Option<TenantName> {
-        self.resources.holder(&account_key(app.as_str(), account))?.tenant
-    }
-
     /// Checks that the webhooks of `app` are not verified with its client secret, which also signs tokens and proofs.
     ///
     /// This is for routes with a *handshake*, in which a provider tests the URL by having the host sign a challenge.
@@ -145,7 +138,7 @@ impl Credentials {
         // Decrypting happens afterwards, because the selection runs under the cache's lock.
         let entries = self.resources.page(CREDENTIAL_KIND, &Listing::ALL, |entry| {
             let key = &entry.resource.key;
-            if key.tenant.is_some() && key.name == name.as_str() { Some(Arc::clone(entry)) } else { None }
+            if key.tenant.is_some() && app_name(key) == name.as_str() { Some(Arc::clone(entry)) } else { None }
         });
         entries.iter().any(|entry| self.is_connection_entry(entry))
     }
@@ -161,6 +154,15 @@ impl Credentials {
         Ok((app, entry.resource.version))
     }
 
+    /// Returns all apps that this host can decrypt.
+    pub(super) fn apps(&self) -> Vec<(CredentialName, AppSpec)> {
+        let names = self.resources.page(CREDENTIAL_KIND, &Listing::ALL, |entry| {
+            let key = &entry.resource.key;
+            if key.tenant.is_none() { key.name.parse::<CredentialName>().ok() } else { None }
+        });
+        names.into_iter().filter_map(|name| self.app(name.as_str()).ok().map(|(app, _)| (name, app))).collect()
+    }
+
     /// Decrypts a credential and resolves its client.
     pub(super) fn open(&self, entry: &Entry) -> Result<Document, TenantError> {
         let mut document = self.keyring.open(entry)?;
@@ -171,7 +173,7 @@ impl Credentials {
     /// Sets [`Document::resolved`] to the spec to use: the app's for a connection, and with the variables filled in.
     /// Fails if a connection no longer fits its app.
     pub(super) fn resolve(&self, key: &ResourceKey, document: &mut Document) -> Result<(), TenantError> {
-        let name = &key.name;
+        let name = app_name(key);
         let (client, app_version, app_retired) = match &document.spec {
             CredentialSpec::Connection(_) => {
                 let (app, version) = self.app(name)?;
@@ -226,20 +228,13 @@ impl Credentials {
     ///
     /// Applying it fails with [`TenantError::Taken`] if another tenant has that account.
     pub(super) fn seal(&self, key: &ResourceKey, document: &Document) -> Result<ResourceOp, TenantError> {
-        let account = if document.is_connection() { document.revealed.account.as_ref() } else { None };
-        let unique_key = account.map(|account| account_key(&key.name, account));
-        // This `account` is the record of which grants belong to the customer's present account, which keeps older work
-        // away from a new one. The store keeps a copy that outlasts the connection, and writes it in the same commit as
-        // the document and any notification for the application.
-        let Some(mut account) = document.account.clone() else {
-            return self.keyring.seal_unique(key, document, unique_key);
-        };
-        account.route_secrets.clone_from(&document.route_secrets);
-        account.is_connection = document.is_connection();
+        let unique_key = document.is_connection().then(|| connection_key(key, document.revealed.account.as_deref()));
+        let Some(number) = document.number else { return self.keyring.seal_unique(key, document, unique_key) };
         let mut document = document.clone();
         let change = self.take_change(key, &mut document);
-        let document = self.keyring.encrypt(key, &document)?;
-        Ok(ResourceOp::SetConnection { document, unique_key, account: Box::new(account), change })
+        let encrypted = self.keyring.encrypt(key, &document)?;
+        let transitions = document.transitions;
+        Ok(ResourceOp::SetConnection { document: encrypted, unique_key, number, transitions, change })
     }
 }
 
@@ -266,6 +261,15 @@ fn not_an_app(name: &str) -> TenantError {
 /// Returns the unique key of an account. It is a digest, so it has a fixed size and is compared exactly by any engine.
 pub(crate) fn account_key(app: &str, account: &str) -> String {
     HEXLOWER.encode(digest(&SHA256, format!("account/{app}/{account}").as_bytes()).as_ref())
+}
+
+/// Returns the unique key of the credential `key`, by which the store knows that it is a connection's.
+pub(crate) fn connection_key(key: &ResourceKey, account: Option<&str>) -> String {
+    if let Some(account) = account {
+        return account_key(app_name(key), account);
+    }
+    let tenant = key.tenant.as_ref().map_or("", TenantName::as_str);
+    HEXLOWER.encode(digest(&SHA256, format!("connection/{tenant}/{}", key.name).as_bytes()).as_ref())
 }
 
 /// Returns the keys of a credential that its status shows.

@@ -4,28 +4,20 @@
 //! networks, receive the requests of a destination that all tenants share, or be the target of a redirect from the
 //! public listener.
 //!
-//! A change may also give a new *grant* (a customer's tokens or key) to a *connection*, which is a tenant's credential
-//! that takes its other keys from the operator's *app* of the same name. Grants that an operator imports and grants
-//! that a customer gives through a link both pass [`Credentials::with_grant`].
-//!
-//! A tenant can connect again with another of the customer's accounts at the provider, which work that began earlier
-//! must not reach. Grants are therefore numbered, and a document's `account` records which numbers belong to the
-//! present account. `revealed` has the account's name and API URL, as the provider has stated them.
+//! A change may also give a new grant to a connection. Grants that an operator imports and grants that a customer gives
+//! through a link both pass [`Credentials::with_grant`].
 
 use forebay_api::{ConnectionGrant, CredentialSpec, FormField, OAuth2Spec};
-use forebay_core::model::account::{Account, Succession};
 use forebay_core::model::url;
 use forebay_store::ResourceKey;
 use serde_json::{Map, Value};
 
-use super::app_spec::{AppKeys, AppSpec};
+use super::app_spec::AppKeys;
 use super::apps::{self, PreviousSecret};
-use super::oauth::Tokens;
+use super::placement::Offer;
 use super::refresh::Session;
-use super::render::render;
 use super::revealed::{Refusal, Revealed};
-use super::template::{self, CALLBACK_PREFIX, Variables};
-use super::variables::{MissingVariable, callback_variables, check_variables, endpoints};
+use super::variables::endpoints;
 use super::{CredentialId, Credentials, Document, NewGrant, invalid, spec};
 use crate::entry::Entry;
 use crate::presets::partial_move;
@@ -83,37 +75,47 @@ impl Credentials {
     /// stored credential or its connections prevent the change, and [`TenantError::Taken`] if another tenant has the
     /// account. After [`TenantError::Store`], the change may have been stored anyway.
     pub async fn submit(&self, id: &CredentialId, change: Change<'_>, author: Author) -> Result<(), TenantError> {
-        self.resources.generate_key_if_missing();
-        // These are the answers to an app's form, which the application has collected itself. They are tried at the
-        // provider as if the customer had entered them through a link.
-        if let Change::Replace(CredentialSpec::Connection(grant)) = change
-            && !grant.fields.is_empty()
-        {
-            return Box::pin(self.connect(id, grant)).await;
-        }
-        let key = id.key();
-        let last_account = self.last_account(id).await?;
-        self.resources
-            .update(&key, |entry| {
-                let mut document = self.changed_document(id, entry, change, author, last_account.as_ref())?;
-                // No connect flows try a grant that is set here, so it is accepted at once.
-                document.keep_grant(&key.name);
-                self.seal(&key, &document).map(Some)
-            })
-            .await
+        self.apply(id, change, author).await.map(drop)
     }
 
-    /// Returns the document that `change` makes of the stored `entry`.
+    /// Like [`Self::submit`], for a grant. Returns the credential that has got it, which is not `id` if the account is
+    /// connected under another name.
     ///
-    /// `last_account` is the account that the store remembers from an earlier connection of this name.
+    /// # Errors
+    ///
+    /// As for [`Self::submit`].
+    pub async fn set_connection(
+        &self,
+        id: &CredentialId,
+        grant: &ConnectionGrant,
+        author: Author,
+    ) -> Result<CredentialId, TenantError> {
+        self.apply(id, Change::Replace(&CredentialSpec::Connection(grant.clone())), author).await
+    }
+
+    async fn apply(&self, id: &CredentialId, change: Change<'_>, author: Author) -> Result<CredentialId, TenantError> {
+        self.resources.generate_key_if_missing();
+        if let Change::Replace(spec @ CredentialSpec::Connection(grant)) = change {
+            // These are the answers to an app's form, which the application has collected itself. They are tried at the
+            // provider as if the customer had entered them through a link.
+            if !grant.fields.is_empty() {
+                return Box::pin(self.connect(id, grant)).await;
+            }
+            check_may_set(author, spec)?;
+            return Box::pin(self.import(id, grant)).await;
+        }
+        let build = |id: &CredentialId, entry: Option<&Entry>| self.changed_document(id, entry, change, author);
+        Ok(Box::pin(self.store_document(id, build, refused)).await?.credential)
+    }
+
+    /// Returns the document that `change` makes of the stored `entry`. No connect flows try a grant that is set here.
     fn changed_document(
         &self,
         id: &CredentialId,
         entry: Option<&Entry>,
         change: Change<'_>,
         author: Author,
-        last_account: Option<&Account>,
-    ) -> Result<Document, TenantError> {
+    ) -> Result<(Document, Option<Offer>), TenantError> {
         let key = id.key();
         let mut is_tenant_defined = author == Author::Tenant;
         let mut has_tenant_secrets = author == Author::Tenant;
@@ -136,12 +138,6 @@ impl Credentials {
                 self.check_addresses(&key, client)?;
             }
         }
-        let own_account = old.as_ref().and_then(|old| old.account.clone());
-        let is_new = own_account.is_none();
-        let account = own_account.or_else(|| last_account.cloned());
-        if let CredentialSpec::Connection(grant) = &spec {
-            return self.imported(&key, Document { account, ..old.unwrap_or_else(Document::connection) }, grant);
-        }
         if matches!(spec, CredentialSpec::Form(_)) && id.tenant.is_some() {
             return Err(invalid("a form is an app for all tenants: use `forebay app set`, or `shared=true`"));
         }
@@ -156,15 +152,17 @@ impl Credentials {
         if let (Change::Replace(_), Some(old)) = (change, &old) {
             apps::keep_webhook_secrets(&old.spec, &mut spec);
         }
-        let mut document = Document { is_tenant_defined, has_tenant_secrets, account, ..self.replaced(old, spec) };
-        // A key that takes the place of a connection may belong to any account.
-        if is_new && document.account.is_some() {
-            document.begin_grant(&key.name, None, Succession::Fresh);
-        }
+        let number = replaced.as_ref().and_then(|replaced| replaced.number);
+        let mut document = Document { is_tenant_defined, has_tenant_secrets, number, ..self.replaced(old, spec) };
         if let Some(replaced) = &replaced {
+            document.presumes_renewal = replaced.presumes_renewal;
             self.retire(&key, replaced, &mut document);
         }
-        Ok(document)
+        // A key that takes the place of a connection may belong to any account.
+        let has_roster = |tenant| self.in_roster(tenant, &id.name, |_| Some(())).is_some();
+        let is_new_grant =
+            number.is_none() && id.tenant.as_ref().is_some_and(|tenant| self.is_app(&id.name) || has_roster(tenant));
+        Ok((document, is_new_grant.then(Offer::default)))
     }
 
     /// Reports an endpoint that the address guard (the SSRF filter) would deny, so that the mistake shows before the
@@ -246,91 +244,36 @@ impl Credentials {
         Document { spec, previous_secret, ..document }
     }
 
-    /// Returns the connection for a grant that an operator has obtained elsewhere.
-    fn imported(&self, key: &ResourceKey, old: Document, grant: &ConnectionGrant) -> Result<Document, TenantError> {
-        if key.tenant.is_none() {
-            return Err(invalid("a connection belongs to a tenant, and cannot be shared"));
-        }
-        if !old.is_connection() {
-            return Err(TenantError::Conflict(format!("the tenant has a credential `{}`: delete it first", key.name)));
-        }
-        let (AppSpec::Consent(client), _) = self.app(&key.name)? else {
-            return Err(invalid("the app is a form: set `fields`"));
-        };
-        let variables = imported_variables(&client, &grant.variables)?;
-        let account = grant.account.clone().or_else(|| fixed_value(client.account.as_deref(), &variables));
-        let api_url = grant.api_url.clone().or_else(|| fixed_value(client.api_url.as_deref(), &variables));
-        if client.account.is_some() && account.is_none() {
-            return Err(invalid("set `account`, because the app's connections have one"));
-        }
-        // Without an access token, the first refresh reveals the URL before anything is sent.
-        if client.api_url.is_some() && api_url.is_none() && grant.access_token.is_some() {
-            return Err(invalid("set `api_url`, because the app's connections have one"));
-        }
-        let mut session = Session {
-            id: random_token(&self.env),
-            refresh_token: grant.refresh_token.clone().filter(|token| !token.is_empty()),
-            // For an app such as a GitHub App, the account is an installation, whose ID takes the place of a refresh
-            // token.
-            installation: if client.installation_token_url.is_some() { account.clone() } else { None },
-            ..Session::default()
-        };
-        if let Some(access) = grant.access_token.clone() {
-            // This only checks that the token can be put into a request.
-            render(&CredentialSpec::Oauth2(*client.clone()), Some(&access), &variables)?;
-            let tokens = Tokens {
-                access,
-                refresh: None,
-                lifetime: None,
-                refresh_lifetime: None,
-                response: Value::Null,
-                account: None,
-            };
-            session = self.next_session(session, Ok(tokens), self.env.now());
-        } else if !session.can_refresh(&client) {
-            return Err(invalid("set `refresh_token` or `access_token`"));
-        }
-        let grant = NewGrant { session, variables, fields: Variables::new(), revealed: Revealed { account, api_url } };
-        let document = self.with_grant(key, (&*client).into(), old, grant);
-        document.map_err(|refusal| match refusal {
-            Refusal::InvalidAccount(_) | Refusal::InvalidApiUrl(_) => TenantError::Invalid(refusal.to_string()),
-            _ => TenantError::Conflict(refusal.to_string()),
-        })
-    }
-
-    /// Returns `old` with a new grant. The caller must either keep the grant, or start the connect flows that decide.
-    ///
-    /// *Connect flows* are the packs' flows that try a grant when a tenant connects. This fails while those or the
-    /// disconnect flows are running, or while the old grant is being revoked.
+    /// Returns `old` with a new grant, and for a connection what [places](Credentials::store_document) that. Fails
+    /// during a phase.
     pub(super) fn with_grant(
         &self,
         key: &ResourceKey,
         client: AppKeys<'_>,
         old: Document,
-        NewGrant { mut session, variables, fields, revealed }: NewGrant,
-    ) -> Result<Document, Refusal> {
+        NewGrant { mut session, variables, fields, revealed, same_account }: NewGrant,
+    ) -> Result<(Document, Option<Offer>), Refusal> {
         old.check_idle()?;
         let replaced = old.clone();
         let client_id = old.is_connection().then(|| client.client_id.to_owned());
-        // A variable names the customer's site or company, so another value is more than a new key.
-        let has_moved = old.variables.iter().any(|(name, old)| variables.get(name).is_some_and(|new| new != old));
-        // If the provider names no account, this decides whether the grant continues the old account or begins a new
-        // one.
-        let succession = if old.client_id.is_some() && !has_moved { Succession::Renewal } else { Succession::Fresh };
+        let is_named = revealed.account.is_some();
+        let is_same =
+            self.is_same_account(key, AppKeys { names_accounts: is_named, ..client }, &old, &variables, same_account)?;
+        let offer = old.is_connection().then(|| Offer {
+            account: revealed.account.clone(),
+            is_same,
+            has_rival: old.client_id == client_id,
+            previous: None,
+        });
         // Another client may have other IDs for the same accounts.
         let account = if old.client_id == client_id { old.revealed.account } else { None };
-        // The old site knows the webhook secrets that were registered there, and could send webhooks in the name of the
-        // new site. Only disconnecting deletes those secrets.
-        if has_moved && account.is_none() && !old.route_secrets.is_empty() {
-            return Err(Refusal::AccountMismatch);
-        }
         // Some providers issue a refresh token only at the first consent. That of another account must never be kept.
         let expires = session.access_token.as_ref().is_some_and(|token| token.expires_at().is_some());
         if expires && account.is_some() && account == revealed.account && !old.session.is_revoked {
             session.refresh_token = session.refresh_token.or(old.session.refresh_token);
         }
         // A connection never changes its named account. Keeping the old name makes `reveal` refuse a grant for another.
-        let kept = Revealed { account: if client_id.is_some() { account } else { None }, api_url: None };
+        let kept = Revealed { account: if client_id.is_some() { account } else { None }, ..Revealed::default() };
         let authorized_at = Some(self.env.now().as_millis());
         let mut document = Document {
             session,
@@ -341,38 +284,21 @@ impl Credentials {
             revealed: kept,
             refusal: None,
             failure: None,
+            inquiry: None,
             ..old
         };
-        let named = revealed.account.clone();
         self.reveal(key, client, &mut document, revealed)?;
-        if document.is_connection() {
-            document.begin_grant(&key.name, named.as_deref(), succession);
-        }
         self.retire(key, &replaced, &mut document);
-        Ok(document)
+        Ok((document, offer))
     }
 }
 
-/// Fills in a template that needs no token response. Returns `None` if there is no template, or if it needs one.
-fn fixed_value(text: Option<&str>, variables: &Variables) -> Option<String> {
-    template::expand(text?, variables, &Value::Null).ok()
-}
-
-/// Returns the variables of an import, which also has those that the provider's redirect would supply.
-fn imported_variables(client: &OAuth2Spec, given: &Variables) -> Result<Variables, TenantError> {
-    let mut of_link = Variables::new();
-    let mut query = Variables::new();
-    for (name, value) in given.clone() {
-        match name.strip_prefix(CALLBACK_PREFIX) {
-            Some(parameter) => query.insert(parameter.to_owned(), value),
-            None => of_link.insert(name, value),
-        };
+pub(super) fn refused(refusal: Refusal) -> TenantError {
+    match refusal {
+        Refusal::InvalidAccount(problem) => invalid(format!("the account {problem}")),
+        Refusal::InvalidApiUrl(problem) => invalid(format!("the API URL {problem}")),
+        refusal => TenantError::Conflict(refusal.detail()),
     }
-    let mut variables = callback_variables(client, &query).map_err(|MissingVariable { name }| {
-        invalid(format!("`variables` needs `{name}`, of letters, digits, `-` and `_`"))
-    })?;
-    variables.extend(check_variables(client, &of_link)?);
-    Ok(variables)
 }
 
 /// Refuses what only an operator may set. An imported grant can claim any account, and with it that account's webhooks.

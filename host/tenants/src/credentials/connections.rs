@@ -1,12 +1,9 @@
 //! The status of a connection, and the notifications that tell the application about its changes (APP-28, APP-29).
 //!
-//! A *connection* is a tenant's credential for an *app* (an operator's client at a provider). It is *rejected* if the
-//! customer has to connect again. Its document records whether the application was last told so. Every write compares
-//! that record with the present status, and stores a notification in the same commit if they differ. Writes are
-//! compare-and-swaps, so only one host reports each change. The store itself reports removals.
-//!
-//! A *grant* is the tokens or key that the customer has given. A document has a *phase* while the packs' flows try a
-//! new grant or clean up after a disconnection, and while its grant is being revoked.
+//! A connection is *rejected* if the customer has to connect again. Its document records whether the application was
+//! last told so. Every write compares that record with the present status, and stores a notification in the same commit
+//! if they differ. Writes are compare-and-swaps, so only one host reports each change. The store itself reports
+//! removals.
 //!
 //! A token that expires and an app that changes alter the status without any write. Every host therefore scans for such
 //! connections, and rewrites their documents. A crash loses nothing, because the next scan finds the same difference.
@@ -15,13 +12,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_api::{Connection, ConnectionCause, ConnectionStatus, CredentialState};
+use forebay_core::model::connection::{ConnectionEntry, ConnectionId, ConnectionState};
+use forebay_core::model::names::{CredentialName, TenantName};
 use forebay_core::model::tenant::TenantState;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env;
-use forebay_store::{ConnectionChange, ResourceKey};
+use forebay_store::{CONNECTION_KIND, ConnectionChange, ResourceKey};
 use tokio::time::timeout_at;
 
-use super::{CredentialId, Credentials, Document};
+use super::lookup::Selector;
+use super::{CredentialId, Credentials, Document, app_name};
 use crate::TenantError;
 use crate::entry::Entry;
 use crate::resources::{CREDENTIAL_KIND, Listing};
@@ -30,6 +30,34 @@ use crate::resources::{CREDENTIAL_KIND, Listing};
 const SCAN_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Time after which a check is repeated if the store has failed.
 const SCAN_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+pub(super) fn unknown_connection(tenant: &TenantName, app: &CredentialName, selector: &str) -> TenantError {
+    TenantError::NotFound(format!("the connection `{selector}` of tenant `{tenant}` to `{app}`"))
+}
+
+/// Describes the connection of an entry, if it has its data but no grant.
+fn describe_removed(entry: &Entry) -> Option<Connection> {
+    let id: ConnectionId = entry.resource.key.name.parse().ok()?;
+    let connection: ConnectionEntry = entry.parse().ok()?;
+    if connection.occupied_name().is_some() || connection.loses_data() {
+        return None;
+    }
+    Some(Connection {
+        tenant: entry.resource.key.tenant.clone()?,
+        app: id.app.clone(),
+        id: Some(id),
+        name: connection.name,
+        status: ConnectionStatus::Removed,
+        cause: None,
+        error: None,
+        account: None,
+        label: None,
+        api_url: None,
+        runs: Vec::new(),
+        connected_at: None,
+        changed_at: entry.resource.changed_at,
+    })
+}
 
 impl Credentials {
     /// Describes a connection without its secrets.
@@ -42,9 +70,7 @@ impl Credentials {
         let key = id.key();
         let Some(tenant) = &id.tenant else { return Err(TenantError::NotFound("a shared connection".to_owned())) };
         let not_found = || TenantError::NotFound(format!("the connection of tenant `{tenant}` to `{}`", id.name));
-        // The connection's removal was reported when its tenant was deleted, so it must not be shown, although a
-        // background task erases the tenant's data only later.
-        if self.resources.tenants().get(tenant).is_some_and(|tenant| tenant.state == TenantState::Deleting) {
+        if self.is_being_erased(tenant) {
             return Err(not_found());
         }
         let entry = self.resources.get(&key).ok_or_else(not_found)?;
@@ -65,15 +91,90 @@ impl Credentials {
         Ok(Connection {
             tenant: tenant.clone(),
             app: id.name.clone(),
+            id: self.occupant(id),
+            name: id.connection.clone(),
             status,
             cause,
             error,
             account: document.revealed.account,
+            label: document.revealed.label,
             api_url: document.revealed.api_url,
             runs: document.phase.map(|phase| phase.runs().to_vec()).unwrap_or_default(),
             connected_at: document.authorized_at.map(Timestamp::from_millis),
             changed_at: entry.resource.changed_at,
         })
+    }
+
+    /// Describes the connection to `app` that `selector`, a name or an ID, stands for. It may have been removed.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::connection`], and [`TenantError::Invalid`] if `selector` is malformed.
+    pub fn find_connection(
+        &self,
+        tenant: &TenantName,
+        app: &CredentialName,
+        selector: &str,
+    ) -> Result<Connection, TenantError> {
+        let (credential, id) = self.locate(tenant, app, selector)?;
+        if let Some(credential) = credential {
+            return self.connection(&credential);
+        }
+        let entry =
+            id.and_then(|id| self.resources.get(&ResourceKey::new(CONNECTION_KIND, Some(tenant), &id.to_string())));
+        let removed = entry.and_then(|entry| describe_removed(&entry)).filter(|_| !self.is_being_erased(tenant));
+        removed.ok_or_else(|| unknown_connection(tenant, app, selector))
+    }
+
+    /// Returns the credential under which a new grant is offered for `selector`, a name or an ID.
+    ///
+    /// # Errors
+    ///
+    /// [`TenantError::Invalid`] if `selector` is malformed, and [`TenantError::NotFound`] for the ID of a connection
+    /// that has no name any more.
+    pub fn slot(&self, tenant: &TenantName, app: &CredentialName, selector: &str) -> Result<CredentialId, TenantError> {
+        let connection = match Selector::parse(selector)? {
+            Selector::Name(name) => Some(name),
+            Selector::Id(id) => self.connection_entry(tenant, &id).filter(|_| id.app == *app).and_then(|entry| {
+                let occupied = entry.occupied_name().cloned();
+                occupied.or((entry.state == ConnectionState::Disconnected).then_some(entry.name))
+            }),
+        };
+        let connection = connection.ok_or_else(|| unknown_connection(tenant, app, selector))?;
+        Ok(CredentialId { tenant: Some(tenant.clone()), name: app.clone(), connection })
+    }
+
+    /// Lists the connections that have been disconnected or replaced, and still have their data. The names in `listing`
+    /// are their IDs.
+    pub fn removed_connections(&self, app: Option<&CredentialName>, listing: &Listing) -> Vec<Connection> {
+        self.resources.page(CONNECTION_KIND, listing, |entry| {
+            let is_selected = app.is_none_or(|app| app_name(&entry.resource.key) == app.as_str());
+            let removed = if is_selected { describe_removed(entry) } else { None };
+            removed.filter(|connection| !self.is_being_erased(&connection.tenant))
+        })
+    }
+
+    /// Returns the credential and the connection that `selector` stands for at `app`. Either can exist alone.
+    pub(super) fn locate(
+        &self,
+        tenant: &TenantName,
+        app: &CredentialName,
+        selector: &str,
+    ) -> Result<(Option<CredentialId>, Option<ConnectionId>), TenantError> {
+        Ok(match Selector::parse(selector)? {
+            Selector::Id(id) if id.app == *app => (self.grant_id(tenant, &id), Some(id)),
+            Selector::Id(_) => (None, None),
+            Selector::Name(connection) => {
+                let credential = CredentialId { tenant: Some(tenant.clone()), name: app.clone(), connection };
+                let id = self.occupant(&credential).or_else(|| self.named(tenant, app, &credential.connection));
+                (self.exists(&credential).then_some(credential), id)
+            }
+        })
+    }
+
+    /// The removal of its connections was reported when a tenant was deleted, so they must not be shown any more.
+    fn is_being_erased(&self, tenant: &TenantName) -> bool {
+        self.resources.tenants().get(tenant).is_some_and(|tenant| tenant.state == TenantState::Deleting)
     }
 
     /// Checks that `id` is a connection, or can become one.
@@ -100,7 +201,7 @@ impl Credentials {
             return Some(ConnectionCause::NotKept);
         }
         // A host that lacks the app's encryption key must not contradict those that have it.
-        if self.app_entry(&key.name).is_ok_and(|app| self.active(&app).is_err()) {
+        if self.app_entry(app_name(key)).is_ok_and(|app| self.active(&app).is_err()) {
             return document.reported_rejection;
         }
         let mut document = document.clone();
@@ -163,7 +264,8 @@ impl Credentials {
     pub(super) async fn report_changes(&self, apps: Option<&[String]>) -> Result<(), TenantError> {
         let entries = self.resources.page(CREDENTIAL_KIND, &Listing::ALL, |entry| {
             let key = &entry.resource.key;
-            let is_selected = key.tenant.is_some() && apps.is_none_or(|apps| apps.contains(&key.name));
+            let is_selected =
+                key.tenant.is_some() && apps.is_none_or(|apps| apps.iter().any(|app| app == app_name(key)));
             if is_selected { Some(Arc::clone(entry)) } else { None }
         });
         for entry in entries {
@@ -189,6 +291,7 @@ impl Credentials {
                 tracing::warn!(%error, "failed to report the change of a connection; will retry");
                 scan_at = env::deadline(SCAN_RETRY_INTERVAL);
             }
+            self.learning_due.notify_one();
             _ = timeout_at(scan_at, self.resources.app_changed.notified()).await;
         }
     }

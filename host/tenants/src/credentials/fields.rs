@@ -9,9 +9,7 @@
 use std::collections::BTreeMap;
 
 use forebay_api::{CredentialSpec, FieldKind, FormField, FormSpec};
-use forebay_core::model::destination::HttpTarget;
 use forebay_core::model::redact::quotable;
-use forebay_core::model::url;
 use serde_json::{Value, json};
 
 use super::template::{self, Variables};
@@ -34,19 +32,6 @@ const OAUTH2_TEMPLATE_KEYS: [&str; 7] = [
     "jwt_claims",
     "api_headers",
 ];
-
-/// Returns the base URL of the check, and the path below that.
-pub(super) fn check_target(form: &FormSpec, subdomains: &Variables) -> Option<(HttpTarget, String)> {
-    let check = template::expand(form.check.as_ref()?, subdomains, &Value::Null).ok()?;
-    let (base, path) = if check.starts_with('/') {
-        (url::parse(&template::expand(form.api_url.as_ref()?, subdomains, &Value::Null).ok()?).ok()?, check)
-    } else {
-        let url = url::parse(&check).ok()?;
-        (url::parse(&url::origin(&url)).ok()?, url.path_and_query()?.to_string())
-    };
-    url::check_path(&path).ok()?;
-    Some((HttpTarget::new(base), path))
-}
 
 /// Returns those of `values` that may be part of a URL. A subdomain is one label of a host name, so unlike other fields
 /// it cannot lead a request to another domain.

@@ -51,7 +51,8 @@ pub fn read_token_response(
     let tokens = oauth::tokens(client, response, Grant::Client, now)
         .map_err(|error| Denied { message: error.to_string(), is_revoked: error.cause == Cause::Revoked })?;
     let variables = Variables::new();
-    let api_url = Revealed::from_tokens(client, &variables, &tokens).ok().and_then(|revealed| revealed.api_url);
+    let revealed = Revealed::from_tokens(client.into(), &variables, &tokens, &Value::Null);
+    let api_url = revealed.ok().and_then(|revealed| revealed.api_url);
     let api_url = api_url.and_then(|text| check_api_url(client.into(), &variables, &text).ok());
     let base_url = api_url.map(|api_url| rebase(destination, &api_url));
     Ok(Granted { access: tokens.access, lifetime: tokens.lifetime, base_url })

@@ -39,12 +39,14 @@ use forebay_core::model::url;
 use forebay_store::{ResourceKey, ResourceOp};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 pub use self::pages::LinkPage;
 use super::app_spec::{AppKeys, AppSpec};
 use super::forms::FormError;
-use super::oauth::{self, Grant, PendingAuthorization};
+use super::oauth::{self, Grant, PendingAuthorization, Tokens};
 use super::phases::{Progress, SavedGrant};
+use super::placement::{Offer, Stored};
 use super::refresh::Session;
 use super::revealed::{Refusal, Revealed};
 use super::template::Variables;
@@ -62,7 +64,7 @@ const LINKS_MAX: usize = 16;
 const RETURN_URL_BYTES_MAX: usize = 2_048;
 /// The `origin` of a link that is to open from anywhere, such as from an email.
 const ANY_ORIGIN: &str = "*";
-/// The query parameters that are added to a return URL.
+/// The query parameters that a return URL must leave to the host.
 const RESULT_PARAMETERS: [&str; 4] = ["status", "error", "tenant", "app"];
 
 pub(crate) const OUTCOMES: &str = "forebay_link_outcomes_total";
@@ -89,6 +91,8 @@ enum LinkError {
     WrongIssuer,
     #[error("The provider did not issue a token.")]
     TokenRequestFailed(String),
+    #[error("The provider did not say which account this is.")]
+    CheckFailed(String),
     #[error(transparent)]
     Form(#[from] FormError),
     #[error("The connection was refused, because {0}.")]
@@ -115,6 +119,7 @@ impl LinkError {
         match self {
             Self::ProviderError(detail)
             | Self::TokenRequestFailed(detail)
+            | Self::CheckFailed(detail)
             | Self::Unavailable(detail)
             | Self::Form(FormError::KeyRejected(detail) | FormError::CheckFailed(detail)) => Some(detail.clone()),
             Self::Refused(refusal) => Some(refusal.detail()),
@@ -150,6 +155,8 @@ struct Link {
     origin: Option<String>,
     /// The application's values for placeholders in the provider's URLs, such as `{shop}`, or for fields of the form.
     variables: Variables,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    same_account: Option<bool>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -187,6 +194,12 @@ struct Target {
     document: Document,
 }
 
+/// A grant that has been stored, and not refused so far.
+struct Linked {
+    progress: Progress,
+    stored: Stored,
+}
+
 /// A link that has just been opened.
 struct Consent {
     /// The provider's consent page, or the host's form.
@@ -198,15 +211,25 @@ struct Consent {
 }
 
 impl Link {
+    /// Returns `true` if it is for a tenant's connection to an app, and not for a credential.
+    fn is_for_connection(&self) -> bool {
+        self.provider.tenant_id.is_some() && !self.provider.segment.contains('.')
+    }
+
     /// Returns `true` if the link has not been opened, and its URL is `/connect/{segment}/{token}`.
     fn is_issued_as(&self, segment: &str, token: &str) -> bool {
         self.provider.segment == segment
             && matches!(&self.stage, Stage::Issued { token: own } if is_same_secret(own, token))
     }
 
-    /// Returns the OAuth2 client of its `target`, with the variables filled in.
+    /// Returns the OAuth2 client of its `target`, with the variables filled in and all scopes to request.
     fn client(&self, target: &Target) -> Result<OAuth2Spec, LinkError> {
-        let AppSpec::Consent(client) = target.app.clone() else { return Err(LinkError::AppChanged) };
+        let AppSpec::Consent(mut client) = target.app.clone() else { return Err(LinkError::AppChanged) };
+        if target.document.is_connection() {
+            let mut added = client.account_scopes.clone();
+            added.retain(|scope| !client.scopes.contains(scope));
+            client.scopes.extend(added);
+        }
         variables::with_variables(*client, &self.variables).map_err(|_| LinkError::AppChanged)
     }
 }
@@ -263,7 +286,7 @@ impl Credentials {
         public_url: &str,
     ) -> Result<api::Link, TenantError> {
         self.resources.sync().await?;
-        let Target { app, mut provider, .. } = self.target(id, self.resources.get(&id.key()).as_deref())?;
+        let Target { app, mut provider, document } = self.target(id, self.resources.get(&id.key()).as_deref())?;
         let (variables, attempts_left) = match &app {
             AppSpec::Consent(client) => (variables::check_variables(client, &request.variables)?, 1),
             AppSpec::Form(form) => (fields::check_variables(form, &request.variables)?, form::ATTEMPTS_MAX),
@@ -272,6 +295,7 @@ impl Credentials {
             check_return_url(app.keys(), text)?;
         }
         let origin = required_origin(request)?;
+        self.expect_grant(id, app.keys(), &document, &variables, request.same_account)?;
         let tenants = self.resources.tenants();
         if let Some(tenant) = id.tenant.as_ref().filter(|tenant| request.create_tenant && !tenants.serves(tenant)) {
             self.resources.update_tenant(tenant, &TenantUpdate { create: true, ..TenantUpdate::default() }).await?;
@@ -292,6 +316,7 @@ impl Credentials {
             return_url: request.return_url.clone(),
             origin,
             variables,
+            same_account: request.same_account,
         };
         self.change_links(id, |links| {
             // Make room by dropping the links that expire first.
@@ -356,7 +381,7 @@ impl Credentials {
         link: &Link,
         pending: &PendingAuthorization,
         query: &BTreeMap<String, String>,
-    ) -> Result<Progress, LinkError> {
+    ) -> Result<Linked, LinkError> {
         let key = id.key();
         let target = self.current_target(id, &link.provider, self.resources.get(&key).as_deref())?;
         let client = &link.client(&target)?;
@@ -367,46 +392,40 @@ impl Credentials {
         variables.extend(link.variables.clone());
         // The grant cannot be replaced while an earlier one is being set up or removed, so the code is not exchanged.
         target.document.check_idle().map_err(LinkError::Refused)?;
-        let (tokens, requested_at) = {
-            // The host limits its concurrent token requests, and divides that limit fairly among the tenants.
-            let _permit = self.permits.acquire(id.tenant.as_ref(), 1).await;
-            let caller = self.caller(&key, &target.document);
-            let now = self.env.now();
-            let tokens = oauth::exchange(caller, client, Grant::Code { code, pending, query }).await;
-            (tokens.map_err(|error| LinkError::TokenRequestFailed(error.to_string()))?, now)
+        // The host limits its concurrent token requests, and divides that limit fairly among the tenants.
+        let permit = self.permits.acquire(id.tenant.as_ref(), 1).await;
+        let caller = self.caller(&key, &target.document);
+        let requested_at = self.env.now();
+        let tokens = oauth::exchange(caller, client, Grant::Code { code, pending, query }).await;
+        let tokens = tokens.map_err(|error| LinkError::TokenRequestFailed(error.to_string()))?;
+        let session = self.next_session(Session::default(), Ok(tokens.clone()), requested_at);
+        let revealed = if target.document.is_connection() {
+            let document = Document::with_tokens(client, &session, &variables);
+            let checked = self.check(caller, id, client.into(), &document, &tokens.response).await;
+            let checked = checked.map_err(|error| LinkError::CheckFailed(error.to_string()))?;
+            Revealed::from_tokens(client.into(), &variables, &tokens, &checked)
+        } else {
+            revealed_to_credential(client, &variables, &tokens)
         };
-        // The token response may name the customer's account and the base URL of its API.
-        let revealed = Revealed::from_tokens(client, &variables, &tokens).map_err(LinkError::Refused)?;
-        let session = self.next_session(Session::default(), Ok(tokens), requested_at);
-        self.store_grant(id, &link.provider, NewGrant { session, variables, fields: Variables::new(), revealed }).await
+        drop(permit);
+        let revealed = revealed.map_err(LinkError::Refused)?;
+        let grant =
+            NewGrant { session, variables, fields: Variables::new(), revealed, same_account: link.same_account };
+        self.store_grant(id, &link.provider, grant).await
     }
 
     /// Stores a grant that `provider` has accepted, and waits briefly for its flows.
-    async fn store_grant(
-        &self,
-        id: &CredentialId,
-        provider: &Provider,
-        grant: NewGrant,
-    ) -> Result<Progress, LinkError> {
-        let key = id.key();
-        // The store remembers which of the customer's accounts a tenant had connected, even after it has disconnected.
-        // A new connection continues that record, so that work which began for an earlier account cannot use this
-        // grant.
-        let last_account = self.last_account(id).await?;
-        self.resources
-            .try_update(&key, |entry| {
-                let Target { app, document: mut old, .. } = self.current_target(id, provider, entry)?;
-                if entry.is_none() {
-                    old.account.clone_from(&last_account);
-                }
-                // The connect flows may refuse the new grant, and then the previous one is restored.
-                let previous = SavedGrant::of(&old);
-                let mut document = self.with_grant(&key, app.keys(), old, grant.clone()).map_err(LinkError::Refused)?;
-                self.begin_connecting(id, &mut document, previous);
-                Ok::<_, LinkError>(Some(self.seal(&key, &document)?))
-            })
-            .await?;
-        self.wait_until_connected(id).await.map_err(LinkError::Refused)
+    async fn store_grant(&self, id: &CredentialId, provider: &Provider, grant: NewGrant) -> Result<Linked, LinkError> {
+        let build = |id: &CredentialId, entry: Option<&Entry>| {
+            let Target { app, document: old, .. } = self.current_target(id, provider, entry)?;
+            let previous = Some(SavedGrant::of(&old));
+            let (document, offer) =
+                self.with_grant(&id.key(), app.keys(), old, grant.clone()).map_err(LinkError::Refused)?;
+            Ok((document, offer.map(|offer| Offer { previous, ..offer })))
+        };
+        let stored = Box::pin(self.store_document(id, build, LinkError::Refused)).await?;
+        let progress = self.wait_until_connected(&stored.credential).await.map_err(LinkError::Refused)?;
+        Ok(Linked { progress, stored })
     }
 
     /// Deletes the resources whose links have all expired, and old counts of attempts.
@@ -513,14 +532,23 @@ impl Credentials {
         }
     }
 
-    /// Returns a link's token or `state`. Both start with the tenant, so that [`identify`] needs no index.
+    /// Returns a link's token or `state`. Both start with the tenant and any name other than `default`, so that
+    /// [`identify`] needs no index.
     fn new_token(&self, id: &CredentialId) -> String {
-        qualify(id.tenant.as_ref(), &random_token(&self.env))
+        let secret = random_token(&self.env);
+        let token = if id.connection.is_default() { secret } else { format!("{}.{secret}", id.connection) };
+        qualify(id.tenant.as_ref(), &token)
     }
 }
 
+/// Returns what `tokens` reveal to a credential that is no connection. Its account is only shown, and so may be missing.
+fn revealed_to_credential(client: &OAuth2Spec, variables: &Variables, tokens: &Tokens) -> Result<Revealed, Refusal> {
+    let reveal = |keys| Revealed::from_tokens(keys, variables, tokens, &Value::Null);
+    reveal(client.into()).or_else(|_| reveal(AppKeys { account: None, ..client.into() }))
+}
+
 fn links_key(id: &CredentialId) -> ResourceKey {
-    ResourceKey::new(LINK_KIND, id.tenant.as_ref(), id.name.as_str())
+    ResourceKey { kind: LINK_KIND.into(), ..id.key() }
 }
 
 fn qualify(tenant: Option<&TenantName>, text: &str) -> String {
@@ -530,8 +558,9 @@ fn qualify(tenant: Option<&TenantName>, text: &str) -> String {
 /// Returns the credential that a path segment and a token or `state` claim to belong to.
 fn identify(segment: &str, token: &str) -> Option<CredentialId> {
     let name = segment.split_once('.').map_or(segment, |(_, name)| name).parse().ok()?;
-    let tenant = token.split_once('.').map(|(tenant, _)| tenant.parse()).transpose().ok()?;
-    Some(CredentialId { tenant, name })
+    let Some((tenant, rest)) = token.split_once('.') else { return Some(CredentialId::new(None, name)) };
+    let connection = rest.split_once('.').map(|(connection, _)| connection.parse()).transpose().ok()?;
+    Some(CredentialId { tenant: Some(tenant.parse().ok()?), name, connection: connection.unwrap_or_default() })
 }
 
 /// Compares two secrets by their digests, so that the time it takes reveals nothing about them.

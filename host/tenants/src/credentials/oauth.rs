@@ -79,6 +79,7 @@ pub(super) enum Grant<'a> {
     },
 }
 
+#[derive(Clone)]
 pub(super) struct Tokens {
     pub(super) access: String,
     pub(super) refresh: Option<String>,

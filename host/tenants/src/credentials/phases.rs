@@ -1,49 +1,41 @@
 //! The phases that a connection passes through while flows run for it, and while its grant is revoked.
 //!
-//! A *connection* is a tenant's credential for an operator's app at a provider, and its *grant* is the tokens or key
-//! that the customer has given. Packs can have `on_connect` flows, which try a new grant and may register webhooks, and
-//! `on_disconnect` flows, which clean up. The secrets of those webhooks are the connection's *route secrets*.
-//!
 //! ```text
 //! consent ──▶ connecting ──▶ (no phase) ──▶ disconnecting ──▶ revoking ──▶ removed
 //! ```
 //!
 //! A phase with nothing to do is skipped. The phase is part of the credential's document, so it changes atomically with
-//! the grant and the account. `supervisor::connections` runs the flows.
-//!
-//! The *account* is the customer's identity at the provider, such as a Slack workspace, and only one tenant can have
-//! it. A tenant's grants are numbered, and each run records one of those numbers, so that work which began for one
-//! account cannot use the grant of another. A new grant is on trial until it is *kept* or *refused*.
+//! the grant. `supervisor::connections` runs the flows, and [`super::removal`] revokes.
 //!
 //! Invariants:
-//! - Phases do not overlap. A consent is refused during one, and disconnecting waits for connecting to end.
+//! - The phases of a connection do not overlap. A consent is refused during one, and disconnecting waits for connecting
+//!   to end.
 //! - A new grant is kept only if all of its flows succeed and their results are accepted.
 //! - Until then, only the runs of those flows use it.
 //! - A grant that was not kept is not revoked, because that could end the grant of the account's rightful tenant.
 
+mod watch;
+
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
-use forebay_api::{ConnectionInput, ConnectionStatus, CredentialState};
-use forebay_core::model::account::{Account, AppLink};
+use forebay_api::{ConnectionCause, ConnectionInput, ConnectionStatus, CredentialState};
+use forebay_core::model::account::Owner;
+use forebay_core::model::connection::{ConnectionId, Transition};
 use forebay_core::model::ids::WorkItemId;
-use forebay_core::model::names::{CredentialName, SecretName, TenantName};
+use forebay_core::model::names::{SecretName, TenantName};
 use forebay_core::model::tenant::TenantState;
 use forebay_platform::env;
-use forebay_store::{CancelMode, ResourceKey, ResourceOp};
 use metrics::counter;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::time::timeout;
 
-use super::refresh::{self, Session};
+pub use self::watch::PhaseWatch;
+use super::refresh::Session;
 use super::revealed::{Refusal, Revealed};
 use super::template::Variables;
-use super::{CredentialId, Credentials, Document, oauth};
-use crate::entry::Entry;
-use crate::resources::{CREDENTIAL_KIND, SECRET_KIND};
-use crate::secrets::remove_trial_values;
+use super::{CredentialId, Credentials, Document};
 use crate::{Postponement, PostponementReason, TenantError, random_token};
 
 /// Time for which the provider's redirect waits for the flows, and the interval at which it looks at the cache.
@@ -51,13 +43,6 @@ const CONNECT_WAIT: Duration = Duration::from_secs(5);
 const CONNECT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Time after which a request asks again whether the runs of a new grant's flows have been recorded.
 const RECORD_WAIT: Duration = Duration::from_millis(100);
-/// Time allowed for revoking a grant at the provider, and before that for a running refresh to end.
-const REVOKE_TIMEOUT: Duration = Duration::from_secs(5);
-const REFRESH_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Time after which a revocation is presumed abandoned.
-const REVOKE_LEASE: Duration = Duration::from_secs(15);
-/// Interval at which a [`PhaseWatch`] tries the credentials again that it could not decrypt.
-const UNREADABLE_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(crate) const ENDED_PHASES: &str = "forebay_connection_phases_total";
 
@@ -75,15 +60,6 @@ pub enum PhaseKind {
     Revoking,
 }
 
-/// Whether removing a connection waits for flows.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Removal {
-    /// The `on_disconnect` flows run first.
-    Orderly,
-    /// No flow is started, and those that are running are cancelled. An app is removed even if it has connections.
-    Forced,
-}
-
 /// A connection's phase, with what the supervisor needs to run its flows.
 #[derive(Debug, Clone)]
 pub struct PendingPhase {
@@ -95,8 +71,8 @@ pub struct PendingPhase {
     pub is_ending: bool,
     /// The runs of its flows, once they are recorded.
     pub runs: Option<Vec<WorkItemId>>,
-    /// What ties its runs, and whatever they cause, to the grant that the phase is about.
-    pub link: AppLink,
+    /// The owner of its runs, and of whatever they cause. `None` for a credential that is no connection's.
+    pub owner: Option<Owner>,
     /// The input of its flows. The supervisor adds the webhook routes of each pack.
     pub input: ConnectionInput,
     /// Monotonic time at which this host last failed to reach the store. The supervisor's time limit for the phase
@@ -107,14 +83,14 @@ pub struct PendingPhase {
 /// A phase, as it is stored.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Phase {
-    id: String,
-    runs: Option<Vec<WorkItemId>>,
-    stage: Stage,
+    pub(super) id: String,
+    pub(super) runs: Option<Vec<WorkItemId>>,
+    pub(super) stage: Stage,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Stage {
+pub(super) enum Stage {
     Connecting {
         /// The grant to restore if the new one is refused.
         previous: Box<SavedGrant>,
@@ -134,6 +110,9 @@ pub(super) struct SavedGrant {
     fields: Variables,
     revealed: Revealed,
     refusal: Option<String>,
+    /// Set by the conversion of format 1, whose connect flows could name the account of the grant that replaces this one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    flows_name_account: bool,
 }
 
 /// How far a consent that has not been refused has come. The name is the `status` that its link returns.
@@ -151,16 +130,8 @@ struct EndedPhase {
     error_code: Option<&'static str>,
 }
 
-/// What an attempt to end a phase has found, apart from its [`Decision`].
-#[derive(Default)]
-struct Conclusion {
-    ended: Option<EndedPhase>,
-    /// The route secrets of a refused grant, which have to be deleted before the phase can end.
-    secrets_to_remove: Option<Vec<SecretName>>,
-}
-
 /// What [`Credentials::transition`] does with a document.
-enum Decision {
+pub(super) enum Decision {
     /// Write nothing, and discard any change to the document.
     Keep,
     /// Store the changed document.
@@ -194,11 +165,11 @@ impl Phase {
 impl SavedGrant {
     pub(super) fn of(document: &Document) -> Self {
         let Document { session, client_id, variables, fields, revealed, refusal, .. } = document.clone();
-        Self { session, client_id, variables, fields, revealed, refusal }
+        Self { session, client_id, variables, fields, revealed, refusal, flows_name_account: false }
     }
 
-    fn restore(self, document: &mut Document) {
-        let Self { session, client_id, variables, fields, revealed, refusal } = self;
+    pub(super) fn restore(self, document: &mut Document) {
+        let Self { session, client_id, variables, fields, revealed, refusal, .. } = self;
         *document =
             Document { session, client_id, variables, fields, revealed, refusal, resolved: None, ..document.clone() };
     }
@@ -241,14 +212,6 @@ impl Document {
         false
     }
 
-    /// Returns `true` if the connection would be without an account if its flows failed, or is without one now.
-    fn has_provisional_account(&self) -> bool {
-        match &self.phase {
-            Some(Phase { stage: Stage::Connecting { previous, .. }, .. }) => previous.revealed.account.is_none(),
-            _ => self.revealed.account.is_none(),
-        }
-    }
-
     /// Records the runs of the current phase, unless they have been recorded.
     fn record_runs(&mut self, runs: &[WorkItemId]) -> Decision {
         match &mut self.phase {
@@ -260,20 +223,7 @@ impl Document {
         }
     }
 
-    /// Adds a route secret to a connection, unless it has that one.
-    fn attach_route_secret(&mut self, name: &SecretName) -> Decision {
-        if !self.is_connection() || self.route_secrets.contains(name) {
-            return Decision::Keep;
-        }
-        self.route_secrets.push(name.clone());
-        if let Some(account) = &mut self.account {
-            // If a grant is on trial, the secret is deleted in case that grant is refused.
-            account.add_trial_secret(name);
-        }
-        Decision::Save
-    }
-
-    fn is_in_phase(&self, id: &str) -> bool {
+    pub(super) fn is_in_phase(&self, id: &str) -> bool {
         self.phase.as_ref().is_some_and(|phase| phase.id == id)
     }
 }
@@ -282,17 +232,6 @@ impl Credentials {
     /// Sets the function that says whether any flow runs for a connection. Until then, none does.
     pub fn set_flow_check(&self, check: impl Fn(&CredentialId, PhaseKind) -> bool + Send + Sync + 'static) {
         *self.flow_check.write() = Box::new(check);
-    }
-
-    /// Returns the watch that reports the credentials that are in a phase. A host may have only one.
-    pub fn watch_phases(self: &Arc<Self>) -> PhaseWatch {
-        PhaseWatch {
-            credentials: Arc::clone(self),
-            revision: 0,
-            backlog: Vec::new(),
-            unreadable: BTreeSet::new(),
-            retry_at: Duration::ZERO,
-        }
     }
 
     /// Returns the phase of a credential as of the last sync, unless its tenant is being erased.
@@ -315,52 +254,27 @@ impl Credentials {
             || document.state(self.env.now()) == CredentialState::NeedsAuthorization;
         // `client_id` is stored with each grant, so it shows whether there was an earlier one.
         let reconnected = matches!(&phase.stage, Stage::Connecting { previous, .. } if previous.client_id.is_some());
-        let app = id.name.clone();
-        let last_grant = document.account.as_ref().map_or(0, Account::last_grant);
-        let link = if phase.kind() == PhaseKind::Connecting {
-            // The connect flows belong to the new grant, which has not been kept yet.
-            AppLink::Grant(app, last_grant)
-        } else {
-            let first_grant = document.account.as_ref().map_or(0, Account::first_grant);
-            AppLink::Disconnection { app, first_grant, last_grant }
-        };
-        let Revealed { account, api_url } = document.revealed;
+        let connection = ConnectionId { app: id.name.clone(), number: document.number.unwrap_or_default() };
+        let entry = id.tenant.as_ref().and_then(|tenant| self.connection_entry(tenant, &connection));
+        let is_disconnecting = phase.kind() != PhaseKind::Connecting;
+        let Revealed { account, api_url, .. } = document.revealed;
         Ok(Some(PendingPhase {
             kind: phase.kind(),
             is_ending: phase.status() == ConnectionStatus::Disconnecting,
             id: phase.id,
             runs: phase.runs,
-            link,
-            input: ConnectionInput { account, api_url, reconnected, revoked, ..ConnectionInput::new(id.name.clone()) },
+            owner: entry.map(|entry| Owner { is_disconnecting, ..entry.owner(connection.clone()) }),
+            input: ConnectionInput {
+                connection,
+                name: id.connection.clone(),
+                account,
+                api_url,
+                reconnected,
+                revoked,
+                ..ConnectionInput::new(id.name.clone())
+            },
             store_failed_at: self.resources.failed_at(),
         }))
-    }
-
-    /// Returns `true` if a tenant has a grant for `app` that has been accepted, and has not ended. Schedules that need
-    /// the app run only then.
-    ///
-    /// A key that the API rejects still counts, because only a further request can show that it works again.
-    pub fn is_connected(&self, tenant: &TenantName, app: &CredentialName) -> bool {
-        let id = CredentialId { tenant: Some(tenant.clone()), name: app.clone() };
-        // This bypasses the cache, so that the credentials of all tenants do not stay decrypted in memory.
-        let Ok(document) = self.entry(&id).and_then(|entry| self.open(&entry)) else { return false };
-        // A key that the tenant has set under the app's name has passed neither the check nor the flows.
-        if document.is_tenant_defined && self.is_app(app) {
-            return false;
-        }
-        document.phase.is_none() && document.state(self.env.now()) != CredentialState::NeedsAuthorization
-    }
-
-    /// Returns `true` if a connection would lose its account if its flows failed, or has just lost it.
-    ///
-    /// Intake does not give the account's webhooks to the tenant meanwhile, because they may not be its own.
-    pub fn is_account_provisional(&self, id: &CredentialId) -> bool {
-        let Some(entry) = self.resources.get(&id.key()) else { return true };
-        match self.active(&entry) {
-            Ok(active) => active.document.has_provisional_account(),
-            // A connection without a grant cannot be loaded for use.
-            Err(_) => self.keyring.open::<Document>(&entry).is_ok_and(|document| document.has_provisional_account()),
-        }
     }
 
     /// Records the runs of a phase, unless another host has. Returns `false` if the phase is over.
@@ -393,100 +307,54 @@ impl Credentials {
         results: Result<Vec<Value>, String>,
     ) -> Result<(), TenantError> {
         let outcome = results.map_err(Refusal::FlowFailed);
-        match self.conclude(id, phase, outcome.as_deref()).await {
-            // The store has found that another tenant has the account, so the phase ends with a refusal instead.
-            Err(TenantError::Taken) => self.conclude(id, phase, Err(&Refusal::AccountTaken)).await,
-            result => result,
-        }
-    }
-
-    async fn conclude(
-        &self,
-        id: &CredentialId,
-        phase: &str,
-        outcome: Result<&[Value], &Refusal>,
-    ) -> Result<(), TenantError> {
-        // The route secrets that a refused grant has added are deleted before the phase ends. Otherwise, a crash in
-        // between would leave them valid for the next account.
-        let mut removed = None;
-        while let Some(secrets) = self.try_conclude(id, phase, outcome, removed.as_deref()).await? {
-            self.remove_route_secrets(&id.key(), secrets.clone()).await?;
-            if let Some(tenant) = &id.tenant {
-                remove_trial_values(&self.resources, &self.keyring, tenant, phase).await?;
+        let mut ended = None;
+        self.transition(id, |document| {
+            // This runs again after a lost compare-and-swap, and only the last attempt counts.
+            ended = None;
+            // Another host may have ended the phase.
+            let Some(Phase { stage, .. }) = document.phase.take_if(|current| current.id == phase) else {
+                return Decision::Keep;
+            };
+            let Stage::Connecting { previous, then_disconnect } = stage else {
+                // The connection is removed even if its disconnect flows have failed.
+                let error_code = outcome.as_ref().err().map(<&'static str>::from);
+                ended = Some(EndedPhase { name: "disconnecting", error_code });
+                return Decision::Remove;
+            };
+            self.end_trial(id, document, *previous, outcome.as_deref());
+            let error_code = document.failure.as_ref().map(<&'static str>::from);
+            ended = Some(EndedPhase { name: "connecting", error_code });
+            if then_disconnect { self.begin_disconnecting(id, document) } else { Decision::Save }
+        })
+        .await?;
+        if let Some(EndedPhase { name: phase, error_code: code }) = ended {
+            if let Some(code) = code {
+                tracing::warn!(app = %id.name, tenant = ?id.tenant, phase, code, "the flows of a connection failed");
             }
-            removed = Some(secrets);
+            counter!(ENDED_PHASES, "phase" => phase, "outcome" => code.unwrap_or("ok")).increment(1);
         }
         Ok(())
     }
 
-    /// Ends a phase, unless that refuses a grant whose route secrets have not been `removed`. Then it returns those.
-    async fn try_conclude(
-        &self,
-        id: &CredentialId,
-        phase: &str,
-        outcome: Result<&[Value], &Refusal>,
-        removed: Option<&[SecretName]>,
-    ) -> Result<Option<Vec<SecretName>>, TenantError> {
-        let mut conclusion = Conclusion::default();
-        self.transition(id, |document| {
-            // This runs again after a lost compare-and-swap, and only the last attempt counts.
-            conclusion = Conclusion::default();
-            self.decide_end(id, document, phase, outcome, removed, &mut conclusion)
-        })
-        .await?;
-        if let Some(EndedPhase { name: phase, error_code: code }) = conclusion.ended {
-            if let Some(code) = code {
-                tracing::warn!(app = %id.name, tenant = ?id.tenant, phase, code, "the flows of a connection failed");
-            }
-            let outcome = code.unwrap_or("ok");
-            counter!(ENDED_PHASES, "phase" => phase, "outcome" => outcome).increment(1);
-        }
-        Ok(conclusion.secrets_to_remove)
-    }
-
-    /// Applies the `outcome` of the flows of `phase` to a document, and notes in `conclusion` what has happened.
-    fn decide_end(
+    /// Keeps or refuses the grant that is on trial, given the `outcome` of its flows.
+    fn end_trial(
         &self,
         id: &CredentialId,
         document: &mut Document,
-        phase: &str,
+        previous: SavedGrant,
         outcome: Result<&[Value], &Refusal>,
-        removed: Option<&[SecretName]>,
-        conclusion: &mut Conclusion,
-    ) -> Decision {
-        let Some(Phase { stage, .. }) = document.phase.take_if(|current| current.id == phase) else {
-            // Another host has ended the phase.
-            return Decision::Keep;
-        };
-        let Stage::Connecting { previous, then_disconnect } = stage else {
-            // The connection is removed even if its disconnect flows have failed.
-            let error_code = outcome.err().map(<&'static str>::from);
-            conclusion.ended = Some(EndedPhase { name: "disconnecting", error_code });
-            return Decision::Remove;
-        };
-        let failure = match outcome {
-            Ok(results) => self.accept(id, document, &previous, results).err(),
-            Err(refusal) => Some(refusal.clone()),
-        };
-        document.failure = failure;
-        if document.failure.is_some() {
-            let secrets = document.account.as_ref().map_or(&[][..], Account::trial_secrets);
-            if Some(secrets) != removed {
-                conclusion.secrets_to_remove = Some(secrets.to_vec());
-                return Decision::Keep;
-            }
-            document.route_secrets.retain(|name| !secrets.contains(name));
-            previous.restore(document);
-            document.refuse_grant();
-        } else {
-            document.keep_grant(id.name.as_str());
+    ) {
+        let accepted = outcome.map_err(Clone::clone).and_then(|results| self.accept(id, document, &previous, results));
+        document.failure = accepted.err();
+        if document.failure.is_none() {
+            return self.keep_grant(id, document);
         }
-        let error_code = document.failure.as_ref().map(<&'static str>::from);
-        conclusion.ended = Some(EndedPhase { name: "connecting", error_code });
-        if then_disconnect { self.begin_disconnecting(id, document) } else { Decision::Save }
+        previous.restore(document);
+        document.transitions.extend(document.number.map(|number| (number, Transition::Refuse)));
+        document.grant_outcome = Some(ConnectionCause::NotKept);
     }
 
-    /// Checks the account and API URL that the connect flows have returned, and adds them to the document.
+    /// Checks what the connect flows have returned, and adds their API URL to the document.
     fn accept(
         &self,
         id: &CredentialId,
@@ -494,31 +362,41 @@ impl Credentials {
         previous: &SavedGrant,
         results: &[Value],
     ) -> Result<(), Refusal> {
-        let revealed = Revealed {
-            account: agreed(results, "account").map_err(Refusal::InvalidAccount)?,
-            api_url: agreed(results, "api_url").map_err(Refusal::InvalidApiUrl)?,
-        };
-        // Some providers issue a refresh token only at the first consent. Now that the flows have shown that the
-        // account is the same, the earlier token can be kept if the new grant has none.
-        if revealed.account.is_some() && revealed.account == previous.revealed.account && !previous.session.is_revoked {
+        let (app, _) = self.app(id.name.as_str()).map_err(|error| Refusal::FlowFailed(error.to_string()))?;
+        let names_accounts = app.keys().names_accounts;
+        let account =
+            if names_accounts { None } else { agreed(results, "account").map_err(Refusal::InvalidAccount)? };
+        if let Some(account) = account.as_ref().filter(|_| previous.flows_name_account) {
+            let holder = self.resources.holder(&super::account_key(id.name.as_str(), account));
+            if holder.is_some_and(|holder| holder != id.key()) {
+                return Err(Refusal::AccountTaken);
+            }
+        } else if account.is_some() && document.revealed.account.is_none() {
+            return Err(Refusal::InvalidAccount(format!(
+                "cannot be named by `on_connect`: let the app name it, with `forebay app set {} account=…`, and a \
+                 `check` if the token response lacks it",
+                id.name
+            )));
+        }
+        // Some providers issue a refresh token only at the first consent. That of another account must never be kept.
+        if account.is_some() && account == previous.revealed.account && !previous.session.is_revoked {
             let token = &mut document.session.refresh_token;
             *token = token.take().or_else(|| previous.session.refresh_token.clone());
         }
-        let (app, _) = self.app(id.name.as_str()).map_err(|error| Refusal::FlowFailed(error.to_string()))?;
-        self.reveal(&id.key(), app.keys(), document, revealed)
+        let api_url = agreed(results, "api_url").map_err(Refusal::InvalidApiUrl)?;
+        self.reveal(&id.key(), app.keys(), document, Revealed { account, api_url, label: None })
     }
 
-    /// Makes a connection that has just been given a grant run its flows, if it has any. It must be idle.
-    pub(super) fn begin_connecting(&self, id: &CredentialId, document: &mut Document, previous: SavedGrant) {
-        if document.is_connection() && (self.flow_check.read())(id, PhaseKind::Connecting) {
-            // If the app's client ID has changed, the earlier grant no longer works and its account has been released,
-            // so there is nothing to restore.
-            let previous = if previous.client_id == document.client_id { previous } else { SavedGrant::default() };
-            let stage = Stage::Connecting { previous: Box::new(previous), then_disconnect: false };
-            document.phase = Some(self.new_phase(stage));
-        } else {
-            document.keep_grant(id.name.as_str());
+    /// Makes a connection whose grant is on trial run its flows. Returns `false` if it has none.
+    pub(super) fn begin_connecting(&self, id: &CredentialId, document: &mut Document, previous: SavedGrant) -> bool {
+        if !(self.flow_check.read())(id, PhaseKind::Connecting) {
+            return false;
         }
+        // If the app's client ID has changed, the earlier grant no longer works, so there is nothing to restore.
+        let previous = if previous.client_id == document.client_id { previous } else { SavedGrant::default() };
+        let stage = Stage::Connecting { previous: Box::new(previous), then_disconnect: false };
+        document.phase = Some(self.new_phase(stage));
+        true
     }
 
     /// Waits a few seconds for a connection to finish connecting. This host's own changes reach its cache at once.
@@ -541,228 +419,29 @@ impl Credentials {
         }
     }
 
-    /// Removes a credential, and revokes its grant. A connection that has flows to run only starts to disconnect.
+    /// Makes a route's secret end with the grant of the connection `id`.
     ///
     /// # Errors
     ///
-    /// [`TenantError::NotFound`] if there is no such credential, and [`TenantError::Conflict`] for the orderly removal
-    /// of an app that has connections. After [`TenantError::Store`], the removal may have begun anyway. A provider's
-    /// failure to revoke the grant is not an error.
-    pub async fn remove(&self, id: &CredentialId, removal: Removal) -> Result<(), TenantError> {
-        self.resources.sync().await?;
-        // Without its plaintext, a credential can be neither used by flows nor revoked, so it is just deleted.
-        if self.keyring.open::<Document>(&*self.entry(id)?).is_err() {
-            return self.resources.purge(&id.key()).await;
-        }
-        if removal == Removal::Orderly && id.tenant.is_none() && self.is_app(&id.name) && self.has_connections(&id.name)
-        {
-            let message = format!("app `{}` has connections: disconnect them first, or force its removal", id.name);
-            return Err(TenantError::Conflict(message));
-        }
-        self.transition(id, |document| self.begin_removal(id, document, removal)).await.map(drop)
-    }
-
-    /// Decides how a removal starts, which depends on the phase that the credential is in.
-    fn begin_removal(&self, id: &CredentialId, document: &mut Document, removal: Removal) -> Decision {
-        match (document.phase.as_mut().map(|phase| &mut phase.stage), removal) {
-            (None, Removal::Orderly) => self.begin_disconnecting(id, document),
-            (Some(Stage::Connecting { then_disconnect, .. }), Removal::Orderly) => {
-                *then_disconnect = true;
-                Decision::Save
-            }
-            (Some(Stage::Connecting { previous, .. }), Removal::Forced) => {
-                // The new grant has not been kept, so it is the previous one that gets revoked.
-                std::mem::take(previous).restore(document);
-                document.refuse_grant();
-                Decision::Remove
-            }
-            (Some(Stage::Disconnecting), Removal::Orderly) | (Some(Stage::Revoking), _) => Decision::Keep,
-            (None | Some(Stage::Disconnecting), Removal::Forced) => Decision::Remove,
-        }
-    }
-
-    fn begin_disconnecting(&self, id: &CredentialId, document: &mut Document) -> Decision {
-        let has_connected = document.is_connection() && document.client_id.is_some();
-        if has_connected && (self.flow_check.read())(id, PhaseKind::Disconnecting) {
-            document.phase = Some(self.new_phase(Stage::Disconnecting));
-            return Decision::Save;
-        }
-        Decision::Remove
-    }
-
-    /// Takes over from a host that has not finished revoking a grant in time.
-    ///
-    /// # Errors
-    ///
-    /// [`TenantError::Conflict`] if the credential cannot be decrypted. After [`TenantError::Store`], the grant may
-    /// have been revoked anyway.
-    pub async fn resume_revoking(&self, id: &CredentialId) -> Result<(), TenantError> {
-        if !self.is_abandoned(id) {
-            return Ok(());
-        }
-        // The check is repeated on the latest version, in case another host has just taken over.
-        self.transition(id, |document| match &document.phase {
-            Some(Phase { stage: Stage::Revoking, .. }) if self.is_abandoned(id) => Decision::Remove,
-            _ => Decision::Keep,
-        })
-        .await
-        .map(drop)
-    }
-
-    /// Returns `true` if the credential has not changed for [`REVOKE_LEASE`].
-    fn is_abandoned(&self, id: &CredentialId) -> bool {
-        self.entry(id).is_ok_and(|entry| self.resources.unchanged_for(&entry) >= REVOKE_LEASE)
-    }
-
-    /// Atomically applies `decide` to the latest version of a credential. Returns `false` if there is none.
-    ///
-    /// Some providers revoke all grants of a customer at once, so a late revocation could end the next one. Therefore
-    /// a removal first stores [`Stage::Revoking`]. Only the host that has stored it revokes the grant, and no new
-    /// consent is accepted until that host has finished.
-    async fn transition(
-        &self,
-        id: &CredentialId,
-        mut decide: impl FnMut(&mut Document) -> Decision,
-    ) -> Result<bool, TenantError> {
-        let key = id.key();
-        let mut exists = false;
-        let mut marked = None;
-        let apply = |entry: Option<&Entry>| {
-            // This runs again after a lost compare-and-swap, and only the last attempt counts.
-            exists = entry.is_some();
-            marked = None;
-            let Some(entry) = entry else { return Ok(None) };
-            let mut document: Document = self.keyring.open(entry)?;
-            match decide(&mut document) {
-                Decision::Keep => return Ok(None),
-                Decision::Save => {}
-                Decision::Remove => {
-                    let runs = document.phase.take().and_then(|phase| phase.runs);
-                    // `Stage::Revoking` is skipped if there is no run to cancel, no secret to delete and no token to
-                    // revoke.
-                    let needs_cleanup = runs.is_some() || !document.route_secrets.is_empty();
-                    if !needs_cleanup && !self.prepare_revocation(&key, &mut document) {
-                        return Ok(Some(ResourceOp::Purge));
-                    }
-                    document.phase = Some(Phase { runs, ..self.new_phase(Stage::Revoking) });
-                    marked = Some(document.clone());
-                }
-            }
-            self.seal(&key, &document).map(Some)
-        };
-        self.resources.update(&key, apply).await?;
-        // An operator's *hold* stops all outgoing work, for example after the database has been restored. The
-        // credential then stays in `Stage::Revoking`, and `resume_revoking` continues after the release.
-        if let Some(document) = marked
-            && !self.resources.tenants().is_on_hold()
-        {
-            self.revoke_and_purge(&key, document).await?;
-        }
-        Ok(exists)
-    }
-
-    /// Resolves the document, and returns `true` if it has tokens and a way to revoke them.
-    fn prepare_revocation(&self, key: &ResourceKey, document: &mut Document) -> bool {
-        (document.session.refresh_token.is_some() || document.session.access_token.is_some())
-            && self.resolve(key, document).is_ok()
-            && document.oauth2().is_some_and(|client| client.revoke_url.is_some())
-    }
-
-    /// Cancels the runs of a credential in [`Stage::Revoking`], deletes its route secrets, revokes its grant at the
-    /// provider, and finally deletes the credential.
-    async fn revoke_and_purge(&self, key: &ResourceKey, mut document: Document) -> Result<(), TenantError> {
-        let Some(Phase { id, runs, .. }) = document.phase.take() else { return Ok(()) };
-        if let Some(runs) = runs {
-            self.resources.store.runs().cancel(runs, CancelMode::Force, self.env.now()).await?;
-        }
-        self.remove_route_secrets(key, document.route_secrets.clone()).await?;
-        if document.session.phase == refresh::Phase::Refreshing
-            && let Ok(Some(session)) = timeout(REVOKE_TIMEOUT, self.refreshed_session(key, &id)).await
-        {
-            document.session = session;
-        }
-        if self.prepare_revocation(key, &mut document)
-            && let Some(client) = document.oauth2()
-        {
-            let access = document.session.access_token.as_ref().map(|token| token.value.as_str());
-            let refresh = document.session.refresh_token.as_deref();
-            let revocation = oauth::revoke(self.caller(key, &document), client, access, refresh);
-            let error = match timeout(REVOKE_TIMEOUT, revocation).await {
-                Ok(result) => result.err().map(|error| error.to_string()),
-                Err(_) => Some("the provider did not respond in time".to_owned()),
-            };
-            if let Some(error) = &error {
-                tracing::warn!(name = key.name, tenant = ?key.tenant, error, "failed to revoke a grant");
-            }
-            let outcome = if error.is_some() { "failed" } else { "ok" };
-            counter!(ENDED_PHASES, "phase" => "revoking", "outcome" => outcome).increment(1);
-        }
-        self.resources
-            .update(key, |entry| {
-                let Some(entry) = entry else { return Ok(None) };
-                let current: Document = self.keyring.open(entry)?;
-                // If another host has taken over meanwhile, the phase has another ID, and that host deletes it.
-                Ok(if current.is_in_phase(&id) { Some(ResourceOp::Purge) } else { None })
-            })
-            .await
-    }
-
-    /// Makes a route's secret end with the credential `id`, if that is a connection. Returns the ID of its phase
-    /// if it is trying out a grant that may be another account's.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the store does.
+    /// [`TenantError::Conflict`] if that has no grant any more, and [`TenantError::Store`] if the store fails.
     pub async fn attach_route_secret(
         &self,
-        id: &CredentialId,
+        tenant: &TenantName,
+        id: &ConnectionId,
         name: &SecretName,
-    ) -> Result<Option<String>, TenantError> {
-        let mut trial = None;
-        self.transition(id, |document| {
-            // The transition may be repeated with a newer document, so this is set every time.
-            trial = if document.account.as_ref().is_some_and(Account::has_provisional_grant) {
-                document.phase.as_ref().map(|phase| phase.id.clone())
-            } else {
-                None
-            };
-            document.attach_route_secret(name)
-        })
-        .await?;
-        Ok(trial)
+    ) -> Result<(), TenantError> {
+        self.resources.sync().await?;
+        if self.connection_entry(tenant, id).is_some_and(|entry| entry.route_secrets.contains(name)) {
+            return Ok(());
+        }
+        let register = Transition::Register(name.clone());
+        if !self.resources.store.resources().transition(tenant, id, register, self.env.now()).await? {
+            return Err(TenantError::Conflict(format!("connection `{id}` has been disconnected")));
+        }
+        Ok(self.resources.sync().await?)
     }
 
-    /// Deletes the route secrets `names`, except those that another connection of the tenant also has. The disconnected
-    /// account knows these secrets, and could otherwise send webhooks in the name of the next account.
-    async fn remove_route_secrets(&self, key: &ResourceKey, mut names: Vec<SecretName>) -> Result<(), TenantError> {
-        let Some(tenant) = &key.tenant else { return Ok(()) };
-        for entry in self.resources.list_in(CREDENTIAL_KIND, tenant) {
-            if entry.resource.key != *key
-                && let Ok(other) = self.keyring.open::<Document>(&entry)
-            {
-                names.retain(|name| !other.route_secrets.contains(name));
-            }
-        }
-        for name in names {
-            let secret = ResourceKey::new(SECRET_KIND, Some(tenant), name.as_str());
-            self.resources.update(&secret, |entry| Ok(entry.map(|_| ResourceOp::Purge))).await?;
-        }
-        Ok(())
-    }
-
-    /// Waits for the refresh that is running during `phase`, because it may replace the token that is to be revoked.
-    async fn refreshed_session(&self, key: &ResourceKey, phase: &str) -> Option<Session> {
-        loop {
-            self.resources.sync().await.ok()?;
-            let document = self.keyring.open::<Document>(&*self.resources.get(key)?).ok()?;
-            if document.session.phase != refresh::Phase::Refreshing {
-                return document.is_in_phase(phase).then_some(document.session);
-            }
-            env::sleep(REFRESH_POLL_INTERVAL).await;
-        }
-    }
-
-    fn new_phase(&self, stage: Stage) -> Phase {
+    pub(super) fn new_phase(&self, stage: Stage) -> Phase {
         Phase { id: random_token(&self.env), runs: None, stage }
     }
 }
@@ -785,78 +464,4 @@ fn agreed(results: &[Value], key: &str) -> Result<Option<String>, String> {
         return Err("differs between the flows of two packs".to_owned());
     }
     Ok(values.pop_first())
-}
-
-/// Reports the credentials that are in a phase. It decrypts each version of a credential once, and keeps none.
-pub struct PhaseWatch {
-    credentials: Arc<Credentials>,
-    /// The position up to which the cache's log of changed credentials has been read.
-    revision: u64,
-    /// The credentials that have changed, and have not been looked at yet.
-    backlog: Vec<ResourceKey>,
-    /// The credentials that could not be decrypted. The operator may add their key without changing them.
-    unreadable: BTreeSet<ResourceKey>,
-    /// The monotonic time at which `unreadable` is tried again.
-    retry_at: Duration,
-}
-
-impl PhaseWatch {
-    /// Waits for a credential that has changed and is in a phase. Cancel safe.
-    pub async fn next(&mut self) -> CredentialId {
-        loop {
-            tokio::task::yield_now().await;
-            let Some(key) = self.backlog.pop() else {
-                self.refill().await;
-                continue;
-            };
-            let Ok(name) = key.name.parse() else { continue };
-            let id = CredentialId { tenant: key.tenant.clone(), name };
-            match self.credentials.pending_phase(&id) {
-                Ok(Some(_)) => return id,
-                Ok(None) => {}
-                Err(_) => _ = self.unreadable.insert(key),
-            }
-        }
-    }
-
-    async fn refill(&mut self) {
-        let resources = &self.credentials.resources;
-        let all = || resources.list(CREDENTIAL_KIND).iter().map(|entry| entry.resource.key.clone()).collect();
-        // If the log of changes no longer reaches back to `revision`, every credential has to be looked at.
-        self.backlog = resources.changed_credentials(&mut self.revision).unwrap_or_else(all);
-        let now = self.credentials.env.clock.monotonic();
-        if now >= self.retry_at {
-            self.backlog.extend(std::mem::take(&mut self.unreadable));
-            self.retry_at = now + UNREADABLE_RETRY_INTERVAL;
-        }
-        if self.backlog.is_empty() {
-            _ = timeout(UNREADABLE_RETRY_INTERVAL, resources.credential_changed.notified()).await;
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use forebay_platform::env::wakeups::{Sleeper, without_timers};
-    use forebay_store::testing::Fixture;
-    use serde_json::json;
-
-    use crate::{Author, Change, CredentialId};
-
-    #[tokio::test]
-    async fn changed_credential_wakes_the_watch() {
-        let fixture = Fixture::new().await;
-        let host = crate::testing::tenants(&fixture.store, fixture.directory.path(), &fixture.env).await;
-        let id = CredentialId { tenant: None, name: "api".parse().unwrap() };
-        let spec = serde_json::from_value(json!({"type": "bearer", "token": "a-long-secret-token"})).unwrap();
-        let mut watch = host.credentials.watch_phases();
-        tokio::time::pause();
-        let refill = Sleeper::new(watch.refill());
-        without_timers(async {
-            host.credentials.submit(&id, Change::Replace(&spec), Author::Operator { force: false }).await.unwrap();
-            host.resources.sync().await.unwrap();
-        })
-        .await;
-        refill.finish();
-    }
 }

@@ -26,7 +26,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use forebay_api::{CredentialSpec, OAuth2Spec};
-use forebay_core::model::account::Account;
+use forebay_core::model::connection::ConnectionId;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::time::Timestamp;
 use forebay_core::watchdog::CLOCK_TOLERANCE;
@@ -43,7 +43,7 @@ use super::aws::AwsKey;
 use super::oauth::{self, Caller, Cause, Grant, TokenError, Tokens};
 use super::rejections::{Recoveries, Rejections};
 use super::render::{Rendered, render, spellings};
-use super::{CredentialId, Credentials, Document};
+use super::{CredentialId, Credentials, Document, app_name};
 use crate::entry::Entry;
 use crate::resources::STORE_RETRY_INTERVAL;
 use crate::{Access, Postponement, PostponementReason, TenantError, random_token};
@@ -318,6 +318,7 @@ impl AccessToken {
 /// One decrypted version of a credential.
 pub(crate) struct ActiveCredential {
     pub(super) document: Document,
+    connection: Option<ConnectionId>,
     /// The base URL of this customer's API, if the provider has named one with the grant.
     pub(crate) api_url: Option<Uri>,
     /// Empty while there is no access token.
@@ -356,7 +357,10 @@ impl ActiveCredential {
             _ => None,
         };
         let api_url = document.revealed.api_url.as_ref().and_then(|url| url.parse().ok());
+        let connection =
+            document.number.and_then(|number| Some(ConnectionId { app: app_name(key).parse().ok()?, number }));
         Ok(Self {
+            connection,
             rejections: Rejections::new(key.clone(), document.session.is_rejected),
             document,
             api_url,
@@ -408,10 +412,9 @@ impl ActiveCredential {
         self.document.check_user(run)
     }
 
-    /// Returns the record of which of the customer's accounts at the provider it belongs to, if there is one. Work that
-    /// began for an earlier account may not use it.
-    pub(crate) fn app_account(&self) -> Option<&Account> {
-        self.document.account.as_ref()
+    /// Returns the connection whose grant it is.
+    pub(crate) fn connection(&self) -> Option<&ConnectionId> {
+        self.connection.as_ref()
     }
 
     /// Returns `true` if a customer has entered the client secret into a form, so that it is the connection's key.
@@ -452,7 +455,7 @@ impl Credentials {
         let Some(version) = active.app_version() else {
             return Ok(active);
         };
-        if self.app_entry(&entry.resource.key.name)?.resource.version == version {
+        if self.app_entry(app_name(&entry.resource.key))?.resource.version == version {
             return Ok(active);
         }
         let reloaded = load(entry)?;
@@ -529,7 +532,8 @@ impl Credentials {
     /// Keeps unused grants alive and watches the connections until `stop` is cancelled, then waits until all new tokens
     /// are saved.
     pub async fn run(self: Arc<Self>, stop: CancellationToken) {
-        tokio::join!(self.keep_grants(&stop), stop.run_until_cancelled(self.watch_connections()));
+        let watch = async { tokio::join!(self.watch_connections(), self.keep_learning()) };
+        tokio::join!(self.keep_grants(&stop), stop.run_until_cancelled(watch));
         self.stop_refreshing();
         self.drain().await;
     }
@@ -632,7 +636,12 @@ impl Credentials {
         let failure = if next.is_revoked { "revoked" } else { "failed" };
         let outcome = if response.is_some() { "ok" } else { failure };
         counter!("forebay_credential_refreshes_total", "outcome" => outcome).increment(1);
-        self.save_session(key, spec, &session.id, &next, response.as_ref()).await
+        self.save_session(key, spec, &session.id, &next, response.as_ref()).await?;
+        // This is a write of its own, so that a conflict over the account cannot lose the new refresh token.
+        if let Some(response) = &response {
+            self.learn_from_refresh(key, &active.document, response).await?;
+        }
+        Ok(())
     }
 
     /// Replaces the session `old_id` with `next`, and retries while the store fails. `response` is the token response,

@@ -1,8 +1,8 @@
 //! What a provider *reveals* with a grant (a customer's tokens or key): the name of the customer's account, and the
 //! base URL of that customer's API.
 //!
-//! The values come from a token response, the response to a form's check, the result of a connect flow, or an
-//! operator's import. The account decides which tenant gets an app's webhooks, and the URL where the tokens are sent,
+//! The values come from a token response, the response to a check or an operator's import, and the URL also
+//! from a connect flow. The account decides which tenant gets an app's webhooks, and the URL where the tokens are sent,
 //! so [`Credentials::reveal`] checks all of them before they are stored.
 //!
 //! An *app* is an operator's OAuth2 client or form, and a *connection* is one tenant's grant for it. The app's
@@ -27,11 +27,14 @@ use crate::access::Access;
 const ACCOUNT_BYTES_MAX: usize = 255;
 const API_URL_BYTES_MAX: usize = 2_048;
 
-/// An account and an API URL. Either may be unknown.
+/// An account and an API URL. Any part may be unknown.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Revealed {
     pub(super) account: Option<String>,
     pub(super) api_url: Option<String>,
+    /// What people call the account.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) label: Option<String>,
 }
 
 /// Reason why a grant, or what it reveals, is refused. The variant's name is the error code that a link returns.
@@ -44,10 +47,14 @@ pub(super) enum Refusal {
     InvalidApiUrl(String),
     #[error("the account is not the expected one: to change to another account, disconnect first")]
     AccountMismatch,
+    #[error("it is unknown whether this is the account that is already connected")]
+    SameAccountNeeded,
     #[error("the account is connected to another tenant, which must disconnect it first")]
     AccountTaken,
     #[error("an earlier connection is still being set up or removed: try again shortly")]
     Busy,
+    #[error("the tenant has made too many connections to this app")]
+    TooManyConnections,
     /// The text is for the operator.
     #[error("setting it up has failed")]
     FlowFailed(String),
@@ -56,7 +63,14 @@ pub(super) enum Refusal {
 impl Refusal {
     /// Returns the message for the operator.
     pub(super) fn detail(&self) -> String {
-        if let Self::FlowFailed(detail) = self { detail.clone() } else { self.to_string() }
+        match self {
+            Self::FlowFailed(detail) => detail.clone(),
+            Self::SameAccountNeeded => "the connection has a grant, and the host cannot tell whether a new one is for \
+                the same account. To renew it, pass `same_account: true`, or set `same_account=true` in the app. For \
+                another account, give another `connection` name, or disconnect first"
+                .to_owned(),
+            _ => self.to_string(),
+        }
     }
 }
 
@@ -75,37 +89,49 @@ impl Revealed {
         Ok(())
     }
 
-    /// Like [`Self::from_response`], for a token response. If the tokens are for an *installation* (a customer's copy
-    /// of an app at a provider such as GitHub), its verified ID is the account, and the template is not used.
-    pub(super) fn from_tokens(client: &OAuth2Spec, variables: &Variables, tokens: &Tokens) -> Result<Self, Refusal> {
-        let Some(installation) = &tokens.account else {
-            return Self::from_response(client.into(), variables, &tokens.response);
-        };
-        let revealed = Self::from_response(AppKeys { account: None, ..client.into() }, variables, &tokens.response)?;
-        Ok(Self { account: Some(installation.clone()), ..revealed })
+    /// Like [`Self::from_responses`], for `tokens` and the response to a check. If the tokens are for an installation,
+    /// its verified ID is the account, and the template is not used.
+    pub(super) fn from_tokens(
+        client: AppKeys<'_>,
+        variables: &Variables,
+        tokens: &Tokens,
+        checked: &Value,
+    ) -> Result<Self, Refusal> {
+        let client = AppKeys { account: client.account.filter(|_| tokens.account.is_none()), ..client };
+        let revealed = Self::from_responses(client, variables, &[checked, &tokens.response])?;
+        Ok(Self { account: tokens.account.clone().or(revealed.account), ..revealed })
     }
 
-    /// Fills in the app's templates from a provider's response. Every template must have a value.
-    pub(super) fn from_response(app: AppKeys<'_>, variables: &Variables, response: &Value) -> Result<Self, Refusal> {
+    /// Fills in each of the app's templates from the first response that has its values. Only the label may lack them.
+    pub(super) fn from_responses(
+        app: AppKeys<'_>,
+        variables: &Variables,
+        responses: &[&Value],
+    ) -> Result<Self, Refusal> {
+        let fill_in = |text: Option<&str>| text.map(|text| expand_any(text, variables, responses)).transpose();
         Ok(Self {
-            account: fill_in(app.account, variables, response, Refusal::InvalidAccount)?,
-            api_url: fill_in(app.api_url, variables, response, Refusal::InvalidApiUrl)?,
+            account: fill_in(app.account).map_err(Refusal::InvalidAccount)?,
+            api_url: fill_in(app.api_url).map_err(Refusal::InvalidApiUrl)?,
+            label: fill_in(app.label).unwrap_or_default(),
         })
     }
 }
 
-/// Fills in a template, if there is one. `refusal` makes the error for a placeholder without a value.
-fn fill_in(
-    text: Option<&str>,
-    variables: &Variables,
-    response: &Value,
-    refusal: fn(String) -> Refusal,
-) -> Result<Option<String>, Refusal> {
-    let Some(text) = text else { return Ok(None) };
-    match template::expand(text, variables, response) {
-        Ok(expanded) => Ok(Some(expanded)),
-        Err(placeholder) => Err(refusal(format!("is unknown, because `{{{placeholder}}}` has no value"))),
+/// Fills in a template from the first of `responses` that has its values. The error follows the name of the value.
+fn expand_any(text: &str, variables: &Variables, responses: &[&Value]) -> Result<String, String> {
+    let mut missing = "";
+    for response in responses {
+        match template::expand(text, variables, response) {
+            Ok(expanded) => return Ok(expanded),
+            Err(placeholder) => missing = placeholder,
+        }
     }
+    let problem = if missing.contains("/*/") { "no value, or several" } else { "no value" };
+    Err(format!("is unknown, because `{{{missing}}}` has {problem}"))
+}
+
+fn is_plain_text(text: &str) -> bool {
+    (1..=ACCOUNT_BYTES_MAX).contains(&text.len()) && !text.contains(char::is_control)
 }
 
 impl Credentials {
@@ -122,7 +148,7 @@ impl Credentials {
         // These values are shown by the API and given to flows.
         let is_secret = |text: &str| document.session.is_disclosed_by(text);
         if let Some(account) = &new.account {
-            if !(1..=ACCOUNT_BYTES_MAX).contains(&account.len()) || account.contains(char::is_control) {
+            if !is_plain_text(account) {
                 return Err(Refusal::InvalidAccount(format!("must be 1 to {ACCOUNT_BYTES_MAX} bytes of plain text")));
             }
             if is_secret(account) {
@@ -147,6 +173,10 @@ impl Credentials {
             let allowed = self.caller(key, document).client.check(&url);
             allowed.map_err(|reason| Refusal::InvalidApiUrl(format!("is not allowed: {reason}")))?;
         }
+        // Nothing depends on the label, so one that cannot be shown does not refuse the grant.
+        if let Some(label) = new.label.filter(|label| is_plain_text(label) && !is_secret(label)) {
+            document.revealed.label = Some(label);
+        }
         if new.account.is_some() {
             document.revealed.account = new.account;
         }
@@ -159,7 +189,7 @@ impl Credentials {
     /// Applies the response to a refresh, and records a refusal in the document without failing the refresh.
     ///
     /// Providers move customers between hosts, and often omit what has not changed. A connection's account is not read
-    /// again, because a conflict over it would keep the new refresh token from being saved.
+    /// here, because a conflict over it would keep the new refresh token from being saved.
     pub(super) fn reveal_again(
         &self,
         key: &ResourceKey,
@@ -173,7 +203,7 @@ impl Credentials {
         let result = if client.api_url.is_some() && api_url.is_none() && document.revealed.api_url.is_none() {
             Err(Refusal::InvalidApiUrl("is missing from the token response".to_owned()))
         } else {
-            self.reveal(key, client.into(), document, Revealed { account, api_url })
+            self.reveal(key, client.into(), document, Revealed { account, api_url, label: None })
         };
         if let Err(refusal) = &result {
             let code: &str = refusal.into();

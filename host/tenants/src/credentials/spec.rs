@@ -14,7 +14,8 @@ use serde_json::{Value, json};
 
 use super::app_spec::{AppKeys, proof_url};
 use super::aws::AwsKey;
-use super::fields::{self, check_target, subdomains};
+use super::check;
+use super::fields::{self, subdomains};
 use super::render::render;
 use super::template::{self, CALLBACK_PREFIX, Variables};
 use super::variables::{endpoints, example_variables, with_variables};
@@ -29,8 +30,18 @@ const DEPTH_MAX: usize = 16;
 const FIELDS_MAX: usize = 12;
 /// The keys that an OAuth2 client inside a form must not have, because they belong to a user's consent, or because the
 /// form has them itself.
-const CONSENT_KEYS: [&str; 6] =
-    ["authorize_url", "refresh_token", "account", "api_url", "return_urls", "webhook_secrets"];
+const CONSENT_KEYS: [&str; 10] = [
+    "authorize_url",
+    "refresh_token",
+    "account",
+    "api_url",
+    "check",
+    "check_body",
+    "label",
+    "same_account",
+    "return_urls",
+    "webhook_secrets",
+];
 
 fn depth(value: &Value) -> usize {
     match value {
@@ -111,7 +122,8 @@ fn validate_form_urls(form: &FormSpec, subdomains: &Variables) -> Result<(), Ten
     }
     if let Some(check) = &form.check {
         check_fixed("check", proof_url(form).unwrap_or_default())?;
-        let Some((_, path)) = check_target(form, subdomains) else {
+        let api_url = form.api_url.as_ref().and_then(|text| template::expand(text, subdomains, &Value::Null).ok());
+        let Some((_, path)) = check::target(check, subdomains, api_url.as_deref()) else {
             return Err(invalid("`check` must be a URL, or a path that starts with `/` if there is an `api_url`"));
         };
         // `credential.path` goes between the base URL and the request's path. An absolute `check` with several path
@@ -122,7 +134,7 @@ fn validate_form_urls(form: &FormSpec, subdomains: &Variables) -> Result<(), Ten
             ));
         }
     } else if proof_url(form).is_none()
-        && form.account.iter().chain(&form.api_url).any(|text| template::reads_response(text))
+        && form.account.iter().chain(&form.label).chain(&form.api_url).any(|text| template::reads_response(text))
     {
         return Err(invalid("a pointer in `account` or `api_url` needs a `check`, whose response it refers to"));
     }
@@ -137,12 +149,22 @@ fn validate_client(client: &OAuth2Spec) -> Result<OAuth2Spec, TenantError> {
         // These come from the query of the provider's redirect, which the browser can change. They must not decide
         // where the client's secret is sent.
         if template::variables(url).any(|name| name.starts_with(CALLBACK_PREFIX)) {
-            return Err(invalid_key(key, "cannot use the callback's parameters: only `api_url` and `api_headers` can"));
+            return Err(invalid_key(
+                key,
+                "cannot use the callback's parameters: only `api_url`, `api_headers` and `check` can",
+            ));
         }
     }
     let examples = example_variables(client);
     if client.authorize_url.is_none() && !(examples.is_empty() && client.return_urls.is_empty()) {
         return Err(invalid_key("authorize_url", "is needed for variables and `return_urls`, which belong to links"));
+    }
+    if let Some(text) = &client.check {
+        let base = "https://api.example";
+        check_fixed("check", &if text.starts_with('/') { format!("{base}{text}") } else { text.clone() })?;
+        if check::target(text, &examples, Some(base)).is_none() {
+            return Err(invalid_key("check", "must be a URL, or a path that starts with `/`"));
+        }
     }
     validate_keys(client.into(), &examples)?;
     with_variables(client.clone(), &examples).map_err(|_| invalid_key("token_url", "has an invalid placeholder"))
@@ -195,13 +217,24 @@ fn validate_keys(client: AppKeys<'_>, examples: &Variables) -> Result<(), Tenant
     if client.api_hosts.iter().any(|pattern| is_too_wide(&pattern.to_string())) {
         return Err(invalid_key("api_hosts", "must name the provider's domains, such as `*.my.example.com`"));
     }
+    if client.check.is_none() && !client.check_body.is_empty() {
+        return Err(invalid_key("check_body", "needs a `check`"));
+    }
+    if let Some(label) = client.label {
+        check_template("label", label)?;
+        if template::variables(label).any(|name| !examples.contains_key(name)) {
+            return Err(invalid_key("label", "may only use pointers, and the variables of the app's URLs"));
+        }
+    }
     if let Some(account) = client.account {
         check_template("account", account)?;
         // The account decides which tenant gets a webhook, so it must not be freely chosen. The provider confirms a
-        // variable only by accepting the customer's code or key at a URL that contains it, which is `proof_url`.
-        let proven: Vec<_> = template::variables(client.proof_url).collect();
+        // variable only by accepting the customer's code or key at a URL that contains it.
+        let check_base = client.api_url.filter(|_| client.check.is_some_and(|check| check.starts_with('/')));
+        let urls = [Some(client.proof_url), client.check, check_base];
+        let proven: Vec<_> = urls.into_iter().flatten().flat_map(template::variables).collect();
         if template::variables(account).any(|name| !proven.contains(&name)) {
-            return Err(invalid_key("account", "may only use the variables of `token_url`, or of a form's `check`"));
+            return Err(invalid_key("account", "may only use the variables of `token_url` or `check`"));
         }
         // A constant would give all customers the same account, which only one tenant can have.
         if !account.contains('{') {

@@ -2,6 +2,7 @@
 //!
 //! `{shop}` is a variable, whose value the application passes when it creates a customer's link to connect.
 //! `{/team/id}` is a JSON pointer into the token response. `{/a|/b}` takes the first pointer that has a value.
+//! `{/*/id}` is the value that all items of an array agree on.
 //! `{callback.realmId}` is a variable that the provider's redirect supplies.
 //!
 //! With these, one OAuth2 client serves all customers of a provider. `account` names the customer's identity there, and
@@ -147,6 +148,12 @@ fn read(response: &Value, pointer: &str) -> Option<String> {
     if let Some(value) = response.pointer(pointer) {
         return scalar(value);
     }
+    if let Some((outer, inner)) = pointer.split_once("/*/") {
+        let inner = format!("/{inner}");
+        let mut values = response.pointer(outer)?.as_array()?.iter().map(|item| scalar(item.pointer(&inner)?));
+        let first = values.next()??;
+        return values.all(|value| value.as_ref() == Some(&first)).then_some(first);
+    }
     // Any `/` of the pointer may be the place at which it enters a JWT.
     let mut offsets = pointer.match_indices('/').take(JWT_DEPTH_MAX + 1);
     offsets.find_map(|(offset, _)| read_claim(response, &pointer[..offset], &pointer[offset..]))
@@ -182,6 +189,7 @@ mod tests {
         let response = json!({
             "hub_id": 9_007_199_254_740_993_u64, "team": null, "enterprise": {"id": "E1"}, "empty": "", "float": 1e21,
             "id_token": format!("e30.{claims}.c2ln"), "nested": "{shop}", "list": [{"id": "a"}],
+            "sites": [{"id": "a", "product": "x", "url": "u"}, {"id": "a", "product": "y"}], "none": [],
         });
         let variables = Variables::from([("shop".to_owned(), "acme".to_owned())]);
         for (template, expected) in [
@@ -190,6 +198,10 @@ mod tests {
             ("{/id_token/sub}:{/list/0/id}", Ok("u1:a")),
             ("{/id_token/https:~1~1a.example~1org/id}", Ok("7")),
             ("https://{shop}.example.com/{/nested}", Ok("https://acme.example.com/{shop}")),
+            ("{/sites/*/id}", Ok("a")),
+            ("{/sites/*/product}", Err("/sites/*/product")),
+            ("{/sites/*/url}", Err("/sites/*/url")),
+            ("{/none/*/id}", Err("/none/*/id")),
             ("{/empty}", Err("/empty")),
             ("{/float}", Err("/float")),
             ("{/enterprise}", Err("/enterprise")),

@@ -34,14 +34,15 @@ pub(super) fn endpoints(client: &mut OAuth2Spec) -> impl Iterator<Item = (&'stat
 pub(super) fn variable_names(client: &OAuth2Spec) -> BTreeSet<String> {
     let mut copy = client.clone();
     let templates = endpoints(&mut copy).map(|(_, url)| &*url).chain(&client.api_url).chain(&client.issuer);
-    let names = templates.flat_map(|text| template::variables(text));
+    let names = templates.chain(&client.check).flat_map(|text| template::variables(text));
     names.filter(|name| !name.starts_with(CALLBACK_PREFIX)).map(str::to_owned).collect()
 }
 
 /// Returns the variables that the provider's redirect must supply, with their prefix. The browser can change them, so
 /// they are allowed only in requests to the API, and not in the endpoints that get the client's secret.
 pub(super) fn callback_names(client: &OAuth2Spec) -> BTreeSet<String> {
-    let names = client.api_headers.values().chain(&client.api_url).flat_map(|text| template::variables(text));
+    let templates = client.api_headers.values().chain(&client.api_url).chain(&client.check);
+    let names = templates.flat_map(|text| template::variables(text));
     names.filter(|name| name.starts_with(CALLBACK_PREFIX)).map(str::to_owned).collect()
 }
 

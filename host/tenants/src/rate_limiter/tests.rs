@@ -8,7 +8,7 @@ use super::*;
 const TICK: Duration = Duration::from_millis(50);
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A host's number, a tenant and its kind of requests.
+/// A host's number, a tenant and its kind of requests. `acme@2` is a later connection of `acme`.
 type Caller = (usize, &'static str, Traffic);
 
 struct Cluster {
@@ -34,15 +34,17 @@ impl Cluster {
         let (host, tenant, traffic) = caller;
         // The test takes the place of the flushing task, which sleeps in real time.
         self.hosts[host].state.lock().is_flushing = true;
-        self.hosts[host].try_acquire(&tenant.parse().unwrap(), &"api".parse().unwrap(), traffic, self.limits)?;
+        let (tenant, number) = tenant.split_once('@').unwrap_or((tenant, "1"));
+        let endpoint = EndpointName::parse(&format!("{tenant}/api@{number}")).unwrap();
+        self.hosts[host].try_acquire(endpoint, traffic, self.limits)?;
         self.sent.push((self.fixture.now(), caller));
         Ok(())
     }
 
     /// Sends a host's reservations to the store. Returns `false` if it has none.
     async fn flush(&self, host: usize) -> bool {
-        let Some((consumers, reservations)) = self.hosts[host].next_batch() else { return false };
-        self.hosts[host].complete(&consumers, &self.fixture.store.rate_limits().reserve(reservations).await.unwrap());
+        let Some(batch) = self.hosts[host].next_batch().filter(|batch| !batch.is_empty()) else { return false };
+        self.hosts[host].reserve(batch).await;
         true
     }
 
@@ -138,4 +140,30 @@ async fn reserved_blocks_are_spent_without_the_store() {
         }
     }
     assert!(reservations <= 70, "{reservations}");
+}
+
+const CONNECTIONS: [Caller; 4] = [
+    (0, "acme", Traffic::Messages),
+    (0, "acme@2", Traffic::Messages),
+    (0, "acme@3", Traffic::Messages),
+    (0, "acme@4", Traffic::Messages),
+];
+
+// APP-30
+#[tokio::test]
+async fn each_connection_has_the_limit_of_its_tenant() {
+    let mut cluster = Cluster::new("1/m", "").await;
+    cluster.flood(&CONNECTIONS, SECOND, 5 * SECOND).await;
+    assert_eq!(CONNECTIONS.map(|caller| cluster.count(caller)), [1; 4]);
+}
+
+// APP-30
+#[tokio::test]
+async fn connections_take_turns_within_one_share_of_the_total_limit() {
+    let mut cluster = Cluster::new("", "4/s").await;
+    cluster.flood(&[&CONNECTIONS[..], &[UMBRELLA]].concat(), TICK, 10 * SECOND).await;
+    assert!(cluster.peak(SECOND, |_| true) <= 4);
+    let counts = CONNECTIONS.map(|caller| cluster.count(caller));
+    assert!(counts.iter().all(|count| *count >= 3), "{counts:?}");
+    assert!(counts.iter().sum::<usize>() <= cluster.count(UMBRELLA) + 2, "{counts:?}");
 }

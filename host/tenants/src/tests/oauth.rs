@@ -231,7 +231,7 @@ async fn token_in_the_query_is_masked_and_stays_below_the_base_url() {
 
 /// Returns `true` if `host` masks all of `secret` in a response.
 fn is_masked(host: &Tenants, destination: &Destination, secret: &str) -> bool {
-    let access = host.try_access(None, &tenant(), destination, Traffic::Messages).unwrap();
+    let access = host.try_access(None, &tenant(), ConnectionNumber::FIRST, destination, Traffic::Messages).unwrap();
     access.mask(secret.to_owned().into()) == "*".repeat(secret.len())
 }
 
@@ -311,7 +311,12 @@ async fn earlier_grant_and_client_secret_of_a_connection_are_masked() {
     cluster.set("", app("the-old-client-secret")).await;
     for age in ["old", "new"] {
         let (access, refresh) = (format!("the-{age}-access-token"), format!("the-{age}-refresh-token"));
-        cluster.set("acme", json!({"type": "connection", "access_token": access, "refresh_token": refresh})).await;
+        cluster
+            .set(
+                "acme",
+                json!({"type": "connection", "access_token": access, "refresh_token": refresh, "same_account": true}),
+            )
+            .await;
     }
     cluster.set("", app("the-new-client-secret")).await;
     for secret in ["the-old-access-token", "the-old-refresh-token", "the-old-client-secret"] {
@@ -349,11 +354,14 @@ async fn fingerprint_changes_with_a_new_grant_but_not_with_a_refresh() {
     cluster.set("", with(oauth(&endpoint), json!({"refresh_token": null}))).await;
     cluster.set("acme", json!({"type": "connection", "refresh_token": "r0"})).await;
     cluster.header_after(Duration::ZERO).await;
-    let sent = cluster.hosts[0].fingerprint(&tenant(), &cluster.destination, &cluster.access(0).unwrap(), &[]).unwrap();
-    let next = || cluster.hosts[1].next_fingerprint(&tenant(), &cluster.destination, &[]).unwrap();
+    let sent = cluster.hosts[0]
+        .fingerprint(&tenant(), ConnectionNumber::FIRST, &cluster.destination, &cluster.access(0).unwrap(), &[])
+        .unwrap();
+    let next =
+        || cluster.hosts[1].next_fingerprint(&tenant(), ConnectionNumber::FIRST, &cluster.destination, &[]).unwrap();
     assert_eq!(cluster.header_after(HOUR).await, "Bearer a2");
     assert_eq!(next(), sent);
-    cluster.set("acme", json!({"type": "connection", "refresh_token": "r1"})).await;
+    cluster.set("acme", json!({"type": "connection", "refresh_token": "r1", "same_account": true})).await;
     assert_ne!(next(), sent);
 }
 

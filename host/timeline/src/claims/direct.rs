@@ -29,7 +29,7 @@ impl ClaimTurn<'_, '_> {
         // A step has no ordering key. The unordered steps of bulk runs get a separate lane, so that their backlog does
         // not delay other work.
         let ordering = mode.domain(None).for_class(class);
-        let name = LaneName { tenant: step.tenant.clone(), destination: step.destination.clone(), ordering };
+        let name = LaneName::new(step.endpoint(), ordering);
         let lane = self.schedule.open_lane(self.batch, &name, mode, destinations);
         // The destination may have asked another shard for a pause, which a lane that has just been opened does not
         // know yet.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use forebay_core::lanes::InFlightLimits;
+use forebay_core::model::connection::ConnectionNumber;
 use forebay_core::model::destination::{Destination, Destinations, LaneLimits};
 use forebay_core::model::destination_lane::{Gate, Ordering};
 use forebay_core::model::ids::MessageId;
@@ -27,6 +28,7 @@ const CLAIMS_MAX: usize = 8;
 /// Time to live of expiring test messages.
 const TTL: Duration = Duration::from_secs(1);
 
+mod connections;
 mod fairness;
 mod lanes;
 mod noisy_neighbors;
@@ -58,6 +60,7 @@ fn row(number: u8, seq: u64, generation: u32, state: MessageState) -> MessageEnt
         work_item_id: None,
         tenant: "acme".parse().unwrap(),
         destination: "sink".parse().unwrap(),
+        connection: ConnectionNumber::FIRST,
         state,
         generation,
         attempt: 0,

@@ -67,9 +67,7 @@ impl<'a> IndexBatch<'a> {
             return number;
         }
         if let OrderingDomain::Key(key) = &name.ordering {
-            let tenant = name.tenant.clone();
-            let destination = name.destination.clone();
-            let overflow = LaneName { tenant, destination, ordering: OrderingDomain::Overflow };
+            let overflow = LaneName::new(name.endpoint(), OrderingDomain::Overflow);
             if let Some(&lane) = self.lanes.numbers.get(&overflow)
                 && self.is_in_use(OverflowKey { lane, fingerprint: key.fingerprint })
             {
@@ -98,17 +96,14 @@ impl<'a> IndexBatch<'a> {
     /// Like [`Self::get_or_create_lane`], but maps every ordering key that has no lane yet to the overflow lane.
     pub(crate) fn get_or_overflow(&mut self, name: &LaneName) -> LaneNumber {
         if matches!(name.ordering, OrderingDomain::Key(_)) && !self.lanes.numbers.contains_key(name) {
-            let tenant = name.tenant.clone();
-            let destination = name.destination.clone();
-            return self.get_or_create_lane(&LaneName { tenant, destination, ordering: OrderingDomain::Overflow });
+            return self.get_or_create_lane(&LaneName::new(name.endpoint(), OrderingDomain::Overflow));
         }
         self.get_or_create_lane(name)
     }
 
     /// Assigns a vacant lane number of `donor`'s endpoint to `name`, if one is available.
     fn reuse_vacant(&mut self, name: &LaneName, donor: &LaneName) -> Option<LaneNumber> {
-        let endpoint = (donor.tenant.clone(), donor.destination.clone());
-        let number = self.lanes.vacant.get_mut(&endpoint)?.pop()?;
+        let number = self.lanes.vacant.get_mut(&donor.endpoint())?.pop()?;
         self.lanes.numbers.insert(name.clone(), number);
         *self.lanes.get_mut(number) = Lane::new(name.clone());
         self.mark_dirty(number);
@@ -124,7 +119,7 @@ impl<'a> IndexBatch<'a> {
         if matches!(name.ordering, OrderingDomain::Key(_)) {
             self.lanes.key_lanes.release(&name.tenant, 1);
         }
-        let endpoint = (name.tenant, name.destination);
+        let endpoint = name.endpoint();
         if let Some(vacant) = self.lanes.vacant.get_mut(&endpoint) {
             vacant.retain(|other| *other != number);
             if vacant.is_empty() {
@@ -140,8 +135,7 @@ impl<'a> IndexBatch<'a> {
         *self.lanes.get_mut(number) =
             Lane { persisted: Some(Default::default()), is_vacant: true, ..Lane::new(name.clone()) };
         self.lanes.numbers.remove(&name);
-        let endpoint = (name.tenant.clone(), name.destination.clone());
-        self.lanes.vacant.entry(endpoint).or_default().push(number);
+        self.lanes.vacant.entry(name.endpoint()).or_default().push(number);
         self.database.put(&mut self.writes, ColumnFamily::Meta, &keys::lane(number), &encode_vacant_lane(&name));
     }
 

@@ -1,6 +1,6 @@
 //! In-memory state of the lanes in a shard's index.
 //!
-//! A lane queues one tenant's messages to one destination, a pair that is called an *endpoint*. Each ordering key gets
+//! A lane belongs to an [endpoint](EndpointName). Each ordering key gets
 //! its own lane up to a limit. Further keys share their endpoint's *overflow* lane, whose messages are called
 //! *members*.
 //!
@@ -13,7 +13,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::LazyLock;
 
-use forebay_core::model::destination_lane::{LaneKey, LaneName, Ordering, OrderingDomain};
+use forebay_core::model::connection::ConnectionNumber;
+use forebay_core::model::destination_lane::{EndpointName, LaneKey, LaneName, Ordering, OrderingDomain};
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
@@ -31,6 +32,7 @@ const KEY_LANES_MAX: u64 = 16_384;
 pub(crate) static RELEASED: LazyLock<LaneName> = LazyLock::new(|| LaneName {
     tenant: "released".parse().expect("a valid name"),
     destination: "timer:released".parse().expect("a valid name"),
+    connection: ConnectionNumber::FIRST,
     ordering: OrderingDomain::Key(LaneKey::default()),
 });
 
@@ -156,7 +158,7 @@ impl Lane {
     }
 }
 
-/// All lanes of a shard, one per tenant, destination and ordering domain.
+/// All lanes of a shard, one per endpoint and ordering domain.
 #[derive(Debug)]
 pub(super) struct Lanes {
     /// Per-key lanes by tenant, including vacant ones that have not been released.
@@ -169,8 +171,8 @@ pub(super) struct Lanes {
     /// Ordering mode of each destination when a message was last enqueued for it. The mode decides which lane a message
     /// belongs in, so a change of it can require a rebuild of the index.
     pub(super) orderings: BTreeMap<DestinationName, Ordering>,
-    /// Reusable lane numbers. Unless it is [`RELEASED`], a number is reused only within its tenant and destination.
-    pub(super) vacant: HashMap<(TenantName, DestinationName), Vec<LaneNumber>>,
+    /// Reusable lane numbers. Unless it is [`RELEASED`], a number is reused only within its endpoint.
+    pub(super) vacant: HashMap<EndpointName, Vec<LaneNumber>>,
 }
 
 impl Lanes {

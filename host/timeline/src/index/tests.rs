@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
+use forebay_core::model::connection::ConnectionNumber;
 use forebay_core::model::destination_lane::{LaneName, OrderingDomain};
 use forebay_store::ShardId;
 use forebay_testkit::paths::scratch_directory;
@@ -41,6 +42,7 @@ fn name(destination: &str) -> LaneName {
     LaneName {
         tenant: "acme".parse().unwrap(),
         destination: destination.parse().unwrap(),
+        connection: ConnectionNumber::FIRST,
         ordering: OrderingDomain::Unordered,
     }
 }

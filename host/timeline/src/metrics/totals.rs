@@ -1,8 +1,7 @@
 //! Sums up a shard's lanes for its gauges: what is queued and in flight, and why due messages wait.
 //!
-//! A shard is a partition of the pending messages. A lane queues one tenant's messages to one destination. Such a pair
-//! has a lane for each ordering domain, such as an ordering key or the unordered messages, and these lanes form an
-//! *endpoint*.
+//! A shard is a partition of the pending messages. An [endpoint](forebay_core::model::destination_lane::EndpointName) has
+//! a lane for each ordering domain, such as an ordering key or the unordered messages.
 //!
 //! A shard can have thousands of lanes, and its one thread must keep delivering. The session (the shard's event loop)
 //! therefore calls [`LaneTotals::advance`] with a budget until the totals are complete. A *service gap* is the time for
@@ -137,6 +136,7 @@ impl LaneTotals {
         let endpoint = self.endpoints.entry(schedule.lane_endpoint(number)).or_insert_with(|| EndpointReport {
             tenant: lane.name.tenant.clone(),
             destination: lane.name.destination.clone(),
+            connection: lane.name.connection,
             weight: schedule.endpoints.weight(schedule.lane_endpoint(number)),
             limit: limits.limit(),
             write_limit: limits.write_limit(),

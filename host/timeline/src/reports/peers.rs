@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::destination_lane::EndpointName;
 use forebay_store::Membership;
 use parking_lot::Mutex;
 
@@ -21,13 +21,13 @@ pub(crate) struct Peers {
     /// The number of this heartbeat.
     round: u64,
     /// The heartbeat since which each circuit has been open on some other host.
-    open_circuits: BTreeMap<TenantName, BTreeMap<DestinationName, u64>>,
+    open_circuits: BTreeMap<EndpointName, u64>,
 }
 
 impl Peers {
-    /// Identifies the outage that another host reports for a tenant and destination, if any does.
-    pub(crate) fn outage(&self, tenant: &TenantName, destination: &DestinationName) -> Option<u64> {
-        self.open_circuits.get(tenant)?.get(destination).copied()
+    /// Identifies the outage that another host reports for an endpoint, if any does.
+    pub(crate) fn outage(&self, endpoint: &EndpointName) -> Option<u64> {
+        self.open_circuits.get(endpoint).copied()
     }
 }
 
@@ -39,9 +39,9 @@ impl PeerReports {
     pub(crate) fn update(&self, membership: &Membership) {
         let previous = self.latest();
         let mut peers = Peers { round: previous.round + 1, open_circuits: BTreeMap::new() };
-        for (tenant, destination) in &membership.open_circuits {
-            let since = previous.outage(tenant, destination).unwrap_or(peers.round);
-            peers.open_circuits.entry(tenant.clone()).or_default().insert(destination.clone(), since);
+        for endpoint in &membership.open_circuits {
+            let since = previous.outage(endpoint).unwrap_or(peers.round);
+            peers.open_circuits.insert(endpoint.clone(), since);
         }
         *self.0.lock() = Arc::new(peers);
     }

@@ -2,7 +2,7 @@
 //!
 //! The schedule decides which *lane* of a shard sends next. A lane queues one tenant's messages to one destination, and
 //! a shard is a partition of the pending messages. A *gate* opens, pauses or closes a lane, and an *endpoint* groups
-//! the lanes of one tenant and destination, which share a circuit breaker.
+//! the lanes that share a circuit breaker.
 //!
 //! One change can affect thousands of lanes, so the affected endpoints are first collected in [`PendingChanges`]. The
 //! session (the shard's event loop) then calls [`Schedule::apply_changes`] with a budget, between its other work, until
@@ -129,7 +129,7 @@ impl Schedule {
             if is_new_tenant {
                 self.endpoints.update(endpoint, now, Endpoint::reset);
             }
-            // The change may be that another shard has stored a pause for this tenant and destination.
+            // The change may be that another shard has stored a pause for this endpoint.
             self.adopt_backoff(batch, first_lane, now);
         }
         updates
@@ -163,7 +163,7 @@ impl Schedule {
     pub(crate) fn set_gates(&mut self, changes: &mut PendingChanges, gates: Arc<Gates>) {
         if !Arc::ptr_eq(&gates, &self.gates) {
             changes.extend(gates.changed_since(&self.gates).flat_map(|name| self.endpoints.of_destination(name)));
-            changes.extend(gates.throttled_since(&self.gates).flat_map(|name| self.endpoints.of_tenant(name)));
+            changes.extend(gates.throttled_since(&self.gates).filter_map(|name| self.endpoints.find(name)));
         }
         match self.tenants.catch_up(&mut self.revision) {
             Some(changed) => changes.extend(changed.iter().flat_map(|name| self.endpoints.of_tenant(name))),

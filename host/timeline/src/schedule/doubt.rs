@@ -4,7 +4,7 @@
 //! A *lane* queues one tenant's messages to one destination, and the schedule visits the lanes round robin. A series of
 //! poison messages looks like an outage, and only trying other messages tells the two apart.
 //!
-//! An *endpoint* (the lanes of one tenant and destination) whose messages keep failing *doubts* its backlog, which is
+//! An endpoint whose messages keep failing *doubts* its backlog, which is
 //! everything that was due by then. It then gives separate concurrency, or *room*, to three kinds of [`Pick`]: the
 //! oldest messages, the newest untried ones in the backlog, and the *arrivals* that have become due since.
 //!

@@ -1,22 +1,24 @@
-//! Scheduling state per *endpoint* (one destination as used by one tenant), and the shard's deficit round robin.
+//! Scheduling state per [endpoint](EndpointName), and the shard's deficit round robin.
 //!
 //! A shard is a partition of the pending messages, and queues each endpoint's messages in one or more *lanes*. A lane
 //! is *active* while it is in the round robin. A *claim* is a message that has been handed to the publisher. When an
 //! endpoint becomes blocked, its claims are *recalled*: those that have not started return to their queues, and lose no
 //! attempt.
 //!
-//! Every request needs an in-flight permit from an allocator that all shards of the host share. An endpoint registers
-//! there as a *stream*, and queues a request if no permit is free. [`Endpoints::poll_permits`] collects the grants.
+//! Every request needs an in-flight permit from an allocator that all shards of the host share. The endpoints of one
+//! tenant and destination register there as one *stream*, so that more connections get no more permits (APP-30). It
+//! queues a request if no permit is free, and [`Endpoints::poll_permits`] collects the grants.
 //!
-//! Invariant: an endpoint is *parked*, so that the round robin skips it, if and only if it is waiting for an in-flight
-//! permit or is *suspended* by its circuit breaker or by a backoff.
+//! Invariant: the round robin skips an endpoint, which is then *parked*, if and only if its stream is waiting for a
+//! permit, or it is *suspended* by its circuit breaker or by a backoff.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
 use forebay_core::lanes::{
     BlockReason, Circuit, CircuitPolicy, Drr, DrrStart, Endpoint, MESSAGE_DRR_OPTIONS, StreamId, StreamSpec,
 };
-use forebay_core::model::destination_lane::LaneClass;
+use forebay_core::model::connection::ConnectionNumber;
+use forebay_core::model::destination_lane::{EndpointName, LaneClass};
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
@@ -26,37 +28,49 @@ use crate::keys::LaneNumber;
 use crate::reports::Peers;
 use forebay_publisher::{InFlightPermit, ShardPermits};
 
-/// Number of idle endpoints that may keep their streams. Each takes memory in the permit allocator.
+/// Number of idle streams that may stay registered. Each takes memory in the permit allocator.
 const IDLE_STREAMS_MAX: usize = 128;
 
 /// Shard-local endpoint identifier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct EndpointNumber(usize);
 
+/// Shard-local identifier of a [`Stream`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) struct StreamNumber(usize);
+
 /// The levels of a shard's round robin, from the top down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Key {
     Tenant(usize),
+    Stream(StreamNumber),
     Endpoint(EndpointNumber),
     Lane(LaneNumber),
 }
 
-/// State shared by the lanes of one tenant and destination.
-struct ScheduledEndpoint {
-    endpoint: Endpoint,
+/// State shared by the endpoints of one tenant and destination.
+struct Stream {
     spec: StreamSpec,
     /// `None` until the current `spec` is registered with the permit allocator.
-    stream: Option<StreamId>,
-    /// The stream, while it may have requests or grants in the allocator.
+    id: Option<StreamId>,
+    /// Its ID, while it may have requests or grants in the allocator.
     requested: Option<StreamId>,
     is_waiting_for_permit: bool,
+    /// When it was last seen to wait because of its own destination: for a SQL connection, or for a permit while it had
+    /// a slow request. Only the wait since then is held against the host's scheduling.
+    saturated_at: Timestamp,
+    endpoints: BTreeMap<ConnectionNumber, EndpointNumber>,
+}
+
+/// State shared by the lanes of one endpoint.
+struct ScheduledEndpoint {
+    endpoint: Endpoint,
+    stream: StreamNumber,
+    connection: ConnectionNumber,
     /// Whether the circuit or a requested backoff prevents further claims.
     is_suspended: bool,
     /// End of the last suspension. The time in a suspension does not count as waiting for the scheduler.
     resumed_at: Timestamp,
-    /// When it was last seen to wait because of its own destination: for a connection, or for a permit while it had a
-    /// slow request. Only the wait since then is held against the host's scheduling.
-    saturated_at: Timestamp,
     /// End of the latest backoff that was taken over from SQL, where shards store them for each other. Each is applied
     /// only once, so that one which a change of URL has lifted does not come back.
     adopted_backoff: Option<Timestamp>,
@@ -74,15 +88,16 @@ struct ScheduledEndpoint {
 pub(crate) struct Endpoints {
     pub(super) drr: Drr<Key>,
     endpoints: Slab<ScheduledEndpoint>,
+    streams: Slab<Stream>,
     tenants: HashMap<TenantName, usize>,
     next_tenant: usize,
-    numbers: HashMap<(usize, DestinationName), EndpointNumber>,
+    numbers: HashMap<(usize, DestinationName), StreamNumber>,
     by_tenant: BTreeSet<(usize, EndpointNumber)>,
     by_destination: BTreeSet<(DestinationName, EndpointNumber)>,
-    /// Endpoints that have a stream, but neither requests nor active lanes.
-    idle: BTreeSet<EndpointNumber>,
-    /// Endpoints that may have requests or grants in the allocator.
-    requesters: HashMap<StreamId, EndpointNumber>,
+    /// Streams that are registered, but have neither requests nor anything to send.
+    idle: BTreeSet<StreamNumber>,
+    /// Streams that may have requests or grants in the allocator.
+    requesters: HashMap<StreamId, StreamNumber>,
     /// Requesters that have nothing to send any more. The next poll cancels their requests.
     withdrawn: BTreeSet<StreamId>,
     /// Suspended endpoints, ordered by resume time.
@@ -97,6 +112,7 @@ impl Endpoints {
             // The deficits of the shard's previous owner are lost, so every key first gets to send one message.
             drr: Drr::new(MESSAGE_DRR_OPTIONS, DrrStart::FirstPass),
             endpoints: Slab::new(),
+            streams: Slab::new(),
             tenants: HashMap::new(),
             next_tenant: 0,
             numbers: HashMap::new(),
@@ -116,30 +132,39 @@ impl Endpoints {
         lane: LaneNumber,
         class: Option<LaneClass>,
         spec: StreamSpec,
+        connection: ConnectionNumber,
         policy: CircuitPolicy,
     ) -> EndpointNumber {
         let next = EndpointNumber(self.endpoints.vacant_key());
         // The number only has to be unique, so it does no harm to skip one if the tenant is known.
         self.next_tenant += 1;
         let tenant = *self.tenants.entry(spec.tenant.clone()).or_insert(self.next_tenant);
-        let number = *self.numbers.entry((tenant, spec.destination.clone())).or_insert(next);
+        let stream = *self.numbers.entry((tenant, spec.destination.clone())).or_insert_with(|| {
+            StreamNumber(self.streams.insert(Stream {
+                spec: spec.clone(),
+                id: None,
+                requested: None,
+                is_waiting_for_permit: false,
+                saturated_at: Timestamp::from_millis(i64::MIN),
+                endpoints: BTreeMap::new(),
+            }))
+        });
+        let number = *self.streams[stream.0].endpoints.entry(connection).or_insert(next);
         self.drr.insert(&[
             (Key::Tenant(tenant), spec.tenant_weight),
-            (Key::Endpoint(number), spec.destination_weight),
+            (Key::Stream(stream), spec.destination_weight),
+            (Key::Endpoint(number), 1),
             (Key::Lane(lane), 1),
         ]);
         if number == next {
             self.by_tenant.insert((tenant, number));
-            self.by_destination.insert((spec.destination.clone(), number));
+            self.by_destination.insert((spec.destination, number));
             self.endpoints.insert(ScheduledEndpoint {
                 endpoint: Endpoint::new(policy),
-                spec,
-                stream: None,
-                requested: None,
-                is_waiting_for_permit: false,
+                stream,
+                connection,
                 is_suspended: false,
                 resumed_at: Timestamp::from_millis(i64::MIN),
-                saturated_at: Timestamp::from_millis(i64::MIN),
                 adopted_backoff: None,
                 withheld: None,
                 lanes: Vec::new(),
@@ -155,7 +180,7 @@ impl Endpoints {
         number
     }
 
-    /// Removes an idle lane. If it was the last one, also removes its endpoint and returns the stream to unregister.
+    /// Removes an idle lane, and its endpoint if it was the last. Returns the stream to unregister if that has no other.
     pub(super) fn remove_lane(&mut self, number: EndpointNumber, lane: LaneNumber) -> Option<StreamSpec> {
         self.drr.remove(Key::Lane(lane));
         let ScheduledEndpoint { lanes, unordered_lanes, .. } = &mut self.endpoints[number.0];
@@ -166,32 +191,53 @@ impl Endpoints {
         if !lanes.is_empty() {
             return None;
         }
-        let ScheduledEndpoint { spec, requested, .. } = self.endpoints.remove(number.0);
-        if let Some(stream) = requested {
-            self.requesters.remove(&stream);
-            self.withdrawn.remove(&stream);
-        }
+        let ScheduledEndpoint { stream, connection, .. } = self.endpoints.remove(number.0);
         self.resume_times.retain(|(_, other)| *other != number);
         self.pending_recalls.retain(|other| *other != number);
+        let Stream { spec, endpoints, .. } = &mut self.streams[stream.0];
         let tenant = self.tenants[&spec.tenant];
+        self.by_tenant.remove(&(tenant, number));
+        self.by_destination.remove(&(spec.destination.clone(), number));
+        endpoints.remove(&connection);
+        if !endpoints.is_empty() {
+            return None;
+        }
+        let Stream { spec, requested, .. } = self.streams.remove(stream.0);
+        if let Some(id) = requested {
+            self.requesters.remove(&id);
+            self.withdrawn.remove(&id);
+        }
         self.numbers.remove(&(tenant, spec.destination.clone()));
         if !self.drr.contains(Key::Tenant(tenant)) {
             self.tenants.remove(&spec.tenant);
         }
-        self.by_tenant.remove(&(tenant, number));
-        self.by_destination.remove(&(spec.destination.clone(), number));
-        self.idle.remove(&number);
+        self.idle.remove(&stream);
         Some(spec)
     }
 
     pub(super) fn set_weights(&mut self, number: EndpointNumber, tenants: &TenantDirectory, destination_weight: u32) {
-        let ScheduledEndpoint { spec, stream, .. } = &mut self.endpoints[number.0];
+        let stream = self.endpoints[number.0].stream;
+        let Stream { spec, id, .. } = &mut self.streams[stream.0];
         spec.tenant_weight = tenants.weight(&spec.tenant);
         spec.destination_weight = destination_weight;
         // The next request for a permit registers the stream again, with the new weights.
-        *stream = None;
+        *id = None;
         self.drr.set_weight(Key::Tenant(self.tenants[&spec.tenant]), spec.tenant_weight);
-        self.drr.set_weight(Key::Endpoint(number), destination_weight);
+        self.drr.set_weight(Key::Stream(stream), destination_weight);
+    }
+
+    fn stream(&self, number: EndpointNumber) -> &Stream {
+        &self.streams[self.endpoints[number.0].stream.0]
+    }
+
+    fn find_stream(&self, tenant: &TenantName, destination: DestinationName) -> Option<StreamNumber> {
+        self.numbers.get(&(*self.tenants.get(tenant)?, destination)).copied()
+    }
+
+    /// Returns the number of an endpoint, if the shard has it.
+    pub(super) fn find(&self, name: &EndpointName) -> Option<EndpointNumber> {
+        let stream = self.find_stream(&name.tenant, name.destination.clone())?;
+        self.streams[stream.0].endpoints.get(&name.connection).copied()
     }
 
     /// Returns an endpoint's lanes, or none if it has been removed.
@@ -231,9 +277,8 @@ impl Endpoints {
     }
 
     /// Closes the circuit of an endpoint, if the shard has it.
-    pub(crate) fn close_circuit(&mut self, tenant: &TenantName, destination: DestinationName, now: Timestamp) {
-        let Some(&tenant) = self.tenants.get(tenant) else { return };
-        if let Some(&number) = self.numbers.get(&(tenant, destination)) {
+    pub(crate) fn close_circuit(&mut self, name: &EndpointName, now: Timestamp) {
+        if let Some(number) = self.find(name) {
             self.update(number, now, Endpoint::close_circuit);
         }
     }
@@ -248,8 +293,7 @@ impl Endpoints {
 
     /// Restrains an endpoint if another host reports an outage of it.
     pub(super) fn heed_peers(&mut self, number: EndpointNumber, peers: &Peers, now: Timestamp) {
-        let StreamSpec { tenant, destination, .. } = &self.endpoints[number.0].spec;
-        if let Some(outage) = peers.outage(tenant, destination) {
+        if let Some(outage) = peers.outage(&self.name(number)) {
             self.update(number, now, |endpoint| endpoint.heed_peer(outage, now));
         }
     }
@@ -268,7 +312,7 @@ impl Endpoints {
         &mut self.endpoints[number.0].endpoint
     }
 
-    /// Acquires an in-flight permit, or parks the endpoint until one is granted.
+    /// Acquires an in-flight permit, or parks the endpoint's stream until one is granted.
     ///
     /// `lane_backlog` is the number of messages that the current lane could send.
     pub(super) fn acquire_permit(
@@ -278,54 +322,55 @@ impl Endpoints {
         bytes: u32,
         lane_backlog: usize,
     ) -> Option<InFlightPermit> {
-        let state = &mut self.endpoints[number.0];
-        let stream = *state.stream.get_or_insert_with(|| permits.register(&state.spec));
-        // If no permit is free, this many are requested. Each active lane of the endpoint probably needs at least one.
-        let backlog = lane_backlog.max(self.drr.active_children(Key::Endpoint(number)));
-        let permit = permits.try_acquire(stream, bytes, backlog);
+        let stream = self.endpoints[number.0].stream;
+        let state = &mut self.streams[stream.0];
+        let id = *state.id.get_or_insert_with(|| permits.register(&state.spec));
+        // If no permit is free, this many are requested. Each active lane and endpoint probably needs at least one.
+        let active = self.drr.active_children(Key::Endpoint(number)).max(self.drr.active_children(Key::Stream(stream)));
+        let permit = permits.try_acquire(id, bytes, lane_backlog.max(active));
         if permit.is_none() {
-            state.requested = Some(stream);
+            state.requested = Some(id);
             state.is_waiting_for_permit = true;
-            self.requesters.insert(stream, number);
-            self.sync_parking(number);
+            self.requesters.insert(id, stream);
+            self.sync_stream(stream);
         }
         permit
     }
 
-    /// Frees requests and streams that are no longer needed, and unparks endpoints that were granted permits.
+    /// Frees requests and streams that are no longer needed, and unparks the streams that were granted permits.
     pub(crate) fn poll_permits(&mut self, permits: &ShardPermits) {
         if self.idle.len() > IDLE_STREAMS_MAX {
-            for number in std::mem::take(&mut self.idle) {
-                self.endpoints[number.0].stream = None;
-                permits.unregister(&self.endpoints[number.0].spec);
+            for stream in std::mem::take(&mut self.idle) {
+                self.streams[stream.0].id = None;
+                permits.unregister(&self.streams[stream.0].spec);
             }
         }
         if self.requesters.is_empty() {
             return;
         }
         let withdrawn = Vec::from_iter(std::mem::take(&mut self.withdrawn));
-        for stream in &withdrawn {
-            let number = self.requesters.remove(stream).expect("only requesters withdraw");
-            let state = &mut self.endpoints[number.0];
+        for id in &withdrawn {
+            let stream = self.requesters.remove(id).expect("only requesters withdraw");
+            let state = &mut self.streams[stream.0];
             state.requested = None;
             state.is_waiting_for_permit = false;
-            self.sync_parking(number);
+            self.sync_stream(stream);
         }
-        for stream in permits.poll(&withdrawn) {
-            if let Some(&number) = self.requesters.get(&stream) {
-                self.endpoints[number.0].is_waiting_for_permit = false;
-                self.sync_parking(number);
+        for id in permits.poll(&withdrawn) {
+            if let Some(&stream) = self.requesters.get(&id) {
+                self.streams[stream.0].is_waiting_for_permit = false;
+                self.sync_stream(stream);
             }
         }
     }
 
     pub(super) fn destination(&self, number: EndpointNumber) -> &DestinationName {
-        &self.endpoints[number.0].spec.destination
+        &self.stream(number).spec.destination
     }
 
-    /// Returns the weight of an endpoint within its tenant.
+    /// Returns the weight of an endpoint's destination within its tenant.
     pub(crate) fn weight(&self, number: EndpointNumber) -> u32 {
-        self.endpoints[number.0].spec.destination_weight
+        self.stream(number).spec.destination_weight
     }
 
     /// Returns the end of the endpoint's last suspension, or `None` while it is suspended.
@@ -334,27 +379,26 @@ impl Endpoints {
         (!state.is_suspended).then_some(state.resumed_at)
     }
 
-    /// Notes that an endpoint has a slow request. If it needs more permits meanwhile, it is waiting for its destination.
+    /// Notes that a stream has a slow request. If it needs more permits meanwhile, it is waiting for its destination.
     pub(crate) fn record_slow_request(&mut self, tenant: &TenantName, destination: DestinationName, now: Timestamp) {
-        let Some(&tenant) = self.tenants.get(tenant) else { return };
-        let Some(&number) = self.numbers.get(&(tenant, destination)) else { return };
-        let state = &mut self.endpoints[number.0];
+        let Some(stream) = self.find_stream(tenant, destination) else { return };
+        let state = &mut self.streams[stream.0];
         if state.requested.is_some() {
             state.saturated_at = now;
         }
     }
 
-    /// Notes which endpoints wait for a connection. That is their destination's limit, which no share of the host covers.
+    /// Notes which streams wait for a SQL connection. That is their destination's limit, which no share covers.
     pub(crate) fn record_connection_waits(&mut self, permits: &ShardPermits, now: Timestamp) {
-        for (stream, number) in &self.requesters {
-            if permits.waits_for_connection(*stream) {
-                self.endpoints[number.0].saturated_at = now;
+        for (id, stream) in &self.requesters {
+            if permits.waits_for_connection(*id) {
+                self.streams[stream.0].saturated_at = now;
             }
         }
     }
 
     pub(super) fn saturated_at(&self, number: EndpointNumber) -> Timestamp {
-        self.endpoints[number.0].saturated_at
+        self.stream(number).saturated_at
     }
 
     pub(super) fn has_active_lanes(&self, number: EndpointNumber) -> bool {
@@ -362,7 +406,7 @@ impl Endpoints {
     }
 
     pub(super) fn is_waiting_for_permit(&self, number: EndpointNumber) -> bool {
-        self.endpoints[number.0].is_waiting_for_permit
+        self.stream(number).is_waiting_for_permit
     }
 
     /// Recomputes whether the endpoint is suspended, and parks or unparks it accordingly.
@@ -416,38 +460,43 @@ impl Endpoints {
     }
 
     /// Returns the endpoints that became blocked since the last call, whose claims should be recalled.
-    pub(crate) fn take_pending_recalls(&mut self) -> Vec<(TenantName, DestinationName)> {
-        let mut pending_recalls = std::mem::take(&mut self.pending_recalls);
-        pending_recalls.sort_unstable();
-        pending_recalls.dedup();
-        pending_recalls.into_iter().map(|number| self.names(number)).collect()
+    pub(crate) fn take_pending_recalls(&mut self) -> BTreeSet<EndpointName> {
+        std::mem::take(&mut self.pending_recalls).into_iter().map(|number| self.name(number)).collect()
     }
 
-    pub(super) fn names(&self, number: EndpointNumber) -> (TenantName, DestinationName) {
-        let StreamSpec { tenant, destination, .. } = &self.endpoints[number.0].spec;
-        (tenant.clone(), destination.clone())
+    pub(super) fn name(&self, number: EndpointNumber) -> EndpointName {
+        let StreamSpec { tenant, destination, .. } = &self.stream(number).spec;
+        let connection = self.endpoints[number.0].connection;
+        EndpointName { tenant: tenant.clone(), destination: destination.clone(), connection }
     }
 
     pub(super) fn is_parked(&self, number: EndpointNumber) -> bool {
-        let state = &self.endpoints[number.0];
-        state.is_waiting_for_permit || state.is_suspended
+        self.is_waiting_for_permit(number) || self.endpoints[number.0].is_suspended
     }
 
-    /// Parks or unparks the endpoint to match its state, and tracks whether it still needs permits.
+    /// Parks or unparks the endpoint and its stream to match their states.
     pub(super) fn sync_parking(&mut self, number: EndpointNumber) {
-        let key = Key::Endpoint(number);
-        let state = &self.endpoints[number.0];
-        self.drr.set_parked(key, self.is_parked(number));
-        if state.requested.is_some() || self.drr.active_children(key) > 0 {
-            self.idle.remove(&number);
-        } else if state.stream.is_some() {
-            self.idle.insert(number);
+        let ScheduledEndpoint { stream, is_suspended, .. } = self.endpoints[number.0];
+        self.drr.set_parked(Key::Endpoint(number), is_suspended);
+        self.sync_stream(stream);
+    }
+
+    /// Parks or unparks the stream to match its state, and tracks whether it still needs permits.
+    fn sync_stream(&mut self, stream: StreamNumber) {
+        let key = Key::Stream(stream);
+        let state = &self.streams[stream.0];
+        self.drr.set_parked(key, state.is_waiting_for_permit);
+        let has_work = self.drr.active_children(key) > 0;
+        if state.requested.is_some() || has_work {
+            self.idle.remove(&stream);
+        } else if state.id.is_some() {
+            self.idle.insert(stream);
         }
-        let Some(stream) = state.requested else { return };
-        if state.is_suspended || self.drr.active_children(key) == 0 {
-            self.withdrawn.insert(stream);
+        let Some(id) = state.requested else { return };
+        if has_work {
+            self.withdrawn.remove(&id);
         } else {
-            self.withdrawn.remove(&stream);
+            self.withdrawn.insert(id);
         }
     }
 }

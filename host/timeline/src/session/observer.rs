@@ -2,7 +2,7 @@
 //! waits.
 //!
 //! The session (the shard's event loop) calls [`Observer::tick`] in every iteration. Summing up all lanes takes longer,
-//! so [`Observer::advance_totals`] does that in bounded parts. An *endpoint* is one destination as used by one tenant.
+//! so [`Observer::advance_totals`] does that in bounded parts.
 //!
 //! A *lane* is a queue of an endpoint's messages, and the lanes are served round robin. Two waits show whether the host
 //! serves them in time. The *discovery delay* lasts from when a lane has a due message until it joins the round robin.

@@ -6,7 +6,9 @@
 use std::sync::Arc;
 
 use forebay_core::lanes::{AttemptHealth, Load, StreamSpec};
+use forebay_core::model::connection::ConnectionNumber;
 use forebay_core::model::destination::{Destination, Destinations};
+use forebay_core::model::destination_lane::EndpointName;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::message::{AfterAttempt, MessageState};
 use forebay_core::model::names::DestinationName;
@@ -107,6 +109,7 @@ fn row(host: &IdleShard, seq: u64, due_at: Timestamp) -> MessageEntry {
         work_item_id: None,
         tenant: tenant(),
         destination: message.destination,
+        connection: ConnectionNumber::FIRST,
         ordering_key: None,
         position: seq,
         state: MessageState::Scheduled,
@@ -131,6 +134,7 @@ fn request_step(session: &Session<'_>, step: &MessageEntry) -> oneshot::Receiver
         kind: DIRECT,
         tenant: step.tenant.clone(),
         destination: step.destination.clone(),
+        connection: ConnectionNumber::FIRST,
         bytes: step.bytes,
         expire_at: None,
         lateness: Duration::ZERO,
@@ -175,9 +179,10 @@ async fn each_input_wakes_the_claimer_of_a_busy_session() {
             "lease" => inputs.lease.send_modify(|_| {}),
             "page" => inputs.send_page(Vec::new(), 0),
             "config" => host.gates.send_modify(|_| {}),
-            "credential" => {
-                inputs.requests.try_send(ShardRequest::CloseCircuit(tenant(), message.destination)).unwrap()
-            }
+            "credential" => inputs
+                .requests
+                .try_send(ShardRequest::CloseCircuit(EndpointName::first(tenant(), message.destination)))
+                .unwrap(),
             _ => {
                 let kind = ClaimKind::Queued { generation: 1, seq: 1 };
                 let settlement = Settlement { id: message.id, kind, result: ClaimResult::Recalled, permit: None };

@@ -126,6 +126,7 @@ fn lane_view(
         lane: lane.name.to_string(),
         tenant: lane.name.tenant.clone(),
         destination: lane.name.destination.clone(),
+        connection: lane.name.connection.unless_first(),
         ordered: lane.name.ordering.is_ordered(),
         shard,
         gate: state.gate(),

@@ -41,7 +41,7 @@ pub(super) async fn other_host(harness: &Harness) -> Tenants {
 }
 
 pub(super) async fn set_key(tenants: &Tenants, name: &str, token: &str) {
-    let id = CredentialId { tenant: Some(tenant()), name: name.parse().unwrap() };
+    let id = CredentialId::new(Some(tenant()), name.parse().unwrap());
     let spec = forebay_api::CredentialSpec::Bearer { token: token.to_owned() };
     tenants.credentials().submit(&id, Change::Replace(&spec), Author::Operator { force: false }).await.unwrap();
 }
@@ -215,5 +215,7 @@ async fn new_key_wakes_the_session_to_close_its_circuit() {
     set_key(&tenants, "key", "good").await;
     harness.wait_for_state(id, MessageState::Published).await;
     host.stop().await;
-    assert!(matches!(requests.try_recv(), Ok(ShardRequest::CloseCircuit(_, name)) if name.as_str() == "api"));
+    assert!(
+        matches!(requests.try_recv(), Ok(ShardRequest::CloseCircuit(endpoint)) if endpoint.destination.as_str() == "api")
+    );
 }

@@ -39,7 +39,7 @@ pub(super) struct RawRoute {
     verify: RawVerify,
     /// Name of the secret that verifies requests.
     secret: Option<Parsed<SecretName>>,
-    /// Gives each tenant its own secret, in place of `secret`, when a request with `registers` subscribes the route.
+    /// Gives each connection its own secret, in place of `secret`, when a request with `registers` subscribes the route.
     #[serde(default)]
     registered: bool,
     /// Receives the events of all tenants that connect this app at one URL. The app's secrets replace `secret`.

@@ -1,7 +1,7 @@
 //! The `[[schedules]]` tables, and the times of their ticks.
 //!
 //! A schedule starts a flow periodically for each tenant, and a *tick* is one of those times. With `app`, it does so
-//! only for the tenants that have connected their account at that provider.
+//! for each of the tenant's connections to that app.
 
 use std::time::Duration;
 
@@ -32,10 +32,10 @@ pub(super) struct RawSchedule {
     cron: Option<String>,
     /// IANA time zone of `cron`. Defaults to `UTC`.
     time_zone: Option<String>,
-    /// Ticks only for the tenants that are connected to this app. Applications can then also run and pause it.
+    /// Ticks for each connection to this app. Applications can then also run and pause it.
     app: Option<Parsed<CredentialName>>,
-    /// Delays each tenant's ticks by a fixed time of up to a quarter of the period, and at most 15 minutes. Defaults to
-    /// true with `app`.
+    /// Delays the ticks of each tenant or connection by a fixed time of up to a quarter of the period, and at most 15
+    /// minutes. Defaults to true with `app`.
     spread: Option<bool>,
 }
 

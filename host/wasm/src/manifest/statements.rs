@@ -1,7 +1,7 @@
 //! Validates the manifest's `[statements.DESTINATION.NAME]` tables, which declare the SQL that a pack's flows may run.
 //!
-//! A manifest does not know its database's dialect, so apart from a search for `:tenant`, the SQL is parsed only
-//! when this version of the pack is activated.
+//! A manifest does not know its database's dialect, so apart from a search for the host's parameters, the SQL is
+//! parsed only when this version of the pack is activated.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,8 @@ pub(super) type RawStatements = BTreeMap<String, BTreeMap<String, RawStatement>>
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RawStatement {
-    /// One statement, with parameters such as `:id`. The host binds `:tenant` to the name of the run's tenant.
+    /// One statement, with parameters such as `:id`. The host binds `:tenant` to the name of the run's tenant, and
+    /// `:connection` to the ID of its connection.
     #[schemars(length(min = 1, max = 16_384), example = &"DELETE FROM issue WHERE tenant = :tenant AND id = :id")]
     sql: String,
     /// Allows the statement to lack `:tenant`. Every tenant's runs then reach the same rows.
@@ -48,7 +49,9 @@ impl From<RawStatement> for StatementSpec {
     fn from(RawStatement { sql, all_tenants, key, key_scope, must_change, types }: RawStatement) -> Self {
         // Normalize line endings, so that a pack has the same statements if it is checked out on Windows.
         let sql = sql.replace("\r\n", "\n");
-        Self { sql, all_tenants, must_change: must_change.unwrap_or(!key.is_empty()), key, key_scope, types }
+        let must_change = must_change.unwrap_or(!key.is_empty());
+        let statement = Self { sql, all_tenants, binds_connection: false, must_change, key, key_scope, types };
+        Self { binds_connection: statement.has_parameter(":connection"), ..statement }
     }
 }
 
@@ -77,7 +80,7 @@ pub(super) fn attach(raw: RawStatements, destinations: &mut [DeclaredDestination
 pub(super) fn check_scopes(destinations: &[DeclaredDestination], report: &mut Report) {
     for DeclaredDestination { name: destination, statements, .. } in destinations {
         for (name, statement) in statements {
-            if !statement.all_tenants && !statement.has_tenant() {
+            if !statement.all_tenants && !statement.has_parameter(":tenant") {
                 report.reject(
                     &format!("statements.{destination}.{name}"),
                     "has no `:tenant`, so it reaches the rows of all tenants: limit it, as with `WHERE tenant = \

@@ -175,8 +175,13 @@ fn successor_is_validated_and_keeps_the_source() {
     let event = Event { source_key: source_key.clone(), ..event("next", &[], "1") };
     let event = lower_event(Invocation::new(&event, 1), &manifest());
     let take = |output| take_successor(&mut Ok(output), &event, &manifest());
-    let child =
-        ChildRun { flow: "next".parse().unwrap(), input: "2".into(), source_key, relation: Relation::Successor };
+    let child = ChildRun {
+        flow: "next".parse().unwrap(),
+        input: "2".into(),
+        source_key,
+        connection: None,
+        relation: Relation::Successor,
+    };
     assert_eq!(take(output("next", "2")), Ok(Some(Operation::Child(child))));
     for (output, expected) in [
         (output("other", "2"), "add it to the manifest's `flows`"),

@@ -67,7 +67,7 @@ impl Executor<'_> {
 
         // The flow's clock shows the time that it has skipped to, so a real sleep until then lets the host catch up.
         let ends_at = clock::now();
-        let alarm = Slot::new(Class::Sleep { ends_at }, is_shielded);
+        let alarm = Slot::new(Class::Sleep { ends_at }, is_shielded, None);
         // If a compensation's step is held back, a cancellation must not cut this sleep short and start it early.
         self.shield(is_shielded);
         let handle = steps::start(&Step::Sleep(Due::At(ends_at.as_millis())));

@@ -15,6 +15,8 @@
 //! written since the round began. A row that is left without a `seen` entry is *missing*. If another listing does not
 //! bring it back, the round records its deletion.
 //!
+//! The host recognizes a sync's statements by the steps on entries around them (`host/wasm/src/syncs.rs`).
+//!
 //! `sync.rs` calls this for webhooks, and `round.rs` for rounds. See docs/design/sync.md.
 
 use std::cmp::Ordering;
@@ -337,7 +339,7 @@ impl<'a, S: PagedSync> Table<'a, S> {
         format!("{}{key}", self.past)
     }
 
-    fn record_keys(&self, key: &str) -> [String; 3] {
+    pub(super) fn record_keys(&self, key: &str) -> [String; 3] {
         [&self.rows, &self.seen, &self.gone].map(|prefix| format!("{prefix}{key}"))
     }
 

@@ -2,6 +2,7 @@
 //!
 //! `TestHost` uses these functions to turn that report into the public types here. Bytes are in base64.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
@@ -16,6 +17,8 @@ use crate::{Due, Header, Message, Output, StateChange, Timer, Timestamp};
 pub struct SentRequest {
     /// Name of its destination or reader.
     pub destination: String,
+    /// The ID of the connection that it was sent with, if its destination has an app.
+    pub connection: Option<String>,
     /// Its method.
     pub method: String,
     /// Its path and query below the destination's URL, or else its absolute URL.
@@ -86,12 +89,19 @@ impl SentRequest {
 pub(super) fn request(sent: &Value) -> SentRequest {
     SentRequest {
         destination: text(&sent["to"]),
+        connection: optional_text(&sent["connection"]),
         method: text(&sent["method"]),
         path: text(&sent["path"]),
         headers: headers(&sent["headers"]),
         body: bytes(&sent["body"]),
         is_aborted: sent["is_aborted"] == true,
     }
+}
+
+/// Parses pairs of key and value.
+pub(super) fn records<T: DeserializeOwned>(pairs: &Value) -> BTreeMap<String, T> {
+    let parse = |value| serde_json::from_slice(&bytes(value)).expect("the record should match the type");
+    list(pairs).iter().map(|pair| (text(&pair[0]), parse(&pair[1]))).collect()
 }
 
 /// Returns the outcome of a run that has ended.

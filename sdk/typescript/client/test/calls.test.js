@@ -44,6 +44,26 @@ test("each method makes its request", async (t) => {
   assert.ok(requests.every(({ headers }) => headers.authorization === "Bearer secret"));
 });
 
+test("the calls about a connection can name it", async (t) => {
+  const { forebay, requests } = await scripted(t, Array(5).fill({ items: [], next: null }));
+  const connection = "work";
+  await collect(forebay.connections.list("acme", { app: "crm", status: "removed" }));
+  await forebay.connections.get("acme", "crm", { connection });
+  await forebay.connections.link("acme", "crm", { origin: "*" }, { connection });
+  await forebay.connections.submit("acme", "crm", { key: "k" }, { connection, sameAccount: false });
+  await forebay.connections.delete("acme", "crm", { connection: "crm.2", erase: true });
+  assert.deepEqual(
+    requests.map(({ line, body }) => `${line} ${JSON.stringify(body) ?? ""}`.trim()),
+    [
+      "GET /api/v1/connections?tenant=acme&app=crm&status=removed&limit=100",
+      "GET /api/v1/connections/crm?tenant=acme&connection=work",
+      'POST /api/v1/connections/crm/links?tenant=acme&connection=work {"origin":"*"}',
+      'PUT /api/v1/connections/crm?tenant=acme&connection=work {"fields":{"key":"k"},"same_account":false}',
+      "DELETE /api/v1/connections/crm?tenant=acme&connection=crm.2&erase=true",
+    ],
+  );
+});
+
 test("a run is not found for another tenant, and stays as it is", async (t) => {
   const calls = [
     (runs, options) => runs.get("run_1", options),

@@ -41,7 +41,7 @@ const BUDGETS: [Budget; 2] = [
     },
     Budget {
         flows: 32,
-        webhook: Allocated { count: 308, bytes: 139_000 },
+        webhook: Allocated { count: 315, bytes: 146_400 },
         step: Allocated { count: 240, bytes: 120_900 },
         margin_percent: 5,
     },

@@ -32,7 +32,7 @@ impl Stream<'_> {
         let provider = self.driver.receiver.address();
         let app = json!({
             "type": "oauth2", "client_id": "soak", "client_secret": GITHUB_SECRET, "return_urls": [RETURN_URL],
-            "authorize_url": "https://crm.example/authorize",
+            "authorize_url": "https://crm.example/authorize", "account": "{/account}",
             "token_url": format!("http://{provider}/token"), "revoke_url": format!("http://{provider}/revoke"),
         });
         self.client.call(api(Method::PUT, "credentials/crm?shared=true", &app)?, &[200, 201]).await?;

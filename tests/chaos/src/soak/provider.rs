@@ -38,10 +38,10 @@ pub(crate) fn respond(request: &ReceivedRequest) -> Option<Reply> {
 fn issue_tokens(request: &ReceivedRequest) -> Option<Bytes> {
     let mut fields = str::from_utf8(&request.body).ok()?.split('&');
     let grant = fields.find_map(|field| field.strip_prefix("code=").or(field.strip_prefix("refresh_token=")))?;
-    let token = format!("{}.{}", grant.split('.').next()?, now() + TOKEN_LIFETIME_SECONDS * 1_000);
-    Some(
-        json!({"access_token": token, "refresh_token": token, "expires_in": TOKEN_LIFETIME_SECONDS}).to_string().into(),
-    )
+    let account = grant.split('.').next()?;
+    let token = format!("{account}.{}", now() + TOKEN_LIFETIME_SECONDS * 1_000);
+    let tokens = json!({"access_token": token, "refresh_token": token, "expires_in": TOKEN_LIFETIME_SECONDS, "account": account});
+    Some(tokens.to_string().into())
 }
 
 /// Returns the account of the request's access token, unless that has expired.

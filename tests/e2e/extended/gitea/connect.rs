@@ -21,7 +21,7 @@ async fn register(gitea: &Gitea, host: &Host, application: &Application) -> anyh
     let app = format!(
         "app set gitea oauth2 client_id={id} authorize_url={url}/login/oauth/authorize \
          token_url={url}/login/oauth/access_token scopes=write:user,write:issue return_urls={origin}/ \
-         webhook_secrets=@{}",
+         check=/api/v1/user account={{/id}} webhook_secrets=@{}",
         hook_secret.display()
     );
     host.cli(&app, secret).await?;

@@ -1,5 +1,6 @@
 //! `guest-examples/issue-sync` from end to end, with the commands of its guide: Chromium, Gitea and PostgreSQL.
 
+mod accounts;
 mod changes;
 
 use forebay_testkit::database::{self, Backend};
@@ -17,15 +18,21 @@ struct Setup {
 
 impl Setup {
     async fn start() -> anyhow::Result<Self> {
+        let mut setup = Self::prepare("").await?;
+        setup.harness.deployment.host.env.push(("FOREBAY_LOG_LEVEL", "info,forebay=trace".to_owned()));
+        setup.harness.restart().await?;
+        Ok(setup)
+    }
+
+    /// Prepares a host with the example's configuration and further `settings`.
+    async fn prepare(settings: &str) -> anyhow::Result<Self> {
         let (gitea, example) = (Gitea::start().await?, paths::root().join("guest-examples/issue-sync"));
         let database: url::Url = Backend::Postgres.create_database().parse()?;
         database::execute(database.as_str(), &fs::read_to_string(example.join("schema.sql"))?)?;
         let config = fs::read_to_string(example.join("forebay.toml"))?
             .replace("https://gitea.example", &format!("http://{}", gitea.address))
             .replace("db.example/app", &database[url::Position::BeforeHost..url::Position::AfterPath]);
-        let mut harness = Harness::prepare(&["issue-sync"], &config).await?;
-        harness.deployment.host.env.push(("FOREBAY_LOG_LEVEL", "info,forebay=trace".to_owned()));
-        harness.restart().await?;
+        let harness = Harness::prepare(&["issue-sync"], &(config + settings)).await?;
         Ok(Self { gitea, harness, database })
     }
 

@@ -234,9 +234,15 @@ async fn old_generations_and_a_removed_pack_leave_nothing() -> anyhow::Result<()
     for day in [62, 93] {
         ageing.go_to_day(day).await?;
     }
-    for table in
-        ["pack", "generation", "component_chunk", "pack_record", "schedule_tick", "startup_file", "work_item_counter"]
-    {
+    for table in [
+        "pack",
+        "generation",
+        "component_chunk",
+        "scoped_record",
+        "schedule_cursor",
+        "startup_file",
+        "work_item_counter",
+    ] {
         assert_eq!(host.count(table).await?, 0, "{table}");
     }
     Ok(())

@@ -104,7 +104,7 @@ async fn run_says_that_its_connection_is_missing_or_rejected() -> anyhow::Result
     let reply = |status| Reply::Custom { status, headers: HeaderMap::new(), body: "{}".into() };
     let form = json!({
         "type": "form", "fields": [{"name": "key"}], "credential": {"type": "bearer", "token": "{key}"},
-        "check": format!("http://{}/me", host.env.api.address),
+        "check": format!("http://{}/me", host.env.api.address), "same_account": true,
     });
     host.env.api("PUT", "credentials/crm?shared=true", form).await?;
     host.env.answer("/me", reply(StatusCode::OK));

@@ -239,7 +239,7 @@ async fn tick_of_the_lost_interval_waits_for_the_release() -> anyhow::Result<()>
     let data = env.harness.deployment.host.data.clone();
     // The database is from before this year's tick.
     let mut connection = SqliteConnectOptions::new().filename(data.join("forebay.sqlite")).connect().await?;
-    sqlx::raw_sql("UPDATE schedule_tick SET tick = tick - 1 WHERE name = 'poll'").execute(&mut connection).await?;
+    sqlx::raw_sql("UPDATE schedule_cursor SET tick = tick - 1 WHERE name = 'poll'").execute(&mut connection).await?;
     connection.close().await?;
     let backup = env.harness.deployment.path().join("backup");
     for command in ["backup", "restore"] {

@@ -24,7 +24,7 @@ pub(super) fn read_database(directory: &Path, product: Option<Product>) -> anyho
 }
 
 /// Returns a command that works on the site's database itself.
-fn offline(site: &Site, arguments: &[&str]) -> Command {
+pub(super) fn offline(site: &Site, arguments: &[&str]) -> Command {
     let host = &site.deployment.host;
     let mut command = Command::new(paths::binary());
     command.envs(host.env.clone()).args(arguments).arg("--data").arg(&host.data);
@@ -70,7 +70,7 @@ async fn backup_of_format_0_is_restored_and_converted() -> anyhow::Result<()> {
     run(offline(&site, &["backup"]).arg(&backup)).await?;
     run(offline(&site, &["restore"]).arg(&backup)).await?;
     let report = run(&mut offline(&site, &["migrate"])).await?;
-    ensure!(report == "applied 1 migration: schema is now at version 1 (was 0)\n", "{report}");
+    ensure!(report == "applied 2 migrations: schema is now at version 2 (was 0)\n", "{report}");
     Ok(())
 }
 

@@ -5,13 +5,15 @@
 //! |---|---|
 //! | `acme` | Has changed from account `a` to `b` at the OAuth2 app `crm`. Both have state, records, a timer, a message and waiting runs. `a` has spent a business key, and `b` has a registered route, a round and an unconfirmed SQL write |
 //! | `dormant` | Is connected to `crm` and disabled, so its event is parked |
-//! | `steady` | Is connected to the app `chat` with a key |
-//! | `kept`, `refused` | Are connecting another account at `chat`, with displaced records and state, and a staged timer. Only `kept` has disconnected first |
+//! | `steady` | Is connected to the app `chat` with a key, and since format 2 also with a second one, as `work` |
+//! | `kept`, `refused` | Have a new grant on trial at `chat`, whose first flow has changed records, state and a timer. `kept` has disconnected, and changes its account |
 //! | `demo` | Is in the middle of a paged sync, and has a notification that is being retried |
 //!
 //! The account `c` of `crm` has parked events and no tenant. Every schedule misses a tick during the downtime.
 //!
-//! [`finish`] has its expectations in code, so every recording of this scenario must end alike. A new kind of stored
+//! In format 1, the connect flow names the account at `chat`, and `refused` has the key of another one.
+//!
+//! [`finish`] has its expectations in code, so every recording of one format must end alike. A new kind of stored
 //! data needs a scenario of its own.
 
 mod expected;
@@ -33,11 +35,12 @@ use http::{Request, StatusCode};
 use serde_json::{Value, json};
 
 use self::ledger::Ledger;
+use super::format_0::offline;
 use super::scenario::{HOUR_MS, list, ok, reply_with, text};
 use super::site::{OPERATOR_TOKEN, RECORDING, Site};
 use super::{pack_file, pack_files, read_database, record};
 use crate::support::admin::count;
-use crate::support::wait;
+use crate::support::{programs, wait};
 
 const APP_SECRET: &str = "the-webhook-secret-of-the-app";
 const NOTIFICATION_SECRET: &str = "whsec_c3RvcmVkIG5vdGlmaWNhdGlvbiBzZWNyZXQ=";
@@ -102,8 +105,8 @@ fn statements(product: Product) -> String {
     )
 }
 
-/// A second pack with the code of `scripted`. State is displaced and timers are staged only when a connect flow has
-/// ended, so it takes another one to keep the grant undecided.
+/// A second pack with the code of `scripted`. State and timers change only when a connect flow has ended, so it takes
+/// another one to keep the grant on trial.
 const VERIFIER: &str = r#"name = "verifier"
 version = "0.1.0"
 imports = ["config"]
@@ -163,7 +166,7 @@ fn reply(request: &ReceivedRequest) -> Reply {
 fn reply_before(request: &ReceivedRequest) -> Reply {
     if request.query.as_deref() == Some("page=2") {
         Reply::Delayed(Duration::from_secs(600))
-    } else if notification(request)["type"] == "forebay.run.failed" {
+    } else if is_failure_of_demo(request) {
         Reply::Status(StatusCode::INTERNAL_SERVER_ERROR)
     } else {
         reply(request)
@@ -177,6 +180,11 @@ fn bearer(request: &ReceivedRequest) -> Option<&str> {
 /// Returns the body of a notification, or null for any other request.
 fn notification(request: &ReceivedRequest) -> Value {
     if request.path == "/notices" { serde_json::from_slice(&request.body).unwrap_or_default() } else { Value::Null }
+}
+
+fn is_failure_of_demo(request: &ReceivedRequest) -> bool {
+    let body = notification(request);
+    body["type"] == "forebay.run.failed" && body["data"]["tenant"] == "demo"
 }
 
 fn issue(id: u32, title: &str) -> Value {
@@ -219,6 +227,9 @@ async fn populate(site: &Site, ledger: &Ledger, packs: &Path) -> anyhow::Result<
         enter_key(site, tenant, 1).await?;
         await_connection(site, tenant, "chat", "ready").await?;
     }
+    enter_key(site, "steady", 2).await?;
+    let work = async || site.get("connections/chat?tenant=steady&connection=work").await;
+    wait::until("`work` is ready", work, |connection| connection["status"] == "ready").await?;
 
     // The notifications so far are sent, the next one fails, and those after it have no attempt.
     let failing = json!({"pack": "scripted", "flow": "child", "input": {"ops": [{"reject_unless": "never"}]}});
@@ -229,7 +240,7 @@ async fn populate(site: &Site, ledger: &Ledger, packs: &Path) -> anyhow::Result<
     };
     wait::until("one notification is left", unsent, |unsent| unsent.len() == 1 && unsent[0]["state"] == "retrying")
         .await?;
-    let retried = site.requests.lock().iter().find(|sent| notification(sent)["type"] == "forebay.run.failed").cloned();
+    let retried = site.requests.lock().iter().find(|sent| is_failure_of_demo(sent)).cloned();
     let retried = retried.context("the failure was not reported")?.id;
     let cursor = begin_sync(site).await?;
     for destination in PAUSED {
@@ -258,7 +269,9 @@ async fn populate(site: &Site, ledger: &Ledger, packs: &Path) -> anyhow::Result<
     set_gate(site, "ledger", "paused").await?;
 
     let responses = read_resources(site, &cursor).await?;
-    Ok(json!({"hook_secrets": hook_secrets, "retried_notification": retried, "cursor": cursor, "responses": responses}))
+    Ok(json!({
+        "format": 2, "hook_secrets": hook_secrets, "retried_notification": retried, "cursor": cursor, "responses": responses,
+    }))
 }
 
 /// Creates the apps and the tenants, and deploys the statements and the pack `verifier`.
@@ -268,7 +281,10 @@ async fn set_up(site: &Site, ledger: &Ledger, packs: &Path) -> anyhow::Result<()
         "authorize_url": "http://127.0.0.1:9/authorize", "token_url": format!("http://{}/token", site.receiver.address),
         "account": "{/account}", "webhook_secrets": [APP_SECRET],
     });
-    let chat = json!({"type": "form", "fields": [{"name": "key"}], "credential": {"type": "bearer", "token": "{key}"}});
+    let chat = json!({
+        "type": "form", "fields": [{"name": "key"}, {"name": "site", "kind": "subdomain"}], "account": "{site}",
+        "credential": {"type": "bearer", "token": "{key}"}, "check": format!("http://{}/{{site}}", site.receiver.address),
+    });
     for (name, credential) in [("crm", crm), ("chat", chat), ("ledger", ledger.credential()?)] {
         site.call(&format!("PUT credentials/{name}?shared=true"), credential).await?;
     }
@@ -365,19 +381,20 @@ async fn run(site: &Site, account: &str, id: &str, ops: Value, status: &str) -> 
     wait::until(id, latest, is_at_rest).await.map(drop)
 }
 
-/// Gives `chat` the tenant's key with this number. The connect flow names the account, and changes the state, the
-/// records and a timer whose run reports them.
+/// Gives `chat` the tenant's key with this number. The connect flow changes the state, the records and a timer whose run
+/// reports them.
 async fn enter_key(site: &Site, tenant: &str, number: u32) -> anyhow::Result<()> {
     let report = json!(["get_state", {"get_records": ["cursor", "1", "2"]}, call("chat", &format!("/renew/{number}"))]);
     let ops = json!([
         {"set_state": number.to_string()},
         {"write_records": [{"key": "cursor", "value": number}, {"key": number.to_string(), "value": number}]},
         {"set_timer": {"name": "renew", "ms": 24 * HOUR_MS, "ops": report}},
-        {"result": {"account": format!("{tenant}-{number}")}},
     ]);
     set_connect_flow(site, "scripted", tenant, ops).await?;
-    let key = json!({"fields": {"key": format!("key-of-{tenant}-{number}")}});
-    site.call(&format!("PUT connections/chat?tenant={tenant}"), key).await.map(drop)
+    let account = format!("{tenant}-{}", if tenant == "refused" { 1 } else { number });
+    let name = if account == "steady-2" { "work" } else { "default" };
+    let key = json!({"fields": {"key": format!("key-of-{tenant}-{number}"), "site": account}});
+    site.call(&format!("PUT connections/chat?tenant={tenant}&connection={name}"), key).await.map(drop)
 }
 
 async fn set_connect_flow(site: &Site, pack: &str, tenant: &str, ops: Value) -> anyhow::Result<()> {
@@ -385,14 +402,14 @@ async fn set_connect_flow(site: &Site, pack: &str, tenant: &str, ops: Value) -> 
     site.call(&format!("PATCH packs/{pack}/settings/{tenant}"), overrides).await.map(drop)
 }
 
-/// Enters the key of another account, whose grant stays undecided until the signal `decide`. A message waits for that.
+/// Enters another key, whose grant stays on trial until the signal `decide`. A message waits for that.
 async fn begin_reconnecting(site: &Site, tenant: &str) -> anyhow::Result<()> {
-    set_connect_flow(site, "verifier", tenant, json!([wait_for("decide")])).await?;
+    // The host refuses a grant whose flow returns this.
+    let result = json!({"result": {"api_url": (tenant == "refused").then_some("no URL")}});
+    set_connect_flow(site, "verifier", tenant, json!([wait_for("decide"), result])).await?;
     enter_key(site, tenant, 2).await?;
-    for kind in ["displaced", "displaced_state", "staged_timer"] {
-        let path = format!("records?tenant={tenant}&pack=scripted&kind={kind}");
-        wait::until(&path, async || site.get(&path).await, |page| !list(&page["items"]).is_empty()).await?;
-    }
+    let path = format!("runs?tenant={tenant}&pack=scripted&status=succeeded");
+    wait::until(&path, async || site.get(&path).await, |page| list(&page["items"]).len() == 2).await?;
     site.call(&format!("POST messages?tenant={tenant}"), json!({"destination": "chat", "body": 1})).await.map(drop)
 }
 
@@ -453,7 +470,7 @@ async fn read_resources(site: &Site, cursor: &str) -> anyhow::Result<Value> {
     );
     paths.extend([feed_path(Some(cursor)), format!("messages?destination=notices&until={DURING_DOWNTIME}")]);
     for (tenant, pack) in [("acme", "scripted"), ("kept", "scripted"), ("refused", "scripted"), ("demo", SYNC_PACK)] {
-        let kinds = ["shared", "deleted", "displaced", "displaced_state", "staged_timer"];
+        let kinds = ["shared", "deleted"];
         paths.extend(kinds.map(|kind| format!("records?tenant={tenant}&pack={pack}&kind={kind}")));
     }
     let mut responses = json!({});
@@ -473,6 +490,10 @@ async fn finish(files: &Files, product: Option<Product>, ledger: Option<Product>
         Some(product) => Some(Ledger::restore(&site, product, files)?),
         None => Ledger::leave_out(&site).map(|()| None)?,
     };
+    // The others leave the migration to the host.
+    if ledger.is_none() {
+        programs::run(&mut offline(&site, &["migrate"])).await?;
+    }
     let site = site.start().await?;
     let recording = serde_json::from_slice(&files[RECORDING])?;
     let finished = async {
@@ -496,13 +517,24 @@ async fn finish(files: &Files, product: Option<Product>, ledger: Option<Product>
 /// unconfirmed.
 async fn check_kept(site: &Site, recording: &Value) -> anyhow::Result<()> {
     for (path, recorded) in recording["responses"].as_object().context("the recording has no responses")? {
-        // Displaced records and staged timers are due for a review, and are not listed until retention has made it. The
-        // runs of `kept` and `refused` show that they have lasted.
-        let is_due = |item: &Value| item["expire_at"].as_str().is_some_and(|time| time < DURING_DOWNTIME);
-        if list(&recorded["items"]).iter().any(is_due) {
+        // Only format 1 had these kinds. The runs of `kept` and `refused` show what has become of their records.
+        if path.contains("kind=displaced") || path.contains("kind=staged_timer") {
             continue;
         }
         let current = site.get(path).await?;
+        // It also listed the records of all accounts together.
+        if recording["format"].is_null() && path.starts_with("records?") && !path.contains("tenant=demo") {
+            let app = if path.contains("tenant=acme") { "crm" } else { "chat" };
+            let apart = site.get(&format!("{path}&connection={app}.2")).await?;
+            for record in list(&recorded["items"]) {
+                let mut found = list(&current["items"]).iter().chain(list(&apart["items"]));
+                ensure!(
+                    found.any(|found| includes(found, record)),
+                    "{path} had {record}, and has {current} and {apart}"
+                );
+            }
+            continue;
+        }
         ensure!(includes(&current, recorded), "{path} was {recorded:#}, and is {current:#}");
     }
     let writer = site.get("runs?tenant=acme&pack=scripted&source_key=unconfirmed").await?;
@@ -510,11 +542,12 @@ async fn check_kept(site: &Site, recording: &Value) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns `true` if `current` equals `recorded`, apart from new fields and those that depend on the time or a port.
+/// Returns `true` if `current` equals `recorded`, apart from new fields, opaque cursors and what depends on the time or
+/// a port.
 fn includes(current: &Value, recorded: &Value) -> bool {
     match (current, recorded) {
         (Value::Object(current), Value::Object(recorded)) => recorded.iter().all(|(key, recorded)| {
-            ["next_at", "redirect_uri"].contains(&key.as_str())
+            ["cursor", "next_at", "redirect_uri"].contains(&key.as_str())
                 || current.get(key).is_some_and(|current| includes(current, recorded))
         }),
         (Value::Array(current), Value::Array(recorded)) => {
@@ -567,6 +600,10 @@ async fn release_work(site: &Site, recording: &Value) -> anyhow::Result<()> {
 
 /// Waits until the work has ended, compares everything with what is [`expected`], and stops the host.
 async fn check_end(site: &Site, recording: &Value, executions: &str) -> anyhow::Result<()> {
+    let difference = |lines: &[String], expected: &str| {
+        let changes = expected::SINCE_FORMAT_2.iter().filter(|_| !recording["format"].is_null());
+        difference(lines, &changes.fold(expected.to_owned(), |text, (old, new)| text.replace(old, new)))
+    };
     let differences = async || Ok(difference(&describe_executions(site).await?, executions));
     wait::until("the runs have ended", differences, Vec::is_empty).await?;
     let is_sent = |stats: &Value| {

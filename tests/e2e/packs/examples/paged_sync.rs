@@ -26,8 +26,9 @@ const TYPESCRIPT: &str = "issue-sync";
 const RUST: &str = "issue-sync-rust";
 
 /// The example's statements follow. The route is unordered, so that the webhooks of one issue race too.
-const MANIFEST: &str = "name = 'issue-sync'\nversion = '0.1.0'\ndestinations = ['gitea', 'app']\nflows = ['round']\n\
-    api = { flows = ['round'] }\n[[routes]]\npath = 'issues'\nverify = 'plain'\ndedup_key = 'none'\n";
+const MANIFEST: &str = "name = 'issue-sync'\nversion = '0.1.0'\ndestinations = ['gitea', 'app']\n\
+    flows = ['round', 'clear']\napi = { flows = ['round', 'clear'] }\n\
+    [[routes]]\npath = 'issues'\nverify = 'plain'\ndedup_key = 'none'\n";
 
 /// While `gate` has a row, saving issue 1 waits.
 const GATE: &str = "
@@ -74,7 +75,9 @@ impl Setup {
             ensure!(response.status.is_success(), "{path}: {response:?}");
         }
         let manifest = std::fs::read_to_string(example.join("pack.toml"))?;
-        let statements = &manifest[manifest.find("[statements.").context("no statements")?..];
+        // This pack uses no app, and so has no connections.
+        let statements =
+            manifest[manifest.find("[statements.").context("no statements")?..].replace(":connection", "''");
         let component = PackFile::parse(&std::fs::read(paths::pack(pack))?)?.component;
         harness.admin().deploy(&PackFile::encode(&format!("{MANIFEST}{statements}"), &component)?).await?;
         // The harness shortens the deadline of all flows.
@@ -273,11 +276,11 @@ async fn late_webhooks_change_nothing(setup: &Setup) -> anyhow::Result<()> {
 
     // Without their first digit, the times of the deletions are decades ago.
     let store = format!("sqlite://{}", setup.harness.deployment.host.data.join("forebay.sqlite").display());
-    let age = r#"UPDATE pack_record SET document = CAST(replace(document, '"at":1', '"at": ') AS BLOB)
+    let age = r#"UPDATE scoped_record SET document = CAST(replace(document, '"at":1', '"at": ') AS BLOB)
         WHERE record_key LIKE '%/gone/%'"#;
     database::execute(&store, age)?;
     setup.round().await?;
-    let revisited = "SELECT record_key FROM pack_record WHERE kind = 0 AND record_key LIKE '%/gone/%'";
+    let revisited = "SELECT record_key FROM scoped_record WHERE kind = 0 AND record_key LIKE '%/gone/%'";
     assert_eq!(database::query(&store, revisited)?, [""; 0]);
     setup.send(&late).await?;
     setup.harness.settle_all().await?;
@@ -435,6 +438,20 @@ async fn record_that_loses_its_key_keeps_its_row_in_rust() -> anyhow::Result<()>
     let run = setup.await_round(&setup.begin_round_with(json!({"confirm_deletions": 3})).await?).await?;
     assert_eq!((setup.table()?.len(), &run["result"]["complete"]), (17, &json!(true)), "{run}");
     Ok(())
+}
+
+// APP-31
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs postgres"]
+async fn clear_deletes_more_than_a_page_of_rows_in_rust() -> anyhow::Result<()> {
+    let setup = Setup::start(RUST, Provider::new(260, 50)).await?;
+    setup.round().await?;
+    let body = json!({"pack": "issue-sync", "flow": "clear"});
+    let run = setup.harness.admin().post(&format!("/api/v1/runs?tenant={TENANT}"), body).await?.json()?;
+    let run = setup.await_round(run["id"].as_str().with_context(|| run.to_string())?).await?;
+    assert_eq!(run["status"], "succeeded", "{run}");
+    setup.provider.lock().issues.clear();
+    setup.assert_equal(&[]).await
 }
 
 // QUO-6

@@ -343,8 +343,9 @@ async fn every_restricted_option_refuses_lesser_tokens() -> anyhow::Result<()> {
         for tenant in ["", "--tenant demo"] {
             let client = root.create_token(&format!("{role} --role {role} {tenant}"));
             for (attack, rule) in &attacks {
-                let is_allowed =
-                    meets.contains(rule["role"].as_str().unwrap()) && (rule["scope"] != "host" || tenant.is_empty());
+                let roles = [&attack.spec["security"][0]["token"][0], &rule["role"]];
+                let is_allowed = roles.iter().all(|role| meets.contains(role.as_str().unwrap()))
+                    && (rule["scope"] != "host" || tenant.is_empty());
                 assert_eq!(attack.refusal(&client).await != "forbidden", is_allowed, "{} {role} {tenant}", attack.line);
             }
         }

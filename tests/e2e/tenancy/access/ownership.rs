@@ -70,6 +70,7 @@ async fn tenant_undoes_no_configuration_of_an_operator() -> anyhow::Result<()> {
         (settings, json!({"overrides": {"value": "operator"}})),
         ("PUT tenants/demo/secrets/billing", json!({"values": [format!("whsec_{}", "A".repeat(32))]})),
         ("PUT credentials/bank?tenant=demo", bearer.clone()),
+        ("PUT credentials/crm?tenant=demo", bearer.clone()),
         ("PUT credentials/invoices?shared=true", bearer.clone()),
         ("PUT destinations/demo.paused", json!({"url": UNREACHABLE_URL})),
         ("POST lanes/gate", json!({"destination": "demo.paused", "tenant": "demo", "gate": "paused"})),

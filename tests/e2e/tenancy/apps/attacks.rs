@@ -203,7 +203,7 @@ async fn neither_browser_nor_token_can_be_sent_elsewhere() -> anyhow::Result<()>
     assert_eq!(consent.redirect_uri, format!("{}/connect/crm/callback", scene.host.public_url));
     let page =
         consent.finish_with(&[("error", "<b>&status=connected"), ("return_url", "https://evil.example")]).await?;
-    let expected = format!("{RETURN_URL}?status=failed&error=provider_error&tenant=mallory&app=crm");
+    let expected = format!("{RETURN_URL}?status=failed&error=provider_error&tenant=mallory&app=crm&connection=default");
     assert_eq!(page.location().context("no redirect")?.as_str(), expected);
 
     let denied = DeniedListener::bind();

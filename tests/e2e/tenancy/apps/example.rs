@@ -85,7 +85,7 @@ impl Example {
         let app = format!(
             "app set crm oauth2 client_id=crm-app issuer={issuer} \
              authorize_url={issuer}/auth?prompt=consent token_url={issuer}/token revoke_url={issuer}/token/revocation \
-             scopes=openid,offline_access return_urls={origin}/"
+             scopes=openid,offline_access return_urls={origin}/ check={issuer}/api/me account={{/account}}"
         );
         host.cli(&app, "first-client-secret").await?;
         host.cli(&format!("destination set crm url={issuer}/api credential=crm retry_initial_ms=50"), "").await?;
@@ -168,10 +168,9 @@ mod extended {
             (&json!("globex"), &json!(1), &Value::Null)
         );
 
-        // The connect flow finds that this user's account belongs to another tenant.
-        example.connect("three", "eve@initech").await?;
-        let refused = host.wait_for("crm", "three", Some("rejected")).await?;
-        assert!(refused["account"].is_null() && refused["error"].to_string().contains("another tenant"), "{refused}");
+        // The check finds that this user's account belongs to another tenant.
+        let refused = example.connect("three", "eve@initech").await?;
+        assert!(refused.contains("error=account_taken"), "{refused}");
         example.connect_successfully("three", "cy@globex").await?;
         crm.wait_for_changes(2, json!(["cy@globex", "ada@initech"])).await?;
         assert_eq!(

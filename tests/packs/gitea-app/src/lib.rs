@@ -11,15 +11,11 @@ impl Connector for GiteaApp {
     async fn run(ctx: &Context) -> Result<(), Failure> {
         let (gitea, input) = (ctx.destination("gitea"), ctx.event().json::<Value>()?);
         match (ctx.flow(), ctx.state::<u64>()?) {
-            (Some("subscribe"), hook) => {
-                let user: Value = gitea.get("/user").await?.json()?;
-                if hook.is_none() {
-                    let (url, secret) = (&input["routes"]["issues"], config::get("hook_secret"));
-                    let config = json!({ "url": url, "content_type": "json", "secret": secret });
-                    let hook = json!({ "type": "gitea", "active": true, "events": ["issues"], "config": config });
-                    ctx.set_state(&gitea.post("/user/hooks").json(&hook).await?.json::<Value>()?["id"])?;
-                }
-                ctx.set_result(&json!({ "account": user["id"] }))?;
+            (Some("subscribe"), None) => {
+                let (url, secret) = (&input["routes"]["issues"], config::get("hook_secret"));
+                let config = json!({ "url": url, "content_type": "json", "secret": secret });
+                let hook = json!({ "type": "gitea", "active": true, "events": ["issues"], "config": config });
+                ctx.set_state(&gitea.post("/user/hooks").json(&hook).await?.json::<Value>()?["id"])?;
             }
             (Some("unsubscribe"), Some(hook)) => {
                 gitea.delete(format!("/user/hooks/{hook}")).await?;

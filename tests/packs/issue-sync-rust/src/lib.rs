@@ -12,8 +12,10 @@ forebay_sdk::export!(Issues);
 impl Connector for Issues {
     async fn run(ctx: &Context) -> Result<(), Failure> {
         let sync = ctx.sync(&Issues);
-        if ctx.flow().is_some() {
-            return sync.round().await;
+        match ctx.flow() {
+            Some("clear") => return sync.clear().await,
+            Some(_) => return sync.round().await,
+            None => {}
         }
         let mut webhook: Value = ctx.event().json()?;
         let issue = webhook["issue"].take();

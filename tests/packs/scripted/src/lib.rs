@@ -13,11 +13,12 @@
 //! | `"callback"` | `url URL` |
 //! | `{"wait_callback": {"timeout_ms"?: MS, "header"?: NAME}}`, for the latest URL | `signal BODY`, or `timeout` |
 //! | `{"signal": {"name": "n", "key": "k", "body"?: JSON}}` | `sent` |
-//! | `{"start": {"ops"?: [OP, ..], "source_key"?: KEY, "flow"?: "child"}}` | `started RUN_ID` |
+//! | `{"start": {"ops"?: [OP, ..], "source_key"?: KEY, "connection"?: NAME, "flow"?: "child"}}` | `started RUN_ID` |
 //! | `{"child": ..}`, which is like `start` but waits | `result JSON` |
 //! | `{"get_records": [KEY, ..]}` | `records KEY=JSON ..` |
 //! | `{"list_records": {"prefix"?: "", "after"?: KEY, "limit"?: 1000}}` | The same, and `next KEY` if there are more |
 //! | `{"write_records": [{"key": KEY, "value"?: JSON, "if_unchanged"?: false}, ..]}` | `written` |
+//! | `{"get_tenant_record": KEY}`, `{"put_tenant_record": [KEY, JSON]}` | `records KEY=JSON`, `written` |
 //! | `{"fill": {"prefix": TEXT, "count": N, "value": JSON}}`, which numbers its keys | None |
 //! | `{"round": {"prefix": TEXT, "ops": [OP, ..]}}`, `{"delete_prefix": TEXT}` | Those of `ops`, and `deleted N` |
 //! | `{"respond": {"status"?: 200, "headers"?: {..}, "body"?: TEXT, "detached"?: false}}` | `responded` |
@@ -46,7 +47,7 @@
 //!
 //! A `call` goes to the destination `to`, which is `api` by default. Its `path` may be an absolute URL. With `url` in place of
 //! `path`, it names no destination. It may have a `method`, `headers`, `timeout_ms`, `manual_redirect`, `store`,
-//! `report_uncertain`, `attempts`, `retry_time_ms` and `allow`, which lists statuses, and one of these bodies:
+//! `report_uncertain`, `attempts`, `retry_time_ms`, `connection` and `allow`, which lists statuses, and one of these bodies:
 //!
 //! - `"body": TEXT`
 //! - `"blob": RANGE`
@@ -64,6 +65,7 @@
 //! | `{"hash_blob": RANGE}`, which reads 1 MiB at a time and takes about 70 units of fuel per byte | `sha256 HEX` |
 //! | `"blob_id"` | `id ID` |
 //! | `{"secure_bytes": N}` | `bytes HEX` |
+//! | `"connection"` | The word and the ID of the run's connection, or `none` |
 //! | `"now"` | `now UNIX_MS` |
 //!
 //! `{"result": JSON}` sets the run's result, and `"return_results"` sets it to the results so far.
@@ -155,6 +157,8 @@ enum Op {
         limit: Option<u32>,
     },
     WriteRecords(Vec<Write>),
+    GetTenantRecord(String),
+    PutTenantRecord(String, Value),
     Round {
         prefix: String,
         ops: Vec<Op>,
@@ -166,6 +170,7 @@ enum Op {
         value: Value,
     },
     Respond(Answer),
+    Connection,
     Now,
     ReadBlob(Range),
     HashBlob(Range),
@@ -220,6 +225,7 @@ struct Child {
     flow: Option<String>,
     ops: Option<Value>,
     source_key: Option<String>,
+    connection: Option<String>,
 }
 
 #[derive(Default, Deserialize)]
@@ -244,6 +250,7 @@ struct Answer {
 #[serde(default, deny_unknown_fields)]
 struct Call {
     to: Option<String>,
+    connection: Option<String>,
     method: Option<String>,
     /// May contain `{attempt}`, `{random}`, `{now}`, `{state}`, `{setting}`, and `{last}`: the previous result after its
     /// first word.
@@ -454,11 +461,13 @@ impl Scope<'_, '_> {
             }
             Op::Start(child) => {
                 let start = ctx.start(child.flow(), &self.input(child)?);
+                let start = child.connection.iter().fold(start, |start, name| start.connection(name));
                 let id = child.source_key.iter().fold(start, |start, key| start.source_key(key)).await?;
                 results.push(format!("started {id}"));
             }
             Op::Child(child) => {
                 let call = ctx.call::<Value>(child.flow(), &self.input(child)?);
+                let call = child.connection.iter().fold(call, |call, name| call.connection(name));
                 let result = child.source_key.iter().fold(call, |call, key| call.source_key(key)).await?;
                 results.push(format!("result {result}"));
             }
@@ -479,6 +488,14 @@ impl Scope<'_, '_> {
                 records.write(batch).await?;
                 results.push("written".to_owned());
             }
+            Op::GetTenantRecord(key) => {
+                results.push(self.describe_records(ctx.tenant_records().get_many([key]).await?))
+            }
+            Op::PutTenantRecord(key, value) => {
+                ctx.tenant_records().put(key, value).await?;
+                results.push("written".to_owned());
+            }
+            Op::Connection => results.push(format!("connection {}", ctx.connection().as_deref().unwrap_or("none"))),
             Op::Now => results.push(format!("now {}", clock::now().as_millis())),
             Op::Respond(Answer { status, headers, body, detached }) => {
                 let headers = headers.iter().map(|(name, value)| Header::new(name, value)).collect();
@@ -638,6 +655,9 @@ impl Scope<'_, '_> {
             (Some(route), None) => request.registers(route),
             (None, _) => request,
         };
+        if let Some(connection) = &call.connection {
+            request = request.connection(connection);
+        }
         if call.store {
             request = request.store();
         }

@@ -69,7 +69,7 @@ export default connector<number>({
     relay: (ctx) => ctx.continueAs(...ctx.event.json<[string, unknown]>()),
     increment,
     cancellable: awaitCancellation,
-    connect: async (ctx) => ({ account: await checkAccount(ctx) }),
+    connect: checkAccount,
     disconnect: checkAccount,
   },
 });

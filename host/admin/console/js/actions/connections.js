@@ -6,7 +6,7 @@ import { copyable, time } from "../components.js";
 import { h } from "../dom.js";
 import { tenantField } from "../fields.js";
 import { can } from "../session.js";
-import { actionButton } from "./common.js";
+import { actionButton, shellQuote } from "./common.js";
 
 /** Returns the field for the variables in the URLs of an app or a credential. `names` are those that it is known to need. */
 export function variablesField(names = []) {
@@ -35,48 +35,113 @@ export function linkMessage({ url, expires_at: expiresAt }) {
   ];
 }
 
-function linkButton(label, app, fields, tenantOf) {
+// Only an app that cannot name accounts needs this.
+const ACCOUNT_FIELD = {
+  name: "account",
+  label: "If the app cannot name accounts",
+  options: [
+    ["", "Use the app's default"],
+    ["same", "It is the same account"],
+    ["new", "It is a new account"],
+  ],
+};
+
+/** Returns the arguments with which the CLI selects a connection. */
+function selection(app, tenant, connection) {
+  const option = connection && connection !== "default" ? ` --connection ${shellQuote(connection)}` : "";
+  return `${app} --tenant ${tenant}${option}`;
+}
+
+/** Names a connection in a title. @param {Schema<"Connection">} connection */
+function describe({ app, name, label, account }) {
+  const details = [name !== "default" && name, label ?? account].filter(Boolean).join(", ");
+  return details ? `${app} (${details})` : app;
+}
+
+/** `known` has the tenant and the connection, unless `fields` ask for them. */
+function linkButton(label, app, fields, known) {
   return actionButton(`${label}…`, "primary", {
     operation: "create_connection_link",
-    title: `${label} to ${app}`,
+    title: `${label} to ${known.connection && known.connection !== "default" ? `${app} (${known.connection})` : app}`,
     paragraphs: ["Creates a link for the customer, which works once. There they give their consent or enter a key."],
     label: "Create link",
     fields,
-    command: (values) => `forebay connection link ${app} --tenant ${tenantOf(values) || "TENANT"} ${values.variables}`,
+    command: (values) => {
+      const { tenant, connection, account, variables } = { ...values, ...known };
+      const flag = account ? ` --${account}-account` : "";
+      return `forebay connection link ${selection(app, tenant || "TENANT", connection)}${flag} ${variables}`;
+    },
     run: async (values) => {
-      const request = { origin: "*", variables: parseVariables(values.variables) };
-      return linkMessage(await post("/api/v1/connections/{app}/links", { app, tenant: tenantOf(values) }, request));
+      const { tenant, connection, account, variables } = { ...values, ...known };
+      const same = account ? account === "same" : undefined;
+      const request = { origin: "*", variables: parseVariables(variables), same_account: same };
+      const target = { app, tenant, connection: connection || undefined };
+      return linkMessage(await post("/api/v1/connections/{app}/links", target, request));
     },
   });
 }
 
 /** Returns the button that creates a link with which a tenant is connected to an app. @param {Schema<"Credential">} app */
 export function connect({ name, app }) {
-  const fields = [{ ...tenantField(null), required: true }, variablesField(app?.variables)];
-  return linkButton("Connect", name, fields, (values) => values.tenant);
+  const fields = [
+    { ...tenantField(null), required: true },
+    { name: "connection", label: "Connection", hint: "A name for it, if the tenant connects several accounts." },
+    variablesField(app?.variables),
+    { ...ACCOUNT_FIELD, advanced: true },
+  ];
+  return linkButton("Connect", name, fields, {});
 }
 
-/** Returns the same button for a known tenant. @param {{ tenant: string, app: string }} connection */
-export function reconnect({ tenant, app }, label = "Reconnect") {
-  return linkButton(label, app, [variablesField()], () => tenant);
+/**
+ * Returns the same button for a known connection, whose `name` may also be its ID.
+ * @param {{ tenant: string, app: string, name?: string | null, account?: string | null }} connection
+ */
+export function reconnect({ tenant, app, name, account }, label = "Reconnect") {
+  const renewal = account ? [] : [{ ...ACCOUNT_FIELD, value: "same" }];
+  return linkButton(label, app, [variablesField(), ...renewal], { tenant, connection: name });
 }
 
-/** Returns the button that ends a connection. @param {Schema<"Connection">} connection */
-export function disconnect({ tenant, app }) {
-  const options = [
+/** Returns the button that disconnects a connection. @param {Schema<"Connection">} item */
+export function disconnect(item) {
+  const { tenant, app, name: connection } = item;
+  const flows = [
     // A pack can declare flows that clean up at the provider when a tenant disconnects. `force` skips them.
     ["", "Wait for them"],
     ["true", "Skip them"],
   ];
+  const data = [
+    ["", "Keep them for a reconnect"],
+    ["true", "Erase them"],
+  ];
   return actionButton("Disconnect…", "danger", {
     operation: "remove_connection",
-    title: `Disconnect ${tenant} from ${app}`,
+    title: `Disconnect ${tenant} from ${describe(item)}`,
     paragraphs: ["Runs the packs' disconnect flows, and revokes the grant if the app has a revocation URL."],
-    fields: [{ name: "force", label: "Flows", options, when: () => can("remove_connection.force") }],
-    command: ({ force }) => `forebay connection delete ${app} --tenant ${tenant}${force ? " --force" : ""}`,
-    run: async ({ force }) => {
-      await send("DELETE", "/api/v1/connections/{app}", { app, tenant, force: force || undefined });
+    fields: [
+      { name: "force", label: "Flows", options: flows, when: () => can("remove_connection.force") },
+      { name: "erase", label: "Records and state", options: data, when: () => can("remove_connection.erase") },
+    ],
+    command: ({ force, erase }) =>
+      `forebay connection delete ${selection(app, tenant, connection)}${force ? " --force" : ""}${erase ? " --erase" : ""}`,
+    run: async ({ force, erase }) => {
+      const options = { force: force || undefined, erase: erase || undefined };
+      // The name may have passed to another account since the page was loaded.
+      await send("DELETE", "/api/v1/connections/{app}", { app, tenant, connection: item.id ?? connection, ...options });
       return "The tenant is being disconnected.";
+    },
+  });
+}
+
+/** Returns the button that erases the data of a removed connection. @param {Schema<"Connection">} item */
+export function erase({ tenant, app, id }) {
+  return actionButton("Erase…", "danger", {
+    operation: "remove_connection.erase",
+    title: `Erase ${id} of ${tenant}`,
+    paragraphs: ["Erases its records and state, and ends its waiting work. This cannot be undone."],
+    command: () => `forebay connection delete ${selection(app, tenant, id)} --erase`,
+    run: async () => {
+      await send("DELETE", "/api/v1/connections/{app}", { app, tenant, connection: id ?? undefined, erase: true });
+      return "Its data is being erased.";
     },
   });
 }

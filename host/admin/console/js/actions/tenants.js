@@ -227,17 +227,19 @@ export function scheduleActions(tenant, pack, schedule) {
 }
 
 /** Returns the button that deletes the records whose keys start with `prefix`. */
-export function deleteRecords({ tenant, pack, kind }, prefix) {
+export function deleteRecords({ tenant, pack, connection, kind }, prefix) {
+  const options = `${connection ? ` --connection ${shellQuote(connection)}` : ""}${kind ? " --state" : ""}`;
   return actionButton("Delete all…", "danger", {
     operation: "delete_records",
     title: `Delete all that start with ${prefix}`,
     paragraphs: ["This includes later pages. The pack may write them again."],
-    command: `forebay record delete ${pack} --prefix ${shellQuote(prefix)} --tenant ${tenant}${kind ? " --state" : ""}`,
+    command: `forebay record delete ${pack} --prefix ${shellQuote(prefix)} --tenant ${tenant}${options}`,
     run: async (_, progress) => {
       for (let total = 0; ;) {
         // One request deletes a limited number. With a `kind`, it deletes the state that flows keep for each source
         // (the object that events are about) instead of the pack's ordinary key-value records.
-        const { deleted, has_more } = await send("DELETE", "/api/v1/records", { tenant, pack, kind, prefix });
+        const selection = { tenant, pack, connection, kind, prefix };
+        const { deleted, has_more } = await send("DELETE", "/api/v1/records", selection);
         total += deleted;
         if (!has_more) return `Deleted ${total}.`;
         progress(`Deleted ${total} so far…`);

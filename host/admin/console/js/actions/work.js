@@ -272,16 +272,22 @@ function conflictError(message, { reason, recorded, requested }) {
   return Object.assign(new ApiError(0, "would_repeat", message), { details });
 }
 
-/** Returns the button that deletes a record or the state of a source. @param {Schema<"RecordDetail">} record */
-export function deleteRecord({ tenant, pack, kind, key }) {
+/**
+ * Returns the button that deletes a record or the state of a source.
+ *
+ * @param {Schema<"RecordDetail">} record
+ * @param {string} [connection]
+ */
+export function deleteRecord({ tenant, pack, kind, key }, connection) {
   const isState = kind === "state";
+  const owner = `--tenant ${tenant}${connection ? ` --connection ${shellQuote(connection)}` : ""}`;
   return actionButton("Delete…", "danger", {
     operation: "delete_record",
     title: `Delete the ${isState ? "state of" : "record"} ${key}`,
     paragraphs: ["A flow that has already read it may write it again. This cannot be undone."],
-    command: `forebay record delete ${pack} ${shellQuote(key)}${isState ? " --state" : ""} --tenant ${tenant}`,
+    command: `forebay record delete ${pack} ${shellQuote(key)}${isState ? " --state" : ""} ${owner}`,
     run: async () => {
-      await send("DELETE", "/api/v1/record", { tenant, pack, kind, key });
+      await send("DELETE", "/api/v1/record", { tenant, pack, connection, kind, key });
       return `The ${isState ? "state" : "record"} is deleted.`;
     },
   });

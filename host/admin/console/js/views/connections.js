@@ -1,7 +1,7 @@
 // The list of connections. Each says that a tenant has connected its account at a provider, through one of the
 // operator's apps.
 
-import { disconnect, reconnect } from "../actions/connections.js";
+import { disconnect, erase, reconnect } from "../actions/connections.js";
 import { badge, heading, hint, idLink, rowActions, table, tenantLink, time } from "../components.js";
 import { h } from "../dom.js";
 import { TENANT_FILTER, emptyText, fetchPage, filterOf, filters, pager } from "../lists.js";
@@ -9,7 +9,7 @@ import { ownTenant } from "../session.js";
 
 /** @type {Filters<"/api/v1/connections">} */
 const FILTERS = [
-  { name: "status", label: "Status", options: ["ready", "rejected", "connecting", "disconnecting"] },
+  { name: "status", label: "Status", options: ["ready", "rejected", "connecting", "disconnecting", "removed"] },
   TENANT_FILTER,
   { name: "app", label: "App" },
   { name: "account", label: "Account ID" },
@@ -29,7 +29,7 @@ export async function connections({ path, query, get }) {
   const page = await fetchPage(get, "/api/v1/connections", filterOf(query, FILTERS));
   const empty = emptyText("connections", query, page, "Define an app, and give a customer a link to it.");
   return [
-    heading("Connections", { description: "Each links one customer to an app, with their own key or grant." }),
+    heading("Connections", { description: "Each links one account of a customer to an app." }),
     filters(path, query, FILTERS),
     connectionTable(page.items, empty, ownTenant()),
     pager(path, query, page.next),
@@ -42,16 +42,20 @@ export function connectionTable(rows, empty, tenant) {
   const columns = [
     !tenant && ["Tenant", (item) => tenantLink(item.tenant), "name tenant-column"],
     ["App", ({ app }) => app, "name primary"],
+    ["Name", ({ name, id }) => [name, hint(id)], "name"],
     ["Status", status, "wide"],
-    rows.some((item) => item.account || item.api_url) && [
+    rows.some((item) => item.account || item.label || item.api_url) && [
       "Account",
-      ({ account, api_url: url }) => (account || url ? [account, hint(url)] : null),
+      ({ account, label, api_url: url }) =>
+        account || label || url ? [label ?? account, hint(label && account), hint(url)] : null,
       "name",
     ],
     ["Changed", (item) => time(item.changed_at), "fit"],
-    rowActions((item) => [item.status !== "disconnecting" && reconnect(item), disconnect(item)]),
+    rowActions((item) =>
+      item.status === "removed" ? [erase(item)] : [item.status !== "disconnecting" && reconnect(item), disconnect(item)],
+    ),
   ];
-  return table("Connections", columns, rows, (item) => `${item.tenant}/${item.app}`, empty);
+  return table("Connections", columns, rows, (item) => `${item.tenant}/${item.id ?? `${item.app}/${item.name}`}`, empty);
 }
 
 /** @param {Schema<"Connection">} connection */

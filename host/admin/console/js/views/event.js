@@ -4,6 +4,7 @@
 // wait of one. A *variant* is a later request with the same deduplication key and another body.
 
 import { runEvent, verifyEvent } from "../actions/work.js";
+import { orElse } from "../api.js";
 import {
   badge,
   body,
@@ -33,6 +34,8 @@ export async function event({ id, get }) {
   // The run of a signal is only a placeholder.
   const runs = detail.signal ? [] : detail.runs;
   const last = runs.at(-1);
+  const run =
+    last && detail.source_key ? await get("/api/v1/runs/{id}", { id: last.id }).catch(orElse(404, null)) : null;
   const status = detail.signal?.state ?? last?.status;
   // The host stores timers and the steps of flows as messages too. Those with a `step` are shown with their run. The
   // other timers (*actions*) are those that the pack has set for itself, and each starts a run when it is due.
@@ -69,7 +72,7 @@ export async function event({ id, get }) {
         ["Parent", idLink(runs[0]?.parent_id)],
         ["Route", link(`${detail.tenant}/${detail.route}`, "/events", { tenant: detail.tenant, route: detail.route })],
         ["Pack", generation(detail)],
-        detail.signal ? ["Key", detail.source_key] : ["Source", sourceLink(detail)],
+        detail.signal ? ["Key", detail.source_key] : ["Source", sourceLink(detail, run?.connection)],
         ["Dedup key", h("code", null, detail.dedup_key)],
         ["Duplicates", String(detail.duplicates)],
         ["Anomalies", detail.anomalies.join(", ") || null],

@@ -70,7 +70,7 @@ export async function executionSections(view, run, item) {
         ["Parent", idLink(item.parent_id)],
         ["Tags", item.tags.length ? item.tags.map((tag) => [link(tag, "/runs", { tag }), " "]) : null],
         ["Pack", link(generation(item), "/packs")],
-        ["Source", sourceLink(item)],
+        ["Source", sourceLink(item, run.connection)],
         ["Created", time(item.created_at)],
         ["Finished", time(item.finished_at)],
         ["Attempts", item.attempt > 1 ? `${item.attempt}, of which ${item.failures} failed` : null],
@@ -197,9 +197,14 @@ function logSection({ lines, truncated, withheld }) {
   );
 }
 
-/** Renders a link to the state and events of a source. @param {Schema<"Execution"> | Schema<"EventDetail">} item */
-export function sourceLink({ tenant, pack, source_key: key }) {
-  return key && link(key, "/record", { tenant, pack, kind: "state", key });
+/**
+ * Renders a link to the state and events of a source.
+ *
+ * @param {Schema<"Execution"> | Schema<"EventDetail">} item
+ * @param {string | null} [connection]
+ */
+export function sourceLink({ tenant, pack, source_key: key }, connection) {
+  return key && link(key, "/record", { tenant, pack, connection, kind: "state", key });
 }
 
 /** Renders why an execution has failed. @param {Schema<"Execution">} item */

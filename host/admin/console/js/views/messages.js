@@ -68,9 +68,17 @@ export function messageTable(rows, empty, selectColumn) {
     ["Created", (message) => time(message.created_at), "fit"],
     ["Type", (message) => idLink(message.id, message.type ?? "(no type)"), "clip primary"],
     ["State", (message) => [badge(message.state), aside(due(message))], "fit"],
-    ["Destination", (message) => clip(`${message.tenant}/${message.destination}`), "clip"],
+    ["Destination", (message) => clip(endpointName(message)), "clip"],
     ["Attempts", (message) => message.attempt, "number optional"],
     ["ID", (message) => idLink(message.id), "fit optional"],
   ];
   return table("Messages", columns, rows, (message) => message.id, empty);
+}
+
+/**
+ * Returns a message's tenant and destination, and the number of its connection unless that is the first.
+ * @param {Schema<"MessageSummary">} message
+ */
+function endpointName({ tenant, destination, connection }) {
+  return `${tenant}/${destination}${connection ? `@${connection}` : ""}`;
 }

@@ -9,14 +9,18 @@ import { bytes } from "../format.js";
 import { fetchPage, filters, pager } from "../lists.js";
 import { eventTable } from "./events.js";
 
-/** @type {Input<"prefix">[]} */
-const FILTERS = [{ name: "prefix", label: "Key starts with" }];
+/** @type {Input<"prefix" | "connection">[]} */
+const FILTERS = [
+  { name: "prefix", label: "Key starts with" },
+  { name: "connection", label: "Connection" },
+];
 
 /** Returns the parameters of a view that select a tenant's records of one pack. @param {URLSearchParams} query */
 function ownerOf(query) {
   // One API serves both. Throughout this file, `kind` is set for the states of sources, and unset for other records.
   const kind = query.get("kind") === "state" ? /** @type {const} */ ("state") : undefined;
-  return { tenant: query.get("tenant") ?? "", pack: query.get("pack") ?? "", kind };
+  const connection = query.get("connection") || undefined;
+  return { tenant: query.get("tenant") ?? "", pack: query.get("pack") ?? "", connection, kind };
 }
 
 /** @param {View} view */
@@ -42,7 +46,7 @@ export async function records({ path, query, get }) {
       ],
       actions: [prefix && page.items.length > 0 ? deleteRecords(owner, prefix) : null],
     }),
-    filters(path, query, FILTERS, owner),
+    filters(path, query, FILTERS, { tenant, pack, kind }),
     table(title, columns, page.items, ({ key }) => key, `No ${title.toLowerCase()} found.`),
     pager(path, query, page.next),
   ];
@@ -50,13 +54,13 @@ export async function records({ path, query, get }) {
 
 /** The feed of changes, as an application reads it. @param {View} view */
 export async function changes({ path, query, get }) {
-  const { tenant, pack, prefix, after: cursor } = Object.fromEntries(query);
-  const page = await get("/api/v1/records/changes", { tenant, pack, prefix, cursor, limit: 100 });
+  const { tenant, pack, connection, prefix, after: cursor } = Object.fromEntries(query);
+  const page = await get("/api/v1/records/changes", { tenant, pack, connection, prefix, cursor, limit: 100 });
   /** @type {Columns<"RecordChange">} */
   const columns = [
     [
       "Key",
-      ({ key, change }) => (change === "deleted" ? key : link(key, "/record", { tenant, pack, key })),
+      ({ key, change }) => (change === "deleted" ? key : link(key, "/record", { tenant, pack, connection, key })),
       "wide primary",
     ],
     ["Change", ({ change }) => badge(change), "fit"],
@@ -86,7 +90,7 @@ export async function record({ query, get }) {
     }),
     panel(
       kind ? "State" : "Value",
-      [found && deleteRecord(found)],
+      [found && deleteRecord(found, owner.connection)],
       found
         ? [
             propertyList([

@@ -24,7 +24,7 @@ export async function routeTable(get, tenant) {
   /** @type {Columns<"Route">} */
   const columns = [
     ["Route", (route) => link(route.name, "/runs", { tenant, flow: route.name }), "name primary"],
-    ["URL", (route) => [copyable(route.url), hint(route.problem)], "wide"],
+    ["URL", (route) => [copyable(route.url), hint(route.connection_url), hint(route.problem)], "wide"],
     ["Verification", verification, "fit"],
     // An app is the operator's registration at a provider. Its routes have one URL for all tenants, and its secrets.
     ["Secret", (route) => (route.app ? `app ${route.app}` : route.secret), "name"],

@@ -54,7 +54,7 @@ export async function run(view) {
 }
 
 /** Renders where and when a run has executed. @param {Schema<"Run">} item */
-function summary({ tenant, pack, flow, created_at: createdAt, finished_at: finishedAt }) {
+function summary({ tenant, connection, pack, flow, created_at: createdAt, finished_at: finishedAt }) {
   const length = elapsed(createdAt, finishedAt);
   const timing = finishedAt ? `took ${length}, ${relative(finishedAt)}` : `started ${length} ago`;
   return h(
@@ -63,6 +63,7 @@ function summary({ tenant, pack, flow, created_at: createdAt, finished_at: finis
     link(pack, "/runs", { pack, flow }),
     " · ",
     tenantLink(tenant),
+    connection && [" · ", link(connection, "/runs", { tenant, connection })],
     ` · ${timing}`,
   );
 }
@@ -89,7 +90,8 @@ function waitNotice(item, waiting, latest) {
     until && h("p", null, event[0].toUpperCase(), event.slice(1), ": ", time(until)),
   ];
   const label = reason === "connection_rejected" ? "Reconnect" : "Connect";
-  return banner(tone, content, needsConnection && target && reconnect({ tenant, app: target }, label));
+  const name = waiting.connection;
+  return banner(tone, content, needsConnection && target && reconnect({ tenant, app: target, name }, label));
 }
 
 /**

@@ -20,6 +20,7 @@ const FILTERS = [
   { name: "tag", label: "Tag" },
   // A run is stuck if a request of it is held, blocked or keeps failing, or if it has failed and blocks others.
   { name: "stuck", label: "Stuck", options: ["true"], more: true },
+  { name: "connection", label: "Connection", placeholder: "gmail.2, with a tenant", more: true },
   { name: "source_key", label: "Source key", more: true },
   { name: "parent", label: "Parent", placeholder: "run_…", more: true },
   { name: "failure", label: "Failure", placeholder: "exception, rejected, …", more: true },
@@ -66,7 +67,7 @@ export function runTable(rows, empty, { selectColumn, tenant = ownTenant() } = {
   const columns = [
     selectColumn,
     ["Started", (run) => time(run.created_at), "fit"],
-    ["Flow", (run) => [idLink(run.id, run.flow), aside(run.pack)], "name stacked primary"],
+    ["Flow", (run) => [idLink(run.id, run.flow), aside(packAndConnection(run))], "name stacked primary"],
     !tenant && !ownTenant() && ["Tenant", (run) => tenantLink(run.tenant), "name tenant-column"],
     ["Status", (run) => [badge(run.status), aside(elapsed(run.created_at, run.finished_at))], "fit stacked"],
     rows.some(runDetails) && ["Details", runDetails, "clip stacked details-column"],
@@ -77,6 +78,11 @@ export function runTable(rows, empty, { selectColumn, tenant = ownTenant() } = {
     ],
   ];
   return table("Runs", columns, rows, (run) => run.id, empty);
+}
+
+/** @param {Schema<"Run">} run */
+function packAndConnection({ pack, connection }) {
+  return connection ? `${pack} · ${connection}` : pack;
 }
 
 /** Renders why a run has failed, or why it waits and how far it has come. @param {Schema<"Run">} run */

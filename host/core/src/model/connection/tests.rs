@@ -222,6 +222,20 @@ fn waiting_work_outlasts_a_refused_first_grant() {
     assert!(!tenant.may_continue(&connect_flow));
 }
 
+// APP-24
+#[test]
+fn work_that_began_after_a_disconnect_does_not_reach_the_replacement() {
+    let mut tenant = Tenant::default();
+    let ann = tenant.connect("mail", "default", "ann");
+    tenant.apply(&ann, &Transition::Disconnect);
+    let run = tenant.accounts().stamp(None);
+    tenant.connect("mail", "default", "bob");
+    let child = run.clone().completed(&tenant.accounts());
+    for mut stamp in [run, child] {
+        assert_eq!(stamp.bind(&ann.app, None, || tenant.rosters[&ann.app].clone()), Ok(ann.number));
+    }
+}
+
 // APP-12
 #[test]
 fn leftovers_of_a_disconnect_flow_end_with_the_next_grant() {

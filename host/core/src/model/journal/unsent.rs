@@ -15,6 +15,7 @@ use super::{
     Effect, JournalUpdate, KeyChoice, Reception, Step, StepContext, StepOutcome, child_id, operation_bytes,
     outcome_bytes, timer_outcome,
 };
+use crate::model::connection::ConnectionNumber;
 use crate::model::ids::MessageId;
 use crate::model::keys::Occurrence;
 use crate::model::message::NewMessage;
@@ -215,6 +216,7 @@ impl StepContext<'_> {
                 Effect::Wait { number, address: address.clone(), timeout: self.remaining(step), bytes_max }
             }
             Operation::Child(child) => Effect::Child {
+                owner: None,
                 number,
                 id: child_id(step.idempotency_key),
                 // A step that keeps an inherited key names the original run's child. If that has failed, it is replayed
@@ -290,6 +292,7 @@ impl StepContext<'_> {
         NewMessage {
             id: step.message,
             destination,
+            connection: ConnectionNumber::FIRST,
             body,
             content_type,
             headers,

@@ -1,6 +1,7 @@
 //! Tests of the HTTP transport against a loopback server.
 
 use forebay_api::CredentialSpec;
+use forebay_core::model::account::AccountStamp;
 use forebay_core::model::destination::Destination;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::tenant::TenantDirectory;
@@ -33,17 +34,20 @@ fn transport(fixture: &Fixture, destination: Destination, allowed: &[&str]) -> D
 }
 
 async fn call(transport: &DestinationTransport, reader: &Reader, path: &str) -> Result<ReadResponse, ReadCallError> {
+    call_for(transport, reader, path, &AccountStamp::default()).await
+}
+
+async fn call_for(
+    transport: &DestinationTransport,
+    reader: &Reader,
+    path: &str,
+    accounts: &AccountStamp,
+) -> Result<ReadResponse, ReadCallError> {
     let path = path.parse().unwrap();
     let request = ReadRequest { method: Method::POST, path, headers: HeaderMap::new(), body: "body".into() };
     transport
         .call(
-            ReaderCall {
-                tenant: &"acme".parse().unwrap(),
-                connection_run: None,
-                accounts: &Default::default(),
-                reader,
-                request,
-            },
+            ReaderCall { tenant: &"acme".parse().unwrap(), connection_run: None, accounts, reader, request },
             deadline(LONG_DEADLINE),
         )
         .await
@@ -63,21 +67,20 @@ async fn read_of_an_old_run_does_not_reach_the_new_account() {
     let fixture = Fixture::new().await;
     let mut api = destination(&sink);
     api.access.credential = Some("crm".parse().unwrap());
-    let (transport, reader) = (transport(&fixture, api, LOOPBACK), reader(10));
+    let (transport, reader) = (transport(&fixture, api.clone(), LOOPBACK), reader(10));
     let credentials = transport.tenants.credentials();
-    let id = |tenant: Option<&str>| CredentialId {
-        tenant: tenant.map(|name| name.parse().unwrap()),
-        name: "crm".parse().unwrap(),
-    };
+    let id = |tenant: Option<&str>| CredentialId::new(tenant.map(|name| name.parse().unwrap()), "crm".parse().unwrap());
     let set = async |tenant, spec| {
         let spec: CredentialSpec = serde_json::from_value(spec).unwrap();
         credentials.submit(&id(tenant), Change::Replace(&spec), Author::Operator { force: false }).await.unwrap();
     };
     let url = "https://localhost:9/oauth";
     set(None, serde_json::json!({"type": "oauth2", "authorize_url": url, "token_url": url, "client_id": "c"})).await;
+    let mut old = AccountStamp::default();
     for (account, expected) in [("7", None), ("7", None), ("8", Some(FailureClass::AccountChanged))] {
         set(Some("acme"), serde_json::json!({"type": "connection", "access_token": "t", "account": account})).await;
-        let result = call(&transport, &reader, "/records").await;
+        transport.tenants.bind(&"acme".parse().unwrap(), &api, &mut old).unwrap();
+        let result = call_for(&transport, &reader, "/records", &old).await;
         assert_eq!(result.err().map(|error| error.failure.class), expected);
         credentials.remove(&id(Some("acme")), forebay_tenants::Removal::Forced).await.unwrap();
     }
@@ -198,7 +201,7 @@ async fn destination_supplies_base_url_credential_and_rate_limit() {
     let reader = reader(10);
     let call = |path| call(&transport, &reader, path);
     assert_eq!(call("/a").await.unwrap_err().outcome, CallOutcome::NoCredential);
-    let id = CredentialId { tenant: "acme".parse().ok(), name: "api".parse().unwrap() };
+    let id = CredentialId::new("acme".parse().ok(), "api".parse().unwrap());
     let spec = CredentialSpec::Bearer { token: TOKEN.to_owned() };
     transport
         .tenants

@@ -1,5 +1,6 @@
 //! Tests of which responses go to a flow, and of how long they may take.
 
+use forebay_core::model::connection::ConnectionNumber;
 use forebay_core::model::step::StepResponse;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::outbound::Client;
@@ -23,12 +24,12 @@ async fn access_with_credential(sink: &Sink) -> Access {
     let secrets = Secrets::open(fixture.directory.path(), fixture.env.clone()).unwrap();
     let clients = Client::allowing(&[]).into();
     let tenants = Tenants::new(fixture.store, TenantDirectory::default(), secrets, clients, fixture.env);
-    let id = CredentialId { tenant: Some(tenant()), name: "api".parse().unwrap() };
+    let id = CredentialId::new(Some(tenant()), "api".parse().unwrap());
     let spec = serde_json::from_value(json!({"type": "bearer", "token": "t".repeat(1_000)})).unwrap();
     tenants.credentials().submit(&id, Change::Replace(&spec), Author::Operator { force: false }).await.unwrap();
     let (_, mut destination) = setup(sink.address);
     destination.access.credential = Some(id.name);
-    tenants.try_access(None, &tenant(), &destination, Traffic::Messages).unwrap()
+    tenants.try_access(None, &tenant(), ConnectionNumber::FIRST, &destination, Traffic::Messages).unwrap()
 }
 
 /// Makes one attempt, and returns the response if it ends the step.

@@ -37,8 +37,11 @@ const UNFINISHED_MESSAGES: &str = "SELECT count FROM message_counter WHERE state
 
 /// Finds the work that has no row in those tables: the ticks of schedules, and the Events of legacy workers.
 const HAS_OTHER_WORK: &str = "
-    SELECT ((SELECT pack FROM schedule_tick LIMIT 1) IS NOT NULL OR (SELECT pack FROM cutover LIMIT 1) IS NOT NULL)
+    SELECT ((SELECT pack FROM schedule_cursor LIMIT 1) IS NOT NULL OR (SELECT pack FROM cutover LIMIT 1) IS NOT NULL)
         AS has_other_work";
+
+/// A restore is recorded before the backup is migrated, and `schedule_cursor` is as old as this migration.
+const HAS_CURSOR_TABLE: &str = "SELECT count(*) FROM schema_migration WHERE version = 2 AND finished = 1";
 
 const WRITERS: &str = "SELECT id FROM writer ORDER BY id";
 
@@ -146,7 +149,9 @@ pub(super) async fn survey(
     let total = |counts: Vec<i64>| u64::try_from(counts.into_iter().sum::<i64>()).unwrap_or(0);
     let runs = total(connection.query_all(query!(UNFINISHED_RUNS)).await?);
     let messages = total(connection.query_all(query!(UNFINISHED_MESSAGES)).await?);
-    let has_other_work: bool = connection.query_one(query!(HAS_OTHER_WORK)).await?;
+    let has_cursor_table: bool = connection.query_one(query!(HAS_CURSOR_TABLE)).await?;
+    // An earlier schema is presumed to have some.
+    let has_other_work = !has_cursor_table || connection.query_one::<bool, _>(query!(HAS_OTHER_WORK)).await?;
     if runs == 0 && messages == 0 && !has_other_work {
         return Ok(None);
     }

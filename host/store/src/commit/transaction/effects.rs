@@ -12,7 +12,7 @@ use std::collections::HashMap;
 use forebay_core::model::account::AccountStamp;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::journal::Effect;
-use forebay_core::model::names::{CredentialName, SignalName};
+use forebay_core::model::names::{CredentialName, SignalName, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_sql::row::Column;
 use forebay_sql::{SqlError, Value, columns, corrupt, query};
@@ -51,10 +51,11 @@ pub(crate) struct NewSignal {
     pub(crate) event_id: EventId,
     pub(crate) ordinal: i64,
     pub(crate) name: SignalName,
+    pub(crate) tenant: TenantName,
     /// A digest of the tenant, pack, name and key. The signal can end a wait that has the same address.
     pub(crate) address: [u8; 32],
     pub(crate) sent_by: Option<WorkItemId>,
-    /// The tenant's accounts at providers under which the signal was sent.
+    /// Its owner decides which runs hear it.
     pub(crate) accounts: AccountStamp,
 }
 

@@ -6,7 +6,9 @@
 
 use forebay_core::lanes::ShardEpoch;
 use forebay_core::model::account::AccountStamp;
+use forebay_core::model::connection::StorageScope;
 use forebay_core::model::ids::{EventId, WorkItemId};
+use forebay_core::model::keys::digest_parts;
 use forebay_core::model::message::{MessageState, NewMessage};
 use forebay_core::model::names::TenantName;
 use forebay_core::model::queue::QueueClass;
@@ -60,6 +62,12 @@ impl SendKey {
     pub fn new(tenant: &TenantName, key: &str, fingerprint: [u8; 32]) -> Self {
         // A tenant contains no colon.
         Self { id: Sha256::digest(format!("{tenant}:{key}")).into(), fingerprint }
+    }
+
+    /// Returns the same key in one of its tenant's scopes.
+    pub(crate) fn within(self, scope: &StorageScope) -> Self {
+        let scoped = scope.connection().map(|id| digest_parts([self.id.as_slice(), id.to_string().as_bytes()]));
+        Self { id: scoped.unwrap_or(self.id), ..self }
     }
 }
 

@@ -225,7 +225,7 @@ impl Task {
         let outages = self.deps.outages.clone();
         #[cfg(any(test, feature = "test-util"))]
         let fault = self.deps.faults.take_fault();
-        #[cfg(test)]
+        #[cfg(any(test, feature = "test-util"))]
         let faults = self.deps.faults.clone();
         if let Some(durability) = &self.durability {
             durability.check()?;
@@ -243,8 +243,8 @@ impl Task {
         // The cache of tenants and generations is put back only after the commit, so a rollback discards it.
         let authority = std::mem::take(&mut conn.authority);
         let mut connection = conn.connection();
-        #[cfg(test)]
-        connection.sent.get_or_insert_default();
+        #[cfg(any(test, feature = "test-util"))]
+        faults.watch_statements(&mut connection.sent);
         connection.begin();
         let witness = witness.begin(&mut connection);
         let clock = choose_clock(&connection, lease_clock, &env);
@@ -295,7 +295,7 @@ impl Task {
             Err(CommitError::BeforeCommit(error)) => return Err(rollback(connection, error).await),
             Err(CommitError::DuringCommit(error)) => return Err(AttemptError::from_commit(error)),
         }
-        #[cfg(test)]
+        #[cfg(any(test, feature = "test-util"))]
         faults.record_statements(connection.sent.as_deref().unwrap_or_default());
         #[cfg(any(test, feature = "test-util"))]
         CommitFault::trigger(fault, CommitFault::AfterCommit)?;

@@ -44,8 +44,9 @@ struct FaultPlan {
     attempts: AtomicU64,
     conflicts: AtomicU64,
     /// Number of statements in the transactions that have committed.
-    #[cfg(test)]
     statements: AtomicU64,
+    /// Set once a test has asked for that number. Recording statements would distort the counts of allocations.
+    counts_statements: AtomicBool,
 }
 
 impl FaultInjector {
@@ -60,8 +61,12 @@ impl FaultInjector {
         self.0.conflicts.fetch_add(1, Ordering::Relaxed);
     }
 
+    /// Has a connection record what it sends, if a test counts statements.
+    pub(crate) fn watch_statements(&self, sent: &mut Option<Vec<String>>) {
+        *sent = self.0.counts_statements.load(Ordering::Relaxed).then(Vec::new);
+    }
+
     /// Counts the statements of a committed transaction.
-    #[cfg(test)]
     pub(crate) fn record_statements(&self, sent: &[String]) {
         self.0.statements.fetch_add(sent.len() as u64, Ordering::Relaxed);
     }
@@ -94,9 +99,9 @@ impl Store {
         (plan.attempts.load(Ordering::Relaxed), plan.conflicts.load(Ordering::Relaxed))
     }
 
-    /// Returns the number of statements in the transactions that have committed.
-    #[cfg(test)]
-    pub(crate) fn committed_statements(&self) -> u64 {
+    /// Returns the number of statements in the transactions that have committed since the first call.
+    pub fn committed_statements(&self) -> u64 {
+        self.fault_plan().counts_statements.store(true, Ordering::Relaxed);
         self.fault_plan().statements.load(Ordering::Relaxed)
     }
 

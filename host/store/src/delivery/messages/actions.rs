@@ -18,7 +18,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use forebay_core::model::account::AccountStamp;
+use forebay_core::model::account::{AccountStamp, Accounts, Owner};
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
 use forebay_core::model::lineage::Ancestry;
 use forebay_core::model::message::DueAction;
@@ -32,6 +32,7 @@ use sha2::{Digest, Sha256};
 
 use super::bodies;
 use crate::StoreError;
+use crate::catalog::connections;
 use crate::commit::transaction::{Scope, Transaction};
 use crate::flows::timers;
 use crate::handles::Messages;
@@ -52,8 +53,9 @@ row_struct! {
         event_ordinal: i64,
         queue_class: QueueClass,
         ordering: EventOrdering,
-        /// The provider accounts under which the emitting run began. The new run may use only those.
+        /// The stamp of the emitting run.
         accounts: AccountStamp,
+        current_accounts: Accounts,
         due_at: Timestamp,
         /// The runs from which the timer descends, from the root down. Cancelling one of them also cancels the new run.
         /// `None` if its timer has been replaced or cancelled.
@@ -74,7 +76,7 @@ const LOAD: &str = "
     SELECT message.ordinal, message.id, message.generation, message.event_id, message.tenant,
         message.action_pack AS pack, message.action_generation AS pack_generation, message.queue_class, message.due_at,
         event.ordinal AS event_ordinal, timer.ancestry, timer.shielded_depth, timer.run_depth, payload.accounts,
-        {event_ordering}
+        (SELECT current_accounts FROM tenant WHERE tenant.name = message.tenant) AS current_accounts, {event_ordering}
     FROM {batch} {join} message ON message.ordinal = :ordinal
     {join} message_payload AS payload ON payload.ordinal = message.ordinal
     {join} event ON event.id = message.event_id
@@ -137,8 +139,18 @@ pub(crate) async fn hand_off(
     let mut actions: Vec<ActionRow> =
         tx.connection.query_all(handoff_times.keys().map(|&ordinal| query!(LOAD, ordinal))).await?;
     actions.sort_unstable_by_key(|action| (action.due_at, action.ordinal));
-    // This clears each timer's ancestry, because a cancellation must from now on find its run instead.
-    let fired = Vec::from_iter(actions.iter().map(|action| query!(timers::MARK_FIRED, message_id = action.id)));
+    let ended = connections::find_ended(tx, actions.iter().filter_map(ActionRow::owner).collect()).await?;
+    let mut fired = Vec::new();
+    let mut cancelled = Vec::new();
+    for action in &actions {
+        if action.owner().is_some_and(|owner| ended.contains(&owner)) {
+            // The run of a cancelled timer ends as ignored (APP-26).
+            cancelled.push(query!(timers::DELETE_BY_MESSAGE, message_id = action.id));
+        } else {
+            // This clears the timer's ancestry, because a cancellation must from now on find its run instead.
+            fired.push(query!(timers::MARK_FIRED, message_id = action.id));
+        }
+    }
     let mut runs = Vec::with_capacity(actions.len());
     for action in actions {
         let at = handoff_times[&action.ordinal];
@@ -148,10 +160,15 @@ pub(crate) async fn hand_off(
     // The timers are written after the ordering lanes are locked, which is the lock order of a run that replaces a
     // timer.
     tx.connection.buffer(fired);
+    tx.connection.buffer(cancelled);
     Ok(())
 }
 
 impl ActionRow {
+    fn owner(&self) -> Option<(TenantName, Owner)> {
+        self.accounts.owner.clone().map(|owner| (self.tenant.clone(), owner))
+    }
+
     fn into_run(self, at: Timestamp) -> NewRun {
         let depth = self.run_depth.unwrap_or(0);
         NewRun {
@@ -171,7 +188,7 @@ impl ActionRow {
                 ancestry: self.ancestry.and_then(|ancestry| ancestry.truncated(depth)),
                 shielded_depth: self.shielded_depth.unwrap_or(0).min(depth),
             },
-            accounts: self.accounts,
+            accounts: self.accounts.completed(&self.current_accounts),
             created_at: at,
         }
     }

@@ -14,6 +14,7 @@
 
 use std::collections::HashSet;
 
+use forebay_core::model::account::AccountStamp;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{MessageEntry, MessageKind, MessageState, NewMessage};
 use forebay_core::model::names::TenantName;
@@ -34,7 +35,8 @@ const SELECT_EXISTING: &str = "SELECT id FROM {batch} {join} message ON id = :id
 const INSERT: &str = "
     INSERT INTO message (ordinal, id, shard, seq, event_id, work_item_id, tenant, destination, ordering_key, due_at,
         eligible_at, expire_at, bytes, created_at, state, generation, attempt, action, action_pack, action_generation,
-        queue_class, is_read, head_start_ms, step, event_type, queued_at, delayed_at, admitted_at, admitted_epoch)
+        queue_class, is_read, head_start_ms, step, event_type, queued_at, delayed_at, admitted_at, admitted_epoch,
+        connection_number)
     VALUES {batch}";
 
 const INSERT_PAYLOAD: &str = "
@@ -141,6 +143,7 @@ fn feed_entry(emitted: &EmittedMessage, seq: u64, bytes: u32) -> MessageEntry {
         work_item_id: emitted.work_item_id,
         tenant: emitted.tenant.clone(),
         destination: message.destination.clone(),
+        connection: message.connection,
         state: MessageState::Scheduled,
         generation: 1,
         attempt: 0,
@@ -199,6 +202,7 @@ fn insert_message(
         delayed_at = message.due_after.map(|delay| message.due_at - delay),
         admitted_at = emitted.admitted_in.map(|_| emitted.now),
         admitted_epoch = emitted.admitted_in.map_or(0, |admitted| admitted.epoch),
+        connection_number = message.connection,
     )
 }
 
@@ -209,11 +213,17 @@ pub(crate) fn scoped_key(tenant: &TenantName, key: impl std::fmt::Display) -> St
 }
 
 /// Returns the key that the receiver of `message` sees.
-pub(super) fn idempotency_key(tenant: &TenantName, message: &NewMessage) -> String {
+pub(super) fn idempotency_key(tenant: &TenantName, accounts: &AccountStamp, message: &NewMessage) -> String {
     match &message.idempotency_key {
         // An action never leaves the host, so no receiver could confuse its key with another tenant's.
         Some(key) if message.action.is_some() => key.clone(),
-        Some(key) => scoped_key(tenant, key),
+        // The key of a step derives from its run's seed, which already depends on the scope.
+        Some(key) if message.step.is_some() => scoped_key(tenant, key),
+        // The scope comes last, so that a search finds the key in all of them. A key contains no space.
+        Some(key) => match accounts.key_scope().connection() {
+            Some(connection) => scoped_key(tenant, format_args!("{key} {connection}")),
+            None => scoped_key(tenant, key),
+        },
         None => message.id.to_string(),
     }
 }
@@ -221,7 +231,7 @@ pub(super) fn idempotency_key(tenant: &TenantName, message: &NewMessage) -> Stri
 /// Buffers the later parts of a large body, and returns the query for the rest of the payload.
 fn insert_payload(connection: &mut Connection<'_>, emitted: EmittedMessage, ordinal: i64) -> Query {
     let EmittedMessage { tenant, accounts, message, .. } = emitted;
-    let idempotency_key = idempotency_key(&tenant, &message);
+    let idempotency_key = idempotency_key(&tenant, &accounts, &message);
     let first = BodyTable::Messages.insert_rest(connection, ordinal, EncodedBody::new(&message.body));
     let (codec, body) = first.map(|part| (part.codec, part.bytes)).unzip();
     let step = message.step.as_ref();

@@ -45,6 +45,8 @@ pub struct SendItem {
     pub key: Option<SendKey>,
     /// Messages with new IDs. They must be neither actions nor steps, which carry the timers and requests of flows.
     pub messages: Vec<NewMessage>,
+    /// The stamp that has bound them to their connections.
+    pub accounts: AccountStamp,
 }
 
 /// Result of [`Messages::send`](crate::handles::Messages::send).
@@ -114,11 +116,14 @@ struct SendState {
 /// would not see those keys.
 pub(crate) async fn apply(
     tx: &mut Transaction<'_>,
-    requests: Vec<SendRequest>,
+    mut requests: Vec<SendRequest>,
     sender: Sender,
 ) -> Result<Results<SendOutcome>, SqlError> {
     if requests.is_empty() {
         return Ok(Vec::new());
+    }
+    for item in requests.iter_mut().flat_map(|request| &mut request.items) {
+        item.key = item.key.map(|key| key.within(&item.accounts.key_scope()));
     }
     let mut state = SendState::load(tx, &requests).await?;
     Ok(requests.into_iter().map(|request| state.apply(tx, request, sender)).collect())
@@ -171,7 +176,7 @@ impl SendState {
     fn apply(
         &mut self,
         tx: &mut Transaction<'_>,
-        request: SendRequest,
+        mut request: SendRequest,
         sender: Sender,
     ) -> Result<SendOutcome, StoreError> {
         tx.authority.check_tenant(&request.tenant)?;
@@ -179,10 +184,12 @@ impl SendState {
             Sender::Tenant => Some(tx.tenants.quota(&request.tenant)),
             Sender::Host => None,
         };
-        // The messages record which accounts the tenant has at its providers now. If it connects another account before
-        // they are sent, they cannot use that one by mistake (APP-24).
-        let accounts = tx.authority.accounts(&request.tenant).stamp(None);
-        Ok(self.decide(request, quota, &accounts, &mut tx.sent_messages))
+        // A message that its sender has not bound must not go to a connection by chance (APP-24).
+        let current = tx.authority.accounts(&request.tenant);
+        for item in &mut request.items {
+            item.accounts = std::mem::take(&mut item.accounts).completed(current);
+        }
+        Ok(self.decide(request, quota, &mut tx.sent_messages))
     }
 
     /// Accepts all of a request or none of it. The state and `emitted` change only if it is accepted.
@@ -190,14 +197,13 @@ impl SendState {
         &mut self,
         request: SendRequest,
         quota: Option<StorageQuota>,
-        accounts: &AccountStamp,
         emitted: &mut Vec<EmittedMessage>,
     ) -> SendOutcome {
         let SendRequest { tenant, items, now } = request;
         let mut results = Vec::new();
         let mut new_keys = HashMap::new();
         let mut new_messages = Vec::new();
-        for (index, SendItem { key, messages }) in items.into_iter().enumerate() {
+        for (index, SendItem { key, messages, accounts }) in items.into_iter().enumerate() {
             if let Some(key) = key
                 && let Some(used) = self.keys.get(&key.id).or_else(|| new_keys.get(&key.id))
             {

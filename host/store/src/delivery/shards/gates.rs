@@ -9,10 +9,10 @@
 use std::time::Duration;
 
 use forebay_api::GateStatus;
-use forebay_core::model::destination_lane::Gate;
+use forebay_core::model::destination_lane::{EndpointName, Gate};
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
-use forebay_sql::{SqlError, from_row, query, row_struct};
+use forebay_sql::{SqlError, from_row, query};
 
 use crate::StoreError;
 use crate::catalog::resources::OptionalTenant;
@@ -59,19 +59,15 @@ pub struct GateChange {
     pub now: Timestamp,
 }
 
-row_struct! {
-    /// A pause that a destination has asked one tenant for, with `Retry-After` or through a flow.
-    #[derive(Debug, Clone, PartialEq, Eq)]
-    pub struct Backoff {
-        /// The tenant.
-        pub tenant: TenantName,
-        /// The destination.
-        pub destination: DestinationName,
-        /// When it was asked for. If this is in the future, the clock was ahead then, and the pause is void (TL-12).
-        pub started_at: Timestamp,
-        /// When requests may be sent again.
-        pub ends_at: Timestamp,
-    }
+/// A pause that a destination has asked for, with `Retry-After` or through a flow.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Backoff {
+    /// The endpoint that pauses.
+    pub endpoint: EndpointName,
+    /// When it was asked for. If this is in the future, the clock was ahead then, and the pause is void (TL-12).
+    pub started_at: Timestamp,
+    /// When requests may be sent again.
+    pub ends_at: Timestamp,
 }
 
 impl Destinations<'_> {
@@ -146,7 +142,7 @@ impl Destinations<'_> {
         self.store.query_all(query!(BACKOFFS, limit = GATES_MAX)).await
     }
 
-    /// Stores or extends backoffs, of which each lane may have one, and deletes those that are over.
+    /// Stores or extends backoffs, of which each endpoint may have one, and deletes those that are over.
     ///
     /// # Errors
     ///
@@ -182,13 +178,15 @@ const INSERT: &str = "
     ON CONFLICT (destination, tenant) DO NOTHING";
 
 const BACKOFFS: &str = "
-    SELECT tenant, destination, started_at, ends_at FROM lane_backoff ORDER BY tenant, destination LIMIT :limit";
+    SELECT tenant, destination, connection_number, started_at, ends_at FROM endpoint_backoff
+    ORDER BY tenant, destination, connection_number LIMIT :limit";
 
-const DELETE_BACKOFFS: &str = "DELETE FROM lane_backoff WHERE ends_at < :now OR started_at > :void_after";
+const DELETE_BACKOFFS: &str = "DELETE FROM endpoint_backoff WHERE ends_at < :now OR started_at > :void_after";
 
 const INSERT_BACKOFF: &str = "
-    INSERT INTO lane_backoff (tenant, destination, started_at, ends_at) VALUES {batch}
-    ON CONFLICT (tenant, destination) DO UPDATE SET ends_at = greatest(lane_backoff.ends_at, excluded.ends_at)";
+    INSERT INTO endpoint_backoff (tenant, destination, connection_number, started_at, ends_at) VALUES {batch}
+    ON CONFLICT (tenant, destination, connection_number)
+    DO UPDATE SET ends_at = greatest(endpoint_backoff.ends_at, excluded.ends_at)";
 
 impl Backoff {
     /// Cap on the backoff that a destination can request.
@@ -204,6 +202,8 @@ impl Backoff {
     }
 }
 
+from_row!(|row| EndpointName { tenant, destination, connection: row.get("connection_number")? });
+from_row!(|row| Backoff { endpoint: row.read()?, started_at, ends_at });
 from_row!(|row| GateStatus { destination, tenant: row.get::<OptionalTenant>("tenant")?.0, gate, reason, changed_at });
 
 /// Makes all hosts reload the gates after this transaction. Call it before changing any gate, so that all transactions
@@ -232,12 +232,20 @@ async fn set(tx: &mut Transaction<'_>, change: GateChange) -> Result<(), SqlErro
 
 async fn back_off(tx: &mut Transaction<'_>, mut backoffs: Vec<Backoff>) -> Result<(), SqlError> {
     // A response can arrive after its tenant was deleted, and must not leave a row behind then.
-    retain_existing(&mut tx.connection, &mut backoffs, |backoff| &backoff.tenant).await?;
+    retain_existing(&mut tx.connection, &mut backoffs, |backoff| &backoff.endpoint.tenant).await?;
     let Some(now) = backoffs.iter().map(|backoff| backoff.started_at).max() else { return Ok(()) };
     begin_change(tx);
     tx.connection.buffer(query!(DELETE_BACKOFFS, now, void_after = now + Backoff::SKEW_MAX));
-    tx.connection.buffer(backoffs.iter().map(|Backoff { tenant, destination, started_at, ends_at }| {
-        query!(INSERT_BACKOFF, tenant, destination, started_at = *started_at, ends_at = *ends_at)
+    tx.connection.buffer(backoffs.iter().map(|Backoff { endpoint, started_at, ends_at }| {
+        let EndpointName { tenant, destination, connection } = endpoint;
+        query!(
+            INSERT_BACKOFF,
+            tenant,
+            destination,
+            connection_number = *connection,
+            started_at = *started_at,
+            ends_at = *ends_at
+        )
     }));
     Ok(())
 }

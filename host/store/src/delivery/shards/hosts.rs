@@ -22,6 +22,8 @@ use std::time::Duration;
 
 use forebay_core::clock::{ClockName, Reading, WallTime, jump_before_start};
 use forebay_core::lanes::{BlockReason, Liveness, ShardEpoch};
+use forebay_core::model::connection::ConnectionNumber;
+use forebay_core::model::destination_lane::EndpointName;
 use forebay_core::model::ids::HostId;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
@@ -55,8 +57,8 @@ pub struct Membership {
     pub has_clock_jump: bool,
     /// Each shard that a host cannot open and leaves to the others for now, with that host.
     pub withdrawn: Vec<(ShardId, HostId)>,
-    /// The tenants and destinations whose circuits are open on other hosts.
-    pub open_circuits: BTreeSet<(TenantName, DestinationName)>,
+    /// The endpoints whose circuits are open on other hosts.
+    pub open_circuits: BTreeSet<EndpointName>,
     /// For each of [`Heartbeat::leases`], the extended lease, or `None` if it has been lost.
     pub renewed: Vec<Option<ShardLease>>,
 }
@@ -89,7 +91,7 @@ pub struct Heartbeat {
     pub now: Timestamp,
 }
 
-/// Why the due messages of one tenant and destination wait in a shard.
+/// Why the due messages of one endpoint wait in a shard.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlockedLane {
     /// The shard.
@@ -98,6 +100,9 @@ pub struct BlockedLane {
     pub tenant: TenantName,
     /// The destination.
     pub destination: DestinationName,
+    /// The connection.
+    #[serde(default)]
+    pub connection: ConnectionNumber,
     /// The reason.
     pub reason: BlockReason,
 }
@@ -105,6 +110,11 @@ pub struct BlockedLane {
 impl BlockedLane {
     /// Maximum number of them in a heartbeat.
     pub const REPORTED_MAX: usize = 32;
+
+    /// Returns the endpoint that waits.
+    pub fn endpoint(&self) -> EndpointName {
+        EndpointName { tenant: self.tenant.clone(), destination: self.destination.clone(), connection: self.connection }
+    }
 }
 
 row_struct! {
@@ -285,7 +295,7 @@ async fn list(
             membership.next_expiry = membership.next_expiry.into_iter().chain([host.live_until.since(now)]).min();
             let lanes = parse_blocked_lanes(host.blocked_lanes.as_deref()).into_iter();
             let open = lanes.filter(|lane| lane.reason == BlockReason::CircuitOpen);
-            membership.open_circuits.extend(open.map(|lane| (lane.tenant, lane.destination)));
+            membership.open_circuits.extend(open.map(|lane| lane.endpoint()));
         }
         let is_dead = vouched_until.is_some_and(|until| host.live_until <= until);
         if !is_dead && host.live_epochs.is_some() {

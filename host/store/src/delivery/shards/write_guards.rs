@@ -7,7 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use forebay_core::lanes::{GuardChange, GuardEvent, GuardId, GuardUpdate, WriteGuard};
-use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::destination_lane::EndpointName;
+use forebay_core::model::names::TenantName;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{Row, SqlError, corrupt, query};
 
@@ -20,7 +21,7 @@ use crate::handles::Destinations;
 /// Row limit when reading guards. Exceeds the number of tenant and destination pairs.
 const GUARDS_MAX: u32 = 1 << 20;
 
-/// A guard's ID is `!TENANT/DESTINATION/SERVER`, which sorts before those of rate limits. These are the bounds of all.
+/// A guard's ID is `!ENDPOINT/SERVER`, which sorts before those of rate limits. These are the bounds of all.
 const LOW: &str = "!";
 const HIGH: &str = "#";
 
@@ -61,17 +62,17 @@ impl Destinations<'_> {
     }
 }
 
-/// Tells the guards of each tenant and destination how many of its steps are no longer held.
+/// Tells the guards of each endpoint how many of its steps are no longer held.
 ///
 /// A step's row does not show its server, so this applies to all of them.
 pub(crate) async fn resolve(
     tx: &mut Transaction<'_>,
-    lanes: BTreeMap<(TenantName, DestinationName), (u32, Timestamp)>,
+    endpoints: BTreeMap<EndpointName, (u32, Timestamp)>,
 ) -> Result<(), SqlError> {
     let mut changes = Vec::new();
-    for ((tenant, destination), (writes, now)) in lanes {
-        let low = format!("{LOW}{tenant}/{destination}/");
-        let high = format!("{LOW}{tenant}/{destination}0");
+    for (endpoint, (writes, now)) in endpoints {
+        let low = format!("{LOW}{endpoint}/");
+        let high = format!("{LOW}{endpoint}0");
         let guards = tx.connection.query(query!(RANGE, low, high, limit = GUARDS_MAX)).await?.all(decode)?;
         let closed = guards.into_iter().filter(|(_, guard)| guard.is_closed());
         changes.extend(closed.map(|(id, _)| GuardChange { id, event: GuardEvent::Resolved { writes }, now }));
@@ -96,7 +97,7 @@ pub(crate) fn erase(tx: &mut Transaction<'_>, tenants: &[TenantName]) {
 
 async fn change(tx: &mut Transaction<'_>, mut changes: Vec<GuardChange>) -> Result<GuardUpdate, SqlError> {
     // An attempt can end after its tenant was deleted, and must not leave a row behind then.
-    retain_existing(&mut tx.connection, &mut changes, |change| &change.id.tenant).await?;
+    retain_existing(&mut tx.connection, &mut changes, |change| &change.id.endpoint.tenant).await?;
     let mut update = GuardUpdate::default();
     let Some(now) = changes.iter().map(|change| change.now).min() else { return Ok(update) };
     gates::begin_change(tx);
@@ -117,7 +118,7 @@ async fn change(tx: &mut Transaction<'_>, mut changes: Vec<GuardChange>) -> Resu
 }
 
 fn encode(id: &GuardId) -> String {
-    format!("{LOW}{}/{}/{:x}", id.tenant, id.destination, id.server)
+    format!("{LOW}{}/{:x}", id.endpoint, id.server)
 }
 
 fn decode(row: &Row) -> Result<(GuardId, WriteGuard), SqlError> {
@@ -126,10 +127,8 @@ fn decode(row: &Row) -> Result<(GuardId, WriteGuard), SqlError> {
 }
 
 fn parse(id: &str) -> Option<GuardId> {
-    let (tenant, rest) = id.strip_prefix(LOW)?.split_once('/')?;
-    let (destination, server) = rest.split_once('/')?;
-    let server = u64::from_str_radix(server, 16).ok()?;
-    Some(GuardId { tenant: tenant.parse().ok()?, destination: destination.parse().ok()?, server })
+    let (endpoint, server) = id.strip_prefix(LOW)?.rsplit_once('/')?;
+    Some(GuardId { endpoint: EndpointName::parse(endpoint)?, server: u64::from_str_radix(server, 16).ok()? })
 }
 
 #[cfg(test)]
@@ -148,7 +147,7 @@ mod tests {
     async fn guard_grants_each_trial_once_and_ends_with_a_success_its_age_or_its_tenant() {
         let fixture = start().await;
         let destinations = fixture.store.destinations();
-        let id = |server| GuardId { tenant: tenant(), destination: "api".parse().unwrap(), server };
+        let id = |server| GuardId { endpoint: EndpointName::parse(&format!("{}/api@2", tenant())).unwrap(), server };
         let at = |server, event, now| GuardChange { id: id(server), event, now };
         let stored =
             async || Vec::from_iter(destinations.write_guards().await.unwrap().iter().map(|(id, _)| id.server));

@@ -1,15 +1,14 @@
-//! The feed of changes to the records of a tenant and pack, which together are their *owner* (REC-2). An application
-//! follows it through the admin API, with a [`FeedCursor`], to keep its own copy of the records.
+//! The feed of changes to a pack's shared records (REC-2). An application follows it through the admin API, with a
+//! [`FeedCursor`], to keep its own copy of them.
 //!
 //! There is no log. Each record has the number of its last change, and a deleted one leaves a tombstone that has one. A
 //! reader therefore gets each key's latest value, and can start from nothing at any time.
 //!
-//! Tombstones are *pruned* after a while. A rewind (`docs/design/rewinds.md`) can bring back an earlier value at a
-//! number that a reader has already passed.
+//! A reader of several scopes has a place in each, and a change in any of them tells it what that key now has in all of
+//! them together. A scope that joins them is simply read from its start.
 //!
-//! Invariants:
-//! - Numbers are given out under the owner's lock, so they become visible in their order.
-//! - A cursor is refused if its reader could hold a record whose tombstone is gone, or a value that a rewind has lost.
+//! A cursor is refused if its reader could hold a record that it would never learn to drop: because the tombstone has
+//! been *pruned*, because the scope is no longer among them, or because a rewind of the database has lost the value.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -18,13 +17,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_api::{RawJson, RecordChange, RecordChangeKind, RecordChanges};
+use forebay_core::model::connection::StorageScope;
 use forebay_core::model::hash::fnv1a;
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::record::{RecordId, RecordKind};
-use forebay_core::model::time::Timestamp;
-use forebay_sql::{Connection, Lock, ReadBatch, SqlError, columns, query, row_struct};
+use forebay_sql::{Connection, Lock, SqlError, columns, query};
 
-use super::{LockedRecords, count_fitting};
+use super::counters::{self, Feed};
+use super::{LockedRecords, Stored, count_fitting, select, select_for_update};
 use crate::StoreError;
 use crate::commit::rewind::record as rewinds;
 use crate::commit::transaction::Transaction;
@@ -33,95 +33,41 @@ use crate::handles::Records;
 /// Time for which a deletion stays in the feed. A reader that pauses for longer may have to start again.
 pub(super) const TOMBSTONE_LIFETIME: Duration = Duration::from_secs(30 * 86_400);
 
-const SELECT: &str = "
-    SELECT tenant, pack, created_at, last_number, pruned_number, last_round FROM record_feed
-    WHERE tenant = :tenant AND pack = :pack FOR UPDATE";
-
-const SAVE: &str = "
-    INSERT INTO record_feed (tenant, pack, created_at, last_number, pruned_number, last_round) VALUES {batch}
-    ON CONFLICT (tenant, pack) DO UPDATE SET last_number = excluded.last_number, last_round = excluded.last_round";
-
-const PRUNE: &str =
-    "UPDATE record_feed SET pruned_number = greatest(pruned_number, :number) WHERE tenant = :tenant AND pack = :pack";
+const PRUNE: &str = "
+    UPDATE scoped_feed SET pruned_number = greatest(pruned_number, :number)
+    WHERE tenant = :tenant AND scope = :scope AND pack = :pack";
 
 /// `created_at` is hashed into the `history` of every cursor, so any change of it makes them all invalid.
-const INVALIDATE: &str = "UPDATE record_feed SET created_at = created_at - 1 WHERE tenant = :tenant AND pack = :pack";
-
-const SIZES: &str = "
-    SELECT change_number, length(document) AS bytes FROM pack_record {indexed_by:pack_record_feed}
-    WHERE tenant = :tenant AND pack = :pack AND change_number > :after AND change_number <= :last
-    ORDER BY change_number LIMIT :limit";
+const INVALIDATE: &str =
+    "UPDATE scoped_feed SET created_at = created_at - 1 WHERE tenant = :tenant AND scope = :scope AND pack = :pack";
 
 const CHANGES: &str = "
-    SELECT kind, record_key, first_number, updated_at, document FROM pack_record {indexed_by:pack_record_feed}
-    WHERE tenant = :tenant AND pack = :pack AND change_number > :after AND change_number <= :last
-    ORDER BY change_number LIMIT :limit";
+    SELECT tenant, pack, scope, kind, record_key, version, length(document) AS bytes, updated_at, expire_at, state_number,
+        change_number, first_number, repeats, seen_round, digest
+    FROM scoped_record {indexed_by:scoped_record_feed}
+    WHERE tenant = :tenant AND pack = :pack AND scope = :scope AND change_number > :after AND change_number <= :last
+    ORDER BY change_number LIMIT :limit {union_all}";
 
-row_struct! {
-    /// The counters of one tenant's and pack's records.
-    pub(super) struct Feed {
-        tenant: TenantName,
-        pack: PackName,
-        created_at: Timestamp,
-        pub(super) last_number: u64,
-        /// The highest number of a tombstone that has been pruned.
-        pruned_number: u64,
-        /// The latest round, a pass after which a flow deletes the records that it has not written again. It is kept
-        /// here only because it changes under the same lock.
-        pub(super) last_round: u64,
-    }
+type FeedId<'a> = (&'a TenantName, &'a StorageScope, &'a PackName);
+
+/// Records the highest number among the tombstones that each feed has just lost.
+pub(super) fn record_pruning(tx: &mut Transaction<'_>, numbers: BTreeMap<FeedId<'_>, u64>) {
+    let numbers = numbers.into_iter();
+    tx.connection.buffer(numbers.map(|((tenant, scope, pack), number)| query!(PRUNE, tenant, scope, pack, number)));
 }
 
-row_struct! {
-    struct Change {
-        kind: RecordKind,
-        record_key: String,
-        /// The number of the change that created the record.
-        first_number: u64,
-        updated_at: Timestamp,
-        document: Bytes,
-    }
+/// Makes the readers of these feeds start again.
+pub(super) fn invalidate(tx: &mut Transaction<'_>, feeds: BTreeSet<FeedId<'_>>) {
+    tx.connection.buffer(feeds.into_iter().map(|(tenant, scope, pack)| query!(INVALIDATE, tenant, scope, pack)));
 }
 
-impl Feed {
-    /// Loads the feed of an owner whose lock is held, and locks the records `ids` in the same round trip.
-    pub(super) async fn load_with(
-        tx: &mut Transaction<'_>,
-        tenant: &TenantName,
-        pack: &PackName,
-        ids: Vec<RecordId>,
-        now: Timestamp,
-    ) -> Result<(Self, LockedRecords), SqlError> {
-        let mut reads = ReadBatch::default();
-        let records = LockedRecords::lock(&mut reads, ids.iter());
-        let feed = reads.add(query!(SELECT, tenant, pack));
-        let results = reads.fetch(&mut tx.connection).await?;
-        let tenant = tenant.clone();
-        let pack = pack.clone();
-        let new = Self { tenant, pack, created_at: now, last_number: 0, pruned_number: 0, last_round: 0 };
-        Ok((results.read::<Self, _>(feed)?.pop().unwrap_or(new), LockedRecords::receive(&results, records)?))
-    }
+/// A reader's place in each scope that has had records. The default is that of a reader who has nothing.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct FeedCursor(Vec<Place>);
 
-    pub(super) fn save(&self, tx: &mut Transaction<'_>) {
-        let Self { ref tenant, ref pack, created_at, last_number, pruned_number, last_round } = *self;
-        tx.connection.buffer(query!(SAVE, tenant, pack, created_at, last_number, pruned_number, last_round));
-    }
-}
-
-/// Records the highest number among the tombstones that each owner has just lost.
-pub(super) fn record_pruning(tx: &mut Transaction<'_>, numbers: BTreeMap<(&TenantName, &PackName), u64>) {
-    tx.connection.buffer(numbers.into_iter().map(|((tenant, pack), number)| query!(PRUNE, tenant, pack, number)));
-}
-
-/// Makes the readers of these owners start again.
-pub(super) fn invalidate(tx: &mut Transaction<'_>, owners: BTreeSet<(&TenantName, &PackName)>) {
-    tx.connection.buffer(owners.into_iter().map(|(tenant, pack)| query!(INVALIDATE, tenant, pack)));
-}
-
-/// A reader's place in a feed. The default is that of a reader who has nothing.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct FeedCursor {
-    /// Identifies the feed, the reader's prefix and the latest rewind.
+struct Place {
+    /// Identifies the scope's feed, the reader's prefix and the latest rewind.
     history: u64,
     /// The last number that has been read.
     position: u64,
@@ -138,7 +84,10 @@ pub struct InvalidFeedCursor;
 
 impl fmt::Display for FeedCursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:x}-{:x}-{:x}-{:x}", self.position, self.complete, self.start, self.history)
+        let text =
+            |place: &Place| format!("{:x}-{:x}-{:x}-{:x}", place.position, place.complete, place.start, place.history);
+        let places = Vec::from_iter(self.0.iter().map(text));
+        f.write_str(&if places.is_empty() { text(&Place::default()) } else { places.join("-") })
     }
 }
 
@@ -147,45 +96,150 @@ impl FromStr for FeedCursor {
 
     fn from_str(text: &str) -> Result<Self, InvalidFeedCursor> {
         let numbers: Result<Vec<u64>, _> = text.split('-').map(|part| u64::from_str_radix(part, 16)).collect();
-        let Ok(&[position, complete, start, history]) = numbers.as_deref() else { return Err(InvalidFeedCursor) };
-        Ok(Self { history, position, complete, start })
+        let numbers = numbers.map_err(|_| InvalidFeedCursor)?;
+        let (places, []) = numbers.as_chunks::<4>() else { return Err(InvalidFeedCursor) };
+        let places =
+            places.iter().map(|&[position, complete, start, history]| Place { history, position, complete, start });
+        Ok(Self(places.collect()))
     }
 }
 
-/// A feed, as a reader sees it at one moment.
-#[derive(Default)]
-struct Extent {
-    history: u64,
+/// A reader of one scope.
+struct Reader {
+    place: Place,
     last_number: u64,
-    pruned_number: u64,
 }
 
-impl Extent {
-    async fn read(
-        connection: &mut Connection<'_>,
-        RecordId { tenant, pack, key, .. }: &RecordId,
-    ) -> Result<Self, SqlError> {
-        let feed: Option<Feed> = connection.query_optional(query!(SELECT, tenant, pack).with_lock(Lock::None)).await?;
-        let Some(Feed { created_at, last_number, pruned_number, .. }) = feed else { return Ok(Self::default()) };
-        // A rewind is identified by its time. Its number would not do, because two restores of one backup give their
-        // rewinds the same number.
-        let rewound_at =
-            rewinds::load(connection).await?.items.last().map_or(0, |rewind| rewind.noticed_at.as_millis());
-        let history = fnv1a(format!("{tenant}/{pack}/{}/{rewound_at}/{key}", created_at.as_millis()).bytes());
-        Ok(Self { history, last_number, pruned_number })
+/// Returns a reader for each of `scopes` that has had records, or `None` if `cursor` has expired.
+async fn resume(
+    connection: &mut Connection<'_>,
+    RecordId { tenant, pack, key, .. }: &RecordId,
+    scopes: &[StorageScope],
+    cursor: &FeedCursor,
+) -> Result<Option<BTreeMap<StorageScope, Reader>>, SqlError> {
+    let selects =
+        Vec::from_iter(counters::select(tenant, pack, scopes).into_iter().map(|query| query.with_lock(Lock::None)));
+    let feeds: Vec<Feed> = connection.query_all(selects).await?;
+    // A rewind is identified by its time. Its number would not do, because two restores of one backup give their
+    // rewinds the same number.
+    let rewound_at = rewinds::load(connection).await?.items.last().map_or(0, |rewind| rewind.noticed_at.as_millis());
+    let mut readers = BTreeMap::new();
+    let mut expected = cursor.0.len();
+    let mut found = 0;
+    for Feed { scope, created_at, last_number, pruned_number, split_into, .. } in feeds {
+        let unscoped = format!("{tenant}/{pack}/{}/{rewound_at}/{key}", created_at.as_millis());
+        let history = fnv1a(format!("{scope}:{unscoped}").bytes());
+        let old = match cursor.0[..] {
+            // The one place of a cursor from before there were scopes holds in each part of its feed.
+            [place] if split_into > 0 && place.history == fnv1a(unscoped.bytes()) => {
+                expected = split_into as usize;
+                Some(place)
+            }
+            _ => cursor.0.iter().copied().find(|place| place.history == history),
+        };
+        found += usize::from(old.is_some());
+        let place = Place { history, ..old.unwrap_or(Place { start: last_number, ..Place::default() }) };
+        // A reader needs no tombstone that it has read, and none from before its start.
+        if !(pruned_number..=last_number).contains(&place.position.max(place.start)) {
+            return Ok(None);
+        }
+        if last_number > 0 {
+            readers.insert(scope, Reader { place, last_number });
+        }
     }
+    Ok((found == expected).then_some(readers))
+}
 
-    /// Returns `true` if a reader at `cursor` has missed nothing that it needs. It needs no tombstone that it has
-    /// already read, and none from before its start, because it has never had that record.
-    fn continues(&self, cursor: FeedCursor) -> bool {
-        let known = cursor.position.max(cursor.start);
-        self.history == cursor.history && (self.pruned_number..=self.last_number).contains(&known)
+fn cursor_of(readers: &BTreeMap<StorageScope, Reader>) -> FeedCursor {
+    FeedCursor(readers.values().map(|reader| reader.place).collect())
+}
+
+/// Returns the row that tells a reader of the `change`, or `None` if that has no effect on it. `rows` are the records
+/// with its key, the latest first.
+fn resolve<'r>(
+    change: (&'r RecordId, &'r Stored),
+    rows: &[(&'r RecordId, &'r Stored)],
+) -> Option<(&'r RecordId, &'r Stored)> {
+    let repeats = rows.windows(2).take_while(|pair| {
+        pair[0].1.tracking.repeats == Some(pair[1].1.rank()) && pair[0].1.tracking.digest == pair[1].1.tracking.digest
+    });
+    let current = rows.get(repeats.count()).copied();
+    if change.0.kind == RecordKind::Deleted {
+        // A deletion from one scope can uncover the record of another.
+        current.or(Some(change))
+    } else {
+        current.filter(|(id, row)| *id == change.0 && row.rank() == change.1.rank())
     }
+}
+
+/// Returns the next changes that `readers` have to learn of, and moves them on.
+async fn read_page(
+    connection: &mut Connection<'_>,
+    prefix: &RecordId,
+    readers: &mut BTreeMap<StorageScope, Reader>,
+    limit: u32,
+) -> Result<Vec<RecordChange>, SqlError> {
+    let RecordId { tenant, pack, .. } = prefix;
+    let behind = readers.iter().filter(|(_, reader)| reader.place.position < reader.last_number);
+    let lists = Vec::from_iter(behind.map(|(scope, reader)| {
+        query!(CHANGES, tenant, pack, scope, after = reader.place.position, last = reader.last_number, limit)
+    }));
+    let mut changes: Vec<(RecordId, Stored)> = connection.query(lists).await?.all(columns!(id, summary))?;
+    changes.sort_by_key(|(_, row)| row.rank());
+    let page = &changes[..changes.len().min(limit as usize)];
+    let is_selected = |id: &RecordId| id.key.starts_with(&prefix.key);
+    let record_of = |id: &RecordId| RecordId { kind: RecordKind::Shared, ..id.clone() };
+
+    let scopes = Vec::from_iter(readers.keys().cloned());
+    let keys = page.iter().filter(|(id, _)| scopes.len() > 1 && is_selected(id));
+    let ids = BTreeSet::from_iter(keys.flat_map(|(id, _)| record_of(id).in_scopes(&scopes)));
+    let selects = Vec::from_iter(ids.iter().map(|id| select_for_update(id).with_lock(Lock::None)));
+    let others = LockedRecords::with_prefix(connection.query(selects).await?.all(columns!(id, summary))?, "");
+    let mut told = Vec::new();
+    for (id, row) in page {
+        let rows = if scopes.len() > 1 { others.with_key(&record_of(id)) } else { vec![(id, row)] };
+        // The reader is sure to have only the records that existed when it last reached the end. It may have skipped
+        // the creation of a later one that has changed again since.
+        let is_known = rows.iter().any(|(id, row)| row.first_number <= Some(readers[&id.scope].place.complete));
+        told.push(resolve((id, row), &rows).filter(|_| is_selected(id)).map(|(id, row)| (id, row, is_known)));
+    }
+    told.truncate(count_fitting(told.iter().map(|told| told.map_or(0, |(_, row, _)| row.bytes))));
+
+    let selects = Vec::from_iter(told.iter().flatten().map(|(id, ..)| select(id)));
+    let values: Vec<(RecordId, u64, Bytes)> =
+        connection.query(selects).await?.all(columns!(id, change_number, document))?;
+    let values = BTreeMap::from_iter(values.iter().map(|(id, number, value)| ((id, *number), value)));
+    // The page ends before a row that has changed meanwhile, because other changes may have been skipped for its sake.
+    let count =
+        told.iter().take_while(|told| told.is_none_or(|(id, row, _)| values.contains_key(&(id, row.rank())))).count();
+    let mut items = Vec::new();
+    let mut keys = BTreeSet::new();
+    for &(id, row, is_known) in told[..count].iter().flatten().rev().filter(|(id, ..)| keys.insert(id.key.as_str())) {
+        let change = match id.kind {
+            RecordKind::Deleted => RecordChangeKind::Deleted,
+            _ if is_known => RecordChangeKind::Changed,
+            _ => RecordChangeKind::Added,
+        };
+        let value = RawJson::exact(values[&(id, row.rank())]);
+        items.push(RecordChange { key: id.key.clone(), change, value, at: row.updated_at });
+    }
+    items.reverse();
+
+    for (scope, reader) in readers {
+        let own = Vec::from_iter(changes.iter().enumerate().filter(|(_, (id, _))| id.scope == *scope));
+        let read = own.partition_point(|(index, _)| *index < count);
+        if read == own.len() && read < limit as usize {
+            reader.place.position = reader.last_number;
+        } else if let Some((_, (_, row))) = own[..read].last() {
+            reader.place.position = row.rank();
+        }
+    }
+    Ok(items)
 }
 
 impl Records<'_> {
     /// Returns those of the next `limit` changes whose keys start with that of `prefix`, or `None` if the reader has to
-    /// start again.
+    /// start again. The scope of `prefix` has the same meaning as in [`Self::list`].
     ///
     /// # Errors
     ///
@@ -196,52 +250,28 @@ impl Records<'_> {
         mut cursor: FeedCursor,
         limit: u32,
     ) -> Result<Option<RecordChanges>, StoreError> {
-        let RecordId { tenant, pack, .. } = prefix;
+        let scopes = self.scopes(prefix).await?;
         let mut pooled = self.store.read_connection().await?;
         let connection = &mut pooled.connection();
-        let extent = Extent::read(connection, prefix).await?;
-        if cursor.position == 0 {
-            cursor = FeedCursor { history: extent.history, start: extent.last_number, ..FeedCursor::default() };
+        if cursor.0.iter().all(|place| place.position == 0) {
+            cursor = FeedCursor::default();
         }
-        if !extent.continues(cursor) {
-            return Ok(None);
-        }
-        let after = cursor.position;
-        let mut last = extent.last_number;
-        if after == last {
-            return Ok(Some(RecordChanges { items: Vec::new(), cursor: cursor.to_string(), has_more: false }));
-        }
-        let sizes = connection.query(query!(SIZES, tenant, pack, after, last, limit)).await?;
-        let sizes: Vec<(u64, u64)> = sizes.all(columns!(change_number, bytes))?;
-        let count = count_fitting(sizes.iter().map(|(_, bytes)| *bytes));
-        if count < sizes.len() || count == limit as usize {
-            last = sizes[..count].last().map_or(after, |(number, _)| *number);
-        }
-        // A row that changes meanwhile leaves the range for a later one, and none enters it.
-        let rows: Vec<Change> = connection.query_all(query!(CHANGES, tenant, pack, after, last, limit)).await?;
-        // A tombstone may have been pruned meanwhile, though, so the cursor is checked again.
-        let extent = Extent::read(connection, prefix).await?;
-        if !extent.continues(cursor) {
-            return Ok(None);
-        }
+        let Some(mut readers) = resume(connection, prefix, &scopes, &cursor).await? else { return Ok(None) };
+        let is_behind = |reader: &Reader| reader.place.position < reader.last_number;
         let mut items = Vec::new();
-        for row in rows.into_iter().filter(|row| row.record_key.starts_with(&prefix.key)) {
-            let change = match row.kind {
-                RecordKind::Deleted => RecordChangeKind::Deleted,
-                // The reader is sure to have only the records that existed when it last reached the end. It may have
-                // skipped the creation of a later one that has changed again since.
-                _ if row.first_number > cursor.complete => RecordChangeKind::Added,
-                _ => RecordChangeKind::Changed,
-            };
-            items.push(RecordChange {
-                key: row.record_key,
-                change,
-                value: RawJson::exact(&row.document),
-                at: row.updated_at,
+        let mut has_more = readers.values().any(is_behind);
+        if has_more {
+            let began = cursor_of(&readers);
+            items = read_page(connection, prefix, &mut readers, limit).await?;
+            // A tombstone may have been pruned meanwhile, so the cursor is checked again.
+            let Some(latest) = resume(connection, prefix, &scopes, &began).await? else { return Ok(None) };
+            has_more = latest.iter().any(|(scope, latest)| {
+                readers.get(scope).is_none_or(|reader| reader.place.position < latest.last_number)
             });
         }
-        let has_more = last < extent.last_number;
-        let next = FeedCursor { position: last, complete: if has_more { cursor.complete } else { last }, ..cursor };
-        Ok(Some(RecordChanges { items, cursor: next.to_string(), has_more }))
+        if !has_more {
+            readers.values_mut().for_each(|reader| reader.place.complete = reader.place.position);
+        }
+        Ok(Some(RecordChanges { items, cursor: cursor_of(&readers).to_string(), has_more }))
     }
 }

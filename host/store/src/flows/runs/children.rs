@@ -11,7 +11,9 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
+use forebay_core::model::account::Owner;
 use forebay_core::model::cancellation::Cancellation;
+use forebay_core::model::connection::StorageScope;
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::{EventId, WorkItemId};
@@ -79,6 +81,8 @@ pub(super) struct NewChild<'a> {
     /// inherited key.
     pub(super) replay_id: WorkItemId,
     pub(super) child: ChildRun,
+    /// The connection that the step has named.
+    pub(super) owner: Option<Owner>,
     /// Whether the child helps to undo its parent's work, so that only a forced cancellation stops it.
     pub(super) is_shielded: bool,
     pub(super) limits: FamilyLimits,
@@ -93,13 +97,32 @@ impl NewChild<'_> {
         self.child.relation == Relation::Awaited
     }
 
+    /// Returns the owner of the new run. Naming the parent's own connection does not give it a later grant, and a
+    /// successor stays in its predecessor's lanes.
+    fn owner(&self) -> Option<&Owner> {
+        let inherited = self.source.run.accounts.owner.as_ref();
+        let is_other = |named: &&Owner| inherited.is_none_or(|inherited| inherited.connection != named.connection);
+        let named = if self.child.relation == Relation::Successor { None } else { self.owner.as_ref() };
+        named.filter(is_other).or(inherited)
+    }
+
     /// Returns the Event of the new run.
     fn event(&self, origin: Origin, now: Timestamp) -> EncodedWebhook {
         let Self { id, trace, source, .. } = *self;
         let ChildRun { flow: route, input: body, source_key, .. } = self.child.clone();
         let headers = self.headers.clone();
-        let event =
-            RunEvent { id: *id.as_bytes(), kind: WebhookKind::Start, route, source_key, headers, body, trace, source };
+        let owner = self.owner().cloned();
+        let event = RunEvent {
+            id: *id.as_bytes(),
+            kind: WebhookKind::Start,
+            route,
+            source_key,
+            headers,
+            body,
+            trace,
+            owner,
+            source,
+        };
         let mut event = event.encode(now);
         event.cause = Some(origin);
         event
@@ -395,7 +418,10 @@ impl Families {
     fn admit(&mut self, new: &NewChild<'_>) -> Result<ChildLink, StepError> {
         let parent = new.source.run.lineage();
         let started = self.counts.entry(parent.root).or_default().family_size;
-        let lineage = parent.child(new.source.source_key.as_deref(), &new.child, started, new.limits)?;
+        let headed = lane_name(new.source.run.accounts.owner.as_ref(), new.source.source_key.as_deref());
+        let child =
+            ChildRun { source_key: lane_name(new.owner(), new.child.source_key.as_deref()), ..new.child.clone() };
+        let lineage = parent.child(headed.as_deref(), &child, started, new.limits)?;
         let family = self.counts.entry(new.source.run.family()).or_default();
         new.limits.check_live(family.live_descendants)?;
         family.live_descendants += 1;
@@ -409,4 +435,12 @@ impl Families {
             query!(SET_COUNTS, id, family_size, live_descendants)
         }));
     }
+}
+
+/// Returns what tells the source lane of a run of `owner` from those with the same key in other scopes.
+fn lane_name(owner: Option<&Owner>, source_key: Option<&str>) -> Option<String> {
+    source_key.map(|key| match owner.map(Owner::lane_scope) {
+        Some(StorageScope::Connection(connection)) => format!("{connection}\0{key}"),
+        Some(StorageScope::Tenant) | None => key.to_owned(),
+    })
 }

@@ -7,40 +7,43 @@
 //! A signal is an Event whose WorkItem is done from the start, so it is deduplicated, counted, retained and erased like any
 //! other, and never waits in a lane. `signal_event` queues the signals of each address, and `signal_wait` its waits.
 //!
-//! An *app* is a provider to which a tenant connects one of its accounts, such as a Slack workspace. The tenant can
-//! later connect another. Signals and runs therefore record in `accounts` which accounts they began under, so that they
-//! do not meet across such a change.
+//! A run receives only the signals that it [hears](AccountStamp::hears) (APP-27). The signals and waits of an address
+//! are therefore divided into [`Queue`]s by their owners, and each new one reads only those that can have its partner.
 //!
 //! A signal *expires* after [`SIGNAL_LIFETIME`], so that a stray one does not answer a much later run. A run that began
 //! before then still receives it, however late it comes to its wait (SIG-2). It can only do so as it begins to wait.
 //!
 //! Invariants:
-//! - After a commit, no address has both an unexpired signal and a live wait. Whoever adds either matches them in the same
-//!   transaction, and holds the address's stripe of `signal_lock` while doing so.
+//! - After a commit, no address has both an unexpired signal and a live wait that hears it. Whoever adds either matches
+//!   them in the same transaction, and holds the address's stripe of `signal_lock` while doing so.
 //! - A signal is marked as consumed by the transaction that copies it into a journal.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use forebay_core::model::account::{AccountStamp, Accounts};
+use forebay_core::model::account::{AccountStamp, Accounts, Choice};
+use forebay_core::model::connection::ConnectionId;
 use forebay_core::model::event::Event;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
 use forebay_core::model::journal::StepOutcome;
+use forebay_core::model::names::{CredentialName, TenantName};
 use forebay_core::model::retention::SIGNAL_LIFETIME;
 use forebay_core::model::step::{StepError, StepErrorKind, StepResponse};
 use forebay_core::model::time::Timestamp;
-use forebay_sql::{ReadBatch, SqlError, columns, query, row_struct};
+use forebay_sql::{ReadBatch, SqlError, columns, from_row, query, row_struct};
 
+use crate::catalog::connections::SharedEntries;
 use crate::commit::transaction::Transaction;
 use crate::commit::transaction::effects::NewSignal;
 use crate::flows::resume::{self, LockedRuns, StepKey};
 use crate::queue::events;
+use crate::queue::owners::owner_key;
 
 /// See [`SignalAddress::digest`](forebay_core::model::signal::SignalAddress::digest).
 type Address = [u8; 32];
 
-/// Number of waits to read at once behind one whose run has ended.
-const DEAD_WAITS_PAGE: u32 = 256;
+/// Number of waits to read at once behind one that cannot receive a signal.
+const SKIPPED_WAITS_PAGE: usize = 256;
 
 /// Locks a stripe's row, and creates it on first use. Without the lock, one host could add a signal and another a wait,
 /// and each would miss the other's uncommitted row.
@@ -49,27 +52,46 @@ const LOCK_STRIPE: &str = "
     ON CONFLICT (stripe) DO UPDATE SET uses = signal_lock.uses + 1";
 
 const INSERT_SIGNAL: &str = "
-    INSERT INTO signal_event (event_id, ordinal, name, address, expire_at, is_consumed, sent_by, accounts)
+    INSERT INTO signal_event (event_id, ordinal, name, address, expire_at, is_consumed, sent_by, accounts, sender_app,
+        sender_id)
     VALUES {batch}";
 
-const INSERT_WAIT: &str =
-    "INSERT INTO signal_wait (work_item_id, number, address, started_at, due_at, bytes_max) VALUES {batch}";
+const INSERT_WAIT: &str = "
+    INSERT INTO signal_wait (work_item_id, number, address, started_at, due_at, bytes_max, waiter_app, waiter_id)
+    VALUES {batch}";
 
 /// All signals have the same lifetime, so the order of `expire_at` is their order of arrival.
-pub(crate) const FIRST_SIGNALS: &str = "
-    SELECT address, expire_at, ordinal, event_id, accounts FROM signal_event {index:signal_event_queue}
-    WHERE address = :address AND is_consumed = 0 AND expire_at > :since
+pub(crate) const SIGNALS_OF_APP: &str = "
+    SELECT address, expire_at, ordinal, event_id, accounts FROM signal_event {indexed_by:signal_event_by_app}
+    WHERE address = :address AND sender_app = :app AND is_consumed = 0 AND expire_at > :since
     ORDER BY expire_at, ordinal LIMIT :limit {union_all}";
 
-pub(crate) const FIRST_WAITS: &str = "
-    SELECT address, started_at, work_item_id, number, due_at, bytes_max FROM signal_wait {index:signal_wait_queue}
-    WHERE address = :address ORDER BY started_at, work_item_id, number LIMIT :limit {union_all}";
+pub(crate) const SIGNALS_OF_CONNECTION: &str = "
+    SELECT address, expire_at, ordinal, event_id, accounts FROM signal_event {indexed_by:signal_event_by_owner}
+    WHERE sender_id = :id AND address = :address AND is_consumed = 0 AND expire_at > :since
+    ORDER BY expire_at, ordinal LIMIT :limit {union_all}";
 
-const RECEIVERS: &str = "
-    SELECT id, accounts, (SELECT current_accounts FROM tenant WHERE tenant.name = work_item.tenant) AS current_accounts
-    FROM {batch} {join} work_item {index:work_item_id} ON id = :id";
+pub(crate) const WAITS_OF_APP: &str = "
+    SELECT address, started_at, work_item_id, number, due_at, bytes_max,
+        (SELECT accounts FROM work_item WHERE work_item.id = signal_wait.work_item_id) AS accounts
+    FROM signal_wait {indexed_by:signal_wait_by_app} WHERE address = :address AND waiter_app = :app
+    ORDER BY started_at, work_item_id, number LIMIT :limit {union_all}";
 
-const EXPIRE: &str = "UPDATE signal_event {index:PRIMARY} SET expire_at = :now FROM {batch} WHERE event_id = :event_id";
+pub(crate) const WAITS_OF_CONNECTION: &str = "
+    SELECT address, started_at, work_item_id, number, due_at, bytes_max,
+        (SELECT accounts FROM work_item WHERE work_item.id = signal_wait.work_item_id) AS accounts
+    FROM signal_wait {indexed_by:signal_wait_by_owner} WHERE waiter_id = :id AND address = :address
+    ORDER BY started_at, work_item_id, number LIMIT :limit {union_all}";
+
+const ACCOUNTS: &str = "SELECT name, current_accounts FROM {batch} {join} tenant ON name = :name";
+
+const RECEIVABLE: &str = "
+    SELECT event_id FROM event {indexed_by:event_by_owner} {join} signal_event {index:PRIMARY} ON event_id = event.id
+    WHERE owner_key = :owner AND is_consumed = 0 AND expire_at > 0 LIMIT :limit";
+
+/// A run receives a signal that has expired after the run began, so the present time would not do.
+const EXPIRE: &str = "
+    UPDATE signal_event {index:PRIMARY} SET expire_at = 0 FROM {batch} WHERE event_id = :event_id AND is_consumed = 0";
 
 const CONSUME: &str = "
     UPDATE signal_event {index:PRIMARY} SET is_consumed = 1, consumed_by = :run
@@ -80,7 +102,9 @@ const LINK: &str = "
     UPDATE step {index:PRIMARY} SET signal_id = :event_id FROM {batch} WHERE (work_item_id = :run AND number = :number)";
 
 pub(crate) const CONSUMED: &str = "
-    SELECT step.work_item_id, step.number, step.finished_at, step.message_id, signal_event.event_id, signal_event.address
+    SELECT step.work_item_id, step.number, step.finished_at, step.message_id, signal_event.event_id, signal_event.address,
+        signal_event.expire_at, signal_event.ordinal, signal_event.accounts,
+        (SELECT tenant FROM work_item WHERE work_item.id = step.work_item_id) AS tenant
     FROM {batch} {join} step {index:PRIMARY} ON step.work_item_id = :run AND step.number = :number
     LEFT JOIN signal_event ON signal_event.event_id = step.signal_id";
 
@@ -99,6 +123,9 @@ const WITHDRAW: &str = "
 /// A step that has just begun to wait.
 pub(super) struct NewWait {
     pub(super) step: StepKey,
+    pub(super) tenant: TenantName,
+    /// The stamp of its run.
+    pub(super) accounts: AccountStamp,
     pub(super) address: Address,
     /// Its timeout. From then on it is left to its timer.
     pub(super) due_at: Timestamp,
@@ -109,7 +136,7 @@ pub(super) struct NewWait {
 }
 
 row_struct! {
-    #[derive(PartialEq, Eq, PartialOrd, Ord)]
+    #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
     struct QueuedSignal {
         expire_at: Timestamp,
         ordinal: i64,
@@ -119,56 +146,65 @@ row_struct! {
 }
 
 row_struct! {
-    /// A run that waits at an address which has a signal of an app. It has the accounts under which it began, and those
-    /// that its tenant has now.
-    struct Receiver {
-        accounts: AccountStamp,
-        current_accounts: Accounts,
-    }
-}
-
-row_struct! {
-    #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+    #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
     struct QueuedWait {
         started_at: Timestamp,
         work_item_id: WorkItemId,
         number: u32,
         due_at: Timestamp,
         bytes_max: u64,
+        accounts: AccountStamp,
     }
 }
 
-row_struct! {
-    /// A step, and the signal that it has consumed, if any.
-    struct WithdrawnStep {
-        work_item_id: WorkItemId,
-        number: u32,
-        finished_at: Option<Timestamp>,
-        message_id: MessageId,
-        event_id: Option<EventId>,
-        address: Option<Address>,
-    }
+struct WithdrawnStep {
+    work_item_id: WorkItemId,
+    number: u32,
+    finished_at: Option<Timestamp>,
+    message_id: MessageId,
+    tenant: TenantName,
+    /// The signal that it has consumed.
+    signal: Option<(Address, QueuedSignal)>,
 }
 
-/// The first signals and waits of one address.
+from_row!(|row| WithdrawnStep {
+    work_item_id,
+    number,
+    finished_at,
+    message_id,
+    tenant,
+    signal: match row.get::<Option<Address>>("address")? {
+        Some(address) => Some((address, row.read()?)),
+        None => None,
+    },
+});
+
+/// Some of the signals or waits of an address, which an index has in order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Queue {
+    /// Those of all connections to an app, or else the tenant's own.
+    App(Option<CredentialName>),
+    Connection(ConnectionId),
+}
+
+/// What a transaction has added to one address. No pair could form before, so each new pair has one of these.
+struct Additions {
+    tenant: TenantName,
+    /// The tenant's apps, as far as they are known.
+    apps: BTreeSet<CredentialName>,
+    signals: Vec<QueuedSignal>,
+    waits: BTreeMap<StepKey, QueuedWait>,
+    /// The earliest `family_began_at` of those waits.
+    since: Timestamp,
+    /// Number of further entries to read of each queue, to get past waits that receive nothing.
+    skipped: usize,
+}
+
+/// The new signals and waits of one address, and the first ones that they may be paired with, in order.
 #[derive(Default)]
-struct Queues {
+struct Candidates {
     signals: Vec<QueuedSignal>,
     waits: Vec<QueuedWait>,
-    /// Whether these are instead its expired signals, and the new waits that may receive them.
-    has_expired: bool,
-}
-
-/// What a transaction has added to one address.
-#[derive(Default)]
-struct Additions {
-    /// No address had both signals and waits before, so at most this many pairs can form, and no more entries need to
-    /// be read.
-    count: u32,
-    /// The new waits, until the expired signals have been offered to them.
-    waits: Vec<QueuedWait>,
-    /// The earliest `family_began_at` of those.
-    since: Option<Timestamp>,
 }
 
 /// The addresses to which a transaction has added signals or waits.
@@ -176,19 +212,42 @@ struct Additions {
 pub(super) struct Rendezvous(BTreeMap<Address, Additions>);
 
 impl Rendezvous {
-    fn add(&mut self, address: Address) -> &mut Additions {
-        let additions = self.0.entry(address).or_default();
-        additions.count += 1;
+    fn add(&mut self, address: Address, tenant: TenantName, stamp: &AccountStamp, now: Timestamp) -> &mut Additions {
+        let additions = self.0.entry(address).or_insert_with(|| Additions {
+            tenant,
+            apps: BTreeSet::new(),
+            signals: Vec::new(),
+            waits: BTreeMap::new(),
+            since: now,
+            skipped: 0,
+        });
+        additions
+            .apps
+            .extend(stamp.apps.keys().chain(stamp.owner.as_ref().map(|owner| &owner.connection.app)).cloned());
         additions
     }
 
     pub(super) fn add_waits(&mut self, tx: &mut Transaction<'_>, waits: Vec<NewWait>, now: Timestamp) {
         let mut inserts = Vec::with_capacity(waits.len());
-        for NewWait { step: (work_item_id, number), address, due_at, family_began_at, bytes_max } in waits {
-            let additions = self.add(address);
-            additions.waits.push(QueuedWait { started_at: now, work_item_id, number, due_at, bytes_max });
-            additions.since = Some(additions.since.unwrap_or(now).min(family_began_at));
-            inserts.push(query!(INSERT_WAIT, work_item_id, number, address, started_at = now, due_at, bytes_max));
+        for NewWait { step, tenant, accounts, address, due_at, family_began_at, bytes_max } in waits {
+            let (work_item_id, number) = step;
+            let (waiter_app, waiter_id) = owner_columns(&accounts);
+            inserts.push(query!(
+                INSERT_WAIT,
+                work_item_id,
+                number,
+                address,
+                started_at = now,
+                due_at,
+                bytes_max,
+                waiter_app,
+                waiter_id
+            ));
+            let additions = self.add(address, tenant, &accounts, now);
+            additions
+                .waits
+                .insert(step, QueuedWait { started_at: now, work_item_id, number, due_at, bytes_max, accounts });
+            additions.since = additions.since.min(family_began_at);
         }
         tx.connection.buffer(inserts);
     }
@@ -198,8 +257,8 @@ impl Rendezvous {
         let signals = std::mem::take(&mut tx.effects.signals);
         let expire_at = now + SIGNAL_LIFETIME;
         let mut inserts = Vec::with_capacity(signals.len());
-        for NewSignal { event_id, ordinal, name, address, sent_by, accounts } in signals {
-            self.add(address);
+        for NewSignal { event_id, ordinal, name, tenant, address, sent_by, accounts } in signals {
+            let (sender_app, sender_id) = owner_columns(&accounts);
             inserts.push(query!(
                 INSERT_SIGNAL,
                 event_id,
@@ -209,8 +268,12 @@ impl Rendezvous {
                 expire_at,
                 is_consumed = false,
                 sent_by,
-                accounts = accounts.unless_default()
+                accounts = accounts.unless_default(),
+                sender_app,
+                sender_id
             ));
+            let additions = self.add(address, tenant, &accounts, now);
+            additions.signals.push(QueuedSignal { expire_at, ordinal, event_id, accounts });
         }
         tx.connection.buffer(inserts);
     }
@@ -226,13 +289,14 @@ impl Rendezvous {
         let rows = tx.connection.query_all(steps.iter().map(|&(run, number)| query!(CONSUMED, run, number))).await?;
         let mut outstanding = Vec::new();
         let mut released = Vec::new();
-        for WithdrawnStep { work_item_id, number, finished_at, message_id, event_id, address } in rows {
+        for WithdrawnStep { work_item_id, number, finished_at, message_id, tenant, signal } in rows {
             if finished_at.is_none() {
                 outstanding.push(((work_item_id, number), message_id));
             }
-            released.extend(event_id.map(|event_id| query!(RELEASE, event_id)));
-            if let Some(address) = address {
-                self.add(address);
+            if let Some((address, signal)) = signal {
+                released.push(query!(RELEASE, event_id = signal.event_id));
+                let additions = self.add(address, tenant, &signal.accounts, now);
+                additions.signals.push(signal);
             }
         }
         let StepError { kind, message } = StepError::withdrawn();
@@ -243,7 +307,7 @@ impl Rendezvous {
         resume::stop_waiting(tx, outstanding, now).await
     }
 
-    /// Pairs the first signals of each address with its first waits, and ends those steps.
+    /// Gives each signal of each address, in order, to the first wait that hears it, and ends those steps.
     pub(super) async fn complete(mut self, tx: &mut Transaction<'_>, now: Timestamp) -> Result<(), SqlError> {
         lock(tx, self.0.keys().copied());
         // No wait times out while its run is held after a rewind, so that a signal that was lost can still be resent
@@ -252,76 +316,183 @@ impl Rendezvous {
         let restored = tx.tenants.restored_work();
         let is_held =
             |wait: &QueuedWait| is_on_hold || restored.is_some_and(|restored| restored.covers(wait.started_at));
-        // A further round is needed only after one that has removed entries without pairing them, since usable ones may
-        // be queued behind those. They are the *dead* waits, which have timed out or whose step or run has ended, and
-        // the *outdated* signals and waits of a replaced account. A round for expired signals is followed by one too.
         while !self.0.is_empty() {
-            let queues = self.read_queues(tx, now).await?;
-            let keys = queues.values().flat_map(|queues| &queues.waits).map(QueuedWait::step);
+            let candidates = self.read_candidates(tx).await?;
+            let keys = candidates.values().flat_map(|candidates| &candidates.waits).map(QueuedWait::step);
             let open = LockedRuns::lock(tx, keys.collect()).await?;
-            let receivers = read_receivers(tx, &queues).await?;
+            let is_live = |wait: &QueuedWait| open.is_awaited(wait.step()) && (now <= wait.due_at || is_held(wait));
             let mut pairs = Vec::new();
-            let mut outdated = Vec::new();
             let mut dead = Vec::new();
-            let mut unfinished = BTreeMap::new();
-            for (address, Queues { mut signals, waits, has_expired }) in queues {
-                let is_live = |wait: &QueuedWait| open.is_awaited(wait.step()) && (now <= wait.due_at || is_held(wait));
-                let (mut live, ended): (Vec<_>, Vec<_>) = waits.into_iter().partition(is_live);
-                let queued = signals.len() + live.len();
-                outdated.extend(remove_outdated(tx, &mut signals, &mut live, &receivers, now));
-                let has_outdated = signals.len() + live.len() < queued;
-                let Additions { count, since, .. } = self.0[&address];
-                let mut next = Additions { count: count.max(DEAD_WAITS_PAGE), ..Additions::default() };
-                if has_expired && has_outdated && count < DEAD_WAITS_PAGE {
-                    // Outdated signals stay among the expired ones, so only a larger page gets past them.
-                    next.waits.extend(live.iter().skip(signals.len()));
-                    next.since = since;
+            for (address, candidates) in candidates {
+                let Some(mut additions) = self.0.remove(&address) else { continue };
+                let is_enough = additions.has_read_enough(&candidates, is_live);
+                // A *dead* wait has timed out, or its step or run has ended.
+                let (live, ended): (Vec<_>, Vec<_>) = candidates.waits.into_iter().partition(is_live);
+                for step in ended.iter().map(QueuedWait::step) {
+                    additions.waits.remove(&step);
+                    dead.push(step);
                 }
-                if has_expired || has_outdated || (!ended.is_empty() && live.len() < signals.len()) {
-                    unfinished.insert(address, next);
+                if is_enough {
+                    pairs.extend(additions.pair(candidates.signals, live, now));
+                } else {
+                    // The live waits that do not hear a signal stay in their queue, so the page has to grow.
+                    additions.skipped = SKIPPED_WAITS_PAGE + 2 * live.len();
+                    self.0.insert(address, additions);
                 }
-                dead.extend(ended.iter().map(QueuedWait::step));
-                pairs.extend(signals.into_iter().zip(live));
             }
             resume::delete_waits(tx, dead);
-            let mut outcomes = consume(tx, pairs).await?;
-            outcomes.extend(outdated.into_iter().map(|step| (step, Err(StepError::account_changed()))));
+            let outcomes = consume(tx, pairs).await?;
             open.finish(tx, outcomes, now).await?;
-            self.0 = unfinished;
         }
         Ok(())
     }
 
-    /// Returns the first signals and waits of those addresses that have both.
-    async fn read_queues(
-        &self,
-        tx: &mut Transaction<'_>,
-        now: Timestamp,
-    ) -> Result<BTreeMap<Address, Queues>, SqlError> {
+    /// Returns the candidates of the addresses that have both signals and waits, and forgets the other addresses.
+    ///
+    /// The tenants' apps are read along with the queues. An address that has lacked one stays, to be read again.
+    async fn read_candidates(&mut self, tx: &mut Transaction<'_>) -> Result<BTreeMap<Address, Candidates>, SqlError> {
+        let [mut app_signals, mut own_signals, mut app_waits, mut own_waits] = [const { Vec::new() }; 4];
+        for (&address, additions) in &self.0 {
+            let limit = additions.limit();
+            let since = additions.since;
+            for queue in BTreeSet::from_iter(additions.waits.values().flat_map(|wait| additions.heard_by(wait))) {
+                match queue {
+                    Queue::App(app) => {
+                        app_signals.push(query!(SIGNALS_OF_APP, address, app = app_column(app.as_ref()), since, limit));
+                    }
+                    Queue::Connection(id) => {
+                        own_signals.push(query!(SIGNALS_OF_CONNECTION, address, id = id.to_string(), since, limit));
+                    }
+                }
+            }
+            for queue in BTreeSet::from_iter(additions.signals.iter().flat_map(|signal| additions.reached_by(signal))) {
+                match queue {
+                    Queue::App(app) => {
+                        app_waits.push(query!(WAITS_OF_APP, address, app = app_column(app.as_ref()), limit))
+                    }
+                    Queue::Connection(id) => {
+                        own_waits.push(query!(WAITS_OF_CONNECTION, address, id = id.to_string(), limit))
+                    }
+                }
+            }
+        }
         let mut reads = ReadBatch::default();
-        let signals = reads.add(self.0.iter().map(|(&address, added)| {
-            query!(FIRST_SIGNALS, address, since = added.since.unwrap_or(now), limit = added.count)
-        }));
-        let waits = reads.add(self.0.iter().map(|(&address, added)| query!(FIRST_WAITS, address, limit = added.count)));
+        let signals = reads.add(app_signals.into_iter().chain(own_signals));
+        let waits = reads.add(app_waits.into_iter().chain(own_waits));
+        let tenants = BTreeSet::from_iter(self.0.values().map(|additions| &additions.tenant));
+        let accounts = reads.add(tenants.into_iter().map(|name| query!(ACCOUNTS, name)));
         let results = reads.fetch(&mut tx.connection).await?;
-        let mut queues: BTreeMap<Address, Queues> = BTreeMap::new();
+        let accounts =
+            HashMap::<TenantName, Accounts>::from_iter(results.read_with(accounts, columns!(name, current_accounts))?);
+        let mut found: BTreeMap<Address, Candidates> = BTreeMap::new();
         for (address, signal) in results.read_with(signals, columns!(address, signal))? {
-            queues.entry(address).or_default().signals.push(signal);
+            found.entry(address).or_default().signals.push(signal);
         }
         for (address, wait) in results.read_with(waits, columns!(address, wait))? {
-            queues.entry(address).or_default().waits.push(wait);
+            found.entry(address).or_default().waits.push(wait);
         }
-        queues.retain(|address, Queues { signals, waits, has_expired }| {
-            signals.sort_unstable();
-            *has_expired = signals.first().is_some_and(|first| first.expire_at <= now);
-            if *has_expired {
-                signals.retain(|signal| signal.expire_at <= now);
-                waits.clone_from(&self.0[address].waits);
+        let mut candidates = BTreeMap::new();
+        self.0.retain(|address, additions| {
+            let known = additions.apps.len();
+            additions.apps.extend(accounts.get(&additions.tenant).into_iter().flat_map(|now| now.0.keys().cloned()));
+            if additions.apps.len() > known {
+                return true;
             }
-            waits.sort_unstable();
-            *has_expired || (!signals.is_empty() && !waits.is_empty())
+            let both = additions.merged_with(found.remove(address).unwrap_or_default());
+            let has_both = !both.signals.is_empty() && !both.waits.is_empty();
+            candidates.extend(has_both.then_some((*address, both)));
+            has_both
         });
-        Ok(queues)
+        Ok(candidates)
+    }
+}
+
+impl Additions {
+    /// Returns the most pairs that can form.
+    fn count(&self) -> usize {
+        self.signals.len() + self.waits.len()
+    }
+
+    /// Returns how many entries of each queue are read.
+    fn limit(&self) -> usize {
+        self.count() + self.skipped
+    }
+
+    /// Returns the queues of the signals that `wait` hears.
+    fn heard_by(&self, wait: &QueuedWait) -> Vec<Queue> {
+        self.queues(|app| match wait.accounts.bound(app, None)? {
+            Choice::Only(number) => Some(ConnectionId { app: app.clone(), number }),
+            Choice::Several => None,
+        })
+    }
+
+    /// Returns the queues of the waits that may hear `signal`. One whose owner is not at the signal's app can still be
+    /// bound to another account there.
+    fn reached_by(&self, signal: &QueuedSignal) -> Vec<Queue> {
+        self.queues(|app| signal.accounts.owner_at(app).map(|owner| owner.connection.clone()))
+    }
+
+    /// Returns the tenant's queue, and that of each app, or only of the connection that `only` names there.
+    fn queues(&self, only: impl Fn(&CredentialName) -> Option<ConnectionId>) -> Vec<Queue> {
+        let of_app = |app| only(app).map_or_else(|| Queue::App(Some(app.clone())), Queue::Connection);
+        self.apps.iter().map(of_app).chain([Queue::App(None)]).collect()
+    }
+
+    fn merged_with(&self, Candidates { mut signals, mut waits }: Candidates) -> Candidates {
+        signals.extend(self.signals.iter().cloned());
+        signals.sort_unstable();
+        signals.dedup_by_key(|signal| signal.event_id);
+        waits.extend(self.waits.values().cloned());
+        waits.sort_unstable();
+        waits.dedup_by_key(|wait| wait.step());
+        Candidates { signals, waits }
+    }
+
+    /// Returns `false` if the wait for a new signal may be behind a page of waits that cannot receive it.
+    fn has_read_enough(
+        &self,
+        Candidates { signals, waits }: &Candidates,
+        is_live: impl Fn(&QueuedWait) -> bool,
+    ) -> bool {
+        let needed = self.count().min(signals.len());
+        let limit = self.limit();
+        let is_enough = |signal: &QueuedSignal, queue: &Queue| {
+            let page = Vec::from_iter(waits.iter().filter(|wait| queue.contains(&wait.accounts)).take(limit));
+            let usable = page.iter().filter(|wait| is_live(wait) && wait.accounts.hears(&signal.accounts));
+            page.len() < limit || usable.count() >= needed
+        };
+        let senders = BTreeMap::from_iter(self.signals.iter().map(|signal| (&signal.accounts.owner, signal)));
+        senders.into_values().all(|signal| self.reached_by(signal).iter().all(|queue| is_enough(signal, queue)))
+    }
+
+    /// Pairs each signal with the first remaining wait that hears it. An expired one can only go to a new wait.
+    fn pair(
+        &self,
+        signals: Vec<QueuedSignal>,
+        mut waits: Vec<QueuedWait>,
+        now: Timestamp,
+    ) -> Vec<(QueuedSignal, QueuedWait)> {
+        let mut pairs = Vec::new();
+        for signal in signals {
+            let receives = |wait: &QueuedWait| {
+                let since = if self.waits.contains_key(&wait.step()) { self.since } else { now };
+                signal.expire_at > since && wait.accounts.hears(&signal.accounts)
+            };
+            if let Some(position) = waits.iter().position(receives) {
+                pairs.push((signal, waits.remove(position)));
+            }
+        }
+        pairs
+    }
+}
+
+impl Queue {
+    fn contains(&self, stamp: &AccountStamp) -> bool {
+        let owner = stamp.owner.as_ref().map(|owner| &owner.connection);
+        match self {
+            Self::App(app) => app.as_ref() == owner.map(|owner| &owner.app),
+            Self::Connection(id) => owner == Some(id),
+        }
     }
 }
 
@@ -339,44 +510,35 @@ pub(crate) fn lock(tx: &mut Transaction<'_>, addresses: impl Iterator<Item = Add
     }
 }
 
-/// Reads the runs that wait at the addresses which have a signal of an app. Without any, this executes no statement.
-async fn read_receivers(
+/// Expires up to `limit` signals of a connection that has been refused, and returns how many it found.
+///
+/// Its number passes to the next account, whose runs would hear them (APP-27).
+pub(crate) async fn expire_refused(
     tx: &mut Transaction<'_>,
-    queues: &BTreeMap<Address, Queues>,
-) -> Result<HashMap<WorkItemId, Receiver>, SqlError> {
-    let mut runs = BTreeSet::new();
-    for Queues { signals, waits, .. } in queues.values() {
-        if signals.iter().any(|signal| signal.accounts.app.is_some()) {
-            runs.extend(waits.iter().map(|wait| wait.work_item_id));
-        }
+    tenant: &TenantName,
+    id: &ConnectionId,
+    limit: u32,
+) -> Result<usize, SqlError> {
+    let mut reads = ReadBatch::default();
+    let handle = SharedEntries::lock(&mut reads, std::iter::once((tenant, id)));
+    let entries = SharedEntries::receive(&reads.fetch(&mut tx.connection).await?, handle)?;
+    if entries.get(tenant, id).is_none_or(|entry| !entry.is_free()) {
+        return Ok(0);
     }
-    let rows = tx.connection.query(runs.into_iter().map(|id| query!(RECEIVERS, id))).await?;
-    Ok(HashMap::from_iter(rows.all(columns!(id, receiver))?))
+    let lookup = query!(RECEIVABLE, owner = owner_key(tenant, id), limit);
+    let signals: Vec<EventId> = tx.connection.query_all(lookup).await?;
+    tx.connection.buffer(signals.iter().map(|&event_id| query!(EXPIRE, event_id)));
+    Ok(signals.len())
 }
 
-/// Keeps the signals and waits of one address from meeting across a change of account, since two accounts can use the
-/// same keys (APP-27). Expires the signals of a replaced account. Removes and returns the waits of runs that began
-/// under a replaced account and would otherwise take a signal of the new one, so that the caller can fail them.
-fn remove_outdated(
-    tx: &mut Transaction<'_>,
-    signals: &mut Vec<QueuedSignal>,
-    waits: &mut Vec<QueuedWait>,
-    receivers: &HashMap<WorkItemId, Receiver>,
-    now: Timestamp,
-) -> Vec<StepKey> {
-    // All of them have the same tenant.
-    let Some(any) = waits.iter().find_map(|wait| receivers.get(&wait.work_item_id)) else { return Vec::new() };
-    let current = &any.current_accounts;
-    // What a disconnect flow has sent is still delivered after the same account has connected again. It may be what
-    // ends a run of the earlier connection.
-    let expired = Vec::from_iter(signals.extract_if(.., |signal| {
-        signal.accounts.app.as_ref().is_some_and(|app| current.has_replaced(&signal.accounts, app))
-    }));
-    tx.connection.buffer(expired.into_iter().map(|signal| query!(EXPIRE, event_id = signal.event_id, now)));
-    let apps = BTreeSet::from_iter(signals.iter().filter_map(|signal| signal.accounts.app.as_ref()));
-    let is_outdated = |run: &Receiver| apps.iter().any(|app| current.has_replaced(&run.accounts, app));
-    let outdated = waits.extract_if(.., |wait| receivers.get(&wait.work_item_id).is_some_and(is_outdated));
-    outdated.map(|wait| wait.step()).collect()
+/// Returns the columns that put a signal or wait in its queues: the app and the ID of its owner.
+fn owner_columns(stamp: &AccountStamp) -> (String, Option<String>) {
+    let owner = stamp.owner.as_ref().map(|owner| &owner.connection);
+    (app_column(owner.map(|owner| &owner.app)), owner.map(ToString::to_string))
+}
+
+fn app_column(app: Option<&CredentialName>) -> String {
+    app.map(ToString::to_string).unwrap_or_default()
 }
 
 /// Marks the signals as consumed, and returns the outcomes of their waits.

@@ -115,7 +115,7 @@ const USAGE: &str = "
         SELECT tenant, 0, 0, 0, 0, count(*), 0, 0, 0
         FROM message_attempt AS logged {join} message ON message.ordinal = logged.ordinal GROUP BY tenant
         UNION ALL
-        SELECT tenant, 0, 0, 0, 0, count(*), sum(length(document)), 0, 0 FROM pack_record GROUP BY tenant
+        SELECT tenant, 0, 0, 0, 0, count(*), sum(length(document)), 0, 0 FROM scoped_record GROUP BY tenant
         UNION ALL
         SELECT tenant, 0, 0, 0, 0, count(*), sum(bytes), 0, sum(bytes) FROM stored_blob
         WHERE state < {blob_discarded} GROUP BY tenant

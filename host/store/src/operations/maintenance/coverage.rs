@@ -111,7 +111,7 @@ const GAP: &str = "
 
 const UNCOVERED: &str = "
     SELECT event.ordinal, event.id, event.tenant, event.route, event.source_key, receipt.pack, receipt.generation,
-        receipt.in_route_lane,
+        receipt.in_route_lane, event.owner_stamp,
         EXISTS (SELECT 1 FROM legacy_event WHERE legacy_event.ordinal = event.ordinal) AS is_mirror
     FROM {batch} {join} event ON event.ordinal = :ordinal
     {join} receipt ON receipt.ordinal = event.receipt
@@ -132,6 +132,7 @@ pub(crate) struct UncoveredEvent {
     /// Whether a legacy worker can claim the Event too. Its WorkItem must then be marked, so that only one of them runs
     /// it.
     is_mirror: bool,
+    owner_stamp: AccountStamp,
 }
 
 /// Scans all Events for missing WorkItems, one ordinal window per statement.
@@ -228,9 +229,8 @@ async fn repair_batch(
     let mut items = Vec::with_capacity(repaired);
     for event in current {
         let route_rules = rules.get(&event);
-        // A run records which provider accounts its tenant had connected when it began, so that it never uses one that
-        // has replaced them. The original record is lost with the WorkItem, so this takes the present accounts.
-        let accounts = authority.accounts(&event.tenant).stamp(None);
+        // Its other bindings are lost with the WorkItem, so it gets the present ones.
+        let accounts = event.owner_stamp.clone().completed(authority.accounts(&event.tenant));
         items.push(event.into_work_item(now, env, route_rules, accounts));
     }
     create_runs(tx, Lanes::default(), items).await?;
@@ -247,6 +247,7 @@ from_row!(|row| UncoveredEvent {
     in_route_lane,
     scope: Scope { pack: row.get("pack")?, work_type: WORK_TYPE, generation: row.get("generation")? },
     is_mirror,
+    owner_stamp,
 });
 
 impl RulesCache<'_> {

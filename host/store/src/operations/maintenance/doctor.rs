@@ -26,7 +26,7 @@ use super::coverage::{self, CoverageRepair, RouteRulesParser};
 use super::database::Database;
 use crate::delivery::shards::destinations::{self, DestinationRow};
 use crate::delivery::shards::layout;
-use crate::operations::watchdog;
+use crate::operations::{format_1, watchdog};
 use crate::{LeaseClock, StoreError, StoreOptions};
 
 /// Name of the warning that a running host prevents the inspection of its SQLite database.
@@ -137,6 +137,13 @@ impl Inspection {
         }
         // This fails if the database is an unfinished copy of a SQLite store, whose contents are not worth checking.
         layout::load(connection).await?;
+        let unconverted = format_1::remaining(connection).await?;
+        if unconverted > 0 {
+            let detail = format!("the data of {unconverted} tenants has yet to be converted from format 1");
+            let remedy = "run `forebay migrate` or start the host, which goes on with it";
+            self.findings.push(Finding::warning("conversion", detail).with_remedy(remedy));
+            return Ok(());
+        }
         self.has_store = true;
         self.findings.push(match connection.query_one(query!("SELECT count(*) FROM shard")).await? {
             0 => Finding::ok("shards", "created at the first start"),
@@ -215,7 +222,8 @@ pub struct RepairReport {
     pub corrected_counters: Vec<CounterMismatch>,
 }
 
-/// Creates missing WorkItems and corrects the counters. The schema must be up to date.
+/// Finishes the conversion of an earlier format, creates missing WorkItems and corrects the counters. The schema must be
+/// up to date.
 ///
 /// Repairs the database at `url`, which may be in use, or the SQLite database in `data` if `url` is `None`.
 ///
@@ -232,6 +240,7 @@ pub async fn repair(
     let mut database = Database::for_repair(data, url).await?;
     // An unfinished copy of a SQLite store must not be repaired, and makes this fail.
     layout::load(&mut database.connection()).await?;
+    format_1::convert(&mut database.connection(), env).await?;
     let coverage = coverage::repair(&mut database.connection(), env, rules).await?;
     let corrected_counters = counters::recount(&mut database.connection()).await?;
     database.close().await?;

@@ -10,6 +10,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use forebay_api::{RunStatus, SignalState};
+use forebay_core::model::connection::ConnectionId;
 use forebay_core::model::event::KeyKind;
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::generation::Offer;
@@ -54,6 +55,8 @@ pub struct EventFilter {
 pub struct RunFilter {
     /// Matches runs in this tenant.
     pub tenant: Option<TenantName>,
+    /// Matches the runs that this connection owns. Only with a `tenant` does that use an index.
+    pub connection: Option<ConnectionId>,
     /// Matches runs of this pack.
     pub pack: Option<PackName>,
     /// Matches runs that began with this flow, schedule or route.

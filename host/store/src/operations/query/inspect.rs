@@ -12,6 +12,7 @@ use forebay_api::{
     Reads, Signal, SignalState,
 };
 use forebay_core::model::anomaly::Anomalies;
+use forebay_core::model::connection::ConnectionNumber;
 use forebay_core::model::event::Event;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::flow::GuestUsage;
@@ -363,6 +364,7 @@ from_row!(|row| MessageSummary {
     kind: MessageKind::of(row.get("step")?),
     adapter: if row.get::<DestinationName>("destination")?.is_timer() { "timer" } else { "http" }.to_owned(),
     destination,
+    connection: row.get::<ConnectionNumber>("connection_number")?.unless_first(),
     state,
     generation,
     attempt,

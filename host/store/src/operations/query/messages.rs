@@ -32,11 +32,18 @@ const BY_KEY: &str = "
     FROM message_payload {indexed_by:message_payload_key} {join} message ON message.ordinal = message_payload.ordinal
     WHERE idempotency_key = :key LIMIT :limit";
 
-/// A key that a flow has chosen is stored as `tenant:key`, so without a tenant the lookup tries the name of each.
+/// A key that a flow has chosen is stored as `tenant:key`, which a space and the ID of a connection may follow. `!`
+/// follows the space in ASCII.
+const BY_KEY_OF_TENANT: &str = "
+    SELECT message.created_at, message.ordinal
+    FROM message_payload {indexed_by:message_payload_key} {join} message ON message.ordinal = message_payload.ordinal
+    WHERE idempotency_key >= :start AND idempotency_key < :end LIMIT :limit";
+
+/// Without a tenant, the lookup tries the name of each.
 const BY_KEY_OF_ANY_TENANT: &str = "
     SELECT (SELECT message.created_at FROM message WHERE message.ordinal = payload.ordinal) AS created_at, payload.ordinal
     FROM tenant {join} message_payload AS payload {indexed_by:message_payload_key}
-        ON idempotency_key = concat(tenant.name, ':', :key)
+        ON idempotency_key >= concat(tenant.name, ':', :key) AND idempotency_key < concat(tenant.name, ':', :key, '!')
     LIMIT :limit";
 
 /// A message without a type of its own has that of its Event, and is found through that.
@@ -168,7 +175,9 @@ fn sources(filter: &MessageFilter) -> Vec<Source> {
     }
     if let Some(key) = key.as_deref() {
         let prefixed = match tenant {
-            Some(tenant) => query!(BY_KEY, key = format!("{tenant}:{key}"), limit),
+            Some(tenant) => {
+                query!(BY_KEY_OF_TENANT, start = format!("{tenant}:{key}"), end = format!("{tenant}:{key}!"), limit)
+            }
             None => query!(BY_KEY_OF_ANY_TENANT, key, limit),
         };
         let ranges = vec![range("message {indexed_by:message_by_ordering}", "ordering_key", key)];
@@ -223,8 +232,11 @@ impl MessageRow {
 
     fn has_key(&self, key: &str, wanted: Option<KeyKind>) -> bool {
         let is_ordering_key = self.ordering_key.as_deref() == Some(key);
-        let is_idempotency_key = self.idempotency_key.as_deref() == Some(key)
-            || self.idempotency_key == Some(format!("{}:{key}", self.summary.tenant));
+        let prefixed = format!("{}:{key}", self.summary.tenant);
+        let is_idempotency_key = self
+            .idempotency_key
+            .as_deref()
+            .is_some_and(|stored| stored == key || stored.split(' ').next() == Some(&prefixed));
         match wanted {
             None => is_ordering_key || is_idempotency_key,
             Some(KeyKind::Ordering) => is_ordering_key,

@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use forebay_api::{HeldStep, ListedRun, RawJson, Run, RunStatus, SHOWN_HELD_STEPS_MAX, Wait, WaitReason, Waiting};
+use forebay_core::model::account::AccountStamp;
 use forebay_core::model::event::{API_KEY_PREFIX, CONNECTION_KEY_PREFIX};
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::generation::Offer;
@@ -46,6 +47,7 @@ use crate::StoreError;
 use crate::flows::summary;
 use crate::handles::Queries;
 use crate::operations::watchdog::runs::{STUCK_AFTER, STUCK_AFTER_TIMEOUTS};
+use crate::queue::owners::owner_key;
 use crate::queue::postponements::is_postponed;
 
 /// Selects the run of the WorkItem `:id`. It is one statement, so that a run which continues meanwhile is never seen to have
@@ -64,7 +66,7 @@ pub(crate) const RUN: &str = "
         original.lane_ordinal, coalesce(first_item.created_at, work_item.created_at) AS created_at,
         coalesce(first_item.origin, work_item.origin) AS first_origin, coalesce(first_event.dedup_key, '') AS first_key,
         first_receipt.generation AS accepted_by, first_item.generation AS executed_by,
-        work_item.ordinal AS item_ordinal, work_item.created_at AS item_created_at
+        work_item.ordinal AS item_ordinal, work_item.created_at AS item_created_at, work_item.accounts
     FROM {batch} {join} work_item AS own {index:work_item_id} ON own.id = :id
     LEFT JOIN work_item AS later {index:work_item_chain} ON later.chain_id = coalesce(own.chain_id, own.id)
         AND later.is_continued = 0 AND (later.state <> {dead} OR later.replayed_at IS NULL)
@@ -197,6 +199,8 @@ pub struct StoredRun {
     pub origin: RunOrigin,
     /// The request that it waits for, if that has been queued as a message. One that could be sent at once has none.
     pub request: Option<PendingRequest>,
+    /// Its connections.
+    pub accounts: AccountStamp,
     /// The ordinal of its latest WorkItem.
     item_ordinal: i64,
     /// When that was created.
@@ -407,6 +411,7 @@ fn sources(filter: &RunFilter, restored: Option<RestoredWork>, horizon: Option<H
     // Every field is named, so that a new filter does not compile without an index.
     let RunFilter {
         tenant,
+        connection,
         pack,
         flow,
         status,
@@ -420,7 +425,9 @@ fn sources(filter: &RunFilter, restored: Option<RestoredWork>, horizon: Option<H
         since: _,
         until: _,
     } = filter;
+    let owner = tenant.as_ref().zip(connection.as_ref()).map(|(tenant, connection)| owner_key(tenant, connection));
     let ranges = [
+        owner.map(|owner| events_with("event {indexed_by:event_by_owner}", "owner_key", owner)),
         tenant.as_ref().map(|tenant| events_with("event {indexed_by:event_by_tenant}", "tenant", tenant)),
         pack.as_ref().map(|pack| events_with("event {indexed_by:event_by_pack}", "pack_name", pack)),
         source_key.as_deref().map(|key| events_with("event {indexed_by:event_by_source}", "source_key", key)),
@@ -603,6 +610,7 @@ impl RunRow {
     fn matches(&self, filter: &RunFilter) -> bool {
         let StoredRun { listed: ListedRun { run, source_key, tags, .. }, start, .. } = &self.run;
         admits(&filter.tenant, Some(&run.tenant))
+            && admits(&filter.connection, run.connection.as_ref())
             && admits(&filter.pack, Some(&run.pack))
             && admits(&filter.flow, Some(&run.flow))
             && admits(&filter.status, Some(&run.status))
@@ -665,7 +673,7 @@ async fn describe(
             *request_error = request.failing_since.map(|_| request.describe_failure());
             let target = Some(request.entry.destination.to_string());
             let held = held.remove(&run.execution_id).unwrap_or_default();
-            run.waiting = Some(Waiting { reason: WaitReason::Request, target, until: None, held });
+            run.waiting = Some(Waiting { held, ..Waiting::new(WaitReason::Request, target, None) });
         } else if let Some(wait) = steps.remove(&run.execution_id) {
             run.waiting = Some(waiting_for_step(wait));
         }
@@ -742,6 +750,7 @@ from_row!(|row| Run {
     tenant,
     pack,
     flow,
+    connection: row.get::<AccountStamp>("accounts")?.owner.map(|owner| owner.connection),
     status,
     result: None,
     error: error(row)?,
@@ -780,4 +789,4 @@ from_row!(|row| RunStart {
     generations: [row.get("accepted_by")?, row.get("executed_by")?],
 });
 
-from_row!(|row| StoredRun { listed, start, origin, request: None, item_ordinal, item_created_at });
+from_row!(|row| StoredRun { listed, start, origin, request: None, accounts, item_ordinal, item_created_at });

@@ -73,7 +73,7 @@ const MESSAGE_OWNERS: &str = "SELECT tenant, ordinal FROM {batch} {join} message
 
 const LANES: &str = "SELECT tenant, id FROM lane WHERE tenant = :tenant LIMIT :limit {union_all}";
 const RECORDS: &str =
-    "SELECT tenant, pack, kind, record_key FROM pack_record WHERE tenant = :tenant LIMIT :limit {union_all}";
+    "SELECT tenant, pack, scope, kind, record_key FROM scoped_record WHERE tenant = :tenant LIMIT :limit {union_all}";
 
 from_row!(|row| Erasure {
     started_at: row.get("deleted_at")?,
@@ -454,10 +454,10 @@ fn delete_small_rows(tx: &mut Transaction<'_>, tenants: &[TenantName]) {
     let senders = || each().chain(&notifiers);
     connection.buffer(each().map(|tenant| query!("DELETE FROM destination_gate WHERE tenant IN {batch}", tenant)));
     connection.buffer(each().map(|tenant| query!("DELETE FROM erasure WHERE tenant IN {batch}", tenant)));
-    connection.buffer(senders().map(|tenant| query!("DELETE FROM lane_backoff WHERE tenant IN {batch}", tenant)));
+    connection.buffer(senders().map(|tenant| query!("DELETE FROM endpoint_backoff WHERE tenant IN {batch}", tenant)));
     connection.buffer(each().map(|tenant| query!("DELETE FROM incident WHERE tenant IN {batch}", tenant)));
-    connection.buffer(each().map(|tenant| query!("DELETE FROM record_feed WHERE tenant IN {batch}", tenant)));
-    connection.buffer(each().map(|tenant| query!("DELETE FROM schedule_tick WHERE tenant IN {batch}", tenant)));
+    connection.buffer(each().map(|tenant| query!("DELETE FROM scoped_feed WHERE tenant IN {batch}", tenant)));
+    connection.buffer(each().map(|tenant| query!("DELETE FROM schedule_cursor WHERE tenant IN {batch}", tenant)));
     connection.buffer(senders().map(|tenant| query!("DELETE FROM service_window WHERE tenant IN {batch}", tenant)));
     connection.buffer(each().map(|tenant| query!("DELETE FROM usage_counter WHERE tenant IN {batch}", tenant)));
     connection.buffer(each().map(|tenant| query!("DELETE FROM work_hold WHERE tenant IN {batch}", tenant)));

@@ -63,17 +63,17 @@ const CLOSE_ALL: &str = "UPDATE generation SET closed_at = :now WHERE pack = :pa
 const MARK_REMOVED: &str = "UPDATE pack SET removed_at = :now WHERE name = :pack";
 
 const ENTRY_POINTS: &str = "SELECT number, entry_points FROM generation WHERE pack = :pack";
-/// `schedule_tick` records the time at which each schedule last fired for each tenant.
-const SCHEDULES: &str = "SELECT DISTINCT name FROM schedule_tick WHERE pack = :pack";
-const DELETE_TICKS: &str = "DELETE FROM schedule_tick WHERE pack = :pack AND name = :name";
+/// `schedule_cursor` records the time at which each schedule last fired for each tenant.
+const SCHEDULES: &str = "SELECT DISTINCT name FROM schedule_cursor WHERE pack = :pack";
+const DELETE_TICKS: &str = "DELETE FROM schedule_cursor WHERE pack = :pack AND name = :name";
 
 const EMPTY_PACKS: &str = "
     SELECT name, removed_at FROM pack
     WHERE removed_at IS NOT NULL AND NOT EXISTS (SELECT 1 FROM generation WHERE generation.pack = pack.name)";
 
 const RECORDS: &str = "
-    SELECT pack_record.tenant, pack, kind, record_key
-    FROM tenant {join} pack_record ON pack_record.tenant = tenant.name AND pack = :pack LIMIT :limit";
+    SELECT scoped_record.tenant, pack, scope, kind, record_key
+    FROM tenant {join} scoped_record ON scoped_record.tenant = tenant.name AND pack = :pack LIMIT :limit";
 
 row_struct! {
     /// A generation, with the time of its closing if it is closed. If it is reopened and closed again, the value
@@ -270,7 +270,7 @@ async fn purge_pack(tx: &mut Transaction<'_>, pack: PackName, before: Timestamp,
     tx.connection.buffer([
         query!("DELETE FROM claim_budget WHERE pack = :pack", pack),
         query!("DELETE FROM cutover WHERE pack = :pack", pack),
-        query!("DELETE FROM record_feed WHERE pack = :pack", pack),
+        query!("DELETE FROM scoped_feed WHERE pack = :pack", pack),
         query!("DELETE FROM scheduler_lease WHERE pack = :pack", pack),
         query!("DELETE FROM startup_file WHERE pack = :pack", pack),
         query!("DELETE FROM work_hold WHERE pack = :pack", pack),

@@ -322,7 +322,9 @@ async fn bury(
     copies::erase_of(tx, members).await?;
     events::erase(tx, members.iter().map(|event| event.ordinal).collect()).await?;
     // The row of an ordering lane has the source's key, which may identify the subject, so it must not stay behind.
-    let keys = members.iter().flat_map(|event| event.ordering.lanes(&event.identity.tenant, &event.identity.pack));
+    let keys = members.iter().flat_map(|Member { ordering, identity, accounts, .. }| {
+        ordering.lanes(&identity.tenant, &identity.pack, &accounts.lane_scope())
+    });
     let lookups = Vec::from_iter(BTreeSet::from_iter(keys).iter().map(|key| key.select(Lock::None)));
     let ids = tx.connection.query(lookups).await?.all(|row| row.get("id"))?;
     lanes::delete_empty(tx, ids).await.map(drop)

@@ -10,6 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use forebay_core::model::connection::StorageScope;
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::lane::LaneIds;
 use forebay_core::model::names::{PackName, TenantName};
@@ -41,7 +42,7 @@ const WAITERS: &str = "
 /// Selects the runs of schedules behind which a tick waits. The name of a schedule is both the route and the source key
 /// of its runs, and `coalesces` has it for a tick.
 const AHEAD_OF_TICKS: &str = "
-    SELECT work_item.id, lane.tenant, lane.pack, lane.`key` AS schedule_name
+    SELECT work_item.id, lane.tenant, lane.pack, lane.lane_scope, lane.`key` AS schedule_name
     FROM {batch} {join} work_item {index:work_item_id} ON work_item.id = :id AND work_item.route_lane_id IS NULL
         AND work_item.origin NOT IN ({origin_route}, {origin_app}, {origin_child}, {origin_connection})
     {join} event {index:event_id} ON event.id = work_item.event_id
@@ -87,6 +88,7 @@ row_struct! {
         id: WorkItemId,
         tenant: TenantName,
         pack: PackName,
+        lane_scope: StorageScope,
         schedule_name: String,
     }
 }
@@ -162,7 +164,8 @@ impl Watchdog<'_> {
             return Ok(());
         }
         let markers = BTreeMap::from_iter(
-            runs.into_iter().map(|run| (run.id, passed_runs::marker(&run.tenant, &run.pack, &run.schedule_name))),
+            runs.into_iter()
+                .map(|run| (run.id, passed_runs::marker(&run.tenant, &run.pack, &run.lane_scope, &run.schedule_name))),
         );
         self.store.write("let_ticks_pass", move |tx| Box::pin(overtake(tx, markers))).await
     }

@@ -28,7 +28,7 @@ use forebay_sql::{Query, SqlError, columns, query, row_struct};
 use crate::commit::transaction::{Scope, Transaction};
 use crate::handles::Watchdog;
 use crate::operations::query::events::status_key;
-use crate::{ScheduleId, StoreError, StoreTime};
+use crate::{CursorId, StoreError, StoreTime};
 
 /// Number of waiting runs that one call checks per generation and queue class.
 const WAITING_ROWS_MAX: usize = 32;
@@ -113,9 +113,10 @@ const FAILED_HEADS: &str = "
     ) AS work_item WHERE {has_followers}";
 
 const TICKS: &str = "
-    SELECT tenant, pack, name, tick FROM schedule_tick
-    WHERE tenant >= :tenant AND (tenant > :tenant OR pack > :pack OR (pack = :pack AND name > :name))
-    ORDER BY tenant, pack, name LIMIT :limit";
+    SELECT tenant, key_scope, pack, name, tick FROM schedule_cursor
+    WHERE tenant >= :tenant AND (tenant > :tenant OR key_scope > :scope
+        OR (key_scope = :scope AND (pack > :pack OR (pack = :pack AND name > :name))))
+    ORDER BY tenant, key_scope, pack, name LIMIT :limit";
 
 row_struct! {
     /// The number of runs of one generation in one state.
@@ -162,8 +163,8 @@ row_struct! {
     /// The last tick that was handled for a schedule.
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct LastTick {
-        /// The schedule.
-        pub schedule: ScheduleId,
+        /// Whose tick it is.
+        pub cursor: CursorId,
         /// Time of the tick.
         pub tick: Timestamp,
     }
@@ -436,17 +437,18 @@ impl Watchdog<'_> {
         }
     }
 
-    /// Reads a page of recorded ticks from the primary, for the schedules that sort after `after`. A *tick* is one
-    /// firing of a schedule, and the watchdog compares the last one with the latest that was due.
+    /// Reads a page of recorded ticks from the primary, for the cursors that sort after `after`.
     ///
     /// # Errors
     ///
     /// A [read error](StoreError#reads), or a [write error](StoreError#writes) on a server, where the writer performs
     /// the read.
-    pub async fn last_ticks(self, after: Option<&ScheduleId>) -> Result<Vec<LastTick>, StoreError> {
+    pub async fn last_ticks(self, after: Option<&CursorId>) -> Result<Vec<LastTick>, StoreError> {
+        let scope = after.map(|id| id.scope.to_string()).unwrap_or_default();
+        let schedule = after.map(|id| &id.schedule);
         let (tenant, pack, name) =
-            after.map_or(("", "", ""), |id| (id.tenant.as_str(), id.pack.as_str(), id.name.as_str()));
-        let page = query!(TICKS, tenant, pack, name, limit = TICKS_MAX);
+            schedule.map_or(("", "", ""), |id| (id.tenant.as_str(), id.pack.as_str(), id.name.as_str()));
+        let page = query!(TICKS, tenant, scope = scope.as_str(), pack, name, limit = TICKS_MAX);
         Ok(self.read_primary(vec![vec![page]]).await?.take()?)
     }
 }

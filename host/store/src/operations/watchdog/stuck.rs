@@ -14,11 +14,10 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use forebay_api::{Notification, RunNotice};
-use forebay_core::model::destination_lane::Gate;
+use forebay_core::model::destination_lane::{EndpointName, Gate};
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
 use forebay_core::model::lane::LaneIds;
 use forebay_core::model::message::{MessageEntry, MessageState};
-use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::step::StepTag;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{Engine, ReadBatch, SqlError, columns, query, row_struct};
@@ -180,7 +179,7 @@ impl Watchdog<'_> {
     pub async fn notify_of_blocked_requests(
         self,
         shard: ShardId,
-        blocked: &BTreeMap<(TenantName, DestinationName), Gate>,
+        blocked: &BTreeMap<EndpointName, Gate>,
         after: Option<i64>,
         now: Timestamp,
     ) -> Result<Option<i64>, StoreError> {
@@ -200,7 +199,7 @@ impl Watchdog<'_> {
                 && !step.is_timer
                 && entry.state != MessageState::Uncertain
                 && now.since(entry.due_at) >= STUCK_AFTER
-                && let Some(&gate) = blocked.get(&(entry.tenant, entry.destination))
+                && let Some(&gate) = blocked.get(&entry.endpoint())
             {
                 if !is_listed && entry.state.is_pending() {
                     unlisted.push(entry.id);

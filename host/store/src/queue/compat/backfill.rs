@@ -9,7 +9,7 @@
 //! `closed`.
 
 use forebay_core::compat::LegacyStatus;
-use forebay_core::model::account::Accounts;
+use forebay_core::model::account::AccountStamp;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::{PackName, RouteName};
 use forebay_core::model::pack::Coalescing;
@@ -48,6 +48,7 @@ const GENERATION: &str = "
 const LOCK: &str = "
     SELECT ordinal, received_at, status, id, tenant, route, source_key, queue_class, in_route_lane, coalesces,
         projection_lane IS NOT NULL AS is_projected, mirror = 'none' AS lacks_mirror,
+        (SELECT owner_stamp FROM event WHERE event.ordinal = legacy_event.ordinal) AS owner_stamp,
         (SELECT current_accounts FROM tenant WHERE tenant.name = legacy_event.tenant) AS current_accounts
     FROM {batch} {join} legacy_event {index:PRIMARY} ON ordinal = :ordinal FOR UPDATE OF legacy_event";
 
@@ -153,8 +154,7 @@ fn decode(row: &Row, scope: &Scope, env: &Env) -> Result<Option<Mirror>, SqlErro
             coalescing,
         },
         origin: Origin::Route { is_mirror: true },
-        // A run may use only the provider accounts under which it began. A mirror gets its tenant's present ones.
-        accounts: row.get::<Accounts>("current_accounts")?.stamp(None),
+        accounts: row.get::<AccountStamp>("owner_stamp")?.completed(&row.get("current_accounts")?),
         created_at: env.now(),
     };
     Ok(Some(Mirror { position: (row.get("received_at")?, ordinal), status: row.get("status")?, item }))

@@ -33,6 +33,7 @@ const HAS_NO_WORK_ITEM: &str = "
     AND NOT EXISTS (SELECT 1 FROM work_item WHERE work_item.ordinal = {original_item})
     AND NOT EXISTS (
         SELECT 1 FROM lane WHERE lane.tenant = event.tenant AND lane.pack = event.pack
+            AND lane.lane_scope = event.ordering_scope
             AND lane.kind = {projection_lane} AND lane.`key` = event.projection_lane
             AND (:has_generations = 1 OR lane.head IS NOT NULL))";
 
@@ -42,23 +43,26 @@ const IS_FIRST_EVENT: &str = "
         SELECT 1 FROM legacy_event AS earlier WHERE earlier.pack = event.pack AND earlier.tenant = event.tenant
             AND earlier.status IN ('pending', 'processing', 'failed') AND earlier.received_at <= event.received_at
             AND (earlier.received_at < event.received_at OR earlier.ordinal < event.ordinal)
-            AND earlier.source_key = event.source_key)
+            AND earlier.source_key = event.source_key AND earlier.ordering_scope = event.ordering_scope)
     AND (event.in_route_lane = 0 OR NOT EXISTS (
         SELECT 1 FROM legacy_event AS earlier WHERE earlier.pack = event.pack AND earlier.tenant = event.tenant
             AND earlier.status IN ('pending', 'processing', 'failed') AND earlier.received_at <= event.received_at
             AND (earlier.received_at < event.received_at OR earlier.ordinal < event.ordinal)
-            AND earlier.route = event.route))";
+            AND earlier.route = event.route AND earlier.ordering_scope = event.ordering_scope))";
 
 /// No other WorkItem is the head of one of the Event's lanes. An empty lane has a NULL head, and so passes.
 const IS_LANE_HEAD: &str = "
     AND NOT EXISTS (
         SELECT 1 FROM lane WHERE lane.tenant = event.tenant AND lane.pack = event.pack
+            AND lane.lane_scope = event.ordering_scope
             AND lane.kind = {source_lane} AND lane.`key` = event.source_key AND lane.head <> {original_item})
     AND NOT EXISTS (
         SELECT 1 FROM lane WHERE lane.tenant = event.tenant AND lane.pack = event.pack
+            AND lane.lane_scope = event.ordering_scope
             AND lane.kind = {route_lane} AND lane.`key` = event.route AND lane.head <> {original_item})
     AND NOT EXISTS (
         SELECT 1 FROM lane WHERE lane.tenant = event.tenant AND lane.pack = event.pack
+            AND lane.lane_scope = event.ordering_scope
             AND lane.kind = {projection_lane} AND lane.`key` = event.projection_lane AND lane.head <> {original_item})";
 
 /// Returns the condition that the Event can be claimed at `now`, as far as its own status is concerned.

@@ -22,7 +22,7 @@ const LOCK_MODES: &str = "
 
 const INSERT: &str = "
     INSERT INTO legacy_event (ordinal, id, pack, tenant, route, dedup_key, source_key, event_type, received_at, mirror,
-        queue_class, in_route_lane, coalesces, projection_lane, content_type, headers, body)
+        queue_class, in_route_lane, coalesces, projection_lane, content_type, headers, body, ordering_scope)
     VALUES {batch}";
 
 /// The modes that apply to one enqueue transaction, and the Events that it offers to legacy workers.
@@ -85,10 +85,11 @@ impl Offers {
             queue_class = event.queue_class,
             in_route_lane = webhook.ordering == Ordering::Route,
             coalesces = (*coalescing == Coalescing::LatestBySource).then_some(route),
-            projection_lane = projected_source.map(|source| lane_key(tenant, pack, route, source).key),
+            projection_lane = projected_source.map(|source| lane_key(route, source)),
             content_type = webhook.content_type.as_str(),
             headers = to_json(&webhook.headers),
             body = Bytes::clone(&event.body),
+            ordering_scope = &webhook.lane_scope(),
         ));
     }
 

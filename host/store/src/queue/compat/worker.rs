@@ -70,7 +70,7 @@ const FOLLOWERS: &str = "
         CASE WHEN event.coalesces = head.coalesces AND event.source_key = head.source_key THEN 1 ELSE 0 END AS coalesces
     FROM legacy_event AS head
     JOIN legacy_event AS event ON event.pack = head.pack AND event.status IN ('pending', 'processing', 'failed')
-        AND event.tenant = head.tenant
+        AND event.tenant = head.tenant AND event.ordering_scope = head.ordering_scope
         AND (event.source_key = head.source_key OR head.in_route_lane = 1 AND event.route = head.route)
     WHERE head.ordinal = :completed AND head.coalesces IS NOT NULL
     ORDER BY event.received_at, event.ordinal LIMIT :limit";

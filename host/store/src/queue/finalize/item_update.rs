@@ -59,7 +59,8 @@ pub(crate) const RESIZE_JOURNAL: &str = "
 /// The columns that most runs never set.
 const SET_RARE_COLUMNS: &str = "
     UPDATE work_item {index:PRIMARY}
-    SET has_timers = :has_timers, cancellation = coalesce(:cancellation, cancellation), result = :result
+    SET has_timers = :has_timers, cancellation = coalesce(:cancellation, cancellation), result = :result,
+        accounts = coalesce(:accounts, accounts)
     FROM {batch} WHERE ordinal = :ordinal";
 
 /// New column values for a row whose execution has finished.
@@ -96,8 +97,11 @@ pub(super) struct ItemUpdate {
 
 impl ItemUpdate {
     /// Computes the row update for `disposition`, and returns it with the emitted messages.
-    pub(super) fn new(row: LockedItem, disposition: Disposition, now: Timestamp) -> (Self, Vec<NewMessage>) {
+    pub(super) fn new(mut row: LockedItem, disposition: Disposition, now: Timestamp) -> (Self, Vec<NewMessage>) {
         let changes = disposition.changes();
+        if let Some(accounts) = changes.and_then(|changes| changes.accounts.as_ref()) {
+            row.accounts.clone_from(accounts);
+        }
         let journal = changes.and_then(|changes| changes.journal.as_ref());
         // `is_woken` means that a step has ended during this execution, which may not have seen its outcome. Nothing
         // would wake the run for that step again, so it must not wait.
@@ -225,7 +229,9 @@ impl ItemUpdate {
         let changes = &self.changes.as_ref()?.changes;
         let has_timers = self.has_timers();
         let cancellation = changes.cancellation;
-        if has_timers == self.row.has_timers && cancellation.is_none() && changes.result.is_none() {
+        let accounts = changes.accounts.as_ref();
+        if has_timers == self.row.has_timers && cancellation.is_none() && changes.result.is_none() && accounts.is_none()
+        {
             return None;
         }
         Some(query!(
@@ -233,7 +239,8 @@ impl ItemUpdate {
             ordinal = self.row.ordinal,
             has_timers,
             cancellation,
-            result = changes.result.clone()
+            result = changes.result.clone(),
+            accounts
         ))
     }
 

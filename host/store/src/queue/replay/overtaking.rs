@@ -5,14 +5,16 @@
 //! effect or may yet have one, which leaves out those that have ended without success and without a write.
 //!
 //! No index has the finished runs of a lane, so this reads the Events with the source's key, newest first. That index
-//! is shared by all tenants and packs. A replay is therefore also refused if the search reaches its bound.
+//! is shared by all tenants and scopes. A replay is therefore also refused if the search reaches its bound.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
+use forebay_core::model::account::AccountStamp;
+use forebay_core::model::connection::StorageScope;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::names::{PackName, TenantName};
-use forebay_sql::{Connection, ReadBatch, SqlError, query, row_struct};
+use forebay_sql::{Connection, ReadBatch, SqlError, from_row, query, row_struct};
 
 use super::ReplayOutcome;
 use crate::operations::query::scan::Range;
@@ -38,7 +40,7 @@ const REPLAYS: &str = "
 /// Selects a WorkItem if it has had an effect, or may yet have one.
 const EFFECTIVE: &str = "
     SELECT coalesce(work_item.chain_id, work_item.id) AS run, work_item.tenant, work_item.pack, event.source_key,
-        coalesce(first_item.lane_ordinal, original.lane_ordinal) AS arrival
+        work_item.accounts, coalesce(first_item.lane_ordinal, original.lane_ordinal) AS arrival
     FROM {batch} {join} work_item {index:work_item_id} ON work_item.id = :id
     {join} event {index:event_id} ON event.id = work_item.event_id
     {join} work_item AS original {index:PRIMARY} ON original.ordinal = {original_item}
@@ -46,14 +48,15 @@ const EFFECTIVE: &str = "
     WHERE work_item.state < {done} OR (work_item.state = {done} AND work_item.conclusion = {conclusion_returned})
         OR (SELECT number FROM step WHERE step.work_item_id = work_item.id AND {has_written} LIMIT 1) IS NOT NULL";
 
-row_struct! {
-    #[derive(Clone, PartialEq, Eq, Hash)]
-    pub(super) struct Source {
-        pub(super) tenant: TenantName,
-        pub(super) pack: PackName,
-        pub(super) source_key: String,
-    }
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(super) struct Source {
+    pub(super) tenant: TenantName,
+    pub(super) pack: PackName,
+    pub(super) lane_scope: StorageScope,
+    pub(super) source_key: String,
 }
+
+from_row!(|row| Source { tenant, pack, lane_scope: row.get::<AccountStamp>("accounts")?.lane_scope(), source_key });
 
 row_struct! {
     /// A run's place among those of its source.

@@ -29,7 +29,7 @@ async fn purge_generations(fixture: &Fixture, closed: &mut ClosedGenerations) ->
     generations.map(|kept| i64::from(kept.number.0) * if kept.closed_at.is_some() { -1 } else { 1 }).collect()
 }
 
-async fn erase_source(fixture: &Fixture, source: &str) {
+pub(super) async fn erase_source(fixture: &Fixture, source: &str) {
     fixture.store.tenants().directory().set_erasure_key(ErasureKey::derive([7; 32]));
     let filter = EventFilter { tenant: Some(tenant()), key: Some(source.to_owned()), ..EventFilter::default() };
     fixture.store.retention().begin_erasure(&ErasureSelector::Search(Box::new(filter))).await.unwrap();

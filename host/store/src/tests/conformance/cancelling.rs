@@ -183,7 +183,7 @@ async fn later_steps_have_no_effect_even_after_the_run_has_noticed() {
     let mut ends = outcomes(&fixture, id).await;
     assert!(ends.remove(6).contains("version"));
     assert_eq!(ends, ["run_cancelled"; 7]);
-    assert_eq!(RawConnection::open(&fixture).await.count("SELECT count(*) FROM pack_record").await, 1);
+    assert_eq!(RawConnection::open(&fixture).await.count("SELECT count(*) FROM scoped_record").await, 1);
     assert_eq!(cancel(&fixture, id, CancelMode::Force).await, CancelRunOutcome::Cancelled);
     assert_eq!(fixture.drain().await, []);
     assert_settled(&fixture).await;

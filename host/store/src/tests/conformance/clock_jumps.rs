@@ -4,6 +4,8 @@
 //! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
 
 use forebay_core::clock::ClockName;
+use forebay_core::model::connection::StorageScope;
+use forebay_core::model::destination_lane::EndpointName;
 use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::message::{AfterAttempt, NewMessage};
 use forebay_core::model::record::{Record, RecordId, RecordKind};
@@ -93,7 +95,13 @@ async fn acceptance_moves_lifetimes_timeouts_and_pauses_but_no_hold() {
         let mut fixture = start().await;
         restart(&mut fixture, 0).await;
         let end = START + DELAY;
-        let id = RecordId { tenant: tenant(), pack: pack(), kind: RecordKind::State, key: "s".to_owned() };
+        let id = RecordId {
+            tenant: tenant(),
+            pack: pack(),
+            kind: RecordKind::State,
+            key: "s".to_owned(),
+            scope: StorageScope::Tenant,
+        };
         let record = Record { value: "1".into(), version: 0, updated_at: START, expire_at: Some(end) };
         let changes = FlowChanges { state: Some((id, Some(record))), ..FlowChanges::default() };
         fixture.deliver("state", Some("s")).await;
@@ -102,7 +110,8 @@ async fn acceptance_moves_lifetimes_timeouts_and_pauses_but_no_hold() {
         let timeouts = [Some(Due::After(DELAY)), Some(Due::At(end)), None];
         run_with(&fixture, timeouts.map(|timeout| Operation::Wait { address: address("a"), timeout })).await;
         send_signal(&fixture, "b", "early").await;
-        let pause = Backoff { tenant: tenant(), destination: "sink".parse().unwrap(), started_at: START, ends_at: end };
+        let endpoint = EndpointName::first(tenant(), "sink".parse().unwrap());
+        let pause = Backoff { endpoint, started_at: START, ends_at: end };
         fixture.store.destinations().back_off(vec![pause]).await.unwrap();
         fixture.deliver("held", None).await;
         fixture.store.tenants().directory().set_hold(true);
@@ -113,12 +122,12 @@ async fn acceptance_moves_lifetimes_timeouts_and_pauses_but_no_hold() {
         accept(&fixture).await;
         let mut raw = RawConnection::open(&fixture).await;
         for (select, expected) in [
-            ("SELECT expire_at FROM pack_record", fixture.now() + DELAY),
+            ("SELECT expire_at FROM scoped_record", fixture.now() + DELAY),
             ("SELECT due_at FROM signal_wait WHERE number = 0", fixture.now() + DELAY),
             ("SELECT due_at FROM signal_wait WHERE number = 1", end),
             ("SELECT due_at FROM signal_wait WHERE number = 2", Timestamp::MAX),
             ("SELECT expire_at FROM signal_event", fixture.now() + SIGNAL_LIFETIME),
-            ("SELECT ends_at FROM lane_backoff", fixture.now() + DELAY),
+            ("SELECT ends_at FROM endpoint_backoff", fixture.now() + DELAY),
         ] {
             assert_eq!(raw.count(select).await, expected.as_millis(), "{select}");
         }

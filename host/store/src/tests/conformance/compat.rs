@@ -427,3 +427,22 @@ async fn ticks_are_not_offered_to_legacy_workers() {
     assert_eq!(test.count("1 = 1").await, 0);
     assert_eq!(test.stats().await, "{Ready: 1}, exact 1, cheap 1");
 }
+
+// APP-26
+#[apply(all_engines)]
+#[tokio::test]
+async fn events_of_two_connections_are_ordered_apart_and_keep_their_owners() {
+    let test = Cutover::legacy().await;
+    let fixture = &test.fixture;
+    let home = fixture.connect("crm", "home", "a").await;
+    let work = fixture.connect("crm", "work", "b").await;
+    for owner in [&home, &work] {
+        let webhook = fixture.webhook(vec![fixture.event("same", Some("repo"), "{}")]);
+        fixture.store.work().enqueue(Webhook { owner: Some(owner.clone()), ..webhook }).await.unwrap();
+    }
+    assert_eq!(test.scan(LegacyScan::Peek).await, ["same", "same"]);
+    test.step(CutoverStep::Backfill).await.unwrap();
+    let mut owners = Vec::from_iter(fixture.claim(2).await.into_iter().map(|item| item.accounts.owner));
+    owners.sort_unstable();
+    assert_eq!(owners, [Some(home), Some(work)]);
+}

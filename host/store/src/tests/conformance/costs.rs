@@ -175,7 +175,9 @@ async fn key_is_found_in_a_new_database_without_reading_other_events() {
     let fixture = start_measured().await;
     fill(&fixture, "early", 100, |_| None).await;
     let route = fixture.webhook(Vec::new()).route;
-    let cost = fixture.read_cost(query!(keys::OWNERS, tenant = &tenant(), route = &route, dedup_key = "late")).await;
+    let cost = fixture
+        .read_cost(query!(keys::OWNERS, tenant = &tenant(), route = &route, dedup_key = "late", key_scope = ""))
+        .await;
     assert!(cost < 100, "{cost}");
 }
 

@@ -9,7 +9,7 @@ async fn gap(fixture: &Fixture) -> CoverageGap {
     coverage::gap(&mut RawConnection::open(fixture).await.connection()).await.unwrap()
 }
 
-async fn repair(fixture: &Fixture) -> CoverageRepair {
+pub(super) async fn repair(fixture: &Fixture) -> CoverageRepair {
     coverage::repair(&mut RawConnection::open(fixture).await.connection(), &fixture.env, &no_rules).await.unwrap()
 }
 

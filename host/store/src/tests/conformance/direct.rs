@@ -7,6 +7,7 @@
 
 use std::collections::BTreeSet;
 
+use forebay_core::model::connection::ConnectionNumber;
 use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::journal::{Cursor, Finished, JournalUpdate, Next, Origin};
 use forebay_core::model::message::{AfterAttempt, NewMessage, Resolution};
@@ -181,6 +182,22 @@ async fn sequential_step_takes_one_transaction() {
     assert_eq!(RawConnection::open(&fixture).await.count("SELECT count(*) FROM message").await, 0);
     let detail = fixture.store.queries().work_item(run.item.id).await.unwrap().unwrap();
     assert_eq!((detail.state, detail.attempt, fixture.claim(8).await.len()), (WorkState::Done, 1, 1));
+}
+
+// APP-30
+#[apply(all_engines)]
+#[tokio::test]
+async fn step_keeps_its_connection_when_it_becomes_a_message() {
+    let fixture = start().await;
+    let mut run = Resident::claim(&fixture).await;
+    let mut finish = run.suspension(&fixture, &[], 2);
+    messages(&mut finish)[1].connection = ConnectionNumber(7);
+    run.commit(&fixture, finish).await;
+    for number in 0..2 {
+        run.record(&fixture, number, None).await;
+    }
+    let page = fixture.store.messages().feed(run.lease.shard, 0, false, 100).await.unwrap();
+    assert_eq!(Vec::from_iter(page.entries.iter().map(|entry| entry.connection.0)), [1, 7]);
 }
 
 /// Returns the result of `operation`, and the statements and transactions that it has taken.

@@ -1,6 +1,8 @@
 //! Deletion and erasure of tenants.
 
 use forebay_api::ServiceWindow;
+use forebay_core::model::account::AccountStamp;
+use forebay_core::model::destination_lane::EndpointName;
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::erasure_key::ErasureKey;
 use forebay_core::model::flow::{FlowChanges, TimerKey};
@@ -19,11 +21,12 @@ use super::parking::parking;
 use super::publishing::{admit, outcome};
 use super::*;
 
-/// Tables that outlive tenants. Every other table must gain rows in [`populate`], and lose them again.
+/// Tables that outlive tenants, or that only a conversion fills. Every other table must gain rows in [`populate`], and
+/// lose them again.
 const HOST_TABLES: &str = "audit_entry claim_budget clock_jump commit_witness component_chunk cutover deleted_journal \
-    generation host mark message_counter pack resource_purge scheduler_lease schema_migration sequence shard \
-    shard_checkpoint shard_layout shard_trim shard_withdrawal signal_lock startup_file store_identity \
-    traffic_history used_signature wind_down work_item_counter writer";
+    generation host mark message_counter pack pack_record record_feed resource_purge scheduler_lease schema_migration \
+    sequence shard shard_checkpoint shard_layout shard_trim shard_withdrawal signal_lock startup_file store_identity \
+    traffic_history unconverted_tenant used_signature wind_down work_item_counter writer";
 
 /// Returns the row count of every table in the schema, except for the host's.
 pub(super) async fn row_counts(fixture: &Fixture) -> BTreeMap<String, i64> {
@@ -44,7 +47,8 @@ pub(super) async fn row_counts(fixture: &Fixture) -> BTreeMap<String, i64> {
 }
 
 fn send_request(fixture: &Fixture, tenant: &TenantName, messages: Vec<NewMessage>) -> SendRequest {
-    let items = vec![SendItem { key: Some(SendKey::new(tenant, "key", [0; 32])), messages }];
+    let items =
+        vec![SendItem { key: Some(SendKey::new(tenant, "key", [0; 32])), messages, accounts: AccountStamp::default() }];
     SendRequest { tenant: tenant.clone(), items, now: fixture.now() }
 }
 
@@ -52,7 +56,8 @@ fn send_request(fixture: &Fixture, tenant: &TenantName, messages: Vec<NewMessage
 async fn write_stragglers(fixture: &Fixture, tenant: &TenantName) {
     let (store, now, destination) = (&fixture.store, fixture.now(), || "api".parse().unwrap());
     let schedule = ScheduleId { tenant: tenant.clone(), pack: pack(), name: "poll".parse().unwrap() };
-    store.schedules().record_ticks(vec![(schedule, RecordedTick { at: now, cadence: String::new() })]).await.unwrap();
+    let tick = RecordedTick { at: now, cadence: String::new() };
+    store.schedules().record_ticks(vec![(schedule.into(), tick)]).await.unwrap();
     let window = ServiceWindow {
         shard: ShardId(0),
         started_at: now,
@@ -99,7 +104,7 @@ pub(super) async fn populate(fixture: &Fixture, tenant: &TenantName, lease: Shar
     let large = NewMessage { body: vec![0; (1 << 20) + 1].into(), ..fixture.message("api", now) };
     let messages = vec![fixture.action("timer", now), fixture.message("api", now), large];
     let ids: Vec<_> = messages.iter().map(|message| message.id).collect();
-    let source = RecordId { tenant: tenant.clone(), pack: pack(), kind: RecordKind::State, key: "a".to_owned() };
+    let source = RecordId { tenant: tenant.clone(), kind: RecordKind::State, ..super::records::record_id("a") };
     let changes = FlowChanges {
         input: Some(RecordedInput { started_at: now, state: None, settings: None }),
         state: Some((source, Some(Record { value: "1".into(), version: 0, updated_at: now, expire_at: None }))),
@@ -139,12 +144,12 @@ pub(super) async fn populate(fixture: &Fixture, tenant: &TenantName, lease: Shar
     let mut raw = RawConnection::open(fixture).await;
     for insert in [
         "destination_gate (destination, tenant, gate, changed_at) SELECT 'NAME.hooks', '', 1, 0",
-        "lane_backoff (tenant, destination, started_at, ends_at) SELECT tenant, 'api', 0, 0",
+        "endpoint_backoff (tenant, destination, connection_number, started_at, ends_at) SELECT tenant, 'api', 2, 0, 0",
         "blob_reference (holder_id, blob_id) SELECT id, id",
         "work_hold (tenant, pack, origin, claims) SELECT tenant, 'p', 1, 1",
         "run_log (work_item_id, segment, logged_at, bytes, entries) \
          SELECT (SELECT id FROM work_item WHERE tenant = 'NAME' AND has_timers = 1), 0, 0, 0, id",
-        "record_feed (tenant, pack, created_at, last_number, pruned_number, last_round) SELECT tenant, 'p', 0, 0, 0, 0",
+        "scoped_feed (tenant, pack, created_at, last_number, pruned_number, last_round) SELECT tenant, 'p', 0, 0, 0, 0",
         "erasure (chain_id, tenant) SELECT id, tenant",
         "erased_event (key_hash, payload_hash, source_hash, id, receipt_id, tenant, pack, generation, erased_at) \
          SELECT (SELECT timer.id FROM timer JOIN message ON message.id = message_id WHERE message.tenant = 'NAME'), \
@@ -321,8 +326,7 @@ async fn backoff_and_service_window_of_a_notifier_are_stored_until_its_tenant_is
     fixture.change_tenant(ResourceOp::Set("{}".to_owned())).await;
     let (destinations, shards) = (fixture.store.destinations(), fixture.store.shards());
     let backoff = Backoff {
-        tenant: tenant().notifier(),
-        destination: "app".parse().unwrap(),
+        endpoint: EndpointName::first(tenant().notifier(), "app".parse().unwrap()),
         started_at: START,
         ends_at: START + Backoff::REQUESTED_MAX,
     };
@@ -334,8 +338,8 @@ async fn backoff_and_service_window_of_a_notifier_are_stored_until_its_tenant_is
         gap_max_ms: 1,
         discovery_max_ms: 1,
         load: Default::default(),
-        tenant: backoff.tenant.clone(),
-        destination: backoff.destination.clone(),
+        tenant: backoff.endpoint.tenant.clone(),
+        destination: backoff.endpoint.destination.clone(),
     };
     let write_and_count = async || {
         destinations.back_off(vec![backoff.clone()]).await.unwrap();

@@ -3,6 +3,7 @@
 use std::sync::LazyLock;
 
 use forebay_api::DrainOutcome;
+use forebay_core::model::connection::StorageScope;
 use forebay_core::model::flow::{FlowChanges, TimerKey};
 use forebay_core::model::journal::{Cursor, JournalHead, JournalUpdate, Next, Origin, RecordedInput, StepContext};
 use forebay_core::model::keys::{RunKeys, digest_parts};
@@ -52,7 +53,13 @@ pub(super) fn response() -> StepResponse {
 }
 
 fn source() -> RecordId {
-    RecordId { tenant: tenant(), pack: pack(), kind: RecordKind::State, key: "s".to_owned() }
+    RecordId {
+        tenant: tenant(),
+        pack: pack(),
+        kind: RecordKind::State,
+        key: "s".to_owned(),
+        scope: StorageScope::Tenant,
+    }
 }
 
 pub(super) fn done_with(messages: Vec<NewMessage>, changes: FlowChanges) -> Disposition {
@@ -339,12 +346,42 @@ async fn actions_handed_off_together_join_their_lane_in_due_order() {
 #[tokio::test]
 async fn last_tick_is_recorded() {
     let fixture = start().await;
-    let id = ScheduleId { tenant: tenant(), pack: pack(), name: "poll".parse().unwrap() };
+    let id = crate::CursorId::from(ScheduleId { tenant: tenant(), pack: pack(), name: "poll".parse().unwrap() });
     for (at, cadence) in [(START, "hourly"), (START + DAY, "daily")] {
         let tick = crate::RecordedTick { at, cadence: cadence.to_owned() };
         fixture.store.schedules().record_ticks(vec![(id.clone(), tick.clone())]).await.unwrap();
-        assert_eq!(fixture.store.schedules().list(vec![id.clone()]).await.unwrap()[&id].last, tick);
+        assert_eq!(fixture.store.schedules().list(vec![(id.clone(), id.scope.clone())]).await.unwrap()[&id].last, tick);
     }
+}
+
+// APP-30
+#[apply(all_engines)]
+#[tokio::test]
+async fn cursors_and_overrides_are_erased_with_their_connection() {
+    use forebay_core::model::connection::Transition;
+
+    let fixture = start().await;
+    let schedule = ScheduleId { tenant: tenant(), pack: pack(), name: "poll".parse().unwrap() };
+    let mut cursors = Vec::new();
+    for name in ["default", "work", "home"] {
+        let owner = fixture.connect("crm", name, name).await;
+        let cursor = crate::CursorId { scope: owner.key_scope(), schedule: schedule.clone() };
+        let tick = crate::RecordedTick { at: START, cadence: String::new() };
+        fixture.store.schedules().record_ticks(vec![(cursor.clone(), tick)]).await.unwrap();
+        cursors.push((cursor, owner.lane_scope()));
+    }
+    let key = crate::ResourceKey::new(crate::SCHEDULES_KIND, Some(&tenant()), "crm.2");
+    let op = crate::ResourceOp::Set("{}".to_owned());
+    let change = crate::ResourceChange { key: key.clone(), op, expected: None, count_max: None, now: START };
+    fixture.store.resources().change(change).await.unwrap();
+
+    for transition in [Transition::Disconnect, Transition::Delete, Transition::Cleaned(2)] {
+        assert_eq!(fixture.store.schedules().list(cursors.clone()).await.unwrap().len(), 3);
+        fixture.transition(&"crm.2".parse().unwrap(), transition).await;
+    }
+    let kept = fixture.store.schedules().list(cursors.clone()).await.unwrap();
+    assert_eq!(Vec::from_iter(cursors.iter().map(|(cursor, _)| kept.contains_key(cursor))), [true, false, true]);
+    assert!(fixture.store.resources().since(0).await.unwrap().changed.iter().all(|resource| resource.key != key));
 }
 
 // LAN-9

@@ -5,6 +5,7 @@
 //!
 //! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
 
+use forebay_core::model::account::AccountStamp;
 use forebay_core::model::message::AfterAttempt;
 
 use super::publishing::{acquire, admit, record, shard};
@@ -28,7 +29,8 @@ async fn pending(fixture: &Fixture, expected: &[i64]) -> PendingIncidents {
 
 async fn report(fixture: &Fixture, pending: PendingIncidents) -> bool {
     let (message, now) = (fixture.message("ops", START), fixture.now());
-    let (id, items) = (message.id, vec![SendItem { key: None, messages: vec![message] }]);
+    let (id, items) =
+        (message.id, vec![SendItem { key: None, messages: vec![message], accounts: AccountStamp::default() }]);
     let request = SendRequest { tenant: tenant(), items, now };
     let is_reported = fixture.store.incidents().report(pending, request, INTERVAL).await.unwrap();
     assert_eq!(fixture.store.queries().message(id).await.unwrap().is_some(), is_reported);

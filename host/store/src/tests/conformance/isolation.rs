@@ -2,6 +2,7 @@
 //!
 //! All engines share the predicates that keep them apart, so these tests need only SQLite.
 
+use forebay_core::model::connection::StorageScope;
 use forebay_core::model::erasure_key::ErasureKey;
 use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::generation::UnstartedRuns;
@@ -55,19 +56,26 @@ impl Owner {
 
     async fn record_tick(&self, fixture: &Fixture) {
         let tick = RecordedTick { at: START, cadence: "daily".to_owned() };
-        fixture.store.schedules().record_ticks(vec![(self.schedule_id(), tick)]).await.unwrap();
+        fixture.store.schedules().record_ticks(vec![(self.cursor_id(), tick)]).await.unwrap();
     }
 
     async fn schedule(&self, fixture: &Fixture) -> Option<ScheduleStatus> {
-        fixture.store.schedules().list(vec![self.schedule_id()]).await.unwrap().remove(&self.schedule_id())
+        let id = self.cursor_id();
+        fixture.store.schedules().list(vec![(id.clone(), id.scope.clone())]).await.unwrap().remove(&id)
     }
 
-    fn schedule_id(&self) -> ScheduleId {
-        ScheduleId { tenant: self.tenant.clone(), pack: self.pack.clone(), name: NAME.parse().unwrap() }
+    fn cursor_id(&self) -> crate::CursorId {
+        ScheduleId { tenant: self.tenant.clone(), pack: self.pack.clone(), name: NAME.parse().unwrap() }.into()
     }
 
     fn record_id(&self, kind: RecordKind) -> RecordId {
-        RecordId { tenant: self.tenant.clone(), pack: self.pack.clone(), kind, key: NAME.to_owned() }
+        RecordId {
+            tenant: self.tenant.clone(),
+            pack: self.pack.clone(),
+            kind,
+            key: NAME.to_owned(),
+            scope: StorageScope::Tenant,
+        }
     }
 }
 

@@ -1,5 +1,6 @@
 //! Keys are compared and sorted as bytes, whatever the server's collations do (SQL-8).
 
+use forebay_core::model::connection::StorageScope;
 use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::reading::RunRecord;
@@ -25,7 +26,13 @@ async fn keys_are_compared_and_sorted_as_bytes() {
     assert_eq!(items.len(), KEYS.len(), "each key has an Event and a lane of its own");
     for (item, key) in items.iter().zip(KEYS) {
         let message = NewMessage { ordering_key: Some(key.to_owned()), ..fixture.message("sink", START) };
-        let source = RecordId { tenant: tenant(), pack: pack(), kind: RecordKind::State, key: key.to_owned() };
+        let source = RecordId {
+            tenant: tenant(),
+            pack: pack(),
+            kind: RecordKind::State,
+            key: key.to_owned(),
+            scope: StorageScope::Tenant,
+        };
         let state = Record { value: "state".into(), version: 0, updated_at: START, expire_at: None };
         let changes = FlowChanges { state: Some((source, Some(state))), ..FlowChanges::default() }.boxed();
         let (messages, record) = (vec![message], RunRecord::empty());
@@ -34,7 +41,13 @@ async fn keys_are_compared_and_sorted_as_bytes() {
 
     let (store, mut after) = (&fixture.store, None);
     for key in KEYS {
-        let all = RecordId { tenant: tenant(), pack: pack(), kind: RecordKind::State, key: String::new() };
+        let all = RecordId {
+            tenant: tenant(),
+            pack: pack(),
+            kind: RecordKind::State,
+            key: String::new(),
+            scope: StorageScope::Tenant,
+        };
         let page = store.records().list(&all, PageRequest { after, limit: 1 }, START).await.unwrap();
         assert_eq!(page.items[0].key, key);
         after = page.next;

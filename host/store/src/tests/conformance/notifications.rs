@@ -1,7 +1,8 @@
 //! Notifications: which changes cause one, and how the rules for messages apply to them.
 
 use forebay_api::{ConnectionCause, ConnectionNotice, Notification};
-use forebay_core::model::destination_lane::Gate;
+use forebay_core::model::account::AccountStamp;
+use forebay_core::model::destination_lane::{EndpointName, Gate};
 use forebay_core::model::erasure_key::ErasureKey;
 use forebay_core::model::message::AfterAttempt;
 use forebay_core::model::names::TenantName;
@@ -66,7 +67,13 @@ fn notice(run: WorkItemId, text: &str) -> (WorkItemId, String) {
 /// Notifies of a change to a connection of `tenant`.
 async fn remove_connection(fixture: &Fixture, tenant: &TenantName, version: u64) {
     let app = "crm".parse().unwrap();
-    let data = ConnectionNotice { tenant: tenant.clone(), app, cause: ConnectionCause::Disconnected };
+    let data = ConnectionNotice {
+        tenant: tenant.clone(),
+        app,
+        id: None,
+        name: "default".parse().unwrap(),
+        cause: ConnectionCause::Disconnected,
+    };
     let notification = Notification::ConnectionRemoved { timestamp: fixture.now(), data };
     let write = fixture.store.write("notify", move |tx| {
         tx.notifications.add(notification, version);
@@ -381,7 +388,7 @@ async fn request_that_cannot_be_sent_makes_its_run_stuck() {
     run_with(&fixture, [SLEEP]).await;
     fixture.emit(vec![fixture.message("api", START)]).await;
     let search = async |destination: &str, gate: Gate| {
-        let blocked = BTreeMap::from([((tenant(), destination.parse().unwrap()), gate)]);
+        let blocked = BTreeMap::from([(EndpointName::first(tenant(), destination.parse().unwrap()), gate)]);
         let next = fixture.store.watchdog().notify_of_blocked_requests(ShardId(0), &blocked, None, fixture.now());
         assert_eq!(next.await.unwrap(), None);
         (about_runs(&fixture).await, listed_as_stuck(&fixture).await)
@@ -542,7 +549,8 @@ async fn state_and_quota_of_the_tenant_do_not_apply_but_the_hold_of_all_does() {
     tenants.set_hold(true);
     assert!(tenants.postpones_messages(&tenant().notifier()));
 
-    let items = vec![SendItem { key: None, messages: vec![fixture.message("app", START)] }];
+    let items =
+        vec![SendItem { key: None, messages: vec![fixture.message("app", START)], accounts: AccountStamp::default() }];
     let forged = fixture.store.messages().send(SendRequest { tenant: tenant().notifier(), items, now: START }).await;
     assert!(matches!(forged, Err(StoreError::Rejected(_))), "{forged:?}");
 }

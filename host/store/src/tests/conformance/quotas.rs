@@ -1,6 +1,8 @@
 //! Usage counters, refusals over the quota, and held runs.
 
 use forebay_api::AuditEntry;
+use forebay_core::model::account::AccountStamp;
+use forebay_core::model::connection::StorageScope;
 use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::ids::AuditId;
 use forebay_core::model::journal::{JournalUpdate, RecordedInput};
@@ -50,7 +52,7 @@ async fn enqueue(fixture: &Fixture, key: &str, body: &str, reused_key: ReusedKey
 async fn send(fixture: &Fixture, key: &str) -> Option<MessageId> {
     let (tenant, now) = (tenant(), fixture.now());
     let key = Some(SendKey::new(&tenant, key, [0; 32]));
-    let items = vec![SendItem { key, messages: vec![fixture.message("sink", now)] }];
+    let items = vec![SendItem { key, messages: vec![fixture.message("sink", now)], accounts: AccountStamp::default() }];
     match fixture.store.messages().send(SendRequest { tenant, items, now }).await.unwrap() {
         SendOutcome::Accepted(items) => Some(items[0].messages[0].id),
         outcome => {
@@ -75,7 +77,13 @@ fn audit_entry(fixture: &Fixture) -> AuditEntry {
 }
 
 fn source() -> RecordId {
-    RecordId { tenant: tenant(), pack: pack(), kind: RecordKind::State, key: "s".to_owned() }
+    RecordId {
+        tenant: tenant(),
+        pack: pack(),
+        kind: RecordKind::State,
+        key: "s".to_owned(),
+        scope: StorageScope::Tenant,
+    }
 }
 
 fn set_state(value: &'static str) -> FlowChanges {

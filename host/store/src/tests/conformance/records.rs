@@ -2,8 +2,9 @@
 //!
 //! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
 
+use forebay_core::model::connection::StorageScope;
 use forebay_core::model::flow::FlowChanges;
-use forebay_core::model::record::{Record, RecordCall, RecordId, RecordKind, RecordRange, RecordWrite};
+use forebay_core::model::record::{Reach, Record, RecordCall, RecordId, RecordKind, RecordRange, RecordWrite};
 use forebay_core::model::step::Operation;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
@@ -16,7 +17,7 @@ use super::quotas::usage;
 use super::*;
 
 pub(super) fn operation(call: &RecordCall) -> Operation {
-    Operation::Records { verb: call.verb(), body: serde_json::to_vec(call).unwrap().into() }
+    Operation::Records { verb: call.verb(), body: call.encode(&Reach::Visible), is_sync: false }
 }
 
 pub(super) fn get(keys: &[&str]) -> Operation {
@@ -41,7 +42,13 @@ pub(super) fn set(key: &str, value: &str) -> Operation {
 }
 
 pub(super) fn record_id(key: &str) -> RecordId {
-    RecordId { tenant: tenant(), pack: pack(), kind: RecordKind::Shared, key: key.to_owned() }
+    RecordId {
+        tenant: tenant(),
+        pack: pack(),
+        kind: RecordKind::Shared,
+        key: key.to_owned(),
+        scope: StorageScope::Tenant,
+    }
 }
 
 /// Returns the body of the response that a new run gets.
@@ -252,7 +259,7 @@ async fn records_are_counted_and_erased_with_their_tenant() {
 
     fixture.change_tenant(ResourceOp::Remove).await;
     assert_eq!(fixture.store.retention().erase(&[tenant()], &fixture.env).await.unwrap(), [tenant()]);
-    assert_eq!(RawConnection::open(&fixture).await.count("SELECT count(*) FROM pack_record").await, 0);
+    assert_eq!(RawConnection::open(&fixture).await.count("SELECT count(*) FROM scoped_record").await, 0);
     fixture.assert_counters_match().await;
 }
 

@@ -69,6 +69,7 @@ fn run_searches() -> Vec<(RunFilter, usize)> {
         (RunFilter { status: Some(RunStatus::Succeeded), source_key: Some("repo".into()), ..common() }, FULL_PAGE),
         (RunFilter { since: at(100), until: at(110), ..common() }, 10),
         (RunFilter { tenant: rare(), ..any() }, 1),
+        (RunFilter { connection: "crm.2".parse().ok(), ..common() }, 0),
         (RunFilter { pack: rare(), ..any() }, 1),
         (RunFilter { flow: rare(), ..any() }, 1),
         (RunFilter { flow: "continued".parse().ok(), ..common() }, 1),

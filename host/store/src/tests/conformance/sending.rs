@@ -3,6 +3,7 @@
 //! `start` returns a `Fixture`: a store on the test's database engine, with one tenant and one installed pack.
 
 use forebay_api::SendResult;
+use forebay_core::model::account::AccountStamp;
 use forebay_core::model::message::AfterAttempt;
 use forebay_core::model::retention::DAY;
 use forebay_core::model::storage::BACKLOG_MAX;
@@ -15,7 +16,8 @@ use super::*;
 async fn send(fixture: &Fixture, key: &str, destinations: &[&str]) -> SendResult {
     let (tenant, now) = (tenant(), fixture.now());
     let messages = destinations.iter().map(|destination| fixture.message(destination, now)).collect();
-    let items = vec![SendItem { key: Some(SendKey::new(&tenant, key, [0; 32])), messages }];
+    let items =
+        vec![SendItem { key: Some(SendKey::new(&tenant, key, [0; 32])), messages, accounts: AccountStamp::default() }];
     match fixture.store.messages().send(SendRequest { tenant, items, now }).await.unwrap() {
         SendOutcome::Accepted(mut items) => items.remove(0),
         other => panic!("{other:?}"),
@@ -59,7 +61,11 @@ async fn backlog_follows_sent_messages_and_ignores_flows() {
     let (store, now) = (&fixture.store, fixture.now());
     let lease = store.shards().acquire(ShardId(0), fixture.host_id(), LEASE, now).await.unwrap().unwrap();
     let is_accepted = async |count: usize| {
-        let items = vec![SendItem { key: None, messages: (0..count).map(|_| fixture.message("a", now)).collect() }];
+        let items = vec![SendItem {
+            key: None,
+            messages: (0..count).map(|_| fixture.message("a", now)).collect(),
+            accounts: AccountStamp::default(),
+        }];
         let request = SendRequest { tenant: tenant(), items, now };
         store.messages().send(request).await.unwrap() != SendOutcome::OverQuota
     };

@@ -70,7 +70,7 @@ async fn every_table_is_moved_and_new_rows_follow_the_old() {
     let running = populate(&fixture, &tenant(), lease).await;
     // Several batches, by rows and by bytes.
     let ticks = "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 4200) \
-                 INSERT INTO schedule_tick SELECT 'acme', 'github', 's' || i, i, '' FROM n";
+                 INSERT INTO schedule_cursor SELECT 'acme', '', 'github', 's' || i, i, '' FROM n";
     RawConnection::open(&fixture).await.execute(ticks).await;
     let noise =
         |seed: u32| Vec::from_iter((0..40_000).flat_map(|n: u32| digest(&[n, seed].map(u32::to_be_bytes).concat())));

@@ -148,14 +148,14 @@ async fn only_a_host_that_cannot_have_peers_ends_the_leases_it_finds() {
 #[tokio::test]
 async fn recorded_ticks_are_paged_by_schedule() {
     let fixture = start().await;
-    let schedule = ScheduleId { tenant: tenant(), pack: pack(), name: "poll".parse().unwrap() };
+    let cursor = crate::CursorId::from(ScheduleId { tenant: tenant(), pack: pack(), name: "poll".parse().unwrap() });
     let tick = RecordedTick { at: START, cadence: "every 1 s".to_owned() };
-    fixture.store.schedules().record_ticks(vec![(schedule.clone(), tick)]).await.unwrap();
+    fixture.store.schedules().record_ticks(vec![(cursor.clone(), tick)]).await.unwrap();
     assert_eq!(
         fixture.store.watchdog().last_ticks(None).await.unwrap(),
-        [LastTick { schedule: schedule.clone(), tick: START }]
+        [LastTick { cursor: cursor.clone(), tick: START }]
     );
-    assert_eq!(fixture.store.watchdog().last_ticks(Some(&schedule)).await.unwrap(), []);
+    assert_eq!(fixture.store.watchdog().last_ticks(Some(&cursor)).await.unwrap(), []);
 }
 
 // OBS-9
@@ -164,14 +164,15 @@ async fn recorded_ticks_are_paged_by_schedule() {
 async fn page_of_ticks_can_end_within_a_tenant() {
     let fixture = start().await;
     let tick = |index: u32| {
-        let schedule = ScheduleId { tenant: tenant(), pack: pack(), name: format!("s{index:03}").parse().unwrap() };
-        (schedule, RecordedTick { at: START, cadence: "every 1 s".to_owned() })
+        let schedule = ScheduleId { tenant: tenant(), pack: pack(), name: format!("s{}", index % 3).parse().unwrap() };
+        let scope = format!("crm.{}", 100 + index / 3).parse().unwrap();
+        (crate::CursorId { scope, schedule }, RecordedTick { at: START, cadence: "every 1 s".to_owned() })
     };
     fixture.store.schedules().record_ticks((0..257).map(tick).collect()).await.unwrap();
     let first = fixture.store.watchdog().last_ticks(None).await.unwrap();
-    let last = &first.last().unwrap().schedule;
+    let last = &first.last().unwrap().cursor;
     let second = fixture.store.watchdog().last_ticks(Some(last)).await.unwrap();
-    assert_eq!((first.len(), second), (256, vec![LastTick { schedule: tick(256).0, tick: START }]));
+    assert_eq!((first.len(), second), (256, vec![LastTick { cursor: tick(256).0, tick: START }]));
 }
 
 // OBS-9

@@ -9,10 +9,11 @@ use crate::tests::measure::start_measured;
 use crate::tests::*;
 
 const DIRECT_LANE: &str = "
-    SELECT kind, tenant, pack, `key`, id, head, last_ordinal
+    SELECT kind, tenant, pack, `key`, lane_scope, id, head, last_ordinal
     FROM {batch} {join} lane {index:PRIMARY} ON lane.id = (
         SELECT keyed.id FROM lane AS keyed
-        WHERE keyed.tenant = :tenant AND keyed.pack = :pack AND keyed.kind = :kind AND keyed.`key` = :key)
+        WHERE keyed.tenant = :tenant AND keyed.pack = :pack AND keyed.kind = :kind AND keyed.`key` = :key
+            AND keyed.lane_scope = :lane_scope)
     FOR UPDATE OF lane";
 
 const DIRECT_SUCCESSORS: &str = "
@@ -41,9 +42,13 @@ fn query_pairs(id: i64, key: &str) -> [[Query; 2]; 3] {
     let tenant = &tenant();
     let pack = &pack();
     let kind = forebay_core::model::lane::LaneKind::Source;
+    let lane_scope = "";
     let after = -1_i64;
     [
-        [query!(BY_KEY_VIA_ID, tenant, pack, kind, key), query!(DIRECT_LANE, tenant, pack, kind, key)],
+        [
+            query!(BY_KEY_VIA_ID, tenant, pack, kind, key, lane_scope),
+            query!(DIRECT_LANE, tenant, pack, kind, key, lane_scope),
+        ],
         [query!(SOURCE_SUCCESSORS, lane_id = id, after), query!(DIRECT_SUCCESSORS, lane_id = id, after)],
         [query!(SOURCE_LANES, id), query!(DIRECT_SWEEP, id)],
     ]

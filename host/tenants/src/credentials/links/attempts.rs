@@ -2,10 +2,12 @@
 //! The host tries each key from its own address, so the provider would hold the host responsible for guessing.
 //!
 //! An attempt is counted in the store before the provider is asked, so neither concurrent requests nor several hosts
-//! exceed the limit. An attempt that connects the tenant is given back.
+//! exceed the limit. An attempt that connects the tenant is given back, so one that finds none left waits for those that
+//! are under way.
 
 use std::time::Duration;
 
+use forebay_platform::env;
 use forebay_store::{ResourceKey, ResourceOp};
 use serde::{Deserialize, Serialize};
 
@@ -24,6 +26,9 @@ const PERIOD: Duration = Duration::from_secs(600);
 /// Attempts of all links together. A *link* is a URL at which a customer gets the form, and allows `ATTEMPTS_MAX`
 /// attempts. That alone is no limit, because a tenant's API token can create any number of links.
 const LINK_ATTEMPTS_MAX: u32 = 4 * ATTEMPTS_MAX;
+/// Time for which an attempt waits for those that are under way, which is longer than they can take.
+const WAIT_MAX: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How the fields of a form have arrived. Each has its own count, so that the holder of a link cannot block the API.
 #[derive(Clone, Copy)]
@@ -32,12 +37,22 @@ pub(super) enum Channel {
     Link,
 }
 
+/// What becomes of an attempt that has ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Returned,
+    Counted,
+}
+
 #[derive(Serialize, Deserialize)]
 struct Attempts {
     /// The start of the period, as Unix time in milliseconds.
     since: i64,
     api: u32,
     link: u32,
+    /// How many of them are under way.
+    #[serde(default)]
+    open: u32,
 }
 
 impl Attempts {
@@ -64,28 +79,42 @@ impl Credentials {
             Channel::Api => ATTEMPTS_MAX,
             Channel::Link => LINK_ATTEMPTS_MAX,
         };
-        self.resources
-            .try_update(&key(id), |entry| {
+        let _turn = self.attempt_turns.take(id.tenant.as_ref()).await;
+        let deadline = env::deadline(WAIT_MAX);
+        loop {
+            let mut is_taken = false;
+            let decide = |entry: Option<&Entry>| {
                 let mut attempts = self.current_attempts(entry);
-                if *attempts.count(channel) >= count_max {
-                    return Err(LinkError::Form(FormError::TooManyAttempts));
+                is_taken = *attempts.count(channel) < count_max;
+                if is_taken {
+                    *attempts.count(channel) += 1;
+                    attempts.open += 1;
+                    return Ok(Some(attempts.save()));
                 }
-                *attempts.count(channel) += 1;
-                Ok(Some(attempts.save()))
-            })
-            .await
+                // The attempts of a host that has stopped never end.
+                let is_recent = entry.is_some_and(|entry| self.resources.unchanged_for(entry) < WAIT_MAX);
+                let may_wait = attempts.open > 0 && is_recent && !env::has_passed(deadline);
+                if may_wait { Ok(None) } else { Err(LinkError::Form(FormError::TooManyAttempts)) }
+            };
+            self.resources.try_update(&key(id), decide).await?;
+            if is_taken {
+                return Ok(());
+            }
+            env::sleep(POLL_INTERVAL).await;
+        }
     }
 
-    /// Gives back an attempt. If the store fails, it stays counted until its period ends.
-    pub(super) async fn return_attempt(&self, id: &CredentialId, channel: Channel) {
-        _ = self.resources.update(&key(id), |entry| Ok(self.without_attempt(entry, channel))).await;
+    /// Ends an attempt. If the store fails, it stays counted until its period ends.
+    pub(super) async fn end_attempt(&self, id: &CredentialId, channel: Channel, verdict: Verdict) {
+        _ = self.resources.update(&key(id), |entry| Ok(self.after_attempt(entry, channel, verdict))).await;
     }
 
-    /// Returns the operation that subtracts one attempt from the stored counts. Counts of zero are not stored.
-    fn without_attempt(&self, entry: Option<&Entry>, channel: Channel) -> Option<ResourceOp> {
+    /// Returns the operation that ends one attempt in the stored counts. Counts of zero are not stored.
+    fn after_attempt(&self, entry: Option<&Entry>, channel: Channel, verdict: Verdict) -> Option<ResourceOp> {
         let mut attempts = self.current_attempts(entry);
+        attempts.open = attempts.open.saturating_sub(1);
         let count = attempts.count(channel);
-        *count = count.saturating_sub(1);
+        *count = count.saturating_sub(u32::from(verdict == Verdict::Returned));
         if attempts.api + attempts.link == 0 { entry.map(|_| ResourceOp::Purge) } else { Some(attempts.save()) }
     }
 
@@ -94,6 +123,6 @@ impl Credentials {
         // A period that began while the clock was far ahead has ended too.
         let is_current = |attempts: &Attempts| Duration::from_millis(now.abs_diff(attempts.since)) < PERIOD;
         let stored = entry.and_then(|entry| entry.parse().ok()).filter(is_current);
-        stored.unwrap_or(Attempts { since: now, api: 0, link: 0 })
+        stored.unwrap_or(Attempts { since: now, api: 0, link: 0, open: 0 })
     }
 }

@@ -14,11 +14,11 @@ use bytes::Bytes;
 use forebay_api::{ConnectionGrant, FieldKind, FormField, FormSpec};
 use http::{Method, Response, StatusCode};
 
-use super::attempts::Channel;
+use super::attempts::{Channel, Verdict};
 use super::pages::{self, escape};
-use super::{Link, LinkError, Provider, Visit};
+use super::{Link, LinkError, Linked, Provider, Visit};
 use crate::TenantError;
-use crate::credentials::app_spec::AppSpec;
+use crate::credentials::app_spec::{AppSpec, proof_url};
 use crate::credentials::forms::FormError;
 use crate::credentials::phases::Progress;
 use crate::credentials::{CredentialId, Credentials};
@@ -34,7 +34,7 @@ impl Credentials {
         &self,
         id: &CredentialId,
         grant: &ConnectionGrant,
-    ) -> Result<(), TenantError> {
+    ) -> Result<CredentialId, TenantError> {
         // The other keys of the request are for importing OAuth2 tokens that were obtained elsewhere.
         let ConnectionGrant {
             refresh_token: None,
@@ -43,6 +43,7 @@ impl Credentials {
             api_url: None,
             variables,
             fields,
+            same_account,
         } = grant
         else {
             return Err(TenantError::Invalid("`fields` cannot be combined with other keys".to_owned()));
@@ -57,9 +58,10 @@ impl Credentials {
             return Err(TenantError::Conflict(format!("app `{}` has no form: create a link instead", id.name)));
         };
         self.require_check(id, form)?;
-        let result = self.submit_fields(id, &target.provider, fields, Channel::Api).await;
+        self.expect_grant(id, target.app.keys(), &target.document, variables, *same_account)?;
+        let result = self.submit_fields(id, &target.provider, fields, *same_account, Channel::Api).await;
         pages::report(id, &result);
-        result.map(drop).map_err(|error| match error {
+        result.map(|linked| linked.stored.credential).map_err(|error| match error {
             LinkError::Form(FormError::InvalidField(error)) => error,
             LinkError::Form(FormError::KeyRejected(detail)) => TenantError::Invalid(format!(
                 "the provider has rejected the key ({detail}): ask the customer for another"
@@ -77,20 +79,25 @@ impl Credentials {
         id: &CredentialId,
         provider: &Provider,
         fields: &Fields,
+        same_account: Option<bool>,
         channel: Channel,
-    ) -> Result<Progress, LinkError> {
+    ) -> Result<Linked, LinkError> {
         let form = self.current_form(id, provider)?;
         self.take_attempt(id, channel).await?;
-        let result = match self.try_fields(id, &form, fields).await {
+        let result = match self.try_fields(id, &form, fields, same_account).await {
             Ok(Ok(grant)) => self.store_grant(id, provider, grant).await,
             Ok(Err(refusal)) => Err(LinkError::Refused(refusal)),
             Err(error) => Err(error.into()),
         };
-        // Invalid fields never reached the provider, so they do not count. A pending connection does count, because its
-        // flows may yet refuse the key.
-        if matches!(result, Ok(Progress::Connected) | Err(LinkError::Form(FormError::InvalidField(_)))) {
-            self.return_attempt(id, channel).await;
-        }
+        let verdict = match &result {
+            // Invalid fields never reached the provider.
+            Err(LinkError::Form(FormError::InvalidField(_))) => Verdict::Returned,
+            // Without a check, only flows that have not ended can tell whether the key works.
+            Ok(Linked { progress: Progress::Pending, .. }) if proof_url(&form).is_none() => Verdict::Counted,
+            Ok(_) => Verdict::Returned,
+            Err(_) => Verdict::Counted,
+        };
+        self.end_attempt(id, channel, verdict).await;
         result
     }
 
@@ -120,7 +127,7 @@ impl Credentials {
         let mut fields: Fields = form_urlencoded::parse(body).into_owned().collect();
         // The fields that the application has fixed in the link override what the browser has sent.
         fields.extend(link.variables.clone());
-        let result = self.submit_fields(id, &link.provider, &fields, Channel::Link).await;
+        let result = self.submit_fields(id, &link.provider, &fields, link.same_account, Channel::Link).await;
         pages::report(id, &result);
         // After an error that another try may solve, the form is shown again while the link has attempts left.
         if let Err(error @ (LinkError::Form(_) | LinkError::Refused(_) | LinkError::Unavailable(_))) = &result
@@ -130,7 +137,7 @@ impl Credentials {
         }
         // The last attempt, or a concurrent one, has removed the link already. If the store fails, the link expires.
         _ = self.change_links(id, |links| visit.find(links).map(|(index, _)| drop(links.remove(index)))).await;
-        Ok(pages::conclude(id, link.return_url.as_deref(), &pending, &result))
+        Ok(pages::conclude(id, &link, &pending, &result))
     }
 }
 

@@ -21,7 +21,7 @@ use http::response::Builder;
 use http::{Method, Response, StatusCode};
 use metrics::counter;
 
-use super::{CONSENT_TIMEOUT, Consent, LinkError, OUTCOMES, Visit, identify, links_key};
+use super::{CONSENT_TIMEOUT, Consent, Link, LinkError, Linked, OUTCOMES, Visit, identify, links_key};
 use crate::TenantError;
 use crate::credentials::oauth::PendingAuthorization;
 use crate::credentials::phases::Progress;
@@ -112,7 +112,7 @@ impl Credentials {
             return Err(LinkError::NotNavigation);
         }
         let (link, pending) = self.take_link(&id, &visit).await?;
-        let return_url = link.return_url.clone();
+        let ended_link = link.clone();
         let ended = pending.clone();
 
         // The code works only once, so the exchange goes on if the browser disconnects.
@@ -125,20 +125,23 @@ impl Credentials {
         });
         let result = env::spawn("link callback", task).await;
         let result = result.unwrap_or_else(|error| Err(LinkError::Unavailable(error.to_string())));
-        Ok(conclude(&id, return_url.as_deref(), &ended, &result))
+        Ok(conclude(&id, &ended_link, &ended, &result))
     }
 }
 
 /// Returns the last response of a link, which also deletes its cookie.
 pub(super) fn conclude(
     id: &CredentialId,
-    return_url: Option<&str>,
+    link: &Link,
     pending: &PendingAuthorization,
-    result: &Result<Progress, LinkError>,
+    result: &Result<Linked, LinkError>,
 ) -> Response<Bytes> {
     let response = start().header(header::SET_COOKIE, cookie(pending, "", Duration::ZERO));
-    match (return_url, result) {
-        (Some(url), result) => redirect(response, &with_result(url, id, result)),
+    match (&link.return_url, result.as_ref().map(|linked| linked.progress)) {
+        (Some(url), _) if link.is_for_connection() => {
+            redirect(response, &with_connection(with_result(url, id, result), id, result))
+        }
+        (Some(url), _) => redirect(response, &with_result(url, id, result)),
         (None, Ok(Progress::Connected)) => html(response, "Connected", "<p>You can close this page.</p>"),
         // The tokens or the key are stored, but the `on_connect` flows that try them have not ended yet.
         (None, Ok(Progress::Pending)) => {
@@ -149,10 +152,10 @@ pub(super) fn conclude(
 }
 
 /// Counts and logs how an attempt to connect has ended.
-pub(super) fn report(id: &CredentialId, result: &Result<Progress, LinkError>) {
+pub(super) fn report(id: &CredentialId, result: &Result<Linked, LinkError>) {
     let app = id.name.as_str();
     let tenant = id.tenant.as_ref().map(TenantName::as_str);
-    let outcome = result.as_ref().map_or_else(LinkError::code, <&str>::from);
+    let outcome = result.as_ref().map_or_else(LinkError::code, |linked| linked.progress.into());
     counter!(OUTCOMES, "outcome" => outcome).increment(1);
     match result {
         Ok(_) | Err(LinkError::AccessDenied) => tracing::info!(app, tenant, outcome, "a link has ended"),
@@ -211,14 +214,29 @@ fn send_to_provider(consent: &Consent) -> Response<Bytes> {
 }
 
 /// Appends the parameters that tell the application how a link has ended to its `return_url`.
-pub(super) fn with_result(return_url: &str, id: &CredentialId, result: &Result<Progress, LinkError>) -> String {
+pub(super) fn with_result(return_url: &str, id: &CredentialId, result: &Result<Linked, LinkError>) -> String {
     let separator = if return_url.contains('?') { '&' } else { '?' };
     let status = match result {
-        Ok(progress) => <&str>::from(progress).to_owned(),
+        Ok(linked) => <&str>::from(linked.progress).to_owned(),
         Err(error) => format!("failed&error={}", error.code()),
     };
     let tenant = id.tenant.as_ref().map(|tenant| format!("&tenant={tenant}")).unwrap_or_default();
     format!("{return_url}{separator}status={status}{tenant}&app={}", id.name)
+}
+
+/// Appends the name and the ID of the connection, except where the application has a parameter of its own.
+fn with_connection(url: String, id: &CredentialId, result: &Result<Linked, LinkError>) -> String {
+    let stored = result.as_ref().ok().map(|linked| &linked.stored);
+    let name = stored.map_or(id, |stored| &stored.credential).connection.to_string();
+    let connection_id = stored.and_then(|stored| stored.connection.as_ref()).map(ToString::to_string);
+    [("connection", Some(name)), ("connection_id", connection_id)].into_iter().fold(url, |url, (key, value)| {
+        let query = url.split_once('?').map_or("", |(_, query)| query);
+        let is_taken = form_urlencoded::parse(query.as_bytes()).any(|(own, _)| own == key);
+        match value {
+            Some(value) if !is_taken => format!("{url}&{key}={value}"),
+            _ => url,
+        }
+    })
 }
 
 fn error_page(response: Builder, error: &LinkError) -> Response<Bytes> {

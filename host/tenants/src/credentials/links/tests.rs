@@ -2,12 +2,15 @@
 
 use std::sync::Arc;
 
+mod accounts;
 mod changes;
 mod phases;
+mod several;
 
 use bytes::Bytes;
 use forebay_api::{Connection, ConnectionStatus, Credential};
 use forebay_core::http::Verdict;
+use forebay_core::model::connection::ConnectionNumber;
 use forebay_core::model::destination::Destination;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::outbound::Client;
@@ -45,7 +48,7 @@ struct Tab {
 
 /// An empty tenant stands for the shared credential.
 fn id(tenant: &str) -> CredentialId {
-    CredentialId { tenant: tenant.parse().ok(), name: "crm".parse().unwrap() }
+    CredentialId::new(tenant.parse().ok(), "crm".parse().unwrap())
 }
 
 fn tokens(name: &str, account: &str) -> Value {
@@ -170,15 +173,16 @@ impl World {
     async fn request(&self, tenant: &str) -> String {
         let (host, tenant) = (&self.hosts[1], tenant.parse().unwrap());
         host.resources.sync().await.unwrap();
-        drop(host.try_access(None, &tenant, &self.destination, Traffic::Messages));
+        drop(host.try_access(None, &tenant, ConnectionNumber::FIRST, &self.destination, Traffic::Messages));
         host.credentials.drain().await;
-        let access = match host.try_access(None, &tenant, &self.destination, Traffic::Messages) {
+        let access = match host.try_access(None, &tenant, ConnectionNumber::FIRST, &self.destination, Traffic::Messages)
+        {
             Ok(access) => access,
             Err(hold) => return hold.reason.to_string(),
         };
         let (mut headers, url) = (HeaderMap::new(), access.base_url(self.destination.http().unwrap()));
         access.authenticate(&mut headers);
-        assert_eq!(host.base_url(&tenant, &self.destination).as_ref(), Some(url));
+        assert_eq!(host.base_url(&tenant, ConnectionNumber::FIRST, &self.destination).as_ref(), Some(url));
         format!("{url} {}", headers["authorization"].to_str().unwrap())
     }
 
@@ -194,7 +198,11 @@ impl World {
 
     async fn owner(&self, account: &str) -> String {
         self.hosts[1].resources.sync().await.unwrap();
-        self.hosts[1].credentials.account_owner(&id("").name, account).map(|name| name.to_string()).unwrap_or_default()
+        self.hosts[1]
+            .credentials
+            .account_owner(&id("").name, account)
+            .map(|(name, _)| name.to_string())
+            .unwrap_or_default()
     }
 
     /// Returns a number that every write to a resource increases.
@@ -224,7 +232,8 @@ async fn link_connects_a_tenant_across_hosts() {
 
     let tab = Tab::new(&opened, header(&opened, "location"));
     let done = world.callback(0, &tab, &[("code", &tokens("a1", "7").to_string()), ("org", "8")]).await;
-    assert_eq!(header(&done, "location"), format!("{RETURN_URL}?next=%2Fa&status=connected&tenant=new&app=crm"));
+    let result = "status=connected&tenant=new&app=crm&connection=default&connection_id=crm.1";
+    assert_eq!(header(&done, "location"), format!("{RETURN_URL}?next=%2Fa&{result}"));
     assert_eq!(world.last_form()["redirect_uri"], format!("{PUBLIC_URL}/connect/crm/callback"));
     assert_eq!(world.request("new").await, "https://eu.crm.example/v3 Bearer a1");
     assert_eq!([world.owner("7").await, world.owner("8").await], ["new", ""]);
@@ -626,8 +635,7 @@ async fn nothing_passes_between_the_credentials_of_an_operator_and_a_tenant() {
         world.put("ada", other.clone(), second).await.unwrap();
         let credentials = &world.hosts[0].credentials;
         let stored: Document = credentials.keyring.open(&credentials.entry(&id("ada")).unwrap()).unwrap();
-        // The account has a field with the same name as the client secret's value.
-        let stored = json!(stored).to_string().replace("\"first\":", "");
+        let stored = json!(stored).to_string();
         for remnant in ["\"a1\"", "refresh-a1", "eu.crm.example", "first", "signing"] {
             assert!(!stored.contains(remnant), "{remnant} after {second:?}");
         }
@@ -671,8 +679,10 @@ async fn rejected_token_that_cannot_be_refreshed_is_reported_but_still_sent() {
     world.connect("ada", &permanent("a1")).await;
     world.connect("bob", &tokens("b1", "2")).await;
     let host = &world.hosts[0];
-    let access =
-        |tenant: &str| host.try_access(None, &tenant.parse().unwrap(), &world.destination, Traffic::Reads).unwrap();
+    let access = |tenant: &str| {
+        host.try_access(None, &tenant.parse().unwrap(), ConnectionNumber::FIRST, &world.destination, Traffic::Reads)
+            .unwrap()
+    };
     let state_after = async |tenant: &str, verdicts: &[Verdict]| {
         verdicts.iter().for_each(|verdict| assert!(!access(tenant).report(*verdict)));
         host.credentials.drain().await;

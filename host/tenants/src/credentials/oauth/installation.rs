@@ -3,9 +3,11 @@
 //!
 //! The app's key can get a token for any installation. After a user's consent, the provider redirects the browser to
 //! the host's *callback* with the installation's ID. The user could change that ID, so it is used only if the provider
-//! lists it among that user's installations.
+//! lists it among that user's installations. That list has every installation of which the user can read one
+//! repository, so the user must also own its account. If the provider does not say who does, the user must
+//! administer all of its repositories.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use forebay_api::ExpiryUnit;
 use forebay_core::http::server_time;
@@ -13,7 +15,8 @@ use forebay_core::pointer;
 use forebay_platform::outbound::Response;
 use http::header::AUTHORIZATION;
 use http::{Method, StatusCode};
-use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
@@ -24,24 +27,73 @@ use super::{Caller, Cause, TokenError, Tokens, failed, response};
 pub(super) const PLACEHOLDER: &str = "{installation_id}";
 const PAGE_SIZE: &str = "100";
 const PAGES_MAX: usize = 30;
-/// Maximum number of installations that are taken from one page.
+/// Maximum number of items that are taken from one page.
 const PAGE_ITEMS_MAX: usize = 1_000;
 /// Responses describe every installation of a page, or every repository of an installation.
 const RESPONSE_BYTES_MAX: usize = 4 << 20;
 
-/// The parts of a list of installations that are needed.
+/// The parts of a list of installations or repositories that are needed.
 #[derive(Deserialize)]
-struct Page<'a> {
-    #[serde(borrow)]
-    installations: Vec<Installation<'a>>,
-    total_count: Option<u64>,
+#[serde(bound = "T: DeserializeOwned")]
+struct Page<T> {
+    #[serde(alias = "installations", alias = "repositories", deserialize_with = "first_items")]
+    items: Vec<T>,
+    total_count: Option<usize>,
+}
+
+/// Decodes at most [`PAGE_ITEMS_MAX`] items, each of which can be far larger in memory than in the response.
+fn first_items<'de, D: Deserializer<'de>, T: DeserializeOwned>(list: D) -> Result<Vec<T>, D::Error> {
+    let items = Vec::<&RawValue>::deserialize(list)?.into_iter().take(PAGE_ITEMS_MAX);
+    items.map(|item| serde_json::from_str(item.get()).map_err(serde::de::Error::custom)).collect()
 }
 
 #[derive(Deserialize)]
-struct Installation<'a> {
+struct Installation {
     /// A number or a string.
-    #[serde(borrow)]
-    id: Option<&'a RawValue>,
+    id: Option<Box<RawValue>>,
+    account: Option<Account>,
+    target_type: Option<String>,
+}
+
+/// A user or an organization.
+#[derive(Deserialize)]
+struct Account {
+    id: Option<u64>,
+    login: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct Membership {
+    state: String,
+    role: String,
+    organization: Account,
+}
+
+#[derive(Deserialize)]
+struct Repository {
+    id: u64,
+    permissions: Permissions,
+}
+
+/// What the user may do in a repository.
+#[derive(Deserialize)]
+struct Permissions {
+    admin: bool,
+}
+
+impl Installation {
+    fn id(&self) -> Option<String> {
+        Some(self.id.as_ref()?.get().trim_matches('"')).filter(|id| is_valid_id(id)).map(str::to_owned)
+    }
+}
+
+/// Reads the provider's API with one token.
+#[derive(Clone, Copy)]
+struct Reader<'a> {
+    caller: Caller<'a>,
+    provider: &'a Provider<'a>,
+    placeholders: &'a Placeholders,
+    token: &'a str,
 }
 
 /// Returns `true` if `id` can be part of a URL's path without changing the rest of it.
@@ -88,47 +140,96 @@ pub(super) async fn connect(
     if chosen.is_none() && query.contains_key("setup_action") {
         return Err(failed("the app is not installed yet: connect again once an owner has approved the request"));
     }
-    let accessible = list(caller, provider, user_token, chosen).await?;
-    let id = match (chosen, accessible.as_slice()) {
-        (Some(id), _) if accessible.contains(id) => id,
-        (Some(_), _) => return Err(failed("the user has no access to the installation that the callback names")),
+    let list_url =
+        provider.spec.installations_url.as_deref().ok_or_else(|| failed("`installations_url` is not set"))?;
+    let placeholders = provider.placeholders().map_err(failed)?;
+    let user = Reader { caller, provider, placeholders: &placeholders, token: user_token };
+    let is_chosen = |installation: &Installation| chosen.is_some() && installation.id().as_ref() == chosen;
+    let accessible = user.list(list_url, is_chosen).await?;
+    let installation = match (accessible.iter().position(is_chosen), chosen, accessible.as_slice()) {
+        (Some(index), ..) => &accessible[index],
+        (None, Some(_), _) => return Err(failed("the user has no access to the installation that the callback names")),
         // Mere consent to an app that was installed earlier names no installation.
-        (None, [only]) => only,
-        (None, _) => return Err(failed("the callback names no installation, and the user does not have exactly one")),
+        (None, None, [only]) => only,
+        (None, None, _) => {
+            return Err(failed("the callback names no installation, and the user does not have exactly one"));
+        }
     };
-    Ok(Tokens { account: Some(id.clone()), ..issue(caller, provider, id).await? })
+    let id = installation.id().unwrap_or_default();
+    let mut tokens = issue(caller, provider, &id).await?;
+    let list_url = list_url.split_once('?').map_or(list_url, |(url, _)| url);
+    let api = list_url.strip_suffix("/user/installations").ok_or_else(|| {
+        failed("`installations_url` must end in `/user/installations`, so that the user's rights can be verified")
+    })?;
+    let is_entitled = match user.owns(api, installation).await {
+        Some(is_owner) => is_owner,
+        None => user.administers(api, &id, &tokens.access).await?,
+    };
+    if !is_entitled {
+        return Err(failed(
+            "the user can access only a part of the installation: an owner of its account must connect it",
+        ));
+    }
+    // The app's `label` can name it.
+    tokens.response["account"] = json!({"login": installation.account.as_ref().map(|account| &account.login)});
+    Ok(Tokens { account: Some(id), ..tokens })
 }
 
-/// Returns the IDs of the user's installations, up to the page that contains `wanted`.
-async fn list(
-    caller: Caller<'_>,
-    provider: &Provider<'_>,
-    user_token: &str,
-    wanted: Option<&String>,
-) -> Result<Vec<String>, TokenError> {
-    let url = provider.spec.installations_url.as_deref().ok_or_else(|| failed("`installations_url` is not set"))?;
-    let placeholders = provider.placeholders().map_err(failed)?;
-    let mut ids = Vec::new();
-    // Counting pages rather than following links keeps the user's token at the configured endpoint.
-    for page in 1..=PAGES_MAX {
-        let mut parameters = Parameters::new(url);
-        parameters.suggest("per_page", PAGE_SIZE);
-        parameters.set("page", &page.to_string());
-        let response =
-            call(caller, provider, &placeholders, Method::GET, &parameters.url_with_all(), user_token).await?;
-        let body: Option<Page> = serde_json::from_slice(pointer::strip_bom(&response.body)).ok();
-        let Page { installations, total_count } = match body {
-            Some(page) if response.status.is_success() => page,
-            _ => return Err(failed(format!("HTTP {}, no list of the user's installations", response.status.as_u16()))),
-        };
-        let listed = installations.iter().take(PAGE_ITEMS_MAX).filter_map(|installation| installation.id);
-        ids.extend(listed.map(|id| id.get().trim_matches('"')).filter(|id| is_valid_id(id)).map(str::to_owned));
-        let is_last = installations.is_empty() || total_count.is_some_and(|total| ids.len() as u64 >= total);
-        if is_last || wanted.is_some_and(|id| ids.contains(id)) {
-            return Ok(ids);
+impl Reader<'_> {
+    /// Returns whether the user is the installation's account, or an owner of it. `None` if the provider does not say,
+    /// as for an app without the permission to read an organization's members.
+    async fn owns(self, api: &str, installation: &Installation) -> Option<bool> {
+        let owner = installation.account.as_ref().filter(|account| account.id.is_some())?;
+        if installation.target_type.as_deref() == Some("User") {
+            return Some(self.get::<Account>(&format!("{api}/user")).await.ok()?.id == owner.id);
+        }
+        let login = owner.login.as_deref().filter(|login| is_valid_id(login))?;
+        let membership: Membership = self.get(&format!("{api}/user/memberships/orgs/{login}")).await.ok()?;
+        Some(membership.state == "active" && membership.role == "admin" && membership.organization.id == owner.id)
+    }
+
+    /// Returns `true` if the installation `id`, whose own token is `token`, has repositories, and the user administers
+    /// all of them. Such a user may also install the app.
+    async fn administers(self, api: &str, id: &str, token: &str) -> Result<bool, TokenError> {
+        let url = format!("{api}/user/installations/{id}/repositories");
+        let visible = self.list(&url, |repository: &Repository| !repository.permissions.admin).await?;
+        if visible.is_empty() || visible.iter().any(|repository| !repository.permissions.admin) {
+            return Ok(false);
+        }
+        // Pages can overlap while the list changes.
+        let distinct = BTreeSet::from_iter(visible.iter().map(|repository| repository.id)).len();
+        let url = format!("{api}/installation/repositories?per_page=1");
+        let all: Page<IgnoredAny> = Reader { token, ..self }.get(&url).await?;
+        Ok(all.total_count == Some(distinct))
+    }
+
+    /// Returns the items of a list, up to the page that has one which `is_wanted`.
+    async fn list<T: DeserializeOwned>(self, url: &str, is_wanted: impl Fn(&T) -> bool) -> Result<Vec<T>, TokenError> {
+        let mut items = Vec::new();
+        // Counting pages rather than following links keeps the token at the configured endpoint.
+        for number in 1..=PAGES_MAX {
+            let mut parameters = Parameters::new(url);
+            parameters.suggest("per_page", PAGE_SIZE);
+            parameters.set("page", &number.to_string());
+            let page: Page<T> = self.get(&parameters.url_with_all()).await?;
+            let is_empty = page.items.is_empty();
+            items.extend(page.items);
+            if is_empty || page.total_count.is_some_and(|total| items.len() >= total) || items.iter().any(&is_wanted) {
+                return Ok(items);
+            }
+        }
+        Err(failed(format!("the user has more than {PAGES_MAX} pages of installations or repositories")))
+    }
+
+    async fn get<T: DeserializeOwned>(self, url: &str) -> Result<T, TokenError> {
+        let response = call(self.caller, self.provider, self.placeholders, Method::GET, url, self.token).await?;
+        match serde_json::from_slice(pointer::strip_bom(&response.body)) {
+            Ok(body) if response.status.is_success() => Ok(body),
+            _ => {
+                Err(failed(format!("HTTP {}, no list of the user's installations or rights", response.status.as_u16())))
+            }
         }
     }
-    Err(failed(format!("the user has more than {PAGES_MAX} pages of installations")))
 }
 
 async fn call(

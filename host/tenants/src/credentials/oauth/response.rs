@@ -69,7 +69,7 @@ fn decode_needed(spec: &OAuth2Spec, response: &Response) -> Value {
             paths.push(format!("{parent}/{name}"));
         }
     }
-    for path in spec.account.iter().chain(&spec.api_url).flat_map(|text| template::pointers(text)) {
+    for path in spec.account.iter().chain(&spec.api_url).chain(&spec.label).flat_map(|text| template::pointers(text)) {
         paths.push(path.to_owned());
         // The first member may be a JWT, into which the pointer leads.
         paths.extend(path.split('/').nth(1).map(|name| format!("/{name}")));

@@ -403,7 +403,7 @@ fn installed_app() -> Value {
         "private_key": private_key(),
         "authorize_url": "http://a.example/install",
         "installation_token_url": "http://a.example/installations/{installation_id}/tokens",
-        "installations_url": "http://a.example/user",
+        "installations_url": "http://a.example/user/installations",
     })
 }
 
@@ -412,8 +412,11 @@ fn installed_app() -> Value {
 async fn installation_is_used_only_if_the_user_has_access_to_it() {
     let mut endpoint = Endpoint::start(|request| match request.request_line.split(' ').nth(1).unwrap() {
         "/token" => reply(200, "access_token=user&refresh_token=users"),
-        "/user?per_page=100&page=1" => reply(200, r#"{"total_count":2,"installations":[{"id":1}]}"#),
-        "/user?per_page=100&page=2" => reply(200, r#"{"total_count":2,"installations":[{"id":2}]}"#),
+        "/user" => reply(200, r#"{"id":7}"#),
+        path @ ("/user/installations?per_page=100&page=1" | "/user/installations?per_page=100&page=2") => {
+            let installation = json!({"id": path.rsplit('=').next(), "target_type": "User", "account": {"id": 7}});
+            reply(200, &json!({"total_count": 2, "installations": [installation]}).to_string())
+        }
         "/installations/4/tokens" => reply(404, r#"{"message":"Not Found"}"#),
         "/installations/5/tokens" => reply(403, r#"{"message":"This installation has been suspended"}"#),
         "/installations/6/tokens" => reply(403, r#"{"message":"API rate limit exceeded"}"#),
@@ -422,8 +425,8 @@ async fn installation_is_used_only_if_the_user_has_access_to_it() {
     .await;
     let (app, pending) = (installed_app(), pending());
     for (callback, account, requests) in [
-        ("installation_id=2", Some("2"), 4),
-        ("installation_id=1", Some("1"), 3),
+        ("installation_id=2", Some("2"), 5),
+        ("installation_id=1", Some("1"), 4),
         ("installation_id=3", None, 3),
         ("installation_id=1/../3", None, 3),
         ("setup_action=request", None, 1),
@@ -437,6 +440,54 @@ async fn installation_is_used_only_if_the_user_has_access_to_it() {
     }
     for (id, cause) in [("4", Cause::Revoked), ("5", Cause::Revoked), ("6", Cause::Unrelated)] {
         assert_eq!(endpoint.exchange(&app, Grant::Installation(id)).await.err().unwrap().cause, cause);
+    }
+}
+
+// CRD-15, APP-25
+#[tokio::test]
+async fn installation_is_refused_to_a_user_who_controls_only_a_part_of_it() {
+    let member = |state: &str, role: &str, id: u32| json!({"state": state, "role": role, "organization": {"id": id}});
+    // The target, the membership if the app may read it, whether the user administers each repository that they can
+    // see, and the number of all repositories.
+    for (target, membership, admin, total, is_connected) in [
+        ("User", Value::Null, &[true][..], 1, false),
+        ("Organization", member("active", "admin", 9), &[], 2, true),
+        ("Organization", member("active", "member", 9), &[true], 1, false),
+        ("Organization", member("pending", "admin", 9), &[], 2, false),
+        ("Organization", member("active", "admin", 8), &[], 2, false),
+        ("Organization", Value::Null, &[true, true], 2, true),
+        ("Organization", Value::Null, &[true], 2, false),
+        ("Organization", Value::Null, &[true, false], 2, false),
+        ("Organization", Value::Null, &[], 0, false),
+    ] {
+        let case = format!("{target} {membership} {admin:?} of {total}");
+        let endpoint = Endpoint::start(move |request| {
+            let body = match request.request_line.split([' ', '?']).nth(1).unwrap() {
+                "/token" => json!({"access_token": "user"}),
+                "/user" => json!({"id": 7}),
+                "/user/installations" => {
+                    let installation = json!({"id": 1, "target_type": target, "account": {"id": 9, "login": "acme"}});
+                    json!({"total_count": 1, "installations": [installation]})
+                }
+                "/user/memberships/orgs/acme" => membership.clone(),
+                "/user/installations/1/repositories" => {
+                    let items =
+                        admin.iter().enumerate().map(|(id, admin)| json!({"id": id, "permissions": {"admin": admin}}));
+                    json!({"total_count": admin.len(), "repositories": Vec::from_iter(items)})
+                }
+                "/installation/repositories" => json!({"total_count": total, "repositories": []}),
+                _ => json!({"token": "installed"}),
+            };
+            reply(if body.is_null() { 403 } else { 200 }, &body.to_string())
+        })
+        .await;
+        let query = BTreeMap::new();
+        let result =
+            endpoint.exchange(&installed_app(), Grant::Code { code: "k", pending: &pending(), query: &query }).await;
+        match result {
+            Ok(tokens) => assert!(is_connected && tokens.response["account"]["login"] == "acme", "{case}"),
+            Err(error) => assert!(!is_connected && error.to_string().contains("only a part"), "{case}: {error}"),
+        }
     }
 }
 

@@ -7,6 +7,7 @@ use forebay_platform::outbound::testing::{Sink, SinkResponse};
 use serde_json::{Map, Value, json};
 
 use crate::ApiPreset;
+use crate::credentials::app_spec::AppKeys;
 use crate::credentials::oauth::Grant;
 use crate::credentials::*;
 
@@ -63,7 +64,10 @@ async fn every_preset_gives_a_credential_that_reads_its_sample() {
         let variables: Variables = serde_json::from_value(token["variables"].clone()).unwrap_or_default();
         let client = variables::with_variables(client.clone(), &variables).unwrap();
         let tokens = exchange(&client, token["response"].as_str().unwrap()).await;
-        let revealed = Revealed::from_tokens(&client, &variables, &tokens).unwrap();
+        let checked = token["check"].as_str().map_or(Value::Null, |text| serde_json::from_str(text).unwrap());
+        assert_eq!(client.check.is_some(), !checked.is_null(), "{name}");
+        let revealed = Revealed::from_tokens((&client).into(), &variables, &tokens, &checked).unwrap();
+        assert_eq!(json!(revealed.label), token["label"], "{name}");
         assert_eq!(
             json!([
                 tokens.access,
@@ -79,6 +83,23 @@ async fn every_preset_gives_a_credential_that_reads_its_sample() {
                 .unwrap_or_else(|error| panic!("{name}: {error}"));
         }
     }
+}
+
+// APP-25
+#[test]
+fn every_consent_preset_names_the_account() {
+    let examples = ApiPreset::all().iter().map(|preset| (preset.name, example(preset)));
+    let apps = Vec::from_iter(examples.filter_map(|(name, spec)| Some((name, AppKeys::of(&spec)?.names_accounts))));
+    assert!(apps.len() >= 14 && apps.iter().all(|(_, names_accounts)| *names_accounts), "{apps:?}");
+}
+
+// APP-25
+#[test]
+fn grant_for_several_jira_sites_is_refused() {
+    let spec = example(ApiPreset::find("jira").unwrap());
+    let sites = json!([{"id": "c1"}, {"id": "c2"}]);
+    let refusal = Revealed::from_responses(AppKeys::of(&spec).unwrap(), &Variables::new(), &[&sites]).err().unwrap();
+    assert_eq!(refusal.to_string(), "the account is unknown, because `{/*/id}` has no value, or several");
 }
 
 // CRD-18
@@ -101,6 +122,7 @@ fn incomplete_credentials_are_refused() {
         (json!({"preset": "google", "scopes": []}), "needs `scopes`"),
         (json!({"preset": "salesforce", "token_url": sandbox}), "set `authorize_url`, `revoke_url`,"),
         (json!({"preset": "salesforce", "authorize_url": sandbox}), "set `token_url`, `revoke_url`,"),
+        (json!({"preset": "jira", "token_url": sandbox, "authorize_url": sandbox}), "set `check`,"),
         (json!({"preset": "github-app", "token_url": sandbox}), "set `installation_token_url`, `installations_url`,"),
     ] {
         let error = expand(document).unwrap_err();
@@ -143,15 +165,8 @@ fn every_file_is_listed_has_sources_and_is_in_the_reference() {
             _ => vec![code(key)],
         });
         let (kind, keys) = (credential["type"].as_str().unwrap(), Vec::from_iter(keys).join(", "));
-        let account = if credential.contains_key("account") || credential.contains_key("installations_url") {
-            "yes"
-        } else if credential.contains_key("authorize_url") {
-            "**no**"
-        } else {
-            "–"
-        };
         let file = format!("../../host/tenants/presets/{name}.toml");
-        let row = format!("| [`{name}`]({file}) | {url} | `{kind}` | {keys} | {account} |");
+        let row = format!("| [`{name}`]({file}) | {url} | `{kind}` | {keys} |");
         assert!(REFERENCE.contains(&row), "docs/reference/api-presets.md lacks a row that starts with: {row}");
     }
 }

@@ -98,13 +98,13 @@ fn build_with_heading(dir: &std::path::Path) -> anyhow::Result<Vec<u8>> {
 }
 
 impl Setup {
-    async fn forebay(&self, arguments: &str) -> anyhow::Result<String> {
+    pub(super) async fn forebay(&self, arguments: &str) -> anyhow::Result<String> {
         let mut command = Command::new(paths::binary());
         command.args(arguments.split(' ')).env("FOREBAY_ADMIN_URL", format!("http://{}", self.harness.admin().address));
         programs::run(&mut command).await
     }
 
-    async fn create_issues(&self, user: &str, titles: &[&str]) -> anyhow::Result<()> {
+    pub(super) async fn create_issues(&self, user: &str, titles: &[&str]) -> anyhow::Result<()> {
         call_as(user, self.gitea.address, "POST", "user/repos", json!({"name": "demo"})).await?;
         for title in titles {
             call_as(user, self.gitea.address, "POST", &format!("repos/{user}/demo/issues"), json!({"title": title}))
@@ -143,7 +143,7 @@ impl Setup {
     }
 
     /// Returns the failure of each run that has one.
-    async fn failures(&self) -> anyhow::Result<Vec<String>> {
+    pub(super) async fn failures(&self) -> anyhow::Result<Vec<String>> {
         let admin = self.harness.admin();
         let mut failures = Vec::new();
         for event in admin.events().await? {
@@ -218,5 +218,7 @@ async fn sync_survives_a_new_column_a_rollback_a_new_key_and_another_account() -
     // The new account's rounds do not take the old one's rows for deleted.
     setup.start_round().await?;
     harness.settle_all().await?;
-    setup.await_titles(&["first", "second", "theirs"]).await
+    setup.await_titles(&["first", "second", "theirs"]).await?;
+    setup.forebay("run start issue-sync clear --tenant acme --connection gitea.1").await?;
+    setup.await_titles(&["theirs"]).await
 }

@@ -1,10 +1,32 @@
 //! How the scenario must end. Each constant lists all things of one kind, one per line and in any order.
 
+/// What ends differently in a later recording than one of format 1. The runs of a replaced account have failed before
+/// the kill, a refused renewal leaves what its flows have changed, and `steady` has a second connection.
+pub(super) const SINCE_FORMAT_2: [(&str, &str); 8] = [
+    (r#"a-reader ["200 ok","signal 1","error refused","error refused"]"#, "a-reader failed account_changed"),
+    ("forebay.run.failed acme account_changed\n", ""),
+    (
+        r#"refused scripted subscribe ["1","records 1=1 cursor=1""#,
+        r#"refused scripted subscribe ["2","records 1=1 2=2 cursor=2""#,
+    ),
+    ("/chat/renew/1 key-of-refused-1", "/chat/renew/2 key-of-refused-1"),
+    (
+        "steady verifier subscribe []",
+        r#"steady verifier subscribe []
+        steady scripted subscribe ["written"]
+        steady verifier subscribe []
+        steady scripted subscribe ["2","records 2=2 cursor=2","200 ok"]"#,
+    ),
+    ("steady timer:scripted handed_off", "steady timer:scripted handed_off\nsteady timer:scripted handed_off"),
+    ("steady chat steady-1 ready", "steady chat steady-1 ready\nsteady chat steady-2 ready"),
+    ("/chat/renew/1 key-of-steady-1", "/chat/renew/1 key-of-steady-1\n/chat/renew/2 key-of-steady-2"),
+];
+
 /// Every execution, from before and after the kill: its tenant, the ID of its webhook or else its pack and flow, and its
 /// note or status. The run of a timer has the name of the run that set it. One more is below.
 pub(super) const EXECUTIONS: &str = r#"
 acme a-data ["200 ok","1","written"]
-acme a-data ["error refused"]
+acme a-data ignored
 acme a-reader ["200 ok","signal 1","error refused","error refused"]
 acme a-counter failed account_changed
 acme payment ["200 {\"rows\":[],\"count\":1}"]

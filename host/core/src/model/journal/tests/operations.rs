@@ -15,6 +15,7 @@ fn call() -> Operation {
         flow: "job".parse().unwrap(),
         input: "1".into(),
         source_key: None,
+        connection: None,
         relation: Relation::Awaited,
     })
 }

@@ -1,5 +1,6 @@
 //! One locked message: what was loaded of its row, and what the transaction has changed since.
 
+use forebay_core::model::connection::ConnectionNumber;
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::journal::{StepOutcome, step_error};
 use forebay_core::model::message::{Lifecycle, MessageState};
@@ -25,7 +26,7 @@ pub(super) const LOAD: &str = "
         coalesce(lane_seq, seq) AS lane_seq, action_generation, uncertain_attempts, failed_attempts, step,
         CASE WHEN step IS NOT NULL THEN work_item_id END AS work_item_id, admitted_epoch, delayed_at, unfinished_writes,
         logged_attempts, queued_at, {retried_since} AS failing_since, uncertain_since, tenant, destination,
-        event_id IS NULL AS is_sent, created_at, {awaits_release} AS awaits_release,
+        event_id IS NULL AS is_sent, created_at, {awaits_release} AS awaits_release, connection_number,
         CASE WHEN step IS NOT NULL AND failed_attempts > 0 THEN (
             SELECT own.ordinal FROM work_item AS own WHERE own.id = message.work_item_id)
         END AS run_ordinal,
@@ -92,6 +93,7 @@ pub(super) struct Entry {
     pub(super) is_journaled: bool,
     pub(super) tenant: TenantName,
     pub(super) destination: DestinationName,
+    pub(super) connection: ConnectionNumber,
     /// Whether the message has no Event, as those of the send API. Only these count towards the tenant's backlog.
     pub(super) is_sent: bool,
     pub(super) change: Change,
@@ -297,6 +299,7 @@ impl FromRow<Self> for Entry {
             is_journaled: false,
             tenant: row.get("tenant")?,
             destination: row.get("destination")?,
+            connection: row.get("connection_number")?,
             is_sent: row.get("is_sent")?,
             change: Change::Unchanged,
         })

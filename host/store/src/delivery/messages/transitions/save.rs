@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use forebay_core::model::destination_lane::EndpointName;
 use forebay_core::model::message::{Lifecycle, MessageKind, MessageState};
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{SqlError, query};
@@ -100,7 +101,10 @@ impl MessageSet<'_> {
         let mut resolved = BTreeMap::new();
         for (id, mut entry) in self.entries {
             if let Some(at) = end_of_hold(&entry) {
-                resolved.entry((entry.tenant.clone(), entry.destination.clone())).or_insert((0, at)).0 += 1;
+                let tenant = entry.tenant.clone();
+                let endpoint =
+                    EndpointName { tenant, destination: entry.destination.clone(), connection: entry.connection };
+                resolved.entry(endpoint).or_insert((0, at)).0 += 1;
             }
             // This is read first, because `finish_step` also marks a failed step as handed off.
             let has_fired = entry.lifecycle.state == MessageState::HandedOff;

@@ -11,6 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
 
+use forebay_core::model::account::AccountStamp;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::lineage::Ancestry;
 use forebay_core::model::names::TenantName;
@@ -44,8 +45,9 @@ const FIRST_RUN: &str =
 /// The join with the Event's first WorkItem is an outer one, because an Event that only an external legacy worker
 /// processes has none.
 const EVENTS: &str = "
-    SELECT event.ordinal, event.id, event.tenant, event.route, dedup_key, payload_digest, body_bytes, event.receipt,
-        receipt.id AS receipt_id, receipt.pack, receipt.generation, original.parent_id, {event_ordering}
+    SELECT event.ordinal, event.id, event.tenant, event.route, dedup_key, key_scope, payload_digest, body_bytes,
+        event.receipt, receipt.id AS receipt_id, receipt.pack, receipt.generation, original.parent_id, original.accounts,
+        {event_ordering}
     FROM {batch} {join} event {index:event_id} ON event.id = :id {join} receipt ON receipt.ordinal = event.receipt
     LEFT JOIN work_item AS original ON original.ordinal = {original_item} FOR UPDATE OF event";
 
@@ -111,11 +113,13 @@ pub(super) struct Member {
     pub(super) receipt: i64,
     pub(super) identity: EventIdentity,
     pub(super) ordering: EventOrdering,
+    /// The stamp of its first run.
+    pub(super) accounts: AccountStamp,
     body_bytes: u64,
     pub(super) runs: Vec<Run>,
 }
 
-from_row!(Member { ordinal, receipt, identity, ordering, body_bytes, runs: Vec::new() });
+from_row!(Member { ordinal, receipt, identity, ordering, accounts, body_bytes, runs: Vec::new() });
 
 /// Some Events, and what their runs lead to.
 pub(super) struct Members {

@@ -41,13 +41,13 @@ const SIBLINGS: &str = "SELECT receipt, id FROM {batch} {join} event {index:even
 /// Records are data that a pack's runs share, so the host cannot tell whom they concern, and only reports that the pack
 /// has some. A deleted record counts too, because its row still has its key.
 const ANY_RECORD: &str = "
-    SELECT pack FROM pack_record WHERE tenant = :tenant AND pack = :pack AND kind IN ({record_shared}, {record_deleted})
+    SELECT pack FROM scoped_record WHERE tenant = :tenant AND pack = :pack AND change_number IS NOT NULL
     LIMIT 1 {union_all}";
 
 /// Selects the *state* of a source, the value that its runs keep from one event to the next.
 const STATE: &str = "
-    SELECT pack, record_key FROM {batch} {join} pack_record
-        ON tenant = :tenant AND pack = :pack AND kind = {record_state} AND record_key = :key";
+    SELECT pack, record_key FROM {batch} {join} scoped_record
+        ON tenant = :tenant AND pack = :pack AND scope = :scope AND kind = {record_state} AND record_key = :key";
 
 #[derive(Default)]
 struct Report {
@@ -252,14 +252,19 @@ impl Report {
     async fn find_shared_data(&mut self, connection: &mut Connection<'_>, members: &[Member]) -> Result<(), SqlError> {
         let mut packs = BTreeSet::new();
         let mut sources = BTreeSet::new();
-        for Member { identity, ordering, .. } in members {
+        for Member { identity, ordering, accounts, .. } in members {
             packs.insert((&identity.tenant, &identity.pack));
-            sources.extend(ordering.source_key.as_deref().map(|key| (&identity.tenant, &identity.pack, key)));
+            if let Some(key) = ordering.source_key.as_deref() {
+                let scopes = accounts.visible_scopes().into_iter();
+                sources.extend(scopes.map(|scope| (&identity.tenant, &identity.pack, scope, key)));
+            }
         }
         let receipts = BTreeSet::from_iter(members.iter().map(|event| event.receipt));
         let mut reads = ReadBatch::default();
         let records = reads.add(packs.into_iter().map(|(tenant, pack)| query!(ANY_RECORD, tenant, pack)));
-        let states = reads.add(sources.into_iter().map(|(tenant, pack, key)| query!(STATE, tenant, pack, key)));
+        let states = reads.add(
+            sources.into_iter().map(|(tenant, pack, scope, key)| query!(STATE, tenant, pack, scope = &scope, key)),
+        );
         let siblings = reads.add(receipts.into_iter().map(|receipt| query!(SIBLINGS, receipt)));
         // Parked events wait at an app's shared webhook URL until a tenant can take them. They have neither source keys
         // nor tags yet, so every app that has some is reported.

@@ -32,7 +32,11 @@ impl Application {
             let body = json!(notification);
             let status = body["type"].as_str().unwrap().strip_prefix("forebay.connection.").unwrap();
             let [tenant, cause] = ["tenant", "cause"].map(|key| body["data"][key].as_str().unwrap());
-            assert_eq!(body["data"], json!({"tenant": tenant, "app": "crm", "cause": cause}));
+            let id = body["data"]["id"].as_str().unwrap();
+            assert_eq!(
+                body["data"],
+                json!({"tenant": tenant, "app": "crm", "id": id, "name": "default", "cause": cause})
+            );
             news.push(format!("{tenant} {status} {cause}"));
         }
         news.sort();
@@ -42,11 +46,11 @@ impl Application {
 
 impl World {
     /// Like [`World::new`], but the app is a form for a bearer token.
-    async fn with_form() -> Self {
+    pub(super) async fn with_form() -> Self {
         let world = Self::new().await;
         let form = json!({
             "type": "form", "check": format!("http://{}/me", world.provider.address), "fields": [{"name": "key"}],
-            "credential": {"type": "bearer", "token": "{key}"},
+            "credential": {"type": "bearer", "token": "{key}"}, "same_account": true,
         });
         world.put("", form, OPERATOR).await.unwrap();
         world
@@ -61,7 +65,16 @@ impl World {
         let mut sent = Vec::new();
         for host in &self.hosts {
             host.resources.sync().await.unwrap();
-            sent.push(host.try_access(None, &tenant.parse().unwrap(), &self.destination, Traffic::Reads).unwrap());
+            sent.push(
+                host.try_access(
+                    None,
+                    &tenant.parse().unwrap(),
+                    ConnectionNumber::FIRST,
+                    &self.destination,
+                    Traffic::Reads,
+                )
+                .unwrap(),
+            );
         }
         for access in sent {
             for verdict in verdicts {
@@ -205,8 +218,8 @@ async fn only_the_end_of_a_phase_is_reported() {
     let mut application = Application::of(&world);
     for (result, expected) in [
         (Err("the flow failed"), "ada rejected not_kept"),
-        (Ok(json!([{"account": 1}])), "ada ready connected"),
-        (Ok(json!([{"account": 2}])), "ada ready not_kept"),
+        (Ok(json!([])), "ada ready connected"),
+        (Err("the flow failed"), "ada ready not_kept"),
     ] {
         let meanwhile = async |_| {
             // The callback is still waiting, so its task cannot be drained.
@@ -216,8 +229,6 @@ async fn only_the_end_of_a_phase_is_reported() {
         world.connect_with("ada", "a1", meanwhile).await;
         assert_eq!(application.news(&world).await, [expected]);
     }
-    assert_eq!(world.connect_as("bob", "b1", json!([{"account": 1}])).await, "account_taken");
-    assert_eq!(application.news(&world).await, ["bob rejected not_kept"]);
 
     world.remove("ada", Removal::Orderly).await;
     assert_eq!(application.news(&world).await, NOTHING);

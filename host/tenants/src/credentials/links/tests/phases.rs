@@ -7,11 +7,11 @@ use crate::credentials::{Document, refresh};
 use crate::{PendingPhase, PhaseKind, PostponementReason, Removal};
 
 impl World {
-    /// Like [`World::new`], but the app reveals nothing by itself, can revoke, and has flows.
+    /// Like [`World::new`], but the app reveals no API URL, can revoke, and has flows.
     pub(super) async fn with_flows() -> Self {
         let world = Self::new().await;
         let revoke_url = format!("http://{}/revoke", world.provider.address);
-        world.patch("", json!({"account": null, "api_url": null, "revoke_url": revoke_url}), OPERATOR).await.unwrap();
+        world.patch("", json!({"api_url": null, "revoke_url": revoke_url}), OPERATOR).await.unwrap();
         world.hosts.iter().for_each(|host| host.credentials.set_flow_check(|_, _| true));
         world
     }
@@ -30,7 +30,7 @@ impl World {
         }
     }
 
-    /// Gives consent, and calls `meanwhile` while the callback waits.
+    /// Gives consent for the account `1`, and calls `meanwhile` while the callback waits.
     pub(super) async fn connect_with(
         &self,
         tenant: &str,
@@ -41,7 +41,7 @@ impl World {
             assert_eq!(self.hosts[0].credentials.watch_phases().next().await, id(tenant));
             meanwhile(self.phase(tenant).await.unwrap()).await;
         };
-        let tokens = tokens(token, "");
+        let tokens = tokens(token, "1");
         tokio::join!(self.connect(tenant, &tokens), flows).0
     }
 
@@ -68,20 +68,18 @@ impl World {
 #[tokio::test]
 async fn refused_result_restores_the_previous_grant() {
     let mut world = World::with_flows().await;
-    let results =
-        json!([{"account": 1, "other": 2}, null, "text", {"account": "1", "api_url": "https://a.crm.example"}]);
+    assert_eq!(world.connect_as("ada", "a0", json!([{"api_url": "https://evil.example"}])).await, "invalid_api_url");
+    let connection = world.connection("ada").await;
+    assert_eq!((connection.status, connection.id, connection.account), (ConnectionStatus::Rejected, None, None));
+    assert!(!world.request("ada").await.contains("a0") && world.owner("1").await.is_empty());
+
+    // The app names the account, so what the flows say about it is ignored.
+    let results = json!([{"account": 2}, null, "text", {"account": 1.5, "api_url": "https://a.crm.example"}]);
     assert_eq!(world.connect_as("ada", "a1", results).await, "connected");
-    assert_eq!(world.connect_as("bob", "b1", json!([{"account": 1}])).await, "account_taken");
-    let connection = world.connection("bob").await;
-    assert_eq!((connection.status, connection.account), (ConnectionStatus::Rejected, None));
-    assert!(connection.error.unwrap().contains("connected to another tenant"));
-    assert!(!world.request("bob").await.contains("b1"));
+    let connection = world.connection("ada").await;
+    assert_eq!((connection.id, connection.error), ("crm.1".parse().ok(), None));
 
     for (results, expected) in [
-        (json!([{"account": 2}]), "account_mismatch"),
-        (json!([{"account": 1}, {"account": 2}]), "invalid_account"),
-        (json!([{"account": 1.5}]), "invalid_account"),
-        (json!([{"account": ""}]), "invalid_account"),
         (json!([{"api_url": "https://a.crm.example"}, {"api_url": "https://b.crm.example"}]), "invalid_api_url"),
         (json!([{"api_url": "https://evil.example"}]), "invalid_api_url"),
         (json!([{"api_url": "http://169.254.169.254"}]), "invalid_api_url"),
@@ -95,7 +93,15 @@ async fn refused_result_restores_the_previous_grant() {
         let (host, [own, other]) = (&world.hosts[1], [1, 2].map(|byte| WorkItemId::from_bytes([byte; 16])));
         host.credentials.record_runs(&id("ada"), &phase.id, &[own]).await.unwrap();
         assert_eq!(world.request("ada").await, PostponementReason::Connecting.to_string());
-        let read = |run| host.try_access(Some(run), &"ada".parse().unwrap(), &world.destination, Traffic::Reads);
+        let read = |run| {
+            host.try_access(
+                Some(run),
+                &"ada".parse().unwrap(),
+                ConnectionNumber::FIRST,
+                &world.destination,
+                Traffic::Reads,
+            )
+        };
         assert_eq!(read(other).err().map(|hold| hold.reason), Some(PostponementReason::Connecting));
         let mut headers = HeaderMap::new();
         read(own).unwrap().authenticate(&mut headers);
@@ -106,9 +112,6 @@ async fn refused_result_restores_the_previous_grant() {
     let connection = world.connection("ada").await;
     assert!(connection.status == ConnectionStatus::Ready && connection.error.unwrap().contains("the flow failed"));
     assert_eq!([world.owner("1").await, world.owner("2").await], ["ada", ""]);
-
-    assert_eq!(world.connect_as("bob", "b2", json!([{"account": 2}])).await, "connected");
-    assert_eq!(world.connection("bob").await.error, None);
     assert!(world.revoked().is_empty());
 }
 
@@ -133,27 +136,14 @@ async fn refresh_that_a_consent_overtakes_is_restored() {
     assert_eq!(restored.session.refresh_token, next.refresh_token);
 }
 
-// APP-11, APP-19
+// APP-25
 #[tokio::test]
-async fn account_is_provisional_until_its_first_grant_is_kept() {
-    let world = World::new().await;
-    world.hosts.iter().for_each(|host| host.credentials.set_flow_check(|_, _| true));
-    let is_provisional = || world.hosts[1].credentials.is_account_provisional(&id("ada"));
-    let mut watch = world.hosts[0].credentials.watch_phases();
-    let (failure, success) = (Err("the flow failed"), Ok(json!([])));
-    for (result, expected) in [(failure.clone(), [true, true]), (success, [true, false]), (failure, [false, false])] {
-        let flows = async {
-            while world.phase("ada").await.is_none() {
-                watch.next().await;
-            }
-            assert_eq!(world.owner("1").await, "ada");
-            let during = is_provisional();
-            world.end("ada", result).await;
-            [during, is_provisional()]
-        };
-        let tokens = tokens("a1", "1");
-        assert_eq!(tokio::join!(world.connect("ada", &tokens), flows).1, expected);
-    }
+async fn flow_that_names_the_account_is_told_how_to_upgrade() {
+    let world = World::with_flows().await;
+    world.patch("", json!({"account": null, "same_account": true}), OPERATOR).await.unwrap();
+    assert_eq!(world.connect_as("ada", "a1", json!([{"account": 1}])).await, "invalid_account");
+    assert!(world.connection("ada").await.error.unwrap().contains("forebay app set crm account="));
+    assert_eq!(world.connect_as("ada", "a1", json!([])).await, "connected");
 }
 
 // APP-12, APP-13
@@ -162,18 +152,18 @@ async fn phases_follow_each_other_and_keep_consents_out() {
     let mut world = World::with_flows().await;
     let meanwhile = async |phase: PendingPhase| {
         assert_eq!(world.connection("ada").await.status, ConnectionStatus::Connecting);
-        assert_eq!(world.connect("ada", &tokens("a2", "")).await, "busy");
+        assert_eq!(world.connect("ada", &tokens("a2", "1")).await, "busy");
         world.remove("ada", Removal::Orderly).await;
         assert_eq!(world.connection("ada").await.status, ConnectionStatus::Disconnecting);
         assert_eq!(world.phase("ada").await.unwrap().id, phase.id);
-        world.end("ada", Ok(json!([{"account": 1}]))).await;
+        world.end("ada", Ok(json!([]))).await;
     };
     assert_eq!(world.connect_with("ada", "a1", meanwhile).await, "pending");
     let phase = world.phase("ada").await.unwrap();
     assert_eq!((phase.kind, phase.input.account.as_deref()), (PhaseKind::Disconnecting, Some("1")));
     world.remove("ada", Removal::Orderly).await;
     assert_eq!(world.phase("ada").await.unwrap().id, phase.id);
-    assert_eq!(world.connect("ada", &tokens("a3", "")).await, "busy");
+    assert_eq!(world.connect("ada", &tokens("a3", "1")).await, "busy");
     assert!(world.put("ada", json!({"type": "connection", "access_token": "a4"}), OPERATOR).await.is_err());
     assert!(world.request("ada").await.ends_with("Bearer a1"));
 
@@ -239,7 +229,7 @@ async fn another_host_finishes_an_abandoned_revocation() {
         _ = hanging.next() => {}
     }
     world.patch("", revoke_at(&world.provider), OPERATOR).await.unwrap();
-    assert_eq!(world.connect("ada", &tokens("a2", "")).await, "busy");
+    assert_eq!(world.connect("ada", &tokens("a2", "1")).await, "busy");
     for (seconds, exists) in [(14, true), (1, false)] {
         assert_eq!(world.phase("ada").await.unwrap().kind, PhaseKind::Revoking);
         world.fixture.advance(Duration::from_secs(seconds));
@@ -258,5 +248,5 @@ async fn connection_without_flows_has_no_phase() {
     let version = world.version().await;
     world.remove("ada", Removal::Orderly).await;
     assert!(!world.exists("ada").await);
-    assert_eq!(world.version().await, version + 1);
+    assert_eq!(world.version().await, version + 2, "only the credential and its entry should change");
 }

@@ -1,0 +1,165 @@
+//! The schedules of a tenant with several connections to their app.
+
+use forebay_api::ScheduleUpdate;
+use forebay_core::model::connection::ConnectionId;
+use forebay_core::model::work_item::ClaimedWorkItem;
+use forebay_store::testing::{Fixture, done, pack, tenant};
+use forebay_tenants::{Author, Change, CredentialId, Removal, TenantError, Tenants};
+use serde_json::{Value, json};
+
+use super::*;
+
+const HOUR: Duration = Duration::from_secs(3_600);
+const OPERATOR: Author = Author::Operator { force: false };
+
+/// A host whose tenant has the connections `default`, `work` and `home`, which are `crm.1` to `crm.3`.
+struct Host {
+    fixture: Fixture,
+    tenants: Tenants,
+    planner: SchedulePlanner,
+    runner: ScheduleRunner,
+    active: [ActiveGeneration; 1],
+}
+
+fn grant(name: &str) -> CredentialId {
+    CredentialId { tenant: Some(tenant()), name: "crm".parse().unwrap(), connection: name.parse().unwrap() }
+}
+
+fn schedule() -> ScheduleId {
+    ScheduleId { tenant: tenant(), pack: pack(), name: "sync".parse().unwrap() }
+}
+
+fn owners(items: &[ClaimedWorkItem]) -> Vec<String> {
+    Vec::from_iter(BTreeSet::from_iter(items.iter().map(|item| item.accounts.scope().to_string())))
+}
+
+impl Host {
+    async fn start() -> Self {
+        let fixture = Fixture::new().await;
+        let tenants = forebay_tenants::testing::tenants(&fixture.store, fixture.directory.path(), &fixture.env).await;
+        let directory = forebay_core::model::tenant::TenantDirectory::new([tenant()]);
+        let planner = SchedulePlanner::new(directory, tenants.resources(), tenants.credentials());
+        let runner = ScheduleRunner::new(fixture.store.clone(), fixture.env.clone(), Arc::default());
+        let manifest =
+            "name = 'github'\nversion = '1'\nschedules = [{ name = 'sync', every_seconds = 3600, app = 'crm' }]";
+        let manifest = Arc::new(forebay_wasm::parse_manifest(manifest).unwrap());
+        let active = [ActiveGeneration { pack: pack(), number: GenerationNumber(1), manifest }];
+        let mut host = Self { fixture, tenants, planner, runner, active };
+        let url = "https://crm.example/oauth";
+        let app =
+            json!({"type": "oauth2", "authorize_url": url, "token_url": url, "client_id": "c", "client_secret": "s"});
+        host.set(&CredentialId::new(None, "crm".parse().unwrap()), app).await;
+        for name in ["default", "work", "home"] {
+            host.connect(name).await;
+        }
+        host.runner.poll(&host.active, &host.planner).await.unwrap();
+        host
+    }
+
+    async fn set(&self, id: &CredentialId, spec: Value) {
+        let spec = serde_json::from_value(spec).unwrap();
+        self.tenants.credentials().submit(id, Change::Replace(&spec), OPERATOR).await.unwrap();
+    }
+
+    async fn connect(&self, name: &str) {
+        self.set(&grant(name), json!({"type": "connection", "access_token": "token", "account": name})).await;
+    }
+
+    async fn patch(&self, connection: Option<&str>, mut update: Value, author: Author) -> Result<(), TenantError> {
+        update["name"] = "sync".into();
+        let update: ScheduleUpdate = serde_json::from_value(update).unwrap();
+        let connection: Option<ConnectionId> = connection.map(|id| id.parse().unwrap());
+        let manifest = &self.active[0].manifest;
+        self.tenants.resources().patch_schedule(&schedule(), connection.as_ref(), &update, manifest, author).await
+    }
+
+    /// Lets an hour pass, and claims the runs that can start then.
+    async fn claim_next_hour(&mut self) -> Vec<ClaimedWorkItem> {
+        self.fixture.advance(HOUR);
+        self.runner.poll(&self.active, &self.planner).await.unwrap();
+        self.fixture.claim(10).await
+    }
+
+    /// Like [`Self::claim_next_hour`], but finishes the runs, and returns their connections.
+    async fn run_next_hour(&mut self) -> Vec<String> {
+        let items = self.claim_next_hour().await;
+        for item in &items {
+            self.fixture.finish(item, done(Vec::new())).await;
+        }
+        owners(&items)
+    }
+
+    fn describe(&self, connection: Option<&str>) -> forebay_api::TenantSchedule {
+        let connection = connection.map(|id| id.parse().unwrap());
+        self.planner.describe(&schedule(), connection, &self.active[0].manifest.schedules[0], self.fixture.now())
+    }
+}
+
+// APP-30, TMR-3, TMR-5
+#[tokio::test]
+async fn each_connection_ticks_at_its_own_time_and_waits_only_for_its_own_run() {
+    let mut host = Host::start().await;
+    let times = BTreeSet::from(["crm.1", "crm.2", "crm.3"].map(|id| host.describe(Some(id)).next_at.unwrap()));
+    assert_eq!((times.len(), host.describe(None).next_at), (3, times.first().copied()));
+
+    let mut items = host.claim_next_hour().await;
+    assert_eq!(owners(&items), ["crm.1", "crm.2", "crm.3"]);
+    // The run of `default` never ends, although its lease does.
+    let is_stuck = |item: &ClaimedWorkItem| item.accounts.scope().to_string() == "crm.1";
+    for _ in 0..3 {
+        for item in items.iter().filter(|item| !is_stuck(item)) {
+            host.fixture.finish(item, done(Vec::new())).await;
+        }
+        items = host.claim_next_hour().await;
+        assert_eq!(items.iter().filter(|item| !is_stuck(item)).count(), 2);
+    }
+    let runs: u64 = host.fixture.store.queries().stats().await.unwrap().work_items.values().sum();
+    assert_eq!(runs, 2 * 4 + 2, "only one tick queues up behind the stuck run");
+}
+
+// APP-30
+#[tokio::test]
+async fn change_of_a_connection_replans_no_other() {
+    let mut host = Host::start().await;
+    let mut revision = host.runner.resource_revision;
+    host.connect("work").await;
+    host.patch(Some("crm.2"), json!({"every_seconds": 60}), OPERATOR).await.unwrap();
+    let changes = BTreeSet::from_iter(host.tenants.resources().changed_schedules(&mut revision).unwrap());
+    assert_eq!(changes, BTreeSet::from([(tenant(), Some("crm.2".parse().unwrap()))]));
+
+    host.tenants.credentials().remove(&grant("work"), Removal::Forced).await.unwrap();
+    host.connect("later").await;
+    assert_eq!(host.run_next_hour().await, ["crm.1", "crm.3"], "the first tick of a new connection preceded it");
+    assert_eq!(host.run_next_hour().await, ["crm.1", "crm.3", "crm.4"]);
+    assert_eq!(host.describe(Some("crm.2")).state, ScheduleState::NotConnected);
+}
+
+// TMR-6
+#[tokio::test]
+async fn pause_applies_to_all_connections_unless_it_names_one() {
+    let mut host = Host::start().await;
+    host.patch(Some("crm.1"), json!({"paused": true}), Author::Tenant).await.unwrap();
+    assert_eq!(host.run_next_hour().await, ["crm.2", "crm.3"]);
+    assert_eq!([None, Some("crm.1")].map(|id| host.describe(id).state), [ScheduleState::Active, ScheduleState::Paused]);
+
+    host.patch(None, json!({"paused": true}), Author::Tenant).await.unwrap();
+    assert!(host.run_next_hour().await.is_empty());
+    assert_eq!(host.describe(None).state, ScheduleState::Paused);
+    host.patch(None, json!({"paused": false}), Author::Tenant).await.unwrap();
+    assert_eq!(host.run_next_hour().await, ["crm.2", "crm.3"]);
+}
+
+// ACC-19
+#[tokio::test]
+async fn tenant_cannot_undo_for_one_connection_what_an_operator_has_set_for_all() {
+    let host = Host::start().await;
+    host.patch(Some("crm.2"), json!({"every_seconds": 7_200}), Author::Tenant).await.unwrap();
+    assert_eq!([None, Some("crm.2")].map(|id| host.describe(id).every_seconds), [None, Some(7_200)]);
+
+    host.patch(None, json!({"paused": true, "every_seconds": 9_000}), OPERATOR).await.unwrap();
+    assert_eq!(host.describe(Some("crm.2")).every_seconds, Some(9_000));
+    for update in [json!({"paused": false}), json!({"every_seconds": 7_200})] {
+        let refusal = host.patch(Some("crm.2"), update, Author::Tenant).await;
+        assert!(matches!(refusal, Err(TenantError::Forbidden(_))), "{refusal:?}");
+    }
+}
