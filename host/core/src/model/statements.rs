@@ -6,6 +6,7 @@
 //! `trusted_packs`. Trust is never recorded as an approval. If an operator withdraws it, every statement that no admin
 //! has read and approved therefore stops running.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -72,6 +73,17 @@ impl GenerationStatements {
     /// Returns the statements that run on `destination`.
     pub fn on<'a>(&'a self, destination: &'a DestinationName) -> impl Iterator<Item = &'a PackStatement> {
         self.approved.iter().chain(&self.unapproved).filter(move |statement| statement.destination == *destination)
+    }
+
+    /// Returns the destinations on which the statements use each scope of business keys.
+    pub fn key_scopes(&self) -> BTreeMap<String, BTreeSet<DestinationName>> {
+        let mut scopes = BTreeMap::<String, BTreeSet<DestinationName>>::new();
+        for PackStatement { destination, definition, .. } in self.approved.iter().chain(&self.unapproved) {
+            if let Some(scope) = &definition.key_scope {
+                scopes.entry(scope.clone()).or_default().insert(destination.clone());
+            }
+        }
+        scopes
     }
 
     /// Returns the statements that an admin has approved.

@@ -11,14 +11,18 @@
 //! as do installations and activations, which reopen a generation.
 //!
 //! A *staged* generation has been installed but not activated, and a *retired* one is no longer active.
+//!
+//! Only a pack's generations show that it has moved a scope of business keys to a SQL destination of another name, and
+//! other packs may still spend those keys under the former one (DST-9). One generation with each name therefore stays.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use forebay_core::model::generation::EntryPoints;
-use forebay_core::model::names::{PackName, RouteName};
+use forebay_core::model::names::{DestinationName, PackName, RouteName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::record::RecordId;
+use forebay_core::model::statements::GenerationStatements;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{SqlError, columns, corrupt, query, row_struct};
 
@@ -56,6 +60,10 @@ const CANDIDATES: &str = "
                 AND later.number > generation.number AND later.number < active_generation
                 AND later.activated_at < generation.activated_at LIMIT 1) IS NULL)";
 
+const STATEMENTS: &str = "
+    SELECT generation.pack, generation.number, statements FROM generation
+    WHERE (:pack IS NULL OR generation.pack = :pack) ORDER BY generation.pack, generation.number";
+
 const CLOSE: &str = "UPDATE generation SET closed_at = :now WHERE pack = :pack AND number = :number";
 const DELETE: &str = "DELETE FROM generation WHERE pack = :pack AND number = :number";
 
@@ -90,9 +98,40 @@ row_struct! {
     struct Candidate {
         closing: Closing,
         is_removed: bool,
-        /// Whether a kept run or timer names it, or an Event of a legacy worker may.
+        /// Whether a kept run or timer names it, or an Event of a legacy worker may. [`keep_moved_scopes`] sets it too.
         is_named: bool,
     }
+}
+
+row_struct! {
+    struct StoredStatements {
+        pack: PackName,
+        number: GenerationNumber,
+        statements: String,
+    }
+}
+
+/// Keeps the newest generation for each set of destinations on which a pack has used a scope of business keys, if
+/// there are several such sets. `stored` is in ascending order.
+fn keep_moved_scopes(candidates: &mut [Candidate], stored: Vec<StoredStatements>) -> Result<(), SqlError> {
+    type NewestByDestinations = BTreeMap<BTreeSet<DestinationName>, GenerationNumber>;
+
+    let mut scopes = BTreeMap::<(PackName, String), NewestByDestinations>::new();
+    for StoredStatements { pack, number, statements } in stored {
+        let statements: GenerationStatements =
+            serde_json::from_str(&statements).map_err(|error| corrupt("statements", error))?;
+        for (scope, destinations) in statements.key_scopes() {
+            scopes.entry((pack.clone(), scope)).or_default().insert(destinations, number);
+        }
+    }
+    let mut kept = BTreeSet::new();
+    for ((pack, _), newest) in scopes.iter().filter(|(_, newest)| newest.len() > 1) {
+        kept.extend(newest.values().map(|number| (pack.clone(), *number)));
+    }
+    for candidate in candidates.iter_mut().filter(|candidate| !candidate.is_removed) {
+        candidate.is_named |= kept.contains(&(candidate.closing.pack.clone(), candidate.closing.number));
+    }
+    Ok(())
 }
 
 #[derive(PartialEq, Eq)]
@@ -154,8 +193,13 @@ impl Packs<'_> {
         now: Timestamp,
     ) -> Result<Option<usize>, StoreError> {
         let before = self.store.retention_time(now).await? - period;
-        let candidates: Vec<Candidate> =
+        let mut candidates: Vec<Candidate> =
             self.store.query_all(query!(CANDIDATES, pack = None::<&PackName>, before)).await?;
+        if !candidates.is_empty() {
+            let stored: Vec<StoredStatements> =
+                self.store.query_all(query!(STATEMENTS, pack = None::<&PackName>)).await?;
+            keep_moved_scopes(&mut candidates, stored)?;
+        }
         let monotonic = self.store.env.clock.monotonic();
         let known = std::mem::take(&mut closed.0);
         let mut settled = BTreeSet::new();
@@ -219,8 +263,11 @@ async fn purge(
     let pack = &pack;
     tx.connection.query(query!(LOCK_PACK, pack)).await?;
     tx.authority.forget_generations();
+    let mut candidates: Vec<Candidate> = tx.connection.query_all(query!(CANDIDATES, pack, before)).await?;
+    let stored: Vec<StoredStatements> = tx.connection.query_all(query!(STATEMENTS, pack)).await?;
+    keep_moved_scopes(&mut candidates, stored)?;
     let mut deleted = 0;
-    for candidate in tx.connection.query_all::<Candidate, _>(query!(CANDIDATES, pack, before)).await? {
+    for candidate in candidates {
         let number = candidate.closing.number;
         match candidate.action(&settled) {
             Some(Action::Close) => tx.connection.buffer(query!(CLOSE, pack, number, now)),

@@ -141,6 +141,24 @@ async fn generation_that_a_rollback_went_to_outlasts_the_one_that_it_left() {
     assert_eq!(purge_generations(&fixture, &mut ClosedGenerations::default()).await, [1, 2, 3, 4]);
 }
 
+// DST-9
+#[apply(all_engines)]
+#[tokio::test]
+async fn last_generation_with_the_former_name_of_a_sql_destination_is_kept() {
+    let fixture = start().await;
+    for (digest, destination) in [(2, "former"), (3, "former"), (4, "db"), (5, "db"), (6, "db")] {
+        let definition = serde_json::json!({"sql": "SELECT :id", "key": ["id"], "key_scope": "payment"});
+        let statement = serde_json::json!({"destination": destination, "name": "pay", "definition": definition});
+        let statements = serde_json::json!({"approved": [], "unapproved": [statement]});
+        let statements = serde_json::from_value(statements).unwrap();
+        let manifest = crate::StoredManifest { statements, ..Default::default() };
+        let packs = fixture.store.packs();
+        packs.install(&pack(), [digest; 32], manifest, "wasm".into(), InstallMode::Active, START).await.unwrap();
+    }
+    fixture.advance(31 * DAY);
+    assert_eq!(purge_generations(&fixture, &mut ClosedGenerations::default()).await, [-1, -2, 3, -4, 5, 6]);
+}
+
 // RET-9
 #[apply(all_engines)]
 #[tokio::test]
