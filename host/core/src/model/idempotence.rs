@@ -135,13 +135,16 @@ impl Default for IdempotentRequests {
 /// pattern must match the whole path, because `/search/7/publish` need not be as harmless as `/search`.
 ///
 /// Words such as `!template` may follow, for an API where an option makes a harmless call add something. The pattern
-/// then matches only a JSON object in which none of them is a key or a string.
+/// then matches only a JSON object in which none of them is a key or a string. A word such as `!?rename` applies to the
+/// query instead, which must not contain it in any case.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RequestPattern {
     method: Option<String>,
     path: String,
     /// Each is in the quotes that it has in JSON.
     exceptions: Vec<String>,
+    /// In lower case.
+    query_exceptions: Vec<String>,
 }
 
 /// A text that is not a [`RequestPattern`].
@@ -154,11 +157,13 @@ pub struct InvalidPattern(String);
 
 impl RequestPattern {
     fn all() -> Self {
-        Self { method: None, path: "/**".to_owned(), exceptions: Vec::new() }
+        Self { method: None, path: "/**".to_owned(), exceptions: Vec::new(), query_exceptions: Vec::new() }
     }
 
     fn matches(&self, method: &Method, path: &str, body: &[u8]) -> bool {
+        let query = path.split_once('?').map_or("", |(_, query)| query);
         self.matches_path(path)
+            && !self.query_exceptions.iter().any(|word| query.to_ascii_lowercase().contains(word.as_str()))
             && (self.exceptions.is_empty() || is_object_without(&self.exceptions, body))
             && match self.method.as_deref() {
                 None => true,
@@ -189,16 +194,23 @@ impl FromStr for RequestPattern {
         let path = words.next().unwrap_or_default();
         let is_name =
             |name: &&str| !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
-        let exceptions: Option<Vec<String>> =
-            words.map(|word| word.strip_prefix('!').filter(is_name).map(|name| format!("\"{name}\""))).collect();
+        let (of_query, of_body): (Vec<&str>, Vec<&str>) = words.partition(|word| word.starts_with("!?"));
+        let exceptions: Option<Vec<String>> = of_body
+            .iter()
+            .map(|word| word.strip_prefix('!').filter(is_name).map(|name| format!("\"{name}\"")))
+            .collect();
+        let query_exceptions: Option<Vec<String>> =
+            of_query.iter().map(|word| word.strip_prefix("!?").filter(is_name).map(str::to_ascii_lowercase)).collect();
         let is_valid = text.len() <= PATTERN_BYTES_MAX
             && method.iter().flat_map(|method| method.bytes()).all(|byte| byte.is_ascii_alphabetic())
             && path.starts_with('/')
             && path.bytes().all(|byte| byte.is_ascii_graphic() && !b"?#{}".contains(&byte))
             && path.matches("**").count() <= 1
             && segments(path).all(|segment| segment == "**" || segment.matches('*').count() <= 1);
-        match exceptions {
-            Some(exceptions) if is_valid => Ok(Self { method, path: path.to_owned(), exceptions }),
+        match (exceptions, query_exceptions) {
+            (Some(exceptions), Some(query_exceptions)) if is_valid => {
+                Ok(Self { method, path: path.to_owned(), exceptions, query_exceptions })
+            }
             _ => Err(InvalidPattern(quotable(text))),
         }
     }
@@ -210,7 +222,8 @@ impl fmt::Display for RequestPattern {
             write!(f, "{method} ")?;
         }
         f.write_str(&self.path)?;
-        self.exceptions.iter().try_for_each(|word| write!(f, " !{}", word.trim_matches('"')))
+        self.exceptions.iter().try_for_each(|word| write!(f, " !{}", word.trim_matches('"')))?;
+        self.query_exceptions.iter().try_for_each(|word| write!(f, " !?{word}"))
     }
 }
 

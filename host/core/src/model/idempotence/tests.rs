@@ -91,7 +91,7 @@ fn exception_overrides_the_idempotent_method_that_it_names() {
 // HTP-5
 #[test]
 fn exception_covers_only_an_object_without_its_word() {
-    let pattern = "POST /a !template !mcp";
+    let pattern = "POST /a !template !mcp !?rename";
     assert_eq!(pattern.parse::<RequestPattern>().unwrap().to_string(), pattern);
     let target = target(&[pattern], None);
     for (body, expected) in [
@@ -127,6 +127,7 @@ fn invalid_pattern_is_refused() {
         "/issues/{id}",
         "/a b",
         "/a !",
+        "/a !?",
         "/a !b/c",
         "!b",
         "/**/a/**",

@@ -122,6 +122,9 @@ fn presets_tell_harmless_writes_from_similar_ones_that_add_something() {
         ("POST /me/calendar/getSchedule", "{}", true),
         ("PATCH /subscriptions/7", "{}", true),
         ("POST /subscriptions", "{}", false),
+        ("PUT /me/drive/root:/rename.txt:/content", "text", true),
+        ("PUT /me/drive/root:/a.txt:/content?@microsoft.graph.conflictBehavior=replace", "text", true),
+        ("PUT /me/drive/root:/a.json:/content?@microsoft.graph.conflictBehavior=rename", "{}", false),
     ];
     let linear = [
         ("POST /graphql", r#"{"query":"{ id }"}"#, true),
