@@ -66,8 +66,9 @@ impl Refusal {
         match self {
             Self::FlowFailed(detail) => detail.clone(),
             Self::SameAccountNeeded => "the connection has a grant, and the host cannot tell whether a new one is for \
-                the same account. To renew it, pass `same_account: true`, or set `same_account=true` in the app. For \
-                another account, give another `connection` name, or disconnect first"
+                the same account. To renew it, pass `same_account: true` or `--same-account`, or set \
+                `same_account=true` in the app. For another account, give another `connection` name, or disconnect \
+                first"
                 .to_owned(),
             _ => self.to_string(),
         }
