@@ -62,6 +62,14 @@ pub const MIGRATIONS: &[Migration] = &[
         mysql: include_str!("../../../migrations/mysql/0002_connections.sql"),
         postgres: include_str!("../../../migrations/postgres/0002_connections.sql"),
     },
+    Migration {
+        version: 3,
+        description: "continuations",
+        compatible_from: 2,
+        sqlite: include_str!("../../../migrations/sqlite/0003_continuations.sql"),
+        mysql: include_str!("../../../migrations/mysql/0003_continuations.sql"),
+        postgres: include_str!("../../../migrations/postgres/0003_continuations.sql"),
+    },
 ];
 
 /// One row for each migration that was started. `statements` counts the completed statements on the MySQL family.

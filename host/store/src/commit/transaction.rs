@@ -5,6 +5,7 @@
 //! leaves to another, and what to announce after the commit. The submodules define those parts.
 
 pub(crate) mod authority;
+pub(crate) mod continuations;
 pub(crate) mod counter_stripes;
 pub(crate) mod effects;
 pub(crate) mod emitted;
@@ -31,6 +32,7 @@ use forebay_sql::sequences::Sequences;
 use forebay_sql::{Class, Connection, SqlError, from_row, query};
 
 use self::authority::Authority;
+use self::continuations::Continuation;
 use self::effects::Effects;
 use self::emitted::EmittedMessage;
 use self::feeds::FeedUpdates;
@@ -109,6 +111,8 @@ pub(crate) struct Transaction<'c> {
     pub(crate) ready_rows: i64,
     /// The runs that have responded or ended, for which callers may be waiting.
     pub(crate) milestones: Vec<(WorkItemId, Milestone)>,
+    /// The runs that have continued in a successor.
+    pub(crate) continuations: Vec<Continuation>,
     /// Entries appended to the shards' *feeds*, the sequences of message changes that their owners follow.
     pub(crate) feeds: FeedUpdates,
     /// Locked messages that the transaction has yet to cancel, with the time of cancellation.
@@ -167,6 +171,7 @@ impl<'c> Transaction<'c> {
             changed_generations: BTreeSet::new(),
             ready_rows: 0,
             milestones: Vec::new(),
+            continuations: Vec::new(),
             feeds: FeedUpdates::default(),
             obsolete_messages: Vec::new(),
             abandoned_steps: Vec::new(),
@@ -308,6 +313,9 @@ impl<'c> Transaction<'c> {
         self.connection
             .buffer(messages.map(|((state, kind), count)| query!(COUNT_MESSAGES, state, kind, stripe, count)));
         std::mem::take(&mut self.usage).write(&mut self.connection, &self.tenants, stripe);
+        // A retry takes another stripe, in case a stalled host has kept this one locked.
+        let choice = stripe + i64::from(self.attempt);
+        continuations::write(&mut self.connection, &std::mem::take(&mut self.continuations), choice);
     }
 }
 

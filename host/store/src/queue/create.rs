@@ -39,6 +39,7 @@ use super::ordinal::item_ordinal;
 use super::owners::owner_key;
 use super::projection;
 use super::tags::{self, TagChange};
+use crate::commit::transaction::continuations::Continuation;
 use crate::commit::transaction::{Scope, Transaction};
 
 const INSERT: &str = "
@@ -190,7 +191,9 @@ pub(crate) async fn create_runs(tx: &mut Transaction<'_>, mut lanes: Lanes, runs
         }
         let mut position = lanes.append(tx, inherited.lanes.drain(..), ordinal, run.created_at)?;
         if let Origin::Successor { predecessor } = &run.origin {
-            predecessors.push(query!(MARK_CONTINUED, ordinal = predecessor.ordinal));
+            let Relative { ordinal, event_id, .. } = **predecessor;
+            predecessors.push(query!(MARK_CONTINUED, ordinal));
+            tx.continuations.push(Continuation { ordinal, event_id, successor_event: run.event_id });
         }
         if let Some(head) = run.origin.replaced_head() {
             position.lanes = head.lanes;

@@ -5,8 +5,8 @@
 //!
 //! A search uses `scan`, for which each filter becomes a [`Source`]: an index of the Events that may match it. A run's
 //! position in the list is therefore the Event of its latest WorkItem. Several runs can share an Event, and are then
-//! ordered by their own IDs. So that a run keeps its position while a caller pages, only the Events count that existed
-//! when the first page was read (see `horizon`).
+//! ordered by their own IDs. So that a run keeps its position while a caller pages, only the successors count that
+//! existed when the first page was read (see `horizon`).
 //!
 //! That happens because an Event has, besides its *original* WorkItem, those of its replays and of the *timers* that
 //! its flow has set. A successor has an Event of its own.
@@ -34,7 +34,6 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::url::split_origin;
 use forebay_core::model::work_item::WorkState;
 use forebay_sql::{Connection, Engine, Query, ReadBatch, Row, SqlError, columns, from_row, query, row_struct};
-use parking_lot::Mutex;
 
 use self::horizon::Horizon;
 use super::events::{
@@ -82,32 +81,25 @@ const PAYLOADS: &str = "
     SELECT id, progress, CASE WHEN length(result) <= :bytes_max THEN result END AS result
     FROM {batch} {join} work_item {index:work_item_id} ON id = :id";
 
-/// Selects an Event's original WorkItem, unless that has failed and been replayed. A *signal*, which is an Event that
-/// only ends a wait in another run, has a placeholder there and is left out.
+/// Selects an Event's original WorkItem if it is the latest of its chain, or with the commit in which it has continued.
+/// A *signal*, which is an Event that only ends a wait in another run, has a placeholder there and is left out.
 const ORIGINAL: &str = "
-    SELECT work_item.id, work_item.is_continued
-    FROM {batch} {join} event {index:event_id} ON event.id = :id AND event.ordinal <= :ordinal_max
+    SELECT work_item.id, continuation.stripe, continuation.number
+    FROM {batch} {join} event {index:event_id} ON event.id = :id
     {join} work_item {index:PRIMARY} ON work_item.ordinal = {original_item}
-        AND work_item.conclusion <> {conclusion_signal} AND (work_item.is_continued = 1 OR {is_latest})";
+        AND work_item.conclusion <> {conclusion_signal}
+    LEFT JOIN continuation {index:PRIMARY} ON continuation.ordinal = work_item.ordinal
+    WHERE continuation.ordinal IS NOT NULL OR {is_latest}";
 
 /// Selects an Event's replays under the same condition. The `work_type` leaves out timers.
 const REPLAYS: &str = "
-    SELECT work_item.id, work_item.is_continued
-    FROM {batch} {join} event {index:event_id} ON event.id = :id AND event.ordinal <= :ordinal_max
+    SELECT work_item.id, continuation.stripe, continuation.number
+    FROM {batch} {join} event {index:event_id} ON event.id = :id
     {join} work_item AS original {index:PRIMARY} ON original.ordinal = {original_item} AND original.replayed_at IS NOT NULL
     {join} work_item {indexed_by:work_item_replays} ON work_item.replay_event = event.ordinal
-        AND work_item.work_type = {connector_event} AND (work_item.is_continued = 1 OR {is_latest})";
-
-/// Selects the Event in which a WorkItem has continued. Its ID is the key of the WorkItem's last step.
-const SUCCESSOR: &str = "
-    SELECT :run AS predecessor, event.id, event.ordinal FROM event
-    WHERE event.id = (SELECT step.idempotency_key FROM step WHERE step.work_item_id = :run ORDER BY step.number DESC LIMIT 1)
-    LIMIT 1 {union_all}";
-
-/// Selects the runs that have ended since `:since`, with an Event only for those that have continued.
-const RECENTLY_CONTINUED: &str = "
-    SELECT CASE WHEN is_continued = 1 THEN event_id END AS id FROM work_item {indexed_by:work_item_retention}
-    WHERE retention_key >= :since ORDER BY retention_key LIMIT :limit";
+        AND work_item.work_type = {connector_event}
+    LEFT JOIN continuation {index:PRIMARY} ON continuation.ordinal = work_item.ordinal
+    WHERE continuation.ordinal IS NOT NULL OR {is_latest}";
 
 const WITH_STATUS: &str = "
     SELECT id FROM {batch} {join} work_item {indexed_by:work_item_status} ON status_key = :status_key AND event_id = :id";
@@ -168,7 +160,7 @@ pub struct RunCursor {
     pub event: EventId,
     /// The last run of that Event on the page, or zeros if the page has covered all of them.
     pub run: WorkItemId,
-    /// Describes what the first page could see, among the Events of all tenants.
+    /// Describes what the first page could see, among the runs of all tenants.
     pub horizon: [u8; horizon::ENCODED_BYTES],
 }
 
@@ -316,17 +308,8 @@ struct Search<'a> {
     /// The exclusive end of the page. It can lie between two runs of one Event, which the indexes cannot express.
     end: Position,
     horizon: Horizon,
-    /// The runs that have matched so far.
-    matched: Mutex<BTreeSet<WorkItemId>>,
     /// The restored work, if it is held and the filter asks for stuck runs.
     restored: Option<RestoredWork>,
-}
-
-/// The WorkItems of some Events whose runs may have their positions there.
-struct Candidates {
-    certain: Vec<WorkItemId>,
-    /// Those that have continued in an Event which the first page may not have seen.
-    doubtful: BTreeSet<WorkItemId>,
 }
 
 impl Queries<'_> {
@@ -383,7 +366,7 @@ pub(crate) async fn list(
 ) -> Result<Page<StoredRun, RunCursor>, SqlError> {
     let start = Position::start_of(filter.since.map_or(EventId::from_bytes([0; 16]), first_id_at));
     let mut end = Position::start_of(filter.until.map_or(EventId::from_bytes([u8::MAX; 16]), first_id_at));
-    let mut horizon = match page.after {
+    let horizon = match page.after {
         Some(RunCursor { event, run, horizon }) => {
             end = end.min(Position { event, run });
             Horizon::decode(horizon)
@@ -393,12 +376,9 @@ pub(crate) async fn list(
     let everything = vec![all_events(connection.engine())];
     let limit = page.limit.clamp(1, PAGE_ROWS_MAX) as usize;
     let restored = filter.stuck_at.and(restored);
-    let search = Search { filter, end, horizon, matched: Mutex::default(), restored };
+    let search = Search { filter, end, horizon, restored };
     let sources = sources(filter, restored, page.after.map(|_| horizon));
     let Page { mut items, next } = scan::search(connection, &search, sources, everything, start..end, limit).await?;
-    for row in items.iter().filter(|row| row.requested_id != row.run.listed.run.id) {
-        horizon.note_listed(row.run.listed.run.id, row.requested_event);
-    }
     let next = next.map(|Position { event, run }| RunCursor { event, run, horizon: horizon.encode() });
     // The IDs of one millisecond are in random order, except for those of one webhook. Within the page, such Events are
     // therefore sorted by their ordinals, which are allocated as they are stored.
@@ -440,7 +420,7 @@ fn sources(filter: &RunFilter, restored: Option<RestoredWork>, horizon: Option<H
         let mut source = status_source(status);
         // The index has the status of a run that has continued only under its new Event.
         if let (Some(horizon), RunStatus::Queued | RunStatus::Running | RunStatus::Waiting) = (horizon, status) {
-            source.lookups.push(query!(RECENTLY_CONTINUED, since = horizon.doubtful_since(), limit = LOOKUP_ROWS_MAX));
+            source.lookups.extend(horizon.later_predecessors());
         }
         sources.push(source);
     }
@@ -495,8 +475,13 @@ impl Listing for Search<'_> {
         positions: Vec<Position>,
     ) -> Result<Vec<(Position, RunRow)>, SqlError> {
         let events = BTreeSet::from_iter(positions.into_iter().map(|position| position.event));
-        let Candidates { certain: mut candidates, doubtful } = self.candidates(connection, &events).await?;
-        candidates.extend(&doubtful);
+        let events = self.horizon.without_later_successors(connection, events).await?;
+        let troubled = troubled_candidates(self.filter, &events);
+        let seeks_trouble = troubled.is_some();
+        let mut candidates = match troubled {
+            Some(lookups) => connection.query_all(lookups).await?,
+            None => self.positioned_at(connection, &events).await?,
+        };
         let mut failed_heads = BTreeSet::new();
         if self.filter.stuck_at.is_some() {
             let status_key = status_key(RunStatus::Failed);
@@ -517,54 +502,33 @@ impl Listing for Search<'_> {
             if self.filter.stuck_at.is_some() && has_ended {
                 continue;
             }
-            // Otherwise the run has its position at a later Event.
-            let is_here = if doubtful.contains(&row.requested_id) {
-                listed.event_id > position.event && !self.horizon.may_have_listed(listed.run.id)
-            } else {
-                listed.event_id == position.event || !self.horizon.includes(listed.event_id, row.event_ordinal)
-            };
-            if is_here && position < self.end && row.matches(self.filter) {
+            // So may a WorkItem that has continued, but the trouble of a run is that of its latest.
+            if seeks_trouble && listed.event_id != position.event {
+                continue;
+            }
+            if position < self.end && row.matches(self.filter) {
                 matches.insert(position, row);
             }
         }
-        // Newer positions come first, in this call as in those before it.
-        let mut matches = Vec::from_iter(matches.into_iter().rev());
-        let mut matched = self.matched.lock();
-        matches.retain(|(position, row)| matched.insert(position.run) || !doubtful.contains(&row.requested_id));
-        Ok(matches)
+        Ok(Vec::from_iter(matches))
     }
 }
 
 impl Search<'_> {
-    /// Returns the WorkItems of `events` whose runs may match, and may have their positions there.
-    async fn candidates(
+    /// Returns the WorkItems of `events` that are the latest of their chains, or have continued since the first page.
+    async fn positioned_at(
         &self,
         connection: &mut Connection<'_>,
         events: &BTreeSet<EventId>,
-    ) -> Result<Candidates, SqlError> {
-        if let Some(lookups) = troubled_candidates(self.filter, events) {
-            return Ok(Candidates { certain: connection.query_all(lookups).await?, doubtful: BTreeSet::new() });
-        }
-        let Horizon { time, ordinal: ordinal_max, .. } = self.horizon;
-        let events = Vec::from_iter(events.iter().copied().filter(|id| id.time() <= time));
-        let mut lookups = Vec::from_iter(events.iter().map(|&id| query!(ORIGINAL, id, ordinal_max)));
-        lookups.extend(events.iter().map(|&id| query!(REPLAYS, id, ordinal_max)));
-        let found: Vec<(WorkItemId, bool)> = connection.query(lookups).await?.all(columns!(id, is_continued))?;
-        let (continued, latest): (Vec<_>, Vec<_>) = found.into_iter().partition(|(_, is_continued)| *is_continued);
-        let lookups = Vec::from_iter(continued.into_iter().map(|(run, _)| query!(SUCCESSOR, run)));
-        let successors: Vec<(WorkItemId, EventId, i64)> =
-            connection.query(lookups).await?.all(columns!(predecessor, id, ordinal))?;
-        let mut certain = Vec::from_iter(latest.into_iter().map(|(id, _)| id));
-        let mut doubtful = BTreeSet::new();
-        for (predecessor, event, ordinal) in successors {
-            let is_in_period = self.filter.until.is_none_or(|until| event.time() < until);
-            if !self.horizon.includes(event, ordinal) {
-                certain.push(predecessor);
-            } else if connection.engine().is_server() && event.time() >= self.horizon.doubtful_since() && is_in_period {
-                doubtful.insert(predecessor);
-            }
-        }
-        Ok(Candidates { certain, doubtful })
+    ) -> Result<Vec<WorkItemId>, SqlError> {
+        let mut lookups = Vec::from_iter(events.iter().map(|&id| query!(ORIGINAL, id)));
+        lookups.extend(events.iter().map(|&id| query!(REPLAYS, id)));
+        let mut found: Vec<(WorkItemId, Option<u32>, Option<i64>)> =
+            connection.query(lookups).await?.all(columns!(id, stripe, number))?;
+        found.retain(|&(_, stripe, number)| {
+            stripe.zip(number).is_none_or(|(stripe, number)| self.horizon.precedes(stripe, number))
+        });
+        Ok(found.into_iter().map(|(id, ..)| id).collect())
     }
 }
 

@@ -221,6 +221,8 @@ pub(super) async fn remove(tx: &mut Transaction<'_>, mut items: Vec<Item>) -> Re
     let ordinals = || items.iter().map(|item| item.ordinal);
     let connection = &mut tx.connection;
     connection.buffer(ordinals().map(|ordinal| query!("DELETE FROM work_item_read WHERE ordinal IN {batch}", ordinal)));
+    let continued = items.iter().filter(|item| item.is_continued).map(|item| item.ordinal);
+    connection.buffer(continued.map(|ordinal| query!("DELETE FROM continuation WHERE ordinal IN {batch}", ordinal)));
     let deletes = ordinals().map(|ordinal| query!("DELETE FROM work_item WHERE ordinal IN {batch}", ordinal));
     connection.buffer_exact(deletes);
     Ok(items.len() as u64)

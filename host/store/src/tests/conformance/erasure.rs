@@ -15,7 +15,9 @@ use forebay_core::model::retention::DAY;
 use forebay_core::model::tags::Tags;
 
 use super::blobs::{delete_discarded, origin, store_blob};
-use super::execution::{Execution, SLEEP, assert_settled, cancel, run_with, signal, wait_for, wind_down_later};
+use super::execution::{
+    Execution, SLEEP, assert_settled, cancel, run_with, signal, successor, wait_for, wind_down_later,
+};
 use super::flows::{next_step, request};
 use super::parking::parking;
 use super::publishing::{admit, outcome};
@@ -100,6 +102,12 @@ pub(super) async fn populate(fixture: &Fixture, tenant: &TenantName, lease: Shar
     store.work().enqueue(Webhook { tenant: tenant.clone(), ..fixture.webhook(events) }).await.unwrap();
     Execution::claim(fixture, waits).await.start([wait_for("a")]).suspend().await;
     store.work().enqueue(Webhook { tenant: tenant.clone(), ..signal(fixture, "b", "1") }).await.unwrap();
+
+    let events = vec![fixture.event("continues", None, "")];
+    let continues = events[0].work_item_id;
+    store.work().enqueue(Webhook { tenant: tenant.clone(), ..fixture.webhook(events) }).await.unwrap();
+    Execution::claim(fixture, continues).await.start([successor(None)]).complete("null").await;
+    Execution::claim(fixture, store.runs().latest_execution(continues).await.unwrap()).await.complete("null").await;
 
     let large = NewMessage { body: vec![0; (1 << 20) + 1].into(), ..fixture.message("api", now) };
     let messages = vec![fixture.action("timer", now), fixture.message("api", now), large];
@@ -198,7 +206,7 @@ async fn erasure_covers_every_table_and_resumes_after_a_restart() {
 
     fixture.change_tenant(ResourceOp::Remove).await;
     assert!(!erase(&fixture).await, "live messages must first leave the index");
-    assert_eq!(fixture.store.retention().erasures(&[tenant()]).await.unwrap()[&tenant()].events, 306);
+    assert_eq!(fixture.store.retention().erasures(&[tenant()]).await.unwrap()[&tenant()].events, 308);
     assert_eq!(fixture.finish(&running, done(vec![fixture.message("api", START)])).await, FinishOutcome::NotRecorded);
     assert_eq!(create(&fixture).await, ResourceOutcome::NoTenant);
     let fixture = fixture.into_reopened().await;

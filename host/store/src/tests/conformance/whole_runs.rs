@@ -2,6 +2,7 @@
 
 use forebay_api::{Run, WaitReason};
 use forebay_core::model::step::Operation;
+use futures_util::future::join_all;
 
 use super::execution::*;
 use super::flows::{purge_everything, request};
@@ -25,6 +26,19 @@ async fn list(fixture: &Fixture, filter: &RunFilter) -> Vec<WorkItemId> {
             return ids;
         }
     }
+}
+
+/// Returns the IDs of all matches in two pages, of which the first has `limit`. `between` runs after that one.
+async fn list_around(
+    fixture: &Fixture,
+    filter: &RunFilter,
+    limit: u32,
+    between: impl Future<Output = ()>,
+) -> Vec<WorkItemId> {
+    let first = fixture.store.queries().list_runs(filter, PageRequest { after: None, limit }).await.unwrap();
+    between.await;
+    let rest = fixture.store.queries().list_runs(filter, PageRequest { after: first.next, limit: 99 }).await.unwrap();
+    first.items.iter().chain(&rest.items).map(|stored| stored.listed.run.id).collect()
 }
 
 async fn with_status(fixture: &Fixture, status: RunStatus) -> Vec<WorkItemId> {
@@ -154,25 +168,71 @@ async fn run_that_continues_between_pages_is_listed_once() {
 }
 
 // RUN-7
+#[apply(all_engines)]
+#[tokio::test]
+async fn replay_that_continues_between_pages_is_listed_once() {
+    let fixture = start().await;
+    let older = Execution::begin(&fixture, None).await.fail().await;
+    let replay = fixture.replay_first(older).await;
+    fixture.advance(Duration::from_secs(60));
+    let (_, newer) = fixture.deliver("newer", None).await;
+
+    let filter = RunFilter { status: Some(RunStatus::Queued), ..RunFilter::default() };
+    let listed = list_around(&fixture, &filter, 1, async { _ = continue_run(&fixture, replay).await }).await;
+    assert_eq!(listed, [newer, older]);
+}
+
+// RUN-7
 #[apply(server_dialects)]
 #[tokio::test]
 async fn run_whose_continuation_commits_late_is_listed_once() {
-    let fixture = start().await;
-    let (_, continuing) = fixture.deliver("continuing", None).await;
-    // The peer's ordinals are higher than all that the first host allocates.
-    let peer = fixture.peer(1).await;
-    let (_, older) = peer.deliver("older", None).await;
-    fixture.advance(Duration::from_millis(5));
-    let finish = Execution::claim(&fixture, continuing).await.start([successor(None)]).completion("null");
-    peer.advance(Duration::from_millis(10));
-    let (_, newer) = peer.deliver("newer", None).await;
+    for (delay_ms, status) in [(10, None), (20_000, None), (20_000, Some(RunStatus::Queued))] {
+        let fixture = start().await;
+        let (_, continuing) = fixture.deliver("continuing", None).await;
+        // The peer's ordinals are higher than all that the first host allocates.
+        let peer = fixture.peer(1).await;
+        let (_, older) = peer.deliver("older", None).await;
+        fixture.advance(Duration::from_millis(5));
+        let finish = Execution::claim(&fixture, continuing).await.start([successor(None)]).completion("null");
+        peer.advance(Duration::from_millis(delay_ms));
+        let (_, newer) = peer.deliver("newer", None).await;
 
-    let filter = RunFilter::default();
-    let first = peer.store.queries().list_runs(&filter, PageRequest { after: None, limit: 2 }).await.unwrap();
-    assert_eq!(fixture.store.leases().finish(finish).await.unwrap(), FinishOutcome::Applied);
-    let rest = peer.store.queries().list_runs(&filter, PageRequest { after: first.next, limit: 9 }).await.unwrap();
-    let listed = Vec::from_iter(first.items.iter().chain(&rest.items).map(|stored| stored.listed.run.id));
-    assert_eq!(listed, [newer, older, continuing]);
+        let commit = async { assert_eq!(fixture.store.leases().finish(finish).await.unwrap(), FinishOutcome::Applied) };
+        let listed = list_around(&peer, &RunFilter { status, ..RunFilter::default() }, 2, commit).await;
+        assert_eq!(listed, [newer, older, continuing], "{delay_ms} ms, {status:?}");
+    }
+}
+
+// RUN-7
+#[apply(server_dialects)]
+#[tokio::test]
+async fn runs_that_continue_on_hosts_with_different_clocks_are_listed_once() {
+    let fixture = start().await;
+    let peer = fixture.peer(20_000).await;
+    let mut runs = fixture.enqueue_for("acme", QueueClass::Default, 12).await;
+    runs.sort_unstable();
+    let mut executions = runs.clone();
+    for round in 0..6 {
+        // The runs change hosts, so half of the successors are dated before their predecessors.
+        let mut finishes = Vec::new();
+        for (&id, host) in executions.iter().zip([&fixture, &peer].into_iter().cycle().skip(round)) {
+            host.advance(Duration::from_millis(1));
+            let finish = Execution::claim(host, id).await.start([successor(None)]).completion("null");
+            finishes.push(async move { host.store.leases().finish(finish).await.unwrap() });
+        }
+        let filter = RunFilter::default();
+        let commits = async { assert_eq!(join_all(finishes).await, vec![FinishOutcome::Applied; 12]) };
+        let mut listed = if round % 2 == 0 {
+            list_around(&fixture, &filter, 3, commits).await
+        } else {
+            tokio::join!(list(&fixture, &filter), commits).0
+        };
+        listed.sort_unstable();
+        assert_eq!(listed, runs, "round {round}");
+        for execution in &mut executions {
+            *execution = fixture.store.runs().latest_execution(*execution).await.unwrap();
+        }
+    }
 }
 
 // RUN-6
