@@ -4,8 +4,9 @@
 //! - Execution is deterministic, because the host rebuilds a flow's state by executing its code again: threads and
 //!   relaxed SIMD are disabled, and NaNs are canonicalized.
 //! - Features that connectors do not need are disabled: memory64, GC and component concurrency.
-//! - A reused pool slot contains no data from its previous instance. `pagemap_scan` stays disabled because it misses
-//!   dirty pages that are swapped out or being migrated.
+//! - A reused pool slot contains no data from its previous instance.
+//! - A slot keeps a bounded amount of memory. `pagemap_scan` is disabled because it scans only up to the size of the
+//!   instance that has just ended, so the pages that larger ones have left above that add up.
 //! - The pool cannot be exhausted. It has a slot for every executing call, every *parked* instance (which waits for a
 //!   step's outcome) and every *trial* (which instantiates a pack once while it is loaded).
 
@@ -168,40 +169,4 @@ fn pool(options: &GuestOptions) -> Result<PoolingAllocationConfig, LoadError> {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::path::PathBuf;
-
-    use wasmparser::{Parser, Payload};
-
-    use super::*;
-    use crate::tests::options;
-
-    // GST-13
-    #[test]
-    fn all_slots_together_keep_no_more_than_the_budget() {
-        // There are also four slots for calls, and two for trials.
-        for (budget_mib, parked_max, kept_kib) in
-            [(1_024, 4, 512), (128, 250, 512), (128, 251, 448), (128, 1_018, 128), (16, 1_018, 0)]
-        {
-            let options = GuestOptions {
-                instances_max: 4,
-                parked_max,
-                budget_bytes: budget_mib * 1_024 * 1_024,
-                ..options(PathBuf::new())
-            };
-            assert_eq!(kept_bytes(&options), kept_kib * 1_024, "{budget_mib} MiB, {parked_max} parked");
-        }
-    }
-
-    #[test]
-    fn slot_keeps_the_arena_of_the_javascript_engine() {
-        // Before it has loaded a pack, the engine's memory holds just its stack, its static data and the arena.
-        let engine = include_bytes!("../../../sdk/runtime/engine.wasm");
-        let memory = Parser::new(0).parse_all(engine).find_map(|payload| match payload.unwrap() {
-            Payload::MemorySection(memories) => memories.into_iter().next(),
-            _ => None,
-        });
-        let bytes = memory.unwrap().unwrap().initial * WASM_PAGE_BYTES;
-        assert!(bytes <= KEPT_BYTES_MAX, "the arena ends near {bytes}: see sdk/engine/src/arena.rs");
-    }
-}
+mod tests;

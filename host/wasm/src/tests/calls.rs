@@ -1,8 +1,6 @@
 //! Tests with the `hostile` example pack. Each misbehavior must produce the right failure class and a useful message,
 //! without affecting other calls.
 
-use std::collections::HashMap;
-
 use expect_test::{Expect, expect};
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::DueAction;
@@ -345,64 +343,4 @@ async fn failed_call_does_not_affect_next_call() {
             run_flow(&generation, &hostile_event(json!({ "do": "note", "text": "fine" }))).await.unwrap().unwrap();
         assert_eq!(next.note.as_deref(), Some("fine"));
     }
-}
-
-#[test]
-fn rollouts_reuse_the_slots_of_earlier_generations() {
-    let engine = engine::start(&GuestOptions { instances_max: 100, ..options(cache()) }).unwrap();
-    let generation = wat::parse_str(r#"(module (memory 1) (data (i32.const 0) "data"))"#).unwrap();
-    for _ in 0..100 {
-        let module = wasmtime::Module::new(&engine, &generation).unwrap();
-        wasmtime::Instance::new(&mut wasmtime::Store::new(&engine, ()), &module, &[]).unwrap();
-    }
-    let slots = engine.pooling_allocator_metrics().unwrap().unused_warm_memories();
-    assert!(slots <= 32, "{slots} idle slots keep memory resident");
-}
-
-// GST-1, GST-5: covers the part of a slot that stays resident, the rest of the image, and grown memory.
-#[test]
-fn no_instance_sees_what_an_earlier_one_left_in_its_slot() {
-    const PAGE_BYTES: usize = 64 * 1024;
-    const GROWN_PAGES: usize = 32;
-    let kept_pages = usize::try_from(engine::KEPT_BYTES_MAX).unwrap() / PAGE_BYTES;
-    // This pool has fewer slots than there are packs, so they take over each other's.
-    let engine = engine::start(&GuestOptions { instances_max: 1, parked_max: 0, ..options(cache()) }).unwrap();
-    // The size of a pack's memory, and the pages that have data.
-    let layouts = [
-        (2, vec![0]),
-        (kept_pages, vec![kept_pages - 1]),
-        (kept_pages + 8, vec![0, kept_pages - 1, kept_pages, kept_pages + 7]),
-        (kept_pages + 8, vec![kept_pages + 2]),
-        (kept_pages + 16, vec![]),
-    ];
-    let mut last_users = HashMap::new();
-    let (mut reuses, mut takeovers) = (0, 0);
-    for (pack, (pages, data_pages)) in layouts.iter().cycle().take(30).enumerate() {
-        let text = format!("pack {pack}");
-        let mut expected = vec![0; GROWN_PAGES * PAGE_BYTES];
-        let mut segments = Vec::new();
-        for address in data_pages.iter().map(|page| page * PAGE_BYTES) {
-            expected[address..][..text.len()].copy_from_slice(text.as_bytes());
-            segments.push(format!(r#"(data (i32.const {address}) "{text}")"#));
-        }
-        let source = format!(r#"(module (memory (export "memory") {pages}) {})"#, segments.concat());
-        let module = wasmtime::Module::new(&engine, wat::parse_str(source).unwrap()).unwrap();
-        for _ in 0..2 {
-            let mut store = wasmtime::Store::new(&engine, ());
-            store.set_fuel(1_000_000).unwrap();
-            let instance = wasmtime::Instance::new(&mut store, &module, &[]).unwrap();
-            let memory = instance.get_memory(&mut store, "memory").unwrap();
-            assert_eq!(memory.data_size(&store), pages * PAGE_BYTES, "{text}");
-            memory.grow(&mut store, (GROWN_PAGES - pages) as u64).unwrap();
-            let is_clean = memory.data(&store) == expected;
-            assert!(is_clean, "{text}");
-            memory.data_mut(&mut store).fill(0xA5);
-            match last_users.insert(memory.data_ptr(&store), pack) {
-                Some(last_user) if last_user == pack => reuses += 1,
-                Some(_) => takeovers += 1,
-                None => {}
-            }
-        }
-    }
-    assert!(reuses >= 20 && takeovers >= 20, "{reuses} reuses, {takeovers} takeovers");
 }
