@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use super::rows::{Flow, Metric, Row, Traffic};
 use super::systems::Running;
-use super::usage::{self, DatabaseWork};
+use super::usage::{self, DatabaseWork, Sleeps};
 use super::workload::{Api, POLL_INTERVAL, Progress, Pushes, now};
 use crate::report::median;
 
@@ -31,6 +31,9 @@ pub(super) struct Sample {
     pub(super) value: f64,
     pub(super) flows: u64,
     pub(super) cpu_ms_per_flow: f64,
+    /// Voluntary context switches of all threads.
+    pub(super) sleeps_per_flow: f64,
+    pub(super) page_faults_per_flow: f64,
     /// Proportional memory, which counts a shared page once.
     pub(super) peak_memory_mib: u64,
     /// Steps that reached the API more than once.
@@ -93,6 +96,8 @@ impl Measurement<'_> {
         let (warm_up_flows, rate) = self.warm_up().await?;
         let replays_before = self.system.replays().await?;
         let work_before = self.postgres.map(DatabaseWork::so_far).transpose()?;
+        let sleeps_before = Sleeps::so_far(&self.pids);
+        let faults_before = usage::page_faults(&self.pids);
         let cpu_before = usage::cpu_time(&self.pids);
         let Measured { flows, value, flow_times } = match (self.row.traffic, self.row.metric) {
             (Some(traffic), _) => self.measure_traffic(&traffic).await?,
@@ -100,6 +105,8 @@ impl Measurement<'_> {
             (None, _) => self.measure_latency(warm_up_flows).await?,
         };
         let cpu = usage::cpu_time(&self.pids).saturating_sub(cpu_before);
+        let faults = usage::page_faults(&self.pids).saturating_sub(faults_before);
+        let sleeps = Sleeps::so_far(&self.pids).since(&sleeps_before);
         let work_after = self.postgres.map(DatabaseWork::so_far).transpose()?;
         let replays_after = self.system.replays().await?;
         let progress = self.verify(warm_up_flows + flows).await?;
@@ -107,6 +114,8 @@ impl Measurement<'_> {
             value,
             flows,
             cpu_ms_per_flow: cpu.as_secs_f64() * 1_000.0 / flows as f64,
+            sleeps_per_flow: sleeps as f64 / flows as f64,
+            page_faults_per_flow: faults as f64 / flows as f64,
             peak_memory_mib: 0,
             repeated_steps: progress.repeated,
             refusals: progress.refused,

@@ -175,6 +175,11 @@ impl Row {
         Self { has_peer: false, ..self }
     }
 
+    /// Divides a figure of one flow among its steps. Returns `None` if it has none.
+    pub(super) fn per_step(&self, per_flow: f64) -> Option<f64> {
+        (self.steps > 0).then(|| per_flow / f64::from(self.steps))
+    }
+
     /// Returns `true` if `system` can run the row.
     pub(super) fn supports(&self, system: System) -> bool {
         match system {

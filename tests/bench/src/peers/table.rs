@@ -41,6 +41,8 @@ pub(super) struct Summary {
     /// The median, over the rounds, of the value divided by the peer's value in the same round.
     ratio: Option<f64>,
     cpu_ms_per_flow: f64,
+    sleeps_per_flow: f64,
+    page_faults_per_flow: f64,
     peak_memory_mib: u64,
     repeated_steps: f64,
     refusals: f64,
@@ -73,6 +75,8 @@ impl Summary {
             max: values().fold(0.0, f64::max),
             ratio: peer_samples.map(|peer| median(values().zip(peer).map(|(value, peer)| value / peer.value))),
             cpu_ms_per_flow: median(samples.iter().map(|sample| sample.cpu_ms_per_flow)),
+            sleeps_per_flow: median(samples.iter().map(|sample| sample.sleeps_per_flow)),
+            page_faults_per_flow: median(samples.iter().map(|sample| sample.page_faults_per_flow)),
             peak_memory_mib: samples.iter().map(|sample| sample.peak_memory_mib).max().unwrap_or(0),
             repeated_steps: median(samples.iter().map(|sample| sample.repeated_steps as f64)),
             refusals: median(samples.iter().map(|sample| sample.refusals as f64)),
@@ -89,7 +93,7 @@ impl Summary {
     }
 
     /// Returns the cells from the median on.
-    fn cells(&self, row: &Row) -> [String; 10] {
+    fn cells(&self, row: &Row) -> [String; 12] {
         let metric = row.metric;
         let seconds = |ms: f64| format!("{:.2} s", ms / 1_000.0);
         let mut remarks = Vec::new();
@@ -109,11 +113,9 @@ impl Summary {
             self.flow_times.map(|times| seconds(times.median_ms)).unwrap_or_default(),
             self.flow_times.map(|times| seconds(times.p99_ms)).unwrap_or_default(),
             format!("{:.2} ms", self.cpu_ms_per_flow),
-            if row.steps == 0 {
-                String::new()
-            } else {
-                format!("{:.2} ms", self.cpu_ms_per_flow / f64::from(row.steps))
-            },
+            row.per_step(self.cpu_ms_per_flow).map(|ms| format!("{ms:.2} ms")).unwrap_or_default(),
+            row.per_step(self.sleeps_per_flow).map(|sleeps| format!("{sleeps:.1}")).unwrap_or_default(),
+            row.per_step(self.page_faults_per_flow).map(|faults| format!("{faults:.1}")).unwrap_or_default(),
             format!("{} MiB", self.peak_memory_mib),
             self.replays.map(|replays| replays.to_string()).unwrap_or_default(),
             remarks.join(", "),
@@ -143,8 +145,20 @@ impl Metric {
 impl Report {
     pub(super) fn print(&self) {
         println!("on {}; load average {} at the start", self.machine.describe(), self.load_average);
-        let titles =
-            ["median", "range", "to peer", "flow p50", "flow p99", "CPU/flow", "CPU/step", "memory", "replays", ""];
+        let titles = [
+            "median",
+            "range",
+            "to peer",
+            "flow p50",
+            "flow p99",
+            "CPU/flow",
+            "CPU/step",
+            "sleeps/step",
+            "faults/step",
+            "memory",
+            "replays",
+            "",
+        ];
         print_line("row", "system", titles.map(String::from));
         for RowReport { row, systems } in &self.rows {
             for (index, report) in systems.iter().enumerate() {
@@ -158,11 +172,11 @@ impl Report {
     }
 }
 
-fn print_line(row: &str, system: &str, cells: [String; 10]) {
-    let [median, range, ratio, p50, p99, flow_cpu, step_cpu, memory, replays, remarks] = cells;
+fn print_line(row: &str, system: &str, cells: [String; 12]) {
+    let [median, range, ratio, p50, p99, flow_cpu, step_cpu, sleeps, faults, memory, replays, remarks] = cells;
     let line = format!(
         "{row:<20} {system:<20} {median:>9} {range:>13} {ratio:>7} {p50:>8} {p99:>8} {flow_cpu:>10} {step_cpu:>8} \
-         {memory:>8} {replays:>7}  {remarks}"
+         {sleeps:>11} {faults:>11} {memory:>8} {replays:>7}  {remarks}"
     );
     println!("{}", line.trim_end());
 }

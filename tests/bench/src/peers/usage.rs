@@ -1,6 +1,9 @@
-//! Measures what a benchmarked system consumes: the CPU time and memory of its processes, from `/proc`, and the
-//! statements and commits of its PostgreSQL server.
+//! Measures what a benchmarked system consumes: the CPU time, sleeps, page faults and memory of its processes, from
+//! `/proc`, and the statements and commits of its PostgreSQL server.
 
+use std::collections::HashMap;
+use std::ops::Range;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -11,16 +14,56 @@ use crate::report::{field, read};
 
 /// The unit of the times in `/proc/PID/stat`, which is the same on all current architectures.
 const TICK: Duration = Duration::from_millis(10);
+/// The positions of minflt, cminflt, majflt and cmajflt among the fields that follow the name in `/proc/PID/stat`.
+const FAULT_FIELDS: Range<usize> = 7..11;
+/// The positions of utime, stime, cutime and cstime.
+const TIME_FIELDS: Range<usize> = 11..15;
 
 /// Returns the CPU time of the processes and their descendants, including those that have exited.
 pub(crate) fn cpu_time(roots: &[u32]) -> Duration {
-    let ticks = |pid: u32| {
+    TICK.mul_f64(sum_stat(roots, TIME_FIELDS) as f64)
+}
+
+/// Returns the page faults of the processes and their descendants, including those that have exited.
+pub(super) fn page_faults(roots: &[u32]) -> u64 {
+    sum_stat(roots, FAULT_FIELDS)
+}
+
+fn sum_stat(roots: &[u32], positions: Range<usize>) -> u64 {
+    let mut sum = 0;
+    for pid in with_descendants(roots) {
         let stat = read(&format!("/proc/{pid}/stat"));
-        // The name may contain spaces. The 12th to 15th fields after it are utime, stime, cutime and cstime.
+        // The name may contain spaces.
         let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
-        fields.skip(11).take(4).filter_map(|ticks| ticks.parse::<u32>().ok()).sum::<u32>()
-    };
-    TICK * with_descendants(roots).into_iter().map(ticks).sum::<u32>()
+        sum += fields.take(positions.end).skip(positions.start).filter_map(|n| n.parse::<u64>().ok()).sum::<u64>();
+    }
+    sum
+}
+
+/// How often each thread of a system has gone to sleep: its voluntary context switches.
+///
+/// `/proc` has no total for a process, so the sleeps of a thread that has exited are missing.
+pub(super) struct Sleeps(HashMap<PathBuf, u64>);
+
+impl Sleeps {
+    /// Returns the counts of the processes and their descendants.
+    pub(super) fn so_far(roots: &[u32]) -> Self {
+        let mut counts = HashMap::new();
+        for pid in with_descendants(roots) {
+            for thread in std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten() {
+                let status = std::fs::read_to_string(thread.path().join("status")).unwrap_or_default();
+                if let Ok(count) = field(&status, "voluntary_ctxt_switches").parse() {
+                    counts.insert(thread.path(), count);
+                }
+            }
+        }
+        Self(counts)
+    }
+
+    /// Returns the sum of the sleeps since `before`.
+    pub(super) fn since(&self, before: &Self) -> u64 {
+        self.0.iter().map(|(thread, count)| count.saturating_sub(before.0.get(thread).copied().unwrap_or(0))).sum()
+    }
 }
 
 /// Returns the proportional memory (PSS) of the processes and their descendants.
@@ -77,5 +120,28 @@ impl DatabaseWork {
             statements: (self.statements - before.statements) / flows as f64,
             commits: (self.commits - before.commits) / flows as f64,
         }
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counts_the_sleeps_and_page_faults_of_all_threads() {
+        let pids = [std::process::id()];
+        let sleeps_before = Sleeps::so_far(&pids);
+        let faults_before = page_faults(&pids);
+        let thread = std::thread::spawn(move || {
+            for _ in 0..20 {
+                std::thread::sleep(Duration::from_millis(2));
+            }
+            // Even with huge pages, this takes about 32 faults.
+            std::hint::black_box(vec![1_u8; 64 << 20]);
+            Sleeps::so_far(&pids)
+        });
+        let sleeps = thread.join().unwrap().since(&sleeps_before);
+        let faults = page_faults(&pids) - faults_before;
+        assert!(sleeps >= 10 && faults >= 16, "{sleeps} sleeps, {faults} faults");
     }
 }
