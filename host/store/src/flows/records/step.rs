@@ -1,7 +1,8 @@
 //! Carries out a step on shared records, in the transaction that stores the step (REC-1, REC-3).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use forebay_core::model::account::{AccountStamp, Accounts};
 use forebay_core::model::connection::StorageScope;
 use forebay_core::model::ids::MessageId;
@@ -13,13 +14,23 @@ use forebay_core::model::record::{
 };
 use forebay_core::model::step::StepError;
 use forebay_core::model::time::Timestamp;
-use forebay_sql::{ReadBatch, SqlError, columns};
+use forebay_sql::{Query, ReadBatch, SqlError, columns, query};
 
 use super::counters::Counters;
 use super::{LockedRecords, Stored, list, select, tombstone_of};
 use crate::catalog::accounts;
 use crate::catalog::connections::SharedEntries;
 use crate::commit::transaction::Transaction;
+
+/// Returns the small values too, before it is known whether the response has room for them. That saves a second lookup.
+///
+/// Like a listing, this locks no rows. The step's lock on the scopes keeps writers out.
+const GET: &str = "
+    SELECT tenant, pack, scope, kind, record_key, version, length(document) AS bytes, updated_at, expire_at, state_number,
+        change_number, first_number, repeats, seen_round, digest,
+        CASE WHEN length(document) <= 1024 THEN document END AS small_value
+    FROM {batch} {join} scoped_record {index:PRIMARY}
+        ON tenant = :tenant AND pack = :pack AND scope = :scope AND kind = :kind AND record_key = :key";
 
 /// What a step asks of the records of its pack.
 pub(crate) struct StepOnRecords<'a> {
@@ -67,19 +78,28 @@ impl StepOnRecords<'_> {
         match &self.call {
             RecordCall::Get(keys) => {
                 let keys = BTreeSet::from_iter(keys);
-                let ids = keys.into_iter().flat_map(|key| self.id(key).in_scopes(scopes)).collect();
-                let rows = LockedRecords::load(tx, ids).await?;
-                self.read(tx, rows.latest_of_each_key()).await
+                let ids = keys.into_iter().flat_map(|key| self.id(key).in_scopes(scopes));
+                let selects = Vec::from_iter(ids.map(|id| get(&id)));
+                let found: Vec<(RecordId, Stored, Option<Bytes>)> =
+                    tx.connection.query(selects).await?.all(columns!(id, summary, small_value))?;
+                let values = found.iter().filter_map(|(id, _, value)| Some((id.clone(), value.clone()?))).collect();
+                let rows = LockedRecords(found.into_iter().map(|(id, row, _)| (id, row)).collect());
+                self.read(tx, rows.latest_of_each_key(), values).await
             }
             RecordCall::List(range) => {
                 let rows = self.page(tx, range, scopes).await?;
-                self.read(tx, rows.latest_of_each_key()).await
+                self.read(tx, rows.latest_of_each_key(), BTreeMap::new()).await
             }
             RecordCall::Write(writes) => {
                 let mut ids = Vec::new();
-                for RecordWrite { key, .. } in writes {
+                for RecordWrite { key, value, version } in writes {
                     let id = self.id(key);
-                    ids.push(tombstone_of(&id));
+                    // Only a record that is created can replace a tombstone.
+                    let must_exist =
+                        version.is_some_and(|version| version > 0) && matches!(scopes, [only] if *only == id.scope);
+                    if value.is_some() && !must_exist {
+                        ids.push(tombstone_of(&id));
+                    }
                     ids.extend(id.in_scopes(&household));
                 }
                 let rows = LockedRecords::load(tx, ids).await?;
@@ -145,16 +165,28 @@ impl StepOnRecords<'_> {
         Ok(Some((scopes, current)))
     }
 
-    /// Answers a read with as many of the rows `found` as fit.
-    async fn read(&self, tx: &mut Transaction<'_>, found: Vec<(&RecordId, &Stored)>) -> Result<StepOutcome, SqlError> {
+    /// Answers a read with as many of the rows `found` as fit. `values` are those that have been fetched already.
+    async fn read(
+        &self,
+        tx: &mut Transaction<'_>,
+        found: Vec<(&RecordId, &Stored)>,
+        mut values: BTreeMap<RecordId, Bytes>,
+    ) -> Result<StepOutcome, SqlError> {
         let sizes = Vec::from_iter(found.iter().map(|(id, row)| (id.key.clone(), row.bytes)));
         let count = match self.call.count_returned(&sizes, self.bytes_max) {
             Ok(count) => count,
             Err(error) => return Ok(Err(error)),
         };
-        let selects = Vec::from_iter(found[..count].iter().map(|(id, _)| select(id)));
-        let mut records: Vec<(String, Record)> =
-            tx.connection.query(selects).await?.all(columns!(record_key, record))?;
+        let mut records: Vec<(String, Record)> = Vec::new();
+        let mut selects = Vec::new();
+        for &(id, &Stored { version, updated_at, expire_at, .. }) in &found[..count] {
+            match values.remove(id) {
+                Some(value) => records.push((id.key.clone(), Record { value, version, updated_at, expire_at })),
+                None => selects.push(select(id)),
+            }
+        }
+        let fetched: Vec<(String, Record)> = tx.connection.query(selects).await?.all(columns!(record_key, record))?;
+        records.extend(fetched);
         records.sort_unstable_by(|(left, _), (right, _)| left.cmp(right));
         let next = (count < sizes.len()).then(|| sizes[count - 1].0.as_str());
         Ok(Ok(read_response(&records, next)))
@@ -184,4 +216,8 @@ impl StepOnRecords<'_> {
         let pack = self.pack.clone();
         RecordId { tenant, pack, kind: RecordKind::Shared, key: key.to_owned(), scope: self.own_scope() }
     }
+}
+
+fn get(RecordId { tenant, pack, scope, kind, key }: &RecordId) -> Query {
+    query!(GET, tenant, pack, scope, kind = *kind, key = key.as_str())
 }

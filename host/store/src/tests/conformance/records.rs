@@ -79,6 +79,19 @@ async fn values_are_returned_as_they_were_written() {
     assert_settled(&fixture).await;
 }
 
+// REC-1
+#[apply(all_engines)]
+#[tokio::test]
+async fn one_read_returns_small_and_large_values() {
+    let fixture = start().await;
+    let values = [1_024, 1_025, 2, 50_000].map(|bytes| json!("x".repeat(bytes - 2)).to_string());
+    let keys = ["a", "b", "c", "d"];
+    perform(&fixture, write(keys.into_iter().zip(&values).map(|(key, value)| (key, Some(&**value), None)))).await;
+    let page = perform(&fixture, get(&keys)).await;
+    let found = page["records"].as_array().unwrap().iter().map(|record| record["value"].to_string());
+    assert_eq!(Vec::from_iter(found), values);
+}
+
 // SHR-10
 #[apply(all_engines)]
 #[tokio::test]
