@@ -11,6 +11,9 @@ override CARGO_TARGET_DIR := $(abspath $(CARGO_TARGET_DIR))
 CACHE := $(shell .ci/cache path)
 PROGRAMS := $(CACHE)/programs
 
+# .ci/setup installs Node.js here if the system's is missing or too old.
+export PATH := $(PROGRAMS)/node/bin:$(PATH)
+
 # All packs share one target directory, so their dependencies are compiled once.
 export FOREBAY_GUEST_TARGET_DIR ?= $(CACHE)/guests
 

@@ -15,14 +15,14 @@ jobs:
   advisories:
     runs-on: ubuntu-24.04
     timeout-minutes: 15
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     steps:
       - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - uses: actions/setup-node@v7
         with:
-          node-version: 20
+          node-version: 26
           package-manager-cache: false
       - uses: mamba-org/setup-micromamba@v3
         with:

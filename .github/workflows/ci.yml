@@ -25,7 +25,7 @@ jobs:
     timeout-minutes: 300
     # The tests need Debian's packages, and some need root.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests run in a network namespace, and `test-all` also creates other namespaces and cgroups.
       options: >-
         --init --shm-size 4g --cap-add SYS_ADMIN --cap-add NET_ADMIN
@@ -42,7 +42,7 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/setup-node@v7
         with:
-          node-version: 20
+          node-version: 26
           package-manager-cache: false
       - uses: mamba-org/setup-micromamba@v3
         with:
@@ -84,7 +84,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-node@v7
         with:
-          node-version: 20
+          node-version: 26
           package-manager-cache: false
       - name: Install Rust
         shell: bash

@@ -84,10 +84,9 @@ jobs:
       - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      # Trusted publishing needs npm 11.5.
       - uses: actions/setup-node@v7
         with:
-          node-version: 24
+          node-version: 26
           package-manager-cache: false
       - uses: actions/download-artifact@v8
         with:

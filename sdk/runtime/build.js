@@ -54,7 +54,10 @@ const modules = {
   setup({ onResolve, onLoad }) {
     onResolve({ filter: /^forebay-sdk$/ }, () => ({ path: `${here}sdk/index.ts` }));
     onResolve({ filter: /^forebay-sdk\/testing$/ }, () => ({ path: `${here}sdk/testing.ts` }));
-    onResolve({ filter: /^tr46$/ }, ({ importer }) => (isRuntime(importer) ? { path: `${here}idna.cjs` } : undefined));
+    const substitute = (filter, file) =>
+      onResolve({ filter }, ({ importer }) => (isRuntime(importer) ? { path: here + file } : undefined));
+    substitute(/^tr46$/, "idna.cjs");
+    substitute(/^@exodus\/bytes\//, "query-encoding.cjs");
     onResolve({ filter: /^host:/ }, ({ path }) => ({ path: path.slice("host:".length), namespace: "host" }));
     // The engine keeps the source of every function in its memory, which the host resets after each call.
     const ownFiles = new RegExp(`^${here.replace(/[$()*+.?[\\\]^{|}]/g, "\\$&")}.*\\.[jt]s$`);

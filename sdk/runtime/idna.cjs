@@ -29,9 +29,8 @@ function encodeLabel(label) {
   return encoded;
 }
 
-/** Returns null if the domain is invalid. */
+/** Converts a domain that is not all ASCII. Returns null if it is invalid. */
 exports.toASCII = (domain) => {
-  if (!/[^ -~]|xn--/i.test(domain)) return domain.toLowerCase();
   try {
     return fold(domain).split(".").map(encodeLabel).join(".");
   } catch {

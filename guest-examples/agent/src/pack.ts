@@ -1,5 +1,5 @@
 import { createOpenAI } from "@ai-sdk/openai";
-import { stepCountIs, streamText, tool } from "ai";
+import { isStepCount, streamText, tool } from "ai";
 import { type Context, connector } from "forebay-sdk";
 import { z } from "zod";
 
@@ -11,11 +11,11 @@ const Order = z.object({ id: z.string().regex(/^\w+$/) });
 
 async function support(ctx: Context) {
   const shop = ctx.destination("shop");
-  const { fullStream } = streamText({
+  const { stream } = streamText({
     model: openai.chat("gpt-4.1-mini"),
-    system: "You answer the customers of a shop. Refund an order only if its parcel is lost.",
+    instructions: "You answer the customers of a shop. Refund an order only if its parcel is lost.",
     prompt: ctx.event.json<{ question: string }>().question,
-    stopWhen: stepCountIs(TURNS_MAX),
+    stopWhen: isStepCount(TURNS_MAX),
     tools: {
       findOrder: tool({
         description: "Returns an order and the status of its parcel",
@@ -31,7 +31,7 @@ async function support(ctx: Context) {
   });
 
   let answer = "";
-  for await (const part of fullStream) {
+  for await (const part of stream) {
     // The stream reports errors instead of throwing them.
     if (part.type === "error") throw part.error;
     if (part.type === "text-delta") answer += part.text;

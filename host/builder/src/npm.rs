@@ -22,7 +22,7 @@ const WORK_DIR_PREFIX: &str = ".tmp";
 const ABANDONED_AFTER: Duration = Duration::from_hours(24);
 
 /// The oldest major version of Node.js that the tools run on.
-const NODE_VERSION_MIN: u32 = 20;
+const NODE_VERSION_MIN: u32 = 26;
 
 /// A set of npm packages.
 pub(crate) struct Tools {
@@ -97,7 +97,7 @@ fn version_of(program: &str) -> Result<String, LoadError> {
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
-/// Refuses a version such as `v18.20.4`, which cannot run the JavaScript engine.
+/// Refuses a version such as `v24.11.0`, which is older than [`NODE_VERSION_MIN`].
 fn check_node_version(version: &str) -> Result<(), LoadError> {
     match version.trim_start_matches('v').split('.').next().and_then(|major| major.parse::<u32>().ok()) {
         Some(major) if major < NODE_VERSION_MIN => Err(unsuitable_node(&format!("`node` is {version}"))),
@@ -147,9 +147,9 @@ mod tests {
 
     #[test]
     fn old_node_is_named_with_the_version_to_install() {
-        let error = check_node_version("v18.20.4").unwrap_err();
-        assert!(error.0.starts_with("`node` is v18.20.4, but TypeScript packs need Node.js 20 or newer"), "{error}");
-        for version in ["v20.0.0", "v100.1.0", "the output of a wrapper"] {
+        let error = check_node_version("v24.11.0").unwrap_err();
+        assert!(error.0.starts_with("`node` is v24.11.0, but TypeScript packs need Node.js 26 or newer"), "{error}");
+        for version in ["v26.0.0", "v100.1.0", "the output of a wrapper"] {
             assert!(check_node_version(version).is_ok(), "{version}");
         }
     }

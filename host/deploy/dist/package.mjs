@@ -139,7 +139,7 @@ function packLauncher(build) {
     description: "Receives webhooks, and runs durable connectors on them.",
     keywords: ["webhooks", "durable", "workflow", "connector"],
     bin: { forebay: "bin/forebay" },
-    engines: { node: ">=20" },
+    engines: { node: ">=26" },
     // Windows could not even start the launcher to hear that it is unsupported.
     os: ["!win32"],
     optionalDependencies: Object.fromEntries(PLATFORMS.map((platform) => [`forebay-${platform}`, build.version])),
@@ -185,7 +185,7 @@ function packSdk(build) {
 }
 
 if (process.argv.length !== 4) fail("usage: node package.mjs BINARY OUTPUT_DIRECTORY");
-if (parseInt(process.versions.node) < 20) fail(`this needs Node.js 20 or newer, not ${process.versions.node}`);
+if (parseInt(process.versions.node) < 26) fail(`this needs Node.js 26 or newer, not ${process.versions.node}`);
 if (!PLATFORMS.includes(platform)) fail(`there are no packages for ${platform}: use \`make install\``);
 const [binary, output] = process.argv.slice(2).map((path) => resolve(path));
 const glibc = checkLinking(binary);

@@ -10,16 +10,17 @@ const WINDOW_BITS = { deflate: 15, "deflate-raw": -15, gzip: 31 };
 
 function createEnds(Codec, format) {
   if (!Object.hasOwn(WINDOW_BITS, format)) throw new TypeError(`unsupported compression format: ${format}`);
-  let codec;
-  const begin = (onData) => void (codec = Object.assign(new Codec({ windowBits: WINDOW_BITS[format] }), { onData }));
+  const codec = new Codec({ windowBits: WINDOW_BITS[format] });
+  let pushed = 0;
   const push = (bytes, isLast) => {
-    // gzip files can be concatenated, or padded with zeros. pako finds the next one only within the same chunk.
-    if (codec.ended && format === "gzip" && bytes[0]) begin(codec.onData);
     codec.push(bytes, isLast);
     if (codec.err || (isLast && !codec.ended)) throw new TypeError(codec.msg || "unexpected end of file");
+    // The standard allows nothing after the end, not even another gzip file, for which pako restarts its count.
+    pushed += bytes.length;
+    if (codec.strm.total_in !== pushed) throw new TypeError("data after the end of the compressed stream");
   };
   const { readable, writable } = new TransformStream({
-    start: (controller) => begin((bytes) => controller.enqueue(bytes)),
+    start: (controller) => void (codec.onData = (bytes) => controller.enqueue(bytes)),
     transform: (chunk) => push(viewBytes(chunk), false),
     flush: () => push(new Uint8Array(), true),
   });

@@ -17,15 +17,7 @@ const { parseUrlencodedString } = form;
 /** An HTTP URL without credentials or a fragment, whose host is not an IP address. */
 const PLAIN_URL =
   /^(https?):\/\/((?:[a-z\d-]+\.)*[a-z][a-z\d-]*)(\/[\w!$%&'()*+,./:;=@~-]*)?(?:\?([\w!$%&()*+,./:;=?@[\]~-]*))?$/;
-const NEEDS_NORMALIZATION = /xn--|\/(?:\.|%2e)/i;
-
-/**
- * whatwg-url confuses code points with code units in a user name and password, and so corrupts an emoji there. Every part
- * of a URL means the same if such a character is already percent-encoded.
- */
-function encodeSurrogatePairs(input) {
-  return input.includes("@") ? input.replace(/[\ud800-\udbff][\udc00-\udfff]/g, encodeURIComponent) : input;
-}
+const NEEDS_NORMALIZATION = /\/(?:\.|%2e)/i;
 
 parser.basicURLParse = (input, options) => {
   // Stripe's client assigns the default port to each of its URLs.
@@ -34,7 +26,7 @@ parser.basicURLParse = (input, options) => {
     return options.url;
   }
   const match = !options?.url && !NEEDS_NORMALIZATION.test(input) && PLAIN_URL.exec(input);
-  if (!match) return basicURLParse(encodeSurrogatePairs(input), options);
+  if (!match) return basicURLParse(input, options);
   const [, scheme, host, path = "/", query = null] = match;
   return {
     scheme,

@@ -1,8 +1,18 @@
 // `node:zlib` for packs: only the functions that convert a whole buffer. They use pako, a port of zlib.
 
-const { Deflate, Inflate, constants } = require("pako");
+const pako = require("pako");
 
 const { viewBytes } = require("../utf8.js");
+
+const { Deflate, Inflate } = pako;
+
+const constants = {
+  ...Object.fromEntries(Object.entries(pako).filter(([name]) => name.startsWith("Z_"))),
+  Z_NO_COMPRESSION: 0,
+  Z_BEST_SPEED: 1,
+  Z_BEST_COMPRESSION: 9,
+  Z_DEFAULT_COMPRESSION: -1,
+};
 
 /** zlib selects the container by the range of `windowBits`. */
 const CONVERSIONS = {
@@ -16,7 +26,9 @@ const CONVERSIONS = {
 };
 
 function convert([Codec, windowBits], input, { maxOutputLength = Infinity, ...options } = {}) {
-  const codec = new Codec({ ...options, windowBits });
+  // An option that is `undefined` would replace pako's default.
+  const given = Object.entries(options).filter(([, value]) => value !== undefined);
+  const codec = new Codec({ ...Object.fromEntries(given), windowBits });
   const chunks = [];
   let length = 0;
   codec.onData = (chunk) => {

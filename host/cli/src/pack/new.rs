@@ -212,7 +212,7 @@ fn package_json(name: &PackName, program: &Path) -> String {
     "build": "forebay pack build"
   }},
   "devDependencies": {{
-    "@types/node": "^20",{forebay}
+    "@types/node": "^26",{forebay}
     "typescript": "^7"
   }}
 }}

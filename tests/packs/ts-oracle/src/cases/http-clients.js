@@ -28,7 +28,7 @@ export default {
     ];
   },
   ky: async () => {
-    const client = ky.create({ prefixUrl: BASE, fetch: echo, headers: { "x-key": "k" } });
+    const client = ky.create({ prefix: BASE, fetch: echo, headers: { "x-key": "k" } });
     return [
       await client.post("a", { json: { b: "é" }, searchParams: { c: 1 } }).json(),
       await client.get("missing").catch((error) => [error.name, error.response.status]),

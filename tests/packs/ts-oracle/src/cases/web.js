@@ -153,11 +153,16 @@ export default {
     const truncated = streamOf(bytes(0x1f, 0x8b, 8)).pipeThrough(new DecompressionStream("gzip"));
     return [(await collect(unpacked)).join(""), await collect(truncated).catch(() => "rejects")];
   },
-  "concatenated gzip files": async () => {
-    const pack = (text) => collect(streamOf(encode(text)).pipeThrough(new CompressionStream("gzip")));
-    const packed = streamOf(...(await pack("a")), ...(await pack("b")), bytes(0, 0));
-    const unpacked = packed.pipeThrough(new DecompressionStream("gzip")).pipeThrough(new TextDecoderStream());
-    return (await collect(unpacked)).join("");
+  "data after a compressed stream": async () => {
+    const pack = async (text) => (await collect(streamOf(encode(text)).pipeThrough(new CompressionStream("gzip"))))
+      .flatMap((chunk) => [...chunk]);
+    const unpack = (chunks) =>
+      collect(streamOf(...chunks.map((chunk) => bytes(...chunk))).pipeThrough(new DecompressionStream("gzip"))).then(
+        () => "resolves",
+        (error) => error.name,
+      );
+    const [a, b] = [await pack("a"), await pack("b")];
+    return Promise.all([[a, []], [a, b], [[...a, ...b]], [a, [0, 0]], [[...a, 0, 0]]].map(unpack));
   },
   digests: () =>
     Promise.all(
