@@ -20,7 +20,7 @@ import { inspector } from "./sdk/dependents.js";
 import { objectStore } from "./sdk/parts.js";
 import { watchedCombinators } from "./sdk/race.js";
 import { Steps } from "./sdk/steps.js";
-import { codec, isUnsafeInteger, stringifyJson, toText } from "./sdk/text.js";
+import { codec, stringifyJson, toText } from "./sdk/text.js";
 import { virtualDate, virtualRandom } from "./sdk/virtual.js";
 import { mapStack } from "./stack.js";
 import { decodeUtf8, encodeUtf8 } from "./utf8.js";
@@ -39,10 +39,6 @@ Object.assign(codec, {
   fingerprint() {
     throw needHost("encodes a form");
   },
-  parseExactly: (text) =>
-    JSON.parse(text, (_, value, { source }) =>
-      typeof value === "number" && isUnsafeInteger(value, source) ? BigInt(source) : value,
-    ),
 });
 
 // Libraries send back what `Response.json()` gave them. A replacer may have state, so it cannot be tried twice.

@@ -1,10 +1,5 @@
 // Converts between JSON and values without rounding: an integer that a number cannot hold exactly is a `BigInt`, as in
 // a flow.
-//
-// Node.js 20 has neither `JSON.rawJSON` nor the source of a number in a reviver. So such an integer passes through
-// `JSON` as a string, behind a random mark that no other string has.
-
-const TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
 
 /**
  * Returns `undefined` unless `text` is JSON.
@@ -13,26 +8,17 @@ const TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
  */
 export function parseJson(text: string): any {
   try {
-    return /\d{16}/.test(text) ? parseExactly(text) : JSON.parse(text);
+    return JSON.parse(text, /\d{16}/.test(text) ? reviveInteger : undefined);
   } catch {
     return undefined;
   }
 }
 
-function parseExactly(text: string): unknown {
-  const mark = crypto.randomUUID();
-  const isLarge = (token: string) => /^-?\d+$/.test(token) && !Number.isSafeInteger(Number(token));
-  const marked = text.replace(TOKEN, (token) => (isLarge(token) ? `"${mark}${token}"` : token));
-  return JSON.parse(marked, (_, value) =>
-    typeof value === "string" && value.startsWith(mark) ? BigInt(value.slice(mark.length)) : value,
-  );
+function reviveInteger(_key: string, value: unknown, { source = "" }: { source?: string }): unknown {
+  return !Number.isSafeInteger(value) && /^-?\d+$/.test(source) ? BigInt(source) : value;
 }
 
 /** @internal */
 export function stringifyJson(value: unknown): string | undefined {
-  let mark: string | undefined;
-  const text = JSON.stringify(value, (_, item) =>
-    typeof item === "bigint" ? `${(mark ??= crypto.randomUUID())}${item}` : item,
-  );
-  return mark === undefined ? text : text.replace(new RegExp(`"${mark}(-?\\d+)"`, "g"), "$1");
+  return JSON.stringify(value, (_, item) => (typeof item === "bigint" ? JSON.rawJSON(`${item}`) : item));
 }

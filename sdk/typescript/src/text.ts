@@ -5,8 +5,6 @@
 
 import { Failure } from "./failure.js";
 
-const JSON_TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
-const INTEGER_KEY = "\0integer";
 /** The standard function. The runtime replaces the global one with a version that calls this module. */
 const { stringify } = JSON;
 const { getPrototypeOf, prototype: PLAIN } = Object;
@@ -36,14 +34,6 @@ export const codec = {
 
   /** A shortcut for {@link parseJson} of UTF-8. Returns `undefined` if the document is invalid or unusual. */
   decodePlainJson: (_bytes: Uint8Array): unknown => undefined,
-
-  /** Parses JSON with large integers. Node.js 20 does not pass the source of a number to a reviver. */
-  parseExactly(text: string): unknown {
-    const wrap = (token: string) =>
-      isUnsafeInteger(Number(token), token) ? JSON.stringify({ [INTEGER_KEY]: token }) : token;
-    const unwrap = (_: string, value: any) => (value?.[INTEGER_KEY] ? BigInt(value[INTEGER_KEY]) : value);
-    return JSON.parse(text.replace(JSON_TOKEN, wrap), unwrap);
-  },
 
   /** Returns 32 hex digits that identify `bytes`. Only a pack's version resists an attacker. */
   fingerprint(bytes: Uint8Array): string {
@@ -96,17 +86,15 @@ export function decodeBody(bytes: Uint8Array, source?: Labelled): string {
   return withoutMark((applies ? codec.decodeText(label, bytes)?.text : undefined) ?? text);
 }
 
-/**
- * Returns `true` if the JSON number `source` is an integer that `value` may have rounded.
- *
- * @internal
- */
-export const isUnsafeInteger = (value: number, source: string): boolean =>
-  Math.abs(value) > Number.MAX_SAFE_INTEGER && /^-?[1-9]\d*$/.test(source);
+/** A reviver that restores the integers which a number may have rounded. */
+const reviveInteger = (_key: string, value: unknown, { source }: { source?: string }): unknown =>
+  typeof value === "number" && Math.abs(value) > Number.MAX_SAFE_INTEGER && /^-?\d+$/.test(source!)
+    ? BigInt(source!)
+    : value;
 
 /** Like `JSON.parse`, but an integer that a number cannot hold exactly becomes a `BigInt`. `T` is not checked. */
 export function parseJson<T = unknown>(text: string): T {
-  return (/\d{16}/.test(text) ? codec.parseExactly(text) : JSON.parse(text)) as T;
+  return (/\d{16}/.test(text) ? JSON.parse(text, reviveInteger) : JSON.parse(text)) as T;
 }
 
 /** Like `JSON.stringify`, but writes a `BigInt` as a number. */
@@ -116,19 +104,7 @@ export function stringifyJson(value: unknown, space?: string | number): string |
   } catch (error) {
     if (!(error instanceof TypeError)) throw error;
   }
-  return stringifyWithBigInts(value, space);
-}
-
-/** Writes integers as marked strings, and then unquotes them. The mark grows until no other string has it. */
-function stringifyWithBigInts(value: unknown, space?: string | number): string {
-  for (let mark = "integer:"; ; mark += mark) {
-    // The strings that were unquoted, less the integers that were marked. Any surplus was a real string.
-    let surplus = 0;
-    const quote = (_: string, value: unknown) => (typeof value === "bigint" ? (surplus--, mark + value) : value);
-    const unquote = (_: string, digits: string) => (surplus++, digits);
-    const text = stringify(value, quote, space).replace(new RegExp(`"${mark}(-?\\d+)"`, "g"), unquote);
-    if (surplus === 0) return text;
-  }
+  return stringify(value, (_, item) => (typeof item === "bigint" ? JSON.rawJSON(`${item}`) : item), space);
 }
 
 /**

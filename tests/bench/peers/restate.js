@@ -5,16 +5,6 @@ import { countFlow, serveProgress } from "./flow.js";
 // The other rows do not pay for loading the vendors' clients.
 const { reportPush } = await import(process.env.USE_CLIENTS ? "./clients.js" : "./flow.js");
 
-// The SDK uses this function, which Node.js 20 lacks.
-Promise.withResolvers ??= () => {
-  const result = {};
-  result.promise = new Promise((resolve, reject) => {
-    result.resolve = resolve;
-    result.reject = reject;
-  });
-  return result;
-};
-
 const repository = restate.object({
   name: "repository",
   handlers: {

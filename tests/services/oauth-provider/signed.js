@@ -1,7 +1,7 @@
 // Endpoints that accept JWTs, which `jose` and `oidc-provider` verify, and an API that says whom a token belongs to.
 // The endpoints under /github follow GitHub's documentation for apps. Its user has the installations 1 to 150.
 
-import { createPrivateKey, createPublicKey, generateKeyPairSync } from "node:crypto";
+import { createPublicKey, generateKeyPairSync } from "node:crypto";
 import { createServer } from "node:http";
 import { createRequire } from "node:module";
 import { text } from "node:stream/consumers";
@@ -12,10 +12,7 @@ const [{ default: Provider }, { decodeProtectedHeader, jwtVerify }] = await Prom
 );
 
 const issuer = process.argv[2];
-// The key passes through PEM, because Node.js 20 can deadlock while it exports a generated key object as a JWK.
-const privateKeyEncoding = { type: "pkcs8", format: "pem" };
-const generate = (type, options) =>
-  createPrivateKey(generateKeyPairSync(type, { ...options, privateKeyEncoding }).privateKey);
+const generate = (type, options) => generateKeyPairSync(type, options).privateKey;
 const keys = {
   RS: generate("rsa", { modulusLength: 2048 }),
   ES256: generate("ec", { namedCurve: "P-256" }),
