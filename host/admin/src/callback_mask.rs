@@ -128,7 +128,7 @@ fn trial_decodings(text: &[u8]) -> impl Iterator<Item = Vec<u8>> {
 /// A token consists only of the characters of a word, however often it has been encoded. So at least one probe must
 /// decode to such characters. Most probes fail at their first byte, which is far cheaper than decoding everything.
 fn decode_if_promising(encoding: Encoding, digits: &[u8]) -> Option<Vec<u8>> {
-    let has_word = digits.chunks_exact(PROBE_DIGITS).any(|probe| encoding.decode(probe).all(is_in_word));
+    let has_word = digits.as_chunks::<PROBE_DIGITS>().0.iter().any(|probe| encoding.decode(probe).all(is_in_word));
     if has_word { Some(encoding.decode(digits).collect()) } else { None }
 }
 

@@ -72,7 +72,7 @@ impl Throttle {
 
     /// Counts a failure at the monotonic time `now_ms`. Returns `false` if the bucket is empty.
     fn try_spend(&self, now_ms: u64) -> bool {
-        let updated = self.regained_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |regained_at| {
+        let updated = self.regained_at.try_update(Ordering::Relaxed, Ordering::Relaxed, |regained_at| {
             let regained_at = regained_at.max(now_ms) + REGAIN_MS;
             (regained_at - now_ms <= BURST * REGAIN_MS).then_some(regained_at)
         });

@@ -191,9 +191,10 @@ fn describe_manifest(manifest: &Manifest) -> serde_json::Value {
 fn componentize(module: &[u8], declared: &BTreeSet<&str>) -> anyhow::Result<Vec<u8>> {
     let mut undeclared = imported_functions(module)?;
     undeclared.retain(|interface, _| !declared.contains(short_name(interface)));
-    let mut encoder = ComponentEncoder::default().module(module)?;
+    let mut encoder = ComponentEncoder::default();
+    encoder.module(module)?;
     for (interface, functions) in undeclared {
-        encoder = encoder.adapter(interface, &trapping_module(functions)?)?;
+        encoder.adapter(interface, &trapping_module(functions)?)?;
     }
     encoder.encode()
 }

@@ -140,22 +140,7 @@ impl FlowRunner {
         entry: Entry,
     ) -> Option<Executed> {
         let row = if let ExecutionRight::Claim(row) = right { Some(row) } else { None };
-        let queued_at = input.action.as_ref().map_or(input.event.received_at, |action| action.due_at);
-        // Only a first execution measures its time in the queue. For a retry, a resumed run or an operator's replay,
-        // the time since the event includes other waits.
-        let is_first = item.attempt == 1 && item.journal_bytes == 0 && item.origin != RunOrigin::Replay;
-        let times = match right {
-            ExecutionRight::Claim(ClaimedRow { claim, .. }) => StageTimes {
-                queued: is_first.then(|| claim.sent_at.since(queued_at)),
-                claim: Some(claim.completed.saturating_sub(claim.sent)),
-                load: self.now().since(MonotonicTime(claim.completed)),
-                ..StageTimes::default()
-            },
-            ExecutionRight::Answers { answered_at, .. } => {
-                StageTimes { load: self.now().since(answered_at), ..StageTimes::default() }
-            }
-        };
-        let mut timing = span::start(item, &input.event, times);
+        let mut timing = span::start(item, &input.event, self.times_so_far(&right, item, input));
         let mut log = None;
         let (preflight, policy) = self.preflight(item, input);
         let Concluded { outcome, execution } = match preflight {
@@ -227,6 +212,25 @@ impl FlowRunner {
         let Timing { times, operation: mut span } = timing;
         span::conclude(&mut span, &mut disposition);
         Some(Executed { disposition, policy, times, span, execution })
+    }
+
+    /// Returns how long the stages before the execution of `item` have taken.
+    fn times_so_far(&self, right: &ExecutionRight<'_>, item: &ClaimedWorkItem, input: &Input) -> StageTimes {
+        let queued_at = input.action.as_ref().map_or(input.event.received_at, |action| action.due_at);
+        // Only a first execution measures its time in the queue. For a retry, a resumed run or an operator's replay,
+        // the time since the event includes other waits.
+        let is_first = item.attempt == 1 && item.journal_bytes == 0 && item.origin != RunOrigin::Replay;
+        match *right {
+            ExecutionRight::Claim(ClaimedRow { claim, .. }) => StageTimes {
+                queued: is_first.then(|| claim.sent_at.since(queued_at)),
+                claim: Some(claim.completed.saturating_sub(claim.sent)),
+                load: self.now().since(MonotonicTime(claim.completed)),
+                ..StageTimes::default()
+            },
+            ExecutionRight::Answers { answered_at, .. } => {
+                StageTimes { load: self.now().since(answered_at), ..StageTimes::default() }
+            }
+        }
     }
 
     /// Decides whether `item` can be executed, and returns that with the policy of its ordering lane.

@@ -19,7 +19,7 @@ impl RateLimitedLog {
         let now = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
         let next = now.saturating_add(u64::try_from(LOG_INTERVAL.as_millis()).unwrap_or(u64::MAX));
         self.suppressed_until
-            .fetch_update(Ordering::AcqRel, Ordering::Acquire, |until| (now >= until).then_some(next))
+            .try_update(Ordering::AcqRel, Ordering::Acquire, |until| (now >= until).then_some(next))
             .is_ok()
     }
 }

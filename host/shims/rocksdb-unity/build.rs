@@ -82,19 +82,17 @@ fn run_stock_build(sys_dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Cargo has compiled that script before this one runs, in a directory beside this one's.
+/// Cargo has compiled that script before this one runs. Each is in a directory `build/PACKAGE/HASH/out`.
 fn find_stock_script(sys_dir: &Path) -> Result<PathBuf> {
     let own_script = env::current_exe()?;
-    let scripts = own_script.ancestors().nth(2).ok_or("the build script is not in a build directory")?;
+    let build = own_script.ancestors().nth(4).ok_or("the build script is not in a build directory")?;
+    let scripts = build.join("librocksdb-sys");
     let source = sys_dir.join("build.rs").display().to_string().replace(' ', "\\ ");
-    for entry in fs::read_dir(scripts)? {
-        let directory = entry?.path();
-        let name = directory.file_name().unwrap_or_default().to_string_lossy();
-        let Some(hash) = name.strip_prefix("librocksdb-sys-") else { continue };
+    for entry in fs::read_dir(&scripts)? {
+        let script = entry?.path().join("out/build_script_build");
         // The list of its inputs tells it from the scripts of other versions.
-        let inputs = fs::read_to_string(directory.join(format!("build_script_build-{hash}.d"))).unwrap_or_default();
-        if inputs.contains(&source) {
-            return Ok(directory.join(own_script.file_name().unwrap_or_default()));
+        if fs::read_to_string(script.with_extension("d")).is_ok_and(|inputs| inputs.contains(&source)) {
+            return Ok(script);
         }
     }
     Err(format!("the build script of librocksdb-sys is not in {}; set ROCKSDB_COMPILE=1", scripts.display()).into())

@@ -71,8 +71,9 @@ pub(super) fn start(options: &GuestOptions) -> Result<Engine, LoadError> {
 /// Fails unless the memories of one call fit in the address space. The host would otherwise start, and run nothing.
 fn check_address_space(engine: &Engine) -> Result<(), LoadError> {
     let mut store = Store::new(engine, ());
+    let one_page = MemoryType::new(1, None).map_err(engine_error)?;
     for _ in 0..MEMORIES_PER_CALL {
-        Memory::new(&mut store, MemoryType::new(1, None)).map_err(|error| {
+        Memory::new(&mut store, one_page.clone()).map_err(|error| {
             LoadError(format!(
                 "the address space is too small to run a pack ({error:#}): remove the limit on virtual memory, which \
                  `ulimit -v` or systemd's `LimitAS` sets"

@@ -48,7 +48,8 @@ impl<'a> Outline<'a> {
                 }
                 Payload::ComponentSection { .. } => outline.parts += 1,
                 Payload::End(_) => is_main_module = None,
-                Payload::CodeSectionStart { count, range, .. } => {
+                Payload::CodeSectionStart { count, unchecked_range, .. } => {
+                    let range = unchecked_range.start as usize..unchecked_range.end as usize;
                     outline.functions += count as usize;
                     if let Some(code) = wasm.get(range).filter(|code| code.len() > outline.main_code.len()) {
                         outline.main_code = code;
@@ -56,7 +57,7 @@ impl<'a> Outline<'a> {
                     }
                 }
                 Payload::CodeSectionEntry(body) => {
-                    outline.largest_function_bytes = outline.largest_function_bytes.max(body.range().len());
+                    outline.largest_function_bytes = outline.largest_function_bytes.max(body.as_bytes().len());
                 }
                 Payload::ElementSection(segments) => {
                     for segment in segments.into_iter().map_while(Result::ok) {

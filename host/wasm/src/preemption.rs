@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use forebay_platform::env;
 use futures_util::future::BoxFuture;
-use wasmtime::{CallHook, CallHookHandler, Store, StoreContextMut, Trap};
+use wasmtime::{CallHook, CallHookHandler, Store, StoreHookState, Trap};
 
 use super::cores::yield_once;
 use super::deadline::Deadline;
@@ -39,7 +39,7 @@ impl CallHookHandler<CallState> for Checkpoint {
     /// each call between host and guest, including one for every string and list that it copies into the guest.
     fn handle_call_event<'hook, 'store, 'future>(
         &'hook self,
-        store: StoreContextMut<'store, CallState>,
+        store: StoreHookState<'store, CallState>,
         event: CallHook,
     ) -> BoxFuture<'future, wasmtime::Result<()>>
     where
@@ -55,7 +55,7 @@ impl CallHookHandler<CallState> for Checkpoint {
 }
 
 /// Traps if the deadline has passed, and otherwise yields.
-async fn check(mut store: StoreContextMut<'_, CallState>) -> wasmtime::Result<()> {
+async fn check(mut store: StoreHookState<'_, CallState>) -> wasmtime::Result<()> {
     let state = store.data_mut();
     // Every call sets its deadline before any guest code runs. A guest without one is stopped, to be safe.
     if state.deadline.as_ref().is_none_or(Deadline::has_passed) {

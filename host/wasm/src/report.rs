@@ -104,13 +104,13 @@ fn instantiate(manifest: &Arc<Manifest>, code: &Code) -> Result<(), LoadError> {
 ///
 /// Fails if the module has other imports or lacks an export. The error has advice for its toolchain.
 pub fn componentize(core: &[u8], adapters: Vec<(&str, Vec<u8>)>) -> Result<Vec<u8>, LoadError> {
-    let encoded = wit_component::ComponentEncoder::default().module(core).and_then(|mut encoder| {
+    let encoded = wit_component::ComponentEncoder::default().module(core).and_then(|encoder| {
         for (name, mut adapter) in adapters {
             let mut resolve = Resolve::default();
             let package = resolve.push_source("forebay-connector.wit", &format!("{WIT}{ADAPTER_WORLD}"))?;
             let world = resolve.select_world(&[package], Some("adapter"))?;
-            wit_component::embed_component_metadata(&mut adapter, &resolve, world, StringEncoding::UTF8)?;
-            encoder = encoder.adapter(name, &adapter)?;
+            wit_component::embed_component_metadata(&mut adapter, &resolve, world, StringEncoding::UTF8, false)?;
+            encoder.adapter(name, &adapter)?;
         }
         encoder.validate(true).encode()
     });

@@ -34,6 +34,7 @@ use std::time::Duration;
 
 use clap::Parser;
 use clap::{Args, Subcommand};
+use forebay_features as _;
 use forebay_platform::env::Env;
 
 #[global_allocator]

@@ -45,7 +45,7 @@ fn check(input: &[u8]) -> bool {
     let Ok(document) = serde_json::from_slice::<Value>(json) else { return false };
     let assert_keys = |event: &Event, document: &Value| {
         let is_generated = event.dedup_key.starts_with(&event.receipt_id.to_string());
-        assert_key(Some(event.dedup_key.as_str()).filter(|_| !is_generated), document.pointer(delivery));
+        assert_key((!is_generated).then_some(event.dedup_key.as_str()), document.pointer(delivery));
         assert_key(event.source_key.as_deref(), document.pointer(source));
     };
     assert_keys(&single[0], &document);

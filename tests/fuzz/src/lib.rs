@@ -34,6 +34,7 @@ use std::time::Duration;
 use forebay_admission::Sample;
 use forebay_core::model::pack::{GenerationNumber, Route};
 use forebay_core::model::time::Timestamp;
+use forebay_features as _;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use rustix::time::{ClockId, clock_gettime};
 

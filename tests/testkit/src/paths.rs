@@ -45,12 +45,13 @@ pub fn target_directory() -> PathBuf {
 
 /// Returns the directory of the current build profile, such as `target/debug`.
 pub fn profile_directory() -> PathBuf {
-    // Programs such as the chaos driver are in `TARGET/PROFILE`, and tests and examples in a directory below that.
+    // Programs such as the chaos driver are in that directory, examples in its `examples`, and tests in its
+    // `build/PACKAGE/HASH/out`.
     let executable = std::env::current_exe().expect("failed to locate the test executable");
-    executable
-        .ancestors()
-        .skip(1)
-        .find(|directory| !directory.ends_with("deps") && !directory.ends_with("examples"))
-        .expect("the test executable is not in a target directory")
-        .to_owned()
+    let depth = match executable.parent() {
+        Some(directory) if directory.ends_with("out") => 5,
+        Some(directory) if directory.ends_with("examples") => 2,
+        _ => 1,
+    };
+    executable.ancestors().nth(depth).expect("the test executable is not in a target directory").to_owned()
 }

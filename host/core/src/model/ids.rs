@@ -97,36 +97,52 @@ macro_rules! identifier {
 
 identifier!(
     /// Identifies the stored record of one webhook request, which may carry several Events.
-    ReceiptId, "rcp", "a receipt"
+    ReceiptId,
+    "rcp",
+    "a receipt"
 );
 identifier!(
     /// Identifies an Event.
-    EventId, "evt", "an event"
+    EventId,
+    "evt",
+    "an event"
 );
 identifier!(
     /// Identifies a WorkItem, the queue row of one execution of a flow. Users know it as a run.
-    WorkItemId as RunId, "run", "a run"
+    WorkItemId as RunId,
+    "run",
+    "a run"
 );
 identifier!(
     /// Identifies an outbound message. The host's [idempotency keys](super::keys) have the same form.
-    MessageId, "msg", "a message"
+    MessageId,
+    "msg",
+    "a message"
 );
 identifier!(
     /// Identifies a response body in the object store.
-    BlobId, "blob", "a blob"
+    BlobId,
+    "blob",
+    "a blob"
 );
 identifier!(
     /// Token that a host writes to the queue rows that it claims. Every later transition must present it, so a host
     /// that has lost its lease can no longer change them.
-    LeaseToken, "lease", "a lease"
+    LeaseToken,
+    "lease",
+    "a lease"
 );
 identifier!(
     /// Identifies a host process. Regenerated on every start.
-    HostId, "host", "a host"
+    HostId,
+    "host",
+    "a host"
 );
 identifier!(
     /// Identifies an entry of the audit log.
-    AuditId, "aud", "an audit entry"
+    AuditId,
+    "aud",
+    "an audit entry"
 );
 
 /// Zero-based Delay Shard number.

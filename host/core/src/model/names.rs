@@ -128,48 +128,67 @@ macro_rules! name {
 
 name!(
     /// Name of a tenant, which has its own events, secrets and share of every queue.
-    TenantName, "tenant", check_tenant_name, format!("{NOTIFIER_PREFIX}?{OWNER_PATTERN}")
+    TenantName,
+    "tenant",
+    check_tenant_name,
+    format!("{NOTIFIER_PREFIX}?{OWNER_PATTERN}")
 );
 name!(
     /// Name of a pack.
-    PackName, "pack"
+    PackName,
+    "pack"
 );
 name!(
     /// Name of a route: the last segment of `/in/{tenant}/{route}`.
-    RouteName, "route"
+    RouteName,
+    "route"
 );
 name!(
     /// Name of a pack's signals, such as `decision`.
-    SignalName, "signal"
+    SignalName,
+    "signal"
 );
 name!(
     /// Name of a pack's batch reader.
-    ReaderName, "reader"
+    ReaderName,
+    "reader"
 );
 name!(
     /// Name of a stored credential, unique within its tenant.
-    CredentialName, "credential", check_credential_name
+    CredentialName,
+    "credential",
+    check_credential_name
 );
 name!(
     /// Name of one of a tenant's connections to an app.
-    ConnectionName, "connection"
+    ConnectionName,
+    "connection"
 );
 name!(
     /// Name of an API token, unique within its tenant.
-    TokenName, "token"
+    TokenName,
+    "token"
 );
 name!(
     /// Name of an operator-provided secret.
-    SecretName, "secret", check_secret_name
+    SecretName,
+    "secret",
+    check_secret_name
 );
 
 name!(
     /// Type of a message, such as `invoice.paid`, to which destinations can subscribe.
-    MessageType, "message type", check_message_type, "[!-)+-~]{1,128}"
+    MessageType,
+    "message type",
+    check_message_type,
+    "[!-)+-~]{1,128}"
 );
 name!(
     /// A type, or a prefix followed by `*`.
-    TypePattern, "type pattern", check_type_pattern, "([*]|[!-)+-~]{1,128}[*]?)"
+    TypePattern,
+    "type pattern",
+    check_type_pattern,
+    "([*]|[!-)+-~]{1,128}[*]?)"
 );
 
 /// Starts the names that no tenant can be given.
@@ -251,7 +270,10 @@ name!(
     /// | `acme.hooks` | A destination that tenant `acme` owns |
     /// | `timer:github` | A pack's timers |
     /// | `type:invoice.paid` | The subscribers of a type. Only in a guest's output, and never stored |
-    DestinationName, "destination", check_destination_name, format!("({TIMER_PREFIX}|{OWNER_PATTERN}[.])?{NAME_PATTERN}")
+    DestinationName,
+    "destination",
+    check_destination_name,
+    format!("({TIMER_PREFIX}|{OWNER_PATTERN}[.])?{NAME_PATTERN}")
 );
 
 /// Cannot collide with configured names, which never contain a colon.

@@ -17,7 +17,7 @@ const WHSEC: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
 /// Panics and decrements `remaining`, unless it is zero.
 pub(super) fn inject_panic(remaining: &AtomicU32) {
     let decrement = |count: u32| count.checked_sub(1);
-    let updated = remaining.fetch_update(atomic::Ordering::SeqCst, atomic::Ordering::SeqCst, decrement);
+    let updated = remaining.try_update(atomic::Ordering::SeqCst, atomic::Ordering::SeqCst, decrement);
     assert!(updated.is_err(), "injected panic");
 }
 

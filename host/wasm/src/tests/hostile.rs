@@ -84,7 +84,7 @@ impl WatGuest {
         let mut resolve = Resolve::default();
         let package = resolve.push_source("forebay-connector.wit", contract::WIT).unwrap();
         let world = resolve.select_world(&[package], Some(contract::WORLD)).unwrap();
-        embed_component_metadata(&mut module, &resolve, world, StringEncoding::UTF8).unwrap();
+        embed_component_metadata(&mut module, &resolve, world, StringEncoding::UTF8, false).unwrap();
         ComponentEncoder::default().module(&module).unwrap().validate(true).encode().unwrap().into()
     }
 

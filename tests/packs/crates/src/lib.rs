@@ -1,7 +1,7 @@
 //! Uses common crates with their default features. The test host then replays the run, and compares its random values.
 
 use forebay_sdk::{Connector, Context, Failure};
-use hmac::Mac;
+use hmac::{KeyInit, Mac};
 use sha2::Digest;
 
 struct Crates;
@@ -32,7 +32,7 @@ impl Connector for Crates {
         assert_eq!(jiff::Zoned::now().in_tz("Europe/Berlin")?.hour(), 23);
         assert_eq!(humantime::format_rfc3339(std::time::SystemTime::now()).to_string(), "2023-11-14T22:13:20Z");
         assert_eq!(uuid::Uuid::now_v7().get_timestamp().unwrap().to_unix().0, 1_700_000_000);
-        assert_eq!(ulid::Ulid::new().timestamp_ms(), 1_700_000_000_000);
+        assert_eq!(ulid::Ulid::generate().timestamp_ms(), 1_700_000_000_000);
         assert_eq!(nanoid::nanoid!().len(), 21);
         assert_eq!(rand::random_range(7..8), 7);
         assert_eq!(regex::Regex::new(r"\w+")?.find_iter("é a").count(), 2);

@@ -148,7 +148,12 @@ pub(super) async fn populate(fixture: &Fixture, tenant: &TenantName, lease: Shar
         now: fixture.now(),
     };
     store.destinations().set_gate(pause).await.unwrap();
+    insert_other_rows(fixture, tenant).await;
+    running
+}
 
+/// Gives `tenant` a row in each of the tables that [`populate`] does not reach through the store.
+async fn insert_other_rows(fixture: &Fixture, tenant: &TenantName) {
     let mut raw = RawConnection::open(fixture).await;
     for insert in [
         "destination_gate (destination, tenant, gate, changed_at) SELECT 'NAME.hooks', '', 1, 0",
@@ -169,7 +174,6 @@ pub(super) async fn populate(fixture: &Fixture, tenant: &TenantName, lease: Shar
         let sql = format!("INSERT INTO {insert} FROM event WHERE tenant = 'NAME' AND dedup_key = 'a'");
         raw.execute(&sql.replace("NAME", tenant.as_str())).await;
     }
-    running
 }
 
 async fn create(fixture: &Fixture) -> ResourceOutcome {
