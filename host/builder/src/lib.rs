@@ -395,6 +395,18 @@ mod tests {
     }
 
     #[test]
+    fn manifest_may_have_a_byte_order_mark() {
+        let directory = tempfile::TempDir::new().unwrap();
+        let dir = directory.path();
+        let options = PackBuildOptions { dir, output: None, target_directory: None, checks: BuildChecks::Types };
+        let text = "\u{feff}# Zoë\n";
+        for bytes in [Vec::from(text), Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes))] {
+            std::fs::write(dir.join("pack.toml"), bytes).unwrap();
+            assert_eq!(options.read_manifest().unwrap(), "# Zoë\n");
+        }
+    }
+
+    #[test]
     fn packs_name_no_directory_of_the_build_machine() {
         let home = std::env::home_dir().unwrap();
         let repository = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap();

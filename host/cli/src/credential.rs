@@ -243,3 +243,41 @@ fn format_option(value: &Value) -> String {
         other => other.to_string(),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secret_is_read_however_an_editor_has_saved_it() {
+        let text = "\u{feff}\r\nnew\r\nold one\r\n\r\n";
+        for bytes in [
+            Vec::from(text),
+            Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes)),
+            Vec::from_iter(text.encode_utf16().flat_map(u16::to_be_bytes)),
+            Vec::from("new\rold one\r"),
+            Vec::from("\u{feff}new\n\u{feff}old one\n"),
+        ] {
+            assert_eq!(read_trimmed(bytes.as_slice()).unwrap(), "new\nold one", "{bytes:?}");
+        }
+        for document in ["{\n  \"type\": \"service_account\"\n}", "Bag Attributes\n    id: 1\n-----BEGIN KEY-----"] {
+            assert_eq!(read_trimmed(format!("\u{feff}{document}\n").as_bytes()).unwrap(), document);
+        }
+    }
+
+    #[test]
+    fn doubtful_secret_is_refused_with_the_cause() {
+        let cases: [(&[u8], &str); 6] = [
+            (b"hunter \r\n", "line 1 of the secret ends with a space (U+0020)"),
+            (b"new\n\thunter", "line 2 of the secret begins with a space (U+0009)"),
+            ("hunter\u{a0}".as_bytes(), "ends with a space (U+00A0)"),
+            ("hunter\u{200b}2".as_bytes(), "contains an invisible character (U+200B)"),
+            (b"h\0u\0n\0", "UTF-16 without a byte order mark"),
+            (b"hunter\xe9", "not valid UTF-8"),
+        ];
+        for (bytes, cause) in cases {
+            let message = read_trimmed(bytes).unwrap_err().to_string();
+            assert!(message.contains(cause) && !message.contains("hunter"), "{message}");
+        }
+    }
+}

@@ -115,3 +115,27 @@ pub(super) async fn run(arguments: RunArguments) -> Result<(), CliError> {
     let response = Client::new(&host)?.post_json(&format!("/api/v1/runs/{id}/resolve"), &request).await?;
     response.print(&host, |run: api::Run| format!("resolved {} as {resolution}: it is {}\n", run.id, run.status))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn response(bytes: &[u8]) -> api::SuppliedResponse {
+        let temporary = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(temporary.path(), bytes).unwrap();
+        let decision = Decision {
+            resolution: Resolution::Published,
+            response_status: None,
+            headers: Vec::new(),
+            body: None,
+            file: Some(temporary.path().to_owned()),
+        };
+        decision.into_response().unwrap().unwrap()
+    }
+
+    #[test]
+    fn file_with_a_byte_order_mark_is_json_and_any_other_stays_whole() {
+        assert_eq!(response(b"\xef\xbb\xbf{\"id\":7}\r\n").body.unwrap().get(), "{\"id\":7}");
+        assert_eq!(response(b"\xef\xbb\xbfa,b").body_base64.unwrap(), "77u/YSxi");
+    }
+}

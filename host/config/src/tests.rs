@@ -41,6 +41,21 @@ fn empty_file_uses_defaults() {
     assert!(config.destinations.is_empty());
 }
 
+#[test]
+fn file_is_read_however_an_editor_has_saved_it() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let load_bytes = |bytes: &[u8]| {
+        std::fs::write(file.path(), bytes).unwrap();
+        Config::load(&Sources { file: Some(file.path()), ..Sources::default() })
+    };
+    let text = "\u{feff}[intake]\r\nlisten = '127.0.0.1:9'\r\n";
+    for bytes in [Vec::from(text), Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes))] {
+        assert_eq!(load_bytes(&bytes).unwrap().intake.listen.port(), 9);
+    }
+    let error = load_bytes(b"[intake]\n# K\xf6ln\n").unwrap_err().to_string();
+    assert!(error.contains("line 2 is not valid UTF-8: save it as UTF-8"), "{error}");
+}
+
 // DRR-3
 #[test]
 fn bound_on_the_service_gap_follows_from_the_envelope() {

@@ -146,6 +146,17 @@ mod tests {
     }
 
     #[test]
+    fn token_file_may_have_a_byte_order_mark() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("token");
+        let text = "\u{feff}a-token-of-20-letters\r\n";
+        for bytes in [Vec::from(text), Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes))] {
+            std::fs::write(&file, bytes).unwrap();
+            assert_eq!(read(&file).unwrap().expose(), b"a-token-of-20-letters");
+        }
+    }
+
+    #[test]
     fn validates_token_file() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("token");

@@ -81,6 +81,26 @@ async fn cli_sends_exact_bodies_in_order() -> anyhow::Result<()> {
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn json_files_and_request_bodies_may_have_a_byte_order_mark() -> anyhow::Result<()> {
+    let harness = Harness::start(&[]).await?;
+    let file = harness.deployment.path().join("input");
+    // The command passes a batch on as it is, so the API has to decode that one.
+    let batch = r#"{"messages":[{"destination":"sink","body":["Zoë"]}]}"#;
+    for (args, json) in [("--batch", batch), ("--to sink --file", r#"["Zoë"]"#)] {
+        let text = format!("\u{feff}{json}");
+        for bytes in [text.as_bytes().to_vec(), Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes))] {
+            std::fs::write(&file, bytes)?;
+            let line = format!("message send --tenant demo {args} {}", file.display());
+            assert_eq!(cli::forebay(&harness, &line.split(' ').collect::<Vec<_>>()).status.code(), Some(0), "{args}");
+        }
+    }
+    harness.settle_all().await?;
+    let expected = vec![r#"["Zoë"]"#.as_bytes().to_vec(); 4];
+    assert!(harness.sink.received().into_iter().map(|request| request.body).eq(expected));
+    Ok(())
+}
+
 // SND-1
 #[tokio::test(flavor = "multi_thread")]
 async fn webhook_id_of_a_message_without_a_key_names_its_tenant() -> anyhow::Result<()> {

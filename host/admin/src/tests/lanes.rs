@@ -90,6 +90,18 @@ async fn gate_is_listed_and_reported_as_block_reason() {
     }
 }
 
+#[tokio::test]
+async fn request_body_may_have_a_byte_order_mark() {
+    let server = TestServer::start().await;
+    let pause = json!({"destination": "crm", "gate": "paused", "reason": "maintenance"});
+    let response = server.post("/api/v1/lanes/gate", &format!("\u{feff}{pause}\r\n")).await;
+    assert_eq!(response.status, 200, "{}", format_response(&response));
+    assert_eq!(server.json("/api/v1/lanes").await["gates"][0]["reason"], json!("maintenance"));
+    // The checks before the handler read the same text as the handler does.
+    let refused = format_response(&server.post("/api/v1/lanes/gate", "\u{feff}\u{feff}[]").await);
+    assert!(refused.contains("must be a JSON object"), "{refused}");
+}
+
 // OBS-4
 #[tokio::test]
 async fn diagnosis_explains_future_and_dead_messages() {

@@ -228,3 +228,40 @@ fn json_argument(text: Option<String>, file: Option<PathBuf>) -> Result<Option<B
     let invalid = |error| CliError::Usage(format!("the value is not JSON ({error}): a string needs double quotes"));
     bytes.map(|bytes| serde_json::from_slice(&bytes).map_err(invalid)).transpose()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn from_file(bytes: &[u8]) -> Result<String, String> {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), bytes).unwrap();
+        match json_argument(None, Some(file.path().to_owned())) {
+            Ok(json) => Ok(json.unwrap().get().to_owned()),
+            Err(error) => Err(error.message().to_owned()),
+        }
+    }
+
+    #[test]
+    fn json_file_may_have_a_byte_order_mark() {
+        let text = "\u{feff}[\"Zoë\"]\r\n";
+        for bytes in [Vec::from(text), Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes))] {
+            assert_eq!(from_file(&bytes).unwrap(), "[\"Zoë\"]");
+        }
+    }
+
+    #[test]
+    fn invalid_json_is_refused_with_its_real_cause() {
+        for (text, cause) in [
+            ("{\"a\": 1,\n}", "trailing comma at line 2"),
+            ("[1, 2, ]", "trailing comma at line 1"),
+            ("{\"a\": 1", "EOF while parsing an object"),
+            ("{} {}", "trailing characters"),
+            ("", "EOF while parsing a value"),
+        ] {
+            let message = from_file(text.as_bytes()).unwrap_err();
+            assert!(message.contains(cause) && !message.contains("double quotes"), "{message}");
+        }
+        assert!(from_file(b"approved").unwrap_err().ends_with("a string needs double quotes"));
+    }
+}

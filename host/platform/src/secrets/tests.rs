@@ -90,6 +90,41 @@ fn parses_one_secret_per_line() {
 }
 
 #[test]
+fn secret_file_is_read_however_an_editor_has_saved_it() {
+    let text = "\u{feff}new\r\nöld\r\n";
+    let files = [
+        Vec::from(text),
+        Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes)),
+        Vec::from_iter(text.encode_utf16().flat_map(u16::to_be_bytes)),
+        Vec::from("new\röld\r"),
+        // Two files that have been concatenated.
+        Vec::from("\u{feff}new\n\u{feff}öld\n"),
+    ];
+    for file in files {
+        let fixture = Fixture::new();
+        fixture.write("github", &file);
+        assert_eq!(fixture.get("acme", "github").unwrap(), [Vec::from("new"), Vec::from("öld")], "{file:?}");
+    }
+}
+
+#[test]
+fn binary_secret_stays_whole_even_if_it_begins_like_a_byte_order_mark() {
+    let files: [&[u8]; 4] = [b"\xff\xfe\x81\x92\xa3\xb4", b"\xfe\xff\x81", b"\xef\xbb\xbf\x81\r\x92", b"a\0\rb"];
+    for file in files {
+        let fixture = Fixture::new();
+        fixture.write("github", file);
+        assert_eq!(fixture.get("acme", "github").unwrap(), [file.to_vec()]);
+    }
+}
+
+#[test]
+fn encryption_key_keeps_the_byte_order_mark_from_which_it_was_derived() {
+    let fixture = Fixture::new();
+    fixture.write(ENCRYPTION_KEY_FILE, "\u{feff}key\r\n");
+    assert_eq!(fixture.secrets.encryption_keys().unwrap().unwrap()[0].expose(), "\u{feff}key".as_bytes());
+}
+
+#[test]
 fn shared_secret_may_be_named_like_tenant() {
     let fixture = Fixture::new();
     fixture.write("acme", "shared");

@@ -86,6 +86,18 @@ async fn doctor_says_how_long_limited_retries_last() {
 }
 
 #[tokio::test]
+async fn doctor_points_at_a_stray_character_in_a_secret_file() {
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::create_dir(directory.path().join("secrets")).unwrap();
+    std::fs::write(directory.path().join("secrets/signing"), "first\nsecond \r\n").unwrap();
+    let document = serde_json::json!({"destinations": {"crm": {"url": "http://127.0.0.1/", "secret": "signing"}}});
+    let config = Config::load(&forebay_config::Sources { document: Some(document), ..Default::default() });
+    let findings = doctor(config, &launch(directory.path())).await;
+    let warning = (Severity::Warning, "secret `signing`: value 2 ends with a space (U+0020)");
+    assert!(details(&findings, SECRETS_CHECK).contains(&warning), "{findings:?}");
+}
+
+#[tokio::test]
 async fn doctor_says_that_a_configured_number_of_executors_is_exact() {
     let directory = tempfile::tempdir().unwrap();
     let launch = launch(directory.path());
