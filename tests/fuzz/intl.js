@@ -1,7 +1,7 @@
 // Compares the `Intl` of packs with that of Node.js, on random locales, options and values. Run by
 // `make campaign NAME=intl`.
 //
-// Usage: node matrix.js RUNTIME_DIRECTORY [CASES_PER_SUBJECT [LOCALE,... [SUBJECT,...]]]
+// Usage: node intl.js RUNTIME_DIRECTORY [CASES_PER_SUBJECT [LOCALE,... [SUBJECT,...]]]
 // The directory is a copy of sdk/runtime with its packages installed. The runtime runs in V8 here,
 // which is fast enough for many cases; tests/packs/ts-oracle covers it in the sandbox. A case may be refused with an
 // error that names the pack. Any other difference fails the run.
@@ -105,8 +105,14 @@ const SUBJECTS = {
     const names = ["locale", "calendar", "numberingSystem", "timeZone", "hourCycle", "hour12", "dateStyle"];
     return `JSON.stringify(${create("DateTimeFormat", dateOptions())}.resolvedOptions(), ${json(names)})`;
   },
-  dateMethods: () =>
-    `new Date(${instant()}).toLocale${pick(["", "Date", "Time"])}String(${json(pick(locales), dateOptions())})`,
+  dateMethods(options = dateOptions()) {
+    // If the method adds the hour itself, V8 counts from 0 or from 1 as the locale does, whatever the hour cycle says.
+    if (!options.hour && !options.timeStyle) {
+      delete options.hourCycle;
+      if (options.hour12) delete options.hour12;
+    }
+    return `new Date(${instant()}).toLocale${pick(["", "Date", "Time"])}String(${json(pick(locales), options)})`;
+  },
   dateRanges(start = instant()) {
     const end = start + random(30) * pick([1e3, 6e4, 36e5, 864e5, 3e9]);
     const options = pick([
@@ -169,12 +175,14 @@ async function loadRuntime() {
   const { intlData } = await import(resolve(directory, "intl/extract/index.js"));
   const features = Object.keys(FEATURES).filter((name) => /^(intl|locale)\b/.test(name));
   const code = 'timeZone formatRange unit "currency" "kilometer-per-hour" "language" "region" "script"';
+  const { plugin, setPack } = intlData(locales, resolve(directory, "intl-cache"));
+  setPack({ code, files: [] });
   const { outputFiles } = await build({
     stdin: {
       contents: features.map((name) => `import "./features/${name}.js";`).join(""),
       resolveDir: resolve(directory),
     },
-    plugins: [intlData({ code, files: [] }, locales, resolve(directory, "intl-cache"))],
+    plugins: [plugin],
     bundle: true,
     write: false,
   });

@@ -42,12 +42,11 @@ export function readDigitOptions(options, minDefault, maxDefault, notation) {
     let min = readInteger(options, "minimumFractionDigits", 0, 100);
     let max = readInteger(options, "maximumFractionDigits", 0, 100);
     if (min > max) throw new RangeError("maximumFractionDigits value is out of range.");
-    if (notation === "compact" && roundingPriority === "auto" && min === undefined && max === undefined) {
-      [min, max, roundingPriority] = [0, 0, "morePrecision"];
-      Object.assign(digits, { minimumSignificantDigits: 1, maximumSignificantDigits: 2 });
-    }
+    const isCompactDefault = notation === "compact" && roundingPriority === "auto" && (min ?? max) === undefined;
+    if (isCompactDefault) [min, max, roundingPriority] = [0, 0, "morePrecision"];
     digits.minimumFractionDigits = min ?? Math.min(minDefault, max ?? minDefault);
     digits.maximumFractionDigits = max ?? Math.max(maxDefault, digits.minimumFractionDigits);
+    if (isCompactDefault) Object.assign(digits, { minimumSignificantDigits: 1, maximumSignificantDigits: 2 });
   }
   if (hasSignificant || roundingPriority !== "auto") {
     const min = (digits.minimumSignificantDigits ??= readInteger(options, "minimumSignificantDigits", 1, 21, 1));

@@ -43,7 +43,8 @@ class NumberExtractor {
     this.#digits = digits;
     this.#samples = pluralSamples(locale);
     this.#compactSamples = count(MAGNITUDE_MAX + 1).map((zeros) => {
-      const numbers = [2, 1, ...count(120), 0.1, 0.5].map((step) => 10 ** zeros + step);
+      // The power of ten itself comes last, because it can have a form of its own.
+      const numbers = [2, ...count(120).slice(1), 0.1, 0.5].map((step) => 10 ** zeros + step);
       return pluralSamples(locale, [...numbers.filter((number) => number < 10 ** (zeros + 1)), 10 ** zeros]);
     });
   }
