@@ -413,7 +413,9 @@ impl Translator<'_> {
         if let Some(name) = syntax::parameter(token) {
             let index = syntax::position(self.names, name);
             if self.joins_batch {
-                self.text("batch.").text(&column(index));
+                // The `+` removes the column's affinity. SQLite would otherwise not trust an equality with it to fix a
+                // term of an `ORDER BY`, and would sort a whole range to find its first row.
+                self.text(engine.select("+batch.", "batch.", "batch.")).text(&column(index));
             } else {
                 self.list(&[index]);
             }
@@ -501,7 +503,7 @@ mod tests {
     #[test]
     fn batched_select() {
         expect![[r#"
-            WITH batch (column1) AS (VALUES ($a0), ($a1)) SELECT b FROM batch CROSS JOIN t ON a = batch.column1
+            WITH batch (column1) AS (VALUES ($a0), ($a1)) SELECT b FROM batch CROSS JOIN t ON a = +batch.column1
             WITH batch (column1) AS (SELECT $a0 AS column1 UNION ALL SELECT $a1) SELECT b FROM batch STRAIGHT_JOIN t ON a = batch.column1 LOCK IN SHARE MODE
             SELECT found.* FROM (SELECT unnest($a[]) AS column1) AS input, LATERAL (WITH batch AS (SELECT input.*) SELECT b FROM batch JOIN t ON a = batch.column1 FOR SHARE OF t OFFSET 0) AS found
         "#]].assert_eq(&rendered("SELECT b FROM {batch} {join} t ON a = :a FOR SHARE OF t", &["a"]));
@@ -531,7 +533,7 @@ mod tests {
     fn batched_update() {
         let text = "UPDATE t {index:PRIMARY} SET b = :b FROM {batch} WHERE a = :a AND b < :b";
         expect![[r#"
-            UPDATE OR FAIL t SET b = batch.column2 FROM (VALUES ($a0, $b0), ($a1, $b1)) AS batch WHERE a = batch.column1 AND b < batch.column2
+            UPDATE OR FAIL t SET b = +batch.column2 FROM (VALUES ($a0, $b0), ($a1, $b1)) AS batch WHERE a = +batch.column1 AND b < +batch.column2
             UPDATE (SELECT $a0 AS column1, $b0 AS column2 UNION ALL SELECT $a1, $b1) AS batch STRAIGHT_JOIN t FORCE INDEX (PRIMARY) ON a = batch.column1 AND b < batch.column2 SET b = batch.column2
             UPDATE t SET b = batch.column2 FROM (SELECT unnest($a[]) AS column1, unnest($b[]) AS column2) AS batch WHERE a = ANY (ARRAY[batch.column1]) AND ( a = batch.column1 AND b < batch.column2) IS TRUE
         "#]].assert_eq(&rendered(text, &["a", "b"]));
