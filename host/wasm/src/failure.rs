@@ -34,6 +34,7 @@ pub(super) fn classify(error: &wasmtime::Error, state: &CallState) -> Failure {
             Failure::new(FailureClass::Deadline, locate(&|stack| deadline(limit, limits, stack).message))
         }
         Some(Trap::OutOfFuel) => Failure::new(FailureClass::OutOfFuel, locate(&|stack| out_of_fuel(limits, stack))),
+        Some(Trap::HostcallFuelExhausted) => Failure::new(FailureClass::BadOutput, describe_oversized(limits)),
         // A guest that was denied memory usually traps soon afterwards, so the denial is reported as the cause.
         // `crash` is the panic or exception that the guest's SDK has reported just before the trap.
         Some(trap) => match (state.memory.last_denial(), &state.crash) {
@@ -55,7 +56,7 @@ pub(super) fn classify(error: &wasmtime::Error, state: &CallState) -> Failure {
         None if error.is::<PoolConcurrencyLimitError>() => {
             Failure::new(FailureClass::Host, format!("guest instance pool exhausted: {error}"))
         }
-        // What remains is wasmtime failing to copy a value out of the guest, as when it exceeds the size limit.
+        // What remains is wasmtime failing to copy a value out of the guest.
         None => Failure::new(FailureClass::BadOutput, describe_unreadable(error, limits)),
     }
 }
@@ -63,16 +64,15 @@ pub(super) fn classify(error: &wasmtime::Error, state: &CallState) -> Failure {
 /// Describes a failure to copy a value out of the guest.
 fn describe_unreadable(error: &wasmtime::Error, limits: &GuestLimits) -> String {
     // If the value is an argument of a host function, the outer error is the guest's whole backtrace.
-    let cause = error.root_cause().to_string();
-    let bytes_max = limits.output_bytes;
-    // The type of this error is private to wasmtime.
-    if cause.contains("fuel allocated for hostcalls") {
-        return format!(
-            "the size of a step, a result or another value exceeds {bytes_max} bytes: make it smaller, or raise \
-             `limits.output_kib`"
-        );
-    }
-    format!("failed to read a value from the guest: {cause}; `limits.output_kib` is {}", bytes_max / 1024)
+    let cause = error.root_cause();
+    format!("failed to read a value from the guest: {cause}; `limits.output_kib` is {}", limits.output_bytes / 1024)
+}
+
+fn describe_oversized(limits: &GuestLimits) -> String {
+    format!(
+        "the size of a step, a result or another value exceeds {} bytes: make it smaller, or raise `limits.output_kib`",
+        limits.output_bytes
+    )
 }
 
 /// Builds a message that says where the guest was. `message` takes the backtrace to include in its text.

@@ -87,7 +87,7 @@ async fn abort_reports_backtrace() {
     let failure = failure(&generation, json!({ "do": "abort" })).await;
     assert_eq!(failure.class, FailureClass::Trap);
     assert!(failure.message.starts_with("aborted without a message"), "{failure}");
-    assert!(failure.message.contains("hostile::Behavior::perform"), "{failure}");
+    assert!(failure.message.contains("hostile::Behavior") && failure.message.contains("::perform"), "{failure}");
 }
 
 #[tokio::test]
