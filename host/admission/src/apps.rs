@@ -375,7 +375,7 @@ fn readmit(entry: &RouteEntry, tenant: TenantName, parked: ParkedEvent, now: Tim
     let parse = |header: &Header| Some((header.name.parse().ok()?, HeaderValue::from_bytes(&header.value).ok()?));
     let mut map: HeaderMap = headers.iter().filter_map(parse).collect();
     // The content type is stored apart from the headers, and declares the charset of a form's fields.
-    if let Ok(value) = HeaderValue::from_str(&content_type) {
+    if let Ok(value) = HeaderValue::from_bytes(content_type.as_bytes()) {
         map.entry(http::header::CONTENT_TYPE).or_insert(value);
     }
     let keys = keys::extract(&entry.route, &map, &body, Extent::Request);

@@ -33,7 +33,7 @@ pub(super) fn sender_headers(payload: &Payload) -> Result<HeaderMap, AttemptResu
     let mut headers = HeaderMap::with_capacity(payload.headers.len() + HOST_HEADERS_MAX);
     if !payload.content_type.is_empty() {
         let invalid = |_| AttemptResult::invalid("content type is not a valid header value");
-        headers.insert(CONTENT_TYPE, HeaderValue::try_from(&payload.content_type).map_err(invalid)?);
+        headers.insert(CONTENT_TYPE, HeaderValue::from_bytes(payload.content_type.as_bytes()).map_err(invalid)?);
     }
     for header in &payload.headers {
         let (name, value) = guest_header(header)?;

@@ -39,6 +39,7 @@ use std::cell::LazyCell;
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
+use forebay_features as _;
 use forebay_platform::env;
 use rand::SeedableRng;
 use rand::rngs::StdRng;

@@ -107,7 +107,7 @@ pub fn sign(fixture: &mut Fixture<'_>, uri: &str, secrets: &Path, secret: &str, 
     match &fixture.route.verification {
         Verification::Plain => Ok(()),
         Verification::SharedToken { header, .. } => {
-            fixture.headers.insert(header, HeaderValue::from_str(secret)?);
+            fixture.headers.insert(header, HeaderValue::from_bytes(secret.as_bytes())?);
             Ok(())
         }
         Verification::Basic { .. } => {

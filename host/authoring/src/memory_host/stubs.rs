@@ -402,7 +402,7 @@ pub(crate) fn header_map(headers: Option<&Headers>) -> anyhow::Result<HeaderMap>
     let mut map = HeaderMap::new();
     for (name, values) in headers.into_iter().flatten() {
         for value in values.as_slice() {
-            map.try_append(name.parse::<HeaderName>()?, value.parse()?)?;
+            map.try_append(name.parse::<HeaderName>()?, http::HeaderValue::from_bytes(value.as_bytes())?)?;
         }
     }
     Ok(map)

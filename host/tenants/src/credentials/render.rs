@@ -198,7 +198,7 @@ impl Rendered {
         if self.headers.iter().any(|(earlier, _)| *earlier == name) {
             return Err(invalid(format!("the header `{name}` is set twice: remove one")));
         }
-        let mut value = HeaderValue::try_from(text).map_err(|_| not_a_line())?;
+        let mut value = HeaderValue::from_bytes(text.as_bytes()).map_err(|_| not_a_line())?;
         value.set_sensitive(true);
         self.headers.push((name, value));
         Ok(())
@@ -239,4 +239,16 @@ fn header_name(text: &str) -> Result<HeaderName, TenantError> {
 
 fn not_a_line() -> TenantError {
     invalid("the token or key must be one non-empty line of printable text")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn token_outside_ascii_is_sent_as_utf8() {
+        let spec = serde_json::from_str(r#"{"type": "bearer", "token": "clé-secrète"}"#).unwrap();
+        let rendered = render(&spec, None, &Variables::default()).unwrap();
+        assert_eq!(rendered.headers[0].1.as_bytes(), "Bearer clé-secrète".as_bytes());
+    }
 }

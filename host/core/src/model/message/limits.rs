@@ -65,7 +65,7 @@ pub enum MessagePartError {
 ///
 /// Fails if the content type is empty, too long or not a header value.
 pub fn check_content_type(content_type: String) -> Result<String, MessagePartError> {
-    if HeaderValue::from_str(&content_type).is_err() || content_type.is_empty() {
+    if HeaderValue::from_bytes(content_type.as_bytes()).is_err() || content_type.is_empty() {
         return Err(MessagePartError::InvalidContentType);
     }
     if content_type.len() > CONTENT_TYPE_BYTES_MAX {

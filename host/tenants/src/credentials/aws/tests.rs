@@ -40,7 +40,10 @@ fn prepare(spec: Value, method: Method, url: &str) -> (AwsSigner, Hop) {
 }
 
 fn header_map<T: AsRef<str>>(pairs: &[(T, T)]) -> HeaderMap {
-    pairs.iter().map(|(name, value)| (name.as_ref().parse().unwrap(), value.as_ref().parse().unwrap())).collect()
+    pairs
+        .iter()
+        .map(|(name, value)| (name.as_ref().parse().unwrap(), value.as_ref().as_bytes().try_into().unwrap()))
+        .collect()
 }
 
 fn sign(url: &str, headers: &[(&str, &str)], body: SignedBody<'_>) -> Result<HeaderMap, String> {

@@ -267,7 +267,7 @@ pub(super) fn start() -> Builder {
 }
 
 fn redirect(response: Builder, url: &str) -> Response<Bytes> {
-    finish(response.status(StatusCode::SEE_OTHER).header(header::LOCATION, url), String::new())
+    finish(response.status(StatusCode::SEE_OTHER).header(header::LOCATION, url.as_bytes()), String::new())
 }
 
 pub(super) fn html(response: Builder, title: &str, body: &str) -> Response<Bytes> {

@@ -158,7 +158,7 @@ impl World {
     async fn callback(&self, host: usize, tab: &Tab, parameters: &[(&str, &str)]) -> Response<Bytes> {
         let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(parameters).finish();
         let url = format!("{}?state={}&{query}", tab.redirect_uri, tab.state);
-        self.send(host, Request::get(url).header("cookie", format!("other=é; {}", tab.cookie))).await
+        self.send(host, Request::get(url).header("cookie", format!("other=é; {}", tab.cookie).into_bytes())).await
     }
 
     async fn consent(&self, tab: &Tab, tokens: &Value) -> String {

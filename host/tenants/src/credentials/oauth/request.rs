@@ -326,8 +326,8 @@ pub(super) fn set_header(request: &mut Request<Bytes>, name: HeaderName, value: 
         request.headers_mut().remove(name);
         return Ok(());
     }
-    let mut value =
-        HeaderValue::try_from(value).map_err(|_| failed(format!("header `{name}` has an invalid value")))?;
+    let mut value = HeaderValue::from_bytes(value.as_bytes())
+        .map_err(|_| failed(format!("header `{name}` has an invalid value")))?;
     value.set_sensitive(true);
     request.headers_mut().insert(name, value);
     Ok(())

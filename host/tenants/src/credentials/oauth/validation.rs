@@ -173,7 +173,7 @@ fn validate_templates(spec: &OAuth2Spec) -> Result<(), OptionError> {
         // such as those that override a request's method or target.
         let is_allowed =
             name.parse::<HeaderName>().is_ok_and(|name| !is_privileged_header(name.as_str()) || name == USER_AGENT);
-        if !is_allowed || HeaderValue::from_str(value).is_err() {
+        if !is_allowed || HeaderValue::from_bytes(value.as_bytes()).is_err() {
             return Err(OptionError::TokenHeader);
         }
     }
