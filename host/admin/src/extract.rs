@@ -4,6 +4,7 @@
 //! type implements [`Describe`], so that a handler's signature determines the parameters, the request body and the
 //! response in the OpenAPI document.
 
+use std::borrow::Cow;
 use std::convert::Infallible;
 use std::fmt::Display;
 use std::str::FromStr;
@@ -14,6 +15,7 @@ use axum::body::{Body, Bytes, to_bytes};
 use axum::extract::{Extension, FromRequest, FromRequestParts, RawPathParams, Request, State};
 use axum::response::{IntoResponse, Response};
 use forebay_api::{self as api, convert_whole_floats};
+use forebay_core::encoding;
 use forebay_core::model::names::{ParseNameError, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_store::PageRequest;
@@ -295,13 +297,24 @@ impl<T: JsonContent> Describe for JsonBody<T> {
     }
 }
 
-/// Buffers a JSON request body.
+/// Buffers a JSON request body, and converts it with [`to_utf8`].
 pub(crate) async fn read_json(body: Body, bytes_max: usize) -> Result<Bytes, ApiError> {
     // Buffering fails only if the body is too large or the client disconnected, in which case the response is not seen.
     let too_large = |_| ApiError::TooLarge(bytes_max);
     let json = to_bytes(body, bytes_max).await.map_err(too_large)?;
+    let json = to_utf8(Vec::from(json))?;
     reject_array(&json)?;
-    Ok(json)
+    Ok(Bytes::from(json))
+}
+
+/// Converts a request body to UTF-8 without a byte order mark. One that already is that is not copied.
+pub(crate) fn to_utf8(body: Vec<u8>) -> Result<Vec<u8>, ApiError> {
+    let text =
+        encoding::decode(&body).map_err(|error| ApiError::Invalid(format!("malformed request body: {error}")))?;
+    if matches!(&text, Cow::Borrowed(same) if same.len() == body.len()) {
+        return Ok(body);
+    }
+    Ok(text.into_owned().into_bytes())
 }
 
 /// Fails if `json` is an array. Serde would accept the values of a struct's fields as an array, but the audit log can

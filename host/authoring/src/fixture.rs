@@ -16,6 +16,7 @@ use std::path::Path;
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use forebay_api::fixture::{Entry, Scenario};
+use forebay_core::encoding;
 use forebay_core::model::header::Header;
 use forebay_core::model::pack::{Manifest, Route};
 use forebay_core::model::query::QUERY_HEADER;
@@ -145,17 +146,19 @@ pub fn read(dir: &Path, name: &str) -> anyhow::Result<FixtureFile> {
     parse(&read_text(&file)?).with_context(|| file.display().to_string())
 }
 
-/// Reads a fixture file, enforcing the size limit.
+/// Reads a fixture file, enforcing the size limit. CRLF becomes LF, so that no result depends on the checkout.
 ///
 /// # Errors
 ///
-/// Fails if the file is unreadable, too large or not UTF-8.
+/// Fails if the file is unreadable, too large or not text.
 pub fn read_text(file: &Path) -> anyhow::Result<String> {
     let bytes = fs::metadata(file).with_context(|| file.display().to_string())?.len();
     if bytes > FIXTURE_BYTES_MAX {
         bail!("{} has {bytes} bytes (limit: {FIXTURE_BYTES_MAX})", file.display());
     }
-    fs::read_to_string(file).with_context(|| file.display().to_string())
+    let content = fs::read(file).with_context(|| file.display().to_string())?;
+    let text = encoding::decode(&content).with_context(|| file.display().to_string())?;
+    Ok(text.replace("\r\n", "\n"))
 }
 
 fn parse(text: &str) -> anyhow::Result<FixtureFile> {

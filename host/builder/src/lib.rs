@@ -24,6 +24,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
+use forebay_core::encoding;
 use forebay_core::model::hash::fnv1a;
 use forebay_wasm::{
     BuildRule, LoadError, ManifestWithBuild, PackFile, PackReport, check_interfaces, check_new_manifest,
@@ -80,7 +81,8 @@ impl PackBuildOptions<'_> {
 
     fn read_manifest(&self) -> Result<String, LoadError> {
         let file = self.dir.join("pack.toml");
-        std::fs::read_to_string(&file)
+        std::fs::read(&file)
+            .and_then(|bytes| Ok(encoding::decode(&bytes)?.into_owned()))
             .map_err(|error| LoadError(format!("failed to read the pack manifest {}: {error}", file.display())))
     }
 }

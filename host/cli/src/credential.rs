@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args, Subcommand};
 use forebay_api::{Credential, CredentialState, Rekeyed, SeedKeyChange};
+use forebay_core::encoding::{self, StrayCharacter};
 use forebay_core::model::names::{CredentialName, TenantName};
 use serde_json::Value;
 
@@ -157,13 +158,25 @@ pub(super) fn read_secret(prompt: &str) -> io::Result<String> {
     read_trimmed(line.as_bytes())
 }
 
-/// Reads a secret without its final line break.
+/// Reads a secret without its byte order mark and the line breaks around it. Those within it become LF.
+///
+/// A [`StrayCharacter`] is refused instead of dropped, because it can belong to a password.
 fn read_trimmed(source: impl Read) -> io::Result<String> {
-    let mut secret = String::new();
-    if source.take(SECRET_BYTES_MAX + 1).read_to_string(&mut secret)? as u64 > SECRET_BYTES_MAX {
+    let mut bytes = Vec::new();
+    if source.take(SECRET_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > SECRET_BYTES_MAX {
         return Err(io::Error::other(format!("a secret may have at most {SECRET_BYTES_MAX} bytes")));
     }
-    Ok(secret.trim_end_matches(['\r', '\n']).to_owned())
+    let text = encoding::decode(&bytes).map_err(|error| io::Error::other(format!("invalid secret: {error}")))?;
+    let lines = Vec::from_iter(encoding::lines(&text));
+    // JSON and PEM may be indented.
+    let is_document = text.trim_start().starts_with(['{', '[']) || text.contains("-----BEGIN ");
+    for (index, line) in lines.iter().enumerate() {
+        if !is_document && let Some(stray) = StrayCharacter::find(line) {
+            let remedy = "remove it or, if it belongs to the secret, use the admin API";
+            return Err(io::Error::other(format!("line {} of the secret {stray}: {remedy}", index + 1)));
+        }
+    }
+    Ok(lines.join("\n").trim_matches('\n').to_owned())
 }
 
 /// Asks the host to re-encrypt a batch of credentials, until a request finds nothing that it can re-encrypt.

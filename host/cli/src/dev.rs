@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
+use forebay_core::encoding;
 use forebay_core::model::pack::Manifest;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
@@ -406,11 +407,11 @@ impl WatchedPack {
         let io_error = |error: io::Error| CliError::Failed(format!("{}: {error}", dir.display()));
         let dir = dir.canonicalize().map_err(io_error)?;
         let watcher = Watcher::new(&dir).map_err(io_error)?;
-        let text = std::fs::read_to_string(dir.join("pack.toml")).map_err(|error| {
+        let bytes = std::fs::read(dir.join("pack.toml")).map_err(|error| {
             CliError::Failed(format!("{}: {error}; run `forebay pack new`", dir.join("pack.toml").display()))
         })?;
         // An invalid manifest is reported by the build.
-        let manifest = parse_manifest(&text).ok().map(Arc::new);
+        let manifest = encoding::decode(&bytes).ok().and_then(|text| parse_manifest(&text).ok()).map(Arc::new);
         Ok(Self { dir, watcher, manifest, last_error: None })
     }
 

@@ -15,7 +15,7 @@ use super::bulk::Bulk;
 use super::choice::one_of;
 use super::client::{Client, HostArguments};
 use super::exit::CliError;
-use super::input::{parse_header, read};
+use super::input::{json_text, parse_header, read};
 use super::search::RunFilter;
 
 const RESPONSE: &str = "Response of a step that was carried out";
@@ -100,7 +100,8 @@ impl Decision {
             return Ok(None);
         }
         // A body that is sent as JSON gets that content type.
-        let body = bytes.as_deref().and_then(|bytes| serde_json::from_slice::<Option<Box<RawValue>>>(bytes).ok()?);
+        let json = bytes.as_deref().and_then(|bytes| json_text(bytes).ok());
+        let body = json.and_then(|json| serde_json::from_str::<Option<Box<RawValue>>>(&json).ok()?);
         let body_base64 = if body.is_some() { None } else { bytes.map(|bytes| data_encoding::BASE64.encode(&bytes)) };
         let headers = headers.into_iter().collect();
         Ok(Some(api::SuppliedResponse { status, headers, body, body_text: None, body_base64 }))

@@ -7,6 +7,7 @@
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
 
+use forebay_core::encoding;
 use forebay_publisher::destinations::expand_preset;
 use forebay_toml_schema::schema::{coerce, properties};
 use forebay_toml_schema::{Report, closest, validate};
@@ -149,7 +150,7 @@ fn is_service_link(name: &str, service: &str) -> bool {
 
 fn read_file(path: &Path, report: &mut Report) -> Option<Value> {
     let name = path.display().to_string();
-    match std::fs::read_to_string(path) {
+    match std::fs::read(path).and_then(|bytes| Ok(encoding::decode(&bytes)?.into_owned())) {
         Ok(text) => report.parse_toml(&name, &text),
         Err(error) => {
             report.push(format!("failed to read {name}: {error}"));

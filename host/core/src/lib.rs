@@ -2,6 +2,7 @@
 
 pub mod clock;
 pub mod compat;
+pub mod encoding;
 pub mod health;
 pub mod http;
 pub mod json;

@@ -3,6 +3,7 @@
 //!
 //! `DIR/{tenant}/{name}` holds a tenant's own secret, and `DIR/{name}` is the shared fallback. A file contains
 //! one secret per line, newest first. During a rotation all of them are accepted, and messages are signed with each.
+//! A file that is text loses its byte order mark. Any other holds binary secrets, which are taken as they are.
 //!
 //! Whoever knows a route's secret can forge its webhooks, so the routes of a tenant that was created at runtime fall
 //! back to a shared file only if the operator has put a file `{name}.shared` beside it ([`Secrets::get_for_route`]).
@@ -18,13 +19,15 @@
 //! - Secrets are never empty, since anyone could sign with an empty key.
 //! - Deleting a file revokes its secrets within [`RECHECK_AFTER`]. There is no fallback to cached values.
 
-use std::collections::HashMap;
+use std::borrow::Cow;
+use std::collections::{BTreeSet, HashMap};
 use std::io::{self, Read, Write};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use cap_std::fs::{Dir, MetadataExt, OpenOptions, OpenOptionsExt};
+use forebay_core::encoding::{self, StrayCharacter};
 use forebay_core::model::names::{SecretName, TenantName};
 use forebay_core::model::tenant::TenantDirectory;
 use parking_lot::Mutex;
@@ -176,6 +179,8 @@ struct CachedFile {
 struct SecretFile {
     secrets: Arc<[Secret]>,
     readable_by_others: bool,
+    /// Describes the first [`StrayCharacter`]. It is kept, because it may belong to the secret.
+    stray_character: Option<String>,
 }
 
 impl Secrets {
@@ -305,7 +310,14 @@ impl Secrets {
     ///
     /// [`SecretError::Invalid`] if the file exists but is unreadable or invalid.
     pub fn encryption_keys(&self) -> Result<Option<Arc<[Secret]>>, SecretError> {
-        Ok(self.shared.read_file(ENCRYPTION_KEY_FILE)?.map(|file| file.secrets))
+        // Keys derive from the bytes of their lines. Without its byte order mark, a key in use would decrypt nothing.
+        Ok(self.shared.read_file(ENCRYPTION_KEY_FILE, parse_bytes)?.map(|file| file.secrets))
+    }
+
+    /// Describes the files, among those that have been looked up, that have a [`StrayCharacter`].
+    pub fn stray_characters(&self) -> BTreeSet<String> {
+        let files = self.shared.files.lock();
+        files.values().filter_map(|file| stray_character(&file.result)).map(str::to_owned).collect()
     }
 
     /// Durably creates [`ENCRYPTION_KEY_FILE`]. Never overwrites it.
@@ -345,6 +357,11 @@ impl Secrets {
             let tenant = tenant.as_ref().map(TenantName::as_str);
             tracing::warn!(tenant, %name, "secret file is world-readable; set its mode to 0600");
         }
+        if let Some(problem) = stray_character(&result)
+            && cached.and_then(|file| stray_character(&file.result)) != Some(problem)
+        {
+            tracing::warn!(problem, "secret file has a stray character; remove it, unless it belongs to the secret");
+        }
         if files.len() == files.capacity() {
             files.retain(|_, file| now.saturating_sub(file.read_at) < EVICT_AFTER);
         }
@@ -357,11 +374,11 @@ impl Shared {
     /// Reads the tenant's own file, or else the shared one.
     fn read(&self, CacheKey { tenant, name, fallback }: &CacheKey) -> Result<SecretFile, SecretError> {
         if let Some(tenant) = tenant
-            && let Some(own) = self.read_file(&format!("{tenant}/{name}"))?
+            && let Some(own) = self.read_file(&format!("{tenant}/{name}"), parse_text_or_bytes)?
         {
             return Ok(own);
         }
-        match (self.read_file(name.as_str())?, tenant) {
+        match (self.read_file(name.as_str(), parse_text_or_bytes)?, tenant) {
             (Some(_), Some(tenant))
                 if *fallback == Fallback::IfMarked && !self.directory.is_file(format!("{name}.shared")) =>
             {
@@ -377,7 +394,7 @@ impl Shared {
     }
 
     /// Reads a secret file. Returns `None` if it does not exist.
-    fn read_file(&self, path: &str) -> Result<Option<SecretFile>, SecretError> {
+    fn read_file(&self, path: &str, parse: fn(&[u8]) -> Vec<Secret>) -> Result<Option<SecretFile>, SecretError> {
         let invalid = |reason: String| SecretError::Invalid { location: format!("`{path}`"), reason };
         let metadata = match self.directory.metadata(path) {
             Ok(metadata) => metadata,
@@ -400,7 +417,12 @@ impl Shared {
         match secrets.len() {
             0 => Err(invalid("is empty; write one secret per line, newest first".to_owned())),
             1..=SECRETS_PER_FILE_MAX => {
-                Ok(Some(SecretFile { secrets, readable_by_others: metadata.mode() & READABLE_BY_OTHERS != 0 }))
+                let readable_by_others = metadata.mode() & READABLE_BY_OTHERS != 0;
+                let stray_character = secrets.iter().enumerate().find_map(|(index, secret)| {
+                    let stray = StrayCharacter::find(std::str::from_utf8(secret.expose()).ok()?)?;
+                    Some(format!("secret `{path}`: value {} {stray}", index + 1))
+                });
+                Ok(Some(SecretFile { secrets, readable_by_others, stray_character }))
             }
             count => Err(invalid(format!("contains {count} secrets; the maximum is {SECRETS_PER_FILE_MAX}"))),
         }
@@ -413,8 +435,26 @@ fn is_absent(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }
 
+fn stray_character(result: &Result<SecretFile, SecretError>) -> Option<&str> {
+    result.as_ref().ok()?.stray_character.as_deref()
+}
+
+/// Like [`parse_bytes`], but decodes a file that is text.
+fn parse_text_or_bytes(bytes: &[u8]) -> Vec<Secret> {
+    match encoding::decode(bytes) {
+        // Random bytes that begin like a byte order mark are often valid UTF-16, but hardly ever a letter or a digit.
+        Ok(Cow::Owned(text)) if !text.is_ascii() && !text.bytes().any(|byte| byte.is_ascii_alphanumeric()) => {
+            parse_bytes(bytes)
+        }
+        Ok(text) => {
+            encoding::lines(&text).filter(|line| !line.is_empty()).map(|line| Secret::new(line.as_bytes())).collect()
+        }
+        Err(_) => parse_bytes(bytes),
+    }
+}
+
 /// Parses one secret per line, stripping line endings and skipping empty lines.
-fn parse(bytes: &[u8]) -> Vec<Secret> {
+fn parse_bytes(bytes: &[u8]) -> Vec<Secret> {
     bytes
         .split(|&byte| byte == b'\n')
         .map(|line| line.strip_suffix(b"\r").unwrap_or(line))

@@ -323,6 +323,10 @@ fn check_secrets_directory(
     let secrets = Tenants::overlay_resources(secrets, resources);
     let results = routes_and_destinations(config, &build_routes(config, packs)?, stored, &secrets);
     let (mut findings, passed): (Vec<_>, Vec<_>) = results.into_iter().partition(Finding::is_problem);
+    for problem in secrets.stray_characters() {
+        let remedy = "remove that character, unless it belongs to the secret";
+        findings.push(Finding::warning(SECRETS_CHECK, problem).with_remedy(remedy));
+    }
     if findings.len() > PROBLEMS_LISTED_MAX {
         let omitted = findings.split_off(PROBLEMS_LISTED_MAX);
         let severity = omitted.iter().map(|finding| finding.severity).fold(Severity::Warning, Severity::max);

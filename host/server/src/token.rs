@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::Path;
 
+use forebay_core::encoding;
 use forebay_core::health::Finding;
 use forebay_platform::env::Env;
 use forebay_platform::local_hosts::Entry;
@@ -128,13 +129,14 @@ fn read_file(path: &Path) -> Result<String, TokenFileError> {
     if !std::fs::metadata(path).map_err(unreadable)?.is_file() {
         return Err(TokenFileError::NotRegular { file: name.clone() });
     }
-    let mut text = String::new();
+    let mut bytes = Vec::new();
     let file = File::open(path).map_err(unreadable)?;
-    file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text).map_err(unreadable)?;
-    if text.len() as u64 > FILE_BYTES_MAX {
+    file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(unreadable)?;
+    if bytes.len() as u64 > FILE_BYTES_MAX {
         return Err(TokenFileError::TooLarge { file: name });
     }
-    Ok(text)
+    let text = encoding::decode(&bytes).map_err(io::Error::from).map_err(unreadable)?;
+    Ok(text.into_owned())
 }
 
 #[cfg(test)]

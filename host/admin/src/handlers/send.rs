@@ -42,7 +42,7 @@ use crate::access::reauthenticate;
 use crate::deps::{AdminDeps, Services};
 use crate::error::ApiError;
 use crate::error_codes as codes;
-use crate::extract::{Deps, Query};
+use crate::extract::{Deps, Query, to_utf8};
 use crate::operation::{Class, JsonContent, Operation, post};
 use crate::redact::OPERATIONAL_TYPE_PREFIX;
 use crate::scope::{Caller, Role, Scope};
@@ -182,13 +182,13 @@ pub(super) async fn receive<T: Send + 'static>(
     deps.check_enabled(tenant)?;
     // A large request is parsed on the blocking pool, so that it does not stall other connections.
     if !is_expensive_to_parse(&json) {
-        return Ok((parse(json)?, permit));
+        return Ok((parse(to_utf8(json)?)?, permit));
     }
     let core_slot = services.sends.wait_for_core(tenant, permit.deadline()).await?;
     // The task owns the slot and the permit, so both stay taken if the client disconnects during the parsing.
     let task = env::spawn_blocking(move || {
         let _core_slot = core_slot;
-        parse(json).map(|request| (request, permit))
+        to_utf8(json).and_then(parse).map(|request| (request, permit))
     });
     task.await.map_err(|_| ApiError::NotServing)?
 }

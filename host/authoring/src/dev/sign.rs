@@ -8,6 +8,7 @@ use std::path::Path;
 use anyhow::Context;
 use bytes::Bytes;
 use data_encoding::{BASE64, HEXLOWER};
+use forebay_core::encoding;
 use forebay_core::model::names::SecretName;
 use forebay_core::model::pack::{KeyRule, Route};
 use forebay_core::model::time::Timestamp;
@@ -216,7 +217,7 @@ fn signature_header(scheme: &SignatureScheme, signature: &[u8], time: &str) -> S
 ///
 /// Fails if all lines are blank.
 pub fn first_secret(text: &str) -> anyhow::Result<&str> {
-    text.lines().map(str::trim).find(|line| !line.is_empty()).context("secret file is empty")
+    encoding::lines(text).map(str::trim).find(|line| !line.is_empty()).context("secret file is empty")
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use anyhow::Context;
 use forebay_api as api;
 use forebay_api::fixture::Entry;
+use forebay_core::encoding;
 use forebay_core::model::pack::{AckResponse, ConnectionFlows, Manifest, Route};
 use forebay_platform::env::Env;
 use forebay_tenants::Credentials;
@@ -141,8 +142,9 @@ impl FixtureSender {
         }
         let own = self.secrets.join(&self.tenant).join(name);
         let file = if own.exists() { own } else { self.secrets.join(name) };
-        let text =
-            std::fs::read_to_string(&file).with_context(|| format!("failed to read secret {}", file.display()))?;
+        let context = || format!("failed to read secret {}", file.display());
+        let bytes = std::fs::read(&file).with_context(context)?;
+        let text = encoding::decode(&bytes).with_context(context)?;
         Ok(sign::first_secret(&text)?.to_owned())
     }
 }

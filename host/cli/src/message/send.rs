@@ -12,7 +12,7 @@ use forebay_core::model::time::Timestamp;
 
 use crate::client::{Client, HostArguments, Query};
 use crate::exit::CliError;
-use crate::input::{parse_header, read};
+use crate::input::{json_text, parse_header, read};
 use crate::output::{NONE, Table};
 use forebay_authoring::duration::parse_delay_ms;
 
@@ -105,14 +105,16 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
 
 impl MessageArguments {
     fn into_request(self) -> Result<api::SendMessage, CliError> {
-        let body = match self.file {
+        let mut body = match self.file {
             Some(file) => read(&file)?,
             None => self.body.unwrap_or_default().into_bytes(),
         };
-        if self.content_type.is_none()
-            && let Err(error) = serde_json::from_slice::<serde::de::IgnoredAny>(&body)
-        {
-            return Err(CliError::Usage(format!("the body is not JSON ({error}): correct it, or pass --content-type")));
+        // With a content type, the bytes are sent as they are.
+        if self.content_type.is_none() {
+            let invalid = |cause: String| {
+                CliError::Usage(format!("the body is not JSON ({cause}): correct it, or pass --content-type"))
+            };
+            body = json_text(&body).map_err(invalid)?.into_bytes();
         }
         Ok(api::SendMessage {
             destination: self.to,

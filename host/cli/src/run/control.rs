@@ -18,7 +18,7 @@ use super::show::format_waiting;
 use crate::bulk::{Bulk, note};
 use crate::client::{ApiResponse, Client, HostArguments, Query};
 use crate::exit::CliError;
-use crate::input::read;
+use crate::input::{json_text, read};
 use crate::output::{sanitize, sanitize_indented};
 use crate::search::RunSelection;
 use forebay_authoring::duration::parse_delay_ms;
@@ -225,8 +225,14 @@ fn json_argument(text: Option<String>, file: Option<PathBuf>) -> Result<Option<B
         Some(file) => Some(read(&file)?),
         None => text.map(String::into_bytes),
     };
-    let invalid = |error| CliError::Usage(format!("the value is not JSON ({error}): a string needs double quotes"));
-    bytes.map(|bytes| serde_json::from_slice(&bytes).map_err(invalid)).transpose()
+    let Some(bytes) = bytes else { return Ok(None) };
+    let json = json_text(&bytes).and_then(|text| RawValue::from_string(text).map_err(|error| error.to_string()));
+    json.map(Some).map_err(|cause| {
+        let is_bare =
+            bytes.trim_ascii_start().first().is_some_and(|byte| byte.is_ascii_alphanumeric() || *byte == b'\'');
+        let hint = if is_bare { ": a string needs double quotes" } else { "" };
+        CliError::Usage(format!("the value is not JSON ({cause}){hint}"))
+    })
 }
 
 #[cfg(test)]
