@@ -1,6 +1,6 @@
 import assert from "node:assert/strict";
 
-import { Failure, days, hours, minutes } from "forebay-sdk";
+import { Failure, days, hours, minutes, seconds } from "forebay-sdk";
 
 import { TestHost, event, test } from "../harness.js";
 
@@ -29,6 +29,53 @@ test("a sleep lasts for a duration or until a time", async () => {
   await host.advance(1);
   assert.equal(run.output.result, 24);
   await assert.rejects(resultOf(new TestHost({ run: (ctx) => ctx.sleep() })), /valid Date or milliseconds/);
+});
+
+test("a delay that is missing or not a number is an error, and never zero", async () => {
+  const values = ["", " ", "5", null, false, true, [], [5], {}];
+  const uses = {
+    sleep: (ctx, due) => ctx.sleep(due),
+    waitFor: (ctx, timeout) => ctx.waitFor("x", "k", { timeout }),
+    callback: async (ctx, timeout) => (await ctx.callback()).wait({ timeout }),
+    setTimer: (ctx, due) => ctx.setTimer("t", due),
+    // For these options, `null` is the same as leaving them out.
+    due: (ctx, due) => ctx.send("api", { due: due ?? "" }),
+    expireAt: (ctx, expireAt) => ctx.send("api", { expireAt: expireAt ?? "" }),
+    timeout: (ctx, timeout) => ctx.destination("api").get("", { timeout }),
+    retryTime: (ctx, retryTime) => ctx.destination("api").get("", { retryTime }),
+  };
+  async function run(ctx) {
+    if (ctx.timer) return;
+    const accepted = [];
+    for (const [name, use] of Object.entries(uses)) {
+      for (const value of values) {
+        try {
+          await use(ctx, value);
+          accepted.push(`${name} ${JSON.stringify(value)}`);
+        } catch (error) {
+          if (!/milliseconds/.test(error.message)) throw error;
+        }
+      }
+    }
+    return accepted;
+  }
+  const host = withResponses(new TestHost({ run }), 0, 0, 0, 0, 0, 0);
+  assert.deepEqual(await resultOf(host), []);
+  assert.equal(host.requests.length, 0);
+});
+
+test("the helpers for durations take only numbers", () => {
+  for (const unit of [seconds, minutes, hours, days]) {
+    for (const count of ["", "5", null, undefined, false, []]) assert.throws(() => unit(count), /expected a number of/);
+  }
+  assert.deepEqual([seconds(0), minutes(0.5), hours(-1), days(1)], [0, 30_000, -3_600_000, 86_400_000]);
+});
+
+test("the test host refuses a delay that is not a number", async () => {
+  const host = new TestHost({ run() {} });
+  for (const delay of ["", null, undefined, NaN]) await assert.rejects(host.advance(delay), /number of milliseconds/);
+  assert.throws(() => host.respond("api", 200, { delayMs: "" }), /number of milliseconds/);
+  assert.throws(() => host.signal("x", "k", { delayMs: [] }), /number of milliseconds/);
 });
 
 // SIG-2, SIG-3
