@@ -166,8 +166,9 @@ export class Context<State = unknown> {
 
   /** Waits for a number of milliseconds or until a time. The run survives restarts, and holds no memory for long. */
   sleep(due: Due): Promise<void> {
-    // For `wait`, `undefined` means no deadline. NaN makes a sleep without a duration throw instead.
-    return this.#steps.wait(due ?? NaN, (due) => ({ tag: "sleep", val: due! }), readNothing, "sleep");
+    // For `wait`, `undefined` would mean no deadline.
+    checkDue(due);
+    return this.#steps.wait(due, (due) => ({ tag: "sleep", val: due! }), readNothing, "sleep");
   }
 
   /** Waits for a signal with this name and key, and consumes it. One that arrived in the last seven days counts too. */

@@ -6,17 +6,35 @@ import type { HostDue } from "./contract.js";
 export type Due = Date | number;
 
 /** Converts seconds to milliseconds. */
-export const seconds = (count: number): number => count * 1_000;
+export const seconds = (count: number): number => checkCount(count, "seconds") * 1_000;
 /** Converts minutes to milliseconds. */
-export const minutes = (count: number): number => count * 60_000;
+export const minutes = (count: number): number => checkCount(count, "minutes") * 60_000;
 /** Converts hours to milliseconds. */
-export const hours = (count: number): number => count * 3_600_000;
+export const hours = (count: number): number => checkCount(count, "hours") * 3_600_000;
 /** Converts days of 24 hours to milliseconds. */
-export const days = (count: number): number => count * 86_400_000;
+export const days = (count: number): number => checkCount(count, "days") * 86_400_000;
+
+/** Describes a value without quoting it, because it may come from a payload. */
+const describe = (value: unknown) =>
+  typeof value === "number" || value == null ? `${value}` : `a value of type ${typeof value}`;
+
+/** Arithmetic would turn `""`, `null`, `false` and `[]` into zero. */
+function checkCount(count: number, unit: string): number {
+  if (typeof count === "number") return count;
+  throw new TypeError(`expected a number of ${unit}, but got ${describe(count)}`);
+}
 
 /** @internal */
 export function checkDue(due: Due): void {
-  if (!Number.isSafeInteger(Math.round(Number(due)))) throw new RangeError("expected a valid Date or milliseconds");
+  const millis = due instanceof Date ? due.getTime() : due;
+  if (typeof millis === "number" && Number.isSafeInteger(Math.round(millis))) return;
+  throw new RangeError(`expected a valid Date or milliseconds, but got ${describe(millis)}`);
+}
+
+/** @internal */
+export function toWholeMillis(millis: number): number {
+  if (Number.isFinite(millis)) return Math.ceil(millis);
+  throw new RangeError(`expected a number of milliseconds, but got ${describe(millis)}`);
 }
 
 /** @internal */

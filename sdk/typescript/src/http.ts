@@ -247,7 +247,7 @@ function toRegistration(registers: DeliveryOptions["registers"]): HostOptions["r
 
 function toHostMillis(millis: number | undefined, name: string): bigint | null {
   if (millis === undefined) return null;
-  if (millis > 0 && millis <= Number.MAX_SAFE_INTEGER) return BigInt(Math.ceil(millis));
+  if (typeof millis === "number" && millis > 0 && millis <= Number.MAX_SAFE_INTEGER) return BigInt(Math.ceil(millis));
   throw Failure.reject(`\`${name}\` must be a positive number of milliseconds`);
 }
 

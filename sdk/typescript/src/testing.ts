@@ -9,6 +9,7 @@
 
 import type { Event, Output } from "./context.js";
 import type { HostErrorKind } from "./contract.js";
+import { toWholeMillis } from "./duration.js";
 import { type Content, toPayload } from "./http.js";
 import type { HttpResponse, Payload } from "./payload.js";
 import type { Report, RunStatus, TestRequest } from "./test-report.js";
@@ -163,7 +164,7 @@ export class TestHost<State = unknown> {
    */
   respond(to: string, status: number | HostErrorKind, options: Delayed = {}): this {
     const result = typeof status === "number" ? { status } : { error: status.replace("-", "_") };
-    const after = `${Math.ceil(options.delayMs ?? 0)}ms`;
+    const after = `${toWholeMillis(options.delayMs ?? 0)}ms`;
     this.#commands.push({ respond: { to, response: { ...result, ...describe(toPayload(options)), after } } });
     return this;
   }
@@ -211,7 +212,7 @@ export class TestHost<State = unknown> {
    * call, and rejects if one of those fails.
    */
   async advance(milliseconds: number): Promise<Output[]> {
-    this.report({ advance: Math.ceil(milliseconds) });
+    this.report({ advance: toWholeMillis(milliseconds) });
     return this.#takeTimers((run) => run.hasEnded);
   }
 
@@ -227,8 +228,8 @@ export class TestHost<State = unknown> {
     return outputs;
   }
 
-  #play(entry: object, delayMs = 0): this {
-    this.#commands.push({ after: [Math.ceil(delayMs), { play: entry }] });
+  #play(entry: object, delayMs?: number): this {
+    this.#commands.push({ after: [toWholeMillis(delayMs ?? 0), { play: entry }] });
     return this;
   }
 
