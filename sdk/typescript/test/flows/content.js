@@ -84,6 +84,47 @@ test("text is decoded by its charset, unless it is valid UTF-8", () => {
   assert.throws(() => event({ headers: { "content-type": "multipart/x" } }).form());
 });
 
+test("every value of a repeated field can be read, and none is dropped unnoticed", () => {
+  const warnings = [];
+  const { warn } = console;
+  console.warn = (text) => warnings.push(text);
+  try {
+    const request = event({ body: "topic=a&id=1&topic=b", headers: { "forebay-query": "tag%5B%5D=x&tag[]=y" } });
+    assert.deepEqual(event({ body: "topic=a&id=1" }).form(), { topic: "a", id: "1" });
+    assert.deepEqual(warnings, []);
+    assert.deepEqual([request.form(), request.query()], [{ topic: "b", id: "1" }, { "tag[]": "y" }]);
+    assert.equal(warnings.length, 2);
+    assert.match(warnings[0], /repeats `topic`.*`formValues`/);
+    assert.match(warnings[1], /repeats `tag\[\]`.*`queryValues`/);
+    assert.deepEqual(["topic", "id", "none"].map((name) => request.formValues(name)), [["a", "b"], ["1"], []]);
+    assert.deepEqual(request.queryValues("tag[]"), ["x", "y"]);
+    assert.equal(warnings.length, 2);
+  } finally {
+    console.warn = warn;
+  }
+});
+
+// GST-8
+test("a field of a form or query can name its charset", () => {
+  const nameIn = (text, headers) => event({ body: Buffer.from(text, "latin1"), headers }).form().name;
+  const latin1 = { "content-type": "application/x-www-form-urlencoded; charset=iso-8859-1" };
+  assert.equal(nameIn("charset=windows-1252&name=Ren%E9e"), "Renée");
+  assert.equal(nameIn("name=%95%5C&charset=other&_charset_=Shift%5FJIS"), "表");
+  assert.equal(nameIn("name=Ren\xe9e&charset=windows-1252"), "Renée");
+  assert.equal(nameIn("name=Ren%C3%A9e+%EF%BF%BD&charset=windows-1252"), "Renée \ufffd");
+  assert.equal(nameIn("name=Ren%E9e&charset=koi8-r", latin1), "Renée");
+  const queryOf = (query) => event({ headers: { ...latin1, "forebay-query": query } }).query();
+  assert.equal(queryOf("name=%E4%C1&charset=koi8-r").name, "Да");
+
+  const undecodable = { kind: "invalid-input", message: /neither UTF-8 nor in a charset that it names/ };
+  for (const text of ["name=Ren%E9e", "name=Ren\xe9e", "name=%E9&charset=unheard-of", "name=%E9&charset=utf-8"]) {
+    assert.throws(() => nameIn(text), undecodable);
+  }
+  // The content type describes only the body.
+  assert.throws(() => queryOf("name=Ren%E9e"), undecodable);
+  assert.throws(() => nameIn("name=100%"), /not URL-encoded/);
+});
+
 // FWD-4
 test("an event has the query of its request", () => {
   const headers = { "forebay-query": "customer=a+%C3%A9&flag" };
