@@ -6,7 +6,7 @@
 
 import type { Attachment, HostOptions } from "./contract.js";
 import { Failure } from "./failure.js";
-import { type Fields, entriesOf, urlDecode, urlEncode } from "./fields.js";
+import { type Field, type Fields, entriesOf, lastValues, parseFields, urlEncode, valuesOf } from "./fields.js";
 import { attachParts, extract, readParts, tagOf } from "./parts.js";
 import type * as api from "./payload.js";
 import type { Header, HttpRequest, HttpResponse } from "./payload.js";
@@ -41,15 +41,19 @@ export class Payload implements api.Payload {
   }
 
   form<T = Record<string, string | undefined>>(): T {
-    if (/^multipart\//i.test(this.declaredType() ?? "")) {
-      throw Failure.invalidInput("the body is a multipart form: read it with `new Response(body, init).formData()`");
-    }
-    return Object.fromEntries(urlDecode(this.text(), (component) => decodeComponent(component, this))) as T;
+    return lastValues(readForm(this), "form") as T;
+  }
+
+  formValues(name: string): string[] {
+    return valuesOf(readForm(this), name);
   }
 
   query<T = Record<string, string | undefined>>(): T {
-    const query = this.headerValues("forebay-query").at(-1) ?? "";
-    return Object.fromEntries(urlDecode(query, (component) => decodeComponent(component, this, "query"))) as T;
+    return lastValues(readQuery(this), "query") as T;
+  }
+
+  queryValues(name: string): string[] {
+    return valuesOf(readQuery(this), name);
   }
 
   toJSON(): object {
@@ -62,17 +66,16 @@ export class Payload implements api.Payload {
   }
 }
 
-/** Decodes a name or a value of a form. Escapes that are not UTF-8 are read in the charset that `source` declares. */
-function decodeComponent(component: string, source: Payload, label = "body"): string {
-  try {
-    return decodeURIComponent(component);
-  } catch (error) {
-    if (!(error instanceof URIError)) throw error;
+function readForm(payload: Payload): Field[] {
+  const type = payload.declaredType() ?? "";
+  if (/^multipart\//i.test(type)) {
+    throw Failure.invalidInput("the body is a multipart form: read it with `new Response(body, init).formData()`");
   }
-  // This is `true` if the component has a malformed escape, or an unescaped character outside ASCII.
-  const text = /%(?![\da-f]{2})|[^\0-\x7f]/i.test(component) || decodeBody(encodeLatin1(unescape(component)), source);
-  if (text === true || text.includes("\ufffd")) throw Failure.invalidInput(`the ${label} is not URL-encoded`);
-  return text;
+  return parseFields(payload.body, type, "body");
+}
+
+function readQuery({ headers }: Payload): Field[] {
+  return parseFields(headers.findLast(({ name }) => name === "forebay-query")?.value ?? EMPTY, "", "query");
 }
 
 type HeaderValue = string | number | bigint | boolean | null | undefined;

@@ -30,13 +30,19 @@ export interface Payload {
   json<T = unknown>(): T;
 
   /**
-   * Parses the body as a URL-encoded form, or throws a permanent failure. A repeated field has its last value. `T` is
-   * not checked.
+   * Parses the body as a URL-encoded form, or throws a permanent failure. A repeated field has its last value, and
+   * causes a warning in the run's log. `T` is not checked.
    */
   form<T = Record<string, string | undefined>>(): T;
 
+  /** Returns each value of a field of the form. Use it for a field that can be repeated. */
+  formValues(name: string): string[];
+
   /** Parses the query of an event or signal like a form. Secrets are `<redacted>`. Most providers do not sign it. */
   query<T = Record<string, string | undefined>>(): T;
+
+  /** Returns each value of a parameter of the query. */
+  queryValues(name: string): string[];
 
   /** Leaves out the headers and the body, so that a flow that happens to return a response does not store it again. */
   toJSON(): object;
