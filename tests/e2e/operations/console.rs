@@ -1,5 +1,7 @@
 //! Browser tests of the console: operator workflows, XSS protection and accessibility.
 
+mod actions;
+
 use std::collections::BTreeSet;
 
 use fantoccini::key::Key;

@@ -1,0 +1,131 @@
+//! An action does what its dialog says and nothing else, even if it is repeated or confirmed from a stale page.
+
+use forebay_testkit::http::Connection;
+
+use super::*;
+use crate::support::harness::UNREACHABLE_URL;
+
+/// Sends a request to a path below `/api/v1/`, asserts its status and returns its body.
+async fn call(harness: &Harness, status: u16, line: &str, body: Value) -> anyhow::Result<Value> {
+    let (method, path) = line.split_once(' ').expect("a method and a path");
+    let mut connection = Connection::open(harness.deployment.host.admin).await?;
+    let response = connection.call(method, &format!("/api/v1/{path}"), &body).await?;
+    assert_eq!(response.status.as_u16(), status, "{line} {body}: {:?}", response.body);
+    response.json()
+}
+
+/// Loads a view in a new page, so that it has the host's present state.
+async fn load(browser: &Browser, harness: &Harness, view: &str) -> anyhow::Result<()> {
+    browser.open("about:blank").await?;
+    browser.open(&format!("{}{view}", console_url(harness))).await?;
+    browser.wait_until("view loaded", "return document.querySelector('main:not([aria-busy]) h1') !== null").await
+}
+
+/// Sets a control of the open dialog, if it has one of that name. Unlike typing, this reaches collapsed fields too.
+async fn set_field(browser: &Browser, name: &str, value: &str) -> anyhow::Result<()> {
+    let script = format!(
+        "const control = document.querySelector('dialog[open] [name={name}]'); \
+         if (control) control.value = '{value}'; \
+         control?.dispatchEvent(new Event('change', {{ bubbles: true }}))"
+    );
+    browser.run(&script).await.map(drop)
+}
+
+/// Submits the open dialog, and returns its result or its error.
+async fn confirm(browser: &Browser) -> anyhow::Result<String> {
+    browser.click("//dialog//button[@type='submit' and not(@disabled)]").await?;
+    let read = async || browser.run("return document.querySelector('.outcome .notice')?.innerText").await;
+    Ok(wait::until("the outcome", read, Value::is_string).await?.as_str().unwrap_or_default().to_owned())
+}
+
+/// Returns all values of a boolean or an enum, and none for a schema of another type.
+fn choices(schema: &Value) -> Vec<Value> {
+    if schema["type"] == "boolean" {
+        return vec![json!(true), json!(false)];
+    }
+    let mut values = schema["enum"].as_array().cloned().unwrap_or_default();
+    values.extend(schema["anyOf"].as_array().into_iter().flatten().flat_map(choices));
+    values
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs browser"]
+async fn editing_a_destination_changes_only_the_edited_field() -> anyhow::Result<()> {
+    let browser = Browser::start().await?;
+    let harness = Harness::start(&[]).await?;
+    let document = harness.admin().get("/api/v1/openapi.json").await?;
+    let properties = document["components"]["schemas"]["DestinationSpec"]["properties"].as_object().unwrap();
+    let mut keys = Vec::from_iter(properties.iter().map(|(key, schema)| (key.as_str(), choices(schema))));
+    // A preset is not a setting: it stands for the values of others.
+    keys.retain(|(key, values)| *key != "preset" && !values.is_empty());
+    let rounds = keys.iter().map(|(_, values)| values.len()).max().unwrap();
+    for round in 0..rounds {
+        let mut spec = json!({"url": UNREACHABLE_URL, "credential": "crm", "permanent_statuses": ["400", "422"]});
+        for (key, values) in &keys {
+            spec[*key] = values[round % values.len()].clone();
+        }
+        let mut expected = call(&harness, 200, "PUT destinations/crm", spec).await?["destination"]["settings"].take();
+        load(&browser, &harness, "#/destinations/crm").await?;
+        browser.click_button("Edit…").await?;
+        set_field(&browser, "deadline_ms", "1234").await?;
+        confirm(&browser).await?;
+        expected["deadline_ms"] = json!(1234);
+        assert_eq!(harness.admin().get("/api/v1/destinations/crm").await?["settings"], expected);
+    }
+
+    // An item of this list can contain a space.
+    load(&browser, &harness, "#/destinations/crm").await?;
+    browser.click_button("Edit…").await?;
+    set_field(&browser, "idempotent", "/search, PATCH /issues/*").await?;
+    set_field(&browser, "http2", "true").await?;
+    let outcome = confirm(&browser).await?;
+    let settings = harness.admin().get("/api/v1/destinations/crm").await?["settings"].take();
+    assert_eq!(settings["idempotent"], json!(["/search", "PATCH /issues/*"]), "{outcome}");
+    assert_eq!(settings["http2"], true);
+    browser.close().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs browser"]
+async fn saving_an_unchanged_form_changes_nothing() -> anyhow::Result<()> {
+    let browser = Browser::start().await?;
+    let harness = Harness::start(&["scripted"]).await?;
+    let app = json!({
+        "type": "form", "fields": [{"name": "user"}, {"name": "key"}],
+        "credential": {"type": "basic", "username": "{user}", "password": "{key}"},
+    });
+    call(&harness, 200, "PUT credentials/crm?shared=true", app).await?;
+    call(&harness, 200, "PUT destinations/crm", json!({"url": UNREACHABLE_URL, "http2": true})).await?;
+    call(&harness, 200, "PATCH tenants/acme", json!({"packs": [], "weight": 7, "quota_mib": 3})).await?;
+    call(&harness, 200, "PATCH packs/scripted/settings/demo", json!({"overrides": {"value": "\n a\r\nb"}})).await?;
+    for (view, button, path) in [
+        ("#/tenants/demo", "Settings…", "/api/v1/packs/scripted/settings/demo"),
+        ("#/apps", "Edit…", "/api/v1/credentials/crm?shared=true"),
+        ("#/destinations/crm", "Edit…", "/api/v1/destinations/crm"),
+        ("#/tenants/acme", "Edit…", "/api/v1/tenants/acme"),
+    ] {
+        let before = harness.admin().get(path).await?;
+        load(&browser, &harness, view).await?;
+        browser.click_button(button).await?;
+        let outcome = confirm(&browser).await?;
+        assert_eq!(harness.admin().get(path).await?, before, "{view}");
+        assert_eq!(outcome, "Nothing was changed.", "{view}");
+    }
+    browser.close().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs browser"]
+async fn tenant_is_edited_from_no_packs_to_all_and_back() -> anyhow::Result<()> {
+    let browser = Browser::start().await?;
+    let harness = Harness::start(&[]).await?;
+    call(&harness, 200, "PATCH tenants/acme", json!({"packs": []})).await?;
+    for (selection, packs) in [("all", Value::Null), ("none", json!([]))] {
+        load(&browser, &harness, "#/tenants/acme").await?;
+        browser.click_button("Edit…").await?;
+        set_field(&browser, "pack_selection", selection).await?;
+        confirm(&browser).await?;
+        assert_eq!(harness.admin().get("/api/v1/tenants/acme").await?["packs"], packs);
+    }
+    browser.close().await
+}
