@@ -2,6 +2,7 @@
 //
 // A field is `{ name, label, value, hint, placeholder, required }`, and optionally:
 // - `type`: `password`, `number`, `list` for comma-separated strings, `lines` for text with line breaks, or `json`.
+// - `separator`: what splits a `list`. By default, white space does too.
 // - `options`: `[value, label]` pairs, which make it a select.
 // - `suggestions`: texts that an input offers.
 // - `rows`: the height of a `lines` or `json` field.
@@ -41,7 +42,6 @@ function renderField(field) {
   const {
     name,
     label,
-    value,
     type,
     options,
     suggestions,
@@ -53,12 +53,17 @@ function renderField(field) {
     readonly,
   } = field;
   const attributes = { name, placeholder, required, readonly, autocapitalize: "none", spellcheck: "false" };
+  const value = initialText(field);
   let control;
   if (options) {
+    const choices = options.map(([option, text]) => [String(option), text]);
+    // A select that lacks its value would show the first option, and that would count as a change.
+    if (value !== "" && !choices.some(([option]) => option === value)) choices.push([value, value]);
     const renderOption = ([option, text]) => h("option", { value: option, selected: option === value }, text);
-    control = h("select", { name }, options.map(renderOption));
-  } else if (type === "lines" || type === "json") {
-    control = h("textarea", { ...attributes, rows, class: type, autocomplete: "off" }, value);
+    control = h("select", { name }, choices.map(renderOption));
+  } else if (type === "lines" || type === "json" || value.includes("\n")) {
+    // An input would drop the line breaks.
+    control = h("textarea", { ...attributes, rows, class: type ?? "lines", autocomplete: "off" }, value);
   } else {
     const autocomplete = type === "password" ? "new-password" : "off";
     const list = suggestions && `dialog-${name}-suggestions`;
@@ -75,6 +80,13 @@ function renderField(field) {
   return h("label", { class: "field" }, h("span", null, label), control, hint ? h("small", null, hint) : null);
 }
 
+/** Returns a field's value as its control holds it until the user edits it. Browsers normalize line breaks. */
+function initialText({ type, value }) {
+  if (value === null || value === undefined) return "";
+  if (type === "list" && Array.isArray(value)) return initialText({ type: "text", value: value.join(", ") });
+  return type === "json" || typeof value === "object" ? JSON.stringify(value) : String(value).replace(/\r\n?/g, "\n");
+}
+
 /** Disables the fields that do not apply, and returns the text of the others by name. */
 export function readFields(form, fields) {
   const values = () => Object.fromEntries(new FormData(form));
@@ -87,14 +99,14 @@ export function readFields(form, fields) {
 
 /** Returns the typed values of the fields that the user changed. A cleared field is null. */
 export function changes(fields, values) {
-  const changed = fields.filter(({ name, value }) => name in values && values[name] !== String(value ?? ""));
+  const changed = fields.filter((field) => field.name in values && values[field.name] !== initialText(field));
   return Object.fromEntries(changed.map((field) => [field.name, parse(field, values[field.name])]));
 }
 
-function parse({ type, options }, text) {
+function parse({ type, options, separator = /[\s,]+/ }, text) {
   if (text === "") return null;
   if (options) return options.find(([option]) => String(option) === text)[0];
-  if (type === "list") return text.split(/[\s,]+/).filter(Boolean);
+  if (type === "list") return text.split(separator).flatMap((item) => item.trim() || []);
   if (type === "json") return parseJson(text);
   return type === "number" ? Number(text) : text;
 }

@@ -18,6 +18,9 @@ export function actionButton(text, kind, { operation, ...options }) {
   );
 }
 
+/** Returns the result of `save(changed)`, unless `changed` is empty. Even an empty change would make a new version. */
+export const saveIfChanged = (changed, save) => (Object.keys(changed).length ? save(changed) : "Nothing was changed.");
+
 /** Renders "<subject> is <state>." with the state as a badge. */
 export const stateMessage = (subject, state) => h("p", null, subject, " is ", badge(state), ".");
 

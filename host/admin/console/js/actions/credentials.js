@@ -7,7 +7,7 @@ import { inspect } from "../dialog.js";
 import { h } from "../dom.js";
 import { NAME_FIELD, changes, tenantField } from "../fields.js";
 import { ownTenant } from "../session.js";
-import { actionButton } from "./common.js";
+import { actionButton, saveIfChanged } from "./common.js";
 import { linkMessage, parseVariables, variablesField } from "./connections.js";
 
 const TYPES = [
@@ -174,13 +174,13 @@ export function changeCredential(credential) {
       ...(type === "oauth2" ? [OTHER_KEYS] : []),
       ...(app ? [{ ...BREAK_CONNECTIONS, advanced: true }] : []),
     ],
-    run: async (values) => {
-      const patch = keysOf(fields, values);
-      // A session token is valid only with the key that it was issued for.
-      if (patch.secret_access_key) patch.session_token ??= null;
-      const parameters = { ...identify(credential), force: values.force || undefined };
-      return savedMessage(await send("PATCH", "/api/v1/credentials/{name}", parameters, patch));
-    },
+    run: (values) =>
+      saveIfChanged(keysOf(fields, values), async (patch) => {
+        // A session token is valid only with the key that it was issued for.
+        if (patch.secret_access_key) patch.session_token ??= null;
+        const parameters = { ...identify(credential), force: values.force || undefined };
+        return savedMessage(await send("PATCH", "/api/v1/credentials/{name}", parameters, patch));
+      }),
   });
 }
 

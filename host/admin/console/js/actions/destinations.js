@@ -3,7 +3,7 @@
 
 import { send } from "../api.js";
 import { NAME_FIELD, changes, tenantField } from "../fields.js";
-import { actionButton, shellQuote } from "./common.js";
+import { actionButton, saveIfChanged, shellQuote } from "./common.js";
 
 const choices = (...values) => [["", "default"], ...values.map((value) => [value, String(value)])];
 
@@ -32,7 +32,13 @@ function settingFields(isOwned) {
     { name: "pack_retries", label: "Packs may limit retries", options: choices(true, false) },
     { name: "permanent_statuses", label: "Permanent statuses", type: "list", placeholder: "400, 422" },
     { name: "uncertain", label: "Unknown outcomes", options: choices("retry", "hold", "end") },
-    { name: "idempotent", label: "Writes that are safe to repeat", type: "list", placeholder: "/search, PATCH /issues/*" },
+    {
+      name: "idempotent",
+      label: "Writes that are safe to repeat",
+      type: "list",
+      separator: ",",
+      placeholder: "/search, PATCH /issues/*",
+    },
     { name: "idempotency_key_hours", label: "Hours for which the API remembers a key", type: "number" },
     { name: "in_flight_messages", label: "In flight per lane", type: "number" },
     { name: "in_flight_initial", label: "Initial adaptive limit", type: "number", when },
@@ -54,7 +60,7 @@ function settingFields(isOwned) {
   ];
 }
 
-/** Returns a setting as a field or an argument has it. */
+/** Returns a setting as an argument has it. */
 const toText = (value) => (value?.constructor === Object ? JSON.stringify(value) : value);
 
 function setCommand(name, settings) {
@@ -92,7 +98,7 @@ export function editDestination({ name, version, settings }) {
   const shown = { ...settings };
   const fields = [
     { ...URL_FIELD, placeholder: settings?.url, hint: "Leave empty to keep the URL. Its path is never shown." },
-    ...settingFields(() => name.includes(".")).map((field) => ({ ...field, value: toText(shown[field.name]) })),
+    ...settingFields(() => name.includes(".")).map((field) => ({ ...field, value: shown[field.name] })),
   ];
   // `ordering` decides which queue each message waits in. If it changes, delivery is interrupted while the pending
   // messages are sorted into their new queues, so the host does that only if it is asked to.
@@ -112,7 +118,8 @@ export function editDestination({ name, version, settings }) {
     label: "Save",
     fields: [...fields, reorder],
     command: (values) => setCommand(name, changes(fields, values)) + (values.reorder ? " --reorder" : ""),
-    run: (values) => save("PATCH", { name, version, reorder: values.reorder }, changes(fields, values)),
+    run: (values) =>
+      saveIfChanged(changes(fields, values), (keys) => save("PATCH", { name, version, reorder: values.reorder }, keys)),
   });
 }
 

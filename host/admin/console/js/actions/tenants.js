@@ -6,9 +6,9 @@ import { button, idLink } from "../components.js";
 import { confirm, inspect } from "../dialog.js";
 import { NAME_FIELD, changes } from "../fields.js";
 import { can, isAdmin } from "../session.js";
-import { actionButton, shellQuote, stateMessage } from "./common.js";
+import { actionButton, saveIfChanged, shellQuote, stateMessage } from "./common.js";
 
-/** @type {(tenant: Partial<Schema<"Tenant">>) => Fields<"PATCH", "/api/v1/tenants/{tenant}">} */
+/** @type {(tenant: Partial<Schema<"Tenant">>) => Input<keyof Schema<"TenantSettings"> | "pack_selection">[]} */
 const settingFields = ({ weight, packs, storage }) => [
   {
     name: "weight",
@@ -18,12 +18,26 @@ const settingFields = ({ weight, packs, storage }) => [
     required: true,
     hint: "Its relative share of capacity.",
   },
+  // An empty list could mean either all packs or none.
+  {
+    name: "pack_selection",
+    label: "Packs",
+    value: packs ? (packs.length ? "listed" : "none") : "all",
+    options: [
+      ["all", "All, including future ones"],
+      ["listed", "Only those listed"],
+      ["none", "None"],
+    ],
+    hint: "A tenant created at runtime gets only listed forwards.",
+  },
   {
     name: "packs",
-    label: "Packs",
+    label: "Listed packs",
     type: "list",
     value: packs,
-    hint: "Separated by commas. Leave empty for all packs. A tenant created at runtime gets only listed forwards.",
+    required: true,
+    hint: "Separated by commas.",
+    when: (values) => values.pack_selection === "listed",
   },
   {
     name: "quota_mib",
@@ -41,6 +55,14 @@ const settingFields = ({ weight, packs, storage }) => [
   },
 ];
 
+/** Returns the changes to `settingFields`, as the API takes them. */
+function settingChanges(fields, values) {
+  const { pack_selection: selection, ...changed } = changes(fields, values);
+  if (selection === "all") changed.packs = null;
+  if (selection === "none") changed.packs = [];
+  return changed;
+}
+
 /** Returns the button that creates a tenant. */
 export function createTenant() {
   // Applications may create tenants too, but only an admin may set their weight, packs and quota.
@@ -56,7 +78,7 @@ export function createTenant() {
       if (items[0]?.name === name) throw new Error(`Tenant ${name} already exists.`);
       return stateMessage(
         `Tenant ${name}`,
-        (await send("PATCH", "/api/v1/tenants/{tenant}", { tenant: name }, changes(settings, values))).state,
+        (await send("PATCH", "/api/v1/tenants/{tenant}", { tenant: name }, settingChanges(settings, values))).state,
       );
     },
   });
@@ -71,10 +93,11 @@ export function editTenant(tenant) {
     title: `Edit ${tenant.name}`,
     label: "Save",
     fields,
-    run: async (values) => {
-      await send("PATCH", "/api/v1/tenants/{tenant}", { tenant: tenant.name }, changes(fields, values));
-      return "The tenant is saved.";
-    },
+    run: (values) =>
+      saveIfChanged(settingChanges(fields, values), async (changed) => {
+        await send("PATCH", "/api/v1/tenants/{tenant}", { tenant: tenant.name }, changed);
+        return "The tenant is saved.";
+      }),
   });
 }
 
@@ -176,10 +199,11 @@ export function editPackSettings(tenant, pack) {
       value: overrides[name],
     }));
     if (fields.length === 0) return inspect(title, async () => "This pack has no settings.");
-    const run = async (values) => {
-      await send("PATCH", path, { pack, tenant }, { overrides: changes(fields, values) });
-      return "The settings are saved.";
-    };
+    const run = (values) =>
+      saveIfChanged(changes(fields, values), async (changed) => {
+        await send("PATCH", path, { pack, tenant }, { overrides: changed });
+        return "The settings are saved.";
+      });
     confirm({ title, paragraphs: ["Empty fields use the pack's defaults."], fields, label: "Save", run });
   };
   return button("Settings…", "plain", () =>
@@ -195,6 +219,9 @@ export function scheduleActions(tenant, pack, schedule) {
     const changed = await send("PATCH", "/api/v1/packs/{pack}/schedules/{tenant}", { pack, tenant }, { name, ...keys });
     return stateMessage(`Schedule ${name}`, changed.state);
   };
+  const period = [
+    { name: "seconds", label: "Seconds", type: "number", value: every_seconds, hint: "Empty for the pack's." },
+  ];
   const verb = state === "paused" ? "Resume" : "Pause";
   return [
     actionButton("Run now…", "primary", {
@@ -217,11 +244,9 @@ export function scheduleActions(tenant, pack, schedule) {
       operation: "patch_schedule",
       title: `Period of ${name} for ${tenant}`,
       label: "Save",
-      fields: [
-        { name: "seconds", label: "Seconds", type: "number", value: every_seconds, hint: "Empty for the pack's." },
-      ],
+      fields: period,
       command: ({ seconds }) => `${command} --every-seconds ${Number(seconds)}`,
-      run: ({ seconds }) => change({ every_seconds: Number(seconds) }),
+      run: (values) => saveIfChanged(changes(period, values), ({ seconds }) => change({ every_seconds: seconds ?? 0 })),
     }),
   ];
 }
