@@ -129,3 +129,54 @@ async fn tenant_is_edited_from_no_packs_to_all_and_back() -> anyhow::Result<()> 
     }
     browser.close().await
 }
+
+/// Returns the tenant of each gate that is not open, which is null for that of a whole destination.
+async fn gated_tenants(harness: &Harness) -> anyhow::Result<Value> {
+    let lanes = harness.admin().get("/api/v1/lanes").await?;
+    Ok(lanes["gates"].as_array().into_iter().flatten().map(|gate| gate["tenant"].clone()).collect())
+}
+
+// LAN-3
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs browser"]
+async fn resume_opens_only_the_gate_that_it_names() -> anyhow::Result<()> {
+    let browser = Browser::start().await?;
+    let harness = Harness::start(&[]).await?;
+    call(&harness, 200, "POST lanes/gate", json!({"destination": "sink", "tenant": "demo", "gate": "closed"})).await?;
+    call(&harness, 200, "PATCH tenants/acme", json!({})).await?;
+    call(&harness, 200, "PATCH tenants/acme", json!({"state": "suspended"})).await?;
+    call(&harness, 202, "POST messages?tenant=acme", json!({"destination": "sink", "body": 1})).await?;
+    load(&browser, &harness, "#/operations?tenant=acme").await?;
+    browser.click("//table[@aria-label='Lanes']//button[normalize-space()='Resume…']").await?;
+    let outcome = confirm(&browser).await?;
+    assert_eq!(gated_tenants(&harness).await?, json!(["demo"]));
+    assert!(outcome.contains("tenant `acme` is suspended"), "{outcome}");
+
+    call(&harness, 200, "POST lanes/gate", json!({"destination": "sink", "gate": "paused"})).await?;
+    load(&browser, &harness, "#/destinations/sink").await?;
+    browser.click_button("Resume…").await?;
+    let outcome = confirm(&browser).await?;
+    assert_eq!(gated_tenants(&harness).await?, json!(["demo"]));
+    assert!(outcome.contains("demo/sink (closed)"), "{outcome}");
+    browser.close().await
+}
+
+// LAN-3
+#[tokio::test(flavor = "multi_thread")]
+async fn opening_a_gate_reports_the_other_gates() -> anyhow::Result<()> {
+    let harness = Harness::start(&[]).await?;
+    let gate = |tenant: Option<&str>, gate: &str| json!({"destination": "sink", "tenant": tenant, "gate": gate});
+    call(&harness, 200, "POST lanes/gate", gate(None, "paused")).await?;
+    let opened = call(&harness, 200, "POST lanes/gate", gate(Some("demo"), "open")).await?;
+    assert_eq!(opened["notes"], json!(["`sink` is still paused for all tenants"]));
+
+    call(&harness, 200, "POST lanes/gate", gate(Some("demo"), "closed")).await?;
+    let opened = call(&harness, 200, "POST lanes/gate?keep_tenant_gates=true", gate(None, "open")).await?;
+    assert_eq!(opened["notes"], json!(["kept the gates of tenants: demo/sink (closed)"]));
+    assert_eq!(gated_tenants(&harness).await?, json!(["demo"]));
+
+    let opened = call(&harness, 200, "POST lanes/gate", gate(None, "open")).await?;
+    assert_eq!(opened["notes"], json!(["also opened the gates of tenants: demo/sink (closed)"]));
+    assert_eq!(gated_tenants(&harness).await?, json!([]));
+    Ok(())
+}
