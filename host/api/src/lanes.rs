@@ -149,7 +149,7 @@ pub struct GateStatus {
     pub changed_at: Timestamp,
 }
 
-/// Request and response body of `POST /api/v1/lanes/gate`.
+/// Request body of `POST /api/v1/lanes/gate`.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SetGate {
@@ -163,4 +163,22 @@ pub struct SetGate {
     /// Free-form reason, displayed with the gate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
+}
+
+/// Response to `POST /api/v1/lanes/gate`.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct GateUpdated {
+    /// Destination name.
+    pub destination: DestinationName,
+    /// Tenant of the gate. Absent if the gate applies to all tenants.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<TenantName>,
+    /// New state of the gate.
+    pub gate: Gate,
+    /// The reason that was given.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+    /// After an opening, what still holds the messages, and which other gates were opened too.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
 }

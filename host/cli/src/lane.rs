@@ -68,6 +68,9 @@ pub(super) enum Command {
         /// Reason to display in `forebay lane show`
         #[arg(long, value_name = "TEXT")]
         reason: Option<String>,
+        /// When opening a whole destination, keep the gates of single tenants
+        #[arg(long)]
+        keep_tenant_gates: bool,
         #[command(flatten)]
         host: HostArguments,
     },
@@ -82,7 +85,7 @@ Examples:
 const SET_HELP: &str = "\
 Takes effect on all hosts within a second and persists across restarts. In-flight attempts complete, and waiting \
 messages can still expire. `closed` has the same effect as `paused`, but says that the stop is indefinite. Opening a \
-whole destination opens the lanes of every tenant.
+whole destination opens the lanes of every tenant, unless you pass --keep-tenant-gates.
 
 Examples:
   forebay lane set sink paused --reason 'maintenance until 18:00'
@@ -127,11 +130,17 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
             let query = query(tenant, destination).param("degraded", degraded.then_some(true));
             Client::new(&host)?.get(query.as_str()).await?.print(&host, |lanes: api::Lanes| lane_table(&lanes))
         }
-        Command::Set { lane: LaneSelector { tenant, destination }, gate, reason, host } => {
+        Command::Set { lane: LaneSelector { tenant, destination }, gate, reason, keep_tenant_gates, host } => {
             let request = api::SetGate { destination, tenant, gate, reason };
-            let response = Client::new(&host)?.post_json("/api/v1/lanes/gate", &request).await?;
-            response.print(&host, |result: api::SetGate| {
-                format!("{} is {}\n", lane_name(result.tenant.as_ref(), &result.destination), result.gate)
+            let path = Query::new("/api/v1/lanes/gate").param("keep_tenant_gates", keep_tenant_gates.then_some(true));
+            let response = Client::new(&host)?.post_json(path.as_str(), &request).await?;
+            response.print(&host, |result: api::GateUpdated| {
+                let mut text =
+                    format!("{} is {}\n", lane_name(result.tenant.as_ref(), &result.destination), result.gate);
+                for note in &result.notes {
+                    let _ = writeln!(text, "note: {note}");
+                }
+                text
             })
         }
     }

@@ -11,6 +11,7 @@ use forebay_api::{self as api, GateStatus, LaneView};
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::failure;
 use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::tenant::TenantState;
 use forebay_store::{GateChange, GateOrigin, ShardId};
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -25,6 +26,8 @@ use crate::{redact, tenant_rights};
 
 /// State of a healthy lane's circuit breaker.
 const CIRCUIT_CLOSED: &str = "closed";
+/// Maximum number of gates that a note names.
+const NAMED_GATES_MAX: usize = 10;
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
@@ -34,7 +37,7 @@ pub(super) fn operations() -> Vec<Operation> {
             .summary("Lists the Destination Lanes of this host's shards, and all paused or closed gates"),
         post("/api/v1/lanes/gate", "set_gate", set_gate)
             .requires(Role::Operate, Scope::Handler)
-            .audit_values(&["destination", "gate"])
+            .audit_values(&["destination", "gate", "keep_tenant_gates"])
             .summary("Opens, pauses or closes a destination, for all tenants or for one")
             .errors(&[codes::NOT_FOUND]),
     ]
@@ -102,11 +105,20 @@ fn is_degraded(lane: &LaneView) -> bool {
     lane.gate != Gate::Open || lane.circuit != CIRCUIT_CLOSED || lane.throttled_until.is_some()
 }
 
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct GateOptions {
+    /// When opening a destination for all tenants, keep the gates of single tenants instead of opening them too.
+    #[serde(default)]
+    keep_tenant_gates: bool,
+}
+
 async fn set_gate(
     State(deps): Deps,
     caller: Caller,
+    Query(options): Query<GateOptions>,
     JsonBody(mut request): JsonBody<api::SetGate>,
-) -> Reply<api::SetGate> {
+) -> Reply<api::GateUpdated> {
     request.tenant = caller.resolve_tenant(request.tenant)?;
     let destination = request.destination.clone();
     let tenant = request.tenant.clone();
@@ -117,9 +129,70 @@ async fn set_gate(
     let now = deps.env.now();
     // The store records who has set a gate, so that a tenant cannot override an operator's.
     let origin = if caller.tenant.is_some() { GateOrigin::Tenant } else { GateOrigin::Operator };
-    let change = GateChange { destination, tenant, gate, reason, origin, now };
-    deps.store.destinations().set_gate(change).await?;
-    Ok(Json(request))
+    let mut notes = Vec::new();
+    if gate == Gate::Open {
+        let mut gates = deps.store.destinations().gates().await?;
+        gates.retain(|row| row.destination == destination);
+        match &tenant {
+            Some(tenant) => notes.extend(describe_holds(&deps, tenant, &destination, &gates)),
+            None => notes.extend(describe_tenant_gates(&gates, &options)),
+        }
+    }
+    // A tenant's token always has a `tenant` here, so only an operator takes the first branch.
+    if gate == Gate::Open && tenant.is_none() && options.keep_tenant_gates {
+        deps.store.destinations().open_destination_gate(destination).await?;
+    } else {
+        let change = GateChange { destination, tenant, gate, reason, origin, now };
+        deps.store.destinations().set_gate(change).await?;
+    }
+    let api::SetGate { destination, tenant, gate, reason } = request;
+    Ok(Json(api::GateUpdated { destination, tenant, gate, reason, notes }))
+}
+
+/// Describes what holds a lane although its own gate is open. `gates` are those of its destination.
+fn describe_holds(
+    deps: &AdminDeps,
+    tenant: &TenantName,
+    destination: &DestinationName,
+    gates: &[GateStatus],
+) -> Vec<String> {
+    let directory = deps.store.tenants().directory();
+    let mut notes = Vec::new();
+    if let Some(row) = gates.iter().find(|row| row.tenant.is_none()) {
+        notes.push(format!("`{destination}` is still {} for all tenants", row.gate));
+    }
+    if let Some(state) = directory.get(tenant).map(|found| found.state)
+        && state != TenantState::Active
+    {
+        notes.push(format!("tenant `{tenant}` is {state}, so nothing is sent for it"));
+    }
+    if directory.postpones_timers(tenant, destination) {
+        notes.push(format!("tenant `{tenant}` no longer uses the pack, so its timers still wait"));
+    }
+    if directory.is_on_hold() {
+        notes.push("delivery is still held on all hosts".to_owned());
+    }
+    notes
+}
+
+/// Describes what opening a whole destination does to those of its `gates` that apply to a single tenant.
+fn describe_tenant_gates(gates: &[GateStatus], options: &GateOptions) -> Option<String> {
+    let mut names = Vec::new();
+    for row in gates {
+        if let Some(tenant) = &row.tenant {
+            names.push(format!("{tenant}/{} ({})", row.destination, row.gate));
+        }
+    }
+    if names.is_empty() {
+        return None;
+    }
+    if names.len() > NAMED_GATES_MAX {
+        let others = names.len() - NAMED_GATES_MAX;
+        names.truncate(NAMED_GATES_MAX);
+        names.push(format!("and {others} more"));
+    }
+    let verb = if options.keep_tenant_gates { "kept" } else { "also opened" };
+    Some(format!("{verb} the gates of tenants: {}", names.join(", ")))
 }
 
 /// Rejects unknown destinations and tenants, which are most likely typos.

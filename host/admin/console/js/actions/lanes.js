@@ -18,19 +18,24 @@ const describeTarget = ({ tenant, destination }) =>
 /** Formats the `--reason` flag, quoted for a POSIX shell. */
 const reasonFlag = (reason) => (reason ? ` --reason ${shellQuote(reason)}` : "");
 
+/** Unless it is told otherwise, the host opens the gates of all tenants with that of their destination. */
+const keepsTenantGates = ({ tenant }, gate) => gate === "open" && !tenant;
+
+function setCommand(target, gate, reason) {
+  const keepFlag = keepsTenantGates(target, gate) ? " --keep-tenant-gates" : "";
+  return `forebay lane set ${laneName(target)} ${gate}${gate === "open" ? keepFlag : reasonFlag(reason)}`;
+}
+
 async function submitGate({ destination, tenant }, gate, reason) {
   const result = await post(
     "/api/v1/lanes/gate",
-    {},
+    { keep_tenant_gates: keepsTenantGates({ tenant }, gate) || undefined },
     { destination, tenant: tenant || undefined, gate, reason: reason?.trim() || undefined },
   );
-  return h(
-    "p",
-    null,
-    `The gate of ${laneName(result)} is `,
-    badge(result.gate),
-    ". All hosts apply it within a second.",
-  );
+  return [
+    h("p", null, `The gate of ${laneName(result)} is `, badge(result.gate), ". All hosts apply it within a second."),
+    result.notes?.map((note) => h("p", null, h("strong", null, `Note: ${note}.`))),
+  ];
 }
 
 function setGate(target, gate, text, kind, effect) {
@@ -42,7 +47,7 @@ function setGate(target, gate, text, kind, effect) {
     title: `${text} ${laneName(target)}`,
     paragraphs: [`Applies to all lanes ${describeTarget(target)}. ${effect}`],
     fields: withReason ? [{ name: "reason", label: "Reason", hint: "Shown with the gate." }] : [],
-    command: ({ reason }) => `forebay lane set ${laneName(target)} ${gate}${reasonFlag(reason)}`,
+    command: ({ reason }) => setCommand(target, gate, reason),
     run: ({ reason }) => submitGate(target, gate, reason),
   });
 }
@@ -70,14 +75,17 @@ export function closeLane(target) {
 }
 
 /** Returns the button that resumes a lane. */
-export function resumeLane(target) {
-  return setGate(target, "open", "Resume", "primary", "Delivery of due messages resumes.");
+export function resumeLane(target, text = "Resume") {
+  const exception = target.tenant ? "" : ", except for tenants that have a gate of their own";
+  return setGate(target, "open", text, "primary", `Delivery of due messages resumes${exception}.`);
 }
 
 /** Returns the button that sets the gate of any destination, for one tenant or for all. */
 export function setAnyGate() {
-  const target = ({ tenant, destination }) =>
-    laneName({ tenant: tenant.trim(), destination: destination.trim() || "DESTINATION" });
+  const target = (values) => ({
+    tenant: values.tenant.trim(),
+    destination: values.destination.trim() || "DESTINATION",
+  });
   return actionButton("Set a gate…", "primary", {
     operation: "set_gate",
     title: "Set the gate of a destination",
@@ -99,8 +107,7 @@ export function setAnyGate() {
       },
       { name: "reason", label: "Reason", hint: "Shown with the gate." },
     ],
-    command: (values) =>
-      `forebay lane set ${target(values)} ${values.gate}${values.gate === "open" ? "" : reasonFlag(values.reason)}`,
+    command: (values) => setCommand(target(values), values.gate, values.reason),
     run: ({ destination, tenant, gate, reason }) =>
       submitGate({ destination: destination.trim(), tenant: tenant.trim() }, gate, reason),
   });

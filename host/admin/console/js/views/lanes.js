@@ -75,15 +75,16 @@ function gateTable(gates) {
 function laneTable(rows, gates, isFiltered) {
   /** @param {Schema<"LaneView">} lane */
   const target = ({ tenant, destination }) => ({ tenant, destination });
-  // A lane without its own gate is resumed through the destination-wide gate.
+  // A lane can also be paused without any gate, as when its tenant is suspended. The host's response then says why.
   /** @param {Schema<"LaneView">} lane */
-  const resumeTarget = (lane) => {
-    const hasOwnGate = gates.some((gate) => gate.destination === lane.destination && gate.tenant === lane.tenant);
-    return hasOwnGate ? target(lane) : { destination: lane.destination };
+  const resume = (lane) => {
+    const gateOf = (tenant) => gates.find((gate) => gate.destination === lane.destination && gate.tenant === tenant);
+    const shared = gateOf(null);
+    return shared && !gateOf(lane.tenant) ? resumeLane(shared, "Resume destination") : resumeLane(target(lane));
   };
   /** @param {Schema<"LaneView">} lane */
   const actions = (lane) => [
-    lane.gate === "open" ? pauseLane(target(lane)) : resumeLane(resumeTarget(lane)),
+    lane.gate === "open" ? pauseLane(target(lane)) : resume(lane),
     lane.gate === "closed" ? null : closeLane(target(lane)),
     applyToAll(REDRIVE, { tenant: lane.tenant, destination: lane.destination, state: "failed" }),
   ];

@@ -133,6 +133,15 @@ impl Destinations<'_> {
         self.store.write_urgent("set_gate", move |tx| Box::pin(set(tx, change))).await
     }
 
+    /// Opens the gate that applies to all tenants of a destination, and keeps the gates of single tenants.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Destinations::set_gate`].
+    pub async fn open_destination_gate(self, destination: DestinationName) -> Result<(), StoreError> {
+        self.store.write_urgent("set_gate", move |tx| Box::pin(open_destination(tx, destination))).await
+    }
+
     /// Returns the stored backoffs, some of which may have ended.
     ///
     /// # Errors
@@ -211,6 +220,14 @@ from_row!(|row| GateStatus { destination, tenant: row.get::<OptionalTenant>("ten
 pub(crate) fn begin_change(tx: &mut Transaction<'_>) {
     tx.gates_changed = true;
     tx.connection.buffer(query!(INCREMENT_VERSION));
+}
+
+async fn open_destination(tx: &mut Transaction<'_>, name: DestinationName) -> Result<(), SqlError> {
+    begin_change(tx);
+    let destination = &name;
+    let tenant = "";
+    tx.connection.buffer(query!(OPEN, destination, tenant));
+    Ok(())
 }
 
 async fn set(tx: &mut Transaction<'_>, change: GateChange) -> Result<(), SqlError> {
