@@ -180,3 +180,53 @@ async fn opening_a_gate_reports_the_other_gates() -> anyhow::Result<()> {
     assert_eq!(gated_tenants(&harness).await?, json!([]));
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs browser"]
+async fn new_forms_refuse_a_name_that_exists() -> anyhow::Result<()> {
+    let browser = Browser::start().await?;
+    let harness = Harness::start(&[]).await?;
+    call(&harness, 200, "PUT tenants/demo/secrets/crm", json!({"values": ["new", "old"]})).await?;
+    call(&harness, 200, "PUT credentials/crm?shared=true", json!({"type": "bearer", "token": "old"})).await?;
+    call(&harness, 200, "PUT destinations/crm", json!({"url": UNREACHABLE_URL})).await?;
+    call(&harness, 200, "PATCH tenants/crm", json!({})).await?;
+    let client = vec![("token_url", UNREACHABLE_URL), ("client_id", "id"), ("client_secret", "other")];
+    let forms = [
+        ("#/tenants/demo", "New secret…", vec![("value", "other")], "/api/v1/tenants/demo/secrets"),
+        ("#/credentials", "New credential…", vec![("token", "other")], "/api/v1/credentials/crm?shared=true"),
+        ("#/apps", "New app…", client, "/api/v1/credentials/crm?shared=true"),
+        ("#/destinations", "New destination…", vec![("url", UNREACHABLE_URL)], "/api/v1/destinations/crm"),
+        ("#/tenants", "New tenant…", vec![("weight", "2")], "/api/v1/tenants/crm"),
+    ];
+    for (view, button, fields, path) in forms {
+        let before = harness.admin().get(path).await?;
+        load(&browser, &harness, view).await?;
+        browser.click_button(button).await?;
+        set_field(&browser, "name", "crm").await?;
+        for (name, value) in fields {
+            set_field(&browser, name, value).await?;
+        }
+        let outcome = confirm(&browser).await?;
+        assert_eq!(harness.admin().get(path).await?, before, "{button}");
+        assert!(outcome.contains("already exists"), "{button} {outcome}");
+    }
+    browser.close().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn create_only_replaces_no_secret_or_credential() -> anyhow::Result<()> {
+    let harness = Harness::start(&[]).await?;
+    let create = "PUT tenants/demo/secrets/crm?create_only=true";
+    call(&harness, 200, create, json!({"values": ["new", "old"]})).await?;
+    call(&harness, 409, create, json!({"values": ["other"]})).await?;
+    assert_eq!(harness.admin().get("/api/v1/tenants/demo/secrets").await?["items"][0]["values"], 2);
+    assert_eq!(call(&harness, 200, "PUT tenants/demo/secrets/crm", json!({"values": ["other"]})).await?["values"], 1);
+
+    let create = "PUT credentials/crm?tenant=demo&create_only=true";
+    let basic = json!({"type": "basic", "username": "user", "password": "other"});
+    call(&harness, 200, create, json!({"type": "bearer", "token": "old"})).await?;
+    call(&harness, 409, create, basic.clone()).await?;
+    assert_eq!(harness.admin().get("/api/v1/credentials/crm?tenant=demo").await?["type"], "bearer");
+    assert_eq!(call(&harness, 200, "PUT credentials/crm?tenant=demo", basic).await?["type"], "basic");
+    Ok(())
+}
