@@ -183,6 +183,15 @@ pub(crate) struct TenantFilter {
     pub(crate) tenant: Option<TenantName>,
 }
 
+/// The `create_only` parameter of a request that creates or replaces something.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct CreateOnly {
+    /// Fail with `conflict` instead of replacing one that exists.
+    #[serde(default)]
+    pub(crate) create_only: bool,
+}
+
 /// The `wait_ms` parameter of a request for a run.
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]

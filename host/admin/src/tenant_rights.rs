@@ -25,7 +25,7 @@ use crate::error_codes as codes;
 use crate::scope::Caller;
 
 /// The options of `set_credential` and `patch_credential`.
-const CREDENTIAL_OPTIONS: &str = "tenant type preset token username password key header prefix \
+const CREDENTIAL_OPTIONS: &str = "tenant create_only type preset token username password key header prefix \
     headers query path secrets variables certificate access_key_id secret_access_key session_token region service \
     client_id client_secret client_auth private_key refresh_token account api_headers api_hosts api_url \
     authorize_url authorize_params token_url token_params token_headers token_lifetime_s refresh_url refresh_params \
@@ -107,7 +107,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("remove_connection", "tenant connection"),
     ("create_connection_link", "tenant connection same_account origin return_url variables"),
     ("list_secrets", "after limit"),
-    ("set_secret", "values"),
+    ("set_secret", "create_only values"),
     ("remove_secret", ""),
     ("list_tokens", "tenant after limit"),
     ("create_token", "tenant name roles expires_at"),

@@ -41,6 +41,9 @@ pub(super) enum Command {
     Set {
         #[command(flatten)]
         target: Target,
+        /// Fail if the secret exists
+        #[arg(long)]
+        create_only: bool,
         /// Catches a secret that is passed as an argument, which clap's own error would quote
         #[arg(hide = true)]
         misplaced: Vec<String>,
@@ -79,9 +82,10 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
         Command::Set { misplaced, .. } if !misplaced.is_empty() => {
             Err(CliError::Usage("pass the secret on standard input, not as an argument".to_owned()))
         }
-        Command::Set { target: Target { name, .. }, .. } => {
+        Command::Set { target: Target { name, .. }, create_only, .. } => {
             let values = read_secret("secret")?.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect();
-            let response = client.put(&format!("{path}/{name}"), &SecretValues { values }).await?;
+            let query = Query::new(format!("{path}/{name}")).param("create_only", create_only.then_some(true));
+            let response = client.put(query.as_str(), &SecretValues { values }).await?;
             response.print(host, |secret| secret_table(&[secret]))
         }
         Command::Delete(Target { name, .. }) => {

@@ -61,6 +61,13 @@ struct Opened {
     secrets: Arc<[Secret]>,
 }
 
+/// What a write does if the secret exists.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum IfExists {
+    Replace,
+    Refuse,
+}
+
 fn is_line(value: &str) -> bool {
     !value.is_empty() && !value.contains(['\r', '\n'])
 }
@@ -142,6 +149,32 @@ impl Tenants {
         values: &[String],
         author: Author,
     ) -> Result<(), TenantError> {
+        self.store_secret(tenant, name, values, author, IfExists::Replace).await
+    }
+
+    /// Like [`Self::set_secret`], but never replaces a stored secret.
+    ///
+    /// # Errors
+    ///
+    /// [`TenantError::Conflict`] if the secret exists. Otherwise as for [`Self::set_secret`].
+    pub async fn create_secret(
+        &self,
+        tenant: &TenantName,
+        name: &SecretName,
+        values: &[String],
+        author: Author,
+    ) -> Result<(), TenantError> {
+        self.store_secret(tenant, name, values, author, IfExists::Refuse).await
+    }
+
+    async fn store_secret(
+        &self,
+        tenant: &TenantName,
+        name: &SecretName,
+        values: &[String],
+        author: Author,
+        if_exists: IfExists,
+    ) -> Result<(), TenantError> {
         if name.is_registered() {
             let prefix = SecretName::REGISTERED_PREFIX;
             return Err(TenantError::Invalid(format!(
@@ -165,6 +198,9 @@ impl Tenants {
         self.resources
             .update(&key, |entry| {
                 if let Some(entry) = entry {
+                    if if_exists == IfExists::Refuse {
+                        return Err(TenantError::Conflict(format!("secret `{name}` already exists")));
+                    }
                     self.keyring.open_replaced::<Document>(entry)?;
                 }
                 // This is checked within the update, so that it sees the version that is replaced.

@@ -22,7 +22,7 @@ use utoipa::{IntoParams, PartialSchema, ToSchema};
 use crate::deps::Services;
 use crate::error::ApiError;
 use crate::error_codes as codes;
-use crate::extract::{Deps, JsonBody, Name, Page, Paged, Path, Query, Reply, TenantFilter};
+use crate::extract::{CreateOnly, Deps, JsonBody, Name, Page, Paged, Path, Query, Reply, TenantFilter};
 use crate::operation::{Content, Describe, JsonContent, Operation, delete, get, patch, post, put};
 use crate::scope::{Caller, Role, Scope};
 
@@ -291,13 +291,15 @@ async fn set(
     caller: Caller,
     Target(id): Target,
     Query(force): Query<ForceChange>,
+    Query(CreateOnly { create_only }): Query<CreateOnly>,
     JsonBody(Spec(spec)): JsonBody<Spec>,
 ) -> Reply<api::Credential> {
     let services = deps.synced_services().await?;
     if caller.tenant.is_some() {
         services.tenants().credentials().check_own(&id)?;
     }
-    submit(&services, &id, Change::Replace(&spec), force.author(&caller)).await
+    let change = if create_only { Change::Create(&spec) } else { Change::Replace(&spec) };
+    submit(&services, &id, change, force.author(&caller)).await
 }
 
 async fn update(

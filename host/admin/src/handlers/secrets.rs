@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::error::ApiError;
 use crate::error_codes as codes;
-use crate::extract::{Deps, JsonBody, Name, Page, Paged, Path, Query, Reply};
+use crate::extract::{CreateOnly, Deps, JsonBody, Name, Page, Paged, Path, Query, Reply};
 use crate::operation::{Content, JsonContent, Operation, delete, get, put};
 use crate::scope::{Caller, Role, Scope};
 
@@ -60,6 +60,7 @@ async fn set(
     caller: Caller,
     Path(tenant): Path<TenantName>,
     Path(name): Path<Name, 1>,
+    Query(CreateOnly { create_only }): Query<CreateOnly>,
     JsonBody(Unparsed(body)): JsonBody<Unparsed>,
 ) -> Reply<api::StoredSecret> {
     let name: SecretName = name.parse()?;
@@ -68,7 +69,11 @@ async fn set(
     let services = deps.synced_services().await?;
     services.check_tenant(&tenant)?;
     // The author is the tenant or an operator. It is passed on because a tenant may not replace an operator's secret.
-    services.tenants().set_secret(&tenant, &name, &values, caller.author()).await?;
+    if create_only {
+        services.tenants().create_secret(&tenant, &name, &values, caller.author()).await?;
+    } else {
+        services.tenants().set_secret(&tenant, &name, &values, caller.author()).await?;
+    }
     Ok(Json(services.tenants().secret(&tenant, &name)?))
 }
 

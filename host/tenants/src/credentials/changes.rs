@@ -43,6 +43,8 @@ const ROTATED_KEYS: [&str; 11] = [
 /// A request to change a credential.
 #[derive(Clone, Copy)]
 pub enum Change<'a> {
+    /// Creates it, and fails if it exists.
+    Create(&'a CredentialSpec),
     /// Creates or replaces it.
     Replace(&'a CredentialSpec),
     /// Applies a JSON merge patch (RFC 7396) to its keys.
@@ -120,6 +122,14 @@ impl Credentials {
         let mut is_tenant_defined = author == Author::Tenant;
         let mut has_tenant_secrets = author == Author::Tenant;
         let (old, mut spec) = match change {
+            Change::Create(CredentialSpec::Connection(_)) => return Err(invalid("a connection is not a credential")),
+            Change::Create(_) if entry.is_some() => {
+                return Err(TenantError::Conflict(format!(
+                    "a credential or an app named `{}` already exists",
+                    id.name
+                )));
+            }
+            Change::Create(spec) => (None, spec.clone()),
             Change::Replace(spec) => {
                 (entry.map(|entry| self.keyring.open_replaced::<Document>(entry)).transpose()?.flatten(), spec.clone())
             }

@@ -111,6 +111,17 @@ const BREAK_CONNECTIONS = {
   ],
 };
 
+/** Replacing is the only way to change a credential's type, or to take over one that its tenant has defined. */
+const REPLACE_EXISTING = {
+  name: "replace",
+  label: "If a credential or app has this name and owner",
+  options: [
+    ["", "Refuse"],
+    ["true", "Replace it"],
+  ],
+  advanced: true,
+};
+
 /** Returns the keys that the user has set in `fields`. @returns {any} */
 function keysOf(fields, values) {
   try {
@@ -145,13 +156,13 @@ function createButton(noun, fields) {
   return actionButton(`New ${noun}…`, "create", {
     operation: "set_credential",
     title: `New ${noun}`,
-    paragraphs: ["Replaces any credential or app with the same name and owner."],
     label: "Save",
-    fields: [...fields, ...SPEC_FIELDS, OTHER_KEYS],
+    fields: [...fields, ...SPEC_FIELDS, OTHER_KEYS, REPLACE_EXISTING],
     run: async (values) => {
       // `keysOf` leaves out empty fields, but Basic authentication needs a `password` even if it is empty.
       const spec = { type: values.type, password: values.password, ...keysOf(SPEC_FIELDS, values) };
-      return savedMessage(await send("PUT", "/api/v1/credentials/{name}", identify(values), spec));
+      const parameters = { ...identify(values), create_only: !values.replace };
+      return savedMessage(await send("PUT", "/api/v1/credentials/{name}", parameters, spec));
     },
   });
 }

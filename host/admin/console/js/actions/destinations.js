@@ -86,7 +86,10 @@ export function createDestination(tenant) {
     fields: [NAME_FIELD, tenantField(tenant, "Leave empty to share it between all tenants."), ...settings],
     command: (values) => setCommand(fullName(values), changes(settings, values)),
     // The host saves only if `version` is the current one. 0 stands for no destination, so this never replaces one.
-    run: (values) => save("PUT", { name: fullName(values), version: 0 }, changes(settings, values)),
+    run: (values) =>
+      save("PUT", { name: fullName(values), version: 0 }, changes(settings, values)).catch((error) => {
+        throw error.code === "version_conflict" ? new Error(`Destination ${fullName(values)} already exists.`) : error;
+      }),
   });
 }
 

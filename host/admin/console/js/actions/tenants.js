@@ -74,8 +74,8 @@ export function createTenant() {
     fields: [NAME_FIELD, ...settings],
     run: async ({ name, ...values }) => {
       // The same request would change an existing tenant.
-      const { items } = isAdmin() ? await get("/api/v1/tenants", { prefix: name, limit: 1 }) : { items: [] };
-      if (items[0]?.name === name) throw new Error(`Tenant ${name} already exists.`);
+      const page = can("list_tenants") ? await get("/api/v1/tenants", { prefix: name, limit: 1 }) : null;
+      if (page?.items[0]?.name === name) throw new Error(`Tenant ${name} already exists.`);
       return stateMessage(
         `Tenant ${name}`,
         (await send("PATCH", "/api/v1/tenants/{tenant}", { tenant: name }, settingChanges(settings, values))).state,
@@ -163,7 +163,8 @@ export function setSecret(tenant, name) {
     ],
     run: async (input) => {
       const values = [input.value, input.previous].filter(Boolean);
-      await send("PUT", "/api/v1/tenants/{tenant}/secrets/{name}", { tenant, name: name ?? input.name }, { values });
+      const target = name ? { tenant, name } : { tenant, name: input.name, create_only: true };
+      await send("PUT", "/api/v1/tenants/{tenant}/secrets/{name}", target, { values });
       return "The secret is saved.";
     },
   });
