@@ -1,9 +1,11 @@
 //! An action does what its dialog says and nothing else, even if it is repeated or confirmed from a stale page.
 
 use forebay_testkit::http::Connection;
+use forebay_wasm::PackFile;
 
 use super::*;
 use crate::support::harness::UNREACHABLE_URL;
+use crate::support::paths;
 
 /// Sends a request to a path below `/api/v1/`, asserts its status and returns its body.
 async fn call(harness: &Harness, status: u16, line: &str, body: Value) -> anyhow::Result<Value> {
@@ -228,5 +230,76 @@ async fn create_only_replaces_no_secret_or_credential() -> anyhow::Result<()> {
     call(&harness, 409, create, basic.clone()).await?;
     assert_eq!(harness.admin().get("/api/v1/credentials/crm?tenant=demo").await?["type"], "bearer");
     assert_eq!(call(&harness, 200, "PUT credentials/crm?tenant=demo", basic).await?["type"], "basic");
+    Ok(())
+}
+
+/// Starts a host with three generations of `scripted`, of which the last is active and the first has a waiting run.
+async fn host_with_three_generations() -> anyhow::Result<Harness> {
+    let harness = Harness::start(&["scripted"]).await?;
+    call(&harness, 200, "POST lanes/gate", json!({"destination": "sink", "gate": "paused"})).await?;
+    let script = json!({"key": "k", "ops": [{"call": {"to": "sink"}}]});
+    forebay_testkit::http::post(harness.deployment.host.intake, "/in/demo/ordered", &script).await?;
+    let messages = async || harness.admin().get("/api/v1/messages?destination=sink").await;
+    wait::until("the run has started", messages, |page| page["items"][0].is_object()).await?;
+    let pack = PackFile::parse(&std::fs::read(paths::pack("scripted"))?)?;
+    for version in ["0.2.0", "0.3.0"] {
+        let file = PackFile::encode(&pack.manifest_text.replace("0.1.0", version), &pack.component)?;
+        harness.admin().deploy(&file).await?;
+    }
+    Ok(harness)
+}
+
+async fn active_generation(harness: &Harness) -> anyhow::Result<Value> {
+    let packs = harness.admin().get("/api/v1/packs").await?;
+    let active = packs["items"].as_array().into_iter().flatten().find(|item| item["stage"] == "active");
+    Ok(active.map(|item| item["generation"].clone()).unwrap_or_default())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs browser"]
+async fn stale_rollback_goes_back_no_further() -> anyhow::Result<()> {
+    let browser = Browser::start().await?;
+    let harness = host_with_three_generations().await?;
+    load(&browser, &harness, "#/packs").await?;
+    browser.click_button("Roll back…").await?;
+    let dialog = browser.run("return document.querySelector('dialog').innerText").await?.to_string();
+    call(&harness, 200, "POST packs/scripted/activate", json!({"generation": "previous"})).await?;
+    let outcome = confirm(&browser).await?;
+    assert_eq!(active_generation(&harness).await?, 2, "{outcome}");
+    assert!(dialog.contains("to scripted@2"), "{dialog}");
+
+    load(&browser, &harness, "#/packs").await?;
+    browser.click_button("Roll back…").await?;
+    let outcome = confirm(&browser).await?;
+    assert_eq!(active_generation(&harness).await?, 1, "{outcome}");
+    browser.close().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs browser"]
+async fn drain_preselects_the_active_generation() -> anyhow::Result<()> {
+    let browser = Browser::start().await?;
+    let harness = host_with_three_generations().await?;
+    // Without an active generation, the operator has to choose.
+    for (generation, expected) in [("previous", "Move to scripted@2 (active)"), ("none", "Select…")] {
+        call(&harness, 200, "POST packs/scripted/activate", json!({"generation": generation})).await?;
+        load(&browser, &harness, "#/packs").await?;
+        browser.click_button("Drain…").await?;
+        let selected = browser.run("return document.querySelector('dialog [name=target] :checked').text").await?;
+        assert_eq!(selected, expected);
+    }
+    browser.close().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn activation_needs_the_expected_generation_to_be_active() -> anyhow::Result<()> {
+    let harness = host_with_three_generations().await?;
+    for (status, generation) in
+        [(200, json!("previous")), (409, json!("previous")), (409, json!(1)), (422, json!("none"))]
+    {
+        let request = json!({"generation": generation, "expected_active": 3});
+        call(&harness, status, "POST packs/scripted/activate", request).await?;
+        assert_eq!(active_generation(&harness).await?, 2);
+    }
     Ok(())
 }
