@@ -164,6 +164,9 @@ pub struct Activate {
     /// The `digest` of the generation's `unapproved` SQL statements, to approve them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub approve: Option<String>,
+    /// Fail with `conflict` unless this generation is active, so that a repeated rollback goes back no further.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expected_active: Option<GenerationNumber>,
 }
 
 /// The generation that becomes active.

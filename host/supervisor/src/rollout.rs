@@ -204,7 +204,7 @@ impl Rollouts {
     }
 
     /// Activates the earlier generation that was active most recently, and so never one that has been rolled back.
-    /// `approve` is as for [`Self::approve`].
+    /// `expected` is as for [`Self::activate`], and `approve` as for [`Self::approve`].
     ///
     /// # Errors
     ///
@@ -213,6 +213,7 @@ impl Rollouts {
     pub async fn rollback(
         &self,
         pack: &PackName,
+        expected: Option<GenerationNumber>,
         runs: UnstartedRuns,
         approve: Option<&str>,
     ) -> Result<Activation, RolloutError> {
@@ -226,6 +227,9 @@ impl Rollouts {
                 "pack `{pack}` has no active generation: activate one with `forebay pack activate {pack}@N`"
             )));
         };
+        if expected.is_some_and(|expected| expected != active) {
+            return Err(unexpected_active(pack, Some(active)));
+        }
         let older = generations.iter();
         let older = older.filter(|generation| generation.number < active && generation.activated_at.is_some());
         let latest = older.max_by_key(|generation| (generation.activated_at, generation.number));
@@ -332,12 +336,7 @@ impl Rollouts {
             ActivateOutcome::Activated { previous } => previous,
             ActivateOutcome::AlreadyActive => number,
             ActivateOutcome::NotFound => return Err(RolloutError::NotFound(format!("pack `{pack}`"))),
-            ActivateOutcome::Conflict { active } => {
-                let active = active.map_or("none".to_owned(), |active| active.to_string());
-                return Err(RolloutError::Conflict(format!(
-                    "pack `{pack}` was modified concurrently (active generation: {active}): check its state and retry"
-                )));
-            }
+            ActivateOutcome::Conflict { active } => return Err(unexpected_active(&pack, active)),
         };
         let current = number.map(|number| number.0);
         let before = previous.map(|number| number.0);
@@ -403,4 +402,13 @@ fn to_active_generation(generation: &Generation) -> Result<ActiveGeneration, Loa
 pub(super) async fn parse_pack_file(bytes: Bytes) -> Result<PackFile, LoadError> {
     let task = env::spawn_blocking(move || PackFile::parse(&bytes));
     task.await.unwrap_or_else(|error| Err(LoadError(format!("failed to read the pack file: {error}"))))
+}
+
+/// Returns the error for an activation that expected another generation than `active`.
+fn unexpected_active(pack: &PackName, active: Option<GenerationNumber>) -> RolloutError {
+    let active = active.map_or("none".to_owned(), |active| active.to_string());
+    RolloutError::Conflict(format!(
+        "the active generation of pack `{pack}` is now {active}, so nothing was activated: check whether the change is \
+         still needed"
+    ))
 }

@@ -60,7 +60,7 @@ function renderField(field) {
     // A select that lacks its value would show the first option, and that would count as a change.
     if (value !== "" && !choices.some(([option]) => option === value)) choices.push([value, value]);
     const renderOption = ([option, text]) => h("option", { value: option, selected: option === value }, text);
-    control = h("select", { name }, choices.map(renderOption));
+    control = h("select", { name, required }, choices.map(renderOption));
   } else if (type === "lines" || type === "json" || value.includes("\n")) {
     // An input would drop the line breaks.
     control = h("textarea", { ...attributes, rows, class: type ?? "lines", autocomplete: "off" }, value);

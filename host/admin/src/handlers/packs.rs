@@ -53,7 +53,7 @@ pub(super) fn operations() -> Vec<Operation> {
         post("/api/v1/packs/{pack}/activate", "activate_pack", activate)
             .requires(Role::Deploy, Scope::Host)
             .option("approve", Role::Admin, Scope::Host)
-            .audit_values(&["approve", "generation", "keep_runs"])
+            .audit_values(&["approve", "expected_active", "generation", "keep_runs"])
             .timeout(PACK_TIMEOUT)
             .summary("Activates a generation, rolls back to the previous one or deactivates the pack")
             .description("New events use this generation. So do runs and timers that have not started, if it has their flow, or their \
@@ -194,17 +194,24 @@ async fn activate(
     let rollouts = services.supervisor.rollouts();
     let runs = unstarted_runs(request.keep_runs);
     let approve = request.approve.as_deref();
+    let expected = request.expected_active;
     Ok(Json(match request.generation {
         ActivationTarget::Number(number) => {
             if let Some(digest) = approve {
                 rollouts.approve(&pack, number, digest).await?;
             }
-            rollouts.activate(&pack, number, check_deployer(&deps, &caller, &pack).await?, runs).await?
+            let active = check_deployer(&deps, &caller, &pack).await?;
+            rollouts.activate(&pack, number, expected.or(active), runs).await?
         }
-        ActivationTarget::Keyword(ActivationKeyword::Previous) => rollouts.rollback(&pack, runs, approve).await?,
+        ActivationTarget::Keyword(ActivationKeyword::Previous) => {
+            rollouts.rollback(&pack, expected, runs, approve).await?
+        }
         ActivationTarget::Keyword(ActivationKeyword::None) => {
             // Its routes then answer `404`, which most providers do not retry, so no rollback brings those events back.
             caller.check(Some(Role::Admin), Scope::Host)?;
+            if expected.is_some() {
+                return Err(ApiError::Unprocessable("`expected_active` does not apply to a deactivation".to_owned()));
+            }
             rollouts.deactivate(&pack).await?
         }
     }))

@@ -92,7 +92,7 @@ pub(super) async fn deactivate_all_but(client: &Client, names: &[&PackName]) -> 
 
 async fn deactivate(client: &Client, pack: &PackName) -> Result<(), CliError> {
     let generation = api::ActivationTarget::Keyword(api::ActivationKeyword::None);
-    let request = api::Activate { generation, keep_runs: false, approve: None };
+    let request = api::Activate { generation, keep_runs: false, approve: None, expected_active: None };
     client.post_json(&format!("/api/v1/packs/{pack}/activate"), &request).await.map(drop)
 }
 
@@ -105,7 +105,7 @@ async fn install(client: &Client, file: Vec<u8>) -> Result<api::InstallResponse,
     let installed: api::InstallResponse = client.post_file("/api/v1/packs", file).await?.json()?;
     let approve = installed.unapproved.as_ref().map(|pending| pending.digest.clone());
     let generation = api::ActivationTarget::Number(installed.generation);
-    let request = api::Activate { generation, keep_runs: false, approve };
+    let request = api::Activate { generation, keep_runs: false, approve, expected_active: None };
     client.post_json(&format!("/api/v1/packs/{}/activate", installed.pack), &request).await?;
     Ok(installed)
 }

@@ -121,6 +121,9 @@ pub(crate) struct ActivateArguments {
     /// Approve the SQL statements that were shown with this digest
     #[arg(long, value_name = "DIGEST")]
     approve: Option<String>,
+    /// Fail unless this generation is active, so that a repeated rollback goes back no further
+    #[arg(long, value_name = "M")]
+    expected_active: Option<u32>,
     #[command(flatten)]
     host: HostArguments,
 }
@@ -219,10 +222,11 @@ pub(super) async fn show(args: ShowArguments) -> Result<(), CliError> {
 }
 
 pub(super) async fn activate(args: ActivateArguments) -> Result<(), CliError> {
-    let ActivateArguments { target: (pack, generation), keep_runs, approve, host } = args;
+    let ActivateArguments { target: (pack, generation), keep_runs, approve, expected_active, host } = args;
     let path = format!("/api/v1/packs/{pack}/activate");
-    let response =
-        Client::for_packs(&host)?.post_json(&path, &api::Activate { generation, keep_runs, approve }).await?;
+    let expected_active = expected_active.map(GenerationNumber);
+    let request = api::Activate { generation, keep_runs, approve, expected_active };
+    let response = Client::for_packs(&host)?.post_json(&path, &request).await?;
     response.print(&host, |activation| format!("{}\n", format_activation(&activation)))?;
     print_warnings(&host).await
 }

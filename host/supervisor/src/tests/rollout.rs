@@ -160,7 +160,7 @@ async fn rollback_activates_earlier_generation() {
     }
     let never_active = host.install(version(4)).await.unwrap();
     assert_eq!(never_active.installed.number, GenerationNumber(4));
-    let rollback = async || host.supervisor.rollouts().rollback(&hostile(), UnstartedRuns::Keep, None).await;
+    let rollback = async || host.supervisor.rollouts().rollback(&hostile(), None, UnstartedRuns::Keep, None).await;
     assert_eq!(active_and_previous(&rollback().await.unwrap()), (Some(2), Some(3)));
     host.deliver_until_done(2, "after the rollback").await;
     assert_eq!(active_and_previous(&rollback().await.unwrap()), (Some(1), Some(2)));
@@ -249,7 +249,7 @@ async fn startup_activates_new_file_but_preserves_rollback() {
     while host.active().await != Some(2) {
         tokio::task::yield_now().await;
     }
-    host.supervisor.rollouts().rollback(&hostile(), UnstartedRuns::Keep, None).await.unwrap();
+    host.supervisor.rollouts().rollback(&hostile(), None, UnstartedRuns::Keep, None).await.unwrap();
     host.supervisor.drain().await;
 
     let host = TestHost::start_with(host.fixture, vec![parse(2)]).await;
@@ -313,7 +313,7 @@ async fn activation_propagates_to_all_hosts() {
     }
     assert_eq!(
         active_and_previous(
-            &second.supervisor.rollouts().rollback(&hostile(), UnstartedRuns::Keep, None).await.unwrap()
+            &second.supervisor.rollouts().rollback(&hostile(), None, UnstartedRuns::Keep, None).await.unwrap()
         ),
         (Some(2), Some(3))
     );

@@ -49,10 +49,10 @@ const keepOption = (unstarted) => (unstarted === "keep" ? " --keep-runs" : "");
  * @param {string} pack
  * @param {Schema<"Activate">["generation"]} generation
  * @param {string} [unstarted]
- * @param {string} [approve] The digest of the statements to approve.
+ * @param {Pick<Schema<"Activate">, "approve" | "expected_active">} [conditions]
  */
-async function activate(pack, generation, unstarted = "move", approve) {
-  const request = { generation, keep_runs: unstarted === "keep", approve };
+async function activate(pack, generation, unstarted = "move", conditions) {
+  const request = { generation, keep_runs: unstarted === "keep", ...conditions };
   const { active, previous, runs, notes } = await post("/api/v1/packs/{pack}/activate", { pack }, request);
   if (active === null) return `Pack ${pack} has no active generation, so its routes are closed.`;
   let text = active === previous ? `${pack}@${active} was already active.` : `${pack}@${active} is active.`;
@@ -116,21 +116,31 @@ export function activateGeneration(generation) {
     ],
     fields: [UNSTARTED_RUNS],
     command: ({ unstarted }) => `forebay pack activate ${name}${keepOption(unstarted)}${approveOption}`,
-    run: ({ unstarted }) => activate(generation.pack, generation.generation, unstarted, unapproved?.digest),
+    run: ({ unstarted }) =>
+      activate(generation.pack, generation.generation, unstarted, { approve: unapproved?.digest }),
   });
 }
 
-/** Returns the button that rolls back to the newest earlier generation that has been active. */
-export function rollbackPack(pack) {
+/**
+ * Returns the button that rolls back to the earlier generation that was active most recently, or null if there is none.
+ * @param {Schema<"Generation">} active
+ * @param {Schema<"Generation">[]} generations All of the pack's, newest first.
+ */
+export function rollbackPack({ pack, generation: from }, generations) {
+  // This is the host's rule for `previous`. The dialog sends the number that it shows instead of that keyword.
+  const earlier = generations.filter(({ generation, activated_at }) => generation < from && activated_at);
+  const [target] = earlier.toSorted((a, b) => Date.parse(b.activated_at ?? "") - Date.parse(a.activated_at ?? ""));
+  if (!target) return null;
+  const name = `${pack}@${target.generation}`;
   return actionButton("Roll back…", "danger", {
     operation: "activate_pack",
-    title: `Roll back pack ${pack}`,
+    title: `Roll back ${pack}@${from} to ${name}`,
     paragraphs: [
-      "Reactivates the newest earlier generation that has been active. Runs that have started finish on their own generation.",
+      "Reactivates the earlier generation that was active most recently. Runs that have started finish on their own generation.",
     ],
     fields: [UNSTARTED_RUNS],
-    command: ({ unstarted }) => `forebay pack activate ${pack}@previous${keepOption(unstarted)}`,
-    run: ({ unstarted }) => activate(pack, "previous", unstarted),
+    command: ({ unstarted }) => `forebay pack activate ${name} --expected-active ${from}${keepOption(unstarted)}`,
+    run: ({ unstarted }) => activate(pack, target.generation, unstarted, { expected_active: from }),
   });
 }
 
@@ -151,9 +161,13 @@ export function deactivatePack(pack) {
 /**
  * Returns the button that moves or fails a generation's unfinished work.
  * @param {Schema<"Generation">} generation
+ * @param {Schema<"Generation">[]} generations All of the pack's.
  */
-export function drainGeneration(generation, otherGenerations) {
+export function drainGeneration(generation, generations) {
   const name = `${generation.pack}@${generation.generation}`;
+  const others = generations.filter((other) => other.generation !== generation.generation);
+  // Only the active generation is a safe default. A newer one may have been rolled back, or never been tried.
+  const active = others.find(({ stage }) => stage === "active");
   return actionButton("Drain…", "danger", {
     operation: "drain_pack",
     title: `Drain ${name}`,
@@ -164,9 +178,11 @@ export function drainGeneration(generation, otherGenerations) {
       {
         name: "target",
         label: "Unfinished work",
-        value: otherGenerations.length ? String(otherGenerations[0]) : "fail",
+        value: active?.generation,
+        required: true,
         options: [
-          ...otherGenerations.map((number) => [String(number), `Move to ${generation.pack}@${number}`]),
+          ...(active ? [] : [["", "Select…"]]),
+          ...others.map((other) => [other.generation, `Move to ${other.pack}@${other.generation} (${other.stage})`]),
           ["fail", "Mark as failed"],
         ],
       },
@@ -182,7 +198,7 @@ export function drainGeneration(generation, otherGenerations) {
     ],
     command: ({ target, changed }) => {
       if (target === "fail") return `forebay pack drain ${name} --fail`;
-      return `forebay pack drain ${name} --to ${target}${changed === "same" ? " --same-writes" : ""}`;
+      return `forebay pack drain ${name} --to ${target || "M"}${changed === "same" ? " --same-writes" : ""}`;
     },
     run: async ({ target, changed }) => {
       const fail = target === "fail";

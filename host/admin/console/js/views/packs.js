@@ -27,11 +27,7 @@ export async function packs({ get }) {
 /** @param {string} name @param {Schema<"Generation">[]} generations */
 function pack(name, generations) {
   const active = generations.find((generation) => generation.stage === "active");
-  // A rollback goes to the newest earlier generation that has ever been active, so it needs one.
-  const wasActive = generations.some(
-    (generation) => active && generation.activated_at && generation.generation < active.generation,
-  );
-  const actions = active ? [wasActive ? rollbackPack(name) : null, deactivatePack(name)] : [];
+  const actions = active ? [rollbackPack(active, generations), deactivatePack(name)] : [];
   return h(
     "section",
     { class: "panel", "data-key": `pack ${name}` },
@@ -79,15 +75,12 @@ function statementTable(generation) {
 /** @type {(generations: Schema<"Generation">[]) => Columns<"Generation">} */
 function columns(generations) {
   /** @param {Schema<"Generation">} generation */
-  const otherGenerations = (generation) =>
-    generations.map((other) => other.generation).filter((number) => number !== generation.generation);
-  /** @param {Schema<"Generation">} generation */
   const actions = (generation) => [
     // SQL statements need an admin's approval, which is given by activating, even if the generation is active.
     generation.stage === "active" && !generation.unapproved ? null : activateGeneration(generation),
     // Runs that have started stay on their generation. Draining moves them to another one, or fails them.
     generation.unfinished_runs + generation.pending_timers > 0 && generation.stage !== "active"
-      ? drainGeneration(generation, otherGenerations(generation))
+      ? drainGeneration(generation, generations)
       : null,
   ];
   return [
