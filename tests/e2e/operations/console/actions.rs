@@ -303,3 +303,19 @@ async fn activation_needs_the_expected_generation_to_be_active() -> anyhow::Resu
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs browser"]
+async fn repeated_replay_is_not_counted() -> anyhow::Result<()> {
+    let browser = Browser::start().await?;
+    let harness = Harness::start(&["github"]).await?;
+    harness.deliver(&signed("delivery-1", "push", push_body(1, 2_000))).await?;
+    harness.settle().await?;
+    let execution = harness.admin().get("/api/v1/runs").await?["items"][0]["execution_id"].take();
+    load(&browser, &harness, "#/runs").await?;
+    browser.click("//td/input[@type='checkbox']").await?;
+    browser.click_button("Replay 1 run…").await?;
+    assert_eq!(call(&harness, 200, "POST runs/replay", json!({"ids": [execution]})).await?["applied"], 1);
+    assert_eq!(confirm(&browser).await?, "0 runs replayed. 1 run was already replayed.");
+    browser.close().await
+}
