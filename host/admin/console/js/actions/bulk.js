@@ -163,7 +163,7 @@ function bulkButton(text, action, { title, command, find }) {
   const { operation, kind, description, submit, noun, verb, fields, isLastFirst, usesExecutions } = action;
   const count = (number) => plural(number, noun, `${noun}s`);
   // Kept across submissions, so that confirming again after an error continues with the failed batch.
-  let ids, offset;
+  let ids, offset, repeated;
   /** @type {Schema<"BatchResult">["skipped"]} */
   let skipped;
   return actionButton(text, kind, {
@@ -178,7 +178,7 @@ function bulkButton(text, action, { title, command, find }) {
       targets.sort((a, b) => a.position - b.position);
       ids = targets.map((target) => (usesExecutions ? target.executionId : target.id));
       if (isLastFirst) ids.reverse();
-      offset = 0;
+      offset = repeated = 0;
       skipped = [];
       return `${count(ids.length)} will be ${verb}.`;
     },
@@ -187,13 +187,18 @@ function bulkButton(text, action, { title, command, find }) {
         progress(`${offset} of ${count(ids.length)}…`);
         const result = await submit(ids.slice(offset, offset + BATCH_IDS_MAX), values);
         skipped.push(...result.skipped);
+        // The host answers a repeated replay with the one that exists, and does not list it as skipped.
+        if ("replays" in result) {
+          repeated += /** @type {Schema<"Replays">} */ (result).replays.filter((item) => item.already_replayed).length;
+        }
       }
       const [first] = skipped;
       const suffix = first ? ` ${skipped.length} skipped, such as ${first.id}: ${first.error.message}.` : "";
       // The host skips whatever belongs to a cancelled run, so that a bulk action does not undo the cancellation.
       const leftOut = skipped.filter(({ error }) => error.code === "run_cancelled").map(({ id }) => id);
       const names = leftOut.length > 0 ? ` Left out as part of a cancelled run: ${leftOut.join(", ")}.` : "";
-      return `${count(ids.length - skipped.length)} ${verb}.${suffix}${names}`;
+      const already = repeated > 0 ? ` ${plural(repeated, "run was", "runs were")} already replayed.` : "";
+      return `${count(ids.length - skipped.length - repeated)} ${verb}.${already}${suffix}${names}`;
     },
   });
 }
