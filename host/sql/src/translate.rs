@@ -401,6 +401,12 @@ impl Translator<'_> {
                 self.text(", 0)");
                 rest
             }
+            // The `+` removes the affinity of the batch's column. SQLite would otherwise not trust the equality to fix a
+            // term of an `ORDER BY`, and would sort a whole range to find its first row.
+            (["=", value, rest @ ..], Engine::Sqlite) if self.joins_batch && syntax::parameter(value).is_some() => {
+                self.text("= +").token(value);
+                rest
+            }
             _ => return None,
         };
         Some(tokens.len() - rest.len())
@@ -413,9 +419,7 @@ impl Translator<'_> {
         if let Some(name) = syntax::parameter(token) {
             let index = syntax::position(self.names, name);
             if self.joins_batch {
-                // The `+` removes the column's affinity. SQLite would otherwise not trust an equality with it to fix a
-                // term of an `ORDER BY`, and would sort a whole range to find its first row.
-                self.text(engine.select("+batch.", "batch.", "batch.")).text(&column(index));
+                self.text("batch.").text(&column(index));
             } else {
                 self.list(&[index]);
             }
@@ -533,7 +537,7 @@ mod tests {
     fn batched_update() {
         let text = "UPDATE t {index:PRIMARY} SET b = :b FROM {batch} WHERE a = :a AND b < :b";
         expect![[r#"
-            UPDATE OR FAIL t SET b = +batch.column2 FROM (VALUES ($a0, $b0), ($a1, $b1)) AS batch WHERE a = +batch.column1 AND b < +batch.column2
+            UPDATE OR FAIL t SET b = +batch.column2 FROM (VALUES ($a0, $b0), ($a1, $b1)) AS batch WHERE a = +batch.column1 AND b < batch.column2
             UPDATE (SELECT $a0 AS column1, $b0 AS column2 UNION ALL SELECT $a1, $b1) AS batch STRAIGHT_JOIN t FORCE INDEX (PRIMARY) ON a = batch.column1 AND b < batch.column2 SET b = batch.column2
             UPDATE t SET b = batch.column2 FROM (SELECT unnest($a[]) AS column1, unnest($b[]) AS column2) AS batch WHERE a = ANY (ARRAY[batch.column1]) AND ( a = batch.column1 AND b < batch.column2) IS TRUE
         "#]].assert_eq(&rendered(text, &["a", "b"]));
