@@ -318,6 +318,15 @@ mod tests {
     }
 
     #[test]
+    fn refusal_names_the_storage_that_makes_a_setting_unnecessary() {
+        for (name, storage) in [("fsync", "Neon"), ("innodb_doublewrite", "RDS with Optimized Writes")] {
+            let finding = settings(&[(name, "off")]).check().remove(0);
+            assert_eq!(finding.severity, Critical, "{name}");
+            assert!(finding.detail.contains(storage), "{}", finding.detail);
+        }
+    }
+
+    #[test]
     fn packets_must_hold_sixteen_mebibytes() {
         assert_eq!(problems(&[("max_allowed_packet", "16777215")]), ["max_allowed_packet"]);
         assert!(problems(&[("max_allowed_packet", "16777216")]).is_empty());

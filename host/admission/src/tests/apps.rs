@@ -526,6 +526,37 @@ fn accounts_are_found_where_providers_put_them() {
     assert_eq!(accounts("github", outer, r#"{"team":1,"events":[{"team":2}]}"#), [("1".to_owned(), true)]);
 }
 
+// APP-15
+#[test]
+fn slack_interaction_without_a_workspace_belongs_to_the_organization() {
+    for (team, expected) in [("null", "E1"), (r#"{"id":"T1"}"#, "T1")] {
+        let payload = format!(r#"{{"type":"block_actions","team":{team},"enterprise":{{"id":"E1"}}}}"#);
+        let body = format!("payload={}", String::from_iter(form_urlencoded::byte_serialize(payload.as_bytes())));
+        assert_eq!(accounts("slack", "", &body), [(expected.to_owned(), false)], "{payload}");
+    }
+}
+
+// APP-15
+#[test]
+fn stripe_event_without_an_account_belongs_to_its_context() {
+    for (body, expected) in [
+        (r#"{"object":"v2.core.event","context":"acct_1"}"#, "acct_1"),
+        (r#"{"object":"event","account":"acct_1","context":"acct_2"}"#, "acct_1"),
+        (r#"{"object":"v2.core.event","context":null}"#, ""),
+    ] {
+        assert_eq!(accounts("stripe", "", body), [(expected.to_owned(), false)], "{body}");
+    }
+}
+
+// APP-15
+#[test]
+fn x_activity_belongs_to_the_user_of_its_filter() {
+    for (filter, expected) in [(r#"{"user_id":"1"}"#, "1"), (r#"{"keyword":"a"}"#, "")] {
+        let body = format!(r#"{{"data":{{"filter":{filter}}}}}"#);
+        assert_eq!(accounts("x", "", &body), [(expected.to_owned(), false)], "{body}");
+    }
+}
+
 // APP-21
 #[test]
 fn other_signed_text_cannot_name_an_account_in_an_unsigned_header() {

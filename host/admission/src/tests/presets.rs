@@ -162,6 +162,21 @@ async fn preset_cases_pass() {
     }
 }
 
+#[tokio::test]
+async fn shopify_event_keeps_its_action_and_handle() {
+    let (name, text) = PRESETS.iter().find(|(name, _)| *name == "shopify").unwrap();
+    let provider = Provider::start(name, text).await;
+    let sent = [("shopify-action", "delete"), ("shopify-handle", "products")];
+    let headers = BTreeMap::from(sent.map(|(name, value)| (name.to_owned(), value.to_owned())));
+    assert_eq!(provider.send(&Case { headers, ..Case::default() }, b"{}").await, 202);
+    let events = provider.events().await;
+    assert_eq!(events.len(), 1);
+    for (name, value) in sent {
+        let kept = events[0].event.headers.iter().find(|header| header.name == name);
+        assert_eq!(kept.map(|header| &header.value[..]), Some(value.as_bytes()), "{name}");
+    }
+}
+
 /// Generates bytes, forms and JSON. The JSON has the members that presets read, with odd and colliding values.
 fn bodies() -> impl Strategy<Value = Vec<u8>> {
     let odd = ["null", "7", "1e999", "[]", r#""""#, r#""a ""#, r#""\u0000""#, r#""\ud800""#, r#"{"id":7,"type":7}"#];

@@ -55,3 +55,37 @@ fn form_signature_covers_bytes_that_are_not_utf8() {
     twilio.body = b"id=M%FCller".to_vec();
     assert_eq!(twilio.verify(), Err(Rejection::SignatureMismatch));
 }
+
+// ADM-4: The signatures are from Twilio's SDK for Node.js, 6.4.1. Each comment shows the end of the URL that it signed.
+#[test]
+fn query_may_be_spelled_differently_but_must_have_the_signed_values() {
+    let mut twilio = Case::signed("twilio");
+    twilio.body = b"To=1".to_vec();
+    for (query, signature, expected) in [
+        ("to=a+b", "UbbntN5QIzTdnBwnVssKPN5gRC4=", Ok(())), // ?to=a+b
+        ("to=a+b", "DIQeAjcu2wNSWiqSU21oFSJM10M=", Ok(())), // ?to=a%20b
+        ("name=O%27Hara&at=a@b", "utJDVWiNyMEdCdNGU0Sb3imD3VE=", Ok(())), // ?name=O'Hara&at=a%40b
+        ("n=%c3%a4&flag", "S2nid5KSY0TKJyqQ5bhsXSEhDLA=", Ok(())), // :443/sms?n=%C3%A4&flag=
+        ("to=+1", "Hc9W+fRrQWi3j+ZpZUkOZCc0G3E=", Err(Rejection::SignatureMismatch)), // ?to=%2B1
+        ("a=1&b=2", "Z1RWpJMeDBSvX3NESf0fyXTfgvw=", Err(Rejection::SignatureMismatch)), // ?a=1%26b%3D2
+        ("n=%FC", "aLCjk76hCJw2FZnUz2jvE4Vv2Gw=", Err(Rejection::SignatureMismatch)), // ?n=%EF%BF%BD
+    ] {
+        let uri = format!("https://www.example.com/sms?{query}");
+        twilio.replace("x-twilio-signature", signature.as_bytes());
+        let request = SignedRequest { uri: &uri, ..twilio.request() };
+        assert_eq!(verify(&twilio.verification, request, &twilio.secrets, twilio.now), expected, "{query}");
+    }
+}
+
+// APP-21
+#[test]
+fn signed_digest_ignores_the_spelling_of_the_query() {
+    let twilio = Case::signed("twilio");
+    let [escaped, with_plus, other] = ["to=a%20b", "to=a+b", "to=a%2Bb"].map(|query| {
+        let uri = format!("https://www.example.com/sms?{query}");
+        let request = SignedRequest { uri: &uri, ..twilio.request() };
+        signed_digest(&"crm".parse().unwrap(), &twilio.verification, request, twilio.now).unwrap()
+    });
+    assert_eq!(escaped, with_plus);
+    assert_ne!(escaped, other);
+}

@@ -353,6 +353,7 @@ fn revoked_grants_are_told_from_other_failures() {
         (401, r#"{"reason":"Invalid Token!","error":"invalid_request"}"#),
         (400, r#"{"error":{"message":"Error validating access token: x","type":"OAuthException","code":190}}"#),
         (400, r#"{"error":"interaction_required"}"#),
+        (401, r#"{"error":"invalid_request","error_description":"This request requires an active refresh_token"}"#),
     ];
     let unexplained = [
         (400, r#"{"message":"Bad Request","error":400}"#),
@@ -366,6 +367,7 @@ fn revoked_grants_are_told_from_other_failures() {
         (400, r#"<html lang="en">invalid_grant</html>"#),
         (200, ""),
         (401, r#"{"error":"invalid_client","error_description":"the secret has been revoked"}"#),
+        (401, r#"{"error":"invalid_request","error_description":"This request requires an active subscription"}"#),
         (400, r#"{"status":"BAD_CLIENT_SECRET"}"#),
         (400, r#"{"message":"Bad Request","errors":[{"field":"client_secret","code":"invalid"}]}"#),
         (400, r#"{"error":"Access Denied","error_description":"You have made too many requests"}"#),
