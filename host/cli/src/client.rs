@@ -379,6 +379,14 @@ mod tests {
     }
 
     #[test]
+    fn ca_file_may_have_byte_order_marks() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let pem = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap().cert.pem();
+        std::fs::write(file.path(), format!("\u{feff}{pem}{pem}\u{feff}{pem}")).unwrap();
+        assert_eq!(read_ca_file(file.path()).ok().map(|certificates| certificates.len()), Some(3));
+    }
+
+    #[test]
     fn recognizes_local_hosts() {
         for host in ["localhost", "127.0.0.2", "[::1]", "0.0.0.0"] {
             assert!(is_local(host), "{host}");

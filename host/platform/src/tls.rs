@@ -22,3 +22,64 @@ pub fn server() -> ConfigBuilder<ServerConfig, WantsVerifier> {
 }
 
 const HAS_SUITES: &str = "the provider has cipher suites for both versions";
+
+#[cfg(test)]
+mod tests {
+    use tempfile::NamedTempFile;
+
+    use crate::listener::Certificate;
+    use crate::outbound::{CaFileError, ClientIdentity, check_ca_file};
+
+    const CERTIFICATE: &str = include_str!("../../../tests/data/certificates/localhost.pem");
+    const KEY: &str = include_str!("../../../tests/data/certificates/localhost.key");
+
+    fn save(bytes: &[u8]) -> NamedTempFile {
+        let file = NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), bytes).unwrap();
+        file
+    }
+
+    /// Saves `pem` with a mark in UTF-8 and in UTF-16, after another file, and after a comment in Latin-1.
+    fn save_variants(pem: &str) -> [NamedTempFile; 4] {
+        let marked = format!("\u{feff}{}", pem.replace('\n', "\r\n"));
+        [
+            save(marked.as_bytes()),
+            save(&Vec::from_iter(marked.encode_utf16().flat_map(u16::to_le_bytes))),
+            save(format!("# Another file\n{marked}").as_bytes()),
+            save(&[b"friendlyName: Zo\xeb\n".as_slice(), pem.as_bytes()].concat()),
+        ]
+    }
+
+    #[test]
+    fn listener_reads_pem_as_editors_save_it() {
+        let (chains, keys) = (save_variants(CERTIFICATE), save_variants(KEY));
+        for (index, (chain, key)) in chains.iter().zip(&keys).enumerate() {
+            assert_eq!(Certificate::load("intake", chain.path(), key.path()).err(), None, "variant {index}");
+        }
+    }
+
+    #[test]
+    fn no_block_of_a_ca_file_is_skipped() {
+        for file in save_variants(CERTIFICATE) {
+            check_ca_file(file.path()).unwrap();
+        }
+        let invalid_first = format!("-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n{CERTIFICATE}");
+        for file in save_variants(&invalid_first) {
+            let result = check_ca_file(file.path());
+            assert!(matches!(result, Err(CaFileError::InvalidCertificate(_))), "{result:?}");
+        }
+    }
+
+    #[test]
+    fn pem_in_utf16_without_a_mark_is_refused_with_the_cause() {
+        let file = save(&Vec::from_iter(CERTIFICATE.encode_utf16().flat_map(u16::to_le_bytes)));
+        let error = check_ca_file(file.path()).unwrap_err().to_string();
+        assert!(error.contains("UTF-16 without a byte order mark"), "{error}");
+    }
+
+    #[test]
+    fn client_identity_may_be_joined_from_files_with_marks() {
+        let joined = format!("\u{feff}{CERTIFICATE}\u{feff}{KEY}");
+        assert_eq!(ClientIdentity::from_pem(&joined).err().map(|error| error.to_string()), None);
+    }
+}

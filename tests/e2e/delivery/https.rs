@@ -61,7 +61,9 @@ async fn machines_authorities_count_for_destinations_and_the_database() -> anyho
     let proxy = TlsProxy::start(harness.sink.address()).await?;
     reconfigure(&harness, &format!("http://{}", harness.sink.address()), &format!("https://{}", proxy.address))?;
     let bundle = harness.deployment.path().join("bundle.pem");
-    std::fs::write(&bundle, [std::fs::read(server.ca_file())?, std::fs::read(ca_file())?].concat())?;
+    // The second file was saved with a byte order mark.
+    let authorities = [std::fs::read_to_string(server.ca_file())?, std::fs::read_to_string(ca_file())?];
+    std::fs::write(&bundle, authorities.join("\u{feff}"))?;
     harness
         .deployment
         .host

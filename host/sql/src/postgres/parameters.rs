@@ -138,3 +138,19 @@ fn split_fields(line: &str) -> Vec<String> {
     fields.push(field);
     fields
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn password_file_may_have_a_byte_order_mark() {
+        let saved = tempfile::NamedTempFile::new().unwrap();
+        let parameters = Parameters::from([("passfile".to_owned(), saved.path().display().to_string())]);
+        let text = "\u{feff}db:5432:app:ada:first\r\n*:*:*:*:second\r\n";
+        for bytes in [text.as_bytes().to_vec(), Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes))] {
+            std::fs::write(saved.path(), bytes).unwrap();
+            assert_eq!(stored_password(&parameters, ["db", "5432", "app", "ada"]).as_deref(), Some("first"));
+        }
+    }
+}

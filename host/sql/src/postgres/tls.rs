@@ -269,3 +269,18 @@ fn public_key(certificate: &CertificateDer<'_>) -> Result<SubjectPublicKeyInfoDe
     let anchor = webpki::anchor_from_trusted_cert(certificate).map_err(|_| CertificateError::BadEncoding)?;
     Ok(webpki::spki_for_anchor(&anchor))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn certificates_may_have_byte_order_marks() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let text = "\u{feff}-----BEGIN CERTIFICATE-----\r\nAAAA\r\n-----END CERTIFICATE-----\r\n".repeat(2);
+        for bytes in [text.as_bytes().to_vec(), Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes))] {
+            std::fs::write(file.path(), bytes).unwrap();
+            assert_eq!(read_certificates(file.path()).unwrap().len(), 2);
+        }
+    }
+}

@@ -28,11 +28,14 @@ async fn login_verifies_password_and_certificate() {
     // The certificate lists only the name.
     let by_name = by_address.replace("127.0.0.1", "localhost");
     let ca = server.ca_file().display().to_string();
+    let marked = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(marked.path(), format!("\u{feff}{}", std::fs::read_to_string(&ca).unwrap())).unwrap();
     for (url, expected) in [
         (format!("{by_name}?sslmode=disable"), Ok(false)),
         (by_name.clone(), Ok(true)),
         (format!("{by_address}?ssl-mode=REQUIRED"), Ok(true)),
         (format!("{by_name}?sslmode=verify-full&sslrootcert={ca}"), Ok(true)),
+        (format!("{by_name}?sslmode=verify-full&sslrootcert={}", marked.path().display()), Ok(true)),
         (format!("{by_address}?ssl-mode=VERIFY_CA&ssl-ca={ca}"), Ok(true)),
         (format!("{by_name}?sslmode=verify-full"), Err("UnknownIssuer")),
         (format!("{by_name}?sslmode=verify-ca"), Err("set sslrootcert")),
