@@ -27,7 +27,8 @@ const BAD_CLIENT: &str = "invalid client|bad client|unauthorized client";
 const REVOKED: &str = "revoked|invalid token|token expired|expired token|invalid code|account inactive|\
     interaction required|consent required|login required|error validating access token";
 /// Phrases that mean a revoked grant if the refresh token is mentioned too.
-const REVOKED_IF_MENTIONED: &str = "invalid|bad|expired|incorrect|unknown|not found|not valid|reused|already used";
+const REVOKED_IF_MENTIONED: &str =
+    "invalid|bad|expired|incorrect|unknown|not found|not valid|reused|already used|requires an active";
 
 /// What a failed token request says about the grant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
