@@ -88,8 +88,8 @@ pub(super) fn signed_digest(
         return Ok(hash.chain_update(request.body).finalize().into());
     };
     let timestamp = checked_timestamp(scheme, request, now)?;
-    let uris = url::candidates(scheme, request.uri);
-    let parts = signed_parts(scheme, request, &uris[0], &timestamp)?;
+    let uri = url::canonical(scheme, request.uri);
+    let parts = signed_parts(scheme, request, &uri, &timestamp)?;
     Ok(parts.iter().fold(hash, |hash, part| hash.chain_update(part)).finalize().into())
 }
 

@@ -4,26 +4,68 @@ use std::borrow::Cow;
 
 use data_encoding::HEXLOWER_PERMISSIVE;
 use forebay_core::model::verification::{SignatureScheme, SignedPart, UriForm};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
+
+use crate::form::pairs;
 
 /// The characters whose percent-escapes HubSpot decodes before signing a URL.
 const HUBSPOT_DECODED: &[u8] = b":/?@!$'()*,;";
 
-/// Returns the one or two forms of `uri` that the provider may have signed.
+/// The characters that JavaScript's `encodeURIComponent` escapes.
+const COMPONENT: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'!')
+    .remove(b'\'')
+    .remove(b'(')
+    .remove(b')')
+    .remove(b'*')
+    .remove(b'-')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'~');
+
+/// Returns the up to four forms of `uri` that the provider may have signed.
 pub(super) fn candidates<'request>(scheme: &SignatureScheme, uri: &'request str) -> Vec<Cow<'request, str>> {
-    let form = scheme.signed.iter().find_map(|part| match part {
-        SignedPart::Uri(form) => Some(*form),
-        _ => None,
-    });
-    match form {
+    match uri_form(scheme) {
         Some(UriForm::HubSpot) if uri.contains('%') => vec![Cow::Owned(hubspot_decode(uri))],
         Some(UriForm::HubSpot | UriForm::AsRequested) | None => vec![Cow::Borrowed(uri)],
-        // Twilio may sign the URL with or without its port, so both spellings are tried.
+        // Twilio may sign the URL with or without its port, and with other escapes in its query.
         Some(UriForm::AnyPort) => {
             let mut candidates = vec![Cow::Borrowed(uri)];
             candidates.extend(toggle_port(uri).map(Cow::Owned));
+            if let Some(encoded) = reencode_query(uri) {
+                candidates.extend(toggle_port(&encoded).map(Cow::Owned));
+                candidates.push(Cow::Owned(encoded));
+            }
             candidates
         }
     }
+}
+
+/// Returns a form of `uri` that is the same for all spellings of its query that one signature verifies.
+pub(super) fn canonical<'request>(scheme: &SignatureScheme, uri: &'request str) -> Cow<'request, str> {
+    match uri_form(scheme) {
+        Some(UriForm::AnyPort) => reencode_query(uri).map_or(Cow::Borrowed(uri), Cow::Owned),
+        Some(UriForm::HubSpot | UriForm::AsRequested) | None => candidates(scheme, uri).remove(0),
+    }
+}
+
+fn uri_form(scheme: &SignatureScheme) -> Option<UriForm> {
+    scheme.signed.iter().find_map(|part| match part {
+        SignedPart::Uri(form) => Some(*form),
+        _ => None,
+    })
+}
+
+/// Decodes the names and values of the URL's query, and encodes them again. Returns `None` if that changes nothing.
+///
+/// Unlike Twilio's SDK, this keeps invalid UTF-8 and the order of repeated names, so that different queries stay
+/// different.
+fn reencode_query(uri: &str) -> Option<String> {
+    let (base, query) = uri.split_once('?')?;
+    let fields = pairs(query.as_bytes())
+        .map(|(name, value)| format!("{}={}", percent_encode(&name, COMPONENT), percent_encode(&value, COMPONENT)));
+    let encoded = Vec::from_iter(fields).join("&");
+    (encoded != query).then(|| format!("{base}?{encoded}"))
 }
 
 /// Decodes only the percent-escapes of [`HUBSPOT_DECODED`].

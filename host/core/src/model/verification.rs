@@ -175,7 +175,8 @@ pub enum UriForm {
     AsRequested,
     /// Certain percent-escapes are decoded (HubSpot).
     HubSpot,
-    /// Any of: unchanged, without the port, or with an explicit default port (Twilio).
+    /// Any of: unchanged, without the port, or with an explicit default port, each also with its query encoded
+    /// again (Twilio).
     AnyPort,
 }
 
