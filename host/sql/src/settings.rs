@@ -145,14 +145,22 @@ const RULES: &[Rule] = &[
         names: &["fsync"],
         is_violated: |value, _| is_off(value),
         severity: Critical,
-        consequence: "a power failure loses acknowledged events",
+        consequence: "a power failure loses acknowledged events, unless the storage syncs them itself, as on Neon",
         remedy: "turn it on",
     },
     Rule {
-        names: &["full_page_writes", "innodb_doublewrite"],
-        is_violated: |value, _| is_off(value) || value == "detect_only",
+        names: &["full_page_writes"],
+        is_violated: |value, _| is_off(value),
         severity: Critical,
         consequence: "a power failure can corrupt pages, unless the storage writes them atomically",
+        remedy: "turn it on",
+    },
+    Rule {
+        names: &["innodb_doublewrite"],
+        is_violated: |value, _| is_off(value) || value == "detect_only",
+        severity: Critical,
+        consequence: "a power failure can corrupt pages, unless the storage writes them atomically, as on RDS with \
+            Optimized Writes",
         remedy: "turn it on",
     },
     Rule {
