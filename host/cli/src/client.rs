@@ -244,7 +244,8 @@ fn local_listener(url: &Uri) -> Option<SocketAddr> {
 fn read_ca_file(file: &Path) -> Result<Vec<Certificate>, CliError> {
     let invalid = |reason: String| CliError::Usage(format!("--ca-file: {} {reason}", file.display()));
     forebay_platform::outbound::check_ca_file(file).map_err(|error| invalid(error.to_string()))?;
-    Certificate::from_pem_bundle(&std::fs::read(file)?).map_err(|error| invalid(with_sources(&error)))
+    let pem = forebay_platform::tls::read_pem(file)?;
+    Certificate::from_pem_bundle(&pem).map_err(|error| invalid(with_sources(&error)))
 }
 
 /// Builds an HTTP client for the origin of `url`. `roots` replaces the system's CA certificates.

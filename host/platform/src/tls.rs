@@ -1,7 +1,10 @@
-//! The cryptography that every TLS connection uses, inbound and outbound.
+//! What every TLS connection uses, inbound and outbound: the cryptography, and the reading of PEM files.
 
+use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
+use forebay_core::encoding;
 use rustls::crypto::CryptoProvider;
 use rustls::{ClientConfig, ConfigBuilder, ServerConfig, WantsVerifier};
 
@@ -22,6 +25,26 @@ pub fn server() -> ConfigBuilder<ServerConfig, WantsVerifier> {
 }
 
 const HAS_SUITES: &str = "the provider has cipher suites for both versions";
+
+/// Reads a PEM file as an editor has saved it, for a parser that would skip any block that follows a byte order mark.
+///
+/// # Errors
+///
+/// Fails if the file cannot be read or is not text. The message quotes neither its contents nor its path.
+pub fn read_pem(path: &Path) -> io::Result<Vec<u8>> {
+    let bytes = std::fs::read(path)?;
+    match encoding::decode(&bytes) {
+        Ok(text) => Ok(normalize_pem(&text)),
+        // Comments between the blocks may be in any 8-bit charset. Within a block, the parser refuses U+FFFD.
+        Err(_) if !bytes.contains(&0) => Ok(normalize_pem(&String::from_utf8_lossy(&bytes))),
+        Err(error) => Err(io::Error::new(io::ErrorKind::InvalidData, format!("{error}, or convert it if it is DER"))),
+    }
+}
+
+/// Drops the byte order marks of `text`, which has several if it was joined from files.
+pub(crate) fn normalize_pem(text: &str) -> Vec<u8> {
+    Vec::from_iter(encoding::lines(text)).join("\n").into_bytes()
+}
 
 #[cfg(test)]
 mod tests {

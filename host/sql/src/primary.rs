@@ -242,7 +242,8 @@ impl Primary {
     /// Connects to `address`, and applies what it finds to the other connections, as the module's table describes.
     async fn open(&self, address: Address, setup: &[String]) -> Result<Link, Failure> {
         let changes = self.changes();
-        let mut driver = Driver::connect(&self.url.options(address)).await?;
+        let options = self.url.load_options(address).map_err(SqlError::from)?;
+        let mut driver = Driver::connect(&options).await?;
         let node = Node::inspect(&mut driver).await.map_err(Failure::from_setup)?;
         if let Some(failure) = admit(&node, &mut driver, setup).await? {
             {

@@ -70,7 +70,7 @@ struct Host {
     /// The address, if it need not be looked up.
     ip: Option<IpAddr>,
     options: Options,
-    /// For a destination on the MySQL family, which does not use the driver's TLS.
+    /// For the MySQL family. A destination uses it instead of the driver's TLS, and the store only to read its files.
     mysql_tls: Tls,
 }
 
@@ -175,6 +175,17 @@ impl DatabaseUrl {
                 Options::Postgres(login)
             }
             (options, None) => options,
+        }
+    }
+
+    /// Returns the [`options`](Self::options) for a connection of the store, with a MySQL URL's PEM files loaded.
+    pub(crate) fn load_options(&self, address: Address) -> std::io::Result<Options> {
+        match self.options(address) {
+            Options::MySql(options) => {
+                let loaded = self.0.hosts[address.host].mysql_tls.load_into(*options)?;
+                Ok(Options::MySql(Box::new(loaded)))
+            }
+            Options::Postgres(login) => Ok(Options::Postgres(login)),
         }
     }
 

@@ -32,7 +32,7 @@ pub struct Certificate {
 /// Causes are kept as text, so that the reload task can compare two failures and log only a new one.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateError {
-    /// The operating system has refused to read a file.
+    /// The operating system has refused to read a file, or it is not text.
     #[error("the {kind} file cannot be read: {reason}")]
     Unreadable {
         /// Which of the two files it is.
@@ -129,7 +129,7 @@ fn read_file(kind: &'static str, path: &Path) -> Result<Vec<u8>, CertificateErro
     if !metadata.is_file() || metadata.len() > FILE_BYTES_MAX {
         return Err(CertificateError::NotASmallFile { kind });
     }
-    std::fs::read(path).map_err(unreadable)
+    crate::tls::read_pem(path).map_err(unreadable)
 }
 
 impl Pem {

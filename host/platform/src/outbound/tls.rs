@@ -15,6 +15,8 @@ use rustls::server::ParsedCertificate;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 
+use crate::tls::{normalize_pem, read_pem};
+
 /// Number of a server's intermediate certificates that are considered, which is the longest path that webpki accepts.
 ///
 /// webpki tries every order of certificates that name each other as their issuer. Ten of them take it 200,000 tries.
@@ -28,6 +30,16 @@ fn system_certificates() -> &'static [CertificateDer<'static>] {
         let mut found = rustls_native_certs::load_native_certs();
         if let Some(error) = found.errors.first() {
             tracing::warn!(%error, "some of the system's certificates cannot be read");
+        }
+        // The library skips a certificate that follows a byte order mark.
+        if let Some(file) = std::env::var_os("SSL_CERT_FILE")
+            && let Ok(text) = read_pem(Path::new(&file))
+        {
+            for certificate in CertificateDer::pem_slice_iter(&text).filter_map(Result::ok) {
+                if !found.certs.contains(&certificate) {
+                    found.certs.push(certificate);
+                }
+            }
         }
         found.certs.retain(|certificate| webpki::anchor_from_trusted_cert(certificate).is_ok());
         found.certs
@@ -171,9 +183,9 @@ fn add_ca_file(roots: &mut RootCertStore, file: &Path) -> Result<Vec<Certificate
     if std::fs::metadata(file).is_ok_and(|metadata| !metadata.is_file()) {
         return Err(CaFileError::NotAFile);
     }
-    let certificates = CertificateDer::pem_file_iter(file).map_err(CaFileError::Unreadable)?;
+    let text = read_pem(file).map_err(|error| CaFileError::Unreadable(pem::Error::Io(error)))?;
     let mut added = Vec::new();
-    for certificate in certificates {
+    for certificate in CertificateDer::pem_slice_iter(&text) {
         let certificate = certificate.map_err(CaFileError::Unreadable)?;
         added.push(certificate.clone());
         roots.add(certificate).map_err(CaFileError::InvalidCertificate)?;
@@ -211,9 +223,10 @@ impl ClientIdentity {
     ///
     /// Fails if either is missing, or if they do not belong together.
     pub fn from_pem(pem: &str) -> Result<Self, IdentityError> {
-        let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
+        let text = normalize_pem(pem);
+        let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
         let chain = chain.ok().filter(|chain| !chain.is_empty()).ok_or(IdentityError::Certificate)?;
-        let key = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| IdentityError::Key)?;
+        let key = PrivateKeyDer::from_pem_slice(&text).map_err(|_| IdentityError::Key)?;
         // A certificate is public. Without this check, anyone who has a copy could use its owner's connections.
         let certified = CertifiedKey::from_der(chain, key, &crate::tls::provider());
         let certified = certified.map_err(|_| IdentityError::Mismatch)?;

@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
+use forebay_core::encoding;
+
 use self::Support::{Any, OneOf, Refused};
 use crate::url::DatabaseUrlError;
 
@@ -112,8 +114,15 @@ pub(super) fn stored_password(parameters: &Parameters, key: [&str; 4]) -> Option
         tracing::warn!(path = %path.display(), "ignoring the password file, because its mode is not 0600");
         return None;
     }
-    let text = std::fs::read_to_string(path).ok()?;
-    for line in text.lines() {
+    let bytes = std::fs::read(&path).ok()?;
+    let text = match encoding::decode(&bytes) {
+        Ok(text) => text,
+        Err(error) => {
+            tracing::warn!(path = %path.display(), %error, "ignoring the password file, because it is not text");
+            return None;
+        }
+    };
+    for line in encoding::lines(&text) {
         let fields = split_fields(line);
         let is_match = key.iter().zip(&fields).all(|(key, field)| field == key || field == "*");
         if is_match && let Some(password) = fields.get(4) {

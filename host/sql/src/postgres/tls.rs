@@ -19,6 +19,7 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use sha2::{Digest as _, Sha256, Sha384, Sha512};
+use sqlx::mysql::MySqlConnectOptions;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
@@ -90,6 +91,23 @@ impl Tls {
         Self { mode, authorities, identity: path("sslcert").zip(path("sslkey")), needs_tls13: false, sends_name: true }
     }
 
+    /// Gives the store's MySQL driver the contents of the files that it needs, because it misreads a byte order mark.
+    pub(crate) fn load_into(&self, mut options: MySqlConnectOptions) -> io::Result<MySqlConnectOptions> {
+        if self.mode >= TlsMode::VerifyCa
+            && let Some(path) = &self.authorities
+        {
+            // The driver's own error would quote the whole file, which may also contain a key.
+            read_certificates(path)?;
+            options = options.ssl_ca_from_pem(read_pem(path)?);
+        }
+        if self.mode != TlsMode::Disable
+            && let Some((certificate, key)) = &self.identity
+        {
+            options = options.ssl_client_cert_from_pem(read_pem(certificate)?).ssl_client_key_from_pem(read_pem(key)?);
+        }
+        Ok(options)
+    }
+
     /// Encrypts `socket`, and verifies as much about `host` as the mode asks for.
     pub(crate) async fn handshake(&self, host: &str, socket: Socket) -> io::Result<TlsStream<Socket>> {
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
@@ -117,7 +135,7 @@ impl Tls {
         };
         let mut config = match &self.identity {
             Some((certificate, path)) => {
-                let key = PrivateKeyDer::from_pem_file(path).map_err(|error| unreadable(path, error))?;
+                let key = PrivateKeyDer::from_pem_slice(&read_pem(path)?).map_err(|error| unreadable(path, error))?;
                 let key = provider.key_provider.load_private_key(key).map_err(|error| unreadable(path, error))?;
                 let identity = CertifiedKey::new(read_certificates(certificate)?, key);
                 builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity)))
@@ -129,8 +147,13 @@ impl Tls {
     }
 }
 
+fn read_pem(path: &Path) -> io::Result<Vec<u8>> {
+    forebay_platform::tls::read_pem(path).map_err(|error| unreadable(path, error))
+}
+
 fn read_certificates(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
-    let certificates = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    let pem = read_pem(path)?;
+    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
     let certificates = certificates.map_err(|error| unreadable(path, error))?;
     if certificates.is_empty() { Err(unreadable(path, "it contains no certificate in PEM")) } else { Ok(certificates) }
 }
