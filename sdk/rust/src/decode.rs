@@ -184,6 +184,22 @@ mod tests {
         }
     }
 
+    #[test]
+    fn undecodable_text_names_the_cause_and_the_remedy() {
+        let cases: [(&str, &[u8], &str); 4] = [
+            ("text/plain", b"\"\xe9\"", "invalid UTF-8 in body: "),
+            ("text/plain; charset=unheard-of", b"\"\xe9\"", "invalid UTF-8 in body, whose charset is unknown: "),
+            ("text/plain; charset=shift_jis", b"\"\x95\"", "invalid shift_jis in body: "),
+            ("text/plain", b"\xff\xfe\"\0a", "invalid utf-16le in body: "),
+        ];
+        for (content_type, bytes, cause) in cases {
+            let text = read_text("body", charset(content_type), bytes).unwrap_err().to_string();
+            assert!(text.starts_with(cause) && text.contains("charset=windows-1252"), "{text}");
+            let json = read_json_body::<String>("body", || Some(content_type), bytes).unwrap_err().to_string();
+            assert_eq!(json, text);
+        }
+    }
+
     // OBS-3
     #[test]
     fn error_names_the_field_but_no_key_that_may_be_data() {

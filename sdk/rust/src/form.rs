@@ -188,6 +188,12 @@ mod tests {
     }
 
     #[test]
+    fn undecodable_query_names_the_field_for_its_charset() {
+        let message = Form::parse("the query", "", b"name=Jos%E9").unwrap_err().to_string();
+        assert!(message.contains("a field `charset`") && !message.contains("content type"), "{message}");
+    }
+
+    #[test]
     fn nested_values_get_brackets() {
         #[derive(Serialize)]
         struct Charge {

@@ -24,8 +24,8 @@ const cases: Record<string, (ctx: Context) => unknown> = {
   },
   globals(ctx) {
     console.log("hello", { to: "log" });
-    const now = new Date();
-    return [built, now.toISOString(), now.getHours(), config.get("value"), shout(ctx.event.text())];
+    const [now, text] = [new Date(), new TextDecoder().decode(ctx.event.body)];
+    return [built, now.toISOString(), now.getHours(), config.get("value"), shout(text)];
   },
   effects(ctx) {
     ctx.setState([ctx.state(), ctx.timer, ctx.reading("records", "a")]);

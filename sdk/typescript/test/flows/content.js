@@ -84,6 +84,53 @@ test("text is decoded by its charset, unless it is valid UTF-8", () => {
   assert.throws(() => event({ headers: { "content-type": "multipart/x" } }).form());
 });
 
+// GST-8
+test("text that does not decode is an error that names the cause and the remedy", () => {
+  const body = (text, type) => event({ body: Buffer.from(text, "latin1"), headers: { "content-type": type } });
+  const cases = [
+    ['"\xe9"', "text/plain", "invalid UTF-8 in the body"],
+    [`"${"a".repeat(5_000)}\xe2\x82"`, "", "invalid UTF-8 in the body"],
+    ['"\xe9"', "text/plain; charset=utf-8", "invalid utf-8 in the body"],
+    ['"\xe9"', "text/plain; charset=unheard-of", "invalid UTF-8 in the body, whose charset is unknown"],
+    ['"\x95"', "text/plain; charset=shift_jis", "invalid shift_jis in the body"],
+    ['\xef\xbb\xbf"\xe9"', "text/plain; charset=iso-8859-1", "invalid UTF-8 in the body"],
+    ['\xff\xfe"\0a', "text/plain", "invalid utf-16le in the body"],
+  ];
+  for (const [text, type, cause] of cases) {
+    const expected = { kind: "invalid-input", message: new RegExp(`${cause}: .*content type.*charset=`) };
+    assert.throws(() => body(text, type).text(), expected);
+    assert.throws(() => body(text, type).json(), expected);
+  }
+  assert.equal(body('"\xef\xbf\xbd"', "").json(), "\ufffd");
+  assert.equal(body("\x1b[0m", "text/plain; charset=utf-16").text(), "\x1b[0m");
+  assert.equal(body("\xef\xbba", "text/plain; charset=iso-8859-1").text(), "ï»a");
+});
+
+// GST-8
+test("only the web's own methods replace bytes that do not decode", async () => {
+  const body = Buffer.from('"\xe9"', "latin1");
+  const kindsOf = (payload) =>
+    ["text", "json"].map((method) => {
+      try {
+        return payload[method]();
+      } catch (error) {
+        return error.kind;
+      }
+    });
+  const host = new TestHost({
+    async run(ctx) {
+      const response = await ctx.destination("api").get("");
+      const error = await ctx.destination("api").get("").catch((error) => error);
+      const fetched = await fetch("https://api.test");
+      const web = [await fetched.clone().text(), await fetched.json(), await response.blob.text()];
+      return [[response, error.response, await ctx.waitFor("paid", "1")].flatMap(kindsOf), error.code, web];
+    },
+  });
+  host.respond("api", 200, { body }).respond("api", 400, { body }).respond("api", 200, { body });
+  const { result } = await host.signal("paid", "1", { body }).flow(event({}));
+  assert.deepEqual(result, [Array(6).fill("invalid-input"), 400, ['"\ufffd"', "\ufffd", '"\ufffd"']]);
+});
+
 test("every value of a repeated field can be read, and none is dropped unnoticed", () => {
   const warnings = [];
   const { warn } = console;
