@@ -12,6 +12,8 @@ use crate::Failure;
 use crate::host::decode_text;
 
 const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
+const NAME_CHARSET: &str =
+    "have the sender name the charset in the content type, as in `charset=windows-1252`, or decode the bytes yourself";
 
 /// Returns the `charset` parameter of a content type.
 pub(crate) fn charset(content_type: &str) -> Option<&str> {
@@ -23,16 +25,26 @@ pub(crate) fn charset(content_type: &str) -> Option<&str> {
 
 /// Decodes text, without its byte order mark. `label` names the input in the error message.
 pub(crate) fn read_text<'a>(label: &str, charset: Option<&str>, bytes: &'a [u8]) -> Result<Cow<'a, str>, Failure> {
+    read_text_with_remedy(label, charset, bytes, NAME_CHARSET)
+}
+
+/// Like [`read_text`], for an input that has another way to name its charset. `remedy` ends the error message.
+pub(crate) fn read_text_with_remedy<'a>(
+    label: &str,
+    charset: Option<&str>,
+    bytes: &'a [u8],
+    remedy: &str,
+) -> Result<Cow<'a, str>, Failure> {
     let (charset, bytes) = match bytes {
         [0xef, 0xbb, 0xbf, rest @ ..] => (None, rest),
-        [0xff, 0xfe, rest @ ..] => return transcode(label, "utf-16le", rest).map(Cow::Owned),
-        [0xfe, 0xff, rest @ ..] => return transcode(label, "utf-16be", rest).map(Cow::Owned),
+        [0xff, 0xfe, rest @ ..] => return transcode(label, "utf-16le", rest, remedy).map(Cow::Owned),
+        [0xfe, 0xff, rest @ ..] => return transcode(label, "utf-16be", rest, remedy).map(Cow::Owned),
         _ => (charset, bytes),
     };
     match (std::str::from_utf8(bytes), charset) {
         (Ok(text), _) if !charset.is_some_and(|charset| only_resembles_utf8(charset, bytes)) => Ok(Cow::Borrowed(text)),
-        (_, Some(charset)) => transcode(label, charset, bytes).map(Cow::Owned),
-        (_, None) => Err(Failure::InvalidInput(format!("invalid UTF-8 in {label}"))),
+        (_, Some(charset)) => transcode(label, charset, bytes, remedy).map(Cow::Owned),
+        (_, None) => Err(Failure::InvalidInput(format!("invalid UTF-8 in {label}: {remedy}"))),
     }
 }
 
@@ -42,11 +54,11 @@ fn only_resembles_utf8(charset: &str, bytes: &[u8]) -> bool {
     (is("utf-16") && bytes.contains(&0)) || (is("iso-2022") && bytes.contains(&0x1b))
 }
 
-fn transcode(label: &str, charset: &str, bytes: &[u8]) -> Result<String, Failure> {
+fn transcode(label: &str, charset: &str, bytes: &[u8], remedy: &str) -> Result<String, Failure> {
     match decode_text(charset, bytes) {
         Some(decoded) if !decoded.is_lossy => Ok(decoded.text),
-        Some(decoded) => Err(Failure::InvalidInput(format!("invalid {} in {label}", decoded.encoding))),
-        None => Err(Failure::InvalidInput(format!("invalid UTF-8 in {label}, whose charset is unknown"))),
+        Some(decoded) => Err(Failure::InvalidInput(format!("invalid {} in {label}: {remedy}", decoded.encoding))),
+        None => Err(Failure::InvalidInput(format!("invalid UTF-8 in {label}, whose charset is unknown: {remedy}"))),
     }
 }
 

@@ -11,7 +11,7 @@ use serde::{Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
 
 use crate::Failure;
-use crate::decode::{charset, read_json, read_text};
+use crate::decode::{charset, read_json, read_text_with_remedy};
 use crate::encode::write_json;
 
 /// Percent-encodes a value for use as one path segment.
@@ -73,11 +73,15 @@ impl Form {
             let mut halves = field.splitn(2, |&byte| byte == b'=').map(unescape);
             fields.push((halves.next().unwrap_or_default(), halves.next().unwrap_or_default()));
         }
+        let remedy = match charset(content_type) {
+            Some(_) => "have the sender correct the charset in the content type",
+            None => "have the sender name the charset in a field `charset`",
+        };
         let charset = charset(content_type).or_else(|| {
             let (_, value) = fields.iter().find(|(name, _)| name == b"_charset_" || name == b"charset")?;
             std::str::from_utf8(value).ok()
         });
-        let decode = |bytes| read_text(label, charset, bytes).map(String::from);
+        let decode = |bytes| read_text_with_remedy(label, charset, bytes, remedy).map(String::from);
         fields.iter().map(|(name, value)| Ok((decode(name)?, decode(value)?))).collect::<Result<_, _>>().map(Self)
     }
 }

@@ -33,7 +33,7 @@ export class Payload implements api.Payload {
   }
 
   text(): string {
-    return decodeBody(this.body, this);
+    return decodeBody(this.body, this, "body");
   }
 
   json<T = unknown>(): T {

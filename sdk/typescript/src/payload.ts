@@ -20,7 +20,10 @@ export interface Payload {
   /** Returns each value of a header. Use it for `set-cookie`, whose values may contain commas. */
   headerValues(name: string): string[];
 
-  /** Decodes the body as UTF-8 if it is valid, and otherwise by its byte order mark or declared charset. */
+  /**
+   * Decodes the body as UTF-8 if it is valid, and otherwise by its byte order mark or declared charset. Throws a
+   * permanent failure if it does not decode. `new TextDecoder().decode(body)` replaces invalid bytes instead.
+   */
   text(): string;
 
   /**

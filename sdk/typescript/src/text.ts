@@ -10,6 +10,14 @@ const { stringify } = JSON;
 const { getPrototypeOf, prototype: PLAIN } = Object;
 const { isArray } = Array;
 
+interface Decoded {
+  /** The standard name of the charset. */
+  encoding: string;
+  text: string;
+  /** Whether invalid bytes have become U+FFFD. */
+  isLossy: boolean;
+}
+
 /**
  * The functions that a pack replaces with the host's or the engine's. These versions serve Node.js.
  *
@@ -20,12 +28,15 @@ export const codec = {
   decode: (bytes: Uint8Array): string => new TextDecoder("utf-8", { ignoreBOM: true }).decode(bytes),
 
   /** Returns `null` if the label is unknown. */
-  decodeText(label: string, bytes: Uint8Array): { text: string; isLossy: boolean } | null {
-    const decode = (fatal: boolean) => new TextDecoder(label, { fatal, ignoreBOM: true }).decode(bytes);
+  decodeText(label: string, bytes: Uint8Array): Decoded | null {
+    const decode = (fatal: boolean): Decoded => {
+      const decoder = new TextDecoder(label, { fatal, ignoreBOM: true });
+      return { encoding: decoder.encoding, text: decoder.decode(bytes), isLossy: !fatal };
+    };
     try {
-      return { text: decode(true), isLossy: false };
+      return decode(true);
     } catch (error) {
-      return error instanceof RangeError ? null : { text: decode(false), isLossy: true };
+      return error instanceof RangeError ? null : decode(false);
     }
   },
 
@@ -71,19 +82,39 @@ const SCANNED_BYTES_MAX = 4_096;
 /** UTF-16 and ISO-2022-JP can be valid UTF-8 too, but then have NUL or ESC. */
 const hasNulOrEscape = (bytes: Uint8Array) => bytes.includes(0) || bytes.includes(0x1b);
 
+const onlyResemblesUtf8 = (charset: string, bytes: Uint8Array) =>
+  (/^utf-16/i.test(charset) && bytes.includes(0)) || (/^iso-2022/i.test(charset) && bytes.includes(0x1b));
+
+/** Returns the charset that a body's byte order mark or else its content type names. A mark of UTF-8 needs none. */
+function charsetOf(bytes: Uint8Array, source: Labelled | undefined): string | undefined {
+  if (bytes[0] === 0xef && bytes[1] === 0xbb && bytes[2] === 0xbf) return undefined;
+  const marked = { 0xfeff: "utf-16be", 0xfffe: "utf-16le" }[(bytes[0] << 8) | bytes[1]];
+  return marked ?? /;\s*charset\s*=\s*"?([^\s";]+)/i.exec(source?.declaredType() ?? "")?.[1];
+}
+
+const NAME_CHARSET =
+  "have the sender name the charset in the content type, as in `charset=windows-1252`, or decode the bytes yourself";
+
+const undecodable = (encoding: string, subject: string) =>
+  Failure.invalidInput(`invalid ${encoding} in the ${subject}: ${NAME_CHARSET}`);
+
 /**
- * Decodes a body. Valid UTF-8 is taken as such, because servers often mislabel it. Otherwise its byte order mark
- * applies, or else its declared charset.
+ * Decodes a body, by the rules of sdk/rust/src/decode.rs. Valid UTF-8 is taken as such, because servers often mislabel
+ * it. Otherwise its byte order mark applies, or else its declared charset.
+ *
+ * Invalid bytes throw a failure about `label`. Without one they become U+FFFD, as the web's own APIs require.
  *
  * @internal
  */
-export function decodeBody(bytes: Uint8Array, source?: Labelled): string {
+export function decodeBody(bytes: Uint8Array, source?: Labelled, label?: string): string {
   const { text, isLossy } = codec.decodeText("utf-8", bytes)!;
   if (!isLossy && bytes.length <= SCANNED_BYTES_MAX && !hasNulOrEscape(bytes)) return withoutMark(text);
-  const marked = { 0xefbb: "utf-8", 0xfeff: "utf-16be", 0xfffe: "utf-16le" }[(bytes[0] << 8) | bytes[1]];
-  const label = marked ?? /;\s*charset\s*=\s*"?([^\s";]+)/i.exec(source?.declaredType() ?? "")?.[1];
-  const applies = label && (isLossy || (/utf-16|2022/i.test(label) && hasNulOrEscape(bytes)));
-  return withoutMark((applies ? codec.decodeText(label, bytes)?.text : undefined) ?? text);
+  const charset = charsetOf(bytes, source);
+  if (!isLossy && !(charset && onlyResemblesUtf8(charset, bytes))) return withoutMark(text);
+  const decoded = charset ? codec.decodeText(charset, bytes) : undefined;
+  if (label && !decoded) throw undecodable("UTF-8", charset ? `${label}, whose charset is unknown` : label);
+  if (label && decoded?.isLossy) throw undecodable(decoded.encoding, label);
+  return withoutMark(decoded?.text ?? text);
 }
 
 /** A reviver that restores the integers which a number may have rounded. */
@@ -185,19 +216,19 @@ function findLossOfInstance(value: any): Loss | undefined {
 }
 
 /**
- * Decodes a body and parses it, like {@link parseJson}.
+ * Decodes a body like {@link decodeBody}, and parses it like {@link parseJson}.
  *
  * @internal
  */
-export function parseBody(bytes: Uint8Array, source?: Labelled): unknown {
+export function parseBody(bytes: Uint8Array, source?: Labelled, label?: string): unknown {
   const plain = codec.decodePlainJson(bytes);
-  return plain === undefined ? parseJson(decodeBody(bytes, source)) : plain;
+  return plain === undefined ? parseJson(decodeBody(bytes, source, label)) : plain;
 }
 
 /** @internal */
 export function decodeJson<T>(bytes: Uint8Array, label: string, source?: Labelled): T {
   try {
-    return parseBody(bytes, source) as T;
+    return parseBody(bytes, source, label) as T;
   } catch (error) {
     // The parser's message may quote the input.
     throw error instanceof SyntaxError ? Failure.invalidInput(`the ${label} is not JSON`) : error;
