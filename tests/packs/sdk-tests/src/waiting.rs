@@ -130,6 +130,24 @@ fn callback_can_be_awaited_again_after_a_timeout() {
 }
 
 #[cfg_attr(test, test)]
+fn reading_one_value_of_a_repeated_field_warns() {
+    let request = Signal { headers: Vec::new(), body: b"topic=a&id=1&topic=b".to_vec() };
+    let mut host = TestHost::new().callback_with(request).after(SECOND);
+    let result = run!(host, |ctx| {
+        let callback = ctx.callback().await?;
+        let form = callback.wait().await?.form()?;
+        let count = form.get_all("topic").count();
+        (form.get("id").map(str::to_owned), form.get("topic").map(str::to_owned), count)
+    });
+    assert_eq!(result.as_deref(), Ok(r#"["1","a",2]"#));
+    let lines = Vec::from_iter(host.logged().iter().map(|(level, line)| format!("{level} {line}")));
+    assert_eq!(
+        lines,
+        ["WARN the field `topic` is repeated, and only its first value is used: read all with `get_all`"]
+    );
+}
+
+#[cfg_attr(test, test)]
 fn retried_request_does_not_repeat_other_steps() {
     let mut host = TestHost::new().signal("n", "k", &1).respond("api", 200, &false).respond("api", 200, &true);
     let result = run!(host, |ctx| {
