@@ -35,9 +35,17 @@ pub fn escape(value: impl Display) -> String {
 pub struct Form(Vec<(String, String)>);
 
 impl Form {
-    /// Returns the first value of a field.
+    /// Returns the first value of a field, and warns in the run's log if there are more. Use
+    /// [`get_all`](Self::get_all) for a field that can be repeated.
     pub fn get(&self, name: &str) -> Option<&str> {
-        self.get_all(name).next()
+        let mut values = self.get_all(name);
+        let first = values.next()?;
+        if values.next().is_some() {
+            crate::log::warn(format!(
+                "the field `{name:.40}` is repeated, and only its first value is used: read all with `get_all`"
+            ));
+        }
+        Some(first)
     }
 
     /// Returns all values of a field.
@@ -50,7 +58,7 @@ impl Form {
         self.0.iter().map(|(name, value)| (name.as_str(), value.as_str()))
     }
 
-    /// Deserializes a field that contains JSON.
+    /// Deserializes a field that contains JSON. It reads the field like [`get`](Self::get).
     ///
     /// # Errors
     ///
