@@ -115,6 +115,8 @@ pub use futures_util::future::{Either, join, join_all, try_join};
 pub use futures_util::{future, stream};
 #[doc(no_inline)]
 pub use http;
+// Only for its feature `log`.
+use tracing as _;
 
 pub use self::blob::{Blob, BlobReader};
 pub use self::body::Body;
