@@ -65,17 +65,18 @@ fn doubling_instances() -> String {
     format!("(component $c0) {} (instance (instantiate $c40))", String::from_iter((0..40).map(level)))
 }
 
-/// Defines a type with 2^17 leaves, and a component that compares it with an equal type many times.
+/// Defines a type with 2^17 leaves, and many components that compare it with an equal type. The validator limits how
+/// often one component may do that.
 fn expensive_types() -> String {
     let types = |name: &str| {
         let double = |n: usize| format!("(type ${name}{} (tuple ${name}{n} ${name}{n}))", n + 1);
         format!("(type ${name}0 (tuple u8)) {}", String::from_iter((0..17).map(double)))
     };
-    let compare = r#"(instance (instantiate $takes (with "t" (type $b17))))"#.repeat(900);
+    let compare = r#"(instance (instantiate $takes (with "t" (type $b17))))"#.repeat(2);
     let user = format!(
         r#"(component (alias outer $root $takes (component $takes)) (alias outer $root $b17 (type $b17)) {compare})"#
     );
-    format!(r#"{} (component $takes {} (import "t" (type (eq $a17)))) {}"#, types("b"), types("a"), user.repeat(10))
+    format!(r#"{} (component $takes {} (import "t" (type (eq $a17)))) {}"#, types("b"), types("a"), user.repeat(250))
 }
 
 /// Defines modules whose two bytes of data are far apart, so that their memory images are large.

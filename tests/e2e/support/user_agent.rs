@@ -52,7 +52,7 @@ impl UserAgent {
         let cookies = self.cookies.entry(url.origin().ascii_serialization()).or_default();
         let pairs: Vec<String> = cookies.iter().map(|(name, value)| format!("{name}={value}")).collect();
         let mut request = Request::builder().method(method).uri(&url[Position::BeforePath..Position::AfterQuery]);
-        request = request.header(HOST, url.authority()).header(COOKIE, pairs.join("; "));
+        request = request.header(HOST, url.authority()).header(COOKIE, pairs.join("; ").into_bytes());
         if let Some(origin) = &self.origin {
             request = request.header(ORIGIN, origin).header(REFERER, format!("{origin}/"));
         }
