@@ -137,7 +137,7 @@ async fn hostile_components_are_refused_within_the_limits() -> anyhow::Result<()
         ("deep nesting", pack_with_functions(1, &nested_loops(250_000))?, "raise the host's `compiler."),
         ("many locals", pack_with_functions(90_000, &[1, 0xcf, 0x86, 0x03, 0x7f])?, "raise the host's `compiler."),
         ("instances", pack(&doubling_instances())?, "raise the host's `compiler."),
-        ("types", pack(&expensive_types())?, "more than 1 s of CPU time"),
+        ("types", pack(&expensive_types())?, "effective type size exceeds"),
         ("sparse data", pack(&sparse_data())?, "more than 96 MiB of memory"),
     ] {
         let request = ::http::Request::post("/api/v1/packs").header("host", "localhost");
