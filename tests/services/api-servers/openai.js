@@ -2,7 +2,7 @@
 //
 // Usage: node openai.js DESCRIPTION PORT TOKEN
 //
-// The description says nothing about errors and streams, so those are written by hand. The prompt `conflict` is refused
+// The description says nothing about errors and streams, so those are written here. The prompt `conflict` is refused
 // once with 409, and `hang` is never answered. The ID of an uploaded file is its SHA-256.
 
 import { createHash } from "node:crypto";
