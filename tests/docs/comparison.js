@@ -45,13 +45,9 @@ function summary(result, row, system) {
 /** The rows that the README shows, in its order. */
 const WORKLOADS = {
   api: "A burst of 2,000 flows with 5 calls of 200 ms",
-  steady: "One flow with 5 calls of 500 ms, among 40 a second",
   pages: "200 flows that each read 20 pages of 500 objects",
-  fanout: "4 flows with 1,000 parallel calls of 100 ms",
   clients: "1,500 flows that use Stripe's client and Octokit",
   llm: "500 flows with 2 calls of 5 s",
-  "five-steps": "Throughput with 5 calls that are answered at once",
-  idle: "One such flow, on an idle system",
 };
 
 const formatOf = ({ metric }) => ({ flows_per_second: rate, seconds })[metric] ?? time;
