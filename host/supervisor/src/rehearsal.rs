@@ -70,8 +70,15 @@ enum Rehearsal {
     Proceeds,
     /// It could repeat the write with this number, and has started this step instead.
     Repeats(u32, Option<Box<Operation>>),
-    /// It matches only this part of the run's own journal, and may have started this step after it.
-    Diverges(JournalPrefix, Option<Box<Operation>>),
+    /// It does not match the run's own journal.
+    Diverges {
+        /// The part from which it could go on. That ends before `step` if an earlier step has lost a race.
+        keep: JournalPrefix,
+        /// The first step that differs.
+        step: u32,
+        /// What it has started in that place, if anything.
+        instead: Option<Box<Operation>>,
+    },
     /// It fails before it has started the stored step with this number.
     FallsShort(u32, FailureClass),
     /// The host could not run it.
@@ -127,7 +134,7 @@ impl DryRunner {
     ) -> Result<DrainForecast, StoreError> {
         let id = run.id();
         let Some(recording) = self.recording(id, same_writes).await? else { return Ok(DrainForecast::Unknown) };
-        let keep = match self.rehearse(flow, recording.clone(), ALL_STEPS).await {
+        let (keep, step) = match self.rehearse(flow, recording.clone(), ALL_STEPS).await {
             Rehearsal::Proceeds => return Ok(DrainForecast::Continues { keep: None, repeated: None }),
             Rehearsal::Unknown => return Ok(DrainForecast::Unknown),
             // Only a replay that has not started gets this result. It discards the inherited steps that do not match by
@@ -140,19 +147,19 @@ impl DryRunner {
                 let what = format!("is not reached, because the flow fails before it ({class})");
                 return Ok(DrainForecast::Fails(Box::new(conflict(&self.store, id, step, &what, None).await?)));
             }
-            Rehearsal::Diverges(keep, _) => keep,
+            Rehearsal::Diverges { keep, step, .. } => (keep, step),
         };
         // The run would have to repeat the steps after `keep`, but new steps of a run that is being cancelled are
         // refused.
         if run.cancellation() != Cancellation::None {
             let what = "differs, and the run is being cancelled";
-            return Ok(DrainForecast::Fails(self.drain_conflict(flow, &recording, id, keep.steps, what).await?));
+            return Ok(DrainForecast::Fails(self.drain_conflict(flow, &recording, id, step, what).await?));
         }
         // The tail is the steps after `keep`. The drain has to delete them in one transaction, which bounds their size.
         let tail = self.store.journals().tail(id, keep).await?;
         if tail.is_too_long() {
             let what = "differs, and too much follows it";
-            return Ok(DrainForecast::Fails(self.drain_conflict(flow, &recording, id, keep.steps, what).await?));
+            return Ok(DrainForecast::Fails(self.drain_conflict(flow, &recording, id, step, what).await?));
         }
         // Even a tail without writes can be unsafe to repeat: time has passed, so a sleep or wait could now end in
         // another way, or win a race that it has lost.
@@ -163,10 +170,10 @@ impl DryRunner {
                 }
                 None => return Ok(DrainForecast::Continues { keep: Some(keep), repeated: None }),
             },
-            Some(write) if write == keep.steps => REPEATED.to_owned(),
+            Some(write) if write == step => REPEATED.to_owned(),
             Some(write) => format!("differs, so the flow could repeat step {write}, which may have taken effect"),
         };
-        let repeated = self.drain_conflict(flow, &recording, id, keep.steps, &what).await?;
+        let repeated = self.drain_conflict(flow, &recording, id, step, &what).await?;
         Ok(DrainForecast::Continues { keep: Some(keep), repeated: Some(repeated) })
     }
 
@@ -194,7 +201,7 @@ impl DryRunner {
         let Some(replay) = recording.for_replay(self, end).await? else { return Ok(ReplayForecast::Unknown) };
         Ok(match self.rehearse(flow, replay.clone(), end).await {
             // The forecast is only about repeated writes. A replay that fails for another reason repeats none.
-            Rehearsal::Proceeds | Rehearsal::Diverges(..) | Rehearsal::FallsShort(..) => ReplayForecast::Clear,
+            Rehearsal::Proceeds | Rehearsal::Diverges { .. } | Rehearsal::FallsShort(..) => ReplayForecast::Clear,
             Rehearsal::Unknown => ReplayForecast::Unknown,
             Rehearsal::Repeats(step, _) => {
                 let instead = self.replacement(flow, replay, end, step).await;
@@ -217,7 +224,7 @@ impl DryRunner {
         recording.conceal_seed();
         match self.rehearse(flow, recording, end).await {
             Rehearsal::Repeats(same, operation) if same == step => operation,
-            Rehearsal::Diverges(keep, operation) if keep.steps == step => operation,
+            Rehearsal::Diverges { step: same, instead, .. } if same == step => instead,
             _ => None,
         }
     }
@@ -276,7 +283,8 @@ impl Rehearsal {
                 Self::Repeats(step, instead.map(|(_, operation)| Box::new(operation.clone())))
             }
             (FailureClass::NonDeterministic, ..) => {
-                Self::Diverges(cursor.matching_prefix(), run.diverging().cloned().map(Box::new))
+                let instead = run.diverging().cloned().map(Box::new);
+                Self::Diverges { keep: cursor.matching_prefix(), step: cursor.started(), instead }
             }
             (_, _, Some(step)) => Self::FallsShort(step, class),
             (_, _, None) => Self::Proceeds,

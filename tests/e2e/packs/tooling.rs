@@ -415,6 +415,24 @@ async fn drain_checks_a_run_with_the_state_that_it_has_recorded() -> anyhow::Res
 
 // RPL-6
 #[tokio::test]
+async fn drain_blames_the_changed_write_of_a_race() -> anyhow::Result<()> {
+    let (host, _api) = start_with_api(Backend::Sqlite, "").await?;
+    // The wait loses the race and is withdrawn. The write changes within the race, or after it.
+    let within = json!([{"race": [wait_for("a"), write("/pay{setting}")]}, wait_for("b")]);
+    let after = json!([{"race": [wait_for("c"), write("/same")]}, write("/pay{setting}"), wait_for("d")]);
+    start_waiting(&host, "within", within, 3).await?;
+    start_waiting(&host, "after", after, 4).await?;
+    cli(&host, "pack install new.fpk --activate").await?;
+    let report = cli_json(&host, "pack drain scripted@1 --to 2 --dry-run").await?;
+    let conflicts = report["conflicts"].as_array().into_iter().flatten();
+    let shown =
+        Vec::from_iter(conflicts.map(|it| json!([it["step"], it["recorded"]["request"], it["requested"]["request"]])));
+    assert_eq!(shown, [json!([1, "POST /pay", "POST /pay2"]), json!([2, "POST /pay", "POST /pay2"])], "{report}");
+    Ok(())
+}
+
+// RPL-6
+#[tokio::test]
 async fn replay_shows_the_write_that_it_would_repeat() -> anyhow::Result<()> {
     let (host, _api) = start_with_api(Backend::Sqlite, "").await?;
     let changed = run(&host, json!([write("/pay{setting}"), {"reject_unless": "2"}]), 1).await?;
