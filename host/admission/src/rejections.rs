@@ -24,6 +24,8 @@ use super::routes::{RouteEntry, RouteTable};
 
 /// Maximum combinations of route and reason. The least recently seen one is dropped.
 const GROUPS_MAX: usize = 1_024;
+/// Maximum groups for routes that do not exist. A client can invent any number of those, which must not displace others.
+const UNKNOWN_GROUPS_MAX: usize = 64;
 /// Entries retained per route and reason.
 const ENTRIES_PER_GROUP_MAX: usize = 5;
 /// Minimum time between a group's entries. Requests in between are only counted.
@@ -43,9 +45,11 @@ pub struct RejectionLog {
 /// What the rejections of a group have in common.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct GroupKey {
-    /// `None` for the route of an app, which all tenants share, and for an unknown path.
+    /// Whether the path names a route that does not exist. This comes first, so that such groups are adjacent.
+    is_unknown: bool,
+    /// `None` for the route of an app, which all tenants share, and for a path that names no route.
     tenant: Option<TenantName>,
-    /// All unknown paths share `None`, so that a scanner cannot create groups.
+    /// All paths that name no route share `None`. They may contain a token, so nothing of them is kept.
     route: Option<RouteName>,
     /// A tenant's name can be used again after it has been erased (deleted with all its data), but its ID cannot.
     tenant_id: Option<u64>,
@@ -76,15 +80,26 @@ impl RejectionLog {
     /// Adds an entry for a rejected request, or only counts it if its group has a recent one.
     pub(super) fn record(&self, rejection: Rejection, request: &Parts, routes: &RouteTable, now: Timestamp) {
         let entry = intended_route(routes, request.uri.path());
-        let tenant = entry.as_ref().and_then(|entry| entry.tenant.clone());
-        let route = entry.as_ref().map(|entry| entry.route.path.clone());
+        let unknown = if entry.is_none() { cause::names_in(request.uri.path()) } else { None };
+        let is_unknown = unknown.is_some();
+        let (tenant, route) = match &entry {
+            Some(entry) => (entry.tenant.clone(), Some(entry.route.path.clone())),
+            None => unknown.unzip(),
+        };
         let tenant_id = tenant.as_ref().and_then(|tenant| routes.tenant_id(tenant));
-        let key = GroupKey { tenant: tenant.clone(), route: route.clone(), tenant_id, reason: rejection.reason() };
+        let reason = rejection.reason();
+        let key = GroupKey { is_unknown, tenant: tenant.clone(), route: route.clone(), tenant_id, reason };
         let mut groups = self.groups.lock();
-        if groups.len() >= GROUPS_MAX && !groups.contains_key(&key) {
-            let stalest = groups.iter().min_by_key(|(_, group)| group.front().map(|entry| entry.last_at));
-            if let Some(stalest) = stalest.map(|(key, _)| key.clone()) {
-                groups.remove(&stalest);
+        if !groups.contains_key(&key) {
+            let known = groups.iter().take_while(|(key, _)| !key.is_unknown);
+            let unknown = groups.iter().rev().take_while(|(key, _)| key.is_unknown);
+            let displaced = if is_unknown {
+                stalest_if_full(unknown, UNKNOWN_GROUPS_MAX)
+            } else {
+                stalest_if_full(known, GROUPS_MAX)
+            };
+            if let Some(displaced) = displaced {
+                groups.remove(&displaced);
             }
         }
         let group = groups.entry(key).or_default();
@@ -111,6 +126,17 @@ impl RejectionLog {
             header_names,
         });
     }
+}
+
+/// Returns the least recently seen of `groups`, if there are `max` of them.
+fn stalest_if_full<'g>(
+    groups: impl Iterator<Item = (&'g GroupKey, &'g VecDeque<api::Rejection>)> + Clone,
+    max: usize,
+) -> Option<GroupKey> {
+    if groups.clone().count() < max {
+        return None;
+    }
+    groups.min_by_key(|(_, group)| group.front().map(|entry| entry.last_at)).map(|(key, _)| key.clone())
 }
 
 /// Finds the route that `path` was meant for, ignoring case, extra slashes and a wrong prefix.

@@ -25,7 +25,7 @@ pub struct Rejection {
     pub count: u64,
     /// Tenant name, or null if the route belongs to an app, or the path resembles no route.
     pub tenant: Option<TenantName>,
-    /// Route name, or null if the path resembles no route.
+    /// Route name, even if there is no such route. Null if the path resembles none.
     pub route: Option<RouteName>,
     /// HTTP status of the response.
     pub status: u16,

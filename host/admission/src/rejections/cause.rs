@@ -11,18 +11,26 @@ use forebay_core::model::verification::Verification;
 use crate::response::Rejection;
 use crate::routes::RouteEntry;
 
+/// Returns the names in a path of the form `/in/TENANT/ROUTE`.
+pub(super) fn names_in(path: &str) -> Option<(TenantName, RouteName)> {
+    if path.contains(CALLBACK_PATH) {
+        return None;
+    }
+    let (tenant, route) = path.strip_prefix("/in/")?.split_once('/')?;
+    Some((tenant.parse().ok()?, route.parse().ok()?))
+}
+
 /// Explains a request that resembles no route. Only valid names are quoted, since other paths may contain a token.
 pub(super) fn without_route(rejection: Rejection, path: &str) -> String {
     if path.contains(CALLBACK_PATH) {
         return for_callback(rejection).to_owned();
     }
-    let names = path.strip_prefix("/in/").and_then(|rest| rest.split_once('/'));
-    match names.map(|(tenant, route)| (tenant.parse::<TenantName>(), route.parse::<RouteName>())) {
-        Some((Ok(tenant), Ok(route))) => format!(
+    match names_in(path) {
+        Some((tenant, route)) => format!(
             "Either `{tenant}` is not a tenant, or none of its active packs declares the route `{route}`. Check \
              the provider's URL and `forebay pack show`."
         ),
-        _ => "The path is not /in/TENANT/ROUTE, or /in/ROUTE of a route with `app`. This is a scanner, or a proxy \
+        None => "The path is not /in/TENANT/ROUTE, or /in/ROUTE of a route with `app`. This is a scanner, or a proxy \
               rewrites the path."
             .to_owned(),
     }

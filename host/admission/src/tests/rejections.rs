@@ -54,12 +54,13 @@ fn floods_are_bounded_and_do_not_hide_other_reasons() {
         record(Rejection::Method, "/in/n0/hook", second);
         record(Rejection::NoRoute, &format!("/in/n0/scan-{second}"), second);
     }
-    let counts: Vec<_> = log.list(tenants.first(), None, 100).iter().map(|entry| entry.count).collect();
+    let counts: Vec<_> =
+        log.list(tenants.first(), "hook".parse().ok().as_ref(), 100).iter().map(|entry| entry.count).collect();
     assert_eq!(counts, [10, 10, 10, 10, 10, 1]);
-    assert_eq!(log.list(None, None, 100).len(), 11);
+    assert_eq!(log.list(None, None, 100).len(), 6 + 64);
 
     for tenant in &tenants {
         record(Rejection::Truncated, &format!("/in/{tenant}/hook"), 3_000);
     }
-    assert_eq!(log.list(None, None, usize::MAX).len(), 1_024);
+    assert_eq!(log.list(None, None, usize::MAX).len(), 1_024 + 64);
 }
