@@ -77,11 +77,16 @@ pub(crate) fn event_keys(caller: &Caller, event: &mut api::EventSummary) {
     event.tags.clear();
 }
 
-/// Removes the ordering key, or its fingerprint, from the name of a lane for a monitor.
+/// Removes the ordering key, or its fingerprint, from the name of a lane for a monitor, and what its error may quote.
 ///
 /// A *lane* is a queue of messages, named `TENANT/DESTINATION`. If messages are ordered by a key, which can come from a
 /// payload, each key has its own lane, whose name goes on with `:` or `~`.
-pub(crate) fn lane_key(caller: &Caller, lane: &mut api::LaneView) {
+pub(crate) fn lane(caller: &Caller, lane: &mut api::LaneView) {
+    if (caller.only_monitors() || !caller.manages(&lane.destination))
+        && let Some(api::LaneError { status: Some(status), message, .. }) = &mut lane.last_error
+    {
+        *message = format!("HTTP {status}");
+    }
     let prefix = lane.endpoint().to_string();
     if caller.only_monitors() && lane.lane.strip_prefix(&prefix).is_some_and(|rest| rest.starts_with([':', '~'])) {
         lane.lane = format!("{prefix}:…");

@@ -6,7 +6,7 @@
 //! The host also measures how long lanes wait for service. The *envelope* is a load, with the bounds on those waits
 //! that are promised under it.
 
-use forebay_core::lanes::{BlockReason, Envelope, HostLoad, LimitReason};
+use forebay_core::lanes::{BlockReason, Envelope, HostLoad, LaneHealth, LimitReason};
 use forebay_core::model::connection::ConnectionNumber;
 use forebay_core::model::destination_lane::{EndpointName, Gate};
 use forebay_core::model::ids::ShardId;
@@ -50,6 +50,10 @@ pub struct LaneView {
     pub ordered: bool,
     /// Shard that contains the lane.
     pub shard: ShardId,
+    /// Whether it delivers.
+    pub health: LaneHealth,
+    /// Why the tenant's latest message to the destination was not delivered. Null once an attempt has succeeded.
+    pub last_error: Option<LaneError>,
     /// Effective gate.
     pub gate: Gate,
     /// Circuit breaker state: `closed`, `open`, `half_open` or `ramping`.
@@ -74,6 +78,17 @@ pub struct LaneView {
     pub eligible_from: Option<Timestamp>,
     /// Reason why the lane's head is due but not being sent, or null if the lane is not blocked.
     pub blocked_by: Option<BlockReason>,
+}
+
+/// Why a message of a lane was not delivered.
+#[apply(response!)]
+pub struct LaneError {
+    /// When that happened.
+    pub at: Timestamp,
+    /// HTTP status of the response, if there was one.
+    pub status: Option<u16>,
+    /// What has failed, or is missing.
+    pub message: String,
 }
 
 impl LaneView {

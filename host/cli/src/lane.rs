@@ -12,8 +12,7 @@ use std::str::FromStr;
 
 use clap::Subcommand;
 use forebay_api as api;
-use forebay_core::lanes::Envelope;
-use forebay_core::lanes::LimitReason;
+use forebay_core::lanes::{Envelope, LaneHealth, LimitReason};
 use forebay_core::model::destination_lane::{EndpointName, Gate};
 use forebay_core::model::names::{DestinationName, ParseNameError, TenantName};
 
@@ -45,7 +44,7 @@ pub(super) enum Command {
         /// Filter by destination
         #[arg(long, value_name = "NAME")]
         destination: Option<DestinationName>,
-        /// Show only lanes that are paused, closed or throttled, or whose circuit has tripped
+        /// Show only lanes that are failing, paused, closed or throttled
         #[arg(long)]
         degraded: bool,
         /// List the longest waits of ready lanes for service instead, per shard and minute, from all hosts
@@ -152,12 +151,12 @@ fn query(tenant: Option<TenantName>, destination: Option<DestinationName>) -> Qu
 
 fn lane_table(lanes: &api::Lanes) -> String {
     let mut table =
-        Table::new(["LANE", "SHARD", "GATE", "CIRCUIT", "PENDING", "IN FLIGHT", "LIMIT", "ELIGIBLE FROM", "BLOCKED"]);
+        Table::new(["LANE", "SHARD", "HEALTH", "CIRCUIT", "PENDING", "IN FLIGHT", "LIMIT", "ELIGIBLE FROM", "BLOCKED"]);
     for lane in &lanes.items {
         table.row([
             &lane.lane,
             &lane.shard.0,
-            &lane.gate,
+            &lane.health,
             &lane.circuit,
             &lane.pending,
             &lane.in_flight_messages,
@@ -166,7 +165,17 @@ fn lane_table(lanes: &api::Lanes) -> String {
             &display_or(&lane.blocked_by, NONE),
         ]);
     }
-    table.render() + &footer(lanes)
+    let mut text = table.render();
+    for lane in lanes.items.iter().filter(|lane| lane.health == LaneHealth::Failing) {
+        if let Some(error) = last_error(lane) {
+            let _ = writeln!(text, "{}", sanitize(&format!("{} is failing: {error}", lane.lane)));
+        }
+    }
+    text + &footer(lanes)
+}
+
+fn last_error(lane: &api::LaneView) -> Option<String> {
+    lane.last_error.as_ref().map(|error| format!("{}, at {}", error.message, error.at))
 }
 
 /// Formats when a lane's first message can be sent. One that a rewind holds has only a placeholder for that time.
@@ -233,6 +242,8 @@ fn format_lane(lane: &api::LaneView) -> String {
         ("lane", Some(&lane.lane)),
         ("shard", Some(&lane.shard.0)),
         ("ordered", Some(&if lane.ordered { "yes" } else { "no" })),
+        ("health", Some(&lane.health)),
+        ("last error", optional(&last_error(lane))),
         ("gate", Some(&lane.gate)),
         ("circuit", Some(&lane.circuit)),
         ("circuit open until", optional(&lane.circuit_until)),

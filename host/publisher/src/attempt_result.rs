@@ -175,6 +175,25 @@ impl AttemptReport {
         Some(failure::truncate_message(format!("{error}; the response matches {rule}")))
     }
 
+    /// Returns the error to show with the lane, unless the result is no fault of the destination or its settings.
+    pub(super) fn lane_error(&self, at: Timestamp) -> Option<Box<lanes::DeliveryError>> {
+        let is_refusal = match self.result {
+            _ if self.is_unrelated => return None,
+            AttemptResult::Failed { .. }
+            | AttemptResult::Unknown { .. }
+            | AttemptResult::Denied(_)
+            | AttemptResult::Misconfigured(_) => false,
+            // A step gives such a response to its flow, which may well expect it.
+            AttemptResult::Permanent { status: Some(status), .. }
+                if self.step_outcome.is_none() && !INVALID_CONTENT.contains(&status) =>
+            {
+                true
+            }
+            _ => return None,
+        };
+        Some(Box::new(lanes::DeliveryError { at, status: self.result.status(), message: self.error()?, is_refusal }))
+    }
+
     /// Returns the details to store of an attempt that took this long.
     pub(super) fn trace(&self, elapsed: Duration) -> AttemptTrace {
         AttemptTrace {

@@ -33,6 +33,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use forebay_core::lanes::DeliveryError;
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::message::{MessageEntry, MessageKind, MessageState, Outcome, UncertainPolicy};
 use forebay_core::model::step::StepCall;
@@ -213,7 +214,13 @@ impl Engine {
                     claim.settle_on_drop(ClaimResult::Postponed);
                     postponed.push(claim);
                 }
-                Err(postponement) => claim.settle(ClaimResult::LanePostponed(postponement.retry_in)),
+                Err(Postponement { reason, retry_in, .. }) => {
+                    if let PostponementReason::Unusable(message) = reason {
+                        let at = self.env.now();
+                        claim.error = Some(Box::new(DeliveryError { at, status: None, message, is_refusal: false }));
+                    }
+                    claim.settle(ClaimResult::LanePostponed(retry_in));
+                }
             }
         }
         RoutedClaims { granted, postponed }
@@ -434,6 +441,7 @@ impl Engine {
         let lane_delay = self.learn(&mut claim, profile, &report, finished_at - elapsed..finished_at);
 
         // The lane learns of the result from `claim_result`, and the store from `record`.
+        claim.error = report.lane_error(finished_at);
         let after = report.decide(RetryState { elapsed, ..retries }, &policy, finished_at);
         let backoff_until = lane_delay.map(|delay| finished_at + delay);
         if let Some(until) = backoff_until {

@@ -10,6 +10,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use forebay_core::lanes::DeliveryError;
 use forebay_core::model::destination::DeliveryPolicy;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::AfterAttempt;
@@ -49,6 +50,8 @@ pub struct Settlement {
     pub kind: ClaimKind,
     /// Result of the claim.
     pub result: ClaimResult,
+    /// Why the message was not delivered, if that says something about its lane.
+    pub error: Option<Box<DeliveryError>>,
     /// The claim's in-flight permit, released on drop.
     pub permit: Option<InFlightPermit>,
 }
@@ -79,6 +82,8 @@ pub(super) struct Claim {
     pub(super) trial: Option<Ticket>,
     /// What the claim reports when it is dropped.
     pub(super) result: ClaimResult,
+    /// See [`Settlement::error`].
+    pub(super) error: Option<Box<DeliveryError>>,
     pub(super) settlements: mpsc::Sender<Settlement>,
     /// The claim's place in the host's limit on messages in flight. A run can get a step's response before the claim
     /// settles, and its next step may then take the permit over, which leaves `None`.
@@ -103,7 +108,7 @@ impl Drop for Claim {
     fn drop(&mut self) {
         // The shard's next claim must find the trial refunded.
         self.trial = None;
-        send_settlement(&self.settlements, &self.message, self.result, self.permit.take());
+        send_settlement(&self.settlements, &self.message, self.result, self.error.take(), self.permit.take());
     }
 }
 
@@ -115,9 +120,10 @@ pub(super) fn send_settlement(
     settlements: &mpsc::Sender<Settlement>,
     message: &ClaimedMessage,
     result: ClaimResult,
+    error: Option<Box<DeliveryError>>,
     permit: Option<InFlightPermit>,
 ) {
-    let settlement = Settlement { id: message.id, kind: message.kind, result, permit };
+    let settlement = Settlement { id: message.id, kind: message.kind, result, error, permit };
     match settlements.try_send(settlement) {
         // A closed channel means that the shard has stopped. Its next owner finds the outcome in SQL.
         Ok(()) | Err(mpsc::error::TrySendError::Closed(_)) => {}

@@ -384,7 +384,7 @@ impl Publisher {
         let mut claims = Vec::new();
         for (message, permit) in batch {
             let Some(route) = self.engine.routes.get(&message.destination) else {
-                claim::send_settlement(settlements, &message, ClaimResult::Recalled, Some(permit));
+                claim::send_settlement(settlements, &message, ClaimResult::Recalled, None, Some(permit));
                 continue;
             };
             claims.push(Claim {
@@ -396,6 +396,7 @@ impl Publisher {
                 claimed_at: now,
                 trial: None,
                 result: ClaimResult::NotAdmitted,
+                error: None,
                 settlements: settlements.clone(),
                 permit: Some(permit),
                 _drain_token: self.unsettled.token(),

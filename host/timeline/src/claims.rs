@@ -351,7 +351,7 @@ impl Claims {
         now: Timestamp,
     ) -> SettlementSummary {
         let mut summary = SettlementSummary::default();
-        for &Settlement { id, kind, result, .. } in settlements {
+        for &Settlement { id, kind, result, ref error, .. } in settlements {
             let settled = match kind {
                 ClaimKind::Queued { generation, seq } => {
                     self.settle_queued(batch, schedule, ClaimKey { id, generation, seq }, result, now, &mut summary)
@@ -366,6 +366,9 @@ impl Claims {
             if let Some(permit) = permit {
                 let (health, load) = attempt_signals(&result);
                 schedule.settle(lane, permit, health, load, now);
+            }
+            if let Some(error) = error {
+                schedule.note_error(lane, error.clone());
             }
             pace_lane(schedule, lane, result, now);
             batch.mark_dirty(lane);

@@ -46,6 +46,7 @@ const PENDING: &str = "forebay_timeline_lane_pending";
 const IN_FLIGHT: &str = "forebay_timeline_lane_in_flight";
 const PENDING_BYTES: &str = "forebay_timeline_lane_pending_bytes";
 const IN_FLIGHT_BYTES: &str = "forebay_timeline_lane_in_flight_bytes";
+const FAILING: &str = "forebay_timeline_lane_failing";
 const LAG: &str = "forebay_timeline_lane_lag_seconds";
 const LIMIT: &str = "forebay_timeline_lane_limit";
 const WRITE_LIMIT: &str = "forebay_timeline_lane_write_limit";
@@ -210,6 +211,8 @@ pub(super) struct LaneSums {
     pub pending_bytes: u64,
     pub in_flight: u32,
     pub in_flight_bytes: u64,
+    /// Number of lanes whose health is `failing`.
+    pub failing_lanes: u32,
     /// Number of lanes with messages that are due or in flight.
     pub busy_lanes: u32,
     /// The highest mean cost of a message, among the lanes that have one due. The round robin shares bytes, so the cost
@@ -225,6 +228,7 @@ impl LaneSums {
         self.pending_bytes += other.pending_bytes;
         self.in_flight += other.in_flight;
         self.in_flight_bytes += other.in_flight_bytes;
+        self.failing_lanes += other.failing_lanes;
         self.busy_lanes += other.busy_lanes;
         self.cost_max = self.cost_max.max(other.cost_max);
         self.lag = self.lag.max(other.lag);
@@ -240,6 +244,7 @@ impl LaneSums {
         gauge!(IN_FLIGHT, &labels).increment(self.in_flight);
         gauge!(PENDING_BYTES, &labels).increment(self.pending_bytes as f64);
         gauge!(IN_FLIGHT_BYTES, &labels).increment(self.in_flight_bytes as f64);
+        gauge!(FAILING, &labels).increment(self.failing_lanes);
         gauge!(LAG, &labels).set(self.lag());
     }
 }
@@ -323,6 +328,7 @@ impl LaneReports {
     pub(super) fn render(&self) -> String {
         recorder::render_once(|| {
             describe_gauge!(PENDING, "Messages queued in a lane, due or not");
+            describe_gauge!(FAILING, "Lanes that are failing to deliver");
             describe_gauge!(IN_FLIGHT, "Claimed messages in a lane that have no outcome yet");
             describe_gauge!(PENDING_BYTES, Unit::Bytes, "Size of the messages queued in a lane");
             describe_gauge!(

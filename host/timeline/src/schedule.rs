@@ -21,6 +21,7 @@
 mod changes;
 mod doubt;
 mod endpoints;
+mod health;
 mod waits;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -8,6 +8,7 @@
 use axum::Json;
 use axum::extract::State;
 use forebay_api::{self as api, GateStatus, LaneView};
+use forebay_core::lanes::LaneHealth;
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::failure;
 use forebay_core::model::names::{DestinationName, TenantName};
@@ -24,8 +25,6 @@ use crate::operation::{Operation, get, post};
 use crate::scope::{Caller, Role, Scope};
 use crate::{redact, tenant_rights};
 
-/// State of a healthy lane's circuit breaker.
-const CIRCUIT_CLOSED: &str = "closed";
 /// Maximum number of gates that a note names.
 const NAMED_GATES_MAX: usize = 10;
 
@@ -50,7 +49,7 @@ struct Filter {
     tenant: Option<TenantName>,
     /// Filter by destination.
     destination: Option<DestinationName>,
-    /// Return only lanes that are paused, closed or throttled, or whose circuit is not closed.
+    /// Return only lanes that are not `healthy`.
     #[serde(default)]
     degraded: bool,
 }
@@ -59,7 +58,7 @@ impl Filter {
     fn matches_lane(&self, lane: &LaneView) -> bool {
         self.tenant.as_ref().is_none_or(|tenant| *tenant == lane.tenant)
             && self.destination.as_ref().is_none_or(|destination| *destination == lane.destination)
-            && (!self.degraded || is_degraded(lane))
+            && (!self.degraded || lane.health != LaneHealth::Healthy)
     }
 
     /// A gate for all tenants matches every tenant that can use its destination.
@@ -87,7 +86,7 @@ async fn list(State(deps): Deps, caller: Caller, Query(filter): Query<Filter>) -
     });
     let has_more = lanes.len() > api::LANES_LISTED_MAX;
     lanes.truncate(api::LANES_LISTED_MAX);
-    lanes.iter_mut().for_each(|lane| redact::lane_key(&caller, lane));
+    lanes.iter_mut().for_each(|lane| redact::lane(&caller, lane));
     let mut gates = deps.store.destinations().gates().await?;
     gates.retain(|gate| filter.matches_gate(gate));
     for gate in &mut gates {
@@ -98,11 +97,6 @@ async fn list(State(deps): Deps, caller: Caller, Query(filter): Query<Filter>) -
         }
     }
     Ok(Json(api::Lanes { items: lanes, has_more, gates, remote_shards }))
-}
-
-/// Returns `true` if the lane's gate is not open, its circuit is not closed, or it is throttled.
-fn is_degraded(lane: &LaneView) -> bool {
-    lane.gate != Gate::Open || lane.circuit != CIRCUIT_CLOSED || lane.throttled_until.is_some()
 }
 
 #[derive(Deserialize, IntoParams)]

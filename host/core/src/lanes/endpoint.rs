@@ -23,6 +23,7 @@ use std::time::Duration;
 use super::adaptive::Load;
 use super::block_reason::BlockReason;
 use super::circuit::{AttemptHealth, AttemptKind, Circuit, CircuitPolicy, CircuitRejection};
+use super::health::DeliveryError;
 use super::shared_limits::{SharedLimits, SharedPermit};
 use crate::model::destination::LaneLimits;
 use crate::model::retry::outage_wait_max;
@@ -74,6 +75,8 @@ pub struct Endpoint {
     succeeded_at: Option<Timestamp>,
     /// The last outage that another host has reported.
     heeded_outage: Option<u64>,
+    /// Only for operators. No decision depends on it.
+    last_error: Option<Box<DeliveryError>>,
     pub(super) shared: SharedLimits,
 }
 
@@ -123,6 +126,7 @@ impl Endpoint {
             doubt: None,
             succeeded_at: None,
             heeded_outage: None,
+            last_error: None,
             shared: SharedLimits::new(),
         }
     }
@@ -197,6 +201,16 @@ impl Endpoint {
     /// Returns the circuit state.
     pub fn circuit(&self) -> Circuit {
         self.circuit
+    }
+
+    /// Returns why the latest message was not delivered, unless an attempt has succeeded since.
+    pub fn last_error(&self) -> Option<&DeliveryError> {
+        self.last_error.as_deref()
+    }
+
+    /// Records why a message was not delivered. This must follow the end of its attempt, if it has had one.
+    pub fn note_error(&mut self, error: Box<DeliveryError>) {
+        self.last_error = Some(error);
     }
 
     /// Returns the end of the backoff, if it is in the future.
@@ -295,6 +309,9 @@ impl Endpoint {
     /// Finishes an attempt and updates the circuit.
     pub(super) fn end(&mut self, ticket: &AttemptTicket, health: AttemptHealth, now: Timestamp) {
         self.in_flight = self.in_flight.checked_sub(1).expect("an attempt should be in flight");
+        if health == AttemptHealth::Healthy {
+            self.last_error = None;
+        }
         let is_current = ticket.epoch == self.epoch;
         if is_current {
             self.picked[ticket.pick as usize] -= 1;

@@ -186,7 +186,7 @@ impl Harness {
         let matching = self.claims.claims.keys().filter(|key| (key.id, key.generation) == (id, generation));
         let seq = matching.map(|key| key.seq).min().unwrap();
         let permit = self.permits.remove(&ClaimKey { id, generation, seq });
-        self.settle_one(Settlement { id, kind: ClaimKind::Queued { generation, seq }, result, permit })
+        self.settle_one(Settlement { id, kind: ClaimKind::Queued { generation, seq }, result, error: None, permit })
     }
 
     fn settle_one(&mut self, settlement: Settlement) -> SettlementSummary {

@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use forebay_core::lanes::{BlockReason, Circuit, message_cost};
+use forebay_core::lanes::{BlockReason, Circuit, LaneHealth, message_cost};
 use forebay_core::model::destination_lane::LaneName;
 
 use crate::clock::Interval;
@@ -152,6 +152,7 @@ impl LaneTotals {
             pending_bytes: lane.pending_bytes(),
             in_flight,
             in_flight_bytes: schedule.lane(number).in_flight_bytes(),
+            failing_lanes: u32::from(schedule.health(number, lane, now.earliest) == LaneHealth::Failing),
             busy_lanes: u32::from(lag.is_some() || in_flight > 0),
             cost_max: if lag.is_some() { message_cost(mean_bytes) } else { 0 },
             lag,

@@ -185,7 +185,8 @@ async fn each_input_wakes_the_claimer_of_a_busy_session() {
                 .unwrap(),
             _ => {
                 let kind = ClaimKind::Queued { generation: 1, seq: 1 };
-                let settlement = Settlement { id: message.id, kind, result: ClaimResult::Recalled, permit: None };
+                let settlement =
+                    Settlement { id: message.id, kind, result: ClaimResult::Recalled, error: None, permit: None };
                 session.inbox.settlement_tx.try_send(settlement).unwrap();
             }
         }
@@ -295,7 +296,11 @@ async fn success_of_a_direct_attempt_wakes_the_queue_behind_it() {
         health: AttemptHealth::Healthy,
         load: Load::Unknown,
     };
-    session.inbox.settlement_tx.try_send(Settlement { id: step.id, kind: DIRECT, result, permit: None }).unwrap();
+    session
+        .inbox
+        .settlement_tx
+        .try_send(Settlement { id: step.id, kind: DIRECT, result, error: None, permit: None })
+        .unwrap();
     run_one(&mut session, WorkClass::OutcomeAndControl).await;
     assert!(will_claim(&session));
 }

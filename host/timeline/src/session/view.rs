@@ -6,7 +6,7 @@
 //! A *lane* queues one tenant's messages to one destination, and its first message is its *head*. `blocked` is a reason
 //! that stops the entire shard, such as an unstable clock.
 
-use forebay_api::{LaneView, ShardView};
+use forebay_api::{LaneError, LaneView, ShardView};
 use forebay_core::lanes::{BlockReason, Circuit};
 use forebay_core::model::message::{MessageEntry, MessageState};
 use forebay_core::model::time::Timestamp;
@@ -129,6 +129,12 @@ fn lane_view(
         connection: lane.name.connection.unless_first(),
         ordered: lane.name.ordering.is_ordered(),
         shard,
+        health: schedule.health(number, lane, now),
+        last_error: schedule.last_error(number).map(|error| LaneError {
+            at: error.at,
+            status: error.status,
+            message: error.message.clone(),
+        }),
         gate: state.gate(),
         circuit: circuit.as_str().to_owned(),
         circuit_until: match circuit {

@@ -106,7 +106,7 @@ impl Simulation {
         let seq = u64::try_from(u128::from_be_bytes(*id.as_bytes())).unwrap();
         let permit = self.harness.permits.remove(&ClaimKey { id, generation: 1, seq });
         let result = ClaimResult::Outcome { after, backoff_until: None, health, load: Load::Unknown };
-        Settlement { id, kind: ClaimKind::Queued { generation: 1, seq }, result, permit }
+        Settlement { id, kind: ClaimKind::Queued { generation: 1, seq }, result, error: None, permit }
     }
 
     fn run(&mut self, ticks: usize) {
