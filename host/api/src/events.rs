@@ -39,7 +39,7 @@ pub struct EventSummary {
     pub received_at: Timestamp,
     /// Body size in bytes.
     pub body_bytes: u64,
-    /// Status of the event's latest execution, or null if the event is a signal. A successor has an event of its own.
+    /// Status of the event's run, even if that has continued in a successor. Null if the event is a signal.
     // An operator's replay adds an execution to the event. A successor is the execution in which a flow continues
     // afresh.
     pub status: Option<RunStatus>,

@@ -37,7 +37,11 @@ pub struct Stats {
     /// Runs by status.
     #[schema(schema_with = run_counts)]
     pub runs: BTreeMap<RunStatus, u64>,
-    /// Number of the queued runs that are behind an earlier run.
+    /// Unfinished runs of timers that are neither listed nor in `runs`, by status.
+    #[serde(default)]
+    #[schema(schema_with = timer_run_counts)]
+    pub timer_runs: BTreeMap<RunStatus, u64>,
+    /// Number of the queued runs, including those of timers, that are behind an earlier run.
     pub blocked: u64,
     /// Number of the queued runs that are held. Without `exact=true`, those beyond 10,000 count as retrying.
     // These wait because all work is stopped, or their tenant is disabled or far over its storage quota.
@@ -99,7 +103,13 @@ impl ClaimableCounts {
 }
 
 fn run_counts() -> ObjectBuilder {
-    counts("Runs by status. One that is cancelling is counted by what it is doing.", RunStatus::COUNTED)
+    let description = "The length of the list of runs, for each status. Without `exact=true`, at most 10,000 runs are found to \
+        be cancelling, and as many to retry a request. Further ones are counted by what they are doing.";
+    counts(description, RunStatus::ALL)
+}
+
+fn timer_run_counts() -> ObjectBuilder {
+    counts("Unfinished runs of timers that are neither listed nor in `runs`, by status.", RunStatus::OF_UNLISTED_TIMERS)
 }
 
 fn message_counts() -> ObjectBuilder {

@@ -8,7 +8,7 @@ use forebay_api::{List, RunStatus, SignalState};
 use forebay_core::model::connection::ConnectionId;
 use forebay_core::model::event::KeyKind;
 use forebay_core::model::failure::FailureClass;
-use forebay_core::model::ids::{EventId, WorkItemId};
+use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
 use forebay_core::model::message::{MessageKind, MessageState};
 use forebay_core::model::names::{DestinationName, PackName, RouteName, TenantName};
 use forebay_core::model::time::Timestamp;
@@ -28,7 +28,7 @@ pub(super) const FILTERS: &str = "Filters";
 /// The heading of the filters that select runs by their events.
 const EVENT_FILTERS: &str = "Event filters";
 /// The filters of runs that a search of events lacks.
-const RUNS_ONLY: [&str; 4] = ["connection", "stuck", "parent", "active_since"];
+const RUNS_ONLY: [&str; 5] = ["connection", "stuck", "waiting_for", "parent", "active_since"];
 
 /// The filters that every search has.
 #[derive(Debug, Args)]
@@ -52,7 +52,7 @@ impl Scope {
 
 // Clap does not fill the group of a struct that flattens another, so the filters list their arguments.
 #[derive(Debug, Args)]
-#[group(id = "filter", args = ["tenant", "since", "until", "pack", "route", "event_type", "key", "key_kind", "signal"])]
+#[group(id = "filter", args = ["tenant", "since", "until", "pack", "route", "event_type", "key", "key_kind", "receipt", "signal"])]
 pub(super) struct EventFilter {
     #[command(flatten)]
     scope: Scope,
@@ -71,6 +71,9 @@ pub(super) struct EventFilter {
     /// What the key is
     #[arg(long, help_heading = FILTERS, value_name = "KIND", requires = "key", value_parser = one_of(KeyKind::OF_EVENTS))]
     key_kind: Option<KeyKind>,
+    /// Select the events of one webhook request
+    #[arg(long, help_heading = FILTERS, value_name = "ID")]
+    receipt: Option<ReceiptId>,
     /// Select signals in this state
     #[arg(long, help_heading = FILTERS, value_name = "STATE", value_parser = one_of(SignalState::ALL))]
     signal: Option<SignalState>,
@@ -83,6 +86,7 @@ impl EventFilter {
             .param("pack", self.pack)
             .param("route", self.route)
             .param("signal", self.signal)
+            .param("receipt", self.receipt)
             .param("type", self.event_type)
             .param("key", self.key)
             .param("key_kind", self.key_kind)
@@ -114,6 +118,9 @@ pub(super) struct RunFilter {
     /// Filter by a tag that a flow has given its run
     #[arg(long, help_heading = FILTERS, value_name = "TAG")]
     tag: Option<String>,
+    /// Select runs that wait for a signal with this key
+    #[arg(long, help_heading = FILTERS, value_name = "KEY")]
+    waiting_for: Option<String>,
     /// Select the children of this execution
     #[arg(long, help_heading = FILTERS, value_name = "ID")]
     parent: Option<WorkItemId>,
@@ -133,6 +140,7 @@ impl RunFilter {
             .param("stuck", self.stuck.then_some(true))
             .param("failure", self.failure)
             .param("tag", self.tag)
+            .param("waiting_for", self.waiting_for)
             .param("parent", self.parent)
             .param("active_since", self.active_since)
     }
@@ -144,7 +152,7 @@ impl RunFilter {
     id = "filter",
     args = [
         "tenant", "since", "until", "pack", "flow", "status", "stuck", "failure", "tag", "parent", "active_since",
-        "connection", "event_type", "key", "key_kind",
+        "connection", "waiting_for", "event_type", "key", "key_kind",
     ]
 )]
 pub(super) struct RunSelection {
@@ -185,7 +193,7 @@ impl RunSelection {
         // Only events can be searched by type or key. Clap has refused the filters in `RUNS_ONLY` together with those,
         // so nothing is lost here.
         let RunFilter { scope, pack, flow, status, failure, tag, .. } = runs;
-        let events = EventFilter { scope, pack, route: flow, event_type, key, key_kind, signal: None };
+        let events = EventFilter { scope, pack, route: flow, event_type, key, key_kind, receipt: None, signal: None };
         RunSearch::Events(events.into_query().param("status", status).param("failure", failure).param("tag", tag))
     }
 }

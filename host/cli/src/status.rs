@@ -114,10 +114,12 @@ fn format_history(history: &api::History) -> String {
 }
 
 fn format_stats(stats: &api::Stats) -> String {
-    let api::Stats { runs, blocked, held, messages, requests, claimable, exact } = stats;
+    let api::Stats { runs, timer_runs, blocked, held, messages, requests, claimable, exact } = stats;
     let mut table = Table::new(["KIND", "STATUS", "COUNT"]);
-    for (state, count) in runs {
-        table.row([&"runs", &state, &count]);
+    for (kind, counts) in [("runs", runs), ("timer runs", timer_runs)] {
+        for (state, count) in counts {
+            table.row([&kind, &state, &count]);
+        }
     }
     // These queued runs cannot start: they are behind a run that must finish first, or the host makes them wait, for
     // example because their tenant is disabled.

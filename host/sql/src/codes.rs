@@ -180,6 +180,8 @@ pub const CONSTANTS: &[(&str, &str)] = &[
     // States in which a WorkItem is claimable, now or once its delay or lease expires.
     ("claimable", "1, 2, 3"),
     ("any_work_type", "1, 2"),
+    // The `work_type` of the counters of WorkItems that are no longer the latest of their runs.
+    ("replaced_items", "0"),
     ("held_from", "250000000000000"),
     ("awaiting_release", "250000000000001"),
     // Whether a row of `message` awaits the release of restored work. See `AWAITING_RELEASE`.

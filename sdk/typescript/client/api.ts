@@ -845,6 +845,8 @@ export interface operations {
                 tenant?: components["schemas"]["TenantName"];
                 /** Return items created before this time. */
                 until?: components["schemas"]["Timestamp"];
+                /** Select runs that wait for a signal with this key. */
+                waiting_for?: string;
             };
             header?: never;
             path?: never;

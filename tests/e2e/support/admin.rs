@@ -124,6 +124,9 @@ pub(crate) fn count(stats: &Value, kind: &str, state: &str) -> u64 {
 /// Returns `true` if all runs have ended and all messages and requests are terminal or scheduled.
 pub(crate) fn is_idle(stats: &Value) -> bool {
     let work = ["queued", "running", "waiting", "retrying"].map(|status| count(stats, "runs", status));
+    // Earlier releases have neither of these counts.
+    let timer_runs = stats["timer_runs"].as_object().into_iter().flat_map(|counts| counts.values());
+    let others = timer_runs.chain([&stats["runs"]["cancelling"]]).filter_map(Value::as_u64);
     let active = |kind| ["publishing", "retrying", "uncertain"].map(|state| count(stats, kind, state));
-    work.into_iter().chain(active("messages")).chain(active("requests")).all(|count| count == 0)
+    work.into_iter().chain(others).chain(active("messages")).chain(active("requests")).all(|count| count == 0)
 }

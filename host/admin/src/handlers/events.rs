@@ -9,7 +9,7 @@ use axum::response::{IntoResponse, Response};
 use forebay_api as api;
 use forebay_core::model::event::KeyKind;
 use forebay_core::model::failure::FailureClass;
-use forebay_core::model::ids::{EventId, WorkItemId};
+use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
 use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::work_item::{WorkState, WorkType};
 use forebay_scheduler::ManualClaimResult;
@@ -74,9 +74,11 @@ struct Filter {
     key: Option<String>,
     /// Let `key` match only a `source`, `dedup` or `idempotency` key.
     key_kind: Option<KeyKind>,
+    /// Select the events of one webhook request, by the `receipt` in its response.
+    receipt: Option<ReceiptId>,
     /// Select events of which a run has this tag.
     tag: Option<String>,
-    /// Filter by the status of the event's latest execution. `failed` excludes those that were replayed.
+    /// Filter by the status of the event's run. Of a run that has continued, only the latest event is certain to match.
     status: Option<api::RunStatus>,
     /// Filter by the class of the run's most recent failure.
     failure: Option<FailureClass>,
@@ -91,12 +93,25 @@ async fn list(
     Query(period): Query<Period>,
     Query(mut page): Query<Page<EventId>>,
 ) -> Result<Paged<api::EventSummary>, ApiError> {
-    let Filter { tenant, pack, route, event_type, key, key_kind, tag, status, failure, signal } = filter;
+    let Filter { tenant, pack, route, event_type, key, key_kind, receipt, tag, status, failure, signal } = filter;
     let (since, until) = period.bounds()?;
     let now = deps.env.now();
     let signal = signal.map(|state| (state, now));
-    let filter =
-        EventFilter { tenant, pack, route, since, until, event_type, key, key_kind, tag, status, failure, signal };
+    let filter = EventFilter {
+        tenant,
+        pack,
+        route,
+        since,
+        until,
+        event_type,
+        key,
+        key_kind,
+        receipt,
+        tag,
+        status,
+        failure,
+        signal,
+    };
     // The cursor is the last ID scanned, which can be another tenant's. It is therefore encrypted for a tenant's token.
     let cipher = CursorCipher::load(&deps, &caller).await?;
     page.after = page.after.map(|cursor| EventId::from_bytes(cipher.decrypt(cursor.as_bytes())));

@@ -28,6 +28,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 const RUNS: &str = "forebay_runs";
+const TIMER_RUNS: &str = "forebay_timer_runs";
 const MESSAGES: &str = "forebay_messages";
 const QUEUED_RUNS: &str = "forebay_queued_runs";
 const REQUESTS: &str = "forebay_requests";
@@ -42,6 +43,7 @@ const STATS_FAILURES: &str = "forebay_stats_failures_total";
 /// Registers the descriptions of this module's metrics.
 pub(crate) fn describe() {
     describe_gauge!(RUNS, "Current number of runs, by status");
+    describe_gauge!(TIMER_RUNS, "Current number of unfinished runs of timers that are not listed, by status");
     describe_gauge!(MESSAGES, "Current number of messages, by state");
     describe_gauge!(QUEUED_RUNS, "Current number of queued runs, by what they wait for");
     describe_gauge!(REQUESTS, "Current number of unfinished requests of steps that had to wait, by state");
@@ -134,8 +136,10 @@ async fn metrics(State(deps): Deps) -> Response {
 }
 
 fn record_stats(stats: &api::Stats) {
-    for (status, count) in &stats.runs {
-        gauge!(RUNS, "status" => status.as_str()).set(*count as f64);
+    for (name, counts) in [(RUNS, &stats.runs), (TIMER_RUNS, &stats.timer_runs)] {
+        for (status, count) in counts {
+            gauge!(name, "status" => status.as_str()).set(*count as f64);
+        }
     }
     for (state, count) in &stats.messages {
         gauge!(MESSAGES, "state" => state.as_str()).set(*count as f64);

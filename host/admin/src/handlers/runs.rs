@@ -47,6 +47,7 @@ pub(super) fn operations() -> Vec<Operation> {
         // handler that loads much data, for which tenants share a few threads.
         get("/api/v1/runs", "list_runs", list)
             .requires(Role::Monitor, Scope::Tenant)
+            .option("waiting_for", Role::Read, Scope::Tenant)
             .audit_values(&["pack", "flow", "status"])
             .admits_starters()
             .large()
@@ -122,6 +123,8 @@ struct Filter {
     tag: Option<String>,
     /// Filter by source key. The role `monitor` is not enough for this.
     source_key: Option<String>,
+    /// Select runs that wait for a signal with this key.
+    waiting_for: Option<String>,
     /// Select the children of this execution.
     parent: Option<WorkItemId>,
     /// Select runs that had not ended before this time. With `until`, these were active in between.
@@ -135,8 +138,20 @@ async fn list(
     Query(period): Query<Period>,
     Query(page): Query<Page<String>>,
 ) -> Result<Paged<api::ListedRun>, ApiError> {
-    let Filter { tenant, connection, pack, flow, status, stuck, failure, tag, source_key, parent, active_since } =
-        filter;
+    let Filter {
+        tenant,
+        connection,
+        pack,
+        flow,
+        status,
+        stuck,
+        failure,
+        tag,
+        source_key,
+        waiting_for,
+        parent,
+        active_since,
+    } = filter;
     if connection.is_some() && tenant.is_none() {
         return Err(ApiError::Unprocessable(
             "`connection` requires `tenant`, within which its ID is unique".to_owned(),
@@ -164,6 +179,7 @@ async fn list(
         failure,
         tag,
         source_key,
+        waiting_for,
         parent,
         active_since,
         offered_by,

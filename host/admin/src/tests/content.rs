@@ -235,8 +235,8 @@ async fn stats_list_every_state_in_order() {
     let server = TestServer::start().await;
     server.emit().await;
     let expected = concat!(
-        r#"200 {"runs":{"queued":0,"running":0,"waiting":0,"retrying":0,"succeeded":1,"ignored":0,"failed":0,"#,
-        r#""cancelled":0},"blocked":0,"held":0,"#,
+        r#"200 {"runs":{"queued":0,"running":0,"waiting":0,"retrying":0,"cancelling":0,"succeeded":1,"ignored":0,"#,
+        r#""failed":0,"cancelled":0},"timer_runs":{"queued":0,"running":0,"waiting":0},"blocked":0,"held":0,"#,
         r#""messages":{"scheduled":1,"publishing":0,"retrying":0,"uncertain":0,"published":0,"cancelled":0,"#,
         r#""expired":0,"failed":0,"handed_off":0},"#,
         r#""requests":{"scheduled":0,"publishing":0,"retrying":0,"uncertain":0},"#,

@@ -32,21 +32,11 @@ pub enum RunStatus {
 }
 
 impl RunStatus {
-    /// The statuses that statistics count. These depend only on the WorkItem's state and conclusion. A run that is
-    /// cancelling is therefore counted by what it is doing, and a run whose request is being retried as waiting.
-    pub const COUNTED: [Self; 8] = [
-        Self::Queued,
-        Self::Running,
-        Self::Waiting,
-        Self::Retrying,
-        Self::Succeeded,
-        Self::Ignored,
-        Self::Failed,
-        Self::Cancelled,
-    ];
+    /// The statuses that the run of a timer can have without being listed, and before it has ended.
+    pub const OF_UNLISTED_TIMERS: [Self; 3] = [Self::Queued, Self::Running, Self::Waiting];
 
-    /// Returns the status under which a WorkItem is counted. It does not apply to one that the host makes wait, because
-    /// of a quota or an operator's hold, for example.
+    /// Returns the status that follows from the counter of a WorkItem. Its run has another if the host holds it, if it is
+    /// cancelling, or if it waits for a request that is being retried.
     ///
     /// Returns `None` for the WorkItem of a signal. A signal is an event that only resumes a waiting run, so its
     /// WorkItem is done from the start, and is not a run.

@@ -44,6 +44,7 @@ use super::clock_jumps::LatestJump;
 use super::outages::Outages;
 use crate::delivery::sharding::Partitions;
 use crate::error::StoreError;
+use crate::operations::maintenance::replaced;
 use crate::queue::survey::ChangedWork;
 use crate::time::{DatabaseTime, StoreTime};
 
@@ -143,6 +144,7 @@ pub(crate) struct Transaction<'c> {
     pub(crate) latest_jump: Option<LatestJump>,
     database_time: OnceLock<StoreTime>,
     work_items: BTreeMap<(Scope, WorkState, Conclusion), i64>,
+    replaced: BTreeMap<(PackName, WorkState), i64>,
     messages: BTreeMap<(MessageState, MessageKind), i64>,
 }
 
@@ -187,6 +189,7 @@ impl<'c> Transaction<'c> {
             latest_jump: None,
             database_time: OnceLock::new(),
             work_items: BTreeMap::new(),
+            replaced: BTreeMap::new(),
             messages: BTreeMap::new(),
         }
     }
@@ -261,6 +264,12 @@ impl<'c> Transaction<'c> {
         *self.work_items.entry((scope.clone(), from, conclusion)).or_default() -= 1;
     }
 
+    /// Adds `delta` to the number of [`replaced`] WorkItems: those that have continued if `state` is done, and those that
+    /// were replayed if it is dead.
+    pub(crate) fn count_replaced(&mut self, pack: &PackName, state: WorkState, delta: i64) {
+        *self.replaced.entry((pack.clone(), state)).or_default() += delta;
+    }
+
     /// Returns the change in the number of processing rows of `pack` that is not in the stored counters yet.
     pub(crate) fn uncounted_processing_rows(&self, pack: &PackName) -> i64 {
         let deltas = self
@@ -303,6 +312,8 @@ impl<'c> Transaction<'c> {
                 self.ready_rows += count;
             }
         }
+        let changes = std::mem::take(&mut self.replaced).into_iter().filter(|(_, count)| *count != 0);
+        self.connection.buffer(changes.map(|((pack, state), count)| replaced::add(&pack, state, stripe, count)));
         let work_items = std::mem::take(&mut self.work_items).into_iter().filter(|(_, count)| *count != 0);
         self.connection.buffer(work_items.map(
             |((Scope { pack, work_type, generation }, state, conclusion), count)| {

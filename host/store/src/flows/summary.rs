@@ -6,7 +6,7 @@
 //! A step's *message* is the queued row that carries its request or its timer. A request that could be sent at once is
 //! a *direct attempt* (`is_direct`), and has no message: the step's own row records it.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use bytes::Bytes;
 use forebay_api::{Attempt, Child, Execution, RunStatus, Step, StepProgress, StepState, Wait};
@@ -71,6 +71,10 @@ const LAST_STEP: &str = "
 const AWAITED: &str = "
     SELECT work_item_id, coalesce(min(CASE WHEN kind = {step_request} THEN number END), min(number)) AS awaited
     FROM step WHERE work_item_id = :id AND number >= :start AND finished_at IS NULL GROUP BY work_item_id {union_all}";
+
+const KEYS_OF_WAITS: &str = "
+    SELECT step.work_item_id, step.path FROM {batch} {join} signal_wait {index:PRIMARY} ON signal_wait.work_item_id = :id
+    {join} step {index:PRIMARY} ON step.work_item_id = signal_wait.work_item_id AND step.number = signal_wait.number";
 
 /// The lowest slots of a message's log of attempts hold its earliest failures.
 const FAILED_ATTEMPTS: &str = "
@@ -287,6 +291,17 @@ pub(crate) async fn awaited_steps(
     let selects = Vec::from_iter(awaited.into_iter().map(|(id, number)| select(id, number, number + 1, Only::All)));
     let rows: Vec<StepRow> = connection.query_all(selects).await?;
     Ok(rows.iter().filter_map(|row| Some((row.work_item_id, Wait::of(&row.step)?))).collect())
+}
+
+/// Returns those of `runs` that wait for a signal with `key`.
+pub(crate) async fn waiting_for_key(
+    connection: &mut Connection<'_>,
+    runs: Vec<WorkItemId>,
+    key: &str,
+) -> Result<HashSet<WorkItemId>, SqlError> {
+    let rows = connection.query(Vec::from_iter(runs.into_iter().map(|id| query!(KEYS_OF_WAITS, id)))).await?;
+    let waits: Vec<(WorkItemId, Option<String>)> = rows.all(columns!(work_item_id, path))?;
+    Ok(waits.into_iter().filter(|(_, path)| path.as_deref() == Some(key)).map(|(id, _)| id).collect())
 }
 
 from_row!(|row| Step {

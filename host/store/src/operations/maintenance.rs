@@ -9,6 +9,7 @@ pub(crate) mod database;
 pub(crate) mod doctor;
 pub(crate) mod reader;
 pub(crate) mod readiness;
+pub(crate) mod replaced;
 pub(crate) mod resize;
 pub(crate) mod transaction;
 pub(crate) mod transfer;

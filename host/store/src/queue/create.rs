@@ -35,7 +35,7 @@ use forebay_sql::{Query, SqlError, from_row, query};
 
 use super::kinship::{ChildLink, Kinship, Relative};
 use super::lane::{LaneKey, LanePosition, Lanes};
-use super::ordinal::item_ordinal;
+use super::ordinal::{is_timer_item, item_ordinal};
 use super::owners::owner_key;
 use super::projection;
 use super::tags::{self, TagChange};
@@ -193,6 +193,9 @@ pub(crate) async fn create_runs(tx: &mut Transaction<'_>, mut lanes: Lanes, runs
         if let Origin::Successor { predecessor } = &run.origin {
             let Relative { ordinal, event_id, .. } = **predecessor;
             predecessors.push(query!(MARK_CONTINUED, ordinal));
+            if !is_timer_item(ordinal) {
+                tx.count_replaced(&run.scope.pack, WorkState::Done, 1);
+            }
             tx.continuations.push(Continuation { ordinal, event_id, successor_event: run.event_id });
         }
         if let Some(head) = run.origin.replaced_head() {

@@ -26,6 +26,11 @@ pub(crate) fn is_replay(ordinal: i64) -> bool {
     ordinal < 0
 }
 
+/// Returns `true` if the ordinal belongs to the WorkItem of a timer, or to a replay of that.
+pub(crate) fn is_timer_item(ordinal: i64) -> bool {
+    ordinal.rem_euclid(WORK_TYPES_PER_EVENT) == WorkType::WorkflowActionApply.code()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -406,6 +406,9 @@ impl LockedRows {
         let parent = &self.parents[&request.parent];
         self.usage.add(&parent.tenant, Usage::row(parent.journal_bytes));
         self.children.insert(request.parent, request.child);
+        if parent.run.state == WorkState::Dead {
+            tx.count_replaced(&parent.scope.pack, WorkState::Dead, 1);
+        }
         if let Some(place) = self.place(parent) {
             self.overtakers.add(place);
         }

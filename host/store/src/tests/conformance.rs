@@ -54,6 +54,7 @@ mod redraws;
 mod replaying;
 mod resizing;
 mod retention;
+mod run_counts;
 mod run_orders;
 mod scopes;
 mod searching;

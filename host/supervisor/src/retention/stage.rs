@@ -161,7 +161,10 @@ impl RetentionTask {
                 let next = store.blobs().discard_unused(after, limit).await?;
                 StagePage { next: next.map(|id| Stage::Blobs { after: Some(id) }), ..StagePage::default() }
             }
-            Stage::Counters => stage.repeated(store.health().fold_old_counters().await?),
+            Stage::Counters => {
+                store.health().count_replaced_once().await?;
+                stage.repeated(store.health().fold_old_counters().await?)
+            }
             Stage::Generations => stage.repeated(self.purge_generations(period).await?),
             Stage::Components => stage.repeated(store.packs().purge_component(now).await?),
             Stage::Packs => stage.repeated(store.packs().purge_removed(period, large_limit, now).await?),

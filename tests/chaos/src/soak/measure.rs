@@ -156,7 +156,8 @@ impl<'a> Recorder<'a> {
         };
         let size = cluster.query_number(size).await? as f64 / MIB;
         self.add(Measure::DatabaseMib, "database", size)?;
-        let runs = cluster.query_number("SELECT coalesce(sum(count), 0) FROM work_item_counter").await?;
+        let runs =
+            cluster.query_number("SELECT coalesce(sum(count), 0) FROM work_item_counter WHERE work_type > 0").await?;
         self.add(Measure::StoredRuns, "database", runs as f64)?;
         let objects = ["blobs", "checkpoints"].map(|name| dir.join(name));
         let objects = env::spawn_blocking(move || objects.iter().map(|path| size_of_tree(path)).sum::<u64>()).await?;

@@ -264,7 +264,9 @@ pub(super) async fn finish(site: &Site, recording: &Value) -> anyhow::Result<()>
     let is_finished = |stats: &Value| {
         let runs = ["queued", "running", "waiting", "retrying"].map(|status| count(stats, "runs", status));
         let unsent = |kind| ["scheduled", "publishing", "retrying"].map(|state| count(stats, kind, state));
-        runs.into_iter().chain(unsent("messages")).chain(unsent("requests")).all(|count| count == 0)
+        let timer_runs = ["queued", "running", "waiting"].map(|status| count(stats, "timer_runs", status));
+        let runs = runs.into_iter().chain(timer_runs).chain([count(stats, "runs", "cancelling")]);
+        runs.chain(unsent("messages")).chain(unsent("requests")).all(|count| count == 0)
     };
     wait::until("all work has ended", async || site.get("stats").await, is_finished).await?;
     for run in list(&recording["runs"]) {

@@ -9,13 +9,14 @@ use std::time::Duration;
 use forebay_api::RunStatus;
 use forebay_core::health::{Finding, abbreviate};
 use forebay_core::model::message::{MessageKind, MessageState};
-use forebay_core::model::names::TenantName;
+use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::storage::Usage;
 use forebay_core::model::work_item::{Conclusion, WorkState};
 use forebay_platform::env;
 use forebay_sql::sequences::Sequences;
 use forebay_sql::{Connection, Query, Row, SqlError, query};
 
+use super::replaced;
 use super::transaction::in_transaction;
 use crate::StoreError;
 use crate::commit::transaction::{COUNT_MESSAGES, COUNT_WORK_ITEMS, Scope, Transaction, usage};
@@ -195,6 +196,9 @@ async fn compare(connection: &mut Connection<'_>) -> Result<Vec<(Counter, Counte
     let mut comparisons = connection.query(query!(MISMATCHES)).await?.all(Comparison::of_states)?;
     let usage = connection.query(query!(USAGE, exact = EXACT)).await?.all(Comparison::of_usage)?;
     comparisons.extend(usage.into_iter().flatten().filter(|comparison| comparison.value != comparison.rows));
+    for replaced::Mismatch { pack, state, counted, actual } in replaced::mismatches(connection).await? {
+        comparisons.push(Comparison { counter: Counter::Replaced(pack, state), value: counted, rows: actual });
+    }
     let mut mismatches = Vec::new();
     for Comparison { counter, value, rows } in comparisons {
         let name = counter.name();
@@ -236,6 +240,7 @@ impl Comparison {
 /// Identifies a counter across all its stripes.
 enum Counter {
     WorkItems(Scope, WorkState, Conclusion),
+    Replaced(PackName, WorkState),
     Messages(MessageState, MessageKind),
     Rows(TenantName),
     Bytes(TenantName),
@@ -259,6 +264,8 @@ impl Counter {
                 let blocked = if *state == WorkState::Blocked { " and blocked" } else { "" };
                 format!("{status}{blocked} runs ({work_type}) of generation {generation} of pack `{pack}`")
             }
+            Self::Replaced(pack, WorkState::Dead) => format!("replayed failures of pack `{pack}`"),
+            Self::Replaced(pack, _) => format!("continued executions of pack `{pack}`"),
             Self::Messages(state, kind) => format!("{state} {kind}s"),
             Self::Rows(tenant) => format!("stored rows of tenant `{tenant}`"),
             Self::Bytes(tenant) => format!("stored bytes of tenant `{tenant}`"),
@@ -273,6 +280,7 @@ impl Counter {
             Self::WorkItems(Scope { pack, work_type, generation }, state, conclusion) => {
                 query!(COUNT_WORK_ITEMS, pack = &pack, work_type, generation, state, conclusion, stripe = STRIPE, count)
             }
+            Self::Replaced(pack, state) => replaced::add(&pack, state, STRIPE, count),
             Self::Messages(state, kind) => query!(COUNT_MESSAGES, state, kind, stripe = STRIPE, count),
             Self::Rows(tenant) => usage::add(&tenant, STRIPE, Usage { rows: count, ..Usage::default() }),
             Self::Bytes(tenant) => usage::add(&tenant, STRIPE, Usage { bytes: count, ..Usage::default() }),

@@ -9,11 +9,14 @@
 
 use std::cmp::Reverse;
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::time::Duration;
 
-use forebay_api::{EventSummary, RunStatus, SignalState};
+use bytes::Bytes;
+use forebay_api::{EventSummary, QueueReason, RunStatus, SignalState};
 use forebay_core::model::anomaly::{Anomalies, Anomaly};
 use forebay_core::model::event::{API_KEY_PREFIX, KeyKind, reused_key_stem};
+use forebay_core::model::failure::FailureClass;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::names::PackName;
 use forebay_core::model::time::Timestamp;
@@ -35,6 +38,7 @@ const ROWS: &str = "
         original.replayed_at, work_item.failure_class, work_item.tags,
         coalesce(work_item.sort_key, 0) AS sort_key, work_item.finished_at,
         work_item.id AS work_item_id, coalesce(original.lane_ordinal, 0) AS lane_ordinal,
+        receipt.id AS receipt_id, coalesce(work_item.is_continued, 0) AS is_continued,
         signal_event.name, signal_event.expire_at, signal_event.is_consumed, signal_event.consumed_by,
         (SELECT 1 FROM run_tag WHERE run_tag.tag = :tag AND run_tag.event_id = event.id LIMIT 1) IS NOT NULL AS has_tag
     FROM {batch} {join} event {index:event_id} ON event.id = :id
@@ -47,6 +51,16 @@ const ROWS: &str = "
 
 /// The `:run` of [`ROWS`] that selects the latest WorkItem. None has this ordinal.
 const LATEST: i64 = 0;
+
+/// Selects the latest WorkItem in the chain of one that has continued.
+const SUCCESSOR: &str = "
+    SELECT own.id, {run_status} AS status, work_item.state, work_item.sort_key, work_item.finished_at, work_item.attempt,
+        work_item.failure_class
+    FROM {batch} {join} work_item AS own {index:work_item_id} ON own.id = :id
+    {join} work_item {index:work_item_chain} ON work_item.chain_id = coalesce(own.chain_id, own.id) AND {is_latest}";
+
+/// The `status_key` of a WorkItem that has been replayed.
+pub(super) const REPLAYED_KEY: i64 = 6;
 
 const RUNS_WITH_STATUS: &str = "
     SELECT event_id, ordinal
@@ -70,8 +84,21 @@ row_struct! {
         summary: EventSummary,
         ordinal: i64,
         has_tag: bool,
+        receipt_id: Bytes,
+        is_continued: bool,
     }
 }
+
+/// How far a run has come since it has left an Event for a successor.
+struct Successor {
+    status: RunStatus,
+    queued_for: Option<QueueReason>,
+    finished_at: Option<Timestamp>,
+    attempt: u32,
+    failure_class: Option<FailureClass>,
+}
+
+from_row!(|row| Successor { status, queued_for: queue_reason(row)?, finished_at, attempt, failure_class });
 
 impl Queries<'_> {
     /// Lists events, newest first. A short or empty page is not necessarily the last; check [`Page::next`].
@@ -93,8 +120,11 @@ pub(crate) async fn list(
     filter: &EventFilter,
     page: PageRequest<EventId>,
 ) -> Result<Page<EventSummary, EventId>, SqlError> {
-    let start = filter.since.map_or(EventId::from_bytes([0; 16]), first_id_at);
-    let end = filter.until.map(first_id_at).into_iter().chain(page.after).min();
+    // Receipts have no index, but their IDs have the same time as those of their Events.
+    let received_at = filter.receipt.map(|receipt| receipt.time());
+    let start = filter.since.max(received_at).map_or(EventId::from_bytes([0; 16]), first_id_at);
+    let until = filter.until.into_iter().chain(received_at.map(|at| at + Duration::from_millis(1)));
+    let end = until.map(first_id_at).chain(page.after).min();
     let bounds = start..end.unwrap_or(EventId::from_bytes([u8::MAX; 16]));
     let mut sources = sources(filter);
     if let Some(key) = &filter.key {
@@ -130,7 +160,7 @@ pub(super) fn references_with(table: &'static str, column: &'static str, value: 
     Range { table, prefix: Some((column, value.into())), key: "event_id" }
 }
 
-/// Returns the sources of all filters but the key and the period.
+/// Returns the sources of all filters but the key, the receipt and the period.
 fn sources(filter: &EventFilter) -> Vec<Source> {
     // Every field is named, so that a new filter does not compile without an index.
     let EventFilter {
@@ -144,6 +174,7 @@ fn sources(filter: &EventFilter) -> Vec<Source> {
         signal,
         key: _,
         key_kind: _,
+        receipt: _,
         since: _,
         until: _,
     } = filter;
@@ -216,8 +247,7 @@ pub(crate) fn key_kinds(event: &EventSummary, key: &str, wanted: Option<KeyKind>
     kinds
 }
 
-/// Returns the value of the generated column `work_item.status_key`. The missing 6 is that of a WorkItem that has been
-/// replayed, which no status finds.
+/// Returns the value of the generated column `work_item.status_key`. The missing one is [`REPLAYED_KEY`].
 pub(crate) const fn status_key(status: RunStatus) -> i64 {
     match status {
         RunStatus::Queued => 0,
@@ -254,6 +284,9 @@ impl Listing for EventFilter {
         let runs = runs_to_check(connection, self.status, ids).await?;
         let mut rows: Vec<EventRow> =
             connection.query_all(runs.into_iter().map(|(id, run)| query!(ROWS, id, run, tag))).await?;
+        // The indexes know only an Event's own WorkItems, so both those and its run have to match.
+        rows.retain(|row| row.matches(self));
+        follow_successors(connection, &mut rows).await?;
         rows.retain(|row| row.matches(self));
         rows.sort_by_key(|row| row.summary.run_ids.first().copied());
         let mut events = BTreeMap::new();
@@ -266,6 +299,23 @@ impl Listing for EventFilter {
         }
         Ok(Vec::from_iter(events))
     }
+}
+
+/// Gives the Events whose WorkItem has continued the status of its run.
+async fn follow_successors(connection: &mut Connection<'_>, rows: &mut [EventRow]) -> Result<(), SqlError> {
+    let continued = rows.iter().filter(|row| row.is_continued).flat_map(|row| &row.summary.run_ids);
+    let lookups = Vec::from_iter(continued.map(|&id| query!(SUCCESSOR, id)));
+    let successors: Vec<(WorkItemId, Successor)> = connection.query(lookups).await?.all(columns!(id, successor))?;
+    let mut successors: HashMap<WorkItemId, Successor> = successors.into_iter().collect();
+    for EventRow { summary, .. } in rows {
+        let Some(successor) = summary.run_ids.first().and_then(|id| successors.remove(id)) else { continue };
+        summary.status = Some(successor.status);
+        summary.queued_for = successor.queued_for;
+        summary.finished_at = successor.finished_at;
+        summary.attempt = successor.attempt;
+        summary.failure_class = successor.failure_class;
+    }
+    Ok(())
 }
 
 /// Pairs each Event with the ordinals of the runs that may have `status`.
@@ -297,6 +347,7 @@ impl EventRow {
             && admits(&filter.event_type, event.event_type.as_ref())
             && admits(&filter.status, event.status.as_ref())
             && admits(&filter.failure, event.failure_class.as_ref())
+            && filter.receipt.is_none_or(|receipt| receipt.as_bytes()[..] == self.receipt_id[..])
             && (filter.tag.is_none() || self.has_tag)
             && filter.key.as_deref().is_none_or(|key| !key_kinds(event, key, filter.key_kind).is_empty())
             && filter.signal.is_none_or(|(state, now)| self.signal_state(now) == Some(state))

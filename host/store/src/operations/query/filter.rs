@@ -14,7 +14,7 @@ use forebay_core::model::connection::ConnectionId;
 use forebay_core::model::event::KeyKind;
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::generation::Offer;
-use forebay_core::model::ids::{EventId, WorkItemId};
+use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
 use forebay_core::model::message::{MessageKind, MessageState};
 use forebay_core::model::names::{DestinationName, PackName, RouteName, TenantName};
 use forebay_core::model::time::Timestamp;
@@ -39,10 +39,12 @@ pub struct EventFilter {
     pub key: Option<String>,
     /// Lets `key` match only keys of this kind.
     pub key_kind: Option<KeyKind>,
+    /// Matches the events of this webhook request.
+    pub receipt: Option<ReceiptId>,
     /// Matches events of which any run has this tag.
     pub tag: Option<String>,
     /// Matches the status of the event's latest run, and no signals. `Failed` and `Retrying` also match the runs of its
-    /// timers that have not been replayed.
+    /// timers that have not been replayed. The event's own latest WorkItem must have that status too.
     pub status: Option<RunStatus>,
     /// Matches the most recent failure of the run that `status` applies to.
     pub failure: Option<FailureClass>,
@@ -72,6 +74,8 @@ pub struct RunFilter {
     pub tag: Option<String>,
     /// Matches runs of this source.
     pub source_key: Option<String>,
+    /// Matches runs that wait for a signal with this key.
+    pub waiting_for: Option<String>,
     /// Matches the children of this WorkItem.
     pub parent: Option<WorkItemId>,
     /// Matches runs that had not ended before this time.

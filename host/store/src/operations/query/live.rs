@@ -9,14 +9,17 @@
 //! A WorkItem is *held* if the host makes it wait, for example because its tenant is disabled. It is stored as delayed
 //! to a time that never comes (from `held_from` on), and is counted separately so that it does not look like a retry.
 //!
-//! An Event without its original WorkItem is counted separately, as *uncovered*. Each replay counts as a separate
-//! WorkItem.
+//! An Event without its original WorkItem is counted separately, as *uncovered*.
+//!
+//! The number of runs with a status equals the length of their list (STA-3). The WorkItems that are no longer the latest of
+//! their runs are therefore subtracted, as are the runs of timers, which are listed only if they retry or have failed.
 
-use forebay_api::{self as api};
+use forebay_api::{self as api, RunStatus};
 use forebay_core::model::names::PackName;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{Connection, Query, SqlError, query};
 
+use super::events::status_key;
 use super::stats::{ExactStats, Precision};
 use crate::handles::Queries;
 use crate::queue::compat;
@@ -59,6 +62,20 @@ const EXACT: &str = "
     WHERE work_type IN ({any_work_type}) AND pack = coalesce(:pack, pack) AND state = {blocked}
         AND projection_key IS NOT NULL AND projection_active_key IS NULL
     UNION ALL
+    SELECT 'replaced', {done}, 0, 0, count(*) FROM work_item
+    WHERE work_type = {connector_event} AND pack = coalesce(:pack, pack) AND is_continued = 1
+    UNION ALL
+    SELECT 'replaced', {dead}, 0, 0, count(*) FROM work_item
+    WHERE work_type IN ({any_work_type}) AND pack = coalesce(:pack, pack) AND state = {dead} AND replayed_at IS NOT NULL
+    UNION ALL
+    SELECT 'timers', state, conclusion, 0, count(*) FROM work_item
+    WHERE work_type = {workflow_action_apply} AND pack = coalesce(:pack, pack) AND state NOT IN ({delayed}, {dead})
+    GROUP BY state, conclusion
+    UNION ALL
+    SELECT 'timers', {ready}, 0, 0, count(*) FROM work_item
+    WHERE work_type = {workflow_action_apply} AND pack = coalesce(:pack, pack) AND state = {delayed}
+        AND sort_key >= {held_from}
+    UNION ALL
     SELECT 'uncovered', 0, 0, 0, count(*) FROM event LEFT JOIN work_item ON work_item.ordinal = {original_item}
     WHERE work_item.ordinal IS NULL
         AND NOT EXISTS (SELECT 1 FROM legacy_event WHERE legacy_event.ordinal = event.ordinal AND mirror = 'none')
@@ -74,7 +91,36 @@ const CHEAP: &str = "
     SELECT 'message_counters', state, message_counter.kind, 0, sum(count) FROM message_counter GROUP BY 2, 3
     UNION ALL
     SELECT 'claimable', state, 0, 0, sum(count) FROM work_item_counter
-    WHERE work_type IN ({any_work_type}) AND pack = coalesce(:pack, pack) AND state = {ready} GROUP BY state";
+    WHERE work_type IN ({any_work_type}) AND pack = coalesce(:pack, pack) AND state = {ready} GROUP BY state
+    UNION ALL
+    SELECT 'timers', state, conclusion, 0, sum(count) FROM work_item_counter
+    WHERE work_type = {workflow_action_apply} AND pack = coalesce(:pack, pack) AND state NOT IN ({delayed}, {dead})
+    GROUP BY state, conclusion";
+
+/// Continues either statement. No counter shows that a run is cancelling, or waits for a request that is being retried, so
+/// up to `:limit` entries of an index are read for each. A held WorkItem is counted like a ready one.
+const CORRECTIONS: &str = "
+    UNION ALL
+    SELECT 'replaced_counters', state, 0, 0, sum(count) FROM work_item_counter
+    WHERE work_type = {replaced_items} AND pack = coalesce(:pack, pack) GROUP BY state
+    UNION ALL
+    SELECT 'cancelling', counted_state, {connector_event}, 0, count(*) FROM (
+        SELECT pack, CASE WHEN state = {delayed} AND sort_key >= {held_from} THEN {ready} ELSE state END AS counted_state
+        FROM work_item {indexed_by:work_item_status} WHERE status_key = :cancelling ORDER BY event_id LIMIT :limit
+    ) AS cancelling WHERE pack = coalesce(:pack, pack) GROUP BY counted_state
+    UNION ALL
+    SELECT 'failing_requests', {waiting}, work_item.work_type, 0, count(*) FROM (
+        SELECT DISTINCT work_item_id FROM (
+            SELECT work_item_id, failing_since FROM message {indexed_by:message_failing_event}
+            WHERE failing_event IS NOT NULL ORDER BY failing_event LIMIT :limit
+        ) AS failing WHERE failing_since < {held_from}
+    ) AS retried {join} work_item {index:work_item_id} ON work_item.id = retried.work_item_id
+    WHERE work_item.state = {waiting} AND work_item.cancellation = {cancellation_none}
+        AND work_item.pack = coalesce(:pack, work_item.pack)
+    GROUP BY work_item.work_type";
+
+/// Number of index entries at which a count of the cheap statistics stops.
+const CHEAP_ROWS_MAX: u32 = 10_000;
 
 /// Counts the rows in one state whose `sort_key` is in a range, with one range of the claim index per scope and class.
 /// The caller appends the state and the range, and closes the subquery.
@@ -112,8 +158,9 @@ impl Queries<'_> {
     ///
     /// A [read error](StoreError#reads).
     pub async fn cheap_stats(self, pack: Option<&PackName>, now: Timestamp) -> Result<api::Stats, StoreError> {
-        let ExactStats { counters, claimable, held, .. } = self.live_stats(pack, Precision::Cheap, now).await?;
-        Ok(counters.report(held, claimable))
+        let ExactStats { counters, claimable, held, corrections, .. } =
+            self.live_stats(pack, Precision::Cheap, now).await?;
+        Ok(counters.report(held, claimable, &corrections))
     }
 
     async fn live_stats(
@@ -144,28 +191,38 @@ pub(crate) async fn read(
 pub(crate) fn counts(pack: Option<&PackName>, precision: Precision, due_by: Timestamp, lease: Timestamp) -> Query {
     // As in a claim, due times and leases are compared with separate times. These differ only just after the database's
     // clock has jumped: leases follow it at once, and due times only once the jump has been accepted.
+    let corrections = |limit: u32| query!(CORRECTIONS, pack, cancelling = status_key(RunStatus::Cancelling), limit);
     match precision {
-        Precision::Exact => query!(EXACT, pack, due_by, lease),
+        Precision::Exact => query!(EXACT, pack, due_by, lease).then(corrections(u32::MAX)),
         Precision::Cheap => {
             let due = query!("AND scope.state = {delayed} AND work_item.sort_key <= :due_by", due_by);
             let stale = query!("AND scope.state = {processing} AND work_item.sort_key < :lease", lease);
             let held = query!("AND scope.state = {delayed} AND work_item.sort_key >= {held_from}");
+            let held_timers = query!(
+                "AND scope.work_type = {workflow_action_apply} AND scope.state = {delayed}
+                AND work_item.sort_key >= {held_from}"
+            );
             query!(CHEAP, pack)
                 .then(capped_count(pack, query!("UNION ALL SELECT 'claimable', {delayed},"), due))
                 .then(capped_count(pack, query!("UNION ALL SELECT 'claimable', {processing},"), stale))
                 .then(capped_count(pack, query!("UNION ALL SELECT 'held', {delayed},"), held))
+                .then(capped_count(pack, query!("UNION ALL SELECT 'timers', {ready},"), held_timers))
+                .then(corrections(CHEAP_ROWS_MAX))
         }
     }
 }
 
-/// Appends to `label` the count of the rows that meet `condition`, which stops at 10,000.
+/// Appends to `label` the count of the rows that meet `condition`, which stops at [`CHEAP_ROWS_MAX`].
 fn capped_count(pack: Option<&PackName>, label: Query, condition: Query) -> Query {
-    label.then(query!(CHEAP_RANGE, pack)).then(condition).then(query!("LIMIT 10000) AS capped"))
+    label
+        .then(query!(CHEAP_RANGE, pack))
+        .then(condition)
+        .then(query!("LIMIT :limit) AS capped", limit = CHEAP_ROWS_MAX))
 }
 
 impl From<ExactStats> for api::Stats {
-    fn from(ExactStats { rows, counters, claimable, held, queued, uncovered }: ExactStats) -> Self {
+    fn from(ExactStats { rows, counters, claimable, held, queued, uncovered, corrections }: ExactStats) -> Self {
         let exact = api::ExactCounts { queued, uncovered_events: uncovered, counters_agree: rows == counters };
-        Self { exact: Some(exact), ..rows.report(held, claimable) }
+        Self { exact: Some(exact), ..rows.report(held, claimable, &corrections) }
     }
 }

@@ -37,7 +37,7 @@ use forebay_sql::{Connection, Engine, Query, ReadBatch, Row, SqlError, columns, 
 
 use self::horizon::Horizon;
 use super::events::{
-    all_events, events_with, failing_requests, first_id_at, references_with, status_key, status_source,
+    REPLAYED_KEY, all_events, events_with, failing_requests, first_id_at, references_with, status_key, status_source,
 };
 use super::filter::RunFilter;
 use super::inspect::{LISTED_RESULT_BYTES_MAX, PAGE_ROWS_MAX, Page, PageRequest, failure, tags};
@@ -399,6 +399,7 @@ fn sources(filter: &RunFilter, restored: Option<RestoredWork>, horizon: Option<H
         failure,
         tag,
         source_key,
+        waiting_for,
         parent,
         active_since,
         offered_by,
@@ -418,6 +419,10 @@ fn sources(filter: &RunFilter, restored: Option<RestoredWork>, horizon: Option<H
     let mut sources = Vec::from_iter(ranges.into_iter().flatten().map(Source::from));
     if let Some(status) = *status {
         let mut source = status_source(status);
+        // The replay of a run that is done is another run, but hides the status of the first from the index.
+        if matches!(status, RunStatus::Succeeded | RunStatus::Ignored | RunStatus::Cancelled) {
+            source.ranges.push(references_with("work_item {indexed_by:work_item_status}", "status_key", REPLAYED_KEY));
+        }
         // The index has the status of a run that has continued only under its new Event.
         if let (Some(horizon), RunStatus::Queued | RunStatus::Running | RunStatus::Waiting) = (horizon, status) {
             source.lookups.extend(horizon.later_predecessors());
@@ -430,6 +435,12 @@ fn sources(filter: &RunFilter, restored: Option<RestoredWork>, horizon: Option<H
         if restored.is_some() {
             source.ranges.extend(UNFINISHED_STATUSES.into_iter().flat_map(|status| status_source(status).ranges));
         }
+        sources.push(source);
+    }
+    if waiting_for.is_some() {
+        // Waits are indexed only by a digest, which includes their name.
+        let mut source = status_source(RunStatus::Waiting);
+        source.ranges.extend(status_source(RunStatus::Cancelling).ranges);
         sources.push(source);
     }
     if let Some(flow) = flow {
@@ -509,6 +520,11 @@ impl Listing for Search<'_> {
             if position < self.end && row.matches(self.filter) {
                 matches.insert(position, row);
             }
+        }
+        if let Some(key) = &self.filter.waiting_for {
+            let runs = Vec::from_iter(matches.values().map(|row| row.run.listed.run.execution_id));
+            let waiting = summary::waiting_for_key(connection, runs, key).await?;
+            matches.retain(|_, row| waiting.contains(&row.run.listed.run.execution_id));
         }
         Ok(Vec::from_iter(matches))
     }

@@ -19,7 +19,7 @@ use forebay_core::model::retention::{RetentionCutoffs, WorkItemRetentionInfo};
 use forebay_core::model::storage::Usage;
 use forebay_core::model::tags::Tags;
 use forebay_core::model::time::Timestamp;
-use forebay_core::model::work_item::{Conclusion, WorkState};
+use forebay_core::model::work_item::{Conclusion, WorkState, WorkType};
 use forebay_sql::{Query, Row, SqlError, from_row, query};
 
 use crate::commit::transaction::{Scope, Transaction};
@@ -210,6 +210,12 @@ pub(super) async fn remove(tx: &mut Transaction<'_>, mut items: Vec<Item>) -> Re
         let Some((scope, status)) = &item.details else { continue };
         // The counters of runs by state, and the usage that the tenant's quota limits, must match the stored rows.
         tx.uncount_work_item(scope, status.state, item.conclusion);
+        if item.is_continued && scope.work_type == WorkType::ConnectorEvent {
+            tx.count_replaced(&scope.pack, WorkState::Done, -1);
+        }
+        if status.state == WorkState::Dead && status.is_replayed {
+            tx.count_replaced(&scope.pack, WorkState::Dead, -1);
+        }
         tx.usage.add(&item.tenant, -Usage::row(item.bytes));
         if let Some(stored) = &item.tags {
             tx.usage.add(&item.tenant, -tags::usage(stored));
