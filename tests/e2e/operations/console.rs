@@ -1,6 +1,7 @@
 //! Browser tests of the console: operator workflows, XSS protection and accessibility.
 
 mod actions;
+mod statuses;
 
 use std::collections::BTreeSet;
 

@@ -23,12 +23,11 @@ const TONES = {
   handed_off: "good",
   cancelled: "muted",
   expired: "muted",
-  // Gates, circuits and block reasons.
+  // Lanes, gates and block reasons.
+  healthy: "good",
   open: "good",
   paused: "warn",
   closed: "bad",
-  half_open: "warn",
-  ramping: "warn",
   lane_closed: "bad",
   lane_paused: "warn",
   ordering_head: "muted",
@@ -91,11 +90,6 @@ export const MESSAGE_STATES = [
 /** Returns the tone for a state, or `muted` if the state is unknown. */
 export function stateTone(state) {
   return Object.hasOwn(TONES, state) ? TONES[state] : "muted";
-}
-
-/** Returns the tone for a circuit state. A closed circuit is healthy, unlike a closed gate. */
-export function circuitTone(circuit) {
-  return { closed: "good", open: "bad" }[circuit] ?? "warn";
 }
 
 /** Converts a snake_case API value into a display label. */

@@ -2,12 +2,11 @@
 // fetched. It sends no requests.
 //
 // Outgoing messages wait in *lanes*, one for each tenant and destination. An operator pauses or closes a lane with its
-// *gate*, and its *circuit* breaker opens when the destination keeps failing. The lanes are partitioned into *shards*.
-// One host owns each shard, and runs a task (its *actor*) that follows the changes to the shard's rows and sends the
-// messages that are due.
+// *gate*. The lanes are partitioned into *shards*. One host owns each shard, and runs a task (its *actor*) that follows
+// the changes to the shard's rows and sends the messages that are due.
 
 import { count, now, plural, relative } from "../format.js";
-import { circuitTone, stateLabel, stateTone } from "../states.js";
+import { stateLabel, stateTone } from "../states.js";
 
 /** Maximum number of alerts listed per kind. The rest are summarized as a count. */
 const ALERTS_PER_KIND_MAX = 5;
@@ -20,7 +19,8 @@ const REJECTION_ALERT_MS = 15 * 60_000;
  * Returns alerts as `{ tone, label, text, href, hint }`, most severe first.
  * @param {{
  *   readiness: Schema<"Readiness">,
- *   stats: { [Key in "runs" | "messages" | "requests"]: Partial<Schema<"Stats">[Key]> },
+ *   stats: { [Key in "runs" | "messages" | "requests"]: Partial<Schema<"Stats">[Key]> } & { held?: number },
+ *   tenants: Reply<"GET", "/api/v1/tenants">[],
  *   failures: Reply<"GET", "/api/v1/runs">,
  *   lanes: Schema<"Lanes">,
  *   shards: Schema<"Shard">[],
@@ -31,7 +31,7 @@ const REJECTION_ALERT_MS = 15 * 60_000;
  * }} responses
  */
 export function collectAlerts(responses) {
-  const { readiness, stats, failures, lanes, shards, packs, rejections, credentials, connections } = responses;
+  const { readiness, stats, tenants, failures, lanes, shards, packs, rejections, credentials, connections } = responses;
   return [
     ...readinessAlerts(readiness),
     ...shards.flatMap(shardAlerts),
@@ -40,7 +40,9 @@ export function collectAlerts(responses) {
     ...messageAlerts(stats.messages),
     ...requestAlerts(stats.requests),
     ...runAlerts(stats.runs, failures),
-    ...truncate(lanes.items.filter((lane) => lane.circuit !== "closed").map(circuitAlert), "circuits"),
+    ...heldAlerts(stats.held ?? 0),
+    ...tenants.flatMap(tenantAlerts),
+    ...truncate(failingLanes(lanes).map(laneAlert), "failing lanes"),
     ...truncate(credentials.items.filter(needsAttention).map(credentialAlert), "credentials"),
     ...connectionAlerts(connections),
     ...truncate(lanes.gates.map(gateAlert), "gates"),
@@ -55,6 +57,8 @@ const ALERTING_CHECKS = [
   "backpressure",
   "clock",
   "envelope",
+  "parked",
+  "quotas",
   "retention",
   "stuck runs",
   "waiting lanes",
@@ -75,7 +79,7 @@ function readinessAlerts({ findings }) {
 }
 
 /**
- * Reports the latest rejection on a known route. Requests for other paths are usually scanners.
+ * Reports the latest rejection whose path names a route. Requests for other paths are usually scanners.
  * @param {Schema<"Rejection">[]} entries
  */
 function rejectionAlerts(entries) {
@@ -200,10 +204,12 @@ function requestAlerts({ uncertain = 0, retrying = 0 }) {
  * @param {Partial<Schema<"Stats">["runs"]>} counts
  * @param {Reply<"GET", "/api/v1/runs">} failures
  */
-function runAlerts({ retrying = 0 }, { items, next }) {
+function runAlerts({ retrying = 0, failed: total }, { items, next }) {
   const list = "/runs?status";
-  const failed = items.length;
-  const ended = next
+  // A tenant's token gets no statistics, and has only the first page of the list.
+  const failed = total ?? items.length;
+  const isPartial = total === undefined && next;
+  const ended = isPartial
     ? ["or more runs have failed", "or more runs have failed"]
     : ["run has failed", "runs have failed"];
   const waiting = ["run is waiting to be retried", "runs are waiting to be retried"];
@@ -213,16 +219,48 @@ function runAlerts({ retrying = 0 }, { items, next }) {
   ];
 }
 
+/** @param {number} held */
+function heldAlerts(held) {
+  if (held === 0) return [];
+  const text = `${plural(held, "queued run is", "queued runs are")} held.`;
+  const hint = "Their tenant is not active or is over its quota, or an operator has to release them.";
+  return [{ tone: "warn", label: "held", text, href: "#/runs?status=queued", hint }];
+}
+
+/** What waits while a tenant is in each state. */
+export const HELD_BY_STATE = {
+  suspended: "its messages, requests, timers and schedules are held",
+  disabled: "its webhooks and tokens are refused, and all its work is held",
+};
+
+/** Reports a page of tenants that are all in one state. @param {Reply<"GET", "/api/v1/tenants">} page */
+function tenantAlerts({ items, next }) {
+  const state = items[0]?.state;
+  if (!Object.hasOwn(HELD_BY_STATE, state)) return [];
+  const alert = (text, href) => ({ tone: stateTone(state), label: state, text, href, hint: null });
+  return [
+    ...items.map(({ name }) => alert(`Tenant ${name} is ${state}: ${HELD_BY_STATE[state]}.`, `#/tenants/${name}`)),
+    ...(next ? [alert(`More tenants are ${state}.`, `#/tenants?state=${state}`)] : []),
+  ];
+}
+
+/** Returns one failing lane of each connection, because its lanes share their error. @param {Schema<"Lanes">} lanes */
+export function failingLanes({ items }) {
+  const failing = items.filter((lane) => lane.health === "failing");
+  const groups = Map.groupBy(failing, (lane) => `${lane.tenant}/${lane.destination}@${lane.connection}`);
+  return [...groups.values()].map(([first]) => first);
+}
+
+/** Says why a lane is failing. @param {Schema<"LaneView">} lane */
+export function failureCause({ last_error: error, blocked_by: reason }) {
+  if (error) return `${error.message} (${relative(error.at)})`;
+  return reason === "capability" ? "This host cannot call the destination." : "Its writes keep failing.";
+}
+
 /** @param {Schema<"LaneView">} lane */
-function circuitAlert(lane) {
-  const until = lane.circuit_until ? ` Next probe ${relative(lane.circuit_until)}.` : "";
-  return {
-    tone: circuitTone(lane.circuit),
-    label: `circuit ${stateLabel(lane.circuit)}`,
-    text: `${lane.lane} has been failing, so delivery is limited or suspended.${until}`,
-    href: laneHref(lane),
-    hint: "Check the destination. Retries are automatic.",
-  };
+function laneAlert(lane) {
+  const text = `Delivery to ${lane.tenant}/${lane.destination} is failing.`;
+  return { tone: "bad", label: "failing", text, href: laneHref(lane), hint: failureCause(lane) };
 }
 
 /** @param {Schema<"Credential">} credential */

@@ -24,10 +24,12 @@ import {
   section,
   table,
   tenantLink,
+  withCode,
 } from "../components.js";
 import { count, duration } from "../format.js";
 import { TENANT_FILTER, fetchPage, filters, pager } from "../lists.js";
 import { ownTenant } from "../session.js";
+import { failingLanes, failureCause } from "./alerts.js";
 import { messageTable } from "./messages.js";
 
 /** @param {View} view */
@@ -90,6 +92,9 @@ export async function destination({ id, path, query, get }) {
       ],
     }),
     item.error ? notice("bad", item.error) : null,
+    failingLanes(lanes)
+      .slice(0, 3)
+      .map((lane) => notice("bad", `Delivery for ${lane.tenant} is failing: `, withCode(failureCause(lane)))),
     item.missing_secrets.slice(0, 3).map(({ reason }) => notice("warn", reason)),
     settingSection(item),
     panel(
@@ -124,8 +129,7 @@ function status(item, lanes) {
   if (item.origin === "removed") return badge("removed");
   if (!item.settings) return badge("unusable", "bad");
   if (gate) return badge(gate.gate);
-  // A lane is one tenant's queue to the destination. Its circuit breaker is closed as long as deliveries succeed.
-  if (lanes.items.some((lane) => lane.destination === item.name && lane.circuit !== "closed")) return badge("failing");
+  if (failingLanes(lanes).some((lane) => lane.destination === item.name)) return badge("failing");
   return item.missing_secrets.length ? badge("secret missing", "warn") : badge("enabled", "good");
 }
 

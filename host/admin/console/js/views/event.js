@@ -33,10 +33,13 @@ export async function event({ id, get }) {
   const detail = await get("/api/v1/events/{id}", { id });
   // The run of a signal is only a placeholder.
   const runs = detail.signal ? [] : detail.runs;
-  const last = runs.at(-1);
-  const run =
-    last && detail.source_key ? await get("/api/v1/runs/{id}", { id: last.id }).catch(orElse(404, null)) : null;
-  const status = detail.signal?.state ?? last?.status;
+  // The event's other executions belong to the runs of its timers.
+  const own = runs.findLast((item) => item.work_type === "connector_event");
+  const run = own ? await get("/api/v1/runs/{id}", { id: own.id }).catch(orElse(404, null)) : null;
+  // If the run has continued, its latest execution has another event.
+  const latestId = own?.continued && run?.execution_id;
+  const last = latestId ? await get("/api/v1/executions/{id}", { id: latestId }).catch(orElse(404, null)) : own;
+  const status = detail.signal?.state ?? run?.status ?? own?.status;
   // The host stores timers and the steps of flows as messages too. Those with a `step` are shown with their run. The
   // other timers (*actions*) are those that the pack has set for itself, and each starts a run when it is due.
   const actions = detail.messages
@@ -49,7 +52,7 @@ export async function event({ id, get }) {
       state: status ? badge(status) : badge("no run", "bad"),
       description: copyable(detail.id),
       actions: [
-        last && ["queued", "retrying", "running"].includes(last.status) ? runEvent(detail) : null,
+        ["queued", "retrying", "running"].includes(runs.at(-1)?.status ?? "") ? runEvent(detail) : null,
         runs.some((item) => ["succeeded", "ignored"].includes(item.status)) ? verifyEvent(detail) : null,
         ...(last ? executionActions(last) : []),
       ],
@@ -68,7 +71,7 @@ export async function event({ id, get }) {
       propertyList([
         ["Received", time(detail.received_at)],
         // `chain_id` is the ID of the run. It is null in the first execution, whose own ID is that of the run.
-        ["Run", last && idLink(last.chain_id ?? last.id)],
+        ["Run", own && idLink(own.chain_id ?? own.id)],
         ["Parent", idLink(runs[0]?.parent_id)],
         ["Route", link(`${detail.tenant}/${detail.route}`, "/events", { tenant: detail.tenant, route: detail.route })],
         ["Pack", generation(detail)],
@@ -134,7 +137,7 @@ function executionTable(items) {
   /** @type {Columns<"Execution">} */
   const columns = [
     ["Execution", (item) => executionLink(item), "fit id"],
-    ["Status", (item) => badge(item.status), "fit"],
+    ["Status", (item) => badge(item.continued ? "continued" : item.status), "fit"],
     ["Type", (item) => (item.replay_of ? "replay" : item.work_type.replaceAll("_", " ")), "fit"],
     ["Generation", generation, "name"],
     ["Failures", (item) => item.failures, "number"],

@@ -12,6 +12,7 @@ const FILTERS = [
   TENANT_FILTER,
   { name: "signal", label: "Signal", options: ["kept", "consumed", "expired"] },
   { name: "key_kind", label: "Kind of key", options: ["source", "dedup", "idempotency"], more: true },
+  { name: "receipt", label: "Receipt", placeholder: "rcp_…", more: true },
   { name: "pack", label: "Pack", more: true },
   ...TIME_FILTERS,
 ];
@@ -35,7 +36,8 @@ export function eventTable(rows, empty) {
     aside(anomalies.length > 0 && "anomaly"),
   ];
   /** @param {Schema<"EventSummary">} event */
-  const outcome = ({ signal, run_ids: ids }) => (signal ? [badge(signal.state), aside("signal")] : idLink(ids[0]));
+  const outcome = ({ signal, status, run_ids: ids }) =>
+    signal ? [badge(signal.state), aside("signal")] : [status && badge(status), " ", idLink(ids[0])];
   /** @type {Columns<"EventSummary">} */
   const columns = [
     ["Received", (event) => time(event.received_at), "fit"],

@@ -5,10 +5,7 @@ import { h } from "../dom.js";
 import { count } from "../format.js";
 import { stateLabel } from "../states.js";
 
-/**
- * Number of failed runs that are fetched. The host's statistics cannot be used instead, because they also count the
- * failures that an operator has since *replayed*, which is to execute the run again.
- */
+/** Number of failed runs that are fetched, to be grouped by flow. */
 export const FAILURES_MAX = 500;
 /** Number of flows that are listed. */
 const FLOWS_MAX = 8;

@@ -5,11 +5,12 @@
 
 import { REDRIVE, applyToAll } from "../actions/bulk.js";
 import { closeLane, pauseLane, resumeLane, setAnyGate } from "../actions/lanes.js";
-import { badge, hint, link, notice, panel, rowActions, section, table, time } from "../components.js";
+import { aside, badge, hint, link, notice, panel, rowActions, section, table, time } from "../components.js";
 import { h } from "../dom.js";
 import { bytes, count, relative } from "../format.js";
 import { TENANT_FILTER, filters } from "../lists.js";
-import { circuitTone } from "../states.js";
+import { stateLabel } from "../states.js";
+import { failureCause } from "./alerts.js";
 
 // Why a lane's limit on requests in flight has its value. Unless the lane is ordered or the limit is configured, the
 // host raises the limit while all of it is in use, and lowers it when the destination is overloaded.
@@ -38,7 +39,7 @@ export async function lanePanels({ path, query, get }) {
   const { items, gates, remote_shards: remoteShards, has_more: hasMore } = await get("/api/v1/lanes", filter);
   const isFiltered = Boolean(filter.tenant || filter.destination);
   /** @param {Schema<"LaneView">} lane */
-  const isDegraded = ({ gate, circuit }) => Number(gate !== "open" || circuit !== "closed");
+  const isDegraded = ({ health }) => Number(health !== "healthy");
   const sorted = items.toSorted((a, b) => isDegraded(b) - isDegraded(a));
   const shown = query.has("all_lanes") ? sorted : sorted.slice(0, LANES_SHOWN);
   const showAll = link(`Show all ${count(items.length)}`, path, { ...Object.fromEntries(query), all_lanes: true });
@@ -88,10 +89,15 @@ function laneTable(rows, gates, isFiltered) {
     lane.gate === "closed" ? null : closeLane(target(lane)),
     applyToAll(REDRIVE, { tenant: lane.tenant, destination: lane.destination, state: "failed" }),
   ];
+  /** @param {Schema<"LaneView">} lane */
+  const name = (lane) => [
+    link(lane.lane, "/messages", { ...target(lane), kind: "all" }),
+    lane.health === "failing" ? hint(failureCause(lane)) : null,
+  ];
   /** @type {Columns<"LaneView">} */
   const columns = [
-    ["Lane", (lane) => link(lane.lane, "/messages", { ...target(lane), kind: "all" }), "wide primary"],
-    ["Status", status, "fit"],
+    ["Lane", name, "wide primary"],
+    ["Status", status, "fit stacked"],
     ["Pending", (lane) => count(lane.pending), "number"],
     [
       "In flight",
@@ -123,7 +129,7 @@ function laneTable(rows, gates, isFiltered) {
 }
 
 /** @param {Schema<"LaneView">} lane */
-function status({ gate, circuit, blocked_by }) {
-  if (gate !== "open") return badge(gate);
-  return circuit === "closed" ? badge(blocked_by ?? "open") : badge(`circuit ${circuit}`, circuitTone(circuit));
+function status({ health, blocked_by: reason }) {
+  const isNews = reason && ["healthy", "failing"].includes(health) && reason !== "throttled";
+  return [badge(health), aside(isNews && stateLabel(reason))];
 }

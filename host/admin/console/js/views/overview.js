@@ -8,7 +8,7 @@ import { count, now } from "../format.js";
 import { fetchPage } from "../lists.js";
 import { can, ownTenant } from "../session.js";
 import { MESSAGE_STATES, RUN_STATUSES, stateLabel, stateTone } from "../states.js";
-import { collectAlerts } from "./alerts.js";
+import { HELD_BY_STATE, collectAlerts } from "./alerts.js";
 import { FAILURES_MAX, failurePanel } from "./failures.js";
 import { messageTable } from "./messages.js";
 import { rewindBanners } from "./rewinds.js";
@@ -39,10 +39,12 @@ export async function overview({ get, query, ready }) {
     ready,
   ]);
   const empty = latest.next ? "No recent runs." : `No runs yet. ${FIRST_RUN_HINT}`;
+  const alerts = collectAlerts({ readiness, lanes, failures, rejections, credentials, connections, ...part.status });
   return [
     heading("Overview", part.heading),
     part.banners,
-    alertPanel(collectAlerts({ readiness, lanes, failures, rejections, credentials, connections, ...part.status })),
+    // A banner needs attention too.
+    alerts.length === 0 && part.banners.some(Boolean) ? null : alertPanel(alerts),
     part.totals,
     failurePanel(failures),
     part.content,
@@ -54,10 +56,12 @@ export async function overview({ get, query, ready }) {
 async function hostPart(get, chosenRange) {
   const isFitted = !Object.hasOwn(RANGES, chosenRange);
   const range = isFitted ? await cached("range", () => fittingRange(get)) : chosenRange;
-  const [{ history, rewinds, ...stats }, shards, packs] = await Promise.all([
+  const holdingStates = /** @type {Schema<"TenantState">[]} */ (Object.keys(HELD_BY_STATE));
+  const [{ history, rewinds, ...stats }, shards, packs, tenants] = await Promise.all([
     get("/api/v1/stats", { history: range }),
     get("/api/v1/shards"),
     cached("packs", () => get("/api/v1/packs")),
+    Promise.all(holdingStates.map((state) => get("/api/v1/tenants", { state, limit: ALERTS_SHOWN }))),
   ]);
   const tab = (name, label) =>
     h(
@@ -66,19 +70,18 @@ async function hostPart(get, chosenRange) {
       label,
     );
   const tabs = [tab("", "Auto"), Object.entries(RANGES).map(([name, { label }]) => tab(name, label))];
-  const runStatuses = RUN_STATUSES.filter((status) => status in stats.runs);
   return {
     heading: { actions: [h("nav", { class: "tabs", "aria-label": "Period" }, tabs)] },
     // A rewind is a loss of the database's latest commits, as after a restore. An operator has to deal with it.
     banners: rewindBanners(rewinds),
-    status: { stats, shards: shards.items, packs: packs.items },
+    status: { stats, tenants, shards: shards.items, packs: packs.items },
     totals: history && tiles(history.total),
     content: [
       history && traffic(history, isFitted),
       h(
         "div",
         { class: "columns" },
-        statePanel("Runs", stats.runs, runStatuses, (status) => ["/runs", { status }]),
+        statePanel("Runs", stats.runs, RUN_STATUSES, (status) => ["/runs", { status }]),
         statePanel("Messages", stats.messages, MESSAGE_STATES, (state) => ["/messages", { state }]),
       ),
     ],
@@ -87,7 +90,8 @@ async function hostPart(get, chosenRange) {
 
 /** Statistics are host-wide, so a tenant's token counts its recent failures with searches instead. @param {Get} get */
 async function tenantPart(get) {
-  const [latest, ...pages] = await Promise.all([
+  const [tenant, latest, ...pages] = await Promise.all([
+    get("/api/v1/tenants/{tenant}", { tenant: ownTenant() ?? "" }),
     get("/api/v1/messages", { kind: "message", limit: RECENT_ROWS }),
     get("/api/v1/messages", { kind: "message", state: "failed" }),
     get("/api/v1/messages", { kind: "message", state: "uncertain" }),
@@ -100,7 +104,7 @@ async function tenantPart(get) {
       description: `Recent activity of ${ownTenant()}. Only the latest 100 messages of each state are counted.`,
     },
     banners: [],
-    status: { stats, shards: [], packs: [] },
+    status: { stats, tenants: [{ items: [tenant], next: null }], shards: [], packs: [] },
     totals: null,
     content: panel(
       "Latest messages",

@@ -22,6 +22,7 @@ const FILTERS = [
   { name: "stuck", label: "Stuck", options: ["true"], more: true },
   { name: "connection", label: "Connection", placeholder: "gmail.2, with a tenant", more: true },
   { name: "source_key", label: "Source key", more: true },
+  { name: "waiting_for", label: "Waits for key", more: true },
   { name: "parent", label: "Parent", placeholder: "run_…", more: true },
   { name: "failure", label: "Failure", placeholder: "exception, rejected, …", more: true },
   ...TIME_FILTERS,
