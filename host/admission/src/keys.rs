@@ -149,8 +149,17 @@ impl Fields<'_> {
             KeyRule::Field(name) => form::field(self.body, name)
                 .map(|bytes| form::text(&bytes, self.body, self.content_type).unwrap_or_else(|| hash_key(&bytes))),
             KeyRule::First(rules) => rules.iter().find_map(|rule| self.value(rule)),
+            KeyRule::When { flag, then } => self.is_true(flag).then(|| self.value(then)).flatten(),
         };
         value.filter(|value| !value.is_empty())
+    }
+
+    fn is_true(&self, flag: &KeyRule) -> bool {
+        match flag {
+            // A boolean is no key, so `value` does not return it.
+            KeyRule::Pointer(pointer) => matches!(pointer::find_raw(self.json, pointer), Some("true" | r#""true""#)),
+            _ => self.value(flag).is_some_and(|value| value == "true"),
+        }
     }
 }
 
@@ -222,6 +231,7 @@ fn leading_pointer(rule: &KeyRule) -> Option<&str> {
     match rule {
         KeyRule::Header(_) | KeyRule::Pointers(_) | KeyRule::Body | KeyRule::BodyExcept(_) | KeyRule::Field(_) => None,
         KeyRule::First(rules) => rules.first().and_then(leading_pointer),
+        KeyRule::When { then, .. } => leading_pointer(then),
         KeyRule::Pointer(pointer) => Some(pointer),
     }
 }

@@ -538,6 +538,28 @@ fn slack_interaction_without_a_workspace_belongs_to_the_organization() {
 
 // APP-15
 #[test]
+fn slack_request_of_an_enterprise_install_belongs_to_the_organization() {
+    for (flag, expected) in [("true", "E1"), ("false", "T1")] {
+        let interaction = |rest: &str| {
+            let payload = format!(r#"{{"is_enterprise_install":{flag},"enterprise":{{"id":"E1"}},{rest}}}"#);
+            format!("payload={}", String::from_iter(form_urlencoded::byte_serialize(payload.as_bytes())))
+        };
+        for body in [
+            format!("command=%2Fdeploy&team_id=T1&enterprise_id=E1&is_enterprise_install={flag}"),
+            interaction(r#""team":{"id":"T1"}"#),
+            interaction(r#""team":{"id":"T2"},"view":{"app_installed_team_id":"T1"}"#),
+            format!(r#"{{"authorizations":[{{"team_id":"T1","enterprise_id":"E1","is_enterprise_install":{flag}}}]}}"#),
+        ] {
+            assert_eq!(accounts("slack", "", &body), [(expected.to_owned(), false)], "{body}");
+        }
+    }
+    // A user's text cannot choose the account.
+    let message = r#"{"team_id":"T1","text":"&is_enterprise_install=true&enterprise_id=E2&"}"#;
+    assert_eq!(accounts("slack", "", message), [("T1".to_owned(), false)]);
+}
+
+// APP-15
+#[test]
 fn stripe_event_without_an_account_belongs_to_its_context() {
     for (body, expected) in [
         (r#"{"object":"v2.core.event","context":"acct_1"}"#, "acct_1"),

@@ -63,6 +63,7 @@ fn refresh(fixture: &mut Fixture<'_>, rule: &KeyRule, now: Timestamp) -> anyhow:
         }),
         // The host uses the first of these rules that yields a value, so all of them are refreshed.
         KeyRule::First(rules) => rules.iter().try_for_each(|rule| refresh(fixture, rule, now)),
+        KeyRule::When { then, .. } => refresh(fixture, then, now),
     }
 }
 

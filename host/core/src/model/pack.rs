@@ -533,6 +533,13 @@ pub enum KeyRule {
     Field(String),
     /// The first of these rules that yields a value.
     First(Vec<KeyRule>),
+    /// The value of `then`, but only if that of `flag` is `true`, as a boolean or as text.
+    When {
+        /// Location of the condition.
+        flag: Box<KeyRule>,
+        /// Location of the value.
+        then: Box<KeyRule>,
+    },
 }
 
 impl KeyRule {
@@ -541,6 +548,7 @@ impl KeyRule {
         match self {
             KeyRule::Header(header) => vec![header],
             KeyRule::First(rules) => rules.iter().flat_map(KeyRule::headers).collect(),
+            KeyRule::When { flag, then } => [flag.headers(), then.headers()].concat(),
             _ => Vec::new(),
         }
     }

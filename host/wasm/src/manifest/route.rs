@@ -127,7 +127,25 @@ enum RawAccount {
     Pointer(Pointer),
     Outer(Pointer),
     Field(String),
-    First(#[schemars(length(min = 2, max = 8))] Vec<RawLocation>),
+    First(#[schemars(length(min = 2, max = 16))] Vec<RawAlternative>),
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+enum RawAlternative {
+    Header(Parsed<HeaderName>),
+    Pointer(Pointer),
+    Field(String),
+    When(RawWhen),
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct RawWhen {
+    /// Location of a value that must be `true`.
+    flag: RawLocation,
+    /// Location of the account in that case.
+    then: RawLocation,
 }
 
 section! {
@@ -352,7 +370,20 @@ impl RawAccount {
             Self::Field(name) => AccountRule::PerRequest(KeyRule::Field(name)),
             Self::Pointer(pointer) => AccountRule::PerEvent(KeyRule::Pointer(pointer.0)),
             Self::First(all) => {
-                AccountRule::PerEvent(KeyRule::First(all.into_iter().map(RawLocation::into_rule).collect()))
+                AccountRule::PerEvent(KeyRule::First(all.into_iter().map(RawAlternative::into_rule).collect()))
+            }
+        }
+    }
+}
+
+impl RawAlternative {
+    fn into_rule(self) -> KeyRule {
+        match self {
+            Self::Header(header) => KeyRule::Header(header.0),
+            Self::Pointer(pointer) => KeyRule::Pointer(pointer.0),
+            Self::Field(name) => KeyRule::Field(name),
+            Self::When(RawWhen { flag, then }) => {
+                KeyRule::When { flag: Box::new(flag.into_rule()), then: Box::new(then.into_rule()) }
             }
         }
     }
