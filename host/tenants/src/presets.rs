@@ -10,7 +10,7 @@
 use std::sync::LazyLock;
 
 use forebay_core::model::idempotence::Idempotence;
-use forebay_core::model::names::CredentialName;
+use forebay_core::model::names::{CredentialName, DestinationName};
 use forebay_core::model::pack::DeclaredDestination;
 use forebay_core::model::url;
 use forebay_toml_schema::{Report, closest};
@@ -132,16 +132,21 @@ impl ApiPreset {
         self.evidence.pointer("/example/credential/webhook_secrets").is_some()
     }
 
-    /// Replaces the key `preset` of a destination with the preset's values for the keys that `document` lacks.
+    /// Replaces the key `preset` of the destination `name` with the preset's values for the keys that `document` lacks.
     ///
     /// Returns the preset, if there is one.
     ///
     /// # Errors
     ///
     /// Fails like [`Self::find`].
-    pub fn expand_destination(document: &mut Document) -> Result<Option<&'static Self>, PresetError> {
+    pub fn expand_destination(name: &str, document: &mut Document) -> Result<Option<&'static Self>, PresetError> {
         let Some(preset) = Self::take(document)? else { return Ok(None) };
-        add_defaults(document, &preset.destination);
+        let mut defaults = preset.destination.clone();
+        // A tenant's own destination cannot have more than the default deadline (TEN-3).
+        if name.parse().is_ok_and(|name: DestinationName| name.is_owned()) {
+            defaults.remove("deadline_ms");
+        }
+        add_defaults(document, &defaults);
         Ok(Some(preset))
     }
 

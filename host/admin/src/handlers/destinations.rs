@@ -205,7 +205,7 @@ async fn set(
     document.remove(TENANT_KEYS);
     restore_shown(&current, &mut document);
     // A preset is a named set of defaults for one provider's API. It fills in the keys that the document lacks.
-    let preset = ApiPreset::expand_destination(&mut document)
+    let preset = ApiPreset::expand_destination(name.as_str(), &mut document)
         .map_err(|reason| ApiError::Unprocessable(format!("`destinations.{name}.preset` {reason}")))?;
     tenant_rights::check_destination_keys(caller, &current, &tenant_keys, &document)?;
     if let Some(tenant) = &caller.tenant {

@@ -77,7 +77,7 @@ section! {
         total_rate_limit: Option<String> = None,
         /// Deadline for one attempt, covering DNS lookup, connect, TLS handshake, request and response. By default it
         /// is 15 seconds, but five minutes for a step that writes to an API.
-        #[schemars(range(min = 100, max = 300_000))]
+        #[schemars(range(min = 100, max = 900_000))]
         deadline_ms: Option<u64> = None,
         /// Maximum backoff after the first failed attempt. Doubles with each further failure, but beyond eight seconds
         /// only up to a tenth of the time for which the message has been failing.
@@ -406,7 +406,7 @@ pub fn parse_destination(
 /// Replaces the `preset` of an unvalidated destination with its defaults, and checks that there is a `url`.
 pub fn expand_preset(name: &str, document: &mut Value, report: &mut Report) {
     let Some(document) = document.as_object_mut() else { return };
-    match ApiPreset::expand_destination(document) {
+    match ApiPreset::expand_destination(name, document) {
         Ok(_) if document.contains_key("url") => {}
         Ok(preset) => {
             let example = preset.and_then(|preset| preset.evidence["example"]["destination"].get("url"));

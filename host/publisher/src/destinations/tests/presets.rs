@@ -64,6 +64,23 @@ fn every_preset_gives_a_destination_that_judges_its_samples() {
     }
 }
 
+// TEN-3
+#[test]
+fn openai_may_take_ten_minutes_unless_a_tenant_owns_the_destination() {
+    let limits = InFlightMax { messages: 200, bytes: 64 << 20 };
+    for (name, document, seconds) in [
+        ("api", json!({"preset": "openai"}), Some(600)),
+        ("api", json!({"preset": "openai", "deadline_ms": 900_000}), Some(900)),
+        ("api", json!({"preset": "openai", "deadline_ms": 900_001}), None),
+        ("acme.api", json!({"preset": "openai"}), Some(15)),
+        ("acme.api", json!({"preset": "openai", "deadline_ms": 600_000}), None),
+    ] {
+        let parsed = parse_destination(&name.parse().unwrap(), &document.to_string(), limits);
+        let deadline = parsed.as_ref().ok().map(|destination| destination.write_deadline.as_secs());
+        assert_eq!(deadline, seconds, "{name} {document}: {:?}", parsed.err());
+    }
+}
+
 // HTP-5
 #[test]
 fn presets_declare_searches_safe_but_no_request_that_creates_something() {
