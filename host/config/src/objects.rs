@@ -9,9 +9,12 @@ use std::time::Duration;
 
 use forebay_core::model::url;
 use forebay_platform::secrets::Secret;
-use forebay_publisher::objects::{ObjectLocation, S3Location};
+use forebay_publisher::objects::{ObjectLocation, S3Credentials, S3Location};
 use forebay_toml_schema::units::{Mib, Seconds};
 use forebay_toml_schema::{Report, section};
+
+/// The parameter of a bucket's URL that selects [`S3Credentials::Role`].
+const ROLE: &str = "credentials=role";
 
 /// Validated `[objects]` settings.
 #[derive(Debug, Clone)]
@@ -39,8 +42,10 @@ section! {
     pub(super) struct RawObjects {
         /// A directory, or `s3://BUCKET[/PREFIX]`, in which the host creates `blobs` and `checkpoints`. Append
         /// `?region=REGION` unless that is `us-east-1`, and `endpoint=URL` for other stores than AWS S3, as in
-        /// `s3://forebay?region=eu&endpoint=https://s3.example.com:9000`. Defaults to the data directory, except
-        /// that blobs then go to the database if `database.url` is set. Hosts that share a database need the same
+        /// `s3://forebay?region=eu&endpoint=https://s3.example.com:9000`. With `virtual_hosted=true`, the bucket is a
+        /// subdomain of the endpoint. With `credentials=role`, the host uses the AWS role of its pod, container or
+        /// instance. Defaults to the data directory, except that
+        /// blobs then go to the database if `database.url` is set. Hosts that share a database need the same
         /// setting. Give a bucket a lifecycle rule that aborts incomplete multipart uploads.
         #[schemars(length(min = 1))]
         location: Option<String> = None,
@@ -48,10 +53,11 @@ section! {
         #[serde(rename = "reserve_mib", with = "Mib")]
         #[schemars(range(min = 0, max = 1_000_000_000))]
         reserve_bytes: usize = 1 << 30,
-        /// S3 access key ID. Required for a bucket.
+        /// S3 access key ID. Required for a bucket without `credentials=role`.
         #[schemars(length(min = 1))]
         access_key_id: Option<String> = None,
-        /// S3 secret access key. Required for a bucket. Prefer the environment variable.
+        /// S3 secret access key. Required for a bucket without `credentials=role`. Prefer the environment
+        /// variable.
         #[schemars(length(min = 1))]
         secret_access_key: Option<String> = None,
     }
@@ -70,13 +76,7 @@ impl RawObjects {
             if first_segment.is_some_and(|segment| segment.contains(':')) {
                 report.reject("objects.location", "must be a directory or an `s3://` URL");
             }
-            let bucket_keys = [
-                ("objects.access_key_id", self.access_key_id.is_some()),
-                ("objects.secret_access_key", self.secret_access_key.is_some()),
-            ];
-            for (key, _) in bucket_keys.into_iter().filter(|(_, is_set)| *is_set) {
-                report.reject(key, "requires an `s3://` URL as `objects.location`");
-            }
+            self.reject_keys("requires an `s3://` URL as `objects.location`", report);
             return self.location.map(|path| ObjectLocation::Directory(path.into()));
         };
         let (path, parameters) = path.split_once('?').unwrap_or((path, ""));
@@ -88,15 +88,22 @@ impl RawObjects {
         if prefix.contains(['&', '=']) {
             report.reject("objects.location", "must have a `?` before its first parameter");
         }
-        let access_key_id = require("objects.access_key_id", self.access_key_id, report);
-        let secret_access_key = require("objects.secret_access_key", self.secret_access_key, report);
+        // A role has to be asked for, so that a forgotten key does not make the host act as its machine.
+        let credentials = if parameters.split('&').any(|parameter| parameter == ROLE) {
+            self.reject_keys("cannot be combined with `credentials=role` in `objects.location`", report);
+            S3Credentials::Role
+        } else {
+            let id = require("objects.access_key_id", self.access_key_id, report);
+            let secret = require("objects.secret_access_key", self.secret_access_key, report);
+            S3Credentials::Key { id, secret: Secret::new(secret.into_bytes()) }
+        };
         let mut location = S3Location {
             bucket: bucket.to_owned(),
             prefix: prefix.to_owned(),
             region: "us-east-1".to_owned(),
             endpoint: None,
-            access_key_id,
-            secret_access_key: Secret::new(secret_access_key.into_bytes()),
+            is_virtual_hosted: false,
+            credentials,
             ca_file,
         };
         let mut names = HashSet::new();
@@ -108,6 +115,15 @@ impl RawObjects {
             }
         }
         Some(ObjectLocation::S3(location))
+    }
+
+    /// Reports each part of an access key that is set.
+    fn reject_keys(&self, reason: &str, report: &mut Report) {
+        let keys =
+            [("objects.access_key_id", &self.access_key_id), ("objects.secret_access_key", &self.secret_access_key)];
+        for (key, _) in keys.into_iter().filter(|(_, value)| value.is_some()) {
+            report.reject(key, reason);
+        }
     }
 }
 
@@ -126,7 +142,9 @@ enum ParameterError {
     InvalidEndpoint(#[from] url::UrlError),
     #[error("must separate its parameters with `&`")]
     WrongSeparator,
-    #[error("takes only the parameters `region=REGION` and `endpoint=URL`, separated by `&`")]
+    #[error(
+        "takes only the parameters `region=REGION`, `endpoint=URL`, `virtual_hosted=true` and `{ROLE}`, separated by `&`"
+    )]
     Unknown,
 }
 
@@ -140,6 +158,8 @@ fn set_parameter(location: &mut S3Location, parameter: &str) -> Result<(), Param
             }
             location.endpoint = Some(endpoint.to_owned());
         }
+        Some(("virtual_hosted", value @ ("true" | "false"))) => location.is_virtual_hosted = value == "true",
+        _ if parameter == ROLE => {}
         _ => return Err(ParameterError::Unknown),
     }
     Ok(())

@@ -490,6 +490,23 @@ fn bucket_must_be_complete() {
 }
 
 #[test]
+fn bucket_has_either_a_key_or_a_role() {
+    use forebay_publisher::objects::{ObjectLocation, S3Credentials, S3Location};
+
+    let file = "objects.location = 's3://backups?credentials=role&virtual_hosted=true'";
+    assert!(matches!(
+        load(file, &[]).unwrap().objects.location,
+        Some(ObjectLocation::S3(S3Location { credentials: S3Credentials::Role, is_virtual_hosted: true, .. }))
+    ));
+    let error = load(file, &[("FOREBAY_OBJECTS_ACCESS_KEY_ID", "key-id")]).unwrap_err().to_string();
+    assert!(error.contains("cannot be combined with `credentials=role`"), "{error}");
+    for query in ["credentials=roles", "credentials=role&virtual_hosted=yes"] {
+        let error = load(&format!("objects.location = 's3://backups?{query}'"), &[]).unwrap_err().to_string();
+        assert!(error.contains("takes only the parameters"), "{error}");
+    }
+}
+
+#[test]
 fn mistyped_bucket_url_is_not_a_directory() {
     let keys = [("FOREBAY_OBJECTS_ACCESS_KEY_ID", "key-id"), ("FOREBAY_OBJECTS_SECRET_ACCESS_KEY", "letters")];
     let error = |location: &str, variables: &[(&str, &str)]| {

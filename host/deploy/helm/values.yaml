@@ -21,7 +21,7 @@ replicas: 1
 # either a bucket or a claim.
 objects:
   # s3://BUCKET[/PREFIX][?region=REGION][&endpoint=URL], with an endpoint for other stores than Amazon S3. The access
-  # key is read from the Secret.
+  # key is read from the Secret, unless the location has the parameter credentials=role.
   location: ""
   # An existing ReadWriteMany PersistentVolumeClaim.
   claimName: ""

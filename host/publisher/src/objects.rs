@@ -6,6 +6,8 @@
 mod client;
 #[cfg(any(test, feature = "test-util"))]
 pub mod fake_s3;
+#[cfg(test)]
+mod tests;
 
 use std::io;
 use std::path::PathBuf;
@@ -15,7 +17,7 @@ use std::time::Duration;
 use forebay_platform::env;
 use forebay_platform::outbound::TlsConfigError;
 use forebay_platform::secrets::Secret;
-use object_store::aws::{AmazonS3, AmazonS3Builder};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::local::LocalFileSystem;
 use object_store::prefix::PrefixStore;
 use object_store::{ObjectStore, ObjectStoreExt as _, PutPayload};
@@ -25,6 +27,17 @@ use self::client::Client;
 
 /// Timeout for the requests of a health check.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+/// The `AWS_*` variables that say where a role's keys come from. The others could send objects elsewhere.
+const ROLE_VARIABLES: [AmazonS3ConfigKey; 8] = [
+    AmazonS3ConfigKey::WebIdentityTokenFile,
+    AmazonS3ConfigKey::RoleArn,
+    AmazonS3ConfigKey::RoleSessionName,
+    AmazonS3ConfigKey::StsEndpoint,
+    AmazonS3ConfigKey::ContainerCredentialsRelativeUri,
+    AmazonS3ConfigKey::ContainerCredentialsFullUri,
+    AmazonS3ConfigKey::ContainerAuthorizationTokenFile,
+    AmazonS3ConfigKey::MetadataEndpoint,
+];
 
 /// A place in an object store.
 #[derive(Debug, Clone)]
@@ -46,12 +59,26 @@ pub struct S3Location {
     pub region: String,
     /// Endpoint URL (`https://host:port`), or `None` for AWS.
     pub endpoint: Option<String>,
-    /// Access key id.
-    pub access_key_id: String,
-    /// Secret access key.
-    pub secret_access_key: Secret,
+    /// Whether the bucket's name is a subdomain of the endpoint, instead of the start of the path.
+    pub is_virtual_hosted: bool,
+    /// What requests are signed with.
+    pub credentials: S3Credentials,
     /// CA certificates to trust in addition to the public roots.
     pub ca_file: Option<PathBuf>,
+}
+
+/// The source of the key for a bucket.
+#[derive(Debug, Clone)]
+pub enum S3Credentials {
+    /// A static access key.
+    Key {
+        /// Access key id.
+        id: String,
+        /// Secret access key.
+        secret: Secret,
+    },
+    /// The temporary keys of the AWS role that the host's pod, container or instance has.
+    Role,
 }
 
 /// The reason why an [`ObjectLocation`] cannot be opened.
@@ -131,19 +158,35 @@ impl S3Location {
     ///
     /// Fails if the secret key, the CA file or another setting is invalid. The bucket is not contacted.
     pub fn open(&self) -> Result<PrefixStore<AmazonS3>, OpenError> {
-        let secret = std::str::from_utf8(self.secret_access_key.expose());
-        let secret = secret.map_err(|_| OpenError::SecretKey)?;
+        let bucket = self.builder(&AmazonS3Builder::from_env())?.build().map_err(OpenError::Bucket)?;
+        Ok(PrefixStore::new(bucket, self.prefix.as_str()))
+    }
+
+    fn builder(&self, environment: &AmazonS3Builder) -> Result<AmazonS3Builder, OpenError> {
         let client = Client::new(self.ca_file.as_deref()).map_err(|error| OpenError::Tls(Box::new(error)))?;
         let mut builder = AmazonS3Builder::new()
             .with_bucket_name(&self.bucket)
             .with_region(&self.region)
-            .with_access_key_id(&self.access_key_id)
-            .with_secret_access_key(secret)
+            .with_virtual_hosted_style_request(self.is_virtual_hosted)
+            // The host deletes objects one at a time, and not every store has `DeleteObjects`.
+            .with_disable_bulk_delete(true)
             .with_http_connector(client);
         if let Some(endpoint) = &self.endpoint {
-            builder = builder.with_endpoint(endpoint).with_allow_http(endpoint.starts_with("http://"));
+            // The library expects the bucket's name to be in a virtual-hosted endpoint already.
+            let subdomain = if self.is_virtual_hosted { format!("://{}.", self.bucket) } else { "://".to_owned() };
+            let endpoint = endpoint.trim_end_matches('/').replacen("://", &subdomain, 1);
+            builder = builder.with_allow_http(endpoint.starts_with("http://")).with_endpoint(endpoint);
         }
-        Ok(PrefixStore::new(builder.build().map_err(OpenError::Bucket)?, self.prefix.as_str()))
+        Ok(match &self.credentials {
+            S3Credentials::Key { id, secret } => {
+                let secret = std::str::from_utf8(secret.expose()).map_err(|_| OpenError::SecretKey)?;
+                builder.with_access_key_id(id).with_secret_access_key(secret)
+            }
+            S3Credentials::Role => ROLE_VARIABLES
+                .into_iter()
+                .filter_map(|key| Some((key, environment.get_config_value(&key)?)))
+                .fold(builder, |builder, (key, value)| builder.with_config(key, value)),
+        })
     }
 }
 

@@ -57,10 +57,12 @@ spec:
             {{- end }}
             {{- if $objects.location }}
             - { name: FOREBAY_OBJECTS_LOCATION, value: {{ quote $objects.location }} }
+            {{- if not (contains "credentials=role" $objects.location) }}
             {{- range list "access_key_id" "secret_access_key" }}
             - name: FOREBAY_OBJECTS_{{ upper . }}
               valueFrom:
                 secretKeyRef: { name: {{ quote $.Values.secretName }}, key: objects.{{ . }} }
+            {{- end }}
             {{- end }}
             {{- else if $objects.claimName }}
             - { name: FOREBAY_OBJECTS_LOCATION, value: /var/lib/forebay-objects }

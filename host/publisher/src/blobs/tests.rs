@@ -403,7 +403,7 @@ async fn bucket_that_is_emptied_or_read_only_fails_the_check() {
 
     let mut bucket = fake_s3::location(endpoint);
     bucket.clone().check().await.unwrap();
-    bucket.access_key_id = "read-only-key".to_owned();
+    bucket.credentials = fake_s3::key("read-only-key");
     assert!(bucket.clone().check().await.unwrap_err().to_string().starts_with("failed to write"));
     let read_only = open(&harness.fixture, ObjectLocation::S3(bucket), 0).await;
     assert!(report(&read_only).await.starts_with("failed to write"));

@@ -1,4 +1,5 @@
-//! A minimal in-memory S3 server on loopback, for the tests of the object store.
+//! A minimal in-memory S3 server on loopback, for the tests of the object store. Like some real stores, it has no bulk
+//! deletes.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Write as _;
@@ -15,7 +16,7 @@ use forebay_platform::secrets::Secret;
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
 
-use super::S3Location;
+use super::{S3Credentials, S3Location};
 
 /// Name of the only bucket.
 pub const BUCKET: &str = "objects";
@@ -38,10 +39,15 @@ pub fn location(endpoint: String) -> S3Location {
         prefix: "/forebay/".to_owned(),
         region: "us-east-1".to_owned(),
         endpoint: Some(endpoint),
-        access_key_id: "test-key".to_owned(),
-        secret_access_key: Secret::new(*b"test-secret"),
+        is_virtual_hosted: false,
+        credentials: key("test-key"),
         ca_file: None,
     }
+}
+
+/// Returns an access key whose secret is `test-secret`.
+pub fn key(id: &str) -> S3Credentials {
+    S3Credentials::Key { id: id.to_owned(), secret: Secret::new(*b"test-secret") }
 }
 
 /// Starts a server that runs until the test's runtime shuts down.
@@ -94,7 +100,6 @@ async fn handle(
             content.objects.insert(key, object.into());
             xml("<CompleteMultipartUploadResult><ETag>\"1\"</ETag></CompleteMultipartUploadResult>".to_owned())
         }
-        Method::POST if query.contains_key("delete") => delete(&mut content, &body),
         Method::DELETE if query.contains_key("uploadId") => {
             content.parts.clear();
             StatusCode::NO_CONTENT.into_response()
@@ -128,17 +133,6 @@ fn list(content: &Content, query: &HashMap<String, String>) -> Response {
         );
     }
     document.push_str("</ListBucketResult>");
-    xml(document)
-}
-
-fn delete(content: &mut Content, body: &[u8]) -> Response {
-    let body = std::str::from_utf8(body).unwrap();
-    let mut document = "<DeleteResult>".to_owned();
-    for key in body.split("<Key>").skip(1).filter_map(|rest| rest.split("</Key>").next()) {
-        content.objects.remove(key);
-        let _ = write!(document, "<Deleted><Key>{key}</Key></Deleted>");
-    }
-    document.push_str("</DeleteResult>");
     xml(document)
 }
 

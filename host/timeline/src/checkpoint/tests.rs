@@ -383,14 +383,14 @@ async fn s3_auth_failure_does_not_leak_secret() {
         prefix: String::new(),
         region: "us-east-1".to_owned(),
         endpoint: Some(format!("http://{}", fake_s3::start().await)),
-        access_key_id: "unknown-key".to_owned(),
-        secret_access_key: forebay_platform::secrets::Secret::new(*b"wrong-secret"),
+        is_virtual_hosted: false,
+        credentials: fake_s3::key("unknown-key"),
         ca_file: None,
     };
     let harness = Harness::with_objects(ObjectLocation::S3(location).open().unwrap()).await;
     let error = harness.checkpoints.create(harness.job(1)).await.unwrap_err().to_string();
     assert!(error.starts_with("object store request failed: "), "{error}");
-    assert!(!error.contains("wrong-secret"), "{error}");
+    assert!(!error.contains("test-secret"), "{error}");
     assert_eq!(harness.rows().await, []);
 }
 
