@@ -20,14 +20,23 @@ pub(super) fn read(path: &Path) -> Result<Vec<u8>, CliError> {
     result.map_err(|error| CliError::Usage(format!("failed to read {}: {error}", path.display())))
 }
 
-/// Decodes `bytes`, and returns them if they are JSON. The error is the cause, and names its line.
-pub(super) fn json_text(bytes: &[u8]) -> Result<String, String> {
-    let text = encoding::decode(bytes).map_err(|error| error.to_string())?;
+/// The reason why a file is not JSON.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum NotJson {
+    #[error(transparent)]
+    Encoding(#[from] encoding::DecodeError),
+    #[error(transparent)]
+    Syntax(#[from] serde_json::Error),
+}
+
+/// Decodes `bytes`, and returns them if they are JSON.
+pub(super) fn json_text(bytes: &[u8]) -> Result<String, NotJson> {
+    let text = encoding::decode(bytes)?;
     let Err(error) = serde_json::from_str::<IgnoredAny>(&text) else { return Ok(text.into_owned()) };
     // Skipping over a value accepts numbers of any size, but only the full parser names a trailing comma.
     let full = serde_json::from_str::<Value>(&text).err();
     let is_same = |full: &serde_json::Error| (full.line(), full.column()) >= (error.line(), error.column());
-    Err(full.filter(is_same).unwrap_or(error).to_string())
+    Err(full.filter(is_same).unwrap_or(error).into())
 }
 
 /// Parses the value of `--header`.

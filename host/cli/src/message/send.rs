@@ -111,7 +111,7 @@ impl MessageArguments {
         };
         // With a content type, the bytes are sent as they are.
         if self.content_type.is_none() {
-            let invalid = |cause: String| {
+            let invalid = |cause| {
                 CliError::Usage(format!("the body is not JSON ({cause}): correct it, or pass --content-type"))
             };
             body = json_text(&body).map_err(invalid)?.into_bytes();

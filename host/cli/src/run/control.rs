@@ -226,7 +226,7 @@ fn json_argument(text: Option<String>, file: Option<PathBuf>) -> Result<Option<B
         None => text.map(String::into_bytes),
     };
     let Some(bytes) = bytes else { return Ok(None) };
-    let json = json_text(&bytes).and_then(|text| RawValue::from_string(text).map_err(|error| error.to_string()));
+    let json = json_text(&bytes).and_then(|text| Ok(RawValue::from_string(text)?));
     json.map(Some).map_err(|cause| {
         let is_bare =
             bytes.trim_ascii_start().first().is_some_and(|byte| byte.is_ascii_alphanumeric() || *byte == b'\'');
