@@ -111,9 +111,8 @@ impl MessageArguments {
         };
         // With a content type, the bytes are sent as they are.
         if self.content_type.is_none() {
-            let invalid = |cause| {
-                CliError::Usage(format!("the body is not JSON ({cause}): correct it, or pass --content-type"))
-            };
+            let invalid =
+                |cause| CliError::Usage(format!("the body is not JSON ({cause}): correct it, or pass --content-type"));
             body = json_text(&body).map_err(invalid)?.into_bytes();
         }
         Ok(api::SendMessage {

@@ -1,5 +1,7 @@
 //! Opens buckets in each of the ways that stores and deployments need.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use forebay_platform::outbound::testing::{Sink, SinkResponse};
 use http::Method;
 use object_store::signer::Signer as _;
@@ -25,18 +27,17 @@ async fn virtual_hosted_bucket_is_a_subdomain_of_the_endpoint() {
 
 #[tokio::test]
 async fn role_gets_its_key_from_where_the_environment_says() {
-    let issuer = Sink::start(|_| {
+    // The library asks for a token, the role's name and its key, in that order.
+    let turn = AtomicUsize::new(0);
+    let issuer = Sink::start(move |_| {
         let key = r#"{"AccessKeyId":"test-key","SecretAccessKey":"s","Token":"t","Expiration":"2099-01-01T00:00:00Z"}"#;
+        let key = if turn.fetch_add(1, Ordering::Relaxed) < 2 { "name" } else { key };
         SinkResponse::Raw(format!("HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{key}", key.len()))
     })
     .await;
     let issuer_url = format!("http://{}", issuer.address);
-    let token = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(token.path(), "token").unwrap();
     let environment = AmazonS3Builder::new()
         .with_metadata_endpoint(&issuer_url)
-        .with_config(AmazonS3ConfigKey::ContainerCredentialsFullUri, &issuer_url)
-        .with_config(AmazonS3ConfigKey::ContainerAuthorizationTokenFile, token.path().display().to_string())
         // These are meant for other programs.
         .with_config(AmazonS3ConfigKey::S3Endpoint, &issuer_url)
         .with_access_key_id("unknown-key");
