@@ -3,6 +3,7 @@
 //! Servers are verified against Mozilla's roots, the machine's own, and those in an optional CA file of the operator. A
 //! request may also present a client certificate, its [`ClientIdentity`].
 
+use std::ffi::OsStr;
 use std::hash::{Hash, Hasher};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
@@ -32,19 +33,24 @@ fn system_certificates() -> &'static [CertificateDer<'static>] {
             tracing::warn!(%error, "some of the system's certificates cannot be read");
         }
         // The library skips a certificate that follows a byte order mark.
-        if let Some(file) = std::env::var_os("SSL_CERT_FILE")
-            && let Ok(text) = read_pem(Path::new(&file))
-        {
-            for certificate in CertificateDer::pem_slice_iter(&text).filter_map(Result::ok) {
-                if !found.certs.contains(&certificate) {
-                    found.certs.push(certificate);
-                }
+        let directories = std::env::var_os("SSL_CERT_DIR").unwrap_or_default();
+        for certificate in read_certificates(std::env::var_os("SSL_CERT_FILE").map(PathBuf::from), &directories) {
+            if !found.certs.contains(&certificate) {
+                found.certs.push(certificate);
             }
         }
         found.certs.retain(|certificate| webpki::anchor_from_trusted_cert(certificate).is_ok());
         found.certs
     });
     &CERTIFICATES
+}
+
+/// Returns the readable certificates of `file`, and of the files in a list of `directories`.
+fn read_certificates(file: Option<PathBuf>, directories: &OsStr) -> Vec<CertificateDer<'static>> {
+    let entries = std::env::split_paths(directories).flat_map(std::fs::read_dir).flatten().flatten();
+    let files = file.into_iter().chain(entries.map(|entry| entry.path()).filter(|path| path.is_file()));
+    let texts = files.flat_map(|file| read_pem(&file));
+    texts.flat_map(|text| Vec::from_iter(CertificateDer::pem_slice_iter(&text).flatten())).collect()
 }
 
 /// Returns the system's authorities, and Mozilla's, without which a minimal container would trust nobody.
@@ -266,6 +272,23 @@ mod tests {
             .unwrap_err()
             .to_string()
             .replace(&file.path().display().to_string(), "FILE")
+    }
+
+    #[test]
+    fn certificates_in_directories_may_have_a_byte_order_mark() {
+        let text = format!("\u{feff}{}", include_str!("../../../../tests/data/certificates/localhost.pem"));
+        let [first, second] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        std::fs::write(first.path().join("utf-8.pem"), &text).unwrap();
+        std::fs::write(first.path().join("binary.der"), [0x30, 0]).unwrap();
+        std::fs::create_dir(first.path().join("nested")).unwrap();
+        std::fs::write(
+            second.path().join("utf-16.pem"),
+            Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes)),
+        )
+        .unwrap();
+        let directories = std::env::join_paths([first.path(), &first.path().join("missing"), second.path()]).unwrap();
+        assert_eq!(read_certificates(None, &directories).len(), 2);
+        assert_eq!(read_certificates(Some(first.path().join("utf-8.pem")), OsStr::new("")).len(), 1);
     }
 
     #[test]
