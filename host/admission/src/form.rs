@@ -5,7 +5,7 @@
 
 use std::borrow::Cow;
 
-use encoding_rs::Encoding;
+use encoding_rs::{Encoding, ISO_2022_JP, UTF_8, UTF_16BE, UTF_16LE};
 use percent_encoding::percent_decode;
 
 /// Returns the decoded value if `body` is a form whose only field is `payload`.
@@ -35,17 +35,22 @@ pub(super) fn pairs(body: &[u8]) -> impl Iterator<Item = (Cow<'_, [u8]>, Cow<'_,
 
 /// Decodes a `value` of the form `body` as the SDKs do, or returns `None` if it is not valid text.
 ///
-/// Valid UTF-8 is taken as such. Otherwise the charset is that of `content_type`, or else the one that a field names.
+/// A byte order mark applies, and valid UTF-8 is taken as such. Otherwise the charset is that of `content_type`, or else
+/// the one that a field names.
 pub(super) fn text(value: &[u8], body: &[u8], content_type: &str) -> Option<String> {
-    if let Ok(text) = std::str::from_utf8(value) {
-        return Some(text.to_owned());
-    }
-    let label = match charset(content_type) {
-        Some(label) => Cow::Borrowed(label.as_bytes()),
-        None => field(body, "_charset_").or_else(|| field(body, "charset"))?,
+    let declared = || match charset(content_type) {
+        Some(label) => Encoding::for_label_no_replacement(label.as_bytes()),
+        None => Encoding::for_label_no_replacement(&field(body, "_charset_").or_else(|| field(body, "charset"))?),
     };
-    let encoding = Encoding::for_label_no_replacement(&label)?;
-    encoding.decode_without_bom_handling_and_without_replacement(value).map(Cow::into_owned)
+    // UTF-16 and ISO-2022-JP can be valid UTF-8 too, but then have NUL or ESC.
+    let encoding = match str::from_utf8(value) {
+        Ok(_) if value.contains(&0) => declared().filter(|encoding| [UTF_16LE, UTF_16BE].contains(encoding)),
+        Ok(_) if value.contains(&0x1b) => declared().filter(|encoding| *encoding == ISO_2022_JP),
+        Ok(_) => None,
+        Err(_) => declared(),
+    };
+    let (text, _, is_malformed) = encoding.unwrap_or(UTF_8).decode(value);
+    (!is_malformed).then(|| text.into_owned())
 }
 
 fn charset(content_type: &str) -> Option<&str> {

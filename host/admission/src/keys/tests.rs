@@ -208,6 +208,12 @@ fn form_field_is_read_in_its_declared_charset() {
         ("", "id=M%FCller+%2B&charset=windows-1252", "Müller +"),
         ("", "_charset_=latin1&i%64=M%FCller", "Müller"),
         ("; charset=windows-1252", "id=M%C3%BCller", "Müller"),
+        // The SDKs' tests have these too.
+        ("", "charset=koi8-r&_charset_=latin1&id=M%FCller", "Müller"),
+        ("", "charset=iso-2022-jp&id=%1B%24BI%3D%1B%28B", "表"),
+        ("", "charset=utf-16le&id=a%00", "a"),
+        ("", "id=%EF%BB%BFa", "a"),
+        ("", "id=%FF%FEa%00", "a"),
     ] {
         assert_eq!(extract(&by_source, &form_headers(parameters), body.as_bytes()), keys(None, Some(key)), "{body}");
     }
