@@ -12,9 +12,9 @@
 //! `publisher::step_path` lists these cases. A guest that has already seen such an answer is *ahead* of its journal. It
 //! keeps that progress, but takes no further answers until the run is claimed.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use forebay_core::model::journal::Finished;
 use forebay_core::model::pack::Coalescing;
 use forebay_publisher::Answer;
 use forebay_store::Disposition;
@@ -22,7 +22,7 @@ use tokio::time::timeout_at;
 use tracing::{Instrument, Span};
 
 use super::finish::{Authority, Committed, RecordResult, Recorder, commit_delay_max};
-use super::journal::StoredJournal;
+use super::journal::{StoredJournal, finished_by};
 use super::live_run::LiveRun;
 use super::metrics::{StageTimes, Tally};
 use super::occupancy::{OccupiedSlot, Purpose};
@@ -94,9 +94,7 @@ impl AnsweredRun<'_> {
             return false;
         }
         for Answer { number, outcome, .. } in answers.iter() {
-            let record = &outcome.record;
-            if let Some(outcome) = record.response().cloned() {
-                let finished = Finished { sent_at: Some(record.sent_at()), ..Finished::new(outcome, record.ended_at) };
+            if let Some(finished) = finished_by(&outcome.record) {
                 // Only a claim reads the journal's size from the store, so it is kept up to date here. If these answers
                 // are not recorded, the run is claimed before it goes on, which corrects the size.
                 run.item.journal_bytes += finished.bytes;
@@ -107,7 +105,7 @@ impl AnsweredRun<'_> {
     }
 
     /// Executes the run, and records its outcome together with `answers` if they allow that.
-    async fn execute(self, slot: OccupiedSlot, mut answers: Vec<Answer>) {
+    async fn execute(self, slot: OccupiedSlot, answers: Vec<Answer>) {
         let Self { runner, recorder, mut guard, answered_at, .. } = self;
         let Some(LiveRun { item, mut input, execution, .. }) = guard.run.take() else { return };
         let processing = recorder.metrics.begin_processing(item.id);
@@ -121,25 +119,21 @@ impl AnsweredRun<'_> {
         let delay_max = commit_delay_max(execution.as_deref());
         let can_commit =
             !answers.iter().any(Answer::is_withdrawn) && can_commit_without_lease(&disposition, policy.coalescing);
-        let ends = can_commit && matches!(disposition, Disposition::Done { .. });
-        // The guest is kept unless this commit ends the run. That includes one that has returned or failed, if it takes
-        // a claim to record that, because the claim then needs no journal replay. Until the commit has applied, its
-        // answers are `unconfirmed`, which is what makes it ahead.
-        let mut run = None;
-        if let Some(execution) = execution
-            && !ends
-        {
-            let unconfirmed = answers.iter().map(|answer| answer.number).collect();
-            run = Some(LiveRun { item: item.clone(), input, execution, unconfirmed });
-        }
+        let run =
+            execution.map(|execution| LiveRun { item: item.clone(), input, execution, unconfirmed: BTreeMap::new() });
         let authority = if can_commit {
-            Authority::Answers { item: &item, answers: std::mem::take(&mut answers), delay_max }
+            Authority::Answers { item: &item, answers: &answers, delay_max }
         } else {
-            Authority::NeedsClaim
+            Authority::NeedsClaim { answers: &answers }
         };
         let tally = Tally::from(&disposition);
         let mut guard = Some(guard);
         let Committed { result, finish } = recorder.keep_and_commit(run, &mut guard, disposition, authority).await;
+        if matches!(result, RecordResult::Applied { .. }) {
+            answers.into_iter().for_each(Answer::confirm);
+        } else {
+            answers.into_iter().for_each(Answer::record_without_run);
+        }
 
         // A guest that is ahead of its journal does not repeat what it has just executed, so that time counts here even
         // if nothing was recorded.
@@ -165,8 +159,6 @@ impl AnsweredRun<'_> {
         // would start, only for their first request to wait behind others. That costs a message row, and often a
         // journal replay, which rebuilds an evicted guest.
         drop((span, processing, slot, guard));
-        // Answers are left here only if the outcome needs a claim.
-        answers.into_iter().for_each(Answer::record_without_run);
     }
 }
 

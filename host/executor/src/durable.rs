@@ -424,7 +424,8 @@ impl Execution {
     /// Returns what a journal replay would cost, in steps, or `None` if the run is not worth its memory (SLP-1).
     ///
     /// A run is not worth it if it is cheap to replay and may wait for days. It would only take the place of a run that
-    /// awaits a request.
+    /// awaits a request. But one with parallel steps is woken again at once if two of them have ended together. Such a
+    /// run costs nothing, so it stays only while no other needs its place.
     pub(super) fn replay_cost(&self, now: Timestamp) -> Option<u32> {
         let cursor = &self.run.cursor;
         let cost = u32::try_from(u64::from(cursor.started()) + self.run.fuel / FUEL_PER_STEP).unwrap_or(u32::MAX);
@@ -432,7 +433,7 @@ impl Execution {
             || self.run.outcome().is_some()
             || cursor.unsent().any(|(_, operation)| is_brief(operation, now))
             || cursor.outstanding().any(|kind| !kind.has_timer());
-        (is_worth_keeping && self.is_resumable()).then_some(cost)
+        if is_worth_keeping { Some(cost) } else { cursor.has_parallel_steps().then_some(0) }
     }
 
     /// Records that a suspension has been committed with `update`.

@@ -368,7 +368,7 @@ impl Shared {
         resident.refuse_answers();
         let journal = StoredJournal::new(self.deps.service.repository.clone(), row.item.id);
         if let Some(mut run) = guard.run.take()
-            && run.catch_up(&row.item, &journal).await
+            && run.catch_up(&row.item, &journal, self.deps.env.now()).await
         {
             self.metrics.resumed_by_claim.increment(1);
             return self.execute(row, run.input, Entry::Resident(run.execution), Some(guard)).await;

@@ -11,7 +11,7 @@
 //!
 //! | | Lease | Answers |
 //! |---|---|---|
-//! | The guest may be kept | if it has suspended | unless this commit ends the run |
+//! | During the commit, the guest stays | if it waits and is worth its memory | if it fits, even if it has ended |
 //! | The lanes are asked for permits | before it is kept | once the answers cannot be withdrawn |
 //! | During the commit, the slot is | free, except for a handoff | held |
 //! | A failed commit is repeated | while the lease is valid | only if it may have applied |
@@ -132,9 +132,9 @@ pub(super) enum Authority<'a> {
         shares: Option<&'a TenantShares>,
     },
     /// The responses with which the run went on, which only this host can record.
-    Answers { item: &'a ClaimedWorkItem, answers: Vec<Answer>, delay_max: Duration },
+    Answers { item: &'a ClaimedWorkItem, answers: &'a [Answer], delay_max: Duration },
     /// Nothing, because an answer has been withdrawn or the outcome needs a lease. The guest is only kept.
-    NeedsClaim,
+    NeedsClaim { answers: &'a [Answer] },
 }
 
 /// The result of [`Recorder::keep_and_commit`].
@@ -169,14 +169,24 @@ impl Recorder {
             Authority::Lease { permits, .. } if permits.is_empty() => Wait::InQueue,
             _ => Wait::UnderWay,
         };
+        let answers = match authority {
+            Authority::Lease { .. } => None,
+            Authority::Answers { answers, .. } | Authority::NeedsClaim { answers } => Some(answers),
+        };
+        // There is no cost if the run is not worth keeping, for example because it is cheap to replay and may sleep for
+        // days. Without a lease, it stays all the same until its commit has applied, because a claim may overtake that.
+        let cost = run.as_ref().and_then(|run| run.execution.replay_cost(env.now()));
+        let stays = cost.is_some() && matches!(disposition, Disposition::Wait { .. });
+        let run = run.filter(|run| run.execution.is_resumable() && (stays || answers.is_some()));
+        let cost = cost.unwrap_or(0);
         // The entry exists before the commit, and stays locked until after it. No response or claim can then miss it.
-        let mut kept = run.and_then(|run| residents.keep(run, entry, wait, &self.continue_run, env.now()));
+        let mut kept = run.and_then(|run| residents.keep(run, entry, wait, &self.continue_run, cost));
         let mut update = None;
         let mut accounts = None;
-        if kept.is_some() {
+        if kept.is_some() && stays {
             update = disposition.changes().and_then(|changes| changes.journal.clone());
             accounts = disposition.changes().and_then(|changes| changes.accounts.clone());
-        } else if matches!(authority, Authority::Lease { .. }) {
+        } else if answers.is_none() {
             // The lease already keeps other executions out, so the entry's room is given back at once.
             *entry = None;
         }
@@ -192,27 +202,29 @@ impl Recorder {
             Authority::Answers { item, answers, delay_max } => {
                 self.record_answered(item, disposition, answers, delay_max).await
             }
-            Authority::NeedsClaim => RecordResult::NotRecorded,
+            Authority::NeedsClaim { .. } => RecordResult::NotRecorded,
         };
         let finish = env.clock.monotonic().saturating_sub(start);
 
-        if let Some(run) = &mut kept {
-            match result {
-                RecordResult::Applied { .. } => {
-                    run.execution.confirm(update.as_ref());
-                    let growth = update.as_ref().map_or(0, |update| update.bytes);
-                    run.item.journal_bytes = run.item.journal_bytes.saturating_add_signed(growth);
-                    run.unconfirmed.clear();
-                    if let Some(accounts) = accounts {
-                        run.item.accounts = accounts;
-                    }
+        kept = match (kept, &result, answers) {
+            (Some(mut run), RecordResult::Applied { .. }, _) if stays => {
+                run.execution.confirm(update.as_ref());
+                let growth = update.as_ref().map_or(0, |update| update.bytes);
+                run.item.journal_bytes = run.item.journal_bytes.saturating_add_signed(growth);
+                if let Some(accounts) = accounts {
+                    run.item.accounts = accounts;
                 }
-                // The publisher records the answers instead, and the next claim goes on from where the guest is.
-                RecordResult::NotRecorded | RecordResult::Unstorable(_) if run.is_ahead() => {}
-                // The attempt is over, or the commit may have applied and the guest's place in the journal is unknown.
-                _ => kept = None,
+                Some(run)
             }
-        }
+            // The publisher records the answers instead, and the next claim goes on from where the guest is.
+            (Some(mut run), RecordResult::NotRecorded | RecordResult::Unstorable(_), Some(answers)) => {
+                run.unconfirmed = answers.iter().map(|answer| (answer.number, answer.outcome.clone())).collect();
+                // They add to its size.
+                residents.keep(run, entry, wait, &self.continue_run, cost)
+            }
+            // The guest is not needed, or the commit may have applied and its place in the journal is unknown.
+            _ => None,
+        };
         if let Some(entry) = entry {
             *entry.run = kept;
         }
@@ -297,29 +309,22 @@ impl Recorder {
         &self,
         item: &ClaimedWorkItem,
         disposition: Disposition,
-        answers: Vec<Answer>,
+        answers: &[Answer],
         mut delay_max: Duration,
     ) -> RecordResult {
         // The outcome depends on all of the answers, so it cannot be recorded if the publisher has withdrawn any.
         if !answers.iter().all(Answer::begin_commit) {
-            answers.into_iter().for_each(Answer::record_without_run);
             return RecordResult::NotRecorded;
         }
-        let permits = self.permits(item, &disposition, &answers).await;
+        let permits = self.permits(item, &disposition, answers).await;
         let outcomes = answers.iter().map(|answer| answer.outcome.clone()).collect();
         let authority = FinishAuthority::Continuation(Continuation { generation: item.generation, outcomes });
         // Waiting to share a commit must not keep a response unrecorded beyond its expiry.
-        for answer in &answers {
+        for answer in answers {
             delay_max = delay_max.min(answer.expires_at().saturating_duration_since(env::instant()));
         }
         let finish = Finish { authority, delay_max, ..self.new_finish(item, disposition) };
-        let result = self.commit(item, None, finish, permits).await;
-        if matches!(result, RecordResult::Applied { .. }) {
-            answers.into_iter().for_each(Answer::confirm);
-        } else {
-            answers.into_iter().for_each(Answer::record_without_run);
-        }
-        result
+        self.commit(item, None, finish, permits).await
     }
 
     /// Commits a finish, and leaves the `permits` to the publisher if it stays unknown whether they were used.

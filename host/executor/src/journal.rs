@@ -4,14 +4,18 @@
 //! what the run has done so far. A *resident* run, whose guest has stayed in memory, only needs what has changed: the
 //! other methods bring its [`Cursor`], which is its position in the journal, up to date. An `epoch` is the number of a
 //! claim of the run.
+//!
+//! The only write here is that of the responses which a resident run has seen before they were stored.
+
+use std::collections::BTreeMap;
 
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::ids::WorkItemId;
-use forebay_core::model::journal::{Cursor, PAGE_STEPS, Step, StepEntry};
+use forebay_core::model::journal::{Cursor, Finished, PAGE_STEPS, Step, StepEntry};
 use forebay_core::model::time::Timestamp;
-use forebay_store::Store;
+use forebay_store::{AttemptOutcome, OutcomeRecord, Store};
 use forebay_wasm::JournalSource;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 
 use super::loader::{LoadError, query_with_retry};
 
@@ -37,7 +41,10 @@ impl StoredJournal {
     /// Adds the outcomes that have arrived to the cursor of a resident run, which nobody else has executed since it was
     /// claimed with `epoch`. Returns `false` if they cannot be read.
     pub(super) async fn read_outcomes(&self, cursor: &mut Cursor, epoch: u32) -> bool {
-        let Ok(numbers) = self.possibly_changed(cursor.outstanding_numbers(), epoch, &[]).await else { return false };
+        let Ok(numbers) = self.possibly_changed(cursor.outstanding_numbers(), epoch).await else { return false };
+        if numbers.is_empty() {
+            return true;
+        }
         let end = cursor.started();
         let entries = query_with_retry(|| self.store.journals().entries(self.id, &numbers, end)).await;
         let Ok((entries, _)) = entries else { return false };
@@ -57,35 +64,86 @@ impl StoredJournal {
             || self.read_outcomes(cursor, epoch).await
     }
 
-    /// Brings the cursor of a resident run that was claimed with `epoch` up to date. It has seen outcomes of the steps
-    /// `unconfirmed` that may not be stored. Returns `false` if the run must be replayed instead.
-    pub(super) async fn refresh(&self, cursor: &mut Cursor, epoch: u32, unconfirmed: &[u32]) -> bool {
+    /// Makes sure that the journal has the `responses` that a guest has seen, which are given by the numbers of their
+    /// steps. Returns `false` if a step has another outcome, or the store does not take its response.
+    ///
+    /// The publisher is recording these responses too, but a claim for another step of the run can overtake it. An
+    /// outcome applies at most once, so it does not matter which side comes first.
+    pub(super) async fn confirm(&self, responses: &BTreeMap<u32, AttemptOutcome>, now: Timestamp) -> bool {
+        let Ok(missing) = self.missing(responses).await else { return false };
+        if missing.is_empty() {
+            return true;
+        }
+        tracing::trace!("a claim records a response that its guest has seen");
+        join_all(missing.into_iter().map(|outcome| self.record(outcome.clone(), now))).await;
+        self.missing(responses).await.is_ok_and(|missing| missing.is_empty())
+    }
+
+    /// Returns those of `responses` that are not the stored outcomes of their steps.
+    async fn missing<'r>(
+        &self,
+        responses: &'r BTreeMap<u32, AttemptOutcome>,
+    ) -> Result<Vec<&'r AttemptOutcome>, LoadError> {
+        let numbers = Vec::from_iter(responses.keys().copied());
+        let Some(last) = numbers.last() else { return Ok(Vec::new()) };
+        let (entries, _) = query_with_retry(|| self.store.journals().entries(self.id, &numbers, last + 1)).await?;
+        let entries = BTreeMap::from_iter(entries.into_iter().map(|entry| (entry.number, entry)));
+        let mut missing = Vec::new();
+        for (number, outcome) in responses {
+            if !entries.get(number).is_some_and(|entry| has_ended_with(entry, &outcome.record)) {
+                missing.push(outcome);
+            }
+        }
+        Ok(missing)
+    }
+
+    /// Tries to record an outcome. Only the journal shows whether it has applied, here or in the publisher's commit.
+    async fn record(&self, AttemptOutcome { lease, direct, record }: AttemptOutcome, now: Timestamp) {
+        let messages = self.store.messages();
+        let result = match direct {
+            Some(attempt) => messages.record_direct_outcomes(lease, vec![(attempt, Some(record))], now).await,
+            None => messages.record_outcomes(lease, vec![record], now).await.map(drop),
+        };
+        if let Err(error) = result {
+            tracing::debug!(%error, "failed to record the response of a resident run");
+        }
+    }
+
+    /// Brings the cursor of a resident run that was claimed with `epoch` up to date. Returns `false` if the run must be
+    /// replayed instead.
+    pub(super) async fn refresh(&self, cursor: &mut Cursor, epoch: u32) -> bool {
         // Another host may have executed the run meanwhile. Read the stored steps that can still change, and the page
         // after them. The guest is of no use if any of them is gone, or contradicts what it has seen.
         let (numbers, start) = cursor.unsettled();
-        let Ok(numbers) = self.possibly_changed(numbers, epoch, unconfirmed).await else { return false };
+        let Ok(numbers) = self.possibly_changed(numbers, epoch).await else { return false };
         let entries = query_with_retry(|| self.store.journals().entries(self.id, &numbers, start)).await;
         entries.is_ok_and(|(changed, page)| changed.len() == numbers.len() && cursor.refresh_changed(changed, page))
     }
 
     /// Returns those of `numbers` that have to be read. A flow may await many steps at once, of which few change
     /// between two claims, and reading them all each time would be quadratic (STP-13).
-    async fn possibly_changed(
-        &self,
-        mut numbers: Vec<u32>,
-        epoch: u32,
-        unconfirmed: &[u32],
-    ) -> Result<Vec<u32>, LoadError> {
+    async fn possibly_changed(&self, mut numbers: Vec<u32>, epoch: u32) -> Result<Vec<u32>, LoadError> {
         // The store tracks changes only beyond the first page, so that page is always read. It cannot say what has
         // changed if the flow has had a step sent again, and then everything is read.
         if numbers.len() > PAGE_STEPS as usize
-            && let Some(mut changed) = query_with_retry(|| self.store.journals().changed_steps(self.id, epoch)).await?
+            && let Some(changed) = query_with_retry(|| self.store.journals().changed_steps(self.id, epoch)).await?
         {
-            changed.extend(unconfirmed);
             numbers.retain(|number| *number < PAGE_STEPS || changed.contains(number));
         }
         Ok(numbers)
     }
+}
+
+/// Returns the end of a step as its run sees it, if `record` has a response.
+pub(super) fn finished_by(record: &OutcomeRecord) -> Option<Finished> {
+    let finished = Finished::new(record.response()?.clone(), record.ended_at);
+    Some(Finished { sent_at: Some(record.sent_at()), ..finished })
+}
+
+/// Returns `true` if the outcome of `entry` is the response in `record`.
+fn has_ended_with(entry: &StepEntry, record: &OutcomeRecord) -> bool {
+    let (Some(stored), Some(seen)) = (&entry.finished, finished_by(record)) else { return false };
+    (entry.message, stored.at, stored.status, stored.bytes) == (record.id, seen.at, seen.status, seen.bytes)
 }
 
 impl JournalSource for StoredJournal {

@@ -8,12 +8,14 @@
 //! An *answer* is the response to a step, which the publisher (the sender of requests) offers to the run before it is
 //! stored. The run can then store it in one commit with its next steps.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_platform::env::Env;
 use forebay_publisher::Answer;
+use forebay_store::AttemptOutcome;
 use forebay_wasm::MemoryBudget;
 
 use super::durable::Execution;
@@ -43,18 +45,15 @@ impl Residents {
 
     /// Parks a run's guest and makes room for it in the cache. If the run has no `entry` yet, this creates one.
     ///
-    /// Returns `None` if the run is evicted instead.
+    /// `cost` is that of its journal replay. Returns `None` if the run is evicted instead.
     pub(super) fn keep(
         &self,
         mut run: LiveRun,
         entry: &mut Option<ResidentGuard<LiveRun>>,
         wait: Wait,
         continue_run: &Continue<LiveRun>,
-        now: Timestamp,
+        mut cost: u32,
     ) -> Option<LiveRun> {
-        // There is no cost if the run is not worth keeping, for example because it is cheap to replay and may sleep for
-        // days.
-        let mut cost = run.execution.replay_cost(now)?;
         if wait == Wait::InQueue && !run.execution.run().cursor.has_resumed() {
             // Any number of new runs can wait in a lane for their first step. Evicting one causes only one short
             // journal replay, so it counts as free.
@@ -66,12 +65,11 @@ impl Residents {
             tracing::trace!("a run is evicted to check its replay");
             return None;
         }
-        let state_bytes = run.execution.seen().state.as_ref().map_or(0, |state| state.len() as u64);
         let guard = entry
             .get_or_insert_with(|| self.0.new_entry(run.item.id, run.item.tenant.clone(), Arc::clone(continue_run)));
         // If the guest waits with a timeout, `offer` must see to it that an answer is stored before that fires.
         guard.set_timer(run.execution.run().cursor.timer_delay());
-        if !self.0.keep(guard, RunSize { bytes: run.execution.run().memory_bytes() + state_bytes, cost }) {
+        if !self.0.keep(guard, RunSize { bytes: run.memory_bytes(), cost }) {
             return None;
         }
         run.execution.park();
@@ -97,13 +95,13 @@ pub(super) struct LiveRun {
     pub(super) input: Input,
     /// Boxed, because it is large and each step moves it through several futures.
     pub(super) execution: Box<Execution>,
-    /// The steps whose outcomes the guest has seen, although they may not be stored. Only a claim can find out.
-    pub(super) unconfirmed: Vec<u32>,
+    /// The answers that the guest has seen and its commit has not stored, by the numbers of their steps.
+    pub(super) unconfirmed: BTreeMap<u32, AttemptOutcome>,
 }
 
 impl LiveRun {
     pub(super) fn new(item: ClaimedWorkItem, input: Input, execution: Box<Execution>) -> Self {
-        Self { item, input: input.into_resumed(execution.seen().clone()), execution, unconfirmed: Vec::new() }
+        Self { item, input: input.into_resumed(execution.seen().clone()), execution, unconfirmed: BTreeMap::new() }
     }
 
     /// Returns `true` if the guest has received answers that the journal may lack.
@@ -111,8 +109,14 @@ impl LiveRun {
         !self.unconfirmed.is_empty()
     }
 
+    fn memory_bytes(&self) -> u64 {
+        let state_bytes = self.execution.seen().state.as_ref().map_or(0, |state| state.len());
+        let answer_bytes: usize = self.unconfirmed.values().map(|outcome| outcome.record.journal_bytes()).sum();
+        self.execution.run().memory_bytes() + (state_bytes + answer_bytes) as u64
+    }
+
     /// Catches up with the journal after `claim`. Returns `false` if the run must be replayed from it instead.
-    pub(super) async fn catch_up(&mut self, claim: &ClaimedWorkItem, journal: &StoredJournal) -> bool {
+    pub(super) async fn catch_up(&mut self, claim: &ClaimedWorkItem, journal: &StoredJournal, now: Timestamp) -> bool {
         let item = &self.item;
         let cursor = self.execution.cursor_mut();
         let is_same_attempt = (item.generation, item.attempt) == (claim.generation, claim.attempt);
@@ -121,12 +125,15 @@ impl LiveRun {
         if !is_same_attempt || cursor.cancellation() != claim.cancellation {
             return false;
         }
+        if !journal.confirm(&self.unconfirmed, now).await {
+            return false;
+        }
         // Every claim advances the epoch by one. If this is the very next claim, no other execution has changed the
-        // journal, and only the new outcomes need to be read.
-        if claim.epoch == item.epoch + 1 && self.unconfirmed.is_empty() {
+        // journal. Whatever the guest has done with its answers then stands, and only the new outcomes need to be read.
+        if claim.epoch == item.epoch + 1 {
             journal.read_outcomes(cursor, item.epoch).await
         } else {
-            journal.refresh(cursor, item.epoch, &self.unconfirmed).await
+            journal.refresh(cursor, item.epoch).await
         }
     }
 }

@@ -10,8 +10,9 @@
 //! That factor keeps runs of a similar cost from evicting each other at every step, as they would in an LRU cache.
 //!
 //! A run whose first step still waits in a lane, the queue to its destination, costs nothing, and is evicted for any
-//! run that has a cost. Among runs of equal cost the newest goes first, because lanes serve the oldest first. Executing
-//! guests take precedence over all resident runs: when they need memory, the largest tenant loses its cheapest runs.
+//! run that has a cost. So is a short run that may wait for days. Among runs of equal cost the newest goes first,
+//! because lanes serve the oldest first. Executing guests take precedence over all resident runs: when they need
+//! memory, the largest tenant loses its cheapest runs.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};

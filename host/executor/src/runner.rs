@@ -181,6 +181,11 @@ impl FlowRunner {
                 Err(error) => disposition = fail(error.into()),
             }
         }
+        if let Disposition::Wait { messages, changes, .. } = &mut disposition
+            && let Some(update) = &mut changes.journal
+        {
+            update.end_empty_sleeps(messages, env.now());
+        }
         // An operator may later preview the failed run, which needs the state and settings that it saw.
         if let Disposition::Dead { changes, .. } = &mut disposition {
             *changes = self.unrecorded_input(item, input);

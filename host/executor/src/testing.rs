@@ -277,6 +277,17 @@ impl Harness {
 
     /// Like [`Self::claim_into`], but for the given generations, whether or not they are loaded.
     pub async fn claim_for(&self, executors: &Executors, generations: Vec<GenerationNumber>, rows_max: u32) -> usize {
+        let dispatch = self.claim_undispatched(executors, generations, rows_max).await;
+        dispatch()
+    }
+
+    /// Commits the claim of [`Self::claim_for`], and returns a function that does the rest.
+    pub async fn claim_undispatched<'a>(
+        &self,
+        executors: &'a Executors,
+        generations: Vec<GenerationNumber>,
+        rows_max: u32,
+    ) -> impl FnOnce() -> usize + use<'a> {
         // A slot's shape says which queue classes (priorities) it accepts and prefers. That is irrelevant to these
         // tests.
         let layout = Layout::all_shared(executors.slots().total());
@@ -289,9 +300,11 @@ impl Harness {
             ..self.fixture.claim_request(rows_max)
         };
         let claimed = self.store.leases().claim(request).await.unwrap();
-        let count = claimed.len();
-        executors.dispatch(claimed, slots, ClaimTimes { sent, sent_at: now, completed: sent });
-        count
+        move || {
+            let count = claimed.len();
+            executors.dispatch(claimed, slots, ClaimTimes { sent, sent_at: now, completed: sent });
+            count
+        }
     }
 
     pub async fn detail(&self, id: WorkItemId) -> Execution {

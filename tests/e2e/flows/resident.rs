@@ -264,6 +264,18 @@ async fn loop_syncs_once_per_step_and_recovers_from_a_kill() -> anyhow::Result<(
     loop_across_a_kill(270).await
 }
 
+// STP-11, STP-13
+#[tokio::test(flavor = "multi_thread")]
+async fn loop_is_not_replayed_when_its_responses_arrive_as_its_sleeps_end() -> anyhow::Result<()> {
+    let env = TestEnv::with_defaults("").await?;
+    let requests = json!({"repeat": {"times": 3, "op": call("/together/ok")}});
+    let round = json!({"join": [{"sleep": 0}, {"sleep": 1}, requests]});
+    let event = env.send("k", json!([{"repeat": {"times": 50, "op": round}}])).await?;
+    assert_eq!(env.results(&event).await?, ["50"]);
+    assert_eq!((env.sent("/api/together/").0, env.resumptions("scripted", "replay").await?), (150, 0.0));
+    Ok(())
+}
+
 // STP-10
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]

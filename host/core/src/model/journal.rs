@@ -33,7 +33,7 @@ mod tests;
 mod timer;
 mod unsent;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -51,7 +51,7 @@ use super::header::Header;
 use super::ids::{MessageId, WorkItemId};
 use super::keys::RunKeys;
 use super::lineage::FamilyLimits;
-use super::message::{Lifecycle, MessageState};
+use super::message::{Lifecycle, MessageState, NewMessage};
 use super::names::{DestinationName, PackName};
 use super::pack::{DeclaredDestination, GuestLimits};
 use super::reading::Reading;
@@ -335,6 +335,22 @@ pub struct StepContext<'a> {
 }
 
 impl JournalUpdate {
+    /// Ends the new sleeps of zero length at `now`, and takes their timers out of the `messages` of this suspension.
+    ///
+    /// Such a sleep only begins a new segment, as the SDK does between the chunks of a body. A timer would take it two
+    /// further commits to get through the timeline (SLP-1).
+    pub fn end_empty_sleeps(&mut self, messages: &mut Vec<NewMessage>, now: Timestamp) {
+        let mut timers = BTreeSet::new();
+        for step in self.steps.iter_mut().filter(|step| step.finished.is_none()) {
+            if matches!(step.operation, Operation::Sleep(due) if due.delay() == Some(Duration::ZERO)) {
+                step.finished = Some((timer_outcome(StepKind::Sleep), now));
+                timers.insert(step.message);
+            }
+        }
+        messages.retain(|message| !timers.contains(&message.id));
+        self.can_continue |= !timers.is_empty();
+    }
+
     /// Makes the changes that the store makes, to all steps of a journal. The effects are left to the caller.
     pub fn apply(&self, steps: &mut Vec<Step>) {
         if let Some(length) = self.truncate {
@@ -402,6 +418,15 @@ impl StepEntry {
         }
         let is_response_lost = self.error().is_some_and(StepError::may_have_written);
         self.is_write && (is_response_lost || self.finished.as_ref().is_some_and(Finished::may_have_acted))
+    }
+
+    /// Returns `true` if the step ends in the transaction that stores it, as one on records does.
+    fn is_immediate(&self) -> bool {
+        match self.kind {
+            StepKind::Request => false,
+            StepKind::Sleep => self.digest == Operation::Sleep(Due::Now).digest(),
+            kind => !kind.has_timer(),
+        }
     }
 
     fn error(&self) -> Option<&StepError> {

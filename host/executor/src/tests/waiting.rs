@@ -1,5 +1,7 @@
 //! Tests of runs that sleep, wait, start children, abort requests, are cancelled, or replay another's writes.
 
+mod together;
+
 use forebay_core::model::connection::Transition;
 use forebay_core::model::destination::StepTerms;
 use forebay_core::model::failure::Failure;
@@ -160,9 +162,14 @@ impl TestEnv {
 
     /// Like [`Self::respond`], but the run first waits for an executor for the time `queued`.
     async fn respond_and_queue(&self, number: u32, queued: Duration) {
-        let id = self.admit(number).await;
-        let now = self.harness.now();
-        let record = OutcomeRecord {
+        self.record(self.lease, self.response(self.admit(number).await)).await;
+        self.harness.clock.advance(queued);
+        self.settle().await;
+    }
+
+    /// Returns the outcome of a first attempt that has just got the status 200.
+    fn response(&self, id: MessageId) -> OutcomeRecord {
+        OutcomeRecord {
             id,
             generation: 1,
             attempt: 1,
@@ -174,11 +181,13 @@ impl TestEnv {
             trace: None,
             step_outcome: Some(Ok(StepResponse::ok(""))),
             rejected_with: None,
-            ended_at: now,
-        };
-        assert_eq!(self.harness.store.messages().record_outcomes(self.lease, vec![record], now).await.unwrap(), [true]);
-        self.harness.clock.advance(queued);
-        self.settle().await;
+            ended_at: self.harness.now(),
+        }
+    }
+
+    async fn record(&self, lease: ShardLease, record: OutcomeRecord) {
+        let applied = self.harness.store.messages().record_outcomes(lease, vec![record], self.harness.now()).await;
+        assert_eq!(applied.unwrap(), [true]);
     }
 
     async fn cancel(&self) {
@@ -328,6 +337,36 @@ async fn callback_urls_are_fresh_and_public() {
         assert!(url.starts_with("https://hooks.example/callbacks/"), "{url}");
         assert!(!token.matches(&CallbackToken::new(env.id, step.number, &[0; 32])));
     }
+}
+
+// SLP-1
+#[tokio::test]
+async fn empty_sleep_takes_one_claim_and_no_timer() {
+    let script = Arc::new(in_turn(vec![sleep(Duration::ZERO); 3], output()));
+    let env = TestEnv::queued(script, Arc::new(DisabledTransport)).await;
+    let mut claims = 0;
+    while run_all(&env.harness, &env.executors).await > 0 {
+        claims += 1;
+    }
+    assert_eq!((env.state().await, claims, env.starts.load(Ordering::Relaxed)), (WorkState::Done, 4, 1));
+    let store = &env.harness.store;
+    let timers = Vec::from_iter(store.journals().steps(env.id, 0..3).await.unwrap().iter().map(|step| step.message));
+    assert_eq!((timers.len(), store.messages().entries(&timers).await.unwrap().len()), (3, 0));
+}
+
+// SLP-1, STP-12
+#[tokio::test]
+async fn empty_sleep_can_be_withdrawn_before_it_is_stored() {
+    let env = TestEnv::start(|received| match received {
+        0 => (vec![Command::Start(sleep(Duration::ZERO)), Command::Withdraw(0), Command::Start(post("a"))], None),
+        _ => (Vec::new(), Some(output())),
+    })
+    .await;
+    assert_eq!(env.state().await, WorkState::Waiting);
+    let step = env.harness.store.journals().steps(env.id, 0..1).await.unwrap().remove(0);
+    assert_eq!(step.finished.unwrap().0.unwrap_err().kind, StepErrorKind::Withdrawn);
+    env.respond(1).await;
+    assert_eq!(env.state().await, WorkState::Done);
 }
 
 // SLP-1

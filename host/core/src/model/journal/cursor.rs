@@ -126,6 +126,8 @@ pub struct Cursor {
     seniority: Seniority,
     /// Whether the guest has ever waited with a timer.
     has_timers: bool,
+    /// Whether it has ever received a completion while another step was open.
+    has_parallel_steps: bool,
     /// The timer with which the guest has suspended.
     timer: Option<Timer>,
     /// Stored steps that the guest has started and not received.
@@ -287,6 +289,11 @@ impl Cursor {
             Origin::Own => self.ahead.front().map(|entry| entry.number),
             Origin::Inherited { .. } => None,
         }
+    }
+
+    /// Returns `true` if the guest has ever received a completion while another step was open.
+    pub fn has_parallel_steps(&self) -> bool {
+        self.has_parallel_steps
     }
 
     /// Returns the kinds of the stored steps that the guest has started, and that have no outcome.

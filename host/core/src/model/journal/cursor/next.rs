@@ -119,6 +119,7 @@ impl Cursor {
         }
         let entry = self.open.remove(number).expect("an available step is open");
         let arrival = arrival(&entry).expect("an available step has finished");
+        let is_immediate = entry.is_immediate();
         let outcome = entry.finished.and_then(|finished| finished.outcome).expect("the outcome is in memory");
         self.repeats.receive(number, &outcome);
         self.total_bytes += outcome_bytes(&outcome);
@@ -129,8 +130,6 @@ impl Cursor {
             Some(stored) => self.receive(stored.at, stored.elapsed.min(delay.unwrap_or_default())),
             None => {
                 let at = self.convert(at, now);
-                // Steps such as those on records end in the transaction that stores them. See `IMMEDIATE_STEP_MAX`.
-                let is_immediate = entry.kind != StepKind::Request && !entry.kind.has_timer();
                 let end = if is_immediate { now.clamp(at, at + IMMEDIATE_STEP_MAX) } else { at };
                 self.receive(now.max(at), timer.map_or(Duration::ZERO, |timer| timer.elapsed(end)))
             }
@@ -249,6 +248,7 @@ impl Cursor {
     fn receive(&mut self, at: Timestamp, elapsed: Duration) -> Reception {
         let at = self.clock.advance(at);
         self.received += 1;
+        self.has_parallel_steps |= !self.open.entries().is_empty();
         Reception { position: self.received - 1, at, elapsed }
     }
 }

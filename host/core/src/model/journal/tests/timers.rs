@@ -148,6 +148,23 @@ fn step_that_ends_at_once_takes_the_time_until_the_guest_resumes_unless_the_host
     }
 }
 
+// SLP-1, SLP-2
+#[test]
+fn empty_sleep_needs_no_timer_and_takes_the_time_until_the_guest_resumes() {
+    let mut cursor = open(Origin::Own, &[]);
+    for due in [Due::After(Duration::ZERO), Due::After(Duration::from_millis(1)), Due::At(NOW)] {
+        cursor.start(&Operation::Sleep(due), &LIMITS).unwrap();
+    }
+    let (mut update, mut messages) = cursor.suspension(context(1));
+    update.end_empty_sleeps(&mut messages, NOW);
+    assert!(update.can_continue);
+    assert!(messages.iter().map(|message| message.id).eq(update.steps[1..].iter().map(|step| step.message)));
+    cursor.confirm(&update);
+    assert_eq!(cursor.outstanding_numbers(), [1, 2]);
+    let next = cursor.next(&LIMITS, Some(SECOND), NOW + Duration::from_millis(7));
+    assert!(matches!(next, Next::Completion(Completion { number: 0, elapsed, .. }) if elapsed.as_millis() == 7));
+}
+
 // SLP-2
 #[test]
 fn slow_check_of_the_attempts_causes_no_timeout() {
