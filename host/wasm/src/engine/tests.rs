@@ -176,6 +176,8 @@ mod linux {
 
     use super::*;
 
+    const PAGES_MAX: usize = 1_024;
+
     /// Moves `memory` to swap. On a machine without swap, the written pages stay where they are.
     #[expect(unsafe_code, reason = "only `madvise` pages memory out")]
     pub(super) fn page_out(memory: &mut [u8]) {
@@ -196,9 +198,21 @@ mod linux {
     // GST-13
     #[test]
     fn slot_keeps_no_more_than_its_share_after_ever_smaller_instances() {
-        const PAGES_MAX: usize = 1_024;
-        let engine = start(&few_slots()).unwrap();
-        let module = pack(&engine, 0, &[], "");
+        let kept = kept_after_ever_smaller_instances(&start(&few_slots()).unwrap());
+        assert!(kept <= KEPT_PAGES * PAGE_BYTES, "the slot keeps {} KiB", kept / 1_024);
+    }
+
+    #[test]
+    fn scanning_still_leaves_the_pages_of_larger_instances() {
+        if PoolingAllocationConfig::is_pagemap_scan_available() {
+            let kept = kept_after_ever_smaller_instances(&start_with(Enabled::Auto));
+            assert_eq!(kept, PAGES_MAX * PAGE_BYTES, "if wasmtime now frees them, turn `pagemap_scan` on");
+        }
+    }
+
+    /// Returns the bytes in a slot whose instances have each written as much as it keeps, at the top of their memory.
+    fn kept_after_ever_smaller_instances(engine: &Engine) -> usize {
+        let module = pack(engine, 0, &[], "");
         let mut slots = Vec::new();
         for pages in (KEPT_PAGES..=PAGES_MAX).rev().step_by(KEPT_PAGES) {
             let (mut store, _, memory) = instantiate(&module);
@@ -208,7 +222,6 @@ mod linux {
         }
         slots.dedup();
         assert_eq!(slots.len(), 1);
-        let kept = backed_bytes(slots[0], PAGES_MAX * PAGE_BYTES);
-        assert!(kept <= KEPT_PAGES * PAGE_BYTES, "the slot keeps {} KiB", kept / 1_024);
+        backed_bytes(slots[0], PAGES_MAX * PAGE_BYTES)
     }
 }
