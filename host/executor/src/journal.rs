@@ -13,11 +13,15 @@ use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::journal::{Cursor, Finished, PAGE_STEPS, Step, StepEntry};
 use forebay_core::model::time::Timestamp;
+use forebay_core::model::work_item::WorkState;
 use forebay_store::{AttemptOutcome, OutcomeRecord, Store};
 use forebay_wasm::JournalSource;
 use futures_util::future::{BoxFuture, join_all};
 
 use super::loader::{LoadError, query_with_retry};
+
+/// A number that no step has, and that fits the integer columns of every engine.
+const NO_STEP: u32 = 1 << 30;
 
 /// The journal of one WorkItem.
 pub struct StoredJournal {
@@ -41,27 +45,40 @@ impl StoredJournal {
     /// Adds the outcomes that have arrived to the cursor of a resident run, which nobody else has executed since it was
     /// claimed with `epoch`. Returns `false` if they cannot be read.
     pub(super) async fn read_outcomes(&self, cursor: &mut Cursor, epoch: u32) -> bool {
-        let Ok(numbers) = self.possibly_changed(cursor.outstanding_numbers(), epoch).await else { return false };
-        if numbers.is_empty() {
-            return true;
-        }
-        let end = cursor.started();
-        let entries = query_with_retry(|| self.store.journals().entries(self.id, &numbers, end)).await;
-        let Ok((entries, _)) = entries else { return false };
+        let Ok(entries) = self.read_changed(cursor.outstanding_numbers(), epoch).await else { return false };
         cursor.add_finished(entries);
         true
     }
 
+    /// Returns those of the stored steps `numbers` that may have changed since the claim with `epoch`.
+    pub(super) async fn read_changed(&self, numbers: Vec<u32>, epoch: u32) -> Result<Vec<StepEntry>, LoadError> {
+        self.read(&self.possibly_changed(numbers, epoch).await?).await
+    }
+
+    async fn read(&self, numbers: &[u32]) -> Result<Vec<StepEntry>, LoadError> {
+        if numbers.is_empty() {
+            return Ok(Vec::new());
+        }
+        // The page that comes with them begins beyond any journal, and so is empty.
+        let (entries, _) = query_with_retry(|| self.store.journals().entries(self.id, numbers, NO_STEP)).await?;
+        Ok(entries)
+    }
+
     /// Like [`Self::read_outcomes`], for a run that is about to receive a number of `offered` responses straight from
     /// the publisher, without a claim. These must not overtake the outcomes that have been recorded for its other
-    /// steps.
+    /// steps. Returns `false` if the run must not receive them.
     pub(super) async fn read_earlier_outcomes(&self, cursor: &mut Cursor, epoch: u32, offered: usize) -> bool {
-        // There is nothing to read if the offered steps are the only outstanding ones. Nor is there if the run is still
-        // `waiting`, because recording another outcome would have woken it.
-        let has_other_steps = cursor.outstanding().nth(offered).is_some();
-        !has_other_steps
-            || matches!(self.store.journals().is_waiting(self.id).await, Ok(true))
-            || self.read_outcomes(cursor, epoch).await
+        if cursor.outstanding().nth(offered).is_none() {
+            return true;
+        }
+        match self.store.journals().state_in_epoch(self.id, epoch).await {
+            // Recording another outcome would have woken the run.
+            Ok(Some(WorkState::Waiting)) => true,
+            Ok(Some(_)) => self.read_outcomes(cursor, epoch).await,
+            // A later claim may have received outcomes and suspended again, without storing their order. It also keeps
+            // this guest's commit from applying, so there is nothing to gain.
+            Ok(None) | Err(_) => false,
+        }
     }
 
     /// Makes sure that the journal has the `responses` that a guest has seen, which are given by the numbers of their
@@ -84,9 +101,7 @@ impl StoredJournal {
         &self,
         responses: &'r BTreeMap<u32, AttemptOutcome>,
     ) -> Result<Vec<&'r AttemptOutcome>, LoadError> {
-        let numbers = Vec::from_iter(responses.keys().copied());
-        let Some(last) = numbers.last() else { return Ok(Vec::new()) };
-        let (entries, _) = query_with_retry(|| self.store.journals().entries(self.id, &numbers, last + 1)).await?;
+        let entries = self.read(&Vec::from_iter(responses.keys().copied())).await?;
         let entries = BTreeMap::from_iter(entries.into_iter().map(|entry| (entry.number, entry)));
         let mut missing = Vec::new();
         for (number, outcome) in responses {

@@ -118,6 +118,7 @@ impl LiveRun {
     /// Catches up with the journal after `claim`. Returns `false` if the run must be replayed from it instead.
     pub(super) async fn catch_up(&mut self, claim: &ClaimedWorkItem, journal: &StoredJournal, now: Timestamp) -> bool {
         let item = &self.item;
+        let has_ended = self.execution.run().outcome().is_some();
         let cursor = self.execution.cursor_mut();
         let is_same_attempt = (item.generation, item.attempt) == (claim.generation, claim.attempt);
         // The guest cannot go on if the run has moved to another version of its pack, has begun another attempt or has
@@ -128,8 +129,20 @@ impl LiveRun {
         if !journal.confirm(&self.unconfirmed, now).await {
             return false;
         }
+        if !self.unconfirmed.is_empty() {
+            let mut given_up = cursor.withdrawn_numbers();
+            if has_ended {
+                given_up.extend(cursor.outstanding_numbers());
+            }
+            // A step may have ended before an answer, and been stored only after the guest had looked. A journal replay
+            // would let it win their race, so the guest must not have given it up (STP-11).
+            let Ok(losers) = journal.read_changed(given_up, item.epoch).await else { return false };
+            if self.unconfirmed.keys().any(|number| cursor.has_overtaken(*number, &losers)) {
+                return false;
+            }
+        }
         // Every claim advances the epoch by one. If this is the very next claim, no other execution has changed the
-        // journal. Whatever the guest has done with its answers then stands, and only the new outcomes need to be read.
+        // journal, and only the new outcomes need to be read.
         if claim.epoch == item.epoch + 1 {
             journal.read_outcomes(cursor, item.epoch).await
         } else {

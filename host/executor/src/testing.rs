@@ -14,13 +14,14 @@ use forebay_core::model::pack::{
 };
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::reading::{Reading, RequestedRead};
+use forebay_core::model::signal::SignalAddress;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::verification::Verification;
 use forebay_platform::env::{Env, ManualClock};
 use forebay_publisher::StepLanes;
 use forebay_store::testing::RawConnection;
 use forebay_store::testing::{Fixture, GENERATION, ROUTE, START, pack};
-use forebay_store::{ClaimRequest, EnqueueOutcome, NewEvent, Store, Webhook};
+use forebay_store::{ClaimRequest, EnqueueOutcome, NewEvent, Store, Webhook, WebhookKind};
 use forebay_tenants::Tenants;
 use forebay_wasm::{Deadline, FlowOutput, Invocation, RunOutcome, Segment};
 use futures_util::FutureExt;
@@ -226,6 +227,13 @@ impl Harness {
         let coalescing = Coalescing::LatestBySource;
         self.store.work().enqueue(Webhook { generation: self.generation, coalescing, ..webhook }).await.unwrap();
         ids
+    }
+
+    /// Stores a signal.
+    pub async fn signal(&self, address: SignalAddress) {
+        let webhook = self.fixture.webhook(vec![self.fixture.event("signal", Some(&address.key), "null")]);
+        let webhook = Webhook { generation: self.generation, kind: WebhookKind::Signal(address.name), ..webhook };
+        self.store.work().enqueue(webhook).await.unwrap();
     }
 
     /// Enqueues `count` unordered events of the given class.

@@ -45,7 +45,7 @@
 //! | The run is not resident, or has been claimed | [`Answer::record_without_run`] | `executor::residents` |
 //! | The pack's executors take no further work | The same | `executor::executors` |
 //! | The run gets no slot, or needs a lease to commit | The same | `executor::continuation` |
-//! | The run's commit fails or does not apply | The same | `executor::finish` |
+//! | The run's commit fails or does not apply | The same | `executor::continuation` |
 //! | The run does not begin its commit in time | `Offer::withdraw` | [`Offer::is_recorded`] |
 //!
 //! Dropping a state, as in a panic, is safe. The publisher records a dropped [`Answer`]. For any other state, the

@@ -38,6 +38,7 @@ use forebay_core::model::step::{
     ChildRun, Operation, Relation, RequestOptions, StepError, StepKind, StepRequest, StepResponse,
 };
 use forebay_core::model::time::{Due, Timestamp};
+use forebay_core::model::work_item::WorkState;
 use forebay_sql::{Query, ReadBatch, ReadHandle, ReadResults, Row, SqlError, columns, corrupt, from_row, query};
 
 use super::FlowQuery;
@@ -83,7 +84,7 @@ const CHANGED: &str = "
 
 const ACCOUNTS: &str = "SELECT accounts FROM work_item WHERE id = :id";
 
-const WAITING: &str = "SELECT id FROM work_item WHERE id = :id AND state = {waiting}";
+const STATE_IN_EPOCH: &str = "SELECT state FROM work_item WHERE id = :id AND epoch = :epoch";
 
 /// `handled` and `last_write` matter only to an operator's replay that has not suspended yet, and so has no
 /// `flow_input`.
@@ -285,13 +286,13 @@ impl Journals<'_> {
         Ok(starts.max().unwrap_or(NOT_IN_FLIGHT))
     }
 
-    /// Returns `true` if a WorkItem is `waiting`, so that no outcome has been recorded since it last suspended.
+    /// Returns the state of a WorkItem, or `None` if its latest claim is not the one with `epoch`.
     ///
     /// # Errors
     ///
     /// A [read error](StoreError#reads).
-    pub async fn is_waiting(self, id: WorkItemId) -> Result<bool, StoreError> {
-        Ok(self.store.query_optional::<WorkItemId, _>(query!(WAITING, id)).await?.is_some())
+    pub async fn state_in_epoch(self, id: WorkItemId, epoch: u32) -> Result<Option<WorkState>, StoreError> {
+        self.store.query_optional(query!(STATE_IN_EPOCH, id, epoch)).await
     }
 
     /// Returns the steps of a WorkItem whose numbers are in `numbers`, in order. Each can have several megabytes.

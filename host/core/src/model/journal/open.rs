@@ -106,7 +106,7 @@ impl OpenSteps {
     }
 }
 
-fn completion_order(entry: &StepEntry) -> Option<CompletionOrder> {
+pub(super) fn completion_order(entry: &StepEntry) -> Option<CompletionOrder> {
     let Finished { at, signal, .. } = entry.finished.as_ref()?;
     Some(CompletionOrder {
         position: entry.position().unwrap_or(UNPLACED),

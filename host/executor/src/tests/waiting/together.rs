@@ -37,15 +37,137 @@ impl TestEnv {
     async fn respond_during_claim(&self, number: u32) {
         let record = self.response(self.admit(number).await);
         let dispatch = self.harness.claim_undispatched(&self.executors, self.executors.generations(), 1).await;
-        let outcome = AttemptOutcome { lease: self.lease, direct: None, record: record.clone() };
-        let (answer, offer) = Answer::new(self.id, number, outcome, HOUR);
-        self.residents.offer(answer);
-        assert!(!offer.is_recorded().await);
+        assert!(!self.offer(number, record.clone()).await);
         assert_eq!(dispatch(), 1);
         self.executors.idle().await;
         self.harness.store.messages().record_outcomes(self.lease, vec![record], self.harness.now()).await.unwrap();
         self.settle().await;
     }
+
+    /// Offers a response as the publisher does, and returns whether the run has recorded it.
+    async fn offer(&self, number: u32, record: OutcomeRecord) -> bool {
+        let outcome = AttemptOutcome { lease: self.lease, direct: None, record };
+        let (answer, offer) = Answer::new(self.id, number, outcome, HOUR);
+        self.residents.offer(answer);
+        offer.is_recorded().await
+    }
+
+    /// Lets the guest receive a response to its first step that arrives `at`, in a commit that does not apply. Here the
+    /// store refuses it because the attempt is admitted only afterwards. Nobody records the response.
+    async fn get_ahead(&self, at: Timestamp) {
+        let id = self.harness.store.journals().steps(self.id, 0..1).await.unwrap()[0].message;
+        let segments = self.clocks.lock().len();
+        assert!(!self.offer(0, OutcomeRecord { ended_at: at, ..self.response(id) }).await);
+        assert!(self.clocks.lock().len() > segments, "the guest has not received the response");
+        self.admit(0).await;
+    }
+
+    /// Starts a flow whose request, step 0, races the `rival`, step 1. Step 2 is a timeout that never ends.
+    async fn race(rival: Rival, sequel: Sequel) -> Self {
+        let rival = match rival {
+            Rival::Signal => wait(),
+            Rival::Child => child(Relation::Awaited),
+            Rival::Sleep => sleep(BRIEF),
+        };
+        let script: Script = Arc::new(move |received| match (received, sequel) {
+            (0, _) => ([post("a"), rival.clone(), sleep(HOUR)].map(Command::Start).into(), None),
+            (1, Sequel::AwaitsBoth) => (Vec::new(), None),
+            // Withdrawing the step that has won does nothing.
+            (1, Sequel::Withdraws) => {
+                (vec![Command::Withdraw(1), Command::Withdraw(2), Command::Start(sleep(HOUR))], None)
+            }
+            (_, Sequel::Withdraws) => (Vec::new(), None),
+            (_, Sequel::AwaitsBoth | Sequel::Returns) => (Vec::new(), Some(output())),
+        });
+        let env = Self::queued(script, Arc::new(DisabledTransport)).await;
+        env.execute_once().await;
+        env
+    }
+
+    /// Ends the rival of a [race](Self::race), after [`BRIEF`].
+    async fn end(&self, rival: Rival) {
+        if rival == Rival::Sleep {
+            return self.fire(self.timer_lease().await, 1).await;
+        }
+        self.harness.clock.advance(BRIEF);
+        if rival == Rival::Signal { self.harness.signal(address()).await } else { self.execute_once().await }
+    }
+
+    /// Returns the step that the journal has as the first completion.
+    async fn winner(&self) -> Option<u32> {
+        let steps = self.harness.store.journals().steps(self.id, 0..3).await.unwrap();
+        steps.iter().find(|step| step.position() == Some(0)).map(|step| step.number)
+    }
+
+    /// Returns the executors of another host.
+    fn other_host(&self) -> Executors {
+        let options = ResidencyOptions { bytes_max: 16 << 20, replay_percent: 0 };
+        let residents = Residents::new(options, self.harness.env.clone());
+        Executors::new(ExecutorDeps { residents, ..self.harness.deps(ExecuteOptions::default()) })
+    }
+}
+
+/// The step that races a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Rival {
+    Signal,
+    Child,
+    Sleep,
+}
+
+/// What the flow does when the first of the two has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Sequel {
+    Withdraws,
+    Returns,
+    AwaitsBoth,
+}
+
+fn races() -> impl Iterator<Item = (Rival, Sequel)> {
+    let sequels = |rival| [Sequel::Withdraws, Sequel::Returns, Sequel::AwaitsBoth].map(|sequel| (rival, sequel));
+    [Rival::Signal, Rival::Child, Rival::Sleep].into_iter().flat_map(sequels)
+}
+
+// STP-11, STP-12
+#[tokio::test]
+async fn response_does_not_overtake_a_step_that_another_host_has_received() {
+    let mut wrong = Vec::new();
+    for (rival, sequel) in races() {
+        let env = TestEnv::race(rival, sequel).await;
+        env.end(rival).await;
+        assert_eq!(run_all(&env.harness, &env.other_host()).await, 1);
+        assert_eq!(env.state().await, WorkState::Waiting);
+        env.harness.clock.advance(BRIEF);
+        let record = env.response(env.admit(0).await);
+        assert!(!env.offer(0, record.clone()).await);
+        env.record(env.lease, record).await;
+        env.settle().await;
+        // Each host starts one guest.
+        let observed = (env.winner().await, env.starts.load(Ordering::Relaxed));
+        if observed != (Some(1), 2) {
+            wrong.push((rival, sequel, observed));
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:?}");
+}
+
+// SLP-2, STP-11
+#[tokio::test]
+async fn guest_that_has_returned_is_replayed_if_its_timer_has_fired_on_another_host() {
+    let env = TestEnv::start(|received| match received {
+        0 => (vec![Command::Start(post("a")), Command::SetTimer(Duration::from_secs(10))], None),
+        _ => (Vec::new(), Some(output())),
+    })
+    .await;
+    let arrived_at = env.harness.now();
+    env.get_ahead(arrived_at).await;
+    env.harness.clock.advance(Duration::from_secs(15));
+    env.harness.store.journals().wake_runs(env.harness.now()).await.unwrap();
+    assert_eq!(run_all(&env.harness, &env.other_host()).await, 1);
+    assert_eq!(env.winner().await, Some(1));
+    env.record(env.lease, OutcomeRecord { ended_at: arrived_at, ..env.response(env.admit(0).await) }).await;
+    env.settle().await;
+    assert_eq!((env.state().await, env.winner().await), (WorkState::Done, Some(1)));
 }
 
 // STP-11, STP-13
@@ -131,4 +253,30 @@ async fn short_run_stays_in_memory_between_the_results_of_its_children() {
         env.executors.idle().await;
     }
     assert_eq!((env.state().await, env.starts.load(Ordering::Relaxed)), (WorkState::Done, 1));
+}
+
+mod slow {
+    use super::*;
+
+    // STP-11, STP-12
+    #[tokio::test]
+    async fn guest_is_replayed_only_if_it_has_given_up_a_step_that_ended_before_its_response() {
+        let mut wrong = Vec::new();
+        for (rival, sequel) in races() {
+            for response_after in [BRIEF / 2, 2 * BRIEF] {
+                let env = TestEnv::race(rival, sequel).await;
+                env.get_ahead(env.harness.now() + response_after).await;
+                env.end(rival).await;
+                env.harness.clock.advance(BRIEF);
+                env.settle().await;
+                let is_overturned = response_after > BRIEF && sequel != Sequel::AwaitsBoth;
+                let state = if sequel == Sequel::Withdraws { WorkState::Waiting } else { WorkState::Done };
+                let observed = (env.state().await, env.winner().await, env.starts.load(Ordering::Relaxed));
+                if observed != if is_overturned { (state, Some(1), 2) } else { (state, Some(0), 1) } {
+                    wrong.push((rival, sequel, response_after, observed));
+                }
+            }
+        }
+        assert!(wrong.is_empty(), "{wrong:?}");
+    }
 }

@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 
 use super::{Cursor, arrival};
 use crate::model::journal::StepEntry;
+use crate::model::journal::open::{CompletionOrder, UNPLACED, completion_order};
 
 impl Cursor {
     /// Catches up with a journal in which only [outstanding](Self::outstanding) steps, which had no outcome, can have
@@ -23,6 +24,21 @@ impl Cursor {
                 self.insert(entry);
             }
         }
+    }
+
+    /// Returns `true` if the guest has received the response of the step `number` while it still awaited one of the
+    /// stored steps `given_up`, which a journal replay would receive first.
+    pub fn has_overtaken(&self, number: u32, given_up: &[StepEntry]) -> bool {
+        let Some(response) = self.recent.iter().rfind(|received| received.number == number) else { return false };
+        let at = response.arrival.at;
+        let order = CompletionOrder { position: UNPLACED, is_cancelled: false, at, signal: None, number };
+        given_up.iter().any(|entry| {
+            let was_awaited = match self.withdrawn.get(&entry.number) {
+                Some(withdrawal) => response.reception.position < withdrawal.received,
+                None => !self.aborted.contains(&entry.number),
+            };
+            was_awaited && completion_order(entry).is_some_and(|ended| ended < order)
+        })
     }
 
     /// Returns what [`Self::refresh`] needs: the numbers of stored steps that can still change, and the first step of
@@ -79,6 +95,10 @@ impl Cursor {
             }
             self.forget_reversible(entry.number, entry.kind);
             self.insert(entry);
+        }
+        // The guest's timer may have fired in another execution, at a position that this one has given to a response.
+        if self.ahead.iter().any(|entry| entry.position().is_some_and(|position| position < self.received)) {
+            return false;
         }
         // Unsent steps beyond this page cannot be compared with the store.
         self.unsent.is_empty() || !self.has_more

@@ -59,6 +59,11 @@ impl Cursor {
         }
     }
 
+    /// Returns the steps whose withdrawals are not stored.
+    pub fn withdrawn_numbers(&self) -> Vec<u32> {
+        self.withdrawn.keys().copied().collect()
+    }
+
     /// Returns `true` if the guest has aborted a request, and the store does not know yet.
     pub fn has_new_aborts(&self) -> bool {
         self.withdrawn.keys().any(|number| self.aborted.contains(number))
