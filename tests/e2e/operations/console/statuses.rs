@@ -123,7 +123,9 @@ async fn event_shows_the_status_of_its_run() -> anyhow::Result<()> {
 async fn lane_is_failing_until_it_delivers() -> anyhow::Result<()> {
     let screen = Screen::start().await?;
     let url = screen.harness.admin().get("/api/v1/destinations/sink").await?["settings"]["url"].take();
-    let spec = json!({"url": url, "retry_initial_ms": 20, "retry_max_ms": 50, "attempts_max": 1_000});
+    let mut spec = json!({"url": url, "retry_initial_ms": 20, "retry_max_ms": 50, "attempts_max": 1_000});
+    // The message that gets this status ends at once, which leaves its lane empty.
+    spec["permanent_statuses"] = json!(["410"]);
     screen.call("PUT destinations/crm", spec).await?;
     for status in [StatusCode::INTERNAL_SERVER_ERROR, StatusCode::GONE] {
         let error = format!("HTTP {}", status.as_u16());

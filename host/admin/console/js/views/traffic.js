@@ -66,7 +66,7 @@ export function traffic({ items: allItems, step_seconds }, isFitted) {
       series: series(
         perMinute,
         ["Webhooks", "accepted", "info"],
-        ["Runs", "succeeded", "good"],
+        ["Executions", "succeeded", "good"],
         ["Requests", "requests", "busy"],
         ["Messages", "published", "muted"],
       ),
@@ -131,7 +131,7 @@ export function tiles(total) {
     "section",
     { class: "tiles", "aria-label": "Totals", "data-key": "totals" },
     tile(
-      "Runs succeeded",
+      "Executions succeeded",
       count(total.succeeded),
       plural(total.failed_executions, "failed attempt", "failed attempts"),
     ),
