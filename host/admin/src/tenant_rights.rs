@@ -50,12 +50,13 @@ const ALLOWED: &[(&str, &str)] = &[
     ("list_routes", "tenant"),
     ("list_rejections", "tenant route limit"),
     // Events and runs.
-    ("list_events", "tenant pack route type key key_kind tag status failure signal since until after limit"),
+    ("list_events", "tenant pack route type key key_kind receipt tag status failure signal since until after limit"),
     ("show_event", ""),
     ("export_fixture", "run"),
     (
         "list_runs",
-        "tenant connection pack flow status stuck failure tag source_key parent active_since since until after limit",
+        "tenant connection pack flow status stuck failure tag source_key waiting_for parent active_since since until \
+         after limit",
     ),
     ("show_run", "wait_ms"),
     ("show_execution", "journal from_step from_child"),

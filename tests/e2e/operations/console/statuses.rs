@@ -226,6 +226,8 @@ async fn search_finds_waits_and_receipts_or_says_that_it_may_not() -> anyhow::Re
     screen.browser.screenshot("search").await?;
 
     let token = screen.call("POST tokens", json!({"name": "watcher", "roles": ["monitor"]})).await?["token"].take();
+    let reader = json!({"name": "reader", "roles": ["read"]});
+    let tenant_token = screen.call("POST tokens?tenant=demo", reader).await?["token"].take();
     screen.harness.kill().await?;
     screen.harness.deployment.host.env.push(("FOREBAY_ADMIN_TOKEN", TOKEN.to_owned()));
     screen.harness.restart().await?;
@@ -234,5 +236,10 @@ async fn search_finds_waits_and_receipts_or_says_that_it_may_not() -> anyhow::Re
     screen.browser.run(&format!("sessionStorage.setItem('forebay.token', {token})")).await?;
     let found = screen.read("search?q=order-7", "main").await?;
     assert!(found.contains("This token may not search by tags or keys") && !found.contains("nothing has"), "{found}");
+
+    screen.browser.run(&format!("sessionStorage.setItem('forebay.token', {tenant_token})")).await?;
+    screen.shows("search?q=order-7", "Runs that wait for this key").await?;
+    screen.shows(&format!("search?q={receipt}"), "Events of this receipt").await?;
+    screen.shows("", "Recent activity of demo").await?;
     screen.browser.close().await
 }

@@ -8,12 +8,17 @@
 //! row of `mark` records. Until then they are not checked.
 
 use forebay_core::model::names::PackName;
-use forebay_core::model::work_item::WorkState;
+use forebay_core::model::work_item::{Conclusion, WorkState};
 use forebay_sql::{Connection, Query, SqlError, query, row_struct};
 
 use crate::StoreError;
 use crate::commit::transaction::{COUNT_WORK_ITEMS, Transaction};
 use crate::handles::HealthChecks;
+
+/// The value of `{replaced_items}`.
+const WORK_TYPE: i64 = 0;
+/// The generations of a pack are numbered from 1.
+const GENERATION: i64 = 0;
 
 /// Defines the counts. The run of a timer that has succeeded is in no statistics, so it needs no correction.
 const MISMATCHES: &str = "
@@ -45,7 +50,8 @@ row_struct! {
 
 /// Returns the statement that adds `count` to one stripe of a count.
 pub(crate) fn add(pack: &PackName, state: WorkState, stripe: i64, count: i64) -> Query {
-    query!(COUNT_WORK_ITEMS, pack, work_type = 0_i64, generation = 0_i64, state, conclusion = 0_i64, stripe, count)
+    let conclusion = Conclusion::Returned;
+    query!(COUNT_WORK_ITEMS, pack, work_type = WORK_TYPE, generation = GENERATION, state, conclusion, stripe, count)
 }
 
 /// Returns the counts that differ from the rows, or none if they have yet to be computed.
